@@ -7,13 +7,17 @@ import (
 	"io"
 	"log/slog"
 	"os"
+	"path/filepath"
 	"runtime"
+	"slices"
+	"strings"
 	"sync/atomic"
 	"time"
 
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
@@ -23,44 +27,101 @@ import (
 	"github.com/varvedb/varve/blocks/levels"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/fleet"
+	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
 const dayLength = 24 * time.Hour
 
-// alike is how many nodes have the same values under other names: to simulate them takes longer than to write them.
-const alike = 8
+// simulatedGPUs is how many GPUs have values of their own. All others are copies under other names: to simulate them
+// would take longer than to write them.
+const simulatedGPUs = 128
+
+func (f *yearFlags) copies() int { return (f.GPUs + simulatedGPUs - 1) / simulatedGPUs }
+
+// samples returns those of the whole fleet in a time.
+func (f *yearFlags) samples(of days.Span) ([]days.Collected, error) {
+	fl, err := plainFleet(f.Seed, f.Metrics, f.Interval, simulatedGPUs/8, 8)
+	if err != nil {
+		return nil, err
+	}
+	return multiply(slices.DeleteFunc(scrape(fl, of.From, of.To), func(s days.Collected) bool {
+		return strings.HasPrefix(s.Labels.Get(labels.MetricName), "scrape_")
+	}), f.copies()), nil
+}
 
 // fillYear puts the days of a fleet into a bucket: the last ones as samples, of which the target makes levels, and older
-// ones as the coarsest level, by the code that compactors use.
-func fillYear(ctx context.Context, f yearFlags, bkt *bucket.Opened, end time.Time, stderr io.Writer) error {
-	const perNode = 8
-	fl, err := plainFleet(f.Seed, f.Metrics, f.Interval, (f.GPUs+alike*perNode-1)/(alike*perNode), perNode)
+// ones as the coarsest level, by the code that compactors use. It returns how many samples the first metric has.
+func fillYear(ctx context.Context, f yearFlags, all days.Span, stderr io.Writer) (int64, error) {
+	bkt, err := bucket.OpenDir(filepath.Join(f.Dir, "data", "bucket"))
 	if err != nil {
-		return err
+		return 0, err
 	}
-	var done atomic.Int64
+	var done, samples atomic.Int64
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(runtime.GOMAXPROCS(0))
-	for i := 1; i <= f.Days; i++ {
+	day := dayLength.Milliseconds()
+	for from := all.From; from < all.To && ctx.Err() == nil; from += day {
 		group.Go(func() error {
-			from := end.Add(-time.Duration(i) * dayLength).UnixMilli()
-			write := writeSummed
-			if i <= f.Samples {
+			of, write := days.Span{From: from, To: from + day}, writeSummed
+			if from >= all.To-int64(f.Samples)*day {
 				write = writeSampled
 			}
-			of := days.Span{From: from, To: from + dayLength.Milliseconds()}
-			if err := write(ctx, bkt, of, multiply(scrape(fl, of.From, of.To))); err != nil {
-				return fmt.Errorf("write day %d of %d: %w", i, f.Days, err)
+			made, err := f.samples(of)
+			if err == nil {
+				err = write(ctx, bkt, of, made)
 			}
+			if err != nil {
+				return fmt.Errorf("write the day %s: %w", time.UnixMilli(from).UTC().Format(time.DateOnly), err)
+			}
+			samples.Add(countOf(made, f.Metrics[0]))
 			if n := done.Add(1); n%10 == 0 {
-				fmt.Fprintf(stderr, "%d of %d days are written\n", n, f.Days)
+				fmt.Fprintf(stderr, "%d of %d days are written\n", n, (all.To-all.From)/day)
 			}
 			return nil
 		})
 	}
-	return group.Wait()
+	err = group.Wait()
+	return samples.Load(), err
+}
+
+// countOf returns how many samples a metric has, without stale markers.
+func countOf(all []days.Collected, metric string) (n int64) {
+	for _, s := range all {
+		if s.Labels.Get(labels.MetricName) != metric {
+			continue
+		}
+		for _, v := range s.Values {
+			if !value.IsStaleNaN(v) {
+				n++
+			}
+		}
+	}
+	return n
+}
+
+// sendToday sends the samples since the end of the history by remote write, five minutes in a request.
+func sendToday(ctx context.Context, f yearFlags, p *past, from, to int64) error {
+	s, enc := newSender(p.t.WriteURL, remotewrite.Protocol1, 1), remotewrite.NewEncoder(remotewrite.Protocol1)
+	defer s.close()
+	for step := 5 * time.Minute.Milliseconds(); from < to; from += step {
+		all, err := f.samples(days.Span{From: from, To: min(from+step, to)})
+		if err != nil {
+			return err
+		}
+		enc.Reset()
+		for _, of := range all {
+			enc.Series(series.AppendLabels(nil, of.Labels))
+			for i, t := range of.Times {
+				enc.Sample(0, t, of.Values[i])
+			}
+		}
+		if _, err := s.send(ctx, []request{{body: enc.Snappy()}}); err != nil {
+			return fmt.Errorf("send the samples of today: %w", err)
+		}
+	}
+	return nil
 }
 
 // plainFleet returns a fleet on which jobs come and go, and nothing else happens.
@@ -85,11 +146,11 @@ func scrape(fl *fleet.Fleet, from, to int64) []days.Collected {
 	return c.all
 }
 
-// multiply adds series of other nodes with the same values.
-func multiply(all []days.Collected) (more []days.Collected) {
-	for i := range alike {
+// multiply adds series of other nodes with the same values. They are as after HA twins were merged.
+func multiply(all []days.Collected, copies int) (more []days.Collected) {
+	for i := range copies {
 		for _, s := range all {
-			b := labels.NewBuilder(s.Labels)
+			b := labels.NewBuilder(s.Labels).Del("prometheus_replica")
 			for _, name := range []string{"node", "hostname", "Hostname", "instance", "UUID", "pod", "hpc_job"} {
 				if v := s.Labels.Get(name); v != "" {
 					b.Set(name, fmt.Sprint(v, "-", i))

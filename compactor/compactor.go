@@ -183,6 +183,12 @@ func (c *Compactor) failed(ctx context.Context, tenant string, err error) {
 	c.log.Error("compaction failed; it will be tried again", "tenant", tenant, "err", err)
 }
 
+// work is a job that is due. Its name says which compactor does it.
+type work struct {
+	name string
+	do   func() error
+}
+
 // tenant does one job for a tenant, if one is due. waiting is how many there are, whoever does them.
 func (c *Compactor) tenant(ctx context.Context, tenant string, seen *tenantSeen) (worked bool, waiting int, err error) {
 	// Blocks are listed first: what becomes columns meanwhile is in one of both lists.
@@ -205,10 +211,6 @@ func (c *Compactor) tenant(ctx context.Context, tenant string, seen *tenantSeen)
 		errs = append(errs,
 			c.deleteBlocks(ctx, tenant, blocks, there.Needed), c.clean(ctx, tenant, seen, there, summed, replica))
 	}
-	type work struct {
-		name string
-		do   func() error
-	}
 	var todo []work
 	for _, b := range blocks {
 		if !days.Have(there.Needed, b.BlockMeta) {
@@ -225,17 +227,8 @@ func (c *Compactor) tenant(ctx context.Context, tenant string, seen *tenantSeen)
 	for _, s := range lackLevels(there, summed, lost, replica, c.cfg.Grid) {
 		todo = append(todo, work{s.name(), func() error { return c.sumUp(ctx, tenant, s, summed) }})
 	}
-	levels := slices.Concat(days.Finish(there.Sound, there.Needed, summed, replica).Levels...)
-	erase, err := c.erase(ctx, tenant, seen, there, levels, len(todo) == 0)
-	errs = append(errs, err)
-	for _, r := range erase {
-		todo = append(todo, work{r.name(), func() error { return c.leaveOut(ctx, tenant, r, nil) }})
-	}
-	expired, err := c.expired(ctx, tenant, there, summed, replica)
-	errs = append(errs, err)
-	for _, r := range expired {
-		todo = append(todo, work{r.name(), func() error { return c.leaveOut(ctx, tenant, r, summed) }})
-	}
+	more, err := c.rewrites(ctx, tenant, seen, there, summed, replica, len(todo) == 0)
+	todo, errs = append(todo, more...), append(errs, err)
 	for _, w := range todo {
 		done, err := c.do(ctx, tenant, w.name, w.do)
 		if errs = append(errs, err); done {
@@ -243,6 +236,31 @@ func (c *Compactor) tenant(ctx context.Context, tenant string, seen *tenantSeen)
 		}
 	}
 	return false, len(todo), errors.Join(errs...)
+}
+
+// rewrites returns the work on what is finished: to leave out what is deleted or has expired, and to make months. idle
+// tells that there is no other work.
+func (c *Compactor) rewrites(
+	ctx context.Context, tenant string, seen *tenantSeen, there days.Choice, summed []*days.Manifest, replica []string,
+	idle bool,
+) (todo []work, err error) {
+	levels := slices.Concat(days.Finish(there.Sound, there.Needed, summed, replica).Levels...)
+	erase, err := c.erase(ctx, tenant, seen, there, levels, idle)
+	for _, r := range erase {
+		if !r.InMonth() {
+			todo = append(todo, work{r.name(), func() error { return c.leaveOut(ctx, tenant, r, nil) }})
+		}
+	}
+	expired, err2 := c.expired(ctx, tenant, there, summed, replica)
+	for _, r := range expired {
+		if !r.InMonth() {
+			todo = append(todo, work{r.name(), func() error { return c.leaveOut(ctx, tenant, r, summed) }})
+		}
+	}
+	for _, m := range planMonths(there.Needed, usableLevels(summed, replica), slices.Concat(erase, expired), c.now()) {
+		todo = append(todo, work{m.name(), func() error { return c.writeMonth(ctx, tenant, m) }})
+	}
+	return todo, errors.Join(err, err2)
 }
 
 // do does some work, unless it is another compactor's, or has failed of late.

@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/levels"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -13,6 +14,8 @@ type Config struct {
 	Dir string
 	// Grid is that of the ingesters: they put parts into the bucket, of which days are made.
 	Grid days.Grid
+	// Limits say which readings are impossible, and are left out of levels.
+	Limits levels.Table
 	// KeepBlocks is how long after the end of a day TSDB blocks of it stay in the bucket, for tools that read them.
 	KeepBlocks time.Duration
 	// KeepTwins is how long after the end of a day the samples of HA twins stay as they were sent. After that, there is
@@ -38,6 +41,7 @@ type Config struct {
 func DefaultConfig(blockDuration time.Duration) Config {
 	return Config{
 		Grid:          days.Grid(blockDuration.Milliseconds()),
+		Limits:        levels.DefaultTable(),
 		KeepBlocks:    48 * time.Hour,
 		KeepTwins:     30 * 24 * time.Hour,
 		KeepDeletions: 7 * 24 * time.Hour,

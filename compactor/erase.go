@@ -63,7 +63,7 @@ func (s *tenantSeen) erased(
 	ctx context.Context, tenant string, r *days.Reader, m *days.Manifest,
 ) (of []ulid.ULID, err error) {
 	for _, d := range m.Erased(nil) {
-		name := m.Name() + "/" + d.ID.String()
+		name := fmt.Sprint(m.Name(), "/", m.From, "/", d.ID)
 		if s.spared[name] {
 			continue
 		}

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"os"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/varvedb/varve/blocks/days"
@@ -36,6 +35,7 @@ func levelsFor(s days.Span) (fit []levels.Level) {
 // Where one is lost, nothing is made of the samples that have not expired: it would take its place.
 func lackLevels(there days.Choice, summed, lost []*days.Manifest, replica []string, grid days.Grid) (lack []summary) {
 	finished := days.Finish(there.Sound, there.Needed, summed, replica)
+	complete := slices.Concat(finished.Levels...)
 	for _, m := range slices.Backward(finished.Samples) {
 		of := days.Span{From: m.From, To: m.To}
 		isLost := func(o *days.Manifest) bool { return o.From < of.To && o.To > of.From }
@@ -43,7 +43,7 @@ func lackLevels(there days.Choice, summed, lost []*days.Manifest, replica []stri
 			continue
 		}
 		has := func(l levels.Level) bool {
-			return slices.ContainsFunc(slices.Concat(finished.Levels...), func(o *days.Manifest) bool {
+			return slices.ContainsFunc(complete, func(o *days.Manifest) bool {
 				return o.Window == l.Width && o.From <= of.From && o.To >= of.To
 			})
 		}
@@ -80,7 +80,7 @@ func (c *Compactor) writeLevels(
 ) error {
 	for _, l := range of {
 		m, err := c.writeAs(ctx, d.Tenant, dir, func() (*days.Manifest, error) {
-			m, err := days.WriteLevel(ctx, dir, d, l)
+			m, err := days.WriteLevel(ctx, dir, d, l, c.cfg.Limits)
 			if err != nil || len(d.Expired) == 0 {
 				return m, err
 			}
@@ -90,7 +90,7 @@ func (c *Compactor) writeLevels(
 			return fmt.Errorf("write level %s: %w", l.Name, err)
 		}
 		for _, metric := range m.Unlimited {
-			c.log.Warn("limits of a metric must be wrong: by them, more than one reading in 1,000 is impossible; none was left out",
+			c.log.Warn("more than one reading in 1,000 is beyond --compactor.readings, so all are kept",
 				"tenant", d.Tenant, "metric", metric, "day", time.UnixMilli(d.From).UTC().Format(time.DateOnly))
 		}
 	}
@@ -140,7 +140,7 @@ func lostLevels(all, readable, sound []*days.Manifest) (lost []*days.Manifest) {
 }
 
 // keptLevels returns the levels that are of use: of those with the same samples, the one in which HA twins are merged by
-// these labels, or else the first by name.
+// these labels, or else the youngest.
 func keptLevels(all []*days.Manifest, replica []string) (kept []*days.Manifest) {
 	better := func(m, than *days.Manifest) bool {
 		switch {
@@ -150,10 +150,8 @@ func keptLevels(all []*days.Manifest, replica []string) (kept []*days.Manifest) 
 			return true
 		case m.Merged(replica) != than.Merged(replica):
 			return m.Merged(replica)
-		case len(m.Expired) != len(than.Expired): // the one with more was made of the other one
-			return len(m.Expired) > len(than.Expired)
 		}
-		return strings.Compare(m.Name(), than.Name()) < 0
+		return days.Younger(m, than) < 0
 	}
 	for _, m := range all {
 		if !slices.ContainsFunc(all, func(o *days.Manifest) bool { return better(o, m) }) {
@@ -161,4 +159,10 @@ func keptLevels(all []*days.Manifest, replica []string) (kept []*days.Manifest) 
 		}
 	}
 	return kept
+}
+
+// usableLevels returns the kept levels in which HA twins are merged by these labels. Queriers need that, so no others
+// take the place of samples.
+func usableLevels(all []*days.Manifest, replica []string) []*days.Manifest {
+	return slices.DeleteFunc(keptLevels(all, replica), func(m *days.Manifest) bool { return !m.Merged(replica) })
 }

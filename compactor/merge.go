@@ -97,8 +97,11 @@ func (c *Compactor) bring(
 	ctx context.Context, tenant, dir string, parts []*days.Manifest, reader *days.Reader,
 ) (all []days.Day, err error) {
 	for _, m := range parts {
-		if err := c.fetch(ctx, tenant, dir, m); err != nil {
-			return nil, fmt.Errorf("fetch %s: %w", m.Name(), err)
+		// Days of a month share its files, of which each may hide others.
+		if !slices.ContainsFunc(all, func(d days.Day) bool { return d.Name() == m.Name() }) {
+			if err := c.fetch(ctx, tenant, dir, m.Stored()); err != nil {
+				return nil, fmt.Errorf("fetch %s: %w", m.Name(), err)
+			}
 		}
 		all = append(all, days.Day{Manifest: m, Reader: reader, Tenant: tenant})
 	}

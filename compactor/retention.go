@@ -52,9 +52,7 @@ func (c *Compactor) expired(
 		return nil, retention.Announce(ctx, c.bucket, tenant, rules, c.now())
 	}
 	kept, _ := keptDays(there.Sound, there.Needed, replica, c.cfg.KeepTwins, c.now())
-	// Queriers need levels in which HA twins are merged by these labels: no others take the place of samples.
-	usable := slices.DeleteFunc(keptLevels(summed, replica), func(m *days.Manifest) bool { return !m.Merged(replica) })
-	return remainders(rules, kept, usable, since, c.now()), nil
+	return remainders(rules, kept, usableLevels(summed, replica), since, c.now()), nil
 }
 
 // leaveOut writes a manifest anew. The levels that are to keep what goes are read back before.

@@ -96,7 +96,7 @@ func (s *server) writeDayAndLevels(dir string, samples tsdb.BlockReader, from in
 	}
 	day := days.Day{Manifest: m, Reader: days.NewReader(days.Folder(dir), 1<<20, nil), Tenant: fleet}
 	for _, l := range levels.All {
-		level, err := days.WriteLevel(ctx, dir, day, l)
+		level, err := days.WriteLevel(ctx, dir, day, l, levels.DefaultTable())
 		if err == nil {
 			err = days.Upload(ctx, s.bucket, fleet, dir, level)
 		}

@@ -3,6 +3,7 @@ package querier
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"maps"
 	"slices"
@@ -87,11 +88,11 @@ func withCoarsest(ctx context.Context, width time.Duration) context.Context {
 	return context.WithValue(ctx, coarsestKey{}, width)
 }
 
-// may tells whether columns may answer a request: not if that wants to see HA twins, or is content with a part. It
-// returns the request's tenant and, sorted, the labels that tell the tenant's twins apart.
+// may tells whether columns may answer a request: not if that wants to see HA twins. It returns the request's tenant
+// and, sorted, the labels that tell the tenant's twins apart.
 func (c *columnReader) may(ctx context.Context) (name string, replica []string, ok bool) {
 	name, err := tenant.FromContext(ctx)
-	if show, _ := ctx.Value(showTwinsKey{}).(bool); err != nil || show || series.PartialAllowed(ctx) {
+	if show, _ := ctx.Value(showTwinsKey{}).(bool); err != nil || show {
 		return "", nil, false
 	}
 	return name, slices.Sorted(slices.Values(c.f.cfg.replicaLabelsOf(name))), true
@@ -159,7 +160,6 @@ func (c *columnReader) replace(
 	spans := slices.DeleteFunc(leaves.Spans(all, mint, maxt), func(s days.Span) bool {
 		return c.f.ingesterHas(s.From) // what ingesters have is not read from columns
 	})
-	spans = all.Untouched(spans, q.Leaves[0].Matchers)
 	if len(spans) == 0 {
 		return nil, 0, nil
 	}
@@ -168,20 +168,31 @@ func (c *columnReader) replace(
 	if leaves.HasOthers(others, all, spans) || after <= maxt && c.f.hasOtherNames(ctx, after, maxt, q.Leaves[0].Matchers) {
 		q.Others = others
 	}
-	values, notes, err := c.evaluate(ctx, q, all, spans)
+	// The engine reads what it can of a request that is content with a part.
+	if (q.Leaves[0].Dense || series.PartialAllowed(ctx)) && !q.NeedsLevels(all, spans) {
+		return nil, 0, nil
+	}
+	values, notes, err := c.evaluate(ctx, &q, all, spans)
 	var tooMany promql.ErrTooManySamples
 	switch {
 	case err == nil:
 		for i, l := range q.Leaves {
 			*l.Place = valuesOf(*l.Place, values[i])
 			for _, s := range values[i] {
-				held += int64(len(s.Floats))
+				held += int64(len(s.Floats) + len(s.Histograms))
 			}
 		}
 		return notes, held, nil
 	case ctx.Err() != nil:
 		return nil, 0, asAPIError(ctx, ctx.Err())
 	case errors.Is(err, storewire.ErrBudget): // the engine would need more memory
+		return nil, 0, asAPIError(ctx, err)
+	case errors.Is(err, leaves.ErrUnable) || !q.NeedsLevels(all, spans):
+	case series.PartialAllowed(ctx):
+		return notes.Add(fmt.Errorf("the answer lacks days of which only windows are left: %w", err)), 0, nil
+	case errors.As(err, &tooMany):
+		return nil, 0, tooMany
+	default: // the engine would answer without the days whose samples have expired
 		return nil, 0, asAPIError(ctx, err)
 	}
 	c.f.m.leaves.WithLabelValues("engine").Add(float64(len(q.Leaves)))
@@ -203,7 +214,7 @@ func (c *columnReader) days(ctx context.Context, tenant string, replica []string
 	all, err := c.bucket.Days(ctx, tenant, replica)
 	if coarsest, ok := ctx.Value(coarsestKey{}).(time.Duration); ok {
 		n := sort.Search(len(all.Levels), func(i int) bool { return levels.All[i].Width > coarsest.Milliseconds() })
-		all.Levels = all.Levels[:n]
+		all.Levels, all.Spare = all.Levels[:n], all.Spare[:n]
 	}
 	return all, err
 }
@@ -218,7 +229,7 @@ func valuesOf(expr parser.Expr, values []promql.Series) parser.Expr {
 		PosRange:      at,
 	}
 	for _, s := range values {
-		selector.Series = append(selector.Series, computed{promql.NewStorageSeries(s), s.Floats})
+		selector.Series = append(selector.Series, computed{promql.NewStorageSeries(s), s})
 	}
 	return &parser.ParenExpr{Expr: selector, PosRange: at}
 }
@@ -226,7 +237,7 @@ func valuesOf(expr parser.Expr, values []promql.Series) parser.Expr {
 // computed is a series of the values of a leaf.
 type computed struct {
 	*promql.StorageSeries
-	values []promql.FPoint
+	values promql.Series
 }
 
 // matrixIn returns the result of a statement, if it is a range query for nothing but values that are at hand. To look
@@ -242,9 +253,10 @@ func matrixIn(s *parser.EvalStmt) (all promql.Matrix, ok bool) {
 	}
 	all = make(promql.Matrix, 0, len(selector.Series))
 	for _, series := range selector.Series {
-		of := series.(computed)
+		of := series.(computed).values
 		isMarker := func(p promql.FPoint) bool { return value.IsStaleNaN(p.F) }
-		all = append(all, promql.Series{Metric: of.Labels(), Floats: slices.DeleteFunc(of.values, isMarker)})
+		of.Floats = slices.DeleteFunc(of.Floats, isMarker)
+		all = append(all, of)
 	}
 	return all, true
 }
@@ -252,14 +264,16 @@ func matrixIn(s *parser.EvalStmt) (all promql.Matrix, ok bool) {
 // evaluate evaluates leaves on what the bucket has of these times as columns, and on what the stores have of all other
 // time.
 func (c *columnReader) evaluate(
-	ctx context.Context, q leaves.Question, all days.Finished, spans []days.Span,
+	ctx context.Context, q *leaves.Question, all days.Finished, spans []days.Span,
 ) (values [][]promql.Series, notes annotations.Annotations, err error) {
 	mint, maxt := q.Span()
 	notes.Merge(c.f.losses(q.Tenant, mint, maxt))
-	if spans, err = c.complete(ctx, q, spans, &notes); err != nil {
+	clean, err := c.complete(ctx, *q, spans, &notes)
+	if err != nil {
 		return nil, nil, err
 	}
-	if q.Pieces = q.Plan(all, spans); len(q.Pieces) == 0 {
+	notes.Merge(q.Plan(all, spans, all.Untouched(clean, q.Matchers())))
+	if len(q.Pieces) == 0 {
 		return nil, nil, leaves.ErrUnable
 	}
 	notes.Merge(days.Notes(manifestsOf(q.Pieces), q.Leaves[0].Matchers))
@@ -282,7 +296,7 @@ func (c *columnReader) evaluate(
 		}
 		notes.Merge(set.Warnings())
 	}
-	values, more, err := leaves.Evaluate(ctx, c.reader, q)
+	values, more, err := leaves.Evaluate(ctx, c.reader, *q)
 	if err == nil {
 		from := "columns"
 		if slices.ContainsFunc(q.Pieces, func(p days.Piece) bool { return p.Window > 0 }) {
@@ -299,7 +313,7 @@ func (c *columnReader) labelValues(
 	ctx context.Context, name string, mint, maxt int64, matchers []*labels.Matcher,
 ) ([]string, annotations.Annotations, bool) {
 	user, replica, ok := c.may(ctx)
-	if !ok || c.f.ingesterHas(mint) {
+	if !ok || series.PartialAllowed(ctx) || c.f.ingesterHas(mint) {
 		return nil, nil, false
 	}
 	l := leaves.Select(matchers, replica)
@@ -312,7 +326,8 @@ func (c *columnReader) labelValues(
 	}
 	var whole []days.Span
 	for _, m := range all.Samples {
-		if m.From >= mint && m.To <= maxt+1 && !c.f.ingesterHas(m.From) {
+		// Where samples have expired, the stores look into levels, too.
+		if m.From >= mint && m.To <= maxt+1 && !c.f.ingesterHas(m.From) && len(m.Expired) == 0 {
 			whole = append(whole, days.Span{From: m.From, To: m.To})
 		}
 	}

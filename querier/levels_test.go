@@ -39,7 +39,7 @@ func (s *server) writeLevels() {
 	for _, m := range all.Samples {
 		for _, l := range levels.All {
 			made := s.t.TempDir()
-			level, err := days.WriteLevel(s.t.Context(), made, days.Day{Manifest: m, Reader: reader, Tenant: fleet}, l)
+			level, err := days.WriteLevel(s.t.Context(), made, days.Day{Manifest: m, Reader: reader, Tenant: fleet}, l, levels.DefaultTable())
 			if err == nil {
 				err = days.Upload(s.t.Context(), s.bucket, fleet, made, level)
 			}
@@ -279,7 +279,7 @@ func TestValuesOfWholeDays(t *testing.T) {
 	}
 	q, e := corpusQuery{text: `sum_over_time((load{gpu="0"} < bool 200)[2d:1m])`}, evaluation{start: end - base - 5*hour}
 	got := values(ctx, t, s.q.Engine(), s.q.Queryable(), q, e) // a range that ends within a day
-	if len(got.values) != 1 || math.Abs(got.values[0]-2*24*60) > 5 || !strings.Contains(fmt.Sprint(got.notes), "windows of 24h") {
+	if len(got.values) != 1 || math.Abs(got.values[0]-2*24*60) > 5 || !strings.Contains(fmt.Sprint(got.notes), "windows of 1d") {
 		t.Errorf("%s: got %v, %v", q.text, got.values, got.notes)
 	}
 

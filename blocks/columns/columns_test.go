@@ -2,6 +2,7 @@ package columns
 
 import (
 	"bytes"
+	"encoding/base64"
 	"fmt"
 	"math"
 	"math/rand/v2"
@@ -243,7 +244,7 @@ func TestSamples(t *testing.T) {
 				t.Fatal(err)
 			}
 			part.sum++
-			pair.Value = part.pack()
+			pair.Value = base64.RawStdEncoding.EncodeToString(part.pack())
 			sums++
 		}
 		if err := f.Verify(r); err == nil || sums == 0 {

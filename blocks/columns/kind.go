@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/parquet-go/parquet-go"
+	"github.com/parquet-go/parquet-go/encoding"
 )
 
 // Kind is what a file has in its rows.
@@ -57,6 +58,7 @@ const (
 	Changes
 	Ended
 	Impossible
+	Interval // of Values: for how many ms a sample of that series and day was the latest one, on average
 
 	// ColumnCount is how many there are.
 	ColumnCount
@@ -83,7 +85,7 @@ var columnTypes = [ColumnCount]struct {
 	Count: {"count", number}, Sum: {"sum", amount}, Min: {"min", amount}, Max: {"max", amount},
 	First: {"first", amount}, FirstTime: {"first_time", instant}, Last: {"last", amount}, LastTime: {"last_time", instant},
 	Lost: {"lost", amount}, Resets: {"resets", number}, Changes: {"changes", number}, Ended: {"ended", number},
-	Impossible: {"impossible", number},
+	Impossible: {"impossible", number}, Interval: {"interval_ms", number},
 }
 
 // Of windows, in the order in which Writer takes them.
@@ -100,7 +102,7 @@ func (k Kind) Columns() []Column {
 	case k.Rows == Windows:
 		return ofWindows
 	case k.Rows == Values:
-		return []Column{Time, Value, Count}
+		return []Column{Time, Value, Count, Interval}
 	case k.Starts:
 		return []Column{Time, Value, Start}
 	}
@@ -135,34 +137,57 @@ func rowsOf(at *columnPlaces) Rows {
 }
 
 // schema is that of a file.
-func (k Kind) schema() *parquet.Schema {
+func (k Kind) schema(integers encoding.Encoding) *parquet.Schema {
 	group := parquet.Group{
 		"metric": parquet.Encoded(parquet.String(), &parquet.RLEDictionary),
 		"series": parquet.Encoded(parquet.UUID(), &parquet.RLEDictionary),
 	}
 	if k.Scale == Chunks {
-		group["time"], group["chunk"] = nodeOf(Time, k.Scale), parquet.Leaf(parquet.ByteArrayType)
+		group["time"], group["chunk"] = nodeOf(Time, k.Scale, integers), parquet.Leaf(parquet.ByteArrayType)
 		return parquet.NewSchema("samples", group)
 	}
 	for _, c := range k.Columns() {
-		group[columnTypes[c].name] = nodeOf(c, k.Scale)
+		group[columnTypes[c].name] = nodeOf(c, k.Scale, integers)
 	}
-	return parquet.NewSchema("samples", group)
+	if k.Rows == Samples {
+		return parquet.NewSchema("samples", group)
+	}
+	return parquet.NewSchema("samples", sideBySide{group})
 }
 
-func nodeOf(c Column, scale int) parquet.Node {
+// neighbours is the order of a level's columns in its files. What one function reads lies side by side, and comes with
+// one request.
+var neighbours = []Column{
+	Min, Max, Time, Count, Impossible, Value, Interval, Sum, Ended, LastTime, Last, FirstTime, First, Lost, Resets,
+	Changes,
+}
+
+// sideBySide is a group with its columns in the order of neighbours. A plain group sorts them by name.
+type sideBySide struct{ parquet.Group }
+
+// Fields implements parquet.Node.
+func (s sideBySide) Fields() []parquet.Field {
+	place := func(f parquet.Field) int {
+		return slices.IndexFunc(neighbours, func(c Column) bool { return columnTypes[c].name == f.Name() })
+	}
+	fields := s.Group.Fields()
+	slices.SortStableFunc(fields, func(a, b parquet.Field) int { return place(a) - place(b) })
+	return fields
+}
+
+func nodeOf(c Column, scale int, integers encoding.Encoding) parquet.Node {
 	switch of := columnTypes[c].meaning; {
 	case of == instant:
-		return parquet.Encoded(parquet.Timestamp(parquet.Millisecond), &parquet.DeltaBinaryPacked)
+		return parquet.Encoded(parquet.Timestamp(parquet.Millisecond), integers)
 	case of == number:
-		return parquet.Encoded(parquet.Int(64), &parquet.DeltaBinaryPacked)
+		return parquet.Encoded(parquet.Int(64), integers)
 	case scale == Floats:
 		return parquet.Leaf(parquet.DoubleType)
 	}
-	return parquet.Encoded(parquet.Decimal(scale, 18, parquet.Int64Type), &parquet.DeltaBinaryPacked)
+	return parquet.Encoded(parquet.Decimal(scale, 18, parquet.Int64Type), integers)
 }
 
-// columnPlaces are the numbers of columns in a file, -1 for one that is not there. Parquet sorts them by name.
+// columnPlaces are the numbers of columns in a file, -1 for one that is not there.
 type columnPlaces struct {
 	metric, series, chunk int
 	of                    [ColumnCount]int

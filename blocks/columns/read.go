@@ -94,7 +94,11 @@ func (f *File) Part(metric string) (*Part, error) {
 
 // unpack reads what pack writes, for a file of so many rows.
 func unpack(document string, rows int64) (*Part, error) {
+	document, small := strings.CutPrefix(document, compressed)
 	b, err := base64.RawStdEncoding.DecodeString(document)
+	if err == nil && small {
+		b, err = parquet.Zstd.Decode(nil, b)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -156,14 +160,28 @@ func (f *File) Places(p *Part, of ...Column) (places [][2]int64) {
 				continue
 			}
 			data := &group.Columns[column].MetaData
-			from := data.DataPageOffset
-			if data.DictionaryPageOffset > 0 {
-				from = min(from, data.DictionaryPageOffset)
+			from := data.DataPageOffset // these columns have no dictionary
+			if n := len(places); n > 0 && from-places[n-1][1] <= nearBytes {
+				from, places = places[n-1][0], places[:n-1]
 			}
-			places = append(places, [2]int64{from, from + data.TotalCompressedSize})
+			places = append(places, [2]int64{from, data.DataPageOffset + data.TotalCompressedSize})
 		}
 	}
 	return places
+}
+
+// nearBytes is up to which gap two places are one: an object store sends that much in the time that a request takes.
+const nearBytes = 1 << 20
+
+// Footer returns how many bytes at the end of the file a reader needs to find its pages.
+func (f *File) Footer() int64 {
+	from := f.file.Size()
+	for _, group := range f.file.Metadata().RowGroups {
+		for _, c := range group.Columns {
+			from = min(from, c.OffsetIndexOffset)
+		}
+	}
+	return f.file.Size() - from
 }
 
 // Size returns how many bytes rows [first, first+n) take, roughly: each row of a row group counts the same.

@@ -166,9 +166,11 @@ func (t *Table) Labels(r io.ReaderAt, name string) (ls *Labels, err error) {
 	return ls, err
 }
 
-// open opens a Parquet file without its page indexes, which are read where they are needed.
+// open opens a Parquet file without its page indexes, which are read where they are needed. Its first bytes would cost
+// a request and tell nothing.
 func open(r io.ReaderAt, size int64) (*parquet.File, error) {
-	return parquet.OpenFile(r, size, parquet.SkipPageIndex(true), parquet.SkipBloomFilters(true), parquet.ReadBufferSize(64<<10))
+	return parquet.OpenFile(r, size, parquet.SkipPageIndex(true), parquet.SkipBloomFilters(true),
+		parquet.SkipMagicBytes(true), parquet.ReadBufferSize(64<<10))
 }
 
 // MetadataSum returns a checksum of the metadata at the end of a file, by which all else is found. Pages have checksums

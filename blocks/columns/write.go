@@ -12,7 +12,12 @@ import (
 
 // Writer writes the samples of metrics into one file, all of one kind.
 type Writer struct {
+	// GroupRows bounds the rows of a row group, which the writer holds in memory, compressed. A reader needs one request
+	// for each row group.
+	GroupRows int64
+
 	kind   Kind
+	short  bool // the lists of series are a large part of the file, and are compressed
 	places columnPlaces
 	to     counting
 	out    *parquet.GenericWriter[any]
@@ -24,6 +29,7 @@ type Writer struct {
 	metric []byte
 	ids    []byte
 	series parquet.Value // of the run
+	chunks int           // bytes of the buffered chunks
 }
 
 // Part is what a file has of one metric.
@@ -84,10 +90,26 @@ const pageBytes = 128 << 10
 // partKey is, before the name of a metric, where a file's metadata say which rows are whose.
 const partKey = "varve.part/"
 
+// compressed stands before such a list if zstd has compressed it.
+const compressed = "zstd:"
+
 // NewWriter begins a file.
 func NewWriter(w io.Writer, kind Kind) *Writer {
-	schema := kind.schema()
-	out := &Writer{kind: kind, places: placesOf(schema), to: counting{Writer: w}, values: make([][]parquet.Value, len(schema.Columns()))}
+	return newWriter(w, kind, kind.schema(&parquet.DeltaBinaryPacked))
+}
+
+// NewShortWriter begins a file whose series have few rows each, as those of levels.
+func NewShortWriter(w io.Writer, kind Kind) *Writer {
+	out := newWriter(w, kind, kind.schema(&aligned{}))
+	out.short = true
+	return out
+}
+
+func newWriter(w io.Writer, kind Kind, schema *parquet.Schema) *Writer {
+	out := &Writer{
+		GroupRows: rowsOfGroup, kind: kind, places: placesOf(schema), to: counting{Writer: w},
+		values: make([][]parquet.Value, len(schema.Columns())),
+	}
 	out.out = parquet.NewGenericWriter[any](&out.to, schema, parquet.Compression(&parquet.Zstd), parquet.PageBufferSize(pageBytes))
 	return out
 }
@@ -98,14 +120,20 @@ const leastOfGroup = 1 << 16
 
 // Begin begins the part of a metric. Each metric has one part.
 func (w *Writer) Begin(metric string) error {
-	if w.group+int64(len(w.values[0])) >= leastOfGroup {
-		if err := w.endGroup(); err != nil {
-			return err
-		}
+	if err := w.End(); err != nil {
+		return err
 	}
 	w.parts = append(w.parts, Part{Metric: metric, First: w.rows})
 	w.metric = []byte(metric)
 	return nil
+}
+
+// End ends the part of a metric, so that Size counts it, unless it is small. Begin and Close do that, too.
+func (w *Writer) End() error {
+	if w.group+int64(len(w.values[0])) < leastOfGroup {
+		return nil
+	}
+	return w.endGroup()
 }
 
 // Write appends rows of the metric's next series, in the order of IDs. Their numbers are given by column, in the order of
@@ -147,6 +175,7 @@ func (w *Writer) WriteChunk(id ID, row uint32, from, to int64, chunk []byte) err
 		part = w.begin(id, Run{row, 1, from, to})
 	}
 	part.sum.addChunk(chunk)
+	w.chunks += len(chunk)
 	at := w.places
 	w.values[at.of[Time]] = append(w.values[at.of[Time]], parquet.Int64Value(from))
 	w.values[at.chunk] = append(w.values[at.chunk], parquet.ByteArrayValue(chunk))
@@ -172,15 +201,15 @@ func (w *Writer) endRow() error {
 	at := w.places
 	w.values[at.metric] = append(w.values[at.metric], parquet.ByteArrayValue(w.metric))
 	w.values[at.series] = append(w.values[at.series], w.series)
-	if len(w.values[0]) < rowsAtOnce {
+	if len(w.values[0]) < rowsAtOnce && w.chunks < pageBytes {
 		return nil
 	}
 	return w.flush()
 }
 
 func (w *Writer) flush() error {
-	w.group += int64(len(w.values[0]))
-	if err := writeRows(w.out, w.values); err != nil || w.group < rowsOfGroup {
+	w.group, w.chunks = w.group+int64(len(w.values[0])), 0
+	if err := writeRows(w.out, w.values); err != nil || w.group < w.GroupRows {
 		return err
 	}
 	return w.endGroup()
@@ -203,16 +232,22 @@ func (w *Writer) Close() error {
 		return err
 	}
 	for _, p := range w.parts {
-		w.out.SetKeyValueMetadata(partKey+p.Metric, p.pack())
+		list, prefix, err := p.pack(), "", error(nil)
+		if w.short {
+			prefix = compressed
+			if list, err = parquet.Zstd.Encode(nil, list); err != nil {
+				return err
+			}
+		}
+		w.out.SetKeyValueMetadata(partKey+p.Metric, prefix+base64.RawStdEncoding.EncodeToString(list)) // metadata are text
 	}
 	return w.out.Close()
 }
 
 // pack writes the part's first row, its checksum, the number of its series, the part's first time and how far the last
 // one is from it, and for each series how far its row in the table is from the one before, its number of rows, and
-// where in the part's time it begins and ends; all as varints, the last two as a byte each, in base64, as metadata are
-// text.
-func (p *Part) pack() string {
+// where in the part's time it begins and ends; all as varints, the last two as a byte each.
+func (p *Part) pack() []byte {
 	b := make([]byte, 0, 48+5*len(p.Series))
 	b = binary.AppendUvarint(b, uint64(p.First))
 	b = binary.AppendUvarint(b, uint64(p.sum))
@@ -229,5 +264,5 @@ func (p *Part) pack() string {
 		b = append(b, byte((r.From-from)*255/width), byte(((r.To-from)*255+width-1)/width))
 		last = r.Row
 	}
-	return base64.RawStdEncoding.EncodeToString(b)
+	return b
 }

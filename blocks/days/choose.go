@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/tsdb"
 
 	"github.com/varvedb/varve/blocks/levels"
@@ -58,7 +59,7 @@ func Needed(all []*Manifest) (needed []*Manifest) {
 	slices.SortFunc(all, func(a, b *Manifest) int {
 		return cmp.Or(
 			cmp.Compare(a.From, b.From), cmp.Compare(b.To, a.To), cmp.Compare(len(b.Sources), len(a.Sources)),
-			cmp.Compare(len(a.ReplicaLabels), len(b.ReplicaLabels)), byExpired(a, b), strings.Compare(a.object, b.object),
+			cmp.Compare(len(a.ReplicaLabels), len(b.ReplicaLabels)), Younger(a, b),
 		)
 	})
 	var over []*Manifest // needed ones that have not ended
@@ -72,17 +73,24 @@ func Needed(all []*Manifest) (needed []*Manifest) {
 	return needed
 }
 
+// Sort sorts manifests by time, as lists have them.
+func Sort(all []*Manifest) { slices.SortFunc(all, byBegin) }
+
 // byBegin sorts by time. What is longer goes first, then what has more sources: levels of a day without what is deleted
 // have more than those before.
 func byBegin(a, b *Manifest) int {
 	return cmp.Or(
 		cmp.Compare(a.From, b.From), cmp.Compare(b.To, a.To), cmp.Compare(len(b.Sources), len(a.Sources)),
-		byExpired(a, b), strings.Compare(a.object, b.object),
+		Younger(a, b),
 	)
 }
 
-// byExpired sorts manifests first from which more was left out: these are younger.
-func byExpired(a, b *Manifest) int { return cmp.Compare(len(b.Expired), len(a.Expired)) }
+// Younger sorts manifests of the same sources, the one first that was made of the other one: more was left out of it, or
+// it is a later revision of a month.
+func Younger(a, b *Manifest) int {
+	return cmp.Or(cmp.Compare(len(b.Expired), len(a.Expired)), cmp.Compare(b.Revision, a.Revision),
+		strings.Compare(a.object, b.object))
+}
 
 // Choice is what there is of a tenant's days, each list sorted by time.
 type Choice struct {
@@ -138,7 +146,9 @@ func has(all []*Manifest, from, to int64, sources []ulid.ULID) bool {
 }
 
 // Replaces tells whether the manifest has all sources of another one, and all of its time.
-func (m *Manifest) Replaces(o *Manifest) bool { return has([]*Manifest{m}, o.From, o.To, o.Sources) }
+func (m *Manifest) Replaces(o *Manifest) bool {
+	return m.From <= o.From && m.To >= o.To && has([]*Manifest{m}, o.From, o.To, o.Sources)
+}
 
 // Have tells whether the manifests, which are sorted by time, have all samples of a block.
 func Have(needed []*Manifest, b tsdb.BlockMeta) bool {
@@ -182,11 +192,16 @@ func (m *Manifest) Newest() (at int64) {
 
 // Merged tells whether the day has what queries show that make one series of HA twins by these labels, which they hide.
 func (m *Manifest) Merged(replicaLabels []string) bool {
-	known := func(name string) bool { return slices.Contains(replicaLabels, name) }
-	unknown := func(name string) bool { return !known(name) }
-	apart := func(name string) bool { return known(name) && !slices.Contains(m.Unpaired, name) }
-	return m.damage == nil && !slices.ContainsFunc(m.Labels, apart) &&
+	unknown := func(name string) bool { return !slices.Contains(replicaLabels, name) }
+	return m.damage == nil && !m.apart(replicaLabels) &&
 		!slices.ContainsFunc(m.ReplicaLabels, unknown) && !slices.ContainsFunc(m.Unpaired, unknown)
+}
+
+// apart tells whether the day may have HA twins that these labels tell apart.
+func (m *Manifest) apart(replicaLabels []string) bool {
+	return slices.ContainsFunc(m.Labels, func(name string) bool {
+		return slices.Contains(replicaLabels, name) && !slices.Contains(m.Unpaired, name)
+	})
 }
 
 // Mergeable tells whether the day is to be written once more, with HA twins made one series by these labels.
@@ -219,11 +234,59 @@ func Complete(all, needed []*Manifest, replicaLabels []string) (complete []*Mani
 type Finished struct {
 	Samples []*Manifest
 	Levels  [][]*Manifest // in the order of levels.All
+
+	// Needed are the manifests of samples that queries read, whether they are finished or not.
+	Needed []*Manifest
+	// Spare are read where samples have expired and Levels lack a day: see Spares.
+	Spare [][]*Manifest
+}
+
+// Spares returns, for each level and day, the best manifest in which no HA twins are apart that these labels tell apart.
+// It may lack late samples. Where no sound one is there it is a faulty one, so that who needs the day gets an error.
+// Both lists are sorted by time.
+func Spares(sound, faulty []*Manifest, replicaLabels []string) (all [][]*Manifest) {
+	for _, l := range levels.All {
+		of := slices.DeleteFunc(slices.Concat(sound, faulty), func(m *Manifest) bool {
+			return m.damage == nil && (m.Window != l.Width || m.apart(replicaLabels))
+		})
+		slices.SortStableFunc(of, func(a, b *Manifest) int { return cmp.Compare(a.From, b.From) })
+		all = append(all, slices.CompactFunc(of, func(a, b *Manifest) bool { return a.From == b.From }))
+	}
+	return all
+}
+
+// Alone returns the levels that may show series which the needed samples do not show, by time. Of a day's levels it
+// prefers the coarsest one.
+func Alone(needed, summed []*Manifest) (alone []*Manifest) {
+	have, coarser := Finished{Needed: needed}, map[int64]*Manifest{}
+	for _, level := range slices.Backward(Spares(summed, nil, nil)) {
+		for _, m := range level {
+			samples, expired := have.Expired(Span{m.From, m.To}, nil)
+			covers := func(o *Manifest) bool { return o != nil && o.Covers(m, nil) }
+			if expired && !covers(samples) && !covers(coarser[m.From]) {
+				alone, coarser[m.From] = append(alone, m), m
+			}
+		}
+	}
+	slices.SortStableFunc(alone, byBegin)
+	return alone
+}
+
+// Expired tells whether samples of a time have expired of series that match, or were never there. It returns the
+// manifest that says so, if there is one.
+func (f *Finished) Expired(of Span, matchers []*labels.Matcher) (*Manifest, bool) {
+	all := around(f.Needed, of.From, of.To)
+	for _, m := range all {
+		if len(m.hidden(matchers)) > 0 {
+			return m, true
+		}
+	}
+	return nil, len(all) == 0
 }
 
 // Finish returns it, with HA twins merged by these labels. summed are the manifests of levels.
 func Finish(all, needed, summed []*Manifest, replicaLabels []string) Finished {
-	f := Finished{Samples: Complete(all, needed, replicaLabels)}
+	f := Finished{Samples: Complete(all, needed, replicaLabels), Needed: needed}
 	for _, l := range levels.All {
 		var of []*Manifest
 		for _, m := range summed {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/value"
 
 	"github.com/varvedb/varve/blocks/columns"
 	"github.com/varvedb/varve/blocks/levels"
@@ -26,9 +27,7 @@ type Collected struct {
 func WriteCollected(
 	ctx context.Context, dir string, of Span, source ulid.ULID, all []Collected, l levels.Level,
 ) (*Manifest, error) {
-	m := &Manifest{
-		Version: version, From: of.From, To: of.To, Window: l.Width, Sources: []ulid.ULID{source}, Impossible: map[string]int64{},
-	}
+	m := &Manifest{From: of.From, To: of.To, Window: l.Width, Sources: []ulid.ULID{source}, Limits: levels.DefaultTable()}
 	return writeLevel(ctx, dir, collect(all), m)
 }
 
@@ -101,13 +100,20 @@ func (c *collected) metrics() (all []string) {
 func (c *collected) each(
 	_ context.Context, metric string, f func(id columns.ID, row uint32, s *levels.Samples) error,
 ) (bool, error) {
-	scale := columns.ScaleOf(c.series[metric][0].Values)
+	var some []float64
+	for _, s := range c.series[metric] {
+		some = append(some, s.Values[len(s.Values)/2])
+	}
+	scale := columns.ScaleOf(some)
 	for _, s := range c.series[metric] {
 		c.own = levels.Samples{Times: append(c.own.Times[:0], s.Times...), Values: c.own.Values[:0], Scale: scale}
 		for _, v := range s.Values {
 			d, ok := int64(0), false
 			if c.own.Scale != columns.Floats {
 				d, ok = columns.ToDecimal(v, scale)
+			}
+			if c.own.Scale != columns.Floats && value.IsStaleNaN(v) {
+				d, ok = levels.Marker, true
 			}
 			if !ok {
 				levels.ToFloats(c.own.Values, c.own.Scale)
@@ -121,4 +127,8 @@ func (c *collected) each(
 		}
 	}
 	return true, nil
+}
+
+func (*collected) eachHistogram(context.Context, string, func(columns.ID, uint32, []levels.Point) error) error {
+	return nil // there are floats only
 }

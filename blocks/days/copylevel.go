@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"math"
 	"slices"
 
@@ -14,135 +15,193 @@ import (
 	"github.com/varvedb/varve/blocks/levels"
 )
 
-// CopyLevel writes a level anew, into dir, of manifests that have windows of the same time: without what they hide. Of
-// each series the first one counts that has it. Sources, and what is said of HA twins, are those of the first one.
-func CopyLevel(ctx context.Context, dir string, all ...Day) (m *Manifest, err error) {
-	first := all[0].Manifest
-	m = &Manifest{
-		Version: version, From: first.From, To: first.To, Window: first.Window, Sources: slices.Clone(first.Sources),
-		Impossible: map[string]int64{},
+// CopyLevel writes a level of a day anew, into dir, of manifests that have windows of that day: without what they hide.
+// Of each series the first one counts that has it. Sources, and what is said of HA twins, are those of the first one.
+func CopyLevel(ctx context.Context, dir string, all ...Day) (*Manifest, error) {
+	m, all := describeCopy(all)
+	m.Version, m.Window = version, all[0].Window
+	return m, copyLevel(ctx, dir, m, Input{Days: all, Apart: all[0].Unpaired, LargeFile: largeFile})
+}
+
+// Files of a month are cut so that a large metric has its own, with one row group for up to some 15,000 GPUs.
+const (
+	largeFileOfMonth = 4 << 20
+	groupRowsOfMonth = 12 << 20
+)
+
+// WriteMonth writes days of a level into one set of files in dir, without what they hide. The days lie in one month,
+// are sorted by time, and have one reader. HA twins are one series in all of them.
+func WriteMonth(ctx context.Context, dir string, all []Day) (*Manifest, error) {
+	of := MonthOf(all[0].From)
+	m := &Manifest{Version: version, From: of.From, To: of.To, Window: all[0].Window, Forms: all[0].forms()}
+	in := Input{LargeFile: largeFileOfMonth}
+	var read []*Manifest
+	for _, d := range all {
+		own, _ := describeCopy([]Day{d})
+		own.ReplicaLabels = union(d.ReplicaLabels, d.Unpaired) // on the next day the other twin may be the only one
+		own.Forms = changedForms(m.Forms, own.Forms)
+		m.Days, m.Revision = append(m.Days, own), max(m.Revision, d.Revision+1)
+		in.ReplicaLabels, read = union(in.ReplicaLabels, d.Unpaired), append(read, d.Manifest)
+	}
+	for _, d := range joinAll(read) {
+		in.Days = append(in.Days, Day{d, all[0].Reader, all[0].Tenant})
+	}
+	return m, copyLevel(ctx, dir, m, in)
+}
+
+// describeCopy returns what a manifest says that is made of levels of one day, apart from files. It also returns these
+// levels as they are to be read.
+func describeCopy(all []Day) (*Manifest, []Day) {
+	first := all[0]
+	m := &Manifest{
+		From: first.From, To: first.To, Sources: slices.Clone(first.Sources), Limits: first.Limits,
+		Forms: map[string]Form{}, Impossible: map[string]int64{},
 	}
 	all = leaveOut(all, m, true)
 	slices.SortFunc(m.Sources, ulid.ULID.Compare)
 	m.Sources = slices.Compact(m.Sources)
-	w := &levelCopier{writer: writer{
-		in:  Input{From: m.From, To: m.To, Days: all, Apart: first.Unpaired, LargeFile: largeFile},
-		dir: dir, m: m, hasher: columns.Hasher{Without: first.Unpaired},
-		numbers: map[string]int32{}, rows: map[columns.ID]uint32{}, files: map[columns.Kind]*file{},
-	}}
-	defer func() { err = errors.Join(err, w.close()) }()
-	if err := w.open(ctx); err != nil {
-		return nil, err
-	}
-	if err := w.table(ctx); err != nil {
-		return nil, fmt.Errorf("write the table of label sets: %w", err)
-	}
 	for _, d := range all {
-		m.Lacking = append(m.Lacking, d.Lacking...)
+		for metric, form := range d.forms() {
+			if known := m.Forms[metric]; known == Counted || known == Rounded {
+				m.Forms[metric] = form
+			}
+		}
+		maps.Copy(m.Impossible, d.Impossible)
+		m.Unlimited = union(m.Unlimited, d.Unlimited)
 	}
-	slices.Sort(m.Lacking)
-	m.Lacking = slices.Compact(m.Lacking)
-	metrics, err := w.metrics(ctx)
+	return m, all
+}
+
+// union returns the texts of both lists, sorted.
+func union(a, b []string) []string {
+	return slices.Compact(slices.Sorted(slices.Values(slices.Concat(a, b))))
+}
+
+// copyLevel writes the files of a manifest, and completes the manifest.
+func copyLevel(ctx context.Context, dir string, m *Manifest, in Input) (err error) {
+	in.From, in.To = m.From, m.To
+	w := &levelCopier{writer: newWriter(dir, m, in)}
+	defer func() { err = errors.Join(err, w.close()) }()
+	metrics, err := w.begin(ctx)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	return m, w.writeAll(ctx, metrics, w.metric)
+	for _, o := range w.origins {
+		o.(*dayOrigin).rows = nil // the table is written
+	}
+	return w.writeAll(ctx, metrics, w.metric)
 }
 
 type levelCopier struct {
-	writer
-	read [][]int64 // by column
+	*writer
+	gathered []*gathered // of one series
+}
+
+// gathered are the rows that a series has in files of one kind.
+type gathered struct {
+	kind    columns.Kind
+	numbers [][]int64 // by column
 }
 
 // rowsToCopy are those of a series in one file.
 type rowsToCopy struct {
-	Stretch
-	day  int
-	id   columns.ID
-	from *Source
+	*Stretch
+	day    int // its number among the input
+	cursor *Cursor
 }
 
 func (w *levelCopier) metric(ctx context.Context, metric string) error {
 	var all []rowsToCopy
-	var first *Manifest // that has the metric
 	for i, d := range w.in.Days {
-		sources, found, err := d.Reader.Find(ctx, d.Tenant, named(metric), Wholes([]*Manifest{d.Manifest}), math.MinInt64, latest, true)
+		pieces := Wholes([]*Manifest{d.Manifest})
+		sources, err := d.Reader.Sources(ctx, d.Tenant, named(metric), pieces, math.MinInt64, latest, true)
 		if err != nil {
 			return err
 		}
-		for _, s := range found {
-			id := w.origins[i].(*dayOrigin).keys[s.Row].id
-			all = append(all, rowsToCopy{s, i, id, sources[s.Source]})
-		}
-		if first == nil && len(found) > 0 {
-			first = d.Manifest
+		for _, from := range sources {
+			cursor := from.Cursor(ctx)
+			defer cursor.Close()
+			for k := range from.Found {
+				s := &from.Found[k]
+				s.ID = w.origins[i].(*dayOrigin).keys[s.Row].id
+				all = append(all, rowsToCopy{s, i, cursor})
+			}
 		}
 	}
-	if first == nil {
-		return nil
-	}
-	if n := first.Impossible[metric]; n > 0 {
-		w.m.Impossible[metric] = n
-	}
-	if _, ok := slices.BinarySearch(first.Unlimited, metric); ok {
-		w.m.Unlimited = append(w.m.Unlimited, metric)
-	}
-	slices.SortStableFunc(all, func(a, b rowsToCopy) int { return cmp.Or(a.id.Compare(b.id), cmp.Compare(a.day, b.day)) })
-	part := parts{w: &w.writer, metric: metric}
-	cursors := map[*Source]*Cursor{}
-	for i, begin := 0, 0; i < len(all); i++ {
-		if all[i].id != all[begin].id {
-			begin = i
+	slices.SortFunc(all, func(a, b rowsToCopy) int {
+		return cmp.Or(a.ID.Compare(b.ID), cmp.Compare(a.day, b.day), cmp.Compare(a.Source, b.Source))
+	})
+	part := parts{w: w.writer, metric: metric}
+	for len(all) > 0 && ctx.Err() == nil {
+		n := 1
+		for n < len(all) && all[n].ID == all[0].ID {
+			n++
 		}
-		if all[i].day != all[begin].day {
-			continue
-		}
-		if cursors[all[i].from] == nil {
-			cursors[all[i].from] = all[i].from.Cursor(ctx)
-			defer cursors[all[i].from].Close()
-		}
-		if err := w.copy(&part, all[i], cursors[all[i].from]); err != nil {
+		if err := w.series(&part, all[:n]); err != nil {
 			return err
 		}
+		all = all[n:]
 	}
 	return errors.Join(part.end(), ctx.Err())
 }
 
-// copy copies the rows of a series.
-func (w *levelCopier) copy(part *parts, of rowsToCopy, c *Cursor) (err error) {
-	kind := of.from.Kind
-	w.read = w.read[:0]
-	var all []*[]int64
-	for _, column := range kind.Columns() {
-		numbers, err := c.Read(column, nil, of.First, int(of.N))
+// series copies the rows of a series.
+func (w *levelCopier) series(part *parts, all []rowsToCopy) (err error) {
+	id := all[0].ID
+	for _, of := range all {
+		switch {
+		case of.From == all[0].From && of.day != all[0].day: // another version of the same day
+		case of.cursor.of.Scale == columns.Chunks:
+			err = w.copyHistograms(part, of)
+		default:
+			err = w.gather(of)
+		}
 		if err != nil {
+			return fmt.Errorf("copy series %x: %w", id.Bytes(), err)
+		}
+	}
+	for _, g := range w.gathered {
+		if err := part.rows(g.kind, id, w.rows[id], g.numbers...); err != nil {
 			return err
 		}
-		w.read = append(w.read, numbers)
+		for i := range g.numbers {
+			g.numbers[i] = g.numbers[i][:0]
+		}
 	}
-	for i := range w.read {
-		all = append(all, &w.read[i])
+	return nil
+}
+
+// gather reads rows of numbers, but those that are deleted.
+func (w *levelCopier) gather(of rowsToCopy) (err error) {
+	c, kind := of.cursor, of.cursor.of.Kind
+	at := slices.IndexFunc(w.gathered, func(g *gathered) bool { return g.kind == kind })
+	if at < 0 {
+		at, w.gathered = len(w.gathered), append(w.gathered, &gathered{kind, make([][]int64, len(kind.Columns()))})
 	}
-	if gaps := of.from.gaps(of.Row); len(gaps) > 0 {
-		drop(0, func(i int) bool { return w.touches(gaps, kind, w.read[0][i]) }, all...)
+	numbers := w.gathered[at].numbers
+	begin := len(numbers[0])
+	numbers[0], err = c.timesOf(*of.Stretch, math.MinInt64, latest, numbers[0])
+	for i, column := range kind.Columns() {
+		if i > 0 && err == nil {
+			numbers[i], err = c.Read(column, numbers[i], c.first, c.n)
+		}
 	}
-	if at := slices.Index(kind.Columns(), columns.Count); kind.Rows == columns.Windows {
-		for _, n := range w.read[at] {
+	if err != nil {
+		return err
+	}
+	c.of.dropErased(of.Row, begin, numbers)
+	if kind.Rows == columns.Windows {
+		for _, n := range numbers[slices.Index(kind.Columns(), columns.Count)][begin:] {
 			w.m.Samples += n
 		}
 	}
-	return part.rows(kind, of.id, w.rows[of.id], w.read...)
+	return nil
 }
 
-// touches tells whether a row stands for any time in a gap: of a window nothing can be taken out.
-func (w *levelCopier) touches(gaps []Span, kind columns.Kind, end int64) bool {
-	level, _ := levels.Of(w.m.Window)
-	width := int64(1)
-	switch kind.Rows {
-	case columns.Windows:
-		width = level.Width
-	case columns.Values:
-		width = level.Values
+func (w *levelCopier) copyHistograms(part *parts, of rowsToCopy) error {
+	all, err := of.cursor.Histograms(*of.Stretch, []levels.Point(nil))
+	if err != nil {
+		return err
 	}
-	return slices.ContainsFunc(gaps, func(g Span) bool { return end >= g.From && end-width+1 < g.To })
+	return part.points(of.ID, w.rows[of.ID], all)
 }

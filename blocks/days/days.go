@@ -36,12 +36,12 @@ const version = 1
 // Manifest says what a day consists of. It is written last and never changed. A day that gets late samples is written
 // anew, with another manifest, and history that is imported has manifests of its own: see Needed.
 type Manifest struct {
-	Version int `json:"version"`
+	Version int `json:"version,omitzero"`
 	// From and To (Unix ms) bound the day, or the part of one: a sample at From belongs to it, one at To does not.
 	From int64 `json:"from"`
 	To   int64 `json:"to"`
 	// Sources are the blocks, as ingesters cut them, whose samples of this time are here. They are sorted.
-	Sources []ulid.ULID `json:"sources"`
+	Sources []ulid.ULID `json:"sources,omitzero"`
 	// ReplicaLabels, sorted, told HA twins apart. These are one series here, without the labels. None: all series are as
 	// they were sent.
 	ReplicaLabels []string `json:"replica_labels,omitempty"`
@@ -49,25 +49,32 @@ type Manifest struct {
 	// without them, as if twins had been merged. So the day serves both who wants to see these labels and who does not.
 	Unpaired []string `json:"unpaired,omitempty"`
 	// Labels are the names of all labels that a series has, sorted, without that of the metric's name.
-	Labels []string `json:"labels"`
-	// Window (ms) is that of a level: see package levels. 0: the samples themselves.
-	Window int64 `json:"window,omitempty"`
-	// Lacking are the metrics of which a level has nothing, as they have native histograms. Unlimited are those of which
-	// so many readings are impossible that the limits must be wrong: none was left out. Both are sorted.
-	Lacking   []string `json:"lacking,omitempty"`
-	Unlimited []string `json:"unlimited,omitempty"`
+	Labels []string `json:"labels,omitzero"`
 	// Expired is what was left out since retention rules no longer keep it. A series is hidden if any of these hides it.
 	Expired []Filter `json:"expired,omitempty"`
-	// Impossible is how many readings of a metric a level has left out.
+
+	// Window (ms) is that of a level: see package levels. 0: the samples themselves.
+	Window int64 `json:"window,omitempty"`
+	// Forms are those of the metrics of a level. A day of a month has those in which it differs from the month.
+	Forms map[string]Form `json:"forms,omitempty"`
+	// Limits say which readings a level leaves out, and Impossible how many these were, by metric. Of the Unlimited
+	// metrics, which are sorted, they were so many that the limits must be wrong: these readings are kept.
+	Limits     levels.Table     `json:"limits,omitempty"`
 	Impossible map[string]int64 `json:"impossible,omitempty"`
+	Unlimited  []string         `json:"unlimited,omitempty"`
+	// Days are those of a month, without files: see EachDay. Revision is 1 for a month that is made of single days, and
+	// grows each time that it is written anew.
+	Days     []*Manifest `json:"days,omitempty"`
+	Revision int         `json:"revision,omitempty"`
 
-	Series  int      `json:"series"`  // label sets without the name of the metric
-	Samples int64    `json:"samples"` // also of a level: those that it stands for
-	Table   Object   `json:"table"`   // of label sets
-	Data    []Object `json:"data"`
+	Series  int      `json:"series,omitzero"`  // label sets without the name of the metric
+	Samples int64    `json:"samples,omitzero"` // also of a level: those that it stands for
+	Table   Object   `json:"table,omitzero"`   // of label sets
+	Data    []Object `json:"data,omitzero"`
 
-	object string // its name in the bucket
-	damage error  // why it cannot be read: then all but its time is unknown
+	object string    // its name in the bucket
+	month  *Manifest // whose files the day has, or nil
+	damage error     // why it cannot be read: then all but its time is unknown
 	// deletions are those of its time that came since it was written, or so shortly before that it does not know them.
 	deletions []*Deletion
 }
@@ -75,50 +82,24 @@ type Manifest struct {
 // Name returns the manifest's name in the bucket.
 func (m *Manifest) Name() string { return m.object }
 
-// Knows tells whether a level has windows of a metric, if there are samples of it. Without a name it is any metric.
-func (m *Manifest) Knows(metric string) bool {
-	_, lacks := slices.BinarySearch(m.Lacking, metric)
-	return !lacks && (metric != "" || len(m.Lacking) == 0)
-}
-
-// Counts tells whether a level knows how many samples of a metric have which value, if there are samples of it.
-func (m *Manifest) Counts(metric string) bool {
-	has := false
-	for _, o := range m.Data {
-		_, in := slices.BinarySearch(o.Metrics, metric)
-		if in && o.Rows == valueRows {
-			return true
-		}
-		has = has || in
-	}
-	return !has && metric != ""
-}
-
-// Limits are those of a metric for this level.
-func (m *Manifest) Limits(metric string) levels.Limits {
-	limits := levels.LimitsOf(metric)
-	if _, wrong := slices.BinarySearch(m.Unlimited, metric); wrong {
-		return limits.Wide()
-	}
-	return limits
-}
-
 // Object is a Parquet file beside the manifests. Its name begins with a hash of its bytes: see writer.name.
 type Object struct {
 	Name        string `json:"name"` // below the tenant's folder
 	Bytes       int64  `json:"bytes"`
-	MetadataSum uint32 `json:"metadata_crc32c"` // columns.MetadataSum
+	MetadataSum uint32 `json:"metadata_crc32c"`        // columns.MetadataSum
+	Footer      int64  `json:"footer_bytes,omitempty"` // columns.File.Footer, which comes with one request then
 	// Metrics are those of a file of samples, sorted. A metric may stand in several: see columns.Kind.
 	Metrics []string `json:"metrics,omitempty"`
-	// Rows says what a level's file has: windows, the samples at their edges, or the values in them.
+	// Rows says what a level's file has: windows, the samples at their edges, the values of days, or histograms.
 	Rows string `json:"rows,omitempty"`
 }
 
 // What Object.Rows may be.
 const (
-	windowRows = "windows"
-	edgeRows   = "edges"
-	valueRows  = "values"
+	windowRows    = "windows"
+	edgeRows      = "edges"
+	valueRows     = "values"
+	histogramRows = "histograms"
 )
 
 // Check tells whether r has the metadata that were written. They say which rows are whose: one wrong bit would give
@@ -157,7 +138,7 @@ const (
 
 // folder is that of the day's files below the tenant's.
 func (m *Manifest) folder() string {
-	from := time.UnixMilli(m.From).UTC()
+	from := time.UnixMilli(m.Stored().From).UTC()
 	if from.Equal(from.Truncate(24 * time.Hour)) {
 		return from.Format(time.DateOnly)
 	}
@@ -230,6 +211,9 @@ func (m *Manifest) Publish(ctx context.Context, bkt objstore.Bucket, tenant stri
 	if l, ok := levels.Of(m.Window); ok {
 		folder, name = summaries, name+"-"+l.Name
 	}
+	if len(m.Days) > 0 {
+		name += monthMark
+	}
 	m.object = path.Join(FolderOf(tenant), folder, name+ending(document))
 	if err := bkt.Upload(ctx, m.object, bytes.NewReader(document)); err != nil {
 		return fmt.Errorf("upload %s: %w", m.object, err)
@@ -256,7 +240,7 @@ func List(
 	return listAround(ctx, bkt, tenant, manifests, known, Span{math.MinInt64, math.MaxInt64})
 }
 
-// ListLevels is List for the manifests of levels.
+// ListLevels is List for the manifests of levels. Of a month it returns each day.
 func ListLevels(
 	ctx context.Context, bkt objstore.BucketReader, tenant string, known []*Manifest,
 ) (all []*Manifest, err error) {
@@ -292,7 +276,7 @@ func list(
 ) ([]*Manifest, error) {
 	byName := make(map[string]*Manifest, len(known))
 	for _, m := range known {
-		byName[m.object] = m
+		byName[m.object] = m.Stored()
 	}
 	var names []string
 	err := bkt.Iter(ctx, folder+"/", func(name string) error {
@@ -327,9 +311,14 @@ func list(
 		})
 	}
 	err = group.Wait()
-	all = slices.DeleteFunc(all, func(m *Manifest) bool { return m == nil })
-	slices.SortFunc(all, byBegin)
-	return all, cmp.Or(err, errors.Join(corrupt...))
+	var each []*Manifest
+	for _, m := range all {
+		if m != nil {
+			each = append(each, m.EachDay()...)
+		}
+	}
+	slices.SortFunc(each, byBegin)
+	return each, cmp.Or(err, errors.Join(corrupt...))
 }
 
 func read(ctx context.Context, bkt objstore.BucketReader, name string) (*Manifest, error) {
@@ -368,6 +357,12 @@ func damaged(name string, damage error) *Manifest {
 	m := &Manifest{From: begin.From, To: begin.To, object: name, damage: damage}
 	if path.Base(path.Dir(name)) == summaries {
 		m.Window = -1 // which level it is stands in it
+	}
+	if strings.Contains(path.Base(name), monthMark) {
+		m.To = MonthOf(m.From).To
+		for from, day := m.From, begin.To-begin.From; from < m.To; from += day {
+			m.Days = append(m.Days, &Manifest{From: from, To: from + day})
+		}
 	}
 	return m
 }

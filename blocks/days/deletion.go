@@ -16,6 +16,8 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/blocks/columns"
+	"github.com/varvedb/varve/blocks/levels"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -219,21 +221,31 @@ func hidesAll(gaps []Span, of Span) bool {
 	return slices.ContainsFunc(gaps, func(g Span) bool { return g.From <= of.From && g.To >= of.To })
 }
 
-// drop drops rows of columns, from one on.
-func drop(from int, gone func(row int) bool, columns ...*[]int64) {
-	n, all := from, len(*columns[0])
-	for i := from; i < all; i++ {
-		if gone(i) {
-			continue
-		}
-		for _, c := range columns {
-			(*c)[n] = (*c)[i]
-		}
-		n++
+// dropErased drops the rows of a series, from one on, that stand for any time which is deleted: nothing can be taken out
+// of a window. The first column has their times. Empty columns stay as they are.
+func (s *Source) dropErased(row uint32, from int, numbers [][]int64) {
+	gaps := s.gaps(row)
+	if len(gaps) == 0 {
+		return
 	}
-	for _, c := range columns {
-		*c = (*c)[:n]
+	times := slices.Clone(numbers[0])
+	for c, column := range numbers {
+		kept := column[:min(from, len(column))]
+		for i := from; i < len(column); i++ {
+			if !slices.ContainsFunc(gaps, s.spanOf(times[i]).overlaps) {
+				kept = append(kept, column[i])
+			}
+		}
+		numbers[c] = kept
 	}
+}
+
+// spanOf returns the time for which a row stands.
+func (s *Source) spanOf(t int64) Span {
+	if s.Rows != columns.Samples && t != levels.End(t) {
+		return Span{levels.End(t), t}
+	}
+	return Span{t - s.width() + 1, t + 1}
 }
 
 // Outside returns the samples of an iterator that are in no gap.
@@ -262,6 +274,7 @@ func (o outside) pass(kind chunkenc.ValueType) chunkenc.ValueType {
 
 // Untouched returns those of some times of which no deletion hides samples of series that match and are still in columns.
 func (f *Finished) Untouched(times []Span, matchers []*labels.Matcher) []Span {
+	times = slices.Clone(times)
 	for _, all := range append(slices.Clone(f.Levels), f.Samples) {
 		for _, m := range all {
 			if len(m.deletions) > 0 && len(m.Erased(matchers)) > 0 {
@@ -278,7 +291,7 @@ func (r *Reader) Hides(ctx context.Context, tenant string, m *Manifest, d *Delet
 	if m.damage != nil {
 		return true, nil
 	}
-	all := Wholes([]*Manifest{m.Unmarked()})
-	_, found, err := r.Find(ctx, tenant, d.Series, all, d.From, min(d.To, latest), false)
-	return len(found) > 0, err
+	found := false
+	err := r.eachSource(ctx, tenant, m.Unmarked(), d.Series, d.From, min(d.To, latest), func(*Source) { found = true })
+	return found, err
 }

@@ -116,9 +116,7 @@ func (m *Manifest) Without(filters ...Filter) *Manifest {
 }
 
 // hides tells whether no series of a metric is shown.
-func (m *Manifest) hides(metric string) bool {
-	return slices.ContainsFunc(m.hidden(named(metric)), Filter.all)
-}
+func (m *Manifest) hides(metric string) bool { return !m.Shows(named(metric)) }
 
 // hidden returns what is left of the filters for series that match.
 func (m *Manifest) hidden(matchers []*labels.Matcher) (left []Filter) {
@@ -144,28 +142,22 @@ func (m *Manifest) Has(f Filter) bool {
 	return false
 }
 
-// Serves tells whether a level shows all series of a metric that the samples of the same time show, which may be nil.
-func (m *Manifest) Serves(metric string, samples *Manifest) bool {
-	if len(m.Expired) == 0 {
-		return true
-	}
-	var matchers []*labels.Matcher
-	if metric != "" {
-		matchers = named(metric)
-	}
-	hidden := m.hidden(matchers)
-	switch {
-	case slices.ContainsFunc(hidden, Filter.all):
-		return false
-	case len(hidden) == 0 || samples == nil:
-		return true
-	}
-	return slices.EqualFunc(hidden, samples.hidden(matchers), Filter.equal)
+// Covers tells whether it is sure that the manifest shows all series that match, and that another one shows.
+func (m *Manifest) Covers(o *Manifest, matchers []*labels.Matcher) bool {
+	theirs := o.hidden(matchers)
+	return !slices.ContainsFunc(m.hidden(matchers), func(f Filter) bool { return !slices.ContainsFunc(theirs, f.within) })
 }
 
-// Shows tells whether any series of a metric may be shown.
-func (m *Manifest) Shows(metric string) bool {
-	return len(m.Expired) == 0 || metric == "" || !m.hides(metric)
+// within tells whether it is sure that another filter hides all that this one hides.
+func (f Filter) within(o Filter) bool {
+	return o.all() || len(f) <= len(o) && slices.EqualFunc(f, o[:len(f)], func(a, b Clause) bool {
+		return (!a.Hidden || b.Hidden) && a.Series.String() == b.Series.String()
+	})
+}
+
+// Shows tells whether any series that matches may be shown.
+func (m *Manifest) Shows(matchers []*labels.Matcher) bool {
+	return !slices.ContainsFunc(m.hidden(matchers), Filter.all)
 }
 
 // Notes tells of the latest of some manifests, which are sorted by time, that hides series that match.
@@ -206,14 +198,36 @@ func (t *Table) shown(ctx context.Context, rows []bool, metric string) ([]bool, 
 	return rows, nil
 }
 
-// used returns which rows of the table have something that is shown.
-func (t *Table) used(ctx context.Context) ([]bool, error) {
+// used returns which rows of the table have something of a time that matches, and is shown.
+func (t *Table) used(ctx context.Context, matchers []*labels.Matcher, mint, maxt int64) ([]bool, error) {
 	used := make([]bool, len(t.IDs))
-	_, found, err := t.r.Find(ctx, t.tenant, nil, Wholes([]*Manifest{t.day}), t.day.From, t.day.To, false)
-	for _, s := range found {
-		used[s.Row] = true
+	return used, t.r.eachSource(ctx, t.tenant, t.day, matchers, mint, maxt, func(from *Source) {
+		for _, s := range from.Found {
+			used[s.Row] = true
+		}
+	})
+}
+
+// eachSource calls f with what a manifest has of the series that match, file by file: the series of all metrics of a
+// month would not fit into memory.
+func (r *Reader) eachSource(
+	ctx context.Context, tenant string, m *Manifest, matchers []*labels.Matcher, mint, maxt int64, f func(*Source),
+) error {
+	if m.damage != nil {
+		return r.failed(ctx, tenant, m, m.object, m.damage)
 	}
-	return used, err
+	for i := range m.Data {
+		one := *m
+		one.Data = m.Data[i : i+1]
+		sources, err := r.Sources(ctx, tenant, matchers, Wholes([]*Manifest{&one}), mint, maxt, false)
+		if err != nil {
+			return err
+		}
+		for _, s := range sources {
+			f(s)
+		}
+	}
+	return nil
 }
 
 // Freed returns how many bytes of a manifest's files a filter hides, roughly.
@@ -236,12 +250,13 @@ func (r *Reader) Freed(ctx context.Context, tenant string, m *Manifest, f Filter
 		}
 	}
 	for sign, of := range map[int64]*Manifest{1: &before, -1: seen} {
-		sources, found, err := r.Find(ctx, tenant, nil, Wholes([]*Manifest{of}), math.MinInt64, latest, false)
+		err := r.eachSource(ctx, tenant, of, nil, math.MinInt64, latest, func(from *Source) {
+			for _, s := range from.Found {
+				bytes += sign * from.Size(s.First, int64(s.N))
+			}
+		})
 		if err != nil {
 			return 0, err
-		}
-		for _, s := range found {
-			bytes += sign * sources[s.Source].Size(s.First, int64(s.N))
 		}
 	}
 	return bytes, nil

@@ -13,12 +13,12 @@ import (
 )
 
 // WriteLevel writes the windows of a day into dir, and returns their manifest. It has the same sources as the day, and
-// HA twins are what they are there.
-func WriteLevel(ctx context.Context, dir string, d Day, l levels.Level) (*Manifest, error) {
+// HA twins are what they are there. Readings beyond the limits are left out.
+func WriteLevel(ctx context.Context, dir string, d Day, l levels.Level, limits levels.Table) (*Manifest, error) {
 	q := d.Reader.Querier(d.Tenant, []*Manifest{d.Manifest}, d.From, d.To-1)
 	m, err := writeLevel(ctx, dir, &dayToSum{Day: d, q: q}, &Manifest{
-		Version: version, From: d.From, To: d.To, Window: l.Width, Sources: d.Sources, Labels: d.Labels, Series: d.Series,
-		ReplicaLabels: d.ReplicaLabels, Unpaired: d.Unpaired, Impossible: map[string]int64{},
+		From: d.From, To: d.To, Window: l.Width, Sources: d.Sources, Labels: d.Labels, Series: d.Series,
+		ReplicaLabels: d.ReplicaLabels, Unpaired: d.Unpaired, Limits: limits,
 	})
 	return m, errors.Join(err, q.Close())
 }
@@ -31,17 +31,23 @@ type toSum interface {
 	// each calls f for the series of a metric, by ID. f must not keep the samples. It returns false if there are native
 	// histograms.
 	each(ctx context.Context, metric string, f func(id columns.ID, row uint32, s *levels.Samples) error) (bool, error)
+	// eachHistogram is each for a metric with native histograms.
+	eachHistogram(ctx context.Context, metric string, f func(id columns.ID, row uint32, all []levels.Point) error) error
 }
 
 // writeLevel writes the level that the manifest describes, and completes the manifest.
 func writeLevel(ctx context.Context, dir string, of toSum, m *Manifest) (_ *Manifest, err error) {
 	level, _ := levels.Of(m.Window)
+	if !level.Counts(m.From, m.To) {
+		level.Values = 0
+	}
+	m.Version, m.Forms, m.Impossible = version, map[string]Form{}, map[string]int64{}
 	w := &levelWriter{
-		writer: writer{in: Input{LargeFile: largeFile}, dir: dir, files: map[columns.Kind]*file{}, m: m},
-		of:     of, level: level, build: levels.Builder{Level: level},
+		writer: newWriter(dir, m, Input{LargeFile: largeFile}), of: of, level: level,
+		build: levels.Builder{Level: level, From: m.From, To: m.To},
 	}
 	defer func() { err = errors.Join(err, w.close()) }()
-	if err := of.table(ctx, &w.writer); err != nil {
+	if err := of.table(ctx, w.writer); err != nil {
 		return nil, fmt.Errorf("write the table of label sets: %w", err)
 	}
 	return m, w.writeAll(ctx, of.metrics(), w.metric)
@@ -99,8 +105,28 @@ func (d *dayToSum) each(
 	return true, ctx.Err()
 }
 
+func (d *dayToSum) eachHistogram(
+	ctx context.Context, metric string, f func(id columns.ID, row uint32, all []levels.Point) error,
+) error {
+	selected, err := d.q.ofMetric(ctx, metric)
+	if err != nil {
+		return err
+	}
+	var points []levels.Point
+	for _, s := range selected.all {
+		points, err = levels.Points(points[:0], (&chunk{selected, s.parts}).Iterator(nil), d.From, d.To-1)
+		if err == nil {
+			err = f(s.parts[0].ID, s.parts[0].Row, points)
+		}
+		if err = errors.Join(err, ctx.Err()); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 type levelWriter struct {
-	writer
+	*writer
 	of    toSum
 	level levels.Level
 	build levels.Builder
@@ -110,7 +136,7 @@ type levelWriter struct {
 // metric writes the windows of a metric.
 func (w *levelWriter) metric(ctx context.Context, metric string) error {
 	var shape levels.Shape
-	limits := levels.LimitsOf(metric)
+	limits := w.m.Limits.Of(metric)
 	floats, err := w.of.each(ctx, metric, func(_ columns.ID, _ uint32, s *levels.Samples) error {
 		shape.Add(s, limits)
 		return nil
@@ -119,23 +145,56 @@ func (w *levelWriter) metric(ctx context.Context, metric string) error {
 		return err
 	}
 	if !floats {
-		w.m.Lacking = append(w.m.Lacking, metric)
-		return nil
+		return w.histograms(ctx, metric)
 	}
 	if shape.LimitsAreWrong() {
 		w.m.Unlimited = append(w.m.Unlimited, metric)
 		limits = limits.Wide()
 	}
 	w.build.Values = w.level.Values
-	if shape.IsCounter() {
-		w.build.Values = 0
+	if w.level.Values > 0 && shape.IsCounter() {
+		w.build.Values, w.m.Forms[metric] = 0, Counter
 	}
 	w.gauge = shape.IsGauge()
-	part := parts{w: &w.writer, metric: metric}
+	part := parts{w: w.writer, metric: metric}
 	_, err = w.of.each(ctx, metric, func(id columns.ID, row uint32, s *levels.Samples) error {
+		shape.Conform(s)
 		return w.series(&part, id, row, s, limits)
 	})
 	return errors.Join(err, part.end())
+}
+
+// histograms writes what the level keeps of a metric with native histograms.
+func (w *levelWriter) histograms(ctx context.Context, metric string) error {
+	w.m.Forms[metric] = Histograms
+	part := parts{w: w.writer, metric: metric}
+	err := w.of.eachHistogram(ctx, metric, func(id columns.ID, row uint32, all []levels.Point) error {
+		kept, err := w.level.Thin(all)
+		if err != nil {
+			return err
+		}
+		return part.points(id, row, kept)
+	})
+	return errors.Join(err, part.end())
+}
+
+// points appends a row with histograms of a series, if there are any.
+func (p *parts) points(id columns.ID, row uint32, all []levels.Point) error {
+	if len(all) == 0 {
+		return nil
+	}
+	for _, point := range all {
+		p.w.m.Samples += int64(1 + point.Skipped)
+	}
+	b, err := levels.EncodePoints(all)
+	if err != nil {
+		return err
+	}
+	to, err := p.file(columns.Kind{Scale: columns.Chunks})
+	if err != nil {
+		return err
+	}
+	return to.w.WriteChunk(id, row, all[0].T, all[len(all)-1].T, b)
 }
 
 // series writes the windows of a series.
@@ -152,11 +211,15 @@ func (w *levelWriter) series(part *parts, id columns.ID, row uint32, s *levels.S
 			w.m.Impossible[part.metric] += n
 		}
 	}
+	if b.Counted.Rounded {
+		w.m.Forms[part.metric] = Rounded
+	}
 	windows := columns.Kind{Scale: s.Scale, Rows: columns.Windows, Rising: !w.gauge && b.Windows.Rising()}
 	return errors.Join(
 		part.rows(windows, id, row, b.Windows.Rows(windows.Columns())...),
 		part.rows(columns.Kind{Scale: s.Scale}, id, row, b.Edges.Times, b.Edges.Values),
-		part.rows(columns.Kind{Scale: s.Scale, Rows: columns.Values}, id, row, b.Counted.Ends, b.Counted.Values, b.Counted.Counts),
+		part.rows(columns.Kind{Scale: s.Scale, Rows: columns.Values}, id, row,
+			b.Counted.Ends, b.Counted.Values, b.Counted.Counts, b.Counted.Intervals),
 	)
 }
 
@@ -180,9 +243,9 @@ func (s *selection) samplesOf(parts []Stretch, to *levels.Samples) (err error) {
 		if to.Times, to.Values, err = s.cursor(p.Source).Samples(p, s.mint, s.maxt, to.Times, to.Values); err != nil {
 			return err
 		}
-		if gaps := s.sources[p.Source].gaps(p.Row); len(gaps) > 0 {
-			drop(begin, func(i int) bool { return in(gaps, to.Times[i]) }, &to.Times, &to.Values)
-		}
+		both := [][]int64{to.Times, to.Values}
+		s.sources[p.Source].dropErased(p.Row, begin, both)
+		to.Times, to.Values = both[0], both[1]
 		to.Join(begin, s.sources[p.Source].Scale)
 	}
 	return nil

@@ -71,7 +71,7 @@ func BenchmarkWriteLevel(b *testing.B) {
 				var of *Manifest
 				for b.Loop() {
 					var err error
-					if of, err = WriteLevel(b.Context(), dir, Day{m, reader(dir), "t"}, l); err != nil {
+					if of, err = WriteLevel(b.Context(), dir, Day{m, reader(dir), "t"}, l, levels.DefaultTable()); err != nil {
 						b.Fatal(err)
 					}
 				}

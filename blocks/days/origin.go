@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"math"
 	"os"
 	"path"
 	"path/filepath"
@@ -163,8 +164,8 @@ func (d *dayOrigin) each(ctx context.Context, from, to int64, f func(uint64, lab
 		return err
 	}
 	var used []bool // nil: all
-	if len(d.Expired)+len(d.deletions) > 0 {
-		if used, err = t.used(ctx); err != nil {
+	if len(d.Expired)+len(d.deletions) > 0 || d.InMonth() {
+		if used, err = t.used(ctx, nil, math.MinInt64, latest); err != nil {
 			return err
 		}
 	}

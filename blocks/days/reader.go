@@ -155,6 +155,13 @@ type Table struct {
 	object string
 }
 
+// Up to these sizes a file comes as a whole: one request takes less time than one for the footer, and then one for each
+// column. Who reads a month needs its IDs in any case, which are a large part of its table.
+const (
+	smallFile         = 1 << 20
+	smallTableOfMonth = 32 << 20
+)
+
 func (r *Reader) table(ctx context.Context, tenant string, m *Manifest) (*Table, error) {
 	if m.damage != nil {
 		return nil, r.failed(ctx, tenant, m, m.object, m.damage)
@@ -163,6 +170,11 @@ func (r *Reader) table(ctx context.Context, tenant string, m *Manifest) (*Table,
 	var err error
 	t.Table, err = keep(ctx, r, t.object, func() (read *columns.Table, bytes int64, err error) {
 		err = r.twice(t.object, m.Table.Bytes, func() (err error) {
+			if m.Table.Bytes <= smallFile || m.InMonth() && m.Table.Bytes <= smallTableOfMonth {
+				if err := r.objects.Load(ctx, t.object, m.Table.Bytes, 0, m.Table.Bytes); err != nil {
+					return err
+				}
+			}
 			at := r.objects.At(ctx, t.object, m.Table.Bytes)
 			if err = m.Table.Check(at); err == nil {
 				read, err = columns.OpenTable(at, m.Table.Bytes)
@@ -309,8 +321,10 @@ type Source struct {
 	Metric string
 	Table  *Table
 	Bytes  int64
-	// Convert, if it is set, changes values that were read in a scale, by column, and returns their scale then.
-	Convert func(of [][]int64, scale int) int
+	// Found is what it has of the series that were looked up, by ID.
+	Found []Stretch
+	// Factor, if it is set, returns by what the values of a series are multiplied. It gets some of them.
+	Factor func(values []int64) float64
 
 	piece  Piece
 	erased []erasure
@@ -418,30 +432,54 @@ func (c *Cursor) Windows(of Stretch, mint, maxt int64, to *levels.Windows) (err 
 			}
 		}
 	}
-	var amounts [][]int64
-	for _, column := range c.of.piece.Columns {
-		if c.of.Convert != nil && column.Amount() {
-			amounts = append(amounts, to.Of[column][begin:])
+	c.of.dropErased(of.Row, begin, to.Of[:])
+	scale := c.of.Scale
+	if c.of.Factor != nil {
+		var amounts [][]int64
+		for _, column := range c.of.piece.Columns {
+			if column.Amount() {
+				amounts = append(amounts, to.Of[column][begin:])
+			}
 		}
+		scale = levels.Convert(amounts, scale, c.of.Factor(to.Of[columns.Max][begin:]))
 	}
-	to.Join(begin, c.of.ScaleOf(amounts...), c.of.piece.Columns)
+	to.Join(begin, scale, c.of.piece.Columns)
 	return nil
 }
 
-// Counted appends how many samples of a stretch have which value.
+// Counted reads how many samples of a stretch have which value.
 func (c *Cursor) Counted(of Stretch, mint, maxt int64, to *levels.Values) (err error) {
-	begin := to.Len()
-	if to.Ends, err = c.timesOf(of, mint, maxt, to.Ends); err != nil {
+	all := [][]int64{to.Ends[:0], to.Values[:0], to.Counts[:0], to.Intervals[:0]}
+	all[0], err = c.timesOf(of, mint, maxt, all[0])
+	for i, column := range []columns.Column{columns.Value, columns.Count, columns.Interval} {
+		if err == nil {
+			all[i+1], err = c.Read(column, all[i+1], c.first, c.n)
+		}
+	}
+	if err != nil {
 		return err
 	}
-	if to.Values, err = c.Read(columns.Value, to.Values, c.first, c.n); err != nil {
-		return err
-	}
-	if to.Counts, err = c.Read(columns.Count, to.Counts, c.first, c.n); err != nil {
-		return err
-	}
-	to.Join(begin, c.of.ScaleOf(to.Values[begin:]))
+	c.of.dropErased(of.Row, 0, all)
+	*to = levels.Values{Ends: all[0], Values: all[1], Counts: all[2], Intervals: all[3], Scale: c.of.ScaleOf(all[1])}
 	return nil
+}
+
+// Histograms appends what a level has of a stretch of native histograms, in the time of its piece.
+func (c *Cursor) Histograms(of Stretch, to []levels.Point) ([]levels.Point, error) {
+	s, begin := c.of, len(to)
+	err := s.r.twice(s.object, s.Bytes, func() error {
+		to = to[:begin]
+		return s.EachChunk(s.at, of.First, int64(of.N), func(b []byte) (err error) {
+			to, err = levels.DecodePoints(to, b)
+			return err
+		})
+	})
+	gaps := s.gaps(of.Row)
+	kept := slices.DeleteFunc(to[begin:], func(p levels.Point) bool {
+		return p.T < s.piece.Span.From || p.T >= s.piece.Span.To ||
+			slices.ContainsFunc(gaps, s.spanOf(levels.EndOf(p.T, s.width())).overlaps)
+	})
+	return to[:begin+len(kept)], s.failed(c.ctx, err)
 }
 
 // Values appends the values of a stretch, as Samples does.
@@ -475,10 +513,9 @@ func (c *Cursor) Starts() (_ []int64, err error) {
 type Piece struct {
 	Span
 	*Manifest
-	// Of a level, these columns of windows are read, which are sorted, and the samples at their edges, or how many samples
-	// have which value, if these are true.
-	Columns       []columns.Column
-	Edges, Values bool
+	// Of a level, these columns of windows are read, which are sorted, and the rows for which the others are true.
+	Columns                   []columns.Column
+	Edges, Values, Histograms bool
 	// Coarse tells that ranges begin or end within windows, and that there is nothing finer.
 	Coarse bool
 
@@ -502,6 +539,8 @@ func (p *Piece) wants(o Object) bool {
 		return p.Edges || p.whole
 	case valueRows:
 		return p.Values || p.whole
+	case histogramRows:
+		return p.Histograms || p.whole
 	}
 	return true
 }
@@ -520,52 +559,50 @@ type Stretch struct {
 // mostAtOnce is how many days are looked up at one time.
 const mostAtOnce = 16
 
-// Find looks up what pieces have between mint and maxt (Unix ms) of the series that match. With load, the samples are
+// Sources looks up what pieces have between mint and maxt (Unix ms) of the series that match. With load, the samples are
 // brought near.
-func (r *Reader) Find(
+func (r *Reader) Sources(
 	ctx context.Context, tenant string, matchers []*labels.Matcher, all []Piece, mint, maxt int64, load bool,
-) (sources []*Source, found []Stretch, err error) {
-	type dayFound struct {
-		sources   []*Source
-		stretches [][]Stretch
-	}
-	of := make([]dayFound, len(all))
+) ([]*Source, error) {
+	of := make([][]*Source, len(all))
 	group, groupCtx := errgroup.WithContext(ctx)
 	group.SetLimit(mostAtOnce)
 	for i, p := range all {
 		if p.Span.From > maxt || p.Span.To <= mint {
 			continue
 		}
-		group.Go(func() error {
-			var err error
-			of[i].sources, of[i].stretches, err = r.findDay(groupCtx, tenant, matchers, p, mint, maxt, load)
+		group.Go(func() (err error) {
+			of[i], err = r.findDay(groupCtx, tenant, matchers, p, mint, maxt, load)
 			return err
 		})
 	}
 	if err := group.Wait(); err != nil {
-		return nil, nil, err
+		return nil, err
 	}
-	n := 0
-	for _, day := range of {
-		for _, stretches := range day.stretches {
-			n += len(stretches)
+	sources := slices.Concat(of...)
+	for i, s := range sources {
+		if i > 0 && s.object == sources[i-1].object {
+			s.at = sources[i-1].at
+		} else {
+			s.at = r.objects.At(ctx, s.object, s.Bytes)
+		}
+		for k := range s.Found {
+			s.Found[k].Source = int32(i)
 		}
 	}
-	found = make([]Stretch, 0, n)
-	for _, day := range of {
-		for i, s := range day.sources {
-			if i > 0 && s.object == day.sources[i-1].object {
-				s.at = day.sources[i-1].at
-			} else {
-				s.at = r.objects.At(ctx, s.object, s.Bytes)
-			}
-			for k := range day.stretches[i] {
-				day.stretches[i][k].Source = int32(len(sources))
-			}
-			sources, found = append(sources, s), append(found, day.stretches[i]...)
-		}
+	return sources, nil
+}
+
+// Find is Sources, with what all have found in one list instead of their own.
+func (r *Reader) Find(
+	ctx context.Context, tenant string, matchers []*labels.Matcher, all []Piece, mint, maxt int64, load bool,
+) ([]*Source, []Stretch, error) {
+	sources, err := r.Sources(ctx, tenant, matchers, all, mint, maxt, load)
+	lists := make([][]Stretch, len(sources))
+	for i, s := range sources {
+		lists[i], s.Found = s.Found, nil
 	}
-	return sources, found, nil
+	return sources, slices.Concat(lists...), err
 }
 
 // metricsOf returns those of a file that match.
@@ -589,12 +626,12 @@ func metricsOf(o Object, matchers []*labels.Matcher) []string {
 
 func (r *Reader) findDay(
 	ctx context.Context, tenant string, matchers []*labels.Matcher, p Piece, mint, maxt int64, load bool,
-) (sources []*Source, found [][]Stretch, err error) {
+) (sources []*Source, err error) {
 	m := p.Manifest
 	var t *Table
 	var rows []bool
 	if m.damage != nil {
-		return nil, nil, r.failed(ctx, tenant, m, m.object, m.damage)
+		return nil, r.failed(ctx, tenant, m, m.object, m.damage)
 	}
 	for _, o := range m.Data {
 		names := metricsOf(o, matchers)
@@ -606,53 +643,73 @@ func (r *Reader) findDay(
 				rows, err = t.matching(ctx, matchers)
 			}
 			if err != nil {
-				return nil, nil, err
+				return nil, err
 			}
 		}
 		object := path.Join(FolderOf(tenant), o.Name)
-		file, err := keep(ctx, r, object, func() (f *columns.File, bytes int64, err error) {
-			err = r.twice(object, o.Bytes, func() (err error) {
-				at := r.objects.At(ctx, object, o.Bytes)
-				if err = o.Check(at); err == nil {
-					f, err = columns.Open(at, o.Bytes)
-				}
-				return err
-			})
-			if err != nil {
-				return nil, 0, err
-			}
-			return f, f.Memory(), nil
-		})
+		file, err := r.file(ctx, object, o)
 		for i := 0; i < len(names) && err == nil; i++ {
 			s := &Source{File: file, Metric: names[i], Table: t, Bytes: o.Bytes, piece: p, day: m, object: object, r: r}
 			var shown []bool
-			var stretches []Stretch
 			if shown, err = t.shown(ctx, rows, names[i]); err == nil {
 				s.erased, err = t.erased(ctx, names[i])
 			}
 			if err != nil {
-				return nil, nil, err
+				return nil, err
 			}
-			if stretches, err = s.find(ctx, shown, mint, maxt, load); len(stretches) > 0 {
-				sources, found = append(sources, s), append(found, stretches)
+			if s.Found, err = s.find(ctx, shown, mint, maxt, load); len(s.Found) > 0 {
+				sources = append(sources, s)
 			}
 		}
 		if err != nil {
-			return nil, nil, r.failed(ctx, tenant, m, object, err)
+			return nil, r.failed(ctx, tenant, m, object, err)
 		}
 	}
-	return sources, found, nil
+	return sources, nil
 }
 
-// Unlimited tells whether a level has readings of its metric that are impossible: see Manifest.
-func (s *Source) Unlimited() bool { return slices.Contains(s.day.Unlimited, s.Metric) }
+// file opens a file of samples, or of a level.
+func (r *Reader) file(ctx context.Context, object string, o Object) (*columns.File, error) {
+	from := o.Bytes - o.Footer
+	if o.Bytes <= smallFile && o.Rows != "" {
+		from = 0
+	}
+	return keep(ctx, r, object, func() (f *columns.File, bytes int64, err error) {
+		err = r.twice(object, o.Bytes, func() (err error) {
+			at := r.objects.At(ctx, object, o.Bytes)
+			if err = r.objects.Load(ctx, object, o.Bytes, from, o.Bytes); err == nil {
+				err = o.Check(at)
+			}
+			if err == nil {
+				f, err = columns.Open(at, o.Bytes)
+			}
+			return err
+		})
+		if err != nil {
+			return nil, 0, err
+		}
+		return f, f.Memory(), nil
+	})
+}
 
-// ScaleOf returns the scale of values that were read, by column, after it has converted them if need be.
-func (s *Source) ScaleOf(values ...[]int64) int {
-	if s.Convert == nil {
+// ScaleOf returns the scale of values that were read, after it has multiplied them by the source's factor.
+func (s *Source) ScaleOf(values []int64) int {
+	if s.Factor == nil {
 		return s.Scale
 	}
-	return s.Convert(values, s.Scale)
+	return levels.Convert([][]int64{values}, s.Scale, s.Factor(values))
+}
+
+// width returns for how many ms a row stands.
+func (s *Source) width() int64 {
+	switch {
+	case s.Rows == columns.Values:
+		level, _ := levels.Of(s.day.Window)
+		return level.Values
+	case s.Rows == columns.Windows || s.Scale == columns.Chunks:
+		return max(1, s.day.Window)
+	}
+	return 1
 }
 
 // Window returns the width (ms) of its windows, 0 if it has samples only.
@@ -679,7 +736,7 @@ func (s *Source) bounds(mint, maxt int64) (int64, int64) {
 	if s.Rows == columns.Samples {
 		return max(mint, from), min(maxt, to-1)
 	}
-	return max(mint, from), min(min(maxt, to)+24*time.Hour.Milliseconds(), to)
+	return max(mint, from+levels.Midnight), min(levels.EndOf(min(maxt, to), s.width())+levels.Midnight, to)
 }
 
 // find returns what the source has between mint and maxt of the rows of the table that match; nil means all rows.

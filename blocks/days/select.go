@@ -31,7 +31,8 @@ type Querier struct {
 	r          *Reader
 	tenant     string
 	days       []*Manifest
-	mint, maxt int64 // Unix ms
+	levels     []*Manifest // see WithLevels
+	mint, maxt int64       // Unix ms
 
 	mu   sync.Mutex // guards open
 	open []*selection
@@ -44,6 +45,21 @@ const latest = math.MaxInt64 - 1
 // same ones.
 func (r *Reader) Querier(tenant string, all []*Manifest, mint, maxt int64) *Querier {
 	return &Querier{r: r, tenant: tenant, days: all, mint: mint, maxt: min(maxt, latest)}
+}
+
+// WithLevels has the querier find series and labels in these levels, too, which are sorted by time. They are those of
+// days whose samples have expired: PromQL shows their series, so Grafana must be able to list them.
+func (q *Querier) WithLevels(all []*Manifest) *Querier {
+	q.levels = joinAll(around(all, q.mint, q.maxt+1))
+	return q
+}
+
+// labelled returns the manifests in which labels are looked up, sorted by time.
+func (q *Querier) labelled() []*Manifest {
+	if len(q.levels) == 0 {
+		return q.days
+	}
+	return slices.SortedFunc(slices.Values(slices.Concat(q.days, q.levels)), byBegin)
 }
 
 // Close implements storage.LabelQuerier.
@@ -91,7 +107,7 @@ func (q *Querier) LabelValues(
 ) ([]string, annotations.Annotations, error) {
 	found := map[string]struct{}{}
 	add := func(value string) { found[value] = struct{}{} }
-	_, notes, err := q.readable(ctx, func(of []*Manifest) error {
+	_, notes, err := readable(ctx, q.labelled(), func(of []*Manifest) error {
 		if name == labels.MetricName {
 			defer delete(found, "") // series without one
 			return q.metrics(ctx, of, matchers, add)
@@ -109,7 +125,7 @@ func (q *Querier) LabelNames(
 	ctx context.Context, hints *storage.LabelHints, matchers ...*labels.Matcher,
 ) ([]string, annotations.Annotations, error) {
 	found := map[string]struct{}{}
-	_, notes, err := q.readable(ctx, func(of []*Manifest) error {
+	_, notes, err := readable(ctx, q.labelled(), func(of []*Manifest) error {
 		return q.eachTable(ctx, of, matchers, func(t *Table, rows []bool) error {
 			found[labels.MetricName] = struct{}{}
 			for _, name := range t.Names() {
@@ -131,14 +147,14 @@ func (q *Querier) LabelNames(
 
 // readable calls read for all days. If that fails, and the request allows partial answers, read is called for each day
 // alone. Those that can be read are returned, with a warning for each other one.
-func (q *Querier) readable(
-	ctx context.Context, read func([]*Manifest) error,
+func readable(
+	ctx context.Context, all []*Manifest, read func([]*Manifest) error,
 ) (of []*Manifest, notes annotations.Annotations, err error) {
-	err = read(q.days)
+	err = read(all)
 	if err == nil || !series.PartialAllowed(ctx) || ctx.Err() != nil {
-		return q.days, nil, err
+		return all, nil, err
 	}
-	for _, m := range q.days {
+	for _, m := range all {
 		if err := read([]*Manifest{m}); err != nil {
 			notes.Add(fmt.Errorf("the answer lacks a day: %w", err))
 		} else {
@@ -196,12 +212,7 @@ func (q *Querier) eachTable(
 		}
 		var rows []bool
 		if slices.ContainsFunc(matchers, isName) || len(m.hidden(nil))+len(m.Erased(nil)) > 0 {
-			var parts []Stretch
-			_, parts, err = q.r.Find(ctx, q.tenant, matchers, Wholes([]*Manifest{m}), q.mint, q.maxt, false)
-			rows = make([]bool, len(t.IDs))
-			for _, p := range parts {
-				rows[p.Row] = true
-			}
+			rows, err = t.used(ctx, matchers, q.mint, q.maxt)
 		} else {
 			rows, err = t.matching(ctx, matchers)
 		}
@@ -311,13 +322,17 @@ func (q *Querier) sel(
 	return s, nil
 }
 
-// find looks up the parts of all series that match.
+// find looks up the parts of all series that match. Without load, only their labels will be read.
 func (s *selection) find(q *Querier, matchers []*labels.Matcher, load bool) (parts []Stretch, err error) {
 	find := func(of []*Manifest) (err error) {
 		s.sources, parts, err = q.r.Find(s.ctx, q.tenant, matchers, Wholes(of), s.mint, s.maxt, load)
 		return err
 	}
-	of, notes, err := q.readable(s.ctx, find)
+	all := q.days
+	if !load {
+		all = q.labelled()
+	}
+	of, notes, err := readable(s.ctx, all, find)
 	if err == nil && len(notes) > 0 {
 		s.notes.Merge(notes)
 		err = find(of)

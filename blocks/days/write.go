@@ -76,23 +76,31 @@ func Write(ctx context.Context, dir string, in Input) (m *Manifest, err error) {
 	in.Days = leaveOut(in.Days, m, len(in.ReplicaLabels) == 0)
 	slices.SortFunc(m.Sources, ulid.ULID.Compare)
 	m.Sources = slices.Compact(m.Sources)
-	without := slices.Sorted(slices.Values(slices.Concat(in.ReplicaLabels, in.Apart)))
-	w := &writer{
-		in: in, dir: dir, m: m, hasher: columns.Hasher{Without: without},
+	w := newWriter(dir, m, in)
+	defer func() { err = errors.Join(err, w.close()) }()
+	metrics, err := w.begin(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return m, w.writeAll(ctx, metrics, w.metric)
+}
+
+func newWriter(dir string, m *Manifest, in Input) *writer {
+	return &writer{
+		in: in, dir: dir, m: m, hasher: columns.Hasher{Without: union(in.ReplicaLabels, in.Apart)},
 		numbers: map[string]int32{}, rows: map[columns.ID]uint32{}, files: map[columns.Kind]*file{},
 	}
-	defer func() { err = errors.Join(err, w.close()) }()
+}
+
+// begin opens the input, and writes its table of label sets. It returns the names of all metrics, sorted.
+func (w *writer) begin(ctx context.Context) ([]string, error) {
 	if err := w.open(ctx); err != nil {
 		return nil, err
 	}
 	if err := w.table(ctx); err != nil {
 		return nil, fmt.Errorf("write the table of label sets: %w", err)
 	}
-	metrics, err := w.metrics(ctx)
-	if err != nil {
-		return nil, err
-	}
-	return m, w.writeAll(ctx, metrics, w.metric)
+	return w.metrics(ctx)
 }
 
 // writeAll writes metrics, each by a call of write, and ends all files.
@@ -584,6 +592,9 @@ func (p *parts) file(kind columns.Kind) (*file, error) {
 // end ends the files that are large.
 func (p *parts) end() error {
 	for _, kind := range p.w.kinds() {
+		if err := p.w.files[kind].w.End(); err != nil {
+			return err
+		}
 		if p.w.files[kind].w.Size() > p.w.in.LargeFile {
 			if err := p.w.finish(kind); err != nil {
 				return err
@@ -619,7 +630,7 @@ func (f *file) Write(p []byte) (int, error) {
 // kinds returns those of the open files, always in the same order: two compactors make the same manifest.
 func (w *writer) kinds() []columns.Kind {
 	return slices.SortedFunc(maps.Keys(w.files), func(a, b columns.Kind) int {
-		return cmp.Or(cmp.Compare(a.Scale, b.Scale), cmp.Compare(fmt.Sprint(a.Starts), fmt.Sprint(b.Starts)), cmp.Compare(a.Rows, b.Rows), cmp.Compare(fmt.Sprint(a.Rising), fmt.Sprint(b.Rising)))
+		return cmp.Or(cmp.Compare(a.Scale, b.Scale), cmp.Compare(fmt.Sprint(a), fmt.Sprint(b)))
 	})
 }
 
@@ -632,7 +643,14 @@ func (w *writer) file(kind columns.Kind) (*file, error) {
 	if err != nil {
 		return nil, err
 	}
-	f.w = columns.NewWriter(f, kind)
+	if w.m.Window > 0 {
+		f.w = columns.NewShortWriter(f, kind)
+	} else {
+		f.w = columns.NewWriter(f, kind)
+	}
+	if len(w.m.Days) > 0 {
+		f.w.GroupRows = groupRowsOfMonth
+	}
 	w.files[kind] = f
 	return f, nil
 }
@@ -645,17 +663,19 @@ func (w *writer) finish(kind columns.Kind) error {
 	if err := f.w.Close(); err != nil {
 		return err
 	}
+	footer := int64(0)
 	o, err := f.finish(w.name, func(r io.ReaderAt, size int64) error {
 		read, err := columns.Open(r, size)
 		if err != nil {
 			return err
 		}
+		footer = read.Footer()
 		return read.Verify(r)
 	})
 	if err != nil {
 		return err
 	}
-	o.Metrics, o.Rows = f.metrics, w.rowsOf(kind)
+	o.Metrics, o.Rows, o.Footer = f.metrics, w.rowsOf(kind), footer
 	w.m.Data = append(w.m.Data, o)
 	return w.done(o)
 }
@@ -665,6 +685,8 @@ func (w *writer) rowsOf(kind columns.Kind) string {
 	switch {
 	case w.m.Window == 0:
 		return ""
+	case kind.Scale == columns.Chunks:
+		return histogramRows
 	case kind.Rows == columns.Windows:
 		return windowRows
 	case kind.Rows == columns.Values:
@@ -683,11 +705,9 @@ func (w *writer) done(o Object) error {
 // name returns the name of a file whose bytes have this hash. Others that have the same bytes, but were made of other
 // blocks, get other names: one may be deleted while another one is uploaded.
 func (w *writer) name(hash []byte) string {
-	made := fmt.Append(nil, w.m.Sources, w.in.ReplicaLabels, w.m.Window)
-	for _, f := range w.m.Expired {
-		for _, c := range f {
-			made = fmt.Append(made, c.Series, c.Hidden)
-		}
+	made := fmt.Append(nil, w.in.ReplicaLabels, w.m.Window, w.m.Revision)
+	for _, d := range w.m.EachDay() {
+		made = fmt.Append(made, d.Sources, d.Expired)
 	}
 	of := sha256.Sum256(made)
 	return path.Join(w.m.folder(), hex.EncodeToString(hash[:16])+"."+hex.EncodeToString(of[:4])+".parquet")

@@ -32,6 +32,8 @@ type listing struct {
 	lost      int              // of these, those that cannot be read
 	allSummed []*days.Manifest // levels
 	summed    []*days.Manifest // those that can be read
+	faulty    []*days.Manifest // the others
+	alone     []*days.Manifest // those that have series whose samples have expired
 
 	blocks  map[ulid.ULID]*bucket.Meta // TSDB blocks
 	lacking []days.Span                // of those blocks that are in no columns yet
@@ -40,7 +42,9 @@ type listing struct {
 	finished  sync.Map // by replica labels, joined: what days.Finish returned
 }
 
-func (l *listing) empty() bool { return len(l.written)+len(l.lacking)+len(l.deletions) == 0 }
+func (l *listing) empty() bool {
+	return len(l.written)+len(l.allSummed)+len(l.lacking)+len(l.deletions) == 0
+}
 
 // finish returns what can be evaluated as columns, with HA twins merged by these labels.
 func (l *listing) finish(replicaLabels []string) days.Finished {
@@ -49,6 +53,7 @@ func (l *listing) finish(replicaLabels []string) days.Finished {
 		return known.(days.Finished)
 	}
 	finished := days.Finish(l.whole, l.days, l.summed, replicaLabels)
+	finished.Spare = days.Spares(l.summed, l.faulty, replicaLabels)
 	l.finished.Store(key, finished)
 	return finished
 }
@@ -61,7 +66,7 @@ func newListing(
 ) *listing {
 	isFaulty := func(m *days.Manifest) bool {
 		_, ok := faulty[m.Name()]
-		return ok
+		return ok || m.Window < 0
 	}
 	choice := days.Choose(written, nil, isFaulty)
 	sound := slices.DeleteFunc(slices.Clone(summed), isFaulty)
@@ -69,7 +74,9 @@ func newListing(
 	next := &listing{
 		at: at, written: written, whole: view(choice.Sound), days: view(choice.Read()), lost: len(choice.Lost), blocks: blocks,
 		allSummed: summed, summed: view(sound),
+		faulty: view(slices.DeleteFunc(slices.Clone(summed), func(m *days.Manifest) bool { return !isFaulty(m) })),
 	}
+	next.alone = days.Alone(next.days, next.summed)
 	for id, m := range blocks {
 		switch {
 		case m.Thanos.Downsample.Resolution > 0: // it has no samples

@@ -182,38 +182,43 @@ func (s *Store) Close() error {
 func (s *Store) Querier(
 	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
 ) (storage.Querier, series.BlockSet, error) {
-	read, err := s.choose(ctx, tenant, mint, maxt, skip)
-	if err != nil || len(read) == 0 {
+	q, err := s.querier(ctx, tenant, mint, maxt, skip)
+	if q == nil {
 		return storage.NoopQuerier(), nil, err
 	}
-	return s.columns.Querier(tenant, read, mint, maxt), nil, nil
+	return q, nil, nil
 }
 
 // ChunkQuerier is Querier for chunks.
 func (s *Store) ChunkQuerier(
 	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
 ) (storage.ChunkQuerier, series.BlockSet, error) {
-	read, err := s.choose(ctx, tenant, mint, maxt, skip)
-	if err != nil || len(read) == 0 {
+	q, err := s.querier(ctx, tenant, mint, maxt, skip)
+	if q == nil {
 		return storage.NoopChunkedQuerier(), nil, err
 	}
-	return s.columns.Querier(tenant, read, mint, maxt).Chunks(), nil, nil
+	return q.Chunks(), nil, nil
 }
 
-// choose returns what a query of the range reads.
-func (s *Store) choose(
+// querier returns what reads the range, nil if the bucket has nothing of it.
+func (s *Store) querier(
 	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
-) (read []*days.Manifest, err error) {
+) (*days.Querier, error) {
 	l, err := s.lister.get(ctx, tenant)
 	if err != nil {
 		return nil, err
 	}
+	var read []*days.Manifest
+	within := func(m *days.Manifest) bool { return m.From <= maxt && m.To > mint }
 	for _, m := range l.days {
 		skipped := len(m.Sources) > 0 && !slices.ContainsFunc(m.Sources, func(id ulid.ULID) bool { return !skip.Has(id) })
 		// Of what came after a deletion the other store hides samples that it cannot tell from those before.
-		if m.From <= maxt && m.To > mint && (!skipped || m.Survived()) {
+		if within(m) && (!skipped || m.Survived()) {
 			read = append(read, m)
 		}
 	}
-	return read, nil
+	if len(read) == 0 && !slices.ContainsFunc(l.alone, within) {
+		return nil, nil
+	}
+	return s.columns.Querier(tenant, read, mint, maxt).WithLevels(l.alone), nil
 }

@@ -2,6 +2,7 @@ package inventory
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"time"
 
@@ -51,10 +52,11 @@ func (s *Stock) Expired(
 	ctx context.Context, r *days.Reader, rules retention.Rules, replicaLabels []string, since, now time.Time,
 ) (rows []Expiry, err error) {
 	states := s.states(replicaLabels)
-	summed := slices.DeleteFunc(slices.Clone(s.Written), func(m *days.Manifest) bool { return m.Window <= 0 })
+	summed := slices.DeleteFunc(s.eachDay(), func(m *days.Manifest) bool { return m.Window <= 0 })
 	levels := map[string][]Expiry{}
-	for _, m := range s.Written {
-		if states[m] != Needed {
+	known := map[string]int64{}
+	for _, m := range s.eachDay() {
+		if states[m.Stored()] != Needed {
 			continue
 		}
 		level := levelOf(m)
@@ -62,7 +64,7 @@ func (s *Stock) Expired(
 			levels[level] = make([]Expiry, len(rules))
 		}
 		for i, hidden := range rules.ByRule(m, summed, now) {
-			bytes, err := r.Freed(ctx, s.Tenant, m, hidden)
+			bytes, err := s.freed(ctx, r, m, hidden, known)
 			if err != nil {
 				return nil, err
 			}
@@ -80,4 +82,18 @@ func (s *Stock) Expired(
 		}
 	}
 	return rows, nil
+}
+
+// freed returns how many bytes of a day a filter hides. All days of a month count as equally large. known has what was
+// found out before.
+func (s *Stock) freed(
+	ctx context.Context, r *days.Reader, m *days.Manifest, hidden days.Filter, known map[string]int64,
+) (bytes int64, err error) {
+	key, all := fmt.Sprint(m.Name(), m.Expired, hidden), *m.Stored()
+	if _, ok := known[key]; !ok {
+		all.Expired = m.Expired
+		known[key], err = r.Freed(ctx, s.Tenant, &all, hidden)
+	}
+	n := int64(max(1, len(all.Days)))
+	return (known[key] + n - 1) / n, err
 }

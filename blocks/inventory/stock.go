@@ -45,9 +45,22 @@ func Look(ctx context.Context, bkt objstore.BucketReader, tenant string, before 
 	if err != nil && series.KindOf(err) != series.Corrupt {
 		return nil, err
 	}
-	s.Written = append(s.Written, summed...)
+	for _, m := range summed {
+		if !slices.Contains(s.Written, m.Stored()) {
+			s.Written = append(s.Written, m.Stored())
+		}
+	}
 	slices.SortStableFunc(s.Written, func(a, b *days.Manifest) int { return cmp.Compare(a.From, b.From) })
 	return s, nil
+}
+
+// eachDay returns all manifests by time, with one for each day of a month.
+func (s *Stock) eachDay() (all []*days.Manifest) {
+	for _, m := range s.Written {
+		all = append(all, m.EachDay()...)
+	}
+	days.Sort(all)
+	return all
 }
 
 // Raw is the level of all samples.
@@ -64,7 +77,7 @@ func levelOf(m *days.Manifest) string {
 
 // Choose chooses among the manifests of a level, as queries do.
 func (s *Stock) Choose(level string) days.Choice {
-	of := slices.DeleteFunc(slices.Clone(s.Written), func(m *days.Manifest) bool { return levelOf(m) != level })
+	of := slices.DeleteFunc(s.eachDay(), func(m *days.Manifest) bool { return levelOf(m) != level })
 	metas := make([]tsdb.BlockMeta, 0, len(s.blocks))
 	for _, b := range s.blocks {
 		metas = append(metas, b.BlockMeta)
@@ -90,10 +103,10 @@ func (s *Stock) states(replicaLabels []string) map[*days.Manifest]string {
 	for level := range seen {
 		c := s.Choose(level)
 		for _, m := range slices.Concat(c.Needed, days.Complete(c.Sound, c.Needed, replicaLabels)) {
-			states[m] = Needed
+			states[m.Stored()] = Needed
 		}
 		for _, m := range c.Lost {
-			states[m] = Damaged
+			states[m.Stored()] = Damaged
 		}
 	}
 	return states

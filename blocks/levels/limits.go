@@ -1,7 +1,11 @@
 package levels
 
 import (
+	"cmp"
+	"fmt"
 	"math"
+	"path"
+	"strconv"
 	"strings"
 
 	"github.com/varvedb/varve/blocks/columns"
@@ -50,39 +54,84 @@ func (l Limits) decimals(scale int) (least, most int64) {
 		top = min(top, 2147483631)
 	}
 	shift := math.Pow10(scale)
-	return int64(max(l.Least*shift+1, math.MinInt64)), int64(min(top*shift-1, 1<<62))
+	return int64(min(max(l.Least*shift+1, math.MinInt64), 1<<62+1<<61)), int64(max(min(top*shift-1, 1<<62), math.MinInt64))
 }
 
-// dcgm are the limits of DCGM's metrics, by parts of their names: the first one that fits counts. They are wide: cards to
-// come must not be cut off.
-var dcgm = []struct {
-	part        string
+// Table says what the readings of metrics can be. The first entry that is about a metric counts.
+type Table []Entry
+
+// Entry is a line of a Table. Its text is "dcgm", for the limits of DCGM's metrics, or NAME=LEAST..MOST. In NAME a *
+// stands for any text. LEAST and MOST may be empty.
+type Entry struct {
+	text   string
+	ranges []namedRange
+}
+
+type namedRange struct {
+	pattern     string // see path.Match
 	least, most float64
-}{
-	{"_RATIO", 0, 1.05},
-	{"_BYTES", 0, 1 << 62},
-	{"_HERTZ", 0, 5e9},
-	{"DCGM_FI_PROF_", 0, 2e12}, // ratios, and bytes a second
-	{"COPY_UTIL", 0, 100}, {"GPU_UTIL", 0, 100}, {"ENC_UTIL", 0, 100}, {"DEC_UTIL", 0, 100},
-	{"_TEMP", -20, 150},
-	{"POWER_USAGE", 0, 3000}, {"POWER_WATTS", 0, 3000},
-	{"SM_CLOCK", 0, 5000}, {"MEM_CLOCK", 0, 5000}, {"VIDEO_CLOCK", 0, 5000},
-	{"FB_", 0, 1 << 20}, // MiB
-	{"NVLINK_BANDWIDTH", 0, 2e12},
 }
 
-// LimitsOf returns those of a metric.
-func LimitsOf(metric string) Limits {
-	if !strings.HasPrefix(metric, "DCGM_FI_") {
-		return NoLimits
-	}
-	if strings.HasPrefix(metric, "DCGM_FI_PROF_") && (strings.HasSuffix(metric, "_ACTIVE") || strings.HasSuffix(metric, "_OCCUPANCY")) {
-		return Limits{0, 1.05, true}
-	}
-	for _, l := range dcgm {
-		if strings.Contains(metric, l.part) {
-			return Limits{l.least, l.most, true}
+// DefaultTable has the limits of DCGM's metrics.
+func DefaultTable() Table { return Table{{"dcgm", dcgm}} }
+
+// dcgm are the limits of DCGM's metrics. They are wide: cards to come must not be cut off.
+var dcgm = []namedRange{
+	{"DCGM_FI_*_RATIO", 0, 1.05}, {"DCGM_FI_PROF_*_ACTIVE", 0, 1.05}, {"DCGM_FI_PROF_*_OCCUPANCY", 0, 1.05},
+	{"DCGM_FI_*_TOTAL*", 0, math.Inf(1)},
+	{"DCGM_FI_PROF_*X_BYTES", 0, 2e12}, // a second
+	{"DCGM_FI_*_BYTES*", 0, 1 << 62},
+	{"DCGM_FI_*_HERTZ", 0, 5e10},
+	{"DCGM_FI_DEV_*_UTIL", 0, 100},
+	{"DCGM_FI_*_TEMP*", -20, 150},
+	{"DCGM_FI_*POWER_USAGE*", 0, 3000}, {"DCGM_FI_*POWER_WATTS", 0, 3000},
+	{"DCGM_FI_*SM_CLOCK", 0, 5000}, {"DCGM_FI_*VIDEO_CLOCK", 0, 5000}, {"DCGM_FI_*MEM_CLOCK", 0, 50_000}, // MHz
+	{"DCGM_FI_DEV_FB_*", 0, 1 << 20}, // MiB
+	{"DCGM_FI_*", math.Inf(-1), math.Inf(1)},
+}
+
+// ParseTable returns the table with these entries.
+func ParseTable(texts []string) (Table, error) {
+	t := make(Table, len(texts))
+	for i, text := range texts {
+		if err := t[i].UnmarshalText([]byte(text)); err != nil {
+			return nil, err
 		}
 	}
-	return Limits{math.Inf(-1), math.Inf(1), true}
+	return t, nil
+}
+
+// MarshalText implements encoding.TextMarshaler.
+func (e Entry) MarshalText() ([]byte, error) { return []byte(e.text), nil }
+
+// UnmarshalText implements encoding.TextUnmarshaler.
+func (e *Entry) UnmarshalText(text []byte) error {
+	if e.text = string(text); e.text == "dcgm" {
+		e.ranges = dcgm
+		return nil
+	}
+	pattern, bounds, _ := strings.Cut(e.text, "=")
+	from, to, ok := strings.Cut(bounds, "..")
+	if _, err := path.Match(pattern, ""); err != nil || !ok || pattern == "" {
+		return fmt.Errorf("%q is neither dcgm nor NAME=LEAST..MOST, such as coolant_*_celsius=0..90", text)
+	}
+	least, err := strconv.ParseFloat(cmp.Or(from, "-Inf"), 64)
+	most, err2 := strconv.ParseFloat(cmp.Or(to, "+Inf"), 64)
+	if err != nil || err2 != nil || !(least <= most) {
+		return fmt.Errorf("in %q, %q and %q must be numbers, the smaller one first", text, from, to)
+	}
+	e.ranges = []namedRange{{pattern, least, most}}
+	return nil
+}
+
+// Of returns the limits of a metric.
+func (t Table) Of(metric string) Limits {
+	for _, e := range t {
+		for _, r := range e.ranges {
+			if ok, _ := path.Match(r.pattern, metric); ok {
+				return Limits{r.least, r.most, strings.HasPrefix(metric, "DCGM_FI_")}
+			}
+		}
+	}
+	return NoLimits
 }

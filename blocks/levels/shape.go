@@ -3,10 +3,26 @@ package levels
 import "github.com/varvedb/varve/blocks/columns"
 
 // Shape is what the samples of a metric look like, whatever its type is said to be: exporters are often wrong about it.
-type Shape struct{ samples, impossible, rises, falls int }
+type Shape struct {
+	samples, impossible, rises, falls int
+
+	scale    int  // of the series that are decimals
+	decimals bool // there are such series
+}
+
+// Conform makes the values of a series decimals like those of the others, if they fit. A series that has nothing but a
+// stale marker would need a file of its own.
+func (s *Shape) Conform(of *Samples) {
+	if s.decimals && of.Scale == columns.Floats && toDecimals(of.Values, s.scale) {
+		of.Scale = s.scale
+	}
+}
 
 // Add looks at the samples of a series.
 func (s *Shape) Add(of *Samples, l Limits) {
+	if of.Scale != columns.Floats {
+		s.scale, s.decimals = of.Scale, true
+	}
 	allowed := l.In(of.Scale)
 	last, any := 0., false
 	for _, v := range of.Values {

@@ -1,6 +1,7 @@
 package levels
 
 import (
+	"math"
 	"slices"
 
 	"github.com/varvedb/varve/blocks/columns"
@@ -8,12 +9,39 @@ import (
 
 // Values says how many samples of a day have which value, for questions such as how long a GPU was idle.
 type Values struct {
-	Ends, Values, Counts []int64 // of rows, by end and value
+	Ends, Values, Counts []int64 // of rows, by end
+	Intervals            []int64 // ms for which each sample stands: see coverage
 	Scale                int
+	Rounded              bool // a Builder has changed a value
 }
 
 // Reset drops all.
-func (v *Values) Reset() { *v = Values{v.Ends[:0], v.Values[:0], v.Counts[:0], columns.Floats} }
+func (v *Values) Reset() {
+	*v = Values{v.Ends[:0], v.Values[:0], v.Counts[:0], v.Intervals[:0], columns.Floats, false}
+}
+
+// lookback (ms) is for how long PromQL takes a sample for the latest one at most, by default.
+const lookback = 5 * 60_000
+
+// coverage adds up for how long a series has a value: from each sample to the next one, or to a stale marker, but for no
+// longer than the lookback. So a scrape that was missed counts, as in a subquery, and a pause between two jobs does not.
+type coverage struct {
+	sum  int64 // ms
+	gap  int64 // ms that the sample before was the latest one
+	at   int64 // Unix ms of the latest sample
+	open bool  // that sample is not counted yet
+}
+
+// until counts the latest sample up to a time.
+func (c *coverage) until(t int64) {
+	if c.open {
+		c.gap, c.open = min(t-c.at, lookback), false
+		c.sum += c.gap
+	}
+}
+
+// endDay counts the last sample of a day. The next day counts from its own first sample, which is due one gap later.
+func (c *coverage) endDay(end int64) { c.until(max(end, c.at+c.gap)) }
 
 // Len returns how many rows there are.
 func (v *Values) Len() int { return len(v.Ends) }
@@ -21,69 +49,71 @@ func (v *Values) Len() int { return len(v.Ends) }
 // At returns the value of a row.
 func (v *Values) At(i int) float64 { return columns.Float(v.Values[i], v.Scale) }
 
-// Join makes rows from begin on, which were appended in a scale, like those before.
-func (v *Values) Join(begin, scale int) {
-	s := Samples{Values: v.Values, Scale: v.Scale}
-	s.Join(begin, scale)
-	v.Scale = s.Scale
-}
-
-// Rounded tells whether the values from one row on, up to another one, which are those of a day, may have been rounded.
-func (v *Values) Rounded(from, to int) bool {
-	return to-from > mostExact && (v.Scale == columns.Floats || slices.ContainsFunc(v.Values[from:to], func(d int64) bool {
-		return d > exactUpTo || d < -exactUpTo
-	}))
-}
-
 // mostExact is up to how many different values of a day are kept as they are.
 const mostExact = 128
 
-// add appends those of a day. It sorts them.
-func (v *Values) add(end int64, all []int64, scale int) {
+// add appends the values of a day. It changes their order.
+func (v *Values) add(end, interval int64, all []int64) {
+	begin := v.Len()
+	v.count(all)
+	if len(v.Values)-begin > mostExact {
+		v.round(begin)
+	}
+	for range v.Values[begin:] {
+		v.Ends, v.Intervals = append(v.Ends, end), append(v.Intervals, interval)
+	}
+}
+
+// count appends the different values in their order, and how often each is there.
+func (v *Values) count(all []int64) {
+	var near [256]int64 // most gauges have a few values that are close together, which need no sorting
+	if least := slices.Min(all); uint64(slices.Max(all)-least) < uint64(len(near)) {
+		for _, value := range all {
+			near[value-least]++
+		}
+		for i, n := range near {
+			if n > 0 {
+				v.Values, v.Counts = append(v.Values, least+int64(i)), append(v.Counts, n)
+			}
+		}
+		return
+	}
 	slices.Sort(all)
-	begin := len(v.Ends)
-	v.count(end, all)
-	for _, round := range []func(int64) int64{rounded, coarse} {
-		if len(v.Ends)-begin <= mostExact {
-			return
+	for i, value := range all {
+		if i == 0 || value != all[i-1] {
+			v.Values, v.Counts = append(v.Values, value), append(v.Counts, 0)
 		}
-		if scale == columns.Floats {
-			round = roundedFloat
-		}
-		v.Ends, v.Values, v.Counts = v.Ends[:begin], v.Values[:begin], v.Counts[:begin]
-		for i, value := range all {
-			all[i] = round(value)
-		}
-		v.count(end, all)
+		v.Counts[len(v.Counts)-1]++
 	}
 }
 
-// count appends a row for each of the values, which are sorted.
-func (v *Values) count(end int64, all []int64) {
-	for len(all) > 0 {
-		n := 1
-		for n < len(all) && all[n] == all[0] {
-			n++
-		}
-		v.Ends, v.Values, v.Counts = append(v.Ends, end), append(v.Values, all[0]), append(v.Counts, int64(n))
-		all = all[n:]
+// round rounds the values from begin on, and joins those that become the same.
+func (v *Values) round(begin int) {
+	round, n := rounded, begin
+	if v.Scale == columns.Floats {
+		round = roundedFloat
 	}
+	for i := begin; i < len(v.Values); i++ {
+		value, count := round(v.Values[i]), v.Counts[i]
+		v.Rounded = v.Rounded || value != v.Values[i]
+		if n > begin && v.Values[n-1] == value {
+			v.Counts[n-1] += count
+			continue
+		}
+		v.Values[n], v.Counts[n] = value, count
+		n++
+	}
+	v.Values, v.Counts = v.Values[:n], v.Counts[:n]
 }
 
-// exactUpTo is up to which decimal none is rounded at first.
+// exactUpTo is up to which decimal none is rounded.
 const exactUpTo = 1000
 
 // rounded returns the nearest number with few digits, at most 0.13 % away. Limits have few digits, too, so what is exactly
 // at a limit, as the power of a GPU that is capped, stays there.
-func rounded(v int64) int64 { return round(v, 1) }
-
-// coarse does so for values that are still too many: it is at most 0.6 % away.
-func coarse(v int64) int64 { return round(v, 5) }
-
-// round rounds to 2, 5 or 10 thousandths of the power of ten below a value, or so many times that.
-func round(v, times int64) int64 {
+func rounded(v int64) int64 {
 	if v < 0 {
-		return -round(-v, times)
+		return -rounded(-v)
 	}
 	unit := int64(1)
 	for v/unit >= 10*exactUpTo {
@@ -93,21 +123,26 @@ func round(v, times int64) int64 {
 	case first < exactUpTo:
 		return v
 	case first < 2*exactUpTo:
-		unit *= 2 * times
+		unit *= 2
 	case first < 5*exactUpTo:
-		unit *= 5 * times
+		unit *= 5
 	default:
-		unit *= 10 * times
+		unit *= 10
 	}
 	return (v + unit/2) / unit * unit
 }
 
-// roundedFloat returns the middle of all floats that have the same first 9 bits after the leading one, at most 0.1 %
-// away.
-func roundedFloat(v int64) int64 {
-	const rest = 1<<(52-9) - 1
-	if f := columns.Float(v, columns.Floats); f == 0 || f-f != 0 { // NaN and infinities stay
-		return v
+// roundedFloat is rounded for the bits of a float.
+func roundedFloat(bits int64) int64 {
+	f := columns.Float(bits, columns.Floats)
+	if size := math.Abs(f); !(size > 1e-280 && size < 1e280) { // 0, NaN and infinities stay
+		return bits
 	}
-	return v&^rest | (rest+1)/2
+	places := 9 - int(math.Floor(math.Log10(math.Abs(f))))
+	if places < 0 {
+		f = float64(rounded(int64(f/math.Pow10(-places)))) * math.Pow10(-places)
+	} else {
+		f = float64(rounded(int64(f*math.Pow10(places)))) / math.Pow10(places)
+	}
+	return int64(math.Float64bits(f))
 }

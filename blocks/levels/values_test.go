@@ -24,7 +24,7 @@ func TestRoundedValuesAreNear(t *testing.T) {
 	}
 	for _, v := range []float64{0, 1.1, -3.3e-9, 1e300, math.Inf(1)} {
 		got := columns.Float(roundedFloat(int64(math.Float64bits(v))), columns.Floats)
-		if got != v && math.Abs(got-v) > 0.001*math.Abs(v) {
+		if got != v && math.Abs(got-v) > 0.0013*math.Abs(v) {
 			t.Errorf("%v became %v", v, got)
 		}
 	}
@@ -37,14 +37,14 @@ func TestManyValuesAreRounded(t *testing.T) {
 		most    int
 		within  float64
 		largest int64
-	}{{100, 100, 0, 100}, {128, 128, 0, 1e9}, {100_000, 400, 0.0063, 1e9}} {
+	}{{100, 100, 0, 100}, {128, 128, 0, 1e9}, {100_000, 501, 0.0013, 1e9}} {
 		var v Values
 		var all []int64
 		for i := range c.values {
 			all = append(all, c.largest-i*(c.largest/(2*c.values)))
 		}
 		want := append([]int64(nil), all...)
-		v.add(0, all, 3)
+		v.add(0, 15_000, all)
 		total := int64(0)
 		for _, n := range v.Counts {
 			total += n

@@ -38,6 +38,11 @@ func Of(width int64) (Level, bool) {
 	return Level{}, false
 }
 
+// Counts tells whether the level has values of a time (Unix ms). Ingesters with short blocks make days that are too short.
+func (l Level) Counts(from, to int64) bool {
+	return l.Values > 0 && from%l.Values == 0 && to%l.Values == 0
+}
+
 // EndOf returns the end of the window of a time. Windows have this width.
 func EndOf(t, width int64) int64 {
 	end := t - t%width
@@ -47,8 +52,15 @@ func EndOf(t, width int64) int64 {
 	return end
 }
 
-// Windows are those of one series, by time, as columns: see columns.Kind.Columns. Two may have the same end: days are
-// cut at midnight, which belongs to the window before, so that the sample of this moment alone may be one more.
+// Midnight is added to the time of a row that has nothing but the sample at the very begin of a day. That sample belongs
+// to the last window of the day before, but to the files of its own day. With this, the rows of a day have times after
+// its begin, up to its end, and the days of a month can be told apart.
+const Midnight = 1
+
+// End returns the end of the window whose row has this time.
+func End(t int64) int64 { return t &^ Midnight }
+
+// Windows are those of one series, by time, as columns: see columns.Kind.Columns.
 type Windows struct {
 	Scale int // of values: see columns.Float
 	Of    [columns.ColumnCount][]int64
@@ -122,12 +134,15 @@ func (w *Windows) Reset(scale int) {
 // Builder makes the windows of one series after the other. Its memory is used again.
 type Builder struct {
 	Level
+	From, To int64 // Unix ms: the day
+
 	Windows Windows
 	Edges   Samples // of the ends of windows
 	Counted Values  // if the level has them
 	row     row
 	own     []int64 // the values that are to be counted
 	ownEnd  int64
+	covered coverage // by these values
 }
 
 // row is a window that is not whole.
@@ -139,7 +154,6 @@ type row struct {
 	lost                       int64
 	resets, changes            int64
 	ended, impossible          int64
-	midnight                   bool  // a marker comes right after the day before, which has the samples
 	high                       int64 // has the highest bit of all that was added up
 	floatSum, compensation     float64
 	floatLost, compensatedLost float64
@@ -153,6 +167,7 @@ func (b *Builder) Build(s *Samples, limits Limits) bool {
 	b.Counted.Reset()
 	b.Counted.Scale = s.Scale
 	b.row, b.own, b.ownEnd = row{end: math.MinInt64}, b.own[:0], math.MinInt64
+	b.covered = coverage{}
 	allowed := limits.In(s.Scale)
 	for i, t := range s.Times {
 		v := s.Values[i]
@@ -165,7 +180,7 @@ func (b *Builder) Build(s *Samples, limits Limits) bool {
 		switch {
 		case IsMarker(v, s.Scale):
 			b.row.ended = 1
-			b.row.midnight = i == 0 && t == b.row.end
+			b.covered.until(t)
 		case !allowed(v):
 			b.row.impossible++
 		default:
@@ -182,24 +197,36 @@ func (b *Builder) Build(s *Samples, limits Limits) bool {
 			}
 		}
 	}
+	b.covered.endDay(b.To)
 	b.flushValues()
 	return b.flush()
 }
 
 // count notes a value, to be counted.
 func (b *Builder) count(t, v int64) {
+	b.covered.until(t)
 	if t > b.ownEnd {
 		b.flushValues()
 		b.ownEnd = EndOf(t, b.Values)
 	}
+	b.covered.at, b.covered.open = t, true
 	b.own = append(b.own, v)
 }
 
 func (b *Builder) flushValues() {
 	if len(b.own) > 0 {
-		b.Counted.add(b.ownEnd, b.own, b.Windows.Scale)
-		b.own = b.own[:0]
+		n := int64(len(b.own))
+		b.Counted.add(b.timeOf(b.ownEnd), (b.covered.sum+n/2)/n, b.own)
+		b.own, b.covered.sum = b.own[:0], 0
 	}
+}
+
+// timeOf returns the time of the row for a window with this end.
+func (b *Builder) timeOf(end int64) int64 {
+	if end == b.From {
+		return end + Midnight
+	}
+	return end
 }
 
 // add adds a decimal.
@@ -248,6 +275,15 @@ func (r *row) addFloat(t, bits int64) {
 	r.last, r.at, r.ended = bits, t, 0
 }
 
+// repeat fills a window without samples with numbers near those before. They mean nothing, but zeros would take room.
+func (r *row) repeat(before *Windows) {
+	r.firstAt, r.at = r.end, r.end
+	if n := before.Len(); n > 0 {
+		last := before.Of[columns.Last][n-1]
+		r.first, r.last, r.min, r.max = last, last, last, last
+	}
+}
+
 func of(bits int64) float64 { return math.Float64frombits(uint64(bits)) }
 
 // mostDigits is more than any decimal of a file.
@@ -262,15 +298,18 @@ func (b *Builder) flush() bool {
 	} else if float64(r.high)*2*float64(r.count) >= mostDigits {
 		return false
 	}
-	if r.count == 0 && r.impossible == 0 && !r.midnight {
-		return true // no lookback reaches over a window without samples
+	if r.count == 0 && r.impossible == 0 && r.ended == 0 {
+		return true // before the first window
 	}
-	if n := len(b.Edges.Times); n > 0 && b.Edges.Times[n-1] == r.at {
+	if r.count == 0 {
+		r.repeat(&b.Windows)
+	}
+	if n := len(b.Edges.Times); n > 0 && r.count > 0 && b.Edges.Times[n-1] == r.at {
 		b.Edges.Times, b.Edges.Values = b.Edges.Times[:n-1], b.Edges.Values[:n-1]
 	}
 	to := &b.Windows.Of
 	put := func(c columns.Column, v int64) { to[c] = append(to[c], v) }
-	put(columns.Time, r.end)
+	put(columns.Time, b.timeOf(r.end))
 	put(columns.Count, r.count)
 	put(columns.Sum, r.sum)
 	put(columns.Min, r.min)

@@ -33,7 +33,7 @@ func (o *object) fetch(first, end int64) (*run, error) {
 				return got, nil
 			}
 			r.coming[o.key(first)] = got
-			for ; got.end < min(end, first+mostPieces); got.end++ {
+			for ; got.end < end; got.end++ {
 				next := o.key(got.end)
 				if r.coming[next] != nil || r.cache.has(next) {
 					break
@@ -73,17 +73,35 @@ func (o *object) bring(got *run) {
 		got.err = o.ctx.Err()
 		return
 	}
-	data := make([]byte, (got.end-got.first-1)*pieceSize+o.sizeOf(got.end-1))
-	got.err = o.get(data, got.first*pieceSize)
+	to := &arrival{o: o, at: got.first * pieceSize, end: min(got.end*pieceSize, o.size)}
+	to.data = make([]byte, min(to.end-to.at, mostPieces*pieceSize))
+	got.err = o.get(to)
 	got.left = o.ctx.Err() != nil && got.err != nil
-	if got.err != nil {
-		return
+	if got.err == nil && got.end-got.first <= mostPieces {
+		got.data = to.data
 	}
-	got.data = data
-	for at := got.first; at < got.end; at++ {
-		o.r.cache.write(o.key(at), data[:o.sizeOf(at)])
-		data = data[o.sizeOf(at):]
+}
+
+// arrival takes the bytes of a run, and puts each piece into the cache when it is whole.
+type arrival struct {
+	o       *object
+	at, end int64  // the bytes of the object that have not come
+	data    []byte // all pieces of a short run; a long run uses it again and again
+	used    int64  // bytes of data that whole pieces take
+}
+
+// readPiece reads up to the end of the next piece.
+func (a *arrival) readPiece(body io.Reader) error {
+	number := a.at / pieceSize
+	piece := a.data[a.used:][:a.o.sizeOf(number)]
+	n, err := io.ReadFull(body, piece[a.at%pieceSize:])
+	a.at += int64(n)
+	a.o.countFetched(n)
+	if err == nil {
+		a.o.r.cache.write(a.o.key(number), piece)
+		a.used = (a.used + pieceSize) % (mostPieces * pieceSize)
 	}
+	return err
 }
 
 // mostTries is how often one part of an object is asked for.
@@ -91,10 +109,9 @@ const mostTries = 4
 
 // get reads a part of the object from the bucket. When nothing comes for some time, or the response ends early, it asks
 // for the rest again, with twice the patience each time. (Providers repeat requests that fail at once.)
-func (o *object) get(data []byte, from int64) error {
+func (o *object) get(to *arrival) error {
 	for tries, patience := 1, o.r.patience; ; tries, patience = tries+1, 2*patience {
-		n, err := o.try(data, from, patience)
-		o.countFetched(n)
+		err := o.try(to, patience)
 		switch {
 		case err == nil:
 			return nil
@@ -102,34 +119,31 @@ func (o *object) get(data []byte, from int64) error {
 			return o.ctx.Err()
 		}
 		o.r.metrics.failures.Inc()
-		data, from = data[n:], from+int64(n)
 		if tries == mostTries || o.r.bkt.IsObjNotFoundErr(err) || bucket.IsRefusal(err) {
-			return o.failed(err, from)
+			return o.failed(err, to.at)
 		}
 	}
 }
 
 // try makes one request, and gives up when no further piece has come for as long as patience.
-func (o *object) try(data []byte, from int64, patience time.Duration) (n int, err error) {
+func (o *object) try(to *arrival, patience time.Duration) error {
 	ctx, cancel := context.WithCancelCause(o.ctx)
 	defer cancel(nil)
 	timer := time.AfterFunc(patience, func() { cancel(fmt.Errorf("nothing came for %s", patience)) })
 	defer timer.Stop()
 	o.countRequest()
-	body, err := o.r.bkt.GetRange(ctx, o.name, from, int64(len(data)))
+	body, err := o.r.bkt.GetRange(ctx, o.name, to.at, to.end-to.at)
 	if err == nil {
 		defer body.Close()
 	}
-	for err == nil && n < len(data) {
-		var more int
-		more, err = io.ReadFull(body, data[n:min(n+pieceSize, len(data))])
-		n += more
+	for err == nil && to.at < to.end {
+		err = to.readPiece(body)
 		timer.Reset(patience)
 	}
 	if err != nil && ctx.Err() != nil {
 		err = context.Cause(ctx)
 	}
-	return n, err
+	return err
 }
 
 // failed returns the error of an object that cannot be read from a byte on. It is a corrupt one if its size is another, or

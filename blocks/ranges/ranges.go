@@ -32,6 +32,8 @@ const (
 	// is fetched: 64 MiB.
 	mostPieces   = 32
 	mostRequests = 16
+	// mostLoaded come with one request of Load: 64 MiB. They go into the cache one by one, and take no memory.
+	mostLoaded = 512
 )
 
 // Config configures a Reader.
@@ -104,9 +106,9 @@ func (r *Reader) Load(ctx context.Context, name string, size, from, to int64) er
 	group.SetLimit(mostRequests)
 	o := r.object(ctx, name, size)
 	end := (min(to, size) + pieceSize - 1) / pieceSize
-	for first := max(from, 0) / pieceSize; first < end; first += mostPieces {
+	for first := max(from, 0) / pieceSize; first < end; first += mostLoaded {
 		group.Go(func() error {
-			for at, end := first, min(first+mostPieces, end); at < end; {
+			for at, end := first, min(first+mostLoaded, end); at < end; {
 				got, err := o.fetch(at, end)
 				if err != nil {
 					return err
@@ -162,7 +164,7 @@ func (o *object) ReadAt(p []byte, off int64) (n int, err error) {
 			n += len(part)
 			continue
 		}
-		got, err := o.fetch(piece, (off+int64(len(p))-1)/pieceSize+1)
+		got, err := o.fetch(piece, min(piece+mostPieces, (off+int64(len(p))-1)/pieceSize+1))
 		if err != nil {
 			return n, err
 		}

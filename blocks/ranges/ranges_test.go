@@ -343,15 +343,15 @@ func TestLoadMakesFewRequests(t *testing.T) {
 	s.gets.Store(0)
 	ctx, stats := ranges.WithStats(t.Context())
 	require.NoError(t, s.Load(ctx, name, size, piece+7, 2*size))
-	require.EqualValues(t, 3, s.gets.Load(), "32 pieces each, and a hole")
-	require.EqualValues(t, 3, stats.Requests.Load())
+	require.EqualValues(t, 2, s.gets.Load(), "before and after a hole")
+	require.EqualValues(t, 2, stats.Requests.Load())
 	require.EqualValues(t, size-2*piece, stats.Bytes.Load())
 	require.Zero(t, s.reads(piece, len(s.content)))
 	require.Zero(t, stats.CacheBytes.Load())
 	_, err := s.At(ctx, name, size).ReadAt(make([]byte, 10), 2*piece-5)
 	require.NoError(t, err)
 	require.EqualValues(t, 10, stats.CacheBytes.Load())
-	require.EqualValues(t, 3, stats.Requests.Load())
+	require.EqualValues(t, 2, stats.Requests.Load())
 }
 
 // A piece comes once for all who need it, also if the one who asked for it goes.

@@ -19,7 +19,6 @@ func TestExpired(t *testing.T) {
 	source := []ulid.ULID{{1}}
 	samples := &days.Manifest{From: 0, To: day.Milliseconds(), Sources: source}
 	hours := &days.Manifest{From: 0, To: day.Milliseconds(), Sources: source, Window: time.Hour.Milliseconds()}
-	hours.Lacking = []string{"h"}
 	minutes := &days.Manifest{From: 0, To: day.Milliseconds(), Sources: source, Window: 300_000}
 	older := &days.Manifest{From: 0, To: day.Milliseconds(), Sources: []ulid.ULID{{2}}, Window: time.Hour.Milliseconds()}
 	hides := func(f days.Filter, name, job string) bool {
@@ -50,7 +49,6 @@ func TestExpired(t *testing.T) {
 		require.Equal(t, c.hidden, hides(f, "x", "a"), c.name)
 		require.False(t, hides(f, "x", "c"), "no rule matches")
 		if c.of == samples {
-			require.Equal(t, c.age >= 30, hides(f, "h", "a"), "%s: there are no windows of native histograms", c.name)
 			require.False(t, hides(f, "x", "b"), "it is kept for ever")
 		}
 		require.Empty(t, rules.Gone(c.of, c.levels, now.Add(-time.Hour), now), "the rules are new")

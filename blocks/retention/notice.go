@@ -86,10 +86,11 @@ func Announce(ctx context.Context, bkt objstore.Bucket, tenant string, rules Rul
 	return nil
 }
 
-// Gone returns what of a manifest may be deleted at a time, if a tenant has had these rules since another one.
+// Gone returns what of a manifest may be deleted at a time, if a tenant has had these rules since another one. The days
+// of a month go together, as all its files are written anew for that.
 func (rules Rules) Gone(m *days.Manifest, summed []*days.Manifest, since, now time.Time) days.Filter {
 	if now.Sub(since) < Grace {
 		return nil
 	}
-	return rules.Expired(m, summed, now.Add(-Grace))
+	return rules.Expired(m.Stored(), summed, now.Add(-Grace))
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/prometheus/common/model"
 
 	"github.com/varvedb/varve/blocks/history"
+	"github.com/varvedb/varve/blocks/levels"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/distributor"
@@ -72,6 +73,7 @@ type flags struct {
 		DeletionDelay time.Duration `name:"deletion-delay" default:"2h" help:"How long objects stay in the bucket after others have replaced them."`
 		KeepBlocks    time.Duration `name:"keep-blocks" default:"48h" help:"How long after the end of a day TSDB blocks of it stay in the bucket, if there are any. The day itself is kept as columns."`
 		KeepTwins     time.Duration `name:"keep-twins" default:"720h" help:"How long after the end of a day the samples of HA pairs of Prometheus stay as they were sent. After that, one series of each pair is kept."`
+		Readings      []string      `name:"readings" default:"dcgm" placeholder:"NAME=LEAST..MOST" help:"What readings of metrics can be. Others are left out of windows, and stay among the samples. dcgm stands for the limits of DCGM's metrics; coolant_*_celsius=0..90 adds some. The first entry that names a metric counts. Empty: all readings count."`
 		Interval      time.Duration `name:"interval" default:"5m" hidden:"" help:"How often the bucket is looked at. For tests."`
 		Settle        time.Duration `name:"settle" default:"10m" hidden:"" help:"How long nothing of some hours must have come before they are merged. For tests."`
 	} `embed:"" prefix:"compactor." group:"Storage"`
@@ -207,6 +209,9 @@ func parseFlags(args []string, stdout, stderr io.Writer) (*flags, error) {
 	}
 	if _, err := f.renamed(); err != nil {
 		return nil, fmt.Errorf("--query.renamed: %w", err)
+	}
+	if _, err := f.readings(); err != nil {
+		return nil, fmt.Errorf("--compactor.readings: %w", err)
 	}
 	if _, err := f.rules(); err != nil {
 		return nil, file.locate(err)
@@ -450,6 +455,7 @@ func (f *flags) compactorConfig(dir string) compactor.Config {
 	c.Dir = dir
 	c.Interval = f.Compactor.Interval
 	c.Settle = f.Compactor.Settle
+	c.Limits, _ = f.readings() // they were checked
 	c.KeepBlocks, c.KeepTwins = f.Compactor.KeepBlocks, f.Compactor.KeepTwins
 	c.KeepDeletions = max(c.KeepDeletions, f.Ingester.LocalRetention+24*time.Hour)
 	// A querier may read by a list of so long ago.
@@ -499,6 +505,11 @@ func (f *flags) querierConfig() querier.Config {
 	c.Renamed, _ = f.renamed() // it was checked
 	c.IngesterHolds = f.ingesterConfig("").LocalRetention
 	return c
+}
+
+// readings returns what readings of metrics can be.
+func (f *flags) readings() (levels.Table, error) {
+	return levels.ParseTable(splitLabels(f.Compactor.Readings...))
 }
 
 // renamed returns metrics that have several names.

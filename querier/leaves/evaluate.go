@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"math"
 	"runtime"
 	"slices"
@@ -14,6 +13,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
@@ -61,28 +61,25 @@ var ErrUnable = errors.New("this is no question for columns")
 // marker follows.
 func Evaluate(ctx context.Context, r *days.Reader, q Question) ([][]promql.Series, annotations.Annotations, error) {
 	mint, maxt := q.Span()
-	sources, all, err := r.Find(ctx, q.Tenant, q.Matchers(), q.Pieces, mint, maxt, true)
+	sources, err := r.Sources(ctx, q.Tenant, q.Matchers(), q.Pieces, mint, maxt, true)
 	if err != nil {
 		return nil, nil, err
-	}
-	if slices.ContainsFunc(sources, func(s *days.Source) bool { return s.Scale == columns.Chunks }) {
-		return nil, nil, ErrUnable // histograms
-	}
-	for i, s := range q.Live {
-		all = append(all, stretch{ID: s.ID, From: s.From, Source: ^int32(i)})
 	}
 	e := &evaluation{Question: q, r: r, sources: sources}
 	for _, p := range q.Pieces {
 		if p.Window > 0 {
-			e.columns, e.level, e.values = p.Columns, p.Manifest, p.Values
+			e.columns, e.level, e.values, e.histograms = p.Columns, p.Manifest, p.Values, p.Histograms
 			e.coarse = e.coarse || p.Coarse
 		}
 	}
-	if err := e.identify(ctx, all); err != nil {
+	if !e.histograms && slices.ContainsFunc(sources, func(s *days.Source) bool { return s.Scale == columns.Chunks }) {
+		return nil, nil, ErrUnable // the engine reads all samples of histograms as fast
+	}
+	if err := e.identify(ctx); err != nil {
 		return nil, nil, err
 	}
 	e.convert()
-	tasks := e.tasks(all, runtime.GOMAXPROCS(0))
+	tasks := e.tasks(runtime.GOMAXPROCS(0))
 	workers := make([]*worker, min(runtime.GOMAXPROCS(0), len(tasks)))
 	group, groupCtx := errgroup.WithContext(ctx)
 	var next atomic.Int64
@@ -113,42 +110,6 @@ func Evaluate(ctx context.Context, r *days.Reader, q Question) ([][]promql.Serie
 	return e.result(workers)
 }
 
-// task are some series of a metric, in the order in which they lie in the files.
-type task struct {
-	metric string
-	series []stretch
-}
-
-// tasks sorts stretches, and shares them among workers.
-func (e *evaluation) tasks(all []stretch, workers int) (tasks []task) {
-	byMetric := map[string][]stretch{}
-	for rest := all; len(rest) > 0; {
-		metric, n := e.metric(rest[0]), 1
-		for n < len(rest) && (rest[n].Source == rest[n-1].Source || e.metric(rest[n]) == metric) {
-			n++
-		}
-		if n == len(all) { // as always, but for selectors without a name
-			byMetric[metric] = all
-		} else {
-			byMetric[metric] = append(byMetric[metric], rest[:n]...)
-		}
-		rest = rest[n:]
-	}
-	for _, metric := range slices.Sorted(maps.Keys(byMetric)) {
-		series := byMetric[metric]
-		parts := partsOf(series, workers)
-		if len(e.Others) > 0 { // other IDs are in no order
-			slices.SortStableFunc(series, func(a, b stretch) int { return cmp.Or(a.ID.Compare(b.ID), cmp.Compare(a.From, b.From)) })
-		} else {
-			series = sortStretches(series)
-		}
-		for _, some := range share(series, parts) {
-			tasks = append(tasks, task{metric, some})
-		}
-	}
-	return tasks
-}
-
 // metric returns the name of the metric of a series.
 func (e *evaluation) metric(s stretch) string {
 	if len(e.Others) > 0 {
@@ -158,39 +119,6 @@ func (e *evaluation) metric(s stretch) string {
 		return e.Live[^s.Source].Labels.Get(labels.MetricName)
 	}
 	return e.sources[s.Source].Metric
-}
-
-// partsOf returns into how many parts the work of so many workers is cut: some for each, so that all end at about the
-// same time, but few where there is little. At each cut both sides decode the same page of each column of each day.
-// Pages have some 16,000 rows. Stretches of a source stand together.
-func partsOf(all []stretch, workers int) int {
-	rows, sources := int64(0), int64(1)
-	for i, s := range all {
-		if rows += int64(s.N); i > 0 && s.Source != all[i-1].Source {
-			sources++
-		}
-	}
-	pages := int(rows / sources >> 14)
-	if pages < 4 {
-		return 1
-	}
-	return min(max(workers, pages/16), 8*workers)
-}
-
-// share cuts stretches, which are sorted, into about n parts of like size, each with whole series.
-func share(all []stretch, n int) (parts [][]stretch) {
-	total := int64(0)
-	for _, s := range all {
-		total += int64(s.N) + 1
-	}
-	begin, sum := 0, int64(0)
-	for i, s := range all {
-		sum += int64(s.N) + 1
-		if i+1 == len(all) || sum >= total/int64(n) && all[i+1].ID != s.ID {
-			parts, begin, sum = append(parts, all[begin:i+1]), i+1, 0
-		}
-	}
-	return parts
 }
 
 type evaluation struct {
@@ -203,7 +131,8 @@ type evaluation struct {
 	level      *days.Manifest   // one of those that have them, nil if only samples are read
 	values     bool             // of whole days, values are read
 	coarse     bool             // somewhere ranges begin or end within windows
-	impossible atomic.Int64     // samples that were left out
+	histograms bool             // of a level, native histograms are read
+	overlaps   atomic.Bool      // a window of a series is there under several names
 
 	labels     sync.Map     // columns that name results, by columnOf
 	labelBytes atomic.Int64 // their size
@@ -238,27 +167,33 @@ func (e *evaluation) result(workers []*worker) (results [][]promql.Series, notes
 				return nil, nil, ErrUnable
 			}
 		}
+		if l.absent {
+			all = l.invert(all)
+		}
 		slices.SortFunc(all, func(a, b promql.Series) int { return labels.Compare(a.Metric, b.Metric) })
 		results = append(results, all)
 	}
-	e.noteImpossible(&notes)
+	e.noteImpossible(&notes, workers)
 	e.noteNames(&notes)
 	e.noteCoarse(&notes)
 	return results, notes, nil
 }
 
 // noteImpossible tells how many readings were left out.
-func (e *evaluation) noteImpossible(notes *annotations.Annotations) {
-	metric, n := e.Leaves[0].Metric, e.impossible.Load()
-	for _, p := range e.Pieces {
-		for _, name := range e.stored() {
-			n += p.Impossible[name]
-		}
+func (e *evaluation) noteImpossible(notes *annotations.Annotations, workers []*worker) {
+	metric, n := cmp.Or(e.Leaves[0].Metric, days.Selector(e.Leaves[0].Matchers).String()), int64(0)
+	for _, w := range workers {
+		n += w.impossible
 	}
 	if n > 0 {
 		notes.Add(fmt.Errorf("%w: %d readings of %s are impossible, and were left out; max_source_resolution=0s shows them",
 			annotations.PromQLInfo, n, metric))
 	}
+}
+
+// ofLevel tells whether a stretch is of a level, not of samples.
+func (e *evaluation) ofLevel(s stretch) bool {
+	return s.Source >= 0 && e.sources[s.Source].Window() > 0
 }
 
 // widthAt returns how wide windows are, in ms, within which ranges may begin or end at a time, 0 if there is anything finer.
@@ -285,12 +220,13 @@ func (e *evaluation) noteCoarse(notes *annotations.Annotations) {
 		return
 	}
 	last := all[len(all)-1]
-	width := last.Window
+	width := slices.MaxFunc(all, func(a, b days.Piece) int { return cmp.Compare(a.Window, b.Window) }).Window
 	if last.Values {
 		width = dayLength
 	}
 	notes.Add(fmt.Errorf("%w: there are no samples of %s to %s any more: ranges begin and end with windows of %s there",
-		annotations.PromQLInfo, timeOf(all[0].Span.From), timeOf(last.Span.To), time.Duration(width)*time.Millisecond))
+		annotations.PromQLInfo, timeOf(all[0].Span.From), timeOf(last.Span.To),
+		model.Duration(time.Duration(width)*time.Millisecond)))
 }
 
 func timeOf(ms int64) string { return time.UnixMilli(ms).UTC().Format(time.RFC3339) }

@@ -32,6 +32,29 @@ type Leaf struct {
 	args       parser.Expressions // of the call, as its function takes them
 	inner      *Leaf              // what the call has in a subquery; nil: it has a selector
 	comparison *comparison        // nil: none
+	// absent tells that the leaf has the value 1 where nothing else has one, and else none.
+	absent bool
+	// lowest is the selector with its function, as a leaf of its own. It is nil if the leaf has nothing else.
+	lowest *Leaf
+
+	// Dense tells that there are about as many values as samples. The engine would hold them twice, and take as long as
+	// without the leaf. So the leaf is of use only where samples have expired.
+	Dense bool
+}
+
+// grow notes the place of a leaf that is about to become part of a larger one.
+func (l *Leaf) grow(place *parser.Expr) {
+	if l.lowest == nil {
+		lowest := *l
+		lowest.Place, l.lowest = place, &lowest
+	}
+}
+
+// readsLike tells whether two leaves can be answered from the same kind of rows.
+func (l *Leaf) readsLike(o *Leaf) bool {
+	_, quantile := l.quantile()
+	_, other := o.quantile()
+	return l.Dense == o.Dense && l.windowed() == o.windowed() && l.timeAbove() == o.timeAbove() && quantile == other
 }
 
 // Span returns the time, in Unix ms, whose samples matter.
@@ -137,7 +160,8 @@ func Together(all []*Leaf) (groups [][]*Leaf) {
 	for _, l := range all {
 		i := slices.IndexFunc(groups, func(of []*Leaf) bool {
 			sameMatcher := func(a, b *labels.Matcher) bool { return a.Type == b.Type && a.Name == b.Name && a.Value == b.Value }
-			return of[0].countable() == l.countable() && slices.EqualFunc(of[0].Matchers, l.Matchers, sameMatcher) && span(append(slices.Clone(of), l)) <= span(of)+span([]*Leaf{l})
+			return l.readsLike(of[0]) && slices.EqualFunc(of[0].Matchers, l.Matchers, sameMatcher) &&
+				span(append(slices.Clone(of), l)) <= span(of)+span([]*Leaf{l})
 		})
 		if i < 0 {
 			groups = append(groups, []*Leaf{l})
@@ -179,12 +203,10 @@ func Find(expr *parser.Expr, o Options) []*Leaf {
 
 // place returns what find has found at a place.
 func (o Options) place(expr *parser.Expr, whole *Leaf, parts []*Leaf) []*Leaf {
-	switch {
-	case whole == nil:
+	if whole == nil {
 		return parts
-	case o.subquery && whole.Call == nil && (whole.Aggregation == nil || whole.lanes) && o.Grid.Step < o.Lookback:
-		return nil // there are about as many values as samples: the engine would hold them twice, and take as long
 	}
+	whole.Dense = o.subquery && whole.Call == nil && (whole.Aggregation == nil || whole.lanes) && o.Grid.Step < o.Lookback
 	whole.Place = expr
 	return []*Leaf{whole}
 }
@@ -199,6 +221,7 @@ func (o Options) find(expr parser.Expr) (whole *Leaf, parts []*Leaf) {
 	case *parser.AggregateExpr:
 		whole, parts = o.find(n.Expr)
 		if whole != nil && whole.Aggregation == nil {
+			whole.grow(&n.Expr)
 			if _, ok := aggregations[n.Op]; ok {
 				whole.Aggregation = n
 				return whole, nil
@@ -216,6 +239,7 @@ func (o Options) find(expr parser.Expr) (whole *Leaf, parts []*Leaf) {
 		whole, parts = o.find(*of)
 		drops := c.bool && whole != nil && whole.Metric == "" // names, without which series may be the same: an error
 		if whole != nil && whole.Aggregation == nil && whole.comparison == nil && !drops {
+			whole.grow(of)
 			whole.comparison = c
 			return whole, nil
 		}
@@ -240,6 +264,9 @@ func (o Options) find(expr parser.Expr) (whole *Leaf, parts []*Leaf) {
 func (o Options) call(n *parser.Call) (whole *Leaf, parts []*Leaf) {
 	if n.Func.Name == "info" {
 		return nil, nil // it looks at the selectors below it
+	}
+	if whole = o.absent(n); whole != nil {
+		return whole, nil
 	}
 	able := n.Func.Name != "absent_over_time" && !(o.StartTimes && usesStartTimes[n.Func.Name])
 	for _, arg := range n.Args {
@@ -274,9 +301,10 @@ func (o Options) call(n *parser.Call) (whole *Leaf, parts []*Leaf) {
 			}
 			// The function gets the values of the subquery like samples of a selector, series by series. So only those of
 			// one series are in memory at one time.
+			inner.grow(&a.Expr)
 			whole = &Leaf{
 				Metric: inner.Metric, Matchers: inner.Matchers, Call: n, args: slices.Clone(n.Args), inner: inner,
-				Grid: o.Grid, offset: offset.Milliseconds(), window: a.Range.Milliseconds(),
+				Grid: o.Grid, offset: offset.Milliseconds(), window: a.Range.Milliseconds(), lowest: inner.lowest,
 			}
 			whole.args[i] = &parser.MatrixSelector{Range: a.Range, VectorSelector: &parser.VectorSelector{Offset: offset}}
 		case *parser.VectorSelector:

@@ -77,6 +77,23 @@ type group struct {
 	lanes []*group
 }
 
+// add adds the values of a series, and returns how many cells were allocated. Without an operation all values are kept.
+func (g *group) add(values []stepValue, op operation) (allocated int) {
+	for _, at := range values {
+		c, more := g.at(at.step)
+		allocated += more
+		switch {
+		case op == nil:
+			allocated += g.keep(at.step, c, at.v)
+		case c.n == 0:
+			*c = cell{value: at.v, n: 1}
+		default:
+			op(c, at.v)
+		}
+	}
+	return allocated
+}
+
 // keep keeps a value in a lane that has none at a step, and returns how many cells were allocated for it. c has the
 // number of lanes that have one.
 func (g *group) keep(step int, c *cell, v float64) (allocated int) {

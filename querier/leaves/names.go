@@ -2,6 +2,7 @@ package leaves
 
 import (
 	"context"
+	"fmt"
 	"slices"
 
 	"github.com/prometheus/prometheus/model/labels"
@@ -13,8 +14,8 @@ import (
 	"github.com/varvedb/varve/pkg/lineage"
 )
 
-// A metric that was renamed is evaluated on what is stored under all its names: see docs/names.md. On days that have it
-// under several names, and have samples, the stores merge these.
+// A metric that was renamed is evaluated on what is stored under all its names: see docs/names.md. Where samples of a
+// day are read that has it under several names, the stores merge these. Windows are merged here.
 
 // stored returns the names under which the metric of the leaves may be stored, the one that was asked for first.
 func (q *Question) stored() []string {
@@ -31,6 +32,16 @@ func (q *Question) Matchers() []*labels.Matcher {
 		return slices.Clone(q.Leaves[0].Matchers)
 	}
 	return lineage.Matchers(q.Leaves[0].Matchers, q.stored())
+}
+
+// selectors returns the matchers for each name.
+func (q *Question) selectors() [][]*labels.Matcher {
+	all := [][]*labels.Matcher{q.Leaves[0].Matchers}
+	for _, o := range q.Others {
+		of := slices.DeleteFunc(slices.Clone(all[0]), func(m *labels.Matcher) bool { return m.Name == labels.MetricName })
+		all = append(all, append(of, labels.MustNewMatcher(labels.MatchEqual, labels.MetricName, o.Name)))
+	}
+	return all
 }
 
 // namesIn tells which of these metrics a manifest has.
@@ -52,9 +63,9 @@ func HasOthers(others []lineage.Other, have days.Finished, spans []days.Span) bo
 	for _, o := range others {
 		names = append(names, o.Name)
 	}
-	for _, all := range append(slices.Clone(have.Levels), have.Samples) {
+	for _, all := range append(slices.Clone(have.Spare), have.Samples) {
 		for _, m := range all {
-			near := slices.ContainsFunc(spans, func(s days.Span) bool { return s.From < m.To && m.From < s.To })
+			near := spans[0].From < m.To && m.From < spans[len(spans)-1].To
 			if near && len(namesIn(m, names)) > 0 {
 				return true
 			}
@@ -64,22 +75,19 @@ func HasOthers(others []lineage.Other, have days.Finished, spans []days.Span) bo
 }
 
 // identify gives series that differ in labels which were renamed with the metric the same ID.
-func (e *evaluation) identify(ctx context.Context, all []stretch) error {
+func (e *evaluation) identify(ctx context.Context) error {
 	if len(e.Others) == 0 {
 		return nil
 	}
-	ids := make([][]columns.ID, len(e.sources))
-	for i, s := range all {
-		if s.Source < 0 {
-			continue
+	for _, s := range e.sources {
+		ids, err := s.Table.Renamed(ctx, lineage.Labels)
+		if err != nil {
+			return err
 		}
-		if ids[s.Source] == nil {
-			var err error
-			if ids[s.Source], err = e.sources[s.Source].Table.Renamed(ctx, lineage.Labels); err != nil {
-				return err
-			}
+		for i := range s.Found {
+			s.Found[i].ID = ids[s.Found[i].Row]
 		}
-		all[i].ID = ids[s.Source][s.Row]
+		slices.SortFunc(s.Found, byID)
 	}
 	return nil
 }
@@ -100,38 +108,82 @@ func (e *evaluation) convert() {
 		if o == nil {
 			continue
 		}
-		s.Convert = func(of [][]int64, scale int) int {
-			factor := o.Factor
-			if o.MaybePercent && isPercent(s, of) {
-				factor /= 100
+		s.Factor = func(values []int64) float64 {
+			if o.MaybePercent && isPercent(values, s.Scale) {
+				return o.Factor / 100
 			}
-			return levels.Convert(of, scale, factor)
+			return o.Factor
 		}
 	}
 }
 
-// isPercent tells whether numbers of a source that should have ratios are percent. Of a level all are, or none, as limits
-// did not fit. Of samples, most of those that can tell decide.
-func isPercent(s *days.Source, of [][]int64) bool {
-	if s.Window() > 0 {
-		return s.Unlimited()
-	}
+// isPercent tells whether values of a series that should be ratios are percent: most of those that can tell decide.
+func isPercent(values []int64, scale int) bool {
 	ratios, percents := 0, 0
-	for _, all := range of {
-		for _, d := range all {
-			switch v := columns.Float(d, s.Scale); {
-			case v > 1.5 && v <= 100:
-				percents++
-			case v > 0 && v != 1 && v <= 1.5:
-				ratios++
-			}
+	for _, d := range values {
+		switch v := columns.Float(d, scale); {
+		case v > 1.5 && v <= 100:
+			percents++
+		case v > 0 && v != 1 && v <= 1.5:
+			ratios++
 		}
 	}
 	return percents > ratios
 }
 
+// sortByName sorts the stretches of a level by which name counts first.
+func (e *evaluation) sortByName(of []stretch) {
+	place := func(s stretch) int {
+		return slices.IndexFunc(e.Others, func(o lineage.Other) bool { return o.Name == e.sources[s.Source].Metric })
+	}
+	slices.SortStableFunc(of, func(a, b stretch) int { return place(a) - place(b) })
+}
+
+// dropDoubled drops windows from more on, which are those of a name, where the windows from begin to more have samples of
+// the same time. It notes in w.doubled how many samples it has dropped, by the name and by the end of their window, or of
+// their day if values are read.
+func (w *worker) dropDoubled(begin, more int, name string) {
+	if len(w.e.Others) == 0 {
+		return
+	}
+	of, begins := &w.windows.Of, w.windows.begins
+	counts, firsts, lasts := of[columns.Count], of[columns.FirstTime], of[columns.LastTime]
+	w.windows.drop(more, func(i int) bool {
+		k, found := slices.BinarySearch(begins[begin:more], begins[i])
+		switch k += begin; {
+		case !found:
+			return false
+		case counts[i] == 0: // this name has ended, and the other one goes on
+			return true
+		case counts[k] == 0: // the other way round: the marker is sorted first, where it ends nothing
+			firsts[k] = begins[k]
+			return false
+		}
+		w.e.overlaps.Store(true)
+		if firsts[i] > lasts[k] || lasts[i] < firsts[k] {
+			return false
+		}
+		end := of[columns.Time][i]
+		if w.e.values {
+			end = levels.EndOf(end, dayLength)
+		}
+		if w.doubled == nil {
+			w.doubled = map[string]map[int64]int64{}
+		}
+		if w.doubled[name] == nil {
+			w.doubled[name] = map[int64]int64{}
+		}
+		w.doubled[name][end] += counts[i]
+		return true
+	})
+}
+
 // noteNames tells which other names the metric has, of those whose samples were read.
 func (e *evaluation) noteNames(notes *annotations.Annotations) {
+	if e.overlaps.Load() {
+		notes.Add(fmt.Errorf("%w: where a series of %s has several names, these are merged window by window; "+
+			"max_source_resolution=0s merges sample by sample", annotations.PromQLInfo, e.Leaves[0].Metric))
+	}
 	for _, o := range e.Others {
 		if slices.ContainsFunc(e.sources, func(s *days.Source) bool { return s.Metric == o.Name }) {
 			notes.Add(lineage.Note(e.Leaves[0].Metric, o.Name))
@@ -141,6 +193,9 @@ func (e *evaluation) noteNames(notes *annotations.Annotations) {
 
 // byName puts the stretches of the name that was asked for first: results have their labels.
 func (e *evaluation) byName(of []stretch) stretch {
+	if len(e.Others) == 0 {
+		return of[0]
+	}
 	for _, s := range of {
 		if s.Source < 0 || e.other(e.sources[s.Source]) == nil {
 			return s

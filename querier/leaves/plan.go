@@ -1,10 +1,15 @@
 package leaves
 
 import (
+	"fmt"
 	"slices"
 	"sort"
 	"time"
 
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/blocks/columns"
 	"github.com/varvedb/varve/blocks/days"
 	"github.com/varvedb/varve/blocks/levels"
 )
@@ -13,8 +18,9 @@ import (
 // and end. It leaves out what is in none.
 func Spans(have days.Finished, mint, maxt int64) (spans []days.Span) {
 	day := 24 * time.Hour.Milliseconds()
+	lists := append(slices.Concat(have.Levels, have.Spare), have.Samples)
 	var borders []int64
-	for _, all := range append(slices.Clone(have.Levels), have.Samples) {
+	for _, all := range lists {
 		for _, m := range all {
 			if m.From > maxt || m.To <= mint {
 				continue
@@ -29,8 +35,7 @@ func Spans(have days.Finished, mint, maxt int64) (spans []days.Span) {
 	borders = slices.Compact(borders)
 	for i := 1; i < len(borders); i++ {
 		of := days.Span{From: borders[i-1], To: borders[i]}
-		inOne := covering(have.Samples, of) != nil ||
-			slices.ContainsFunc(have.Levels, func(all []*days.Manifest) bool { return covering(all, of) != nil })
+		inOne := slices.ContainsFunc(lists, func(all []*days.Manifest) bool { return covering(all, of) != nil })
 		if inOne && of.From <= maxt && of.To > mint {
 			spans = append(spans, of)
 		}
@@ -47,38 +52,126 @@ func covering(all []*days.Manifest, of days.Span) *days.Manifest {
 	return all[i]
 }
 
-// Plan chooses what is read for a question of these times, which Spans has returned: of each the coarsest level from which
-// the leaves have the same values as from the samples.
-func (q *Question) Plan(have days.Finished, spans []days.Span) []days.Piece {
-	have = q.kept(have)
-	if len(q.Others) > 0 {
-		spans = slices.DeleteFunc(slices.Clone(spans), func(s days.Span) bool { // the stores merge what has several names
-			m := covering(have.Samples, s)
-			return m != nil && len(namesIn(m, q.stored())) > 1
-		})
+// offer is what there is of one time. All of it shows the same series, and no other manifest shows more.
+type offer struct {
+	days.Span
+	samples *days.Manifest   // nil: they have expired, or the stores have to read them
+	levels  []*days.Manifest // from the finest one
+	alone   bool             // the levels have series whose samples have expired
+	spare   bool             // a level may lack what came late
+}
+
+// offer returns what there is of a time. clean tells that columns have all of it, and nothing that is deleted. Else only
+// the stores read it right, but they read no levels.
+func (q *Question) offer(have days.Finished, s days.Span, clean bool) offer {
+	o, selectors := offer{Span: s}, q.selectors()
+	var best *days.Manifest // it shows most series
+	expired := slices.ContainsFunc(selectors, func(of []*labels.Matcher) (is bool) {
+		best, is = have.Expired(s, of)
+		return is
+	})
+	covers := func(m, other *days.Manifest) bool {
+		return !slices.ContainsFunc(selectors, func(of []*labels.Matcher) bool { return !m.Covers(other, of) })
+	}
+	if !expired {
+		best = &days.Manifest{}
+	}
+	var spare []*days.Manifest
+	for i := range have.Levels {
+		m := covering(have.Levels[i], s)
+		if m == nil || !clean {
+			m = covering(have.Spare[i], s)
+			spare = append(spare, m)
+		}
+		if m == nil || !slices.ContainsFunc(selectors, m.Shows) {
+			continue
+		}
+		if o.levels = append(o.levels, m); best == nil || covers(m, best) && !covers(best, m) {
+			best, o.alone = m, true
+		}
+	}
+	o.levels = slices.DeleteFunc(o.levels, func(m *days.Manifest) bool { return !covers(m, best) })
+	sure := slices.DeleteFunc(slices.Clone(o.levels), func(m *days.Manifest) bool { return slices.Contains(spare, m) })
+	if o.spare = o.alone && len(sure) == 0; !o.spare {
+		o.levels = sure
+	}
+	// The stores merge the samples of a metric that has several names.
+	if m := covering(have.Samples, s); m != nil && clean && !o.alone && len(namesIn(m, q.stored())) < 2 {
+		o.samples = m
+	}
+	return o
+}
+
+// NeedsLevels tells whether, in any of these times, levels have series whose samples have expired. The engine cannot take
+// the place of the leaves then.
+func (q *Question) NeedsLevels(have days.Finished, spans []days.Span) bool {
+	return slices.ContainsFunc(spans, func(s days.Span) bool { return q.offer(have, s, true).alone })
+}
+
+// Plan chooses the pieces that are read of the times that Spans has returned: of each the coarsest level from which the
+// leaves have the same values as from the samples. Of the clean times columns have all samples, and no deleted ones. It
+// returns what the answer has to say of its accuracy.
+func (q *Question) Plan(have days.Finished, spans, clean []days.Span) (notes annotations.Annotations) {
+	offers := make([]offer, len(spans))
+	alone, histograms, matchers := false, false, q.Matchers()
+	for i, s := range spans {
+		offers[i] = q.offer(have, s, slices.Contains(clean, s))
+		alone = alone || offers[i].alone
+		histograms = histograms ||
+			slices.ContainsFunc(offers[i].levels, func(m *days.Manifest) bool { return m.HasHistograms(matchers) })
 	}
 	choose := q.windows
-	if q.Leaves[0].countable() {
+	switch {
+	case histograms:
+		q.Leaves, choose = lowestOf(q.Leaves), q.histograms
+	case q.readsValues(offers):
 		choose = q.values
 	}
-	all, samples := choose(have, spans), PlanSamples(have.Samples, spans)
-	if q.pays(all) || lengthOf(all) > lengthOf(samples) {
-		return all
+	var chosen []days.Piece
+	for _, o := range offers {
+		if p := choose(o); p.Manifest != nil {
+			chosen = append(chosen, p)
+			q.notePiece(&notes, p, o)
+		}
 	}
-	return samples
+	if !alone && !q.pays(chosen) {
+		chosen, notes = nil, nil
+		for _, o := range offers {
+			chosen = append(chosen, days.Piece{Span: o.Span, Manifest: o.samples})
+		}
+	}
+	q.Pieces = nil
+	needed := q.columnsFor(chosen)
+	for _, p := range chosen {
+		p.Columns = needed
+		q.Pieces = join(q.Pieces, p)
+	}
+	return notes
 }
 
-// all tells whether something is so for all names of the metric.
-func (q *Question) all(is func(metric string) bool) bool {
-	return !slices.ContainsFunc(q.stored(), func(name string) bool { return !is(name) })
+// notePiece notes what makes an answer from a piece less than exact, apart from coarse ranges.
+func (q *Question) notePiece(notes *annotations.Annotations, p days.Piece, of offer) {
+	l := q.Leaves[0]
+	if of.spare {
+		notes.Add(fmt.Errorf("%w: samples of %s have expired, and some windows that stand for them are older than "+
+			"late samples, a deletion or a change of --ha.replica-labels", annotations.PromQLInfo, days.Selector(l.Matchers)))
+	}
+	if !p.Values {
+		return
+	}
+	if l.timeAbove() {
+		notes.Add(fmt.Errorf("%w: how long %s was above or below a limit is counted from the samples of whole days, "+
+			"not by the steps of the subquery; max_source_resolution=0s does that", annotations.PromQLInfo, l.Metric))
+	}
+	if q.hasForm(p.Manifest, days.Rounded) {
+		notes.Add(fmt.Errorf("%w: the values that %s had on whole days are rounded, by 0.13 %% at most; "+
+			"max_source_resolution=0s reads all samples", annotations.PromQLInfo, l.Metric))
+	}
 }
 
-// lengthOf returns how much time (ms) pieces have.
-func lengthOf(all []days.Piece) (sum int64) {
-	for _, p := range all {
-		sum += p.Span.To - p.Span.From
-	}
-	return sum
+// hasForm tells whether a level has the metric in a form, under any of its names.
+func (q *Question) hasForm(m *days.Manifest, f days.Form) bool {
+	return slices.ContainsFunc(q.stored(), func(name string) bool { return m.Form(name) == f })
 }
 
 // PlanSamples returns from which manifests the samples of these times are read.
@@ -89,40 +182,71 @@ func PlanSamples(have []*days.Manifest, spans []days.Span) (pieces []days.Piece)
 	return pieces
 }
 
-// windows chooses levels for leaves that windows can answer.
-func (q *Question) windows(have days.Finished, spans []days.Span) (pieces []days.Piece) {
-	needed, able := columnsOf(q.Leaves)
-	for _, s := range spans {
-		p := days.Piece{Span: s, Manifest: covering(have.Samples, s)}
-		for i, l := range slices.Backward(levels.All[:len(have.Levels)]) {
-			m := covering(have.Levels[i], s)
-			if !able || m == nil || !q.all(m.Knows) {
-				continue
-			}
-			if exact, edges := exactly(q.Leaves, l, s); exact {
-				p.Manifest, p.Columns, p.Edges = m, needed, edges
-				break
-			}
-		}
-		for i := range have.Levels {
-			if m := covering(have.Levels[i], s); able && p.Manifest == nil && m != nil && q.all(m.Knows) {
-				p.Manifest, p.Columns, p.Coarse = m, needed, true
-			}
-		}
-		pieces = join(pieces, p)
+// windows chooses the coarsest level that is exact, else the samples, else the finest level.
+func (q *Question) windows(o offer) days.Piece {
+	if slices.ContainsFunc(q.Leaves, func(l *Leaf) bool { return !l.windowed() }) {
+		return days.Piece{Span: o.Span, Manifest: o.samples}
 	}
-	return pieces
+	for _, m := range slices.Backward(o.levels) {
+		level, known := levels.Of(m.Window)
+		if !known { // it is damaged, and who reads it gets the error
+			return days.Piece{Span: o.Span, Manifest: m}
+		}
+		if exact, edges := exactly(q.Leaves, level, o.Span); exact {
+			return days.Piece{Span: o.Span, Manifest: m, Edges: edges}
+		}
+	}
+	if o.alone {
+		return days.Piece{Span: o.Span, Manifest: o.levels[0], Coarse: true}
+	}
+	return days.Piece{Span: o.Span, Manifest: o.samples}
 }
 
-// join appends a piece, if it has a manifest. It becomes part of the one before if that is of the same one.
+// columnsFor returns the columns of windows that the leaves need of these pieces, sorted.
+func (q *Question) columnsFor(pieces []days.Piece) (all []columns.Column) {
+	var need [columns.ColumnCount]bool
+	add := func(when bool, of ...columns.Column) {
+		for _, c := range of {
+			need[c] = need[c] || when
+		}
+	}
+	for _, p := range pieces {
+		if p.Manifest == nil || p.Window == 0 || p.Histograms {
+			continue
+		}
+		for _, l := range q.Leaves {
+			add(!p.Values, columns.Count)
+			add(!p.Values, needs[l.selector().function()]...)
+			add(!p.Values && p.Coarse && l.bare(), columns.First, columns.FirstTime)
+		}
+		add(p.Edges, columns.Last, columns.LastTime)                                            // the last sample of an edge is that of its window
+		add(len(q.Others) > 0, columns.Count, columns.FirstTime, columns.LastTime, columns.Max) // see names.go
+		for name := range p.Impossible {
+			add(q.Leaves[0].Metric == "" || slices.Contains(q.stored(), name), columns.Impossible)
+		}
+	}
+	for c, needed := range need {
+		if needed {
+			all = append(all, columns.Column(c))
+		}
+	}
+	return all
+}
+
+// join appends a piece, if it has a manifest. It becomes part of the one before if both are in the same files.
 func join(pieces []days.Piece, p days.Piece) []days.Piece {
 	if p.Manifest == nil {
 		return pieces
 	}
-	if n := len(pieces); n > 0 && pieces[n-1].Manifest == p.Manifest && pieces[n-1].Span.To == p.Span.From {
-		pieces[n-1].Span.To = p.Span.To
-		pieces[n-1].Edges, pieces[n-1].Coarse = pieces[n-1].Edges || p.Edges, pieces[n-1].Coarse || p.Coarse
-		return pieces
+	if n := len(pieces); n > 0 && pieces[n-1].Span.To == p.Span.From && pieces[n-1].Coarse == p.Coarse {
+		last, both := &pieces[n-1], p.Manifest
+		if last.Manifest != p.Manifest {
+			both = last.Join(p.Manifest)
+		}
+		if both != nil {
+			last.Manifest, last.Span.To, last.Edges = both, p.Span.To, last.Edges || p.Edges
+			return pieces
+		}
 	}
 	return append(pieces, p)
 }
@@ -132,11 +256,7 @@ func join(pieces []days.Piece, p days.Piece) []days.Piece {
 func exactly(of []*Leaf, level levels.Level, s days.Span) (exact, edges bool) {
 	var lowest []*Leaf
 	for _, l := range of {
-		l = l.selector()
-		if l.Call == nil && l.window > level.Width { // markers of windows without samples are not known
-			return false, false
-		}
-		lowest = append(lowest, l)
+		lowest = append(lowest, l.selector())
 	}
 	return whole(lowest, level.Width, level.Edge, s)
 }

@@ -1,7 +1,6 @@
 package leaves
 
 import (
-	"cmp"
 	"context"
 	"math"
 
@@ -57,34 +56,4 @@ func LabelValues(
 		found = found[n:]
 	}
 	return values, nil
-}
-
-// sortStretches puts the stretches of each series together, in order of time. Those of each source are in order
-// already, so it merges them.
-func sortStretches(all []stretch) []stretch {
-	byPlace := func(a, b *stretch) int { return cmp.Or(a.ID.Compare(b.ID), cmp.Compare(a.From, b.From)) }
-	ends := []int{0} // of parts that are in order
-	for i := range all {
-		if i+1 == len(all) || byPlace(&all[i], &all[i+1]) > 0 {
-			ends = append(ends, i+1)
-		}
-	}
-	for merged := make([]stretch, len(all)); len(ends) > 2; all, merged = merged, all {
-		left := ends[:1]
-		for i := 2; i < len(ends)+1; i += 2 {
-			a, b, end := ends[i-2], ends[i-1], ends[min(i, len(ends)-1)]
-			for at, middle := a, b; at < end; at++ {
-				if a < middle && (b == end || byPlace(&all[a], &all[b]) <= 0) {
-					merged[at] = all[a]
-					a++
-				} else {
-					merged[at] = all[b]
-					b++
-				}
-			}
-			left = append(left, end)
-		}
-		ends = left
-	}
-	return all
 }

@@ -95,13 +95,16 @@ func TestChoosePutsOneKeyInPlace(t *testing.T) {
 func TestStretchesAreSorted(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	for n := range 300 {
-		var all []stretch
-		for range n % 40 {
+		var all, got []stretch
+		var whole task
+		for range 1 + n%40 {
+			begin := len(all)
 			from, row := random.Int64N(5), uint64(0)
-			for range random.IntN(6) {
+			for range 1 + random.IntN(6) {
 				row += random.Uint64N(4)
 				all = append(all, stretch{ID: columns.ID{All: row}, From: from, First: int64(len(all))})
 			}
+			whole.lists = append(whole.lists, all[begin:])
 		}
 		want := slices.Clone(all)
 		slices.SortStableFunc(want, func(a, b stretch) int {
@@ -110,7 +113,16 @@ func TestStretchesAreSorted(t *testing.T) {
 			}
 			return int(a.From - b.From)
 		})
-		if got := sortStretches(slices.Clone(all)); !slices.Equal(got, want) {
+		for _, part := range whole.cut(1 + n%5) {
+			check(t, part.each(func(of []stretch) error {
+				if of[0].ID != of[len(of)-1].ID || len(got) > 0 && got[len(got)-1].ID == of[0].ID {
+					t.Errorf("%v is not one whole series", of)
+				}
+				got = append(got, of...)
+				return nil
+			}))
+		}
+		if !slices.Equal(got, want) {
 			t.Fatalf("%v is sorted as %v, want %v", all, got, want)
 		}
 	}

@@ -8,7 +8,6 @@ import (
 	"github.com/prometheus/prometheus/util/kahansum"
 
 	"github.com/varvedb/varve/blocks/columns"
-	"github.com/varvedb/varve/blocks/levels"
 )
 
 // sums computes functions over windows, for a range that moves on. What it computes depends on the columns that the
@@ -16,7 +15,7 @@ import (
 type sums struct {
 	w          *windows
 	function   string // "" for a selector alone
-	of         map[columns.Column]bool
+	of         [columns.ColumnCount]bool
 	begin, end int64               // Unix ms: the range has samples after its begin, up to its end
 	low, high  int                 // windows that lie in it
 	widthAt    func(t int64) int64 // see evaluation; nil: ranges begin and end with windows everywhere
@@ -74,13 +73,12 @@ func sample(t int64, v float64) summary {
 
 // load prepares for the windows of a series.
 func (s *sums) load(w *windows, function string) {
-	s.w, s.function, s.low, s.high, s.edge = w, function, 0, 0, 0
-	if s.of == nil {
-		s.of = map[columns.Column]bool{}
+	if s.w == nil {
 		for _, c := range needs[function] {
 			s.of[c] = true
 		}
 	}
+	s.w, s.function, s.low, s.high, s.edge = w, function, 0, 0, 0
 	s.counts.load(w.Of[columns.Count], 0)
 	if s.of[columns.Sum] {
 		s.all.load(w.Of[columns.Sum], w.Scale)
@@ -124,17 +122,18 @@ func (s *sums) loadBoth(c columns.Column, t *[2]total) {
 
 // advance moves the range on.
 func (s *sums) advance(begin, end int64) {
-	switch {
-	case s.widthAt == nil:
-	case s.function == "":
-		begin -= s.widthAt(end) // the last value holds until the next window
-	default:
+	if s.widthAt != nil && s.function != "" {
 		begin, end = s.widen(begin, end)
 	}
 	s.begin, s.end = begin, end
-	ends, begins := s.w.Of[columns.Time][s.high:], s.w.begins[s.low:]
-	s.high += sort.Search(len(ends), func(i int) bool { return ends[i] > end })
-	s.low += sort.Search(len(begins), func(i int) bool { return begins[i] >= begin })
+	ends, begins, low, high := s.w.Of[columns.Time], s.w.begins, s.low, s.high
+	for high < len(ends) && ends[high] <= end {
+		high++
+	}
+	for low < len(begins) && begins[low] < begin {
+		low++
+	}
+	s.low, s.high = low, high
 }
 
 // widen moves the begin and the end of a range to the ends of the windows in which they are. A range within a window
@@ -150,16 +149,16 @@ func (s *sums) widen(begin, end int64) (int64, int64) {
 	}
 	from, _ := endOf(begin)
 	to, i := endOf(end)
-	if from >= to && i < len(ends) && s.widthAt(end) > 0 {
+	if from >= to {
 		from = s.w.begins[i]
 	}
 	return from, to
 }
 
-// over tells whether no later range has any samples.
-func (s *sums) over() bool {
+// over tells whether no range has any samples that begins at a time, or later.
+func (s *sums) over(begin int64) bool {
 	ends := s.w.Of[columns.Time]
-	return s.high == len(ends) && s.begin >= ends[len(ends)-1]
+	return begin >= ends[len(ends)-1]
 }
 
 // value returns that of a leaf's function. It is false if there is none.
@@ -167,8 +166,13 @@ func (s *sums) value(l *Leaf) (float64, bool) {
 	if l.Call == nil {
 		return s.latest()
 	}
-	of := s.cut()
-	of.join(s.windows())
+	var of summary
+	s.windows(&of)
+	if s.low > 0 && s.w.Of[columns.Time][s.low-1] > s.begin {
+		before := s.cut()
+		before.join(of)
+		of = before
+	}
 	if of.n == 0 {
 		return 0, false
 	}
@@ -210,6 +214,19 @@ func (s *sums) value(l *Leaf) (float64, bool) {
 // latest returns the last value in the range, unless the series ended after it.
 func (s *sums) latest() (float64, bool) {
 	of := &s.w.Of
+	// Within a window, which is so only where nothing finer is left, its first value holds up to its last sample.
+	if i := s.high; i < s.w.Len() && s.w.begins[i] < s.end {
+		switch samples := of[columns.Count][i] > 0; {
+		case samples && of[columns.FirstTime][i] > s.end:
+		case samples && of[columns.LastTime][i] > s.end:
+			return columns.Float(of[columns.First][i], s.w.Scale), true
+		case samples:
+			last := of[columns.LastTime][i]
+			return columns.Float(of[columns.Last][i], s.w.Scale), last == s.end || last > s.begin && of[columns.Ended][i] == 0
+		case of[columns.Ended][i] != 0:
+			return 0, false
+		}
+	}
 	for i := s.high - 1; i >= 0 && of[columns.Ended][i] == 0; i-- {
 		if of[columns.Count][i] > 0 {
 			return columns.Float(of[columns.Last][i], s.w.Scale), of[columns.LastTime][i] > s.begin
@@ -221,9 +238,6 @@ func (s *sums) latest() (float64, bool) {
 // cut returns the samples of the window in which the range begins.
 func (s *sums) cut() (of summary) {
 	ends := s.w.Of[columns.Time]
-	if s.low == 0 || ends[s.low-1] <= s.begin {
-		return of
-	}
 	edges := &s.w.edges
 	s.edge += sort.Search(len(edges.Times)-s.edge, func(i int) bool { return edges.Times[s.edge+i] > s.begin })
 	for i := s.edge; i < len(edges.Times) && edges.Times[i] <= ends[s.low-1]; i++ {
@@ -235,11 +249,11 @@ func (s *sums) cut() (of summary) {
 	return of
 }
 
-// windows returns what the whole windows in the range have.
-func (s *sums) windows() (of summary) {
+// windows finds what the whole windows in the range have.
+func (s *sums) windows(of *summary) {
 	low, high := s.low, s.high
 	if low >= high {
-		return of
+		return
 	}
 	of.n = s.counts.of(low, high)
 	at := func(c columns.Column, i int) float64 { return columns.Float(s.w.Of[c][i], s.w.Scale) }
@@ -271,7 +285,6 @@ func (s *sums) windows() (of summary) {
 	if s.of[columns.Changes] {
 		of.changes = both(&s.changes)
 	}
-	return of
 }
 
 // extrapolate returns by how much a gauge or a counter grew from start to end (Unix ms).
@@ -289,11 +302,12 @@ func (s *summary) extrapolate(start, end int64, counter bool) (float64, bool) {
 // total adds up a column for ranges that move on.
 type total struct {
 	fast
-	own []int64 // room for numbers
+	column samples
+	own    []int64 // room for numbers
 }
 
 func (t *total) load(values []int64, scale int) {
-	t.fast.samples = &samples{Samples: levels.Samples{Values: values, Scale: scale}}
+	t.column.Values, t.column.Scale, t.samples = values, scale, &t.column
 	t.from, t.to = 0, 0
 }
 
@@ -312,21 +326,28 @@ func (t *total) of(low, high int) float64 {
 	return sum + lost
 }
 
+// fewWindows are looked at anew for each range: that is faster than to keep a list.
+const fewWindows = 32
+
 // extremes finds the greatest number of a column, or the least, for ranges that move on.
 type extremes struct {
 	fast
+	column  samples
 	sign    int64
 	ordered bool
 }
 
 func (e *extremes) load(values []int64, scale int, sign int64) {
-	e.fast.samples, e.sign = &samples{Samples: levels.Samples{Values: values, Scale: scale}}, sign
+	e.column.Values, e.column.Scale, e.samples, e.sign = values, scale, &e.column, sign
 	e.best, e.gone, e.next = e.best[:0], 0, 0
 	e.ordered = e.order()
 }
 
 // of returns it of the numbers from low to high. Neither may be less than before.
 func (e *extremes) of(low, high int) float64 {
+	if e.ordered && high-low <= fewWindows {
+		return e.valueOf(greatestOf(e.sign, e.keys[low:high]))
+	}
 	if e.ordered {
 		return e.valueOf(e.extreme(e.sign, low, high))
 	}

@@ -2,14 +2,12 @@ package leaves
 
 import (
 	"cmp"
-	"fmt"
 	"math"
 	"slices"
 	"sort"
 	"time"
 
 	"github.com/prometheus/prometheus/promql/parser"
-	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/columns"
 	"github.com/varvedb/varve/blocks/days"
@@ -26,9 +24,10 @@ const dayLength = 24 * int64(time.Hour/time.Millisecond)
 // thousand GPUs has two billion of each metric.
 const exactFor = 35 * dayLength
 
-// timeAbove tells whether the leaf asks how long a metric was above or below a limit.
+// timeAbove tells whether the leaf asks how long a metric was above or below a limit, in a day or more.
 func (l *Leaf) timeAbove() bool {
-	if l.Call == nil || l.inner == nil || l.inner.inner != nil || l.inner.Call != nil || l.inner.comparison == nil {
+	if l.Call == nil || l.inner == nil || l.inner.inner != nil || l.inner.Call != nil || l.inner.comparison == nil ||
+		l.inner.offset != 0 || l.window < dayLength {
 		return false
 	}
 	switch l.Call.Func.Name {
@@ -43,102 +42,128 @@ func (l *Leaf) quantile() (q float64, ok bool) {
 	if l.inner != nil || l.function() != "quantile_over_time" {
 		return 0, false
 	}
-	n, ok := l.Call.Args[0].(*parser.NumberLiteral)
-	return n.Val, ok && n.Val >= 0 && n.Val <= 1
+	n := l.Call.Args[0].(*parser.NumberLiteral) // else the call is no leaf
+	return n.Val, n.Val >= 0 && n.Val <= 1
 }
 
-// countable tells whether values can answer the leaf for whole days.
-func (l *Leaf) countable() bool {
-	_, quantile := l.quantile()
-	return quantile || l.timeAbove()
+// readsValues tells whether the leaves are answered from the values of whole days.
+func (q *Question) readsValues(offers []offer) bool {
+	l := q.Leaves[0]
+	if _, ok := l.quantile(); ok || !l.timeAbove() {
+		return ok
+	}
+	// Windows are exact if each step of the subquery is the end of one. Over a long time only the coarsest are fast.
+	return slices.ContainsFunc(offers, func(o offer) bool {
+		p := q.windows(o)
+		exact := p.Manifest != nil && p.Window > 0 && !p.Coarse
+		values := q.values(o)
+		return values.Values && (!exact || q.long() && p.Window < values.Window)
+	})
 }
 
-// values chooses levels for countable leaves.
-func (q *Question) values(have days.Finished, spans []days.Span) (pieces []days.Piece) {
-	needed := []columns.Column{columns.Count, columns.FirstTime, columns.LastTime}
+// long tells whether a question is about more time than its samples are read for.
+func (q *Question) long() bool {
 	mint, maxt := q.Span()
-	long := maxt-mint > exactFor
-	if !slices.ContainsFunc(q.Leaves, (*Leaf).timeAbove) {
-		needed = nil
-	}
-	for _, s := range spans {
-		p := days.Piece{Span: s, Manifest: covering(have.Samples, s)}
-		for i, l := range levels.All[:len(have.Levels)] {
-			m := covering(have.Levels[i], s)
-			if l.Values == 0 || m == nil || !q.all(m.Counts) || p.Manifest != nil && !long {
-				continue
-			}
-			if exact, _ := whole(q.Leaves, l.Values, 0, s); exact || p.Manifest == nil {
-				p.Manifest, p.Columns, p.Values, p.Coarse = m, needed, true, !exact
-			}
+	return maxt-mint > exactFor
+}
+
+// values chooses between the values of a day and its samples.
+func (q *Question) values(o offer) days.Piece {
+	for _, m := range o.levels {
+		level, known := levels.Of(m.Window)
+		if !known { // it is damaged, and who reads it gets the error
+			return days.Piece{Span: o.Span, Manifest: m}
 		}
-		pieces = join(pieces, p)
+		if !level.Counts(m.From, m.To) || q.hasForm(m, days.Counter) {
+			continue
+		}
+		if exact, _ := whole(q.Leaves, level.Values, 0, o.Span); exact && q.long() || o.alone {
+			return days.Piece{Span: o.Span, Manifest: m, Values: true, Coarse: !exact}
+		}
 	}
-	return pieces
+	return days.Piece{Span: o.Span, Manifest: o.samples}
 }
 
 // counted is what is known of one series of which whole days are told by their values.
 type counted struct {
-	samples levels.Samples // of the other days
-	values  levels.Values
-	windows windows // of these days: they tell how far samples are apart
+	samples samples       // of the other days
+	days    []countedDay  // by time
+	values  []weighted    // of these days
+	read    levels.Values // of one file
 }
 
-func (c *counted) reset(of []columns.Column) {
-	c.samples = levels.Samples{Times: c.samples.Times[:0], Values: c.samples.Values[:0]}
-	c.values.Reset()
-	c.windows.reset(of)
+// countedDay is what one file has of a day.
+type countedDay struct {
+	time     int64 // of its rows: see levels.Midnight
+	interval int64 // ms for which a sample stands
+	from, to int   // its values
 }
 
-// eachDay calls f with the rows of each day.
-func (c *counted) eachDay(f func(from, to int)) {
-	ends := c.values.Ends
-	for from, to := 0, 0; from < len(ends); from = to {
-		for to = from + 1; to < len(ends) && ends[to] == ends[from]; to++ {
+// add appends the rows that were read. doubled are samples that another name of the metric has, too, by the end of their
+// day.
+func (c *counted) add(doubled map[int64]int64) {
+	rows := &c.read
+	for i := 0; i < rows.Len(); {
+		day, n := countedDay{time: rows.Ends[i], interval: rows.Intervals[i], from: len(c.values)}, int64(0)
+		for ; i < len(rows.Ends) && rows.Ends[i] == day.time; i++ {
+			c.values = append(c.values, weighted{rows.At(i), float64(rows.Counts[i])})
+			n += rows.Counts[i]
 		}
-		f(from, to)
+		day.to = len(c.values)
+		less := doubled[levels.End(day.time)]
+		for k := day.from; less > 0 && k < day.to; k++ {
+			c.values[k].n *= float64(n-less) / float64(n)
+		}
+		if less < n {
+			c.days = append(c.days, day)
+		}
 	}
 }
 
 // loadCounted reads one series.
 func (w *worker) loadCounted(of []stretch) error {
-	w.counted.reset(w.e.columns)
-	for len(of) > 0 {
-		n := 1
-		for n < len(of) && of[n].From == of[0].From {
-			n++
+	c := &w.counted
+	c.samples.reset(0)
+	c.days, c.values = c.days[:0], c.values[:0]
+	w.windows.reset(w.e.columns)
+	err := eachPiece(of, w.loadCountedPiece)
+	slices.SortFunc(c.days, func(a, b countedDay) int { return cmp.Compare(a.time, b.time) })
+	return err
+}
+
+func (w *worker) loadCountedPiece(of []stretch) error {
+	if !w.e.ofLevel(of[0]) {
+		return w.loadCountedSamples(of)
+	}
+	if err := w.loadLevel(of); err != nil { // windows tell of impossible readings, and of other names
+		return err
+	}
+	for _, s := range of {
+		if from := w.e.sources[s.Source]; from.Rows == columns.Values {
+			if err := w.cursor(s).Counted(s, w.mint, w.maxt, &w.counted.read); err != nil {
+				return err
+			}
+			w.counted.add(w.doubled[from.Metric])
 		}
-		if err := w.loadCountedPiece(of[:n]); err != nil {
-			return err
-		}
-		of = of[n:]
 	}
 	return nil
 }
 
-func (w *worker) loadCountedPiece(of []stretch) error {
-	to := &w.counted
-	if of[0].Source < 0 || w.e.sources[of[0].Source].Window() == 0 {
-		if err := w.load(of); err != nil {
-			return err
-		}
-		begin := len(to.samples.Values)
-		to.samples.Times, to.samples.Values = append(to.samples.Times, w.samples.Times...), append(to.samples.Values, w.samples.Values...)
-		to.samples.Join(begin, w.samples.Scale)
-		return nil
+// loadCountedSamples reads the samples of a time, without those that the values of other days would not have.
+func (w *worker) loadCountedSamples(of []stretch) error {
+	if err := w.load(of); err != nil {
+		return err
 	}
-	for _, s := range of {
-		from, read := w.e.sources[s.Source], w.cursor(s)
-		var err error
-		if from.Rows == columns.Windows {
-			err = read.Windows(s, w.mint, w.maxt, &to.windows.Windows)
+	read, to := &w.samples, &w.counted.samples
+	begin, allowed := len(to.Values), w.limits.In(read.Scale)
+	for i, v := range read.Values {
+		if levels.IsMarker(v, read.Scale) || allowed(v) {
+			to.Times, to.Values = append(to.Times, read.Times[i]), append(to.Values, v)
 		} else {
-			err = read.Counted(s, w.mint, w.maxt, &to.values)
-		}
-		if err != nil {
-			return err
+			w.impossible++
 		}
 	}
+	to.Join(begin, read.Scale)
 	return nil
 }
 
@@ -154,11 +179,14 @@ func (w *worker) seriesOfCounted(s stretch) error {
 	}, func() {})
 }
 
+// countAndSum are the columns in which above has the steps of its subquery.
+var countAndSum = []columns.Column{columns.Count, columns.Sum}
+
 // above is each for a leaf that asks how long a metric was above or below a limit.
 func (c *call) above(of *counted, pieces []days.Piece, put putting) {
 	c.steps.reset(0)
 	if len(of.samples.Times) > 0 {
-		c.inner.each(&samples{Samples: of.samples}, func(step int, v float64) {
+		c.inner.each(&of.samples, func(step int, v float64) {
 			t := c.inner.g.at(step)
 			i := sort.Search(len(pieces), func(i int) bool { return pieces[i].Span.To >= t })
 			if i == len(pieces) || !pieces[i].Values || t <= pieces[i].Span.From { // else the last sample before a day holds on
@@ -168,107 +196,114 @@ func (c *call) above(of *counted, pieces []days.Piece, put putting) {
 	}
 	c.steps.Scale = columns.Floats
 	w := &c.ranges
-	w.reset([]columns.Column{columns.Count, columns.Sum, columns.Last, columns.LastTime})
+	w.reset(countAndSum)
 	next := 0
 	stepsUntil := func(t int64) {
 		n := sort.Search(len(c.steps.Times), func(i int) bool { return c.steps.Times[i] > t })
-		n = max(n, next)
-		w.addSamples(&levels.Samples{Times: c.steps.Times[next:n], Values: c.steps.Values[next:n], Scale: columns.Floats}, levels.NoLimits)
-		next = n
+		if n > next {
+			steps := levels.Samples{Times: c.steps.Times[next:n], Values: c.steps.Values[next:n], Scale: columns.Floats}
+			w.addSamples(&steps, levels.NoLimits)
+			next = n
+		}
 	}
-	of.eachDay(func(from, to int) {
-		end := of.values.Ends[from]
+	for all := of.days; len(all) > 0; {
+		end, n := levels.EndOf(all[0].time, dayLength), 1 // a sample at midnight is the latest one on the day that begins
+		for n < len(all) && all[n].time <= end {
+			n++
+		}
 		stepsUntil(end - dayLength)
-		steps, sum := c.dayAbove(of, from, to)
-		if steps == 0 {
-			return
+		if steps, sum := c.dayAbove(of, all[:n]); steps > 0 {
+			w.Of[columns.Time], w.begins = append(w.Of[columns.Time], end), append(w.begins, end-dayLength)
+			w.Of[columns.Count] = append(w.Of[columns.Count], steps)
+			w.Of[columns.Sum] = append(w.Of[columns.Sum], int64(math.Float64bits(sum)))
 		}
-		w.Of[columns.Time], w.begins = append(w.Of[columns.Time], end), append(w.begins, end-dayLength)
-		for column, v := range map[columns.Column]int64{
-			columns.Count: steps, columns.Sum: int64(math.Float64bits(sum)), columns.Last: 0, columns.LastTime: end,
-		} {
-			w.Of[column] = append(w.Of[column], v)
-		}
-		c.notes.Add(fmt.Errorf("%w: how long %s was above or below a limit is counted from the samples of whole days, not by "+
-			"the steps of the subquery; max_source_resolution=0s does that", annotations.PromQLInfo, c.l.Metric))
-	})
+		all = all[n:]
+	}
 	stepsUntil(math.MaxInt64)
 	c.overWindows(w, put)
 }
 
-// dayAbove returns how many steps of the subquery have a value on a day, and their sum, by the rows of that day.
-func (c *call) dayAbove(of *counted, from, to int) (steps int64, sum float64) {
-	all, held := 0., 0.
-	for i := from; i < to; i++ {
-		n := float64(of.values.Counts[i])
-		all += n
-		if v, ok := c.inner.l.comparison.of(of.values.At(i)); ok {
-			held, sum = held+n, sum+n*v
+// dayAbove returns how many steps of the subquery have a value on a day, and their sum.
+func (c *call) dayAbove(of *counted, parts []countedDay) (int64, float64) {
+	steps, sum := 0., 0.
+	for _, day := range parts {
+		held, total := 0., 0.
+		for _, w := range of.values[day.from:day.to] {
+			if v, ok := c.inner.l.comparison.of(w.v); ok {
+				held, total = held+w.n, total+w.n*v
+			}
 		}
+		perSample := float64(day.interval) / float64(c.inner.g.Step)
+		steps, sum = steps+held*perSample, sum+total*perSample
 	}
-	perSample := float64(of.interval(of.values.Ends[from])) / float64(c.inner.g.Step)
-	perSample = min(perSample, float64(dayLength/c.inner.g.Step)/all)
-	return int64(math.Round(held * perSample)), sum * perSample
-}
-
-// interval returns how far the samples of a day are apart, in ms: as in the window in which they are closest.
-func (c *counted) interval(end int64) int64 {
-	w := &c.windows.Windows
-	least := dayLength
-	ends := w.Of[columns.Time]
-	for i := sort.Search(len(ends), func(i int) bool { return ends[i] > end-dayLength }); i < len(ends) && ends[i] <= end; i++ {
-		if n := w.Of[columns.Count][i]; n > 1 {
-			least = min(least, (w.Of[columns.LastTime][i]-w.Of[columns.FirstTime][i])/(n-1))
-		}
+	if c.l.Call.Func.Name == "sum_over_time" { // the number of steps only tells that there are some
+		return int64(math.Ceil(steps)), sum
 	}
-	if least == dayLength {
-		return 60_000 // one sample in an hour, or none
-	}
-	return least
+	whole := math.RoundToEven(steps)
+	return int64(whole), sum / steps * whole
 }
 
 // weighted is a value, and how many samples have it.
 type weighted struct{ v, n float64 }
 
+// span returns a time (Unix ms) in which all samples lie.
+func (c *counted) span() (first, last int64) {
+	first, last = math.MaxInt64, math.MinInt64
+	if times := c.samples.Times; len(times) > 0 {
+		first, last = times[0], times[len(times)-1]
+	}
+	if n := len(c.days); n > 0 {
+		first, last = min(first, c.days[0].time-dayLength+1), max(last, c.days[n-1].time)
+	}
+	return first, last
+}
+
 // quantiles is each for a leaf that is a q-quantile.
 func (c *call) quantiles(q float64, of *counted, put putting) {
-	times, ends := of.samples.Times, of.values.Ends
-	for step := range c.g.steps() {
+	first, last := of.span()
+	if first > last {
+		return
+	}
+	for step, steps := c.g.first(first+c.l.offset), c.g.steps(); step < steps; step++ {
 		end := c.g.at(step) - c.l.offset
-		begin := end - c.l.window
-		c.weighted = c.weighted[:0]
-		from := sort.Search(len(times), func(i int) bool { return times[i] > begin })
-		for i := from; i < len(times) && times[i] <= end; i++ {
-			if !levels.IsMarker(of.samples.Values[i], of.samples.Scale) {
-				c.weighted = append(c.weighted, weighted{of.samples.At(i), 1})
-			}
+		if end-c.l.window >= last {
+			return
 		}
-		if c.sums.widthAt != nil && c.sums.widthAt(end) > 0 { // within a day, of which only the whole is known
-			end = levels.EndOf(end, dayLength)
-			begin = min(levels.EndOf(begin, dayLength), end-dayLength)
+		if c.collect(of, end-c.l.window, end); len(c.weighted) == 0 {
+			continue
 		}
-		from = sort.Search(len(ends), func(i int) bool { return ends[i] > begin })
-		for i := from; i < len(ends) && ends[i] <= end; i++ {
-			c.weighted = append(c.weighted, weighted{of.values.At(i), float64(of.values.Counts[i])})
+		v, ok := quantileOf(q, c.weighted), true
+		if c.l.comparison != nil {
+			v, ok = c.l.comparison.of(v)
 		}
-		if len(c.weighted) > 0 {
-			put(step, quantileOf(q, c.weighted))
+		if ok {
+			put(step, v)
 		}
 	}
-	of.eachDay(func(from, to int) {
-		if of.values.Rounded(from, to) {
-			c.notes.Add(fmt.Errorf("%w: quantiles of %s over whole days are within 0.6 %% of the right ones; "+
-				"max_source_resolution=0s reads all samples", annotations.PromQLInfo, c.l.Metric))
-		}
-	})
+}
+
+// collect puts the values of a range into c.weighted.
+func (c *call) collect(of *counted, begin, end int64) {
+	c.weighted = c.weighted[:0]
+	begin, end = c.widened(begin, end)
+	times := of.samples.Times
+	for i, _ := slices.BinarySearch(times, begin+1); i < len(times) && times[i] <= end; i++ {
+		c.weighted = append(c.weighted, weighted{of.samples.At(i), 1})
+	}
+	i := sort.Search(len(of.days), func(i int) bool { return levels.End(of.days[i].time) > begin })
+	for ; i < len(of.days) && levels.End(of.days[i].time) <= end; i++ {
+		c.weighted = append(c.weighted, of.values[of.days[i].from:of.days[i].to]...)
+	}
 }
 
 // quantileOf returns the q-quantile of some values: between two of them it lies on the line that joins them.
 func quantileOf(q float64, all []weighted) float64 {
-	slices.SortFunc(all, func(a, b weighted) int { return cmp.Compare(a.v, b.v) }) // NaN is the least, as in the engine
-	total := 0.
-	for _, w := range all {
-		total += w.n
+	total, sorted := 0., true // as those of one day are
+	for i, w := range all {
+		total, sorted = total+w.n, sorted && (i == 0 || all[i-1].v <= w.v)
+	}
+	if !sorted {
+		slices.SortFunc(all, func(a, b weighted) int { return cmp.Compare(a.v, b.v) }) // NaN is the least, as in the engine
 	}
 	rank := q * (total - 1)
 	low, part := math.Floor(rank), rank-math.Floor(rank)

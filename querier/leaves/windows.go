@@ -42,21 +42,10 @@ func (l *Leaf) function() string {
 	return l.Call.Func.Name
 }
 
-// columnsOf returns the columns of windows that leaves need, sorted. It returns false if one needs all samples.
-func columnsOf(all []*Leaf) ([]columns.Column, bool) {
-	of := []columns.Column{columns.Count}
-	for _, l := range all {
-		if l.selector().Call != nil { // a range may begin in a window, of which the last samples are known
-			of = append(of, columns.Last, columns.LastTime)
-		}
-		more, ok := needs[l.selector().function()]
-		if !ok {
-			return nil, false
-		}
-		of = append(of, more...)
-	}
-	slices.Sort(of)
-	return slices.Compact(of), true
+// windowed tells whether windows can answer the leaf.
+func (l *Leaf) windowed() bool {
+	_, ok := needs[l.selector().function()]
+	return ok
 }
 
 // windows are those of one series, by time. Where samples are read, each is a window of its own.
@@ -68,8 +57,11 @@ type windows struct {
 }
 
 func (w *windows) reset(of []columns.Column) {
-	w.Reset(columns.Floats)
-	w.begins, w.edges, w.of = w.begins[:0], levels.Samples{Times: w.edges.Times[:0], Values: w.edges.Values[:0]}, of
+	w.Scale, w.Of[columns.Time] = columns.Floats, w.Of[columns.Time][:0]
+	for _, c := range w.of {
+		w.Of[c] = w.Of[c][:0]
+	}
+	w.begins, w.edges.Times, w.edges.Values, w.of = w.begins[:0], w.edges.Times[:0], w.edges.Values[:0], of
 }
 
 // addSamples appends samples. A stale marker is a window without samples in which the series ends. It returns how many
@@ -112,47 +104,58 @@ func (w *windows) addSamples(s *levels.Samples, limits levels.Limits) (impossibl
 	return impossible
 }
 
-// beginAll notes the begins of windows that were appended, which have a width. None has samples from before a time (Unix
-// ms), that of their file: a sample at midnight is alone in its window there.
-func (w *windows) beginAll(width, from int64) {
-	for _, end := range w.Of[columns.Time][len(w.begins):] {
-		w.begins = append(w.begins, max(end-width, from-1))
+// beginAll notes the begins and the ends of windows that were appended, which have a width.
+func (w *windows) beginAll(width int64) {
+	ends := w.Of[columns.Time]
+	for i := len(w.begins); i < len(ends); i++ {
+		begin := ends[i] - width
+		if end := levels.End(ends[i]); end != ends[i] { // a sample at midnight is alone in its window
+			begin, ends[i] = end-1, end
+		}
+		w.begins = append(w.begins, begin)
 	}
 }
 
-// sort puts the windows into order.
-func (w *windows) sort() {
-	ends := w.Of[columns.Time]
-	if slices.IsSorted(ends) {
-		return
-	}
-	order := make([]int, len(ends))
+// sort puts the windows from one on into order. They may come from several files.
+func (w *windows) sort(from int) {
+	ends, firsts := w.Of[columns.Time], w.Of[columns.FirstTime]
+	order := make([]int, len(ends)-from)
 	for i := range order {
-		order[i] = i
+		order[i] = from + i
 	}
-	slices.SortStableFunc(order, func(a, b int) int { return cmp.Compare(ends[a], ends[b]) })
-	arrange := func(all []int64) []int64 {
-		sorted := make([]int64, len(all))
-		for i, from := range order {
-			sorted[i] = all[from]
+	slices.SortFunc(order, func(a, b int) int {
+		if by := cmp.Or(cmp.Compare(ends[a], ends[b]), cmp.Compare(w.begins[a], w.begins[b])); by != 0 || len(firsts) == 0 {
+			return by
 		}
-		return sorted
+		return cmp.Compare(firsts[a], firsts[b]) // the metric was renamed within this window
+	})
+	sorted := make([]int64, len(order))
+	arrange := func(all []int64) {
+		for i, at := range order {
+			sorted[i] = all[at]
+		}
+		copy(all[from:], sorted)
 	}
-	for _, c := range append([]columns.Column{columns.Time}, w.of...) {
-		w.Of[c] = arrange(w.Of[c])
+	arrange(ends)
+	arrange(w.begins)
+	for _, c := range w.of {
+		arrange(w.Of[c])
 	}
-	w.begins = arrange(w.begins)
 }
 
 // dropEmpty drops windows without samples: functions do not see where a series ends, nor what was no reading.
 func (w *windows) dropEmpty() {
 	counts := w.Of[columns.Count]
-	if !slices.Contains(counts, 0) {
-		return
+	if first := slices.Index(counts, 0); first >= 0 {
+		w.drop(first, func(i int) bool { return counts[i] == 0 })
 	}
-	n := 0
-	for i, count := range counts {
-		if count == 0 {
+}
+
+// drop drops some of the windows from one on. gone may look at that window only, and at those before from.
+func (w *windows) drop(from int, gone func(i int) bool) {
+	n := from
+	for i := from; i < w.Len(); i++ {
+		if gone(i) {
 			continue
 		}
 		w.Of[columns.Time][n], w.begins[n] = w.Of[columns.Time][i], w.begins[i]
@@ -185,8 +188,8 @@ func (c *call) overWindows(w *windows, put func(step int, v float64)) {
 		return
 	}
 	c.sums.load(w, c.l.function())
-	ends, found := w.Of[columns.Time], false
-	for step := c.g.first(ends[0] + c.l.offset); step < c.g.steps(); step++ {
+	found := false
+	for step, steps := c.g.first(w.begins[0]+1+c.l.offset), c.g.steps(); step < steps; step++ {
 		end := c.g.at(step) - c.l.offset
 		c.sums.advance(end-c.l.window, end)
 		v, ok := c.sums.value(c.l)
@@ -197,7 +200,7 @@ func (c *call) overWindows(w *windows, put func(step int, v float64)) {
 		if ok {
 			put(step, v)
 		}
-		if c.sums.over() {
+		if c.sums.over(end + c.g.Step - c.l.window) {
 			break
 		}
 	}

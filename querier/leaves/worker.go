@@ -3,7 +3,6 @@ package leaves
 import (
 	"cmp"
 	"context"
-	"errors"
 	"math"
 	"slices"
 
@@ -14,18 +13,24 @@ import (
 
 	"github.com/varvedb/varve/blocks/columns"
 	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/levels"
 )
 
 // result is what a worker has of a leaf.
 type result struct {
 	*Leaf
-	naming naming
-	named  [][]column // by source: the labels that name results
-	call   *call
-	groups map[string]*group
-	single []promql.Series // without an aggregation; they get their names in the end
-	of     []stretch       // the begin of the series of each
-	notes  annotations.Annotations
+	naming    naming
+	named     [][]column // by source: the labels that name results
+	call      *call
+	operation operation // of the aggregation; nil: the engine does it
+	groups    map[string]*group
+	single    []promql.Series // without an aggregation; they get their names in the end
+	of        []stretch       // the begin of the series of each
+	notes     annotations.Annotations
+
+	// The group of the series before, and its labels: series of a cluster or a node follow each other.
+	last          *group
+	names, values []string
 }
 
 // worker evaluates series one after the other.
@@ -39,10 +44,16 @@ type worker struct {
 	results []*result      // by leaf
 	builder labels.ScratchBuilder
 
-	samples samples // of the series
-	windows windows // of the series, if any are read
-	counted counted // of the series, if values of whole days are read
-	markers bool    // a leaf needs stale markers: it is a selector alone
+	samples    samples                    // of the series
+	windows    windows                    // of the series, if any are read
+	counted    counted                    // of the series, if values of whole days are read
+	points     []levels.Point             // of the series, if native histograms are read
+	steps      []stepValue                // of the series and a leaf
+	put        putting                    // appends to steps
+	limits     levels.Limits              // of the metric, for samples that are read beside a level
+	impossible int64                      // readings that were left out
+	doubled    map[string]map[int64]int64 // see dropDoubled
+	markers    bool                       // a leaf needs stale markers: it is a selector alone
 	// timeless tells that only the values are there: all leaves look at all samples at once, and at no time.
 	timeless bool
 	chunks   chunkenc.Iterator
@@ -55,6 +66,7 @@ type worker struct {
 func newWorker(ctx context.Context, e *evaluation) *worker {
 	w := &worker{ctx: ctx, e: e, cursors: make([]*days.Cursor, len(e.sources)), builder: labels.NewScratchBuilder(16)}
 	w.mint, w.maxt = e.Span()
+	w.put = func(step int, v float64) { w.steps = append(w.steps, stepValue{step, v}) }
 	w.timeless = e.level == nil && !slices.ContainsFunc(e.Leaves, func(l *Leaf) bool {
 		mint, maxt := l.Span()
 		return !l.timeless() || mint != w.mint || maxt != w.maxt
@@ -64,6 +76,9 @@ func newWorker(ctx context.Context, e *evaluation) *worker {
 		r := &result{
 			Leaf: l, naming: namingOf(l, e.Hidden), named: make([][]column, len(e.sources)),
 			call: newCall(l), groups: map[string]*group{},
+		}
+		if l.Aggregation != nil {
+			r.operation = aggregations[l.Aggregation.Op].add
 		}
 		if e.coarse {
 			r.call.widen(e.widthAt)
@@ -88,30 +103,24 @@ func (w *worker) task(t task) error {
 		w.close()
 		w.metric = t.metric
 	}
-	for all := t.series; len(all) > 0; {
-		if err := w.ctx.Err(); err != nil {
-			return err
-		}
-		n := 1
-		for n < len(all) && all[n].ID == all[0].ID {
-			n++
-		}
-		load, evaluate := w.load, w.series
-		switch {
-		case w.e.values:
-			load, evaluate = w.loadCounted, w.seriesOfCounted
-		case w.e.level != nil:
-			load, evaluate = w.loadWindows, w.seriesOfWindows
-		}
-		if err := load(all[:n]); err != nil {
-			return err
-		}
-		if err := evaluate(w.e.byName(all[:n])); err != nil {
-			return err
-		}
-		all = all[n:]
+	load, evaluate := w.load, w.series
+	switch {
+	case w.e.histograms:
+		load, evaluate = w.loadPoints, w.seriesOfPoints
+	case w.e.values:
+		load, evaluate = w.loadCounted, w.seriesOfCounted
+	case w.e.level != nil:
+		load, evaluate = w.loadWindows, w.seriesOfWindows
 	}
-	return nil
+	if w.e.level != nil {
+		w.limits = w.e.level.LimitsOf(w.metric)
+	}
+	return t.each(func(of []stretch) error {
+		if err := cmp.Or(w.ctx.Err(), load(of)); err != nil {
+			return err
+		}
+		return evaluate(w.e.byName(of))
+	})
 }
 
 // load reads the samples of one series.
@@ -151,12 +160,17 @@ func (w *worker) load(of []stretch) error {
 // loadWindows reads the windows of one series, and its samples where there are none.
 func (w *worker) loadWindows(of []stretch) error {
 	w.windows.reset(w.e.columns)
+	return eachPiece(of, w.loadPiece)
+}
+
+// eachPiece calls f with what each time has of a series.
+func eachPiece(of []stretch, f func([]stretch) error) error {
 	for len(of) > 0 {
 		n := 1
 		for n < len(of) && of[n].From == of[0].From {
 			n++
 		}
-		if err := w.loadPiece(of[:n]); err != nil {
+		if err := f(of[:n]); err != nil {
 			return err
 		}
 		of = of[n:]
@@ -164,33 +178,71 @@ func (w *worker) loadWindows(of []stretch) error {
 	return nil
 }
 
-// loadPiece does so for one time.
+// loadPiece is loadWindows for one time.
 func (w *worker) loadPiece(of []stretch) error {
-	if of[0].Source < 0 || w.e.sources[of[0].Source].Window() == 0 {
-		if err := w.load(of); err != nil {
-			return err
-		}
-		left := w.windows.addSamples(&w.samples.Samples, w.e.level.Limits(w.metric))
-		w.e.impossible.Add(int64(left))
-		return nil
+	if w.e.ofLevel(of[0]) {
+		return w.loadLevel(of)
+	}
+	if err := w.load(of); err != nil {
+		return err
+	}
+	w.impossible += int64(w.windows.addSamples(&w.samples.Samples, w.limits))
+	return nil
+}
+
+// loadLevel appends the windows that a level has of a series, and the samples at their edges.
+func (w *worker) loadLevel(of []stretch) error {
+	begin := w.windows.Len()
+	if w.doubled = nil; len(w.e.Others) > 0 {
+		w.e.sortByName(of)
 	}
 	for _, s := range of {
-		from, c := w.e.sources[s.Source], w.cursor(s)
-		if from.Rows == columns.Windows {
-			if err := c.Windows(s, w.mint, w.maxt, &w.windows.Windows); err != nil {
-				return err
-			}
-			w.windows.beginAll(from.Window(), s.From)
+		from, more := w.e.sources[s.Source], w.windows.Len()
+		if from.Rows != columns.Windows {
 			continue
 		}
-		edges, err := &w.windows.edges, error(nil)
-		begin := len(edges.Values)
-		if edges.Times, edges.Values, err = c.Samples(s, w.mint, w.maxt, edges.Times, edges.Values); err != nil {
+		if err := w.cursor(s).Windows(s, w.mint, w.maxt, &w.windows.Windows); err != nil {
 			return err
 		}
-		edges.Join(begin, from.ScaleOf(edges.Values[begin:]))
+		w.windows.beginAll(from.Window())
+		if more > begin { // days of a month may be in files of different kinds, or have different names
+			w.dropDoubled(begin, more, from.Metric)
+			w.windows.sort(begin)
+		}
 	}
-	w.windows.sort() // on the day on which a metric was renamed there are two sources
+	if left := w.windows.Of[columns.Impossible]; len(left) > 0 {
+		for _, n := range left[begin:] {
+			w.impossible += n
+		}
+	}
+	for _, s := range of {
+		if w.e.sources[s.Source].Rows == columns.Samples {
+			if err := w.loadEdges(s); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// loadEdges appends the samples at the edges of windows.
+func (w *worker) loadEdges(s stretch) (err error) {
+	from, edges := w.e.sources[s.Source], &w.windows.edges
+	begin := len(edges.Values)
+	if edges.Times, edges.Values, err = w.cursor(s).Samples(s, w.mint, w.maxt, edges.Times, edges.Values); err != nil {
+		return err
+	}
+	if doubled := w.doubled[from.Metric]; doubled != nil {
+		n := begin
+		for i, t := range edges.Times[begin:] {
+			if doubled[levels.EndOf(t, from.Window())] == 0 {
+				edges.Times[n], edges.Values[n] = t, edges.Values[begin+i]
+				n++
+			}
+		}
+		edges.Times, edges.Values = edges.Times[:n], edges.Values[:n]
+	}
+	edges.Join(begin, from.ScaleOf(edges.Values[begin:]))
 	return nil
 }
 
@@ -271,59 +323,42 @@ func (w *worker) leaves(s stretch, each func(r *result, put putting), clean func
 	return nil
 }
 
-// leaf evaluates a leaf for the series whose samples are loaded.
-func (w *worker) leaf(r *result, s stretch, each func(r *result, put putting)) error {
-	if r.Aggregation == nil {
-		out := w.output(r)
-		each(r, func(step int, v float64) { out.add(r.Grid, step, v) })
-		r.notes.Merge(r.call.notes)
-		if len(out.points) == 0 {
-			return w.hold(r.call.grown())
-		}
-		r.single, r.of = append(r.single, promql.Series{Floats: out.end(r.Grid)}), append(r.of, s)
-		return w.hold(len(out.points) + r.call.grown())
-	}
-	var g *group
-	var err error
-	operation := aggregations[r.Aggregation.Op].add // nil: the engine does it
-	held := 0
-	each(r, func(step int, v float64) {
-		if g == nil && err == nil {
-			g, err = w.group(r, s)
-		}
-		if err != nil {
-			return
-		}
-		c, allocated := g.at(step)
-		held += allocated
-		switch {
-		case operation == nil:
-			held += g.keep(step, c, v)
-		case c.n == 0:
-			*c = cell{value: v, n: 1}
-		default:
-			operation(c, v)
-		}
-	})
-	r.notes.Merge(r.call.notes)
-	return errors.Join(err, w.hold(held+r.call.grown()))
+// stepValue is the value of a leaf at a step.
+type stepValue struct {
+	step int
+	v    float64
 }
 
-// output returns an output with room for about as many values as the series will have.
-func (w *worker) output(r *result) output {
-	n, times := 1, w.samples.Times
-	if w.e.level != nil {
-		times = w.windows.Of[columns.Time]
+// leaf evaluates a leaf for the series whose samples are loaded.
+func (w *worker) leaf(r *result, s stretch, each func(r *result, put putting)) error {
+	w.steps = w.steps[:0]
+	each(r, w.put)
+	if len(r.call.notes) > 0 {
+		r.notes.Merge(r.call.notes)
 	}
-	if len(times) > 0 {
-		n = int((times[len(times)-1]-times[0]+r.window)/r.Grid.Step) + 2
+	held := r.call.grown()
+	switch {
+	case len(w.steps) == 0:
+	case r.Aggregation == nil:
+		out := output{points: make([]promql.FPoint, 0, min(len(w.steps)+1, r.Grid.steps()))}
+		for _, at := range w.steps {
+			out.add(r.Grid, at.step, at.v)
+		}
+		held += len(out.points)
+		r.single, r.of = append(r.single, promql.Series{Floats: out.end(r.Grid)}), append(r.of, s)
+	default:
+		g, err := w.group(r, s)
+		if err != nil {
+			return err
+		}
+		held += g.add(w.steps, r.operation)
 	}
-	return output{points: make([]promql.FPoint, 0, min(n, r.Grid.steps()))}
+	return w.hold(held)
 }
 
 // hold counts values that are held in memory.
 func (w *worker) hold(n int) error {
-	if w.e.held.Add(int64(n)) > w.e.MaxSamples {
+	if n > 0 && w.e.held.Add(int64(n)) > w.e.MaxSamples {
 		return promql.ErrTooManySamples("query execution")
 	}
 	return nil
@@ -334,6 +369,9 @@ func (w *worker) group(r *result, s stretch) (*group, error) {
 	if err := w.name(r, s); err != nil {
 		return nil, err
 	}
+	if r.last != nil && slices.Equal(w.values, r.values) && slices.Equal(w.names, r.names) {
+		return r.last, nil
+	}
 	w.key = w.key[:0]
 	for i, v := range w.values {
 		w.key = append(append(append(append(w.key, w.names[i]...), 0xff), v...), 0xff)
@@ -343,6 +381,7 @@ func (w *worker) group(r *result, s stretch) (*group, error) {
 		g = &group{labels: w.labels(r.naming), steps: r.Grid.steps()}
 		r.groups[string(w.key)] = g
 	}
+	r.last, r.names, r.values = g, append(r.names[:0], w.names...), append(r.values[:0], w.values...)
 	return g, nil
 }
 
