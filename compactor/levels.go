@@ -132,6 +132,10 @@ func lostLevels(all, readable, sound []*days.Manifest) (lost []*days.Manifest) {
 		again := func(o *days.Manifest) bool {
 			return len(o.Expired) == 0 && o.From <= m.From && o.To >= m.To && (m.Window < 0 || o.Replaces(m))
 		}
+		sameDay := func(o *days.Manifest) bool { return o.From < m.To && o.To > m.From }
+		if m.Window < 0 && m.InMonth() && !slices.ContainsFunc(sound, sameDay) {
+			continue // a damaged month stands for all its days, also for those that never had samples
+		}
 		if !slices.Contains(readable, m) && !slices.ContainsFunc(sound, again) {
 			lost = append(lost, m)
 		}

@@ -49,7 +49,7 @@ func TestAnalytics(t *testing.T) {
 	t.Parallel()
 	tool(t, "duckdb")
 	const days = 3
-	begin := time.Date(2025, 6, 3, 0, 0, 0, 0, time.UTC)
+	begin := time.Date(2025, 6, 29, 0, 0, 0, 0, time.UTC)
 	block, dir := fleetBlock(t, begin, begin.AddDate(0, 0, days)), t.TempDir()
 	bring := start(t, filepath.Join(bin, "varve"), "import", "--tenant=anonymous", "--storage.path="+dir,
 		filepath.Dir(block))
@@ -57,11 +57,13 @@ func TestAnalytics(t *testing.T) {
 	require.Zero(t, bring.cmd.ProcessState.ExitCode(), bring.log)
 	varve := startVarve(t, dir, "--compactor.interval=500ms", "--compactor.settle=1s", "--query.block-refresh=500ms")
 	bucket := filepath.Join(dir, "bucket")
-	waitFor(t, "all days have levels", func() bool {
+	waitFor(t, "all days have levels, and two of them are a month", func() bool {
 		all, err := filepath.Glob(filepath.Join(bucket, "__varve__/days/anonymous/levels/*.json"))
 		require.NoError(t, err)
-		return len(all) >= 2*days
+		return len(all) > 2*days
 	})
+	varve.interrupt() // the next process lists all of these before it answers
+	varve = startVarve(t, dir)
 	page, err := os.ReadFile("../docs/analytics.md")
 	require.NoError(t, err)
 	questions := strings.Split(string(page), "\n### ")[1:]
@@ -74,8 +76,18 @@ func TestAnalytics(t *testing.T) {
 		want := varve.lastYear(promQL[0], byDay)
 		require.NotEmpty(t, want, title)
 		for _, sql := range codeOf(q, "sql") {
-			require.Equal(t, want, ofRows(askDuckDB(t, bucket, sql)), title)
-			require.Equal(t, want, ofRows(askDuckDB(t, bucket, strings.ReplaceAll(sql, "'1h'", "'5m'"))), title)
+			within := 1e-9 // sums differ in the last digits, by the order in which they were added up
+			if strings.Contains(sql, "samples(") {
+				within = 0.005 // it takes all samples for 15 s apart
+			}
+			for _, level := range []string{"'1h'", "'5m'"} {
+				got := ofRows(askDuckDB(t, bucket, strings.ReplaceAll(sql, "'1h'", level)))
+				for of, v := range want {
+					require.InDelta(t, v, got[of], within*v, "%s: %s", sql, of)
+					delete(got, of)
+				}
+				require.Empty(t, got, sql)
+			}
 		}
 	}
 	varve.interrupt()
@@ -87,7 +99,7 @@ func TestAnalyticsCountsNothingTwice(t *testing.T) {
 	t.Parallel()
 	const (
 		days  = "a samples 0 24 x, a-1h 1h 0 24 x, "
-		month = "month 1h 0 744 xy, "
+		month = "month 1h 0 48 x/y, "
 	)
 	for _, c := range []struct{ what, manifests, want string }{
 		{"one ingester has all of a time", "a samples 0 2 x, b samples 0 2 y, c samples 2 4 z", "c"},
@@ -96,19 +108,19 @@ func TestAnalyticsCountsNothingTwice(t *testing.T) {
 		{"HA twins did not yet", "sent samples 0 24 xy twins, other samples 24 48 z", "other"},
 		{"late samples", days + "late samples 0 24 y", ""},
 		{"late samples were merged, without their windows", days + "late samples 0 24 y, b samples 0 24 xy", "b"},
-		{"a month replaces its days", days + month + "b samples 24 48 y, b-1h 1h 24 48 y", "a b month"},
-		{"late samples for a month", days + month + "b samples 24 48 yz, b-1h 1h 24 48 yz", "a a-1h b b-1h"},
-		{"samples have expired", month + "a-1h 1h 0 24 x, a-5m 5m 0 24 x", "a-5m month"},
+		{"a month replaces its days", days + month + "b samples 24 48 y, b-1h 1h 24 48 y", "a b month month"},
+		{"late samples for a month", days + month + "b samples 24 48 yz, b-1h 1h 24 48 yz", "a b b-1h month"},
+		{"samples have expired", month + "a-1h 1h 0 24 x, a-5m 5m 0 24 x", "a-5m month month"},
 	} {
 		bucket := t.TempDir()
 		folder := filepath.Join(bucket, "__varve__/days/anonymous/manifests")
 		require.NoError(t, os.MkdirAll(folder, 0o777))
 		for text := range strings.SplitSeq(strings.TrimSuffix(c.manifests, ", "), ", ") {
 			name, document := manifestOf(t, text)
-			require.NoError(t, os.WriteFile(filepath.Join(folder, name+".json"), document, 0o666))
+			require.NoError(t, os.WriteFile(filepath.Join(folder, "1970-01-01"+name+".json"), document, 0o666))
 		}
 		names := []any{}
-		for _, row := range askDuckDB(t, bucket, "SELECT parse_filename(name, true) AS name FROM chosen ORDER BY ALL") {
+		for _, row := range askDuckDB(t, bucket, "SELECT parse_filename(name, true)[11:] AS name FROM chosen ORDER BY 1") {
 			names = append(names, row["name"])
 		}
 		require.Equal(t, "["+c.want+"]", fmt.Sprint(names), c.what)
@@ -123,10 +135,17 @@ func manifestOf(t *testing.T, text string) (name string, document []byte) {
 	if twins != "" {
 		labels = append(labels, "prometheus_replica")
 	}
-	document, err := json.Marshal(map[string]any{
+	m := map[string]any{
 		"from": from * 3_600_000, "to": to * 3_600_000, "sources": strings.Split(sources, ""), "labels": labels,
 		"window": map[string]int{"5m": 300_000, "1h": 3_600_000}[level], "table": map[string]string{"name": "none"},
-	})
+	}
+	if first, second, month := strings.Cut(sources, "/"); month {
+		m["revision"], m["days"] = 1, []map[string]any{
+			{"from": 0, "to": 86_400_000, "sources": []string{first}},
+			{"from": 86_400_000, "to": 2 * 86_400_000, "sources": []string{second}},
+		}
+	}
+	document, err := json.Marshal(m)
 	require.NoError(t, err)
 	return name, document
 }
@@ -140,12 +159,11 @@ func codeOf(page, language string) (all []string) {
 }
 
 // answers are numbers by what they are of.
-type answers map[string]string
+type answers map[string]float64
 
-// put notes a number with nine digits: sums differ in the last ones, by the order in which they were added up.
 func (a answers) put(of map[string]string, v float64) {
 	maps.DeleteFunc(of, func(_, value string) bool { return value == "" })
-	a[fmt.Sprint(of)] = strconv.FormatFloat(v, 'g', 9, 64)
+	a[fmt.Sprint(of)] = v
 }
 
 // ofRows are the answers in rows of texts and one number.

@@ -14,6 +14,7 @@ import (
 	"testing"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
@@ -237,7 +238,7 @@ func leavesFrom(t testing.TB, reg prometheus.Gatherer, from string) float64 {
 
 // result is one of a query, with all that may differ by rounding apart.
 type result struct {
-	keys   []string // series, times and histograms
+	keys   []string // series, times, and buckets of histograms
 	values []float64
 	notes  []string
 	err    string
@@ -262,8 +263,18 @@ func values(ctx context.Context, t testing.TB, engine promql.QueryEngine, q stor
 		value float64
 	}
 	var all []point
-	add := func(name string, at int64, v float64, h any) {
-		all = append(all, point{fmt.Sprintf("%s @%d %v", name, at, h), v})
+	add := func(name string, at int64, v float64, h *histogram.FloatHistogram) {
+		key := fmt.Sprintf("%s @%d", name, at)
+		if h == nil {
+			all = append(all, point{key, v})
+			return
+		}
+		all = append(all, point{key + " count", h.Count}, point{key + " sum", h.Sum})
+		for it := h.AllBucketIterator(); it.Next(); {
+			if b := it.At(); b.Count != 0 {
+				all = append(all, point{fmt.Sprint(key, " bucket ", b.Lower, b.Upper), b.Count})
+			}
+		}
 	}
 	switch v := answer.Value.(type) {
 	case promql.Vector:

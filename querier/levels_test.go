@@ -1,6 +1,7 @@
 package querier_test
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"math"
@@ -14,10 +15,12 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/days"
 	"github.com/varvedb/varve/blocks/levels"
@@ -53,6 +56,42 @@ func (s *server) writeLevels() {
 	}
 }
 
+// mergeMonth puts the days of the coarsest level into one set of files. It returns their manifest.
+func (s *server) mergeMonth() *days.Manifest {
+	s.t.Helper()
+	ctx, dir, reader := s.t.Context(), s.t.TempDir(), days.NewReader(&s.columns, 1<<20, nil)
+	all, err := s.history.Days(ctx, fleet, querier.DefaultConfig().ReplicaLabels)
+	require.NoError(s.t, err)
+	var of []days.Day
+	for _, m := range all.Levels[len(all.Levels)-1] {
+		of = append(of, days.Day{Manifest: m, Reader: reader, Tenant: fleet})
+	}
+	month, err := days.WriteMonth(ctx, dir, of)
+	require.NoError(s.t, err)
+	require.NoError(s.t, days.Upload(ctx, s.bucket, fleet, dir, month))
+	for _, d := range of {
+		require.NoError(s.t, s.bucket.Delete(ctx, d.Name()))
+	}
+	require.NoError(s.t, s.history.Refresh(ctx, fleet))
+	return month
+}
+
+var wildMetrics = []string{
+	"DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", "wild_total", "odd", "wild_seconds",
+}
+
+// wildHistogram returns a native histogram of so many observations. Its buckets become fewer and wider as it grows.
+func wildHistogram(n float64) *histogram.FloatHistogram {
+	h := &histogram.FloatHistogram{
+		Schema: 1, Count: 4 * n, Sum: 7.5 * n, ZeroCount: n, ZeroThreshold: 0.001,
+		PositiveSpans: []histogram.Span{{Offset: 1, Length: 2}}, PositiveBuckets: []float64{n, 2 * n},
+	}
+	if n > 300 {
+		h.Schema, h.PositiveSpans[0].Length, h.PositiveBuckets = 0, 1, []float64{3 * n}
+	}
+	return h
+}
+
 // wild are the samples of some series over days: some regular, some not, with gaps, resets, ends and new beginnings, also
 // exactly at the edges of windows. impossible ones are those of a GPU that no GPU can have.
 type wild struct {
@@ -63,16 +102,20 @@ type wild struct {
 }
 
 func wildSeries(random *rand.Rand, from, to int64) (all []wild) {
-	for i := range 24 {
-		name := []string{"DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", "wild_total", "odd"}[i%4]
+	for i := range 30 {
+		name := wildMetrics[i%5]
 		s := wild{
-			labels:     labels.FromStrings("__name__", name, "cluster", string(rune('a'+i%3)), "gpu", strconv.Itoa(i/4)),
+			labels:     labels.FromStrings("__name__", name, "cluster", string(rune('a'+i%3)), "gpu", strconv.Itoa(i/5)),
 			impossible: map[int]float64{},
 		}
 		pace := []int64{15_000, 30_000, 20_000, 60_000}[random.IntN(4)]
 		at, v := from+random.Int64N(2)*random.Int64N(pace), 0.
 		for ; at < to; at += pace {
-			switch random.IntN(400) {
+			rare := 400
+			if edge := levels.EndOf(at, hour); edge-at < pace && random.IntN(2) == 0 {
+				at, rare = edge, 8 // much happens exactly at the ends of hours and days
+			}
+			switch random.IntN(rare) {
 			case 0: // a gap, which may end at the edge of a window
 				at += random.Int64N(3 * hour)
 				if random.IntN(2) == 0 {
@@ -88,17 +131,19 @@ func wildSeries(random *rand.Rand, from, to int64) (all []wild) {
 			if edge := levels.EndOf(at, 300_000); edge-at < pace && random.IntN(10) == 0 {
 				at = edge
 			}
-			switch i % 4 {
+			switch i % 5 {
 			case 0:
 				v = float64(random.IntN(101))
 			case 1:
 				v += float64(random.IntN(10_000_000))
 			case 2:
 				v += float64(random.IntN(3)) / 8
-				if i == 6 && random.IntN(50) == 0 {
+				if i == 7 && random.IntN(50) == 0 {
 					s.times, s.values = append(s.times, at), append(s.values, math.NaN())
 					continue
 				}
+			case 4:
+				v += float64(random.IntN(3))
 			case 3:
 				v = random.NormFloat64()
 				if random.IntN(50) == 0 {
@@ -106,7 +151,7 @@ func wildSeries(random *rand.Rand, from, to int64) (all []wild) {
 				}
 			}
 			s.times, s.values = append(s.times, at), append(s.values, v)
-			if i%4 == 0 && random.IntN(3000) == 0 {
+			if i%5 == 0 && random.IntN(rare*rare/16+20) == 0 {
 				s.impossible[len(s.values)-1] = 808_334_905
 			}
 		}
@@ -129,8 +174,12 @@ func appendWild(t testing.TB, app storage.AppenderV2, all []wild, from, to int64
 					continue
 				}
 			}
+			var h *histogram.FloatHistogram
+			if s.labels.Get("__name__") == "wild_seconds" && !math.IsNaN(v) && (i%2000 > 0 || at%2 == 0) { // some floats
+				h = wildHistogram(v)
+			}
 			var err error
-			if ref, err = app.Append(ref, s.labels, 0, at, v, nil, nil, storage.AppendV2Options{}); err != nil {
+			if ref, err = app.Append(ref, s.labels, 0, at, v, nil, h, storage.AppendV2Options{}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -146,7 +195,9 @@ func TestWindowsAgreeWithOneEngineOverOneTSDB(t *testing.T) {
 	const daysOf, end = 3, midnight + 3*24*hour + 3*hour
 	random := rand.New(rand.NewPCG(seed, 1))
 	data := wildSeries(random, midnight, end)
-	db := openDB(t, chunkenc.EncXOR2)
+	ctx := tenant.NewContext(t.Context(), fleet)
+	db, sent := openDB(t, chunkenc.EncXOR2), openDB(t, chunkenc.EncXOR2) // without impossible readings, and with them
+	fill(t, sent, func(app storage.AppenderV2) { appendWild(t, app, data, 0, end, true) })
 	fill(t, db, func(app storage.AppenderV2) { appendWild(t, app, data, 0, end, false) })
 	s := serve(t, nil)
 	for day := range int64(daysOf) {
@@ -156,54 +207,71 @@ func TestWindowsAgreeWithOneEngineOverOneTSDB(t *testing.T) {
 	}
 	s.writeLevels()
 	fill(t, s.recent.db, func(app storage.AppenderV2) { appendWild(t, app, data, midnight+daysOf*24*hour, end, true) })
-	reg := prometheus.NewRegistry()
-	s.listen(func(_ *querier.Config, o *querier.Options) { o.Registerer = reg })
-	ctx := tenant.NewContext(t.Context(), fleet)
 
-	metrics := []string{"DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", "wild_total", "odd"}
-	functions := []string{
-		"", "avg_over_time", "changes", "count_over_time", "delta", "first_over_time", "increase", "last_over_time",
-		"max_over_time", "min_over_time", "present_over_time", "rate", "resets", "sum_over_time",
-	}
-	asked := 0
-	for _, step := range []time.Duration{5 * time.Minute, 15 * time.Minute, time.Hour, 6 * time.Hour, 24 * time.Hour} {
-		for _, function := range functions {
-			for _, metric := range metrics {
-				window := []time.Duration{step, step + 15*time.Second, step + 30*time.Second, 3 * step, step / 2, 5 * time.Minute, time.Hour, 65 * time.Minute}[random.IntN(8)]
-				if window%(5*time.Minute) != 0 && metric == metrics[0] { // samples are read, of which none is left out
-					window = step
+	// With other rules some days are read from one level, and the next ones from another.
+	for i, rule := range []string{"{} raw 1y, 5m 1y, 1h 1y", "{} raw 1y, 1h 1y", "{} raw 8d, 5m 9d, 1h 1y"} {
+		if i == 1 {
+			s.mergeMonth()
+		}
+		s.keep(10, rule)
+		asked, exact := 0, 0
+		for _, step := range []time.Duration{5 * time.Minute, 15 * time.Minute, time.Hour, 6 * time.Hour, 24 * time.Hour, 0} {
+			for _, text := range wildQueries(random, cmp.Or(step, 24*time.Hour)) {
+				e := evaluation{start: midnight - base + random.Int64N(75)*hour, end: end - base, step: step}
+				if step > 0 {
+					e.start = levels.EndOf(midnight+random.Int64N(12*hour), step.Milliseconds()) - base
+				} else {
+					text = `sort_by_label(` + text + `, "gpu")`
 				}
-				text := metric
-				if function != "" {
-					text = fmt.Sprintf("%s(%s[%s])", function, metric, inSeconds(window))
+				before := leavesFrom(t, s.reg, "windows")
+				got := values(ctx, t, s.q.Engine(), s.q.Queryable(), corpusQuery{text: text}, e)
+				notes, samples := fmt.Sprint(got.notes), db
+				if asked++; i == 2 && got.err == "" && (strings.Contains(notes, "no samples") || strings.Contains(notes, "expired")) {
+					continue // the answer says that it is not exact
 				}
-				switch random.IntN(4) {
-				case 0:
-					text = "sum by (cluster) (" + text + ")"
-				case 1:
-					text += " offset 1h"
-					if function != "" {
-						text = fmt.Sprintf("%s(%s[%s] offset 1h)", function, metric, inSeconds(window))
-					}
-				case 2:
-					text = "max by (cluster) (" + text + " > 3)"
+				if leavesFrom(t, s.reg, "windows") > before {
+					exact++
+				} else {
+					samples = sent
 				}
-				from := levels.EndOf(midnight+random.Int64N(12*hour), step.Milliseconds())
-				e := evaluation{name: step.String(), start: from - base, end: end - base, step: step}
-				q := corpusQuery{text: text}
-				want := values(ctx, t, bareEngine(), db, q, e)
-				got := values(ctx, t, s.q.Engine(), s.q.Queryable(), q, e)
-				want.notes, got.notes = nil, nil
+				want := values(ctx, t, bareEngine(), samples, corpusQuery{text: text}, e)
+				got.notes = slices.DeleteFunc(got.notes, func(n string) bool { return strings.Contains(n, "impossible") })
 				if diff := unlike(want, got); diff != "" {
-					t.Errorf("seed %d: %s, %s: %s", seed, text, e.name, diff)
+					t.Errorf("seed %d, %s: %s from %d, step %s: %s", seed, rule, text, e.start, step, diff)
 				}
-				asked++
 			}
 		}
+		if exact < asked/4 {
+			t.Errorf("%s: of %d questions, only %d were answered exactly from windows", rule, asked, exact)
+		}
 	}
-	if n := leavesFrom(t, reg, "windows"); n < float64(asked)/2 {
-		t.Errorf("of %d questions, %v were answered from windows, and %v from samples", asked, n, leavesFrom(t, reg, "columns"))
+}
+
+// wildQueries asks each function that windows know of each metric, for a graph with a step.
+func wildQueries(random *rand.Rand, step time.Duration) (all []string) {
+	ranges := []time.Duration{
+		step, step + 15*time.Second, step + 30*time.Second, 3 * step, step / 2, 5 * time.Minute, time.Hour, 65 * time.Minute,
 	}
+	for _, function := range []string{
+		"", "absent", "absent_over_time", "avg_over_time", "changes", "count_over_time", "delta", "first_over_time",
+		"increase", "last_over_time", "max_over_time", "min_over_time", "present_over_time", "rate", "resets",
+		"sum_over_time",
+	} {
+		for _, text := range wildMetrics {
+			if strings.HasPrefix(function, "absent") {
+				text += `{gpu="1"}`
+			}
+			if function != "" && function != "absent" {
+				text += "[" + inSeconds(ranges[random.IntN(len(ranges))]) + "]"
+			}
+			around := []string{
+				"%s(%s)", "%s(%s offset 1h)", "sum by (cluster) (%s(%s))", "max by (cluster) (%s(%s) > 3.01)",
+				"last_over_time(%s(%s)[3h:1h])",
+			}
+			all = append(all, fmt.Sprintf(around[random.IntN(len(around))], function, text))
+		}
+	}
+	return all
 }
 
 // inSeconds returns a duration as PromQL has it.
@@ -211,7 +279,6 @@ func inSeconds(d time.Duration) string { return strconv.Itoa(int(d.Seconds())) +
 
 // Days of which there are levels only still tell how long a GPU was idle, and quantiles.
 func TestValuesOfWholeDays(t *testing.T) {
-
 	const end = midnight + 3*24*hour
 	add := func(app storage.AppenderV2, from, to int64) {
 		random := rand.New(rand.NewPCG(uint64(from), 4))
@@ -219,6 +286,9 @@ func TestValuesOfWholeDays(t *testing.T) {
 			ref := storage.SeriesRef(0)
 			for at := from; at < to; at += 15_000 {
 				if gpu == 3 && at%(6*hour) < hour { // it is away for an hour
+					if at%(6*hour) == 0 {
+						check(t, app, labels.FromStrings("__name__", "load", "gpu", "3"), at, math.Float64frombits(value.StaleNaN))
+					}
 					continue
 				}
 				v := float64(random.IntN(101))
@@ -251,12 +321,13 @@ func TestValuesOfWholeDays(t *testing.T) {
 	}
 	ctx := tenant.NewContext(t.Context(), fleet)
 	for text, within := range map[string]float64{
-		"sum_over_time((load < bool 20)[3d:15s])":                0.03,
-		"sum by (gpu) (sum_over_time((load > bool 80)[1d:15s]))": 0.05,
-		"count_over_time((load >= 600)[2d:15s])":                 0.03,
-		"avg_over_time((load <= bool 50)[1d:15s])":               0.02,
-		"quantile_over_time(0.95, load[1d])":                     0.007,
-		"quantile_over_time(0.5, load[3d])":                      0.007,
+		"sum_over_time((load < bool 20)[3d:15s])":                0.002,
+		"sum by (gpu) (sum_over_time((load > bool 80)[1d:15s]))": 0.002,
+		"count_over_time((load >= 600)[2d:15s])":                 0.015, // values are rounded
+		"avg_over_time((load <= bool 50)[1d:15s])":               0.002,
+		"quantile_over_time(0.95, load[1d])":                     0.0013,
+		"quantile_over_time(0.5, load[3d])":                      0.0013,
+		"quantile_over_time(0.5, load[1d]) > 200":                0.0013,
 	} {
 		for _, e := range []evaluation{
 			{name: "instant", start: end - base}, {name: "range", start: midnight - base + 24*hour, end: end - base, step: 24 * time.Hour},
@@ -282,7 +353,6 @@ func TestValuesOfWholeDays(t *testing.T) {
 	if len(got.values) != 1 || math.Abs(got.values[0]-2*24*60) > 5 || !strings.Contains(fmt.Sprint(got.notes), "windows of 1d") {
 		t.Errorf("%s: got %v, %v", q.text, got.values, got.notes)
 	}
-
 }
 
 // Where samples have expired, ranges that begin or end within windows are answered all the same, and the answer says so.

@@ -256,7 +256,8 @@ func TestSamples(t *testing.T) {
 // Numbers of all widths are those that parquet-go has encoded.
 func TestNumbers(t *testing.T) {
 	random := rand.New(rand.NewPCG(9, 10))
-	for width := range 65 {
+	for i := range 2 * 65 {
+		width, own := i/2, i%2 == 1
 		for _, n := range []int{1, 2, 32, 128, 129, 130, 1000} {
 			want := make([]int64, n)
 			for i := 1; i < n; i++ {
@@ -265,6 +266,12 @@ func TestNumbers(t *testing.T) {
 			page, err := new(delta.BinaryPackedEncoding).EncodeInt64(nil, want)
 			if err != nil {
 				t.Fatal(err)
+			}
+			if own { // the library must read what levels are written with
+				page, _ = new(aligned).EncodeInt64(nil, want)
+				if got, err := new(delta.BinaryPackedEncoding).DecodeInt64(nil, page); err != nil || !slices.Equal(got, want) {
+					t.Errorf("%d aligned numbers with %d bits: %v", n, width, err)
+				}
 			}
 			page = slices.Grow(page, bitpack.PaddingInt64)
 			var d numbers

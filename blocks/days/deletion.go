@@ -216,9 +216,12 @@ func in(gaps []Span, t int64) bool {
 	return slices.ContainsFunc(gaps, func(g Span) bool { return t >= g.From && t < g.To })
 }
 
-// hidesAll tells whether a gap has all of a time.
-func hidesAll(gaps []Span, of Span) bool {
-	return slices.ContainsFunc(gaps, func(g Span) bool { return g.From <= of.From && g.To >= of.To })
+// erasesAll tells whether one deletion hides all rows of a series that have these times.
+func (s *Source) erasesAll(row uint32, of Span) bool {
+	if s.Rows != columns.Samples { // a row stands for the time before its own
+		of = Span{of.From - 1, of.To - 1}
+	}
+	return slices.ContainsFunc(s.gaps(row), func(g Span) bool { return g.From <= of.From && g.To >= of.To })
 }
 
 // dropErased drops the rows of a series, from one on, that stand for any time which is deleted: nothing can be taken out

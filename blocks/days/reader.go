@@ -759,7 +759,7 @@ func (s *Source) find(ctx context.Context, rows []bool, mint, maxt int64, load b
 		}
 		read := Span{max(run.From, mint), min(run.To, maxt) + 1}
 		if (rows == nil || rows[run.Row]) && read.From < read.To &&
-			(len(s.erased) == 0 || !hidesAll(s.gaps(run.Row), read)) {
+			(len(s.erased) == 0 || !s.erasesAll(run.Row, read)) {
 			found = append(found, Stretch{
 				ID: s.Table.IDs[run.Row], From: s.piece.Span.From, First: first, N: run.N, Row: run.Row,
 				Inside: run.From >= mint && run.To <= maxt,

@@ -63,3 +63,33 @@ func TestManyValuesAreRounded(t *testing.T) {
 		}
 	}
 }
+
+// A sample stands for the time in which a subquery would see it.
+func TestSamplesStandForTheirTime(t *testing.T) {
+	const day = 86_400
+	for name, c := range map[string]struct {
+		seconds []int64 // negative: a stale marker
+		want    int64
+	}{
+		"a job":                     {[]int64{10, 25, 40, -55}, 45},
+		"a missed scrape":           {[]int64{10, 25, 55, -70}, 60},
+		"the other twin takes over": {[]int64{3580, 3595, 3610, 3612, -3628}, 48},
+		"a pause between two jobs":  {[]int64{10, -25, 5000, -5015}, 30},
+		"an end without a marker":   {[]int64{10, 25}, 315},
+		"over midnight":             {[]int64{day - 20, day - 5}, 30},
+	} {
+		var s Samples
+		for _, at := range c.seconds {
+			if at < 0 {
+				s.add(-at*1000, Marker)
+			} else {
+				s.add(at*1000, 7)
+			}
+		}
+		b := Builder{Level: All[1], To: day * 1000}
+		b.Build(&s, NoLimits)
+		if got := b.Counted.Counts[0] * b.Counted.Intervals[0]; got != c.want*1000 {
+			t.Errorf("%s: got %d ms, want %d s", name, got, c.want)
+		}
+	}
+}

@@ -83,7 +83,8 @@ func (q *Question) offer(have days.Finished, s days.Span, clean bool) offer {
 			m = covering(have.Spare[i], s)
 			spare = append(spare, m)
 		}
-		if m == nil || !slices.ContainsFunc(selectors, m.Shows) {
+		// A damaged month may have any of its days. But each day that it has keeps a manifest of samples.
+		if m == nil || m.Window < 0 && best == nil || !slices.ContainsFunc(selectors, m.Shows) {
 			continue
 		}
 		if o.levels = append(o.levels, m); best == nil || covers(m, best) && !covers(best, m) {
@@ -302,18 +303,20 @@ func eachBetween(g Grid, before int64, s days.Span, width int64, f func(t int64)
 	return true
 }
 
-// pays tells whether most of the time that has anything is read from levels. Else the samples alone are faster.
+// pays tells whether two thirds of the time that has anything are read from levels. Else the samples alone are faster:
+// beside windows, each sample becomes a window of its own.
 func (q *Question) pays(pieces []days.Piece) bool {
 	if len(pieces) == 0 {
 		return false
 	}
 	mint, maxt := q.Span()
-	mint = max(mint, pieces[0].Span.From)
-	windows := int64(0)
+	windows, samples := int64(0), min(max(0, maxt-pieces[len(pieces)-1].Span.To), dayLength) // the day that goes on
 	for _, p := range pieces {
-		if p.Window > 0 {
-			windows += min(p.Span.To, maxt) - max(p.Span.From, mint)
+		if length := min(p.Span.To, maxt+1) - max(p.Span.From, mint); p.Window > 0 {
+			windows += length
+		} else {
+			samples += length
 		}
 	}
-	return 3*windows > 2*(maxt-mint)
+	return windows > 2*samples
 }

@@ -1,0 +1,72 @@
+package compactor
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/retention"
+)
+
+// month lets a compactor work until all that is replaced is gone. It returns the only manifest of hours that is left.
+func (s *store) month(c *Compactor, now time.Time) *days.Manifest {
+	s.t.Helper()
+	for i := range 3 {
+		s.work(c, now.Add(time.Duration(i)*3*time.Hour))
+	}
+	var month *days.Manifest
+	for _, m := range s.levels() {
+		if m.Window == hour {
+			require.True(s.t, m.InMonth() && (month == nil || month == m.Stored()), m.Name())
+			month = m.Stored()
+		}
+	}
+	return month
+}
+
+// A month takes the place of its days. Late samples, deletions and retention rules still work day by day.
+func TestMonth(t *testing.T) {
+	s := &store{t: t, bucket: inMemory()}
+	of := days.MonthOf(day.AddDate(0, 0, -40).UnixMilli())
+	first := (of.From - day.UnixMilli()) / hour
+	s.add(int(first), 72, [2]string{"util", "home"}, [2]string{"util", "guests"}, [2]string{"debug", "home"})
+	now := time.Now()
+	c := s.compactor(now)
+	after := func(days int) time.Time { return now.AddDate(0, 0, days) }
+	m := s.month(c, after(1))
+	require.Equal(t, of, days.Span{From: m.From, To: m.To})
+	require.Len(t, m.Days, 3)
+	require.EqualValues(t, 9*1440, m.Samples)
+	require.Equal(t, m.Name(), s.month(s.compactor(now), after(2)).Name(), "nothing is done twice")
+
+	s.add(int(first)+24, 1, [2]string{"util", "late"})
+	require.EqualValues(t, 9*1440+60, s.month(c, after(3)).Samples)
+	s.erase("guests", first+23, first+26, after(3))
+	m = s.month(c, after(4))
+	require.EqualValues(t, 9*1440+60-180, m.Samples, "while there are samples, a deletion is exact")
+
+	require.NoError(t, s.bucket.Delete(t.Context(), m.Objects(tenant)[1]))
+	s.work(c, after(5))
+	m = s.month(c, after(6))
+	require.NoError(t, days.Fetch(t.Context(), s.bucket, tenant, "", m), "a damaged month is made anew")
+
+	var err error
+	c.retention, err = retention.Parse([]string{`{__name__="util"} raw 1d, 1h 200d`})
+	require.NoError(t, err)
+	s.work(c, after(7))
+	s.work(c, after(15))
+	require.Equal(t, []string{"debug/home"}, s.has(s.needed()))
+	s.add(int(first)+24, 1, [2]string{"debug", "late"})
+	require.EqualValues(t, 9*1440+120-180, s.month(c, after(16)).Samples, "windows of expired samples stay")
+	s.erase("guests", first, first+72, after(16))
+	m = s.month(c, after(17))
+	require.EqualValues(t, 6*1440+120, m.Samples)
+	require.Equal(t, 2, m.Series, "the labels are gone, too")
+
+	end := time.UnixMilli(of.To)
+	require.Equal(t, m.Name(), s.month(c, end.AddDate(0, 0, 206)).Name(), "all days of a month go together")
+	require.Equal(t, []string{"debug/home", "debug/late"}, s.has(s.month(c, end.AddDate(0, 0, 208)).EachDay()))
+	require.Zero(t, s.deletions())
+}
