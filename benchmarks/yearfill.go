@@ -190,7 +190,7 @@ func (*collector) Exemplar(series.LabelBytes, int64, float64) {}
 func writeSummed(ctx context.Context, bkt *bucket.Opened, of days.Span, all []days.Collected) error {
 	return inFolder(func(dir string) error {
 		source := ulid.MustNew(uint64(of.From), nil)
-		m, err := days.WriteCollected(ctx, dir, of, source, all, levels.All[len(levels.All)-1])
+		m, err := days.WriteCollected(ctx, dir, of, source, all, levels.Coarsest())
 		if err != nil {
 			return err
 		}

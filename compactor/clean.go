@@ -16,21 +16,24 @@ import (
 	"github.com/varvedb/varve/blocks/retention"
 )
 
-// compare reads back all bytes of the days that have something of [from, to), in Unix ms, unless that was done before,
+// compare reads back all bytes of the days that have something of [from, to), in Unix ms, unless that was done of late,
 // and compares them with those that were written: what they replace is about to go.
 func (c *Compactor) compare(ctx context.Context, tenant string, all []*days.Manifest, from, to int64) error {
 	for _, m := range all {
-		if m.From >= to || m.To <= from || c.compared[m.Name()] {
+		if m.From >= to || m.To <= from || c.now().Sub(c.compared[m.Name()]) < comparedFor {
 			continue
 		}
 		if err := c.fetch(ctx, tenant, "", m); err != nil {
 			return fmt.Errorf("compare columns before what they replace goes: %w", err)
 		}
-		c.compared[m.Name()] = true
+		c.compared[m.Name()] = c.now()
 		delete(c.faulty, m.Name())
 	}
 	return nil
 }
+
+// comparedFor is how long files count as whole after they were read back.
+const comparedFor = 24 * time.Hour
 
 // damagedFor is how long a damaged day is left alone before it is read again.
 const damagedFor = 24 * time.Hour

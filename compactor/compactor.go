@@ -53,7 +53,8 @@ type Compactor struct {
 	known  map[string]*tenantSeen // by name
 	rested map[string]*rest       // by work that failed
 	// compared and faulty are manifests, by name: those whose files were read back, and those that lack some.
-	compared, faulty map[string]bool
+	compared map[string]time.Time
+	faulty   map[string]bool
 }
 
 // tenantSeen is what was seen of a tenant in the last round.
@@ -92,7 +93,7 @@ func New(cfg Config, opts Options) (*Compactor, error) {
 		cfg: cfg, bucket: opts.Bucket, mine: opts.Mine, replicaLabels: opts.ReplicaLabels, retention: opts.Retention,
 		log: opts.Logger, now: opts.Now, metrics: newMetrics(opts.Registerer),
 		known: map[string]*tenantSeen{}, rested: map[string]*rest{},
-		compared: map[string]bool{}, faulty: map[string]bool{},
+		compared: map[string]time.Time{}, faulty: map[string]bool{},
 	}, nil
 }
 
@@ -168,9 +169,8 @@ func (c *Compactor) forget() {
 			there[m.Name()] = true
 		}
 	}
-	gone := func(manifest string, _ bool) bool { return !there[manifest] }
-	maps.DeleteFunc(c.compared, gone)
-	maps.DeleteFunc(c.faulty, gone)
+	maps.DeleteFunc(c.compared, func(manifest string, _ time.Time) bool { return !there[manifest] })
+	maps.DeleteFunc(c.faulty, func(manifest string, _ bool) bool { return !there[manifest] })
 	maps.DeleteFunc(c.rested, func(_ string, r *rest) bool { return c.now().Sub(r.until) > damagedFor })
 }
 
@@ -205,7 +205,8 @@ func (c *Compactor) tenant(ctx context.Context, tenant string, seen *tenantSeen)
 		return false, 0, err2
 	}
 	errs := []error{err}
-	c.reconsider(ctx, tenant, there.Lost)
+	lost := lostLevels(seen.levels, summed, there.Sound)
+	c.reconsider(ctx, tenant, slices.Concat(there.Lost, lost))
 	replica := slices.Sorted(slices.Values(c.replicaLabels(tenant)))
 	if c.mine(tenant) {
 		errs = append(errs,
@@ -220,9 +221,10 @@ func (c *Compactor) tenant(ctx context.Context, tenant string, seen *tenantSeen)
 	}
 	for _, j := range plan(there, replica, c.cfg, c.now()) {
 		do := func() error { return c.merge(ctx, tenant, j, there.Needed, summed, replica) }
-		todo = append(todo, work{j.name(), do})
+		if !anyIn(lost, j.From, j.To) { // else late samples wait until somebody restores the level, or deletes it
+			todo = append(todo, work{j.name(), do})
+		}
 	}
-	lost := lostLevels(seen.levels, summed, there.Sound)
 	// Levels come before deletions are forgotten, which they have to know.
 	for _, s := range lackLevels(there, summed, lost, replica, c.cfg.Grid) {
 		todo = append(todo, work{s.name(), func() error { return c.sumUp(ctx, tenant, s, summed) }})
@@ -244,8 +246,7 @@ func (c *Compactor) rewrites(
 	ctx context.Context, tenant string, seen *tenantSeen, there days.Choice, summed []*days.Manifest, replica []string,
 	idle bool,
 ) (todo []work, err error) {
-	levels := slices.Concat(days.Finish(there.Sound, there.Needed, summed, replica).Levels...)
-	erase, err := c.erase(ctx, tenant, seen, there, levels, idle)
+	erase, err := c.erase(ctx, tenant, seen, there, summed, replica, idle)
 	for _, r := range erase {
 		if !r.InMonth() {
 			todo = append(todo, work{r.name(), func() error { return c.leaveOut(ctx, tenant, r, nil) }})

@@ -74,7 +74,8 @@ func (s *store) objects() (n int) {
 // work lets a compactor do all that there is to do at a time.
 func (s *store) work(c *Compactor, now time.Time) {
 	c.now = func() time.Time { return now }
-	for c.Round(s.t.Context()) {
+	for i := 0; c.Round(s.t.Context()); i++ {
+		require.Less(s.t, i, 100, "the compactor comes to no end")
 	}
 }
 

@@ -17,7 +17,8 @@ import (
 // erase returns the manifests of days that have something which is deleted. Parts of days become days anyway. Where
 // nothing else is to be done, it forgets deletions that hide nothing any more.
 func (c *Compactor) erase(
-	ctx context.Context, tenant string, seen *tenantSeen, there days.Choice, levels []*days.Manifest, idle bool,
+	ctx context.Context, tenant string, seen *tenantSeen, there days.Choice, summed []*days.Manifest, replica []string,
+	idle bool,
 ) (todo []remainder, err error) {
 	all, err := days.Deletions(ctx, c.bucket, tenant)
 	if err != nil && series.KindOf(err) != series.Corrupt || len(all) == 0 {
@@ -31,7 +32,12 @@ func (c *Compactor) erase(
 	defer objects.Close() // which keeps nothing
 	reader := days.NewReader(objects, columnTables, nil)
 	hiding := map[ulid.ULID]bool{}
-	for _, m := range slices.Concat(there.Needed, there.Lost, levels) {
+	have := days.Finish(there.Sound, there.Needed, summed, replica)
+	writable := slices.Concat(there.Needed, slices.Concat(have.Levels...))
+	for _, m := range slices.Concat(there.Needed, there.Lost, keptLevels(summed, replica)) {
+		if _, expired := have.Expired(days.Span{From: m.From, To: m.To}, nil); m.Window > 0 && !expired {
+			continue // it is made anew of the samples, if anything of these is deleted
+		}
 		of, err := seen.erased(ctx, tenant, reader, m)
 		if err != nil {
 			return nil, fmt.Errorf("find out what is deleted of %s: %w", m.Name(), err)
@@ -39,14 +45,18 @@ func (c *Compactor) erase(
 		for _, id := range of {
 			hiding[id] = true
 		}
-		// Levels follow a day, unless its samples have expired.
+		// Samples that are left go first.
 		follows := func(r remainder) bool { return m.Window > 0 && r.From < m.To && r.To > m.From }
 		day := c.cfg.Grid.Day(m.From)
-		if len(of) > 0 && m.To >= day.To && !slices.ContainsFunc(todo, follows) && !slices.Contains(there.Lost, m) {
+		if len(of) > 0 && m.To >= day.To && !slices.ContainsFunc(todo, follows) && slices.Contains(writable, m) {
 			todo = append(todo, remainder{m, m})
 		}
 	}
+	lost := lostLevels(seen.levels, summed, there.Sound) // somebody may restore them
 	for _, d := range all {
+		if anyIn(lost, d.From, d.To) {
+			continue
+		}
 		old := c.now().UnixMilli()-int64(d.ID.Time()) > c.cfg.KeepDeletions.Milliseconds()
 		if idle && old && !hiding[d.ID] && c.mine(tenant) {
 			if err := d.Forget(ctx, c.bucket, tenant); err != nil {

@@ -1,12 +1,16 @@
 package compactor
 
 import (
+	"bytes"
 	"context"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"os"
 	"slices"
 	"time"
+
+	"github.com/oklog/ulid/v2"
 
 	"github.com/varvedb/varve/blocks/days"
 	"github.com/varvedb/varve/blocks/levels"
@@ -38,20 +42,26 @@ func lackLevels(there days.Choice, summed, lost []*days.Manifest, replica []stri
 	complete := slices.Concat(finished.Levels...)
 	for _, m := range slices.Backward(finished.Samples) {
 		of := days.Span{From: m.From, To: m.To}
-		isLost := func(o *days.Manifest) bool { return o.From < of.To && o.To > of.From }
-		if of != grid.Day(m.From) || slices.ContainsFunc(lost, isLost) {
+		if of != grid.Day(m.From) || anyIn(lost, of.From, of.To) {
 			continue
 		}
+		good := complete
+		if len(m.Expired) > 0 { // without samples, HA twins cannot be merged by other labels
+			good = summed
+		}
 		has := func(l levels.Level) bool {
-			return slices.ContainsFunc(complete, func(o *days.Manifest) bool {
-				return o.Window == l.Width && o.From <= of.From && o.To >= of.To
-			})
+			return slices.ContainsFunc(good, func(o *days.Manifest) bool { return o.Window == l.Width && o.Replaces(m) })
 		}
 		if s := (summary{m, slices.DeleteFunc(levelsFor(of), has)}); len(s.levels) > 0 {
 			lack = append(lack, s)
 		}
 	}
 	return lack
+}
+
+// anyIn tells whether any manifest has something of [from, to), in Unix ms.
+func anyIn(all []*days.Manifest, from, to int64) bool {
+	return slices.ContainsFunc(all, func(m *days.Manifest) bool { return m.From < to && m.To > from })
 }
 
 // sumUp fetches a day, and makes the levels that it lacks. summed are those that there are.
@@ -72,6 +82,15 @@ func (c *Compactor) sumUp(ctx context.Context, tenant string, s summary, summed 
 		return err
 	}
 	return c.writeLevels(ctx, dir, brought[0], s.levels, summed)
+}
+
+// writeAllLevels makes the levels of a day that was just written into dir. If samples have expired, the new levels need
+// the old ones, and lackLevels decides.
+func (c *Compactor) writeAllLevels(ctx context.Context, dir string, d days.Day) error {
+	if len(d.Expired) > 0 {
+		return nil
+	}
+	return c.writeLevels(ctx, dir, d, levelsFor(days.Span{From: d.From, To: d.To}), nil)
 }
 
 // writeLevels writes and uploads levels of a day whose files are in dir. before are the levels that there are.
@@ -101,14 +120,55 @@ func (c *Compactor) writeLevels(
 func (c *Compactor) addExpired(
 	ctx context.Context, dir string, d days.Day, before []*days.Manifest,
 ) (*days.Manifest, error) {
-	before = slices.DeleteFunc(keptLevels(before, d.ReplicaLabels), func(m *days.Manifest) bool {
-		return m.Window != d.Window || m.From != d.From || m.To != d.To
-	})
-	old, err := c.bring(ctx, d.Tenant, dir, before, d.Reader)
+	old, err := c.bring(ctx, d.Tenant, dir, levelsOfDay(before, d.Manifest, d.Window), d.Reader)
 	if err != nil {
 		return nil, err
 	}
 	return days.CopyLevel(ctx, dir, append([]days.Day{d}, old...)...)
+}
+
+// levelsOfDay returns the kept levels of a day that have windows of a width.
+func levelsOfDay(all []*days.Manifest, day *days.Manifest, width int64) []*days.Manifest {
+	return keptLevels(slices.DeleteFunc(slices.Clone(all), func(m *days.Manifest) bool {
+		return m.Window != width || m.From != day.From || m.To != day.To
+	}), day.ReplicaLabels)
+}
+
+// addLate adds new series to the levels of a day whose samples have expired, before its parts are merged: that leaves
+// their samples out. So history can be imported at any time. Series that have windows already keep these.
+func (c *Compactor) addLate(
+	ctx context.Context, dir string, in days.Input, summed []*days.Manifest, replica []string,
+) error {
+	late := slices.DeleteFunc(slices.Clone(in.Days), func(d days.Day) bool { return len(d.Expired) > 0 })
+	if len(late) == 0 || len(late) == len(in.Days) {
+		return nil
+	}
+	// These levels must replace the old ones, but must not count as having all that came late.
+	hash := sha256.Sum256(fmt.Append(nil, in.Sources))
+	mark := ulid.MustNew(uint64(late[0].Newest()), bytes.NewReader(hash[:]))
+	in.Days, in.Sources, in.ReplicaLabels = late, []ulid.ULID{mark}, replica
+	d := late[0]
+	var err error
+	if d.Manifest, err = days.Write(ctx, dir, in); err != nil {
+		return err
+	}
+	for _, l := range levelsFor(days.Span{From: in.From, To: in.To}) {
+		_, err := c.writeAs(ctx, d.Tenant, dir, func() (*days.Manifest, error) {
+			all, err := c.bring(ctx, d.Tenant, dir, levelsOfDay(summed, d.Manifest, l.Width), d.Reader)
+			if err != nil {
+				return nil, err
+			}
+			level := d
+			if level.Manifest, err = days.WriteLevel(ctx, dir, d, l, c.cfg.Limits); err != nil {
+				return nil, err
+			}
+			return days.CopyLevel(ctx, dir, append(all, level)...)
+		})
+		if err != nil {
+			return fmt.Errorf("add late series to level %s: %w", l.Name, err)
+		}
+	}
+	return nil
 }
 
 // levelsOf returns the levels that the bucket has of a tenant, as far as they can be read. Others are made anew where
@@ -132,8 +192,7 @@ func lostLevels(all, readable, sound []*days.Manifest) (lost []*days.Manifest) {
 		again := func(o *days.Manifest) bool {
 			return len(o.Expired) == 0 && o.From <= m.From && o.To >= m.To && (m.Window < 0 || o.Replaces(m))
 		}
-		sameDay := func(o *days.Manifest) bool { return o.From < m.To && o.To > m.From }
-		if m.Window < 0 && m.InMonth() && !slices.ContainsFunc(sound, sameDay) {
+		if m.Window < 0 && m.InMonth() && !anyIn(sound, m.From, m.To) {
 			continue // a damaged month stands for all its days, also for those that never had samples
 		}
 		if !slices.Contains(readable, m) && !slices.ContainsFunc(sound, again) {

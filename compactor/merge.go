@@ -60,6 +60,9 @@ func (c *Compactor) merge(
 	if in.Days, err = c.bring(ctx, tenant, dir, j.parts, reader); err != nil {
 		return err
 	}
+	if err := c.addLate(ctx, dir, in, summed, replica); err != nil {
+		return err
+	}
 	first := j.parts[0]
 	sent := len(j.parts) == 1 && first.From == j.From && first.To == j.To // it was written already
 	merged := slices.ContainsFunc(j.parts, func(m *days.Manifest) bool { return len(m.ReplicaLabels) > 0 })
@@ -71,7 +74,7 @@ func (c *Compactor) merge(
 		}
 		in.Days, in.Sources = []days.Day{{Manifest: m, Reader: reader, Tenant: tenant}}, m.Sources
 		if m.Merged(replica) {
-			return c.writeLevels(ctx, dir, in.Days[0], levelsFor(j.Span), summed)
+			return c.writeAllLevels(ctx, dir, in.Days[0])
 		}
 	}
 	// What is shown of twins at the ends of a day depends on the hours around it.
@@ -89,7 +92,7 @@ func (c *Compactor) merge(
 	if err != nil {
 		return err
 	}
-	return c.writeLevels(ctx, dir, days.Day{Manifest: m, Reader: reader, Tenant: tenant}, levelsFor(j.Span), summed)
+	return c.writeAllLevels(ctx, dir, days.Day{Manifest: m, Reader: reader, Tenant: tenant})
 }
 
 // bring brings columns here, to be read.
@@ -99,6 +102,9 @@ func (c *Compactor) bring(
 	for _, m := range parts {
 		// Days of a month share its files, of which each may hide others.
 		if !slices.ContainsFunc(all, func(d days.Day) bool { return d.Name() == m.Name() }) {
+			if err := c.hasRoom(m.Stored().Bytes()); err != nil { // that of one day may not be enough
+				return nil, err
+			}
 			if err := c.fetch(ctx, tenant, dir, m.Stored()); err != nil {
 				return nil, fmt.Errorf("fetch %s: %w", m.Name(), err)
 			}
@@ -164,13 +170,18 @@ func (c *Compactor) makeRoom(pattern string, need int64) (string, error) {
 	if err := os.MkdirAll(c.cfg.Dir, 0o777); err != nil {
 		return "", err
 	}
+	if err := c.hasRoom(need); err != nil {
+		return "", err
+	}
+	return os.MkdirTemp(c.cfg.Dir, pattern)
+}
+
+// hasRoom returns an error if so many bytes may fill the disk.
+func (c *Compactor) hasRoom(need int64) error {
 	need += c.cfg.MinFreeDisk
 	free, err := disk.Free(c.cfg.Dir)
 	if err == nil && free < need {
 		err = series.Errorf(series.Unavailable, "%s has %d MiB free, %d are needed", c.cfg.Dir, free>>20, need>>20)
 	}
-	if err != nil {
-		return "", err
-	}
-	return os.MkdirTemp(c.cfg.Dir, pattern)
+	return err
 }

@@ -40,7 +40,7 @@ func planMonths(needed, usable []*days.Manifest, shortened []remainder, now time
 	byMonth := map[int64][]*days.Manifest{}
 	for _, d := range usable {
 		of := days.MonthOf(d.From)
-		if d.Window == levels.All[len(levels.All)-1].Width && d.To-d.From == 24*time.Hour.Milliseconds() {
+		if d.Window == levels.Coarsest().Width && d.To-d.From == 24*time.Hour.Milliseconds() {
 			byMonth[of.From] = append(byMonth[of.From], d)
 		}
 	}

@@ -70,3 +70,93 @@ func TestMonth(t *testing.T) {
 	require.Equal(t, []string{"debug/home", "debug/late"}, s.has(s.month(c, end.AddDate(0, 0, 208)).EachDay()))
 	require.Zero(t, s.deletions())
 }
+
+// aged is a bucket with two days of a month that is over, and a compactor that has carried out a rule.
+type aged struct {
+	*store
+	c     *Compactor
+	first int64 // hour of the month's begin
+	now   time.Time
+}
+
+func newAged(t *testing.T, rule string) *aged {
+	s := &aged{store: &store{t: t, bucket: inMemory()}, now: time.Now()}
+	s.c, s.first = s.compactor(s.now), (days.MonthOf(day.AddDate(0, 0, -40).UnixMilli()).From-day.UnixMilli())/hour
+	s.add(int(s.first), 48, [2]string{"util", "home"}, [2]string{"util", "guests"}, [2]string{"util", "secret"})
+	s.rule(rule)
+	return s
+}
+
+func (s *aged) rule(text string) {
+	var err error
+	s.c.retention, err = retention.Parse([]string{text})
+	require.NoError(s.t, err)
+	s.wait()
+}
+
+// wait lets so much time pass that all which waits for some days is done.
+func (s *aged) wait() {
+	for _, days := range []int{2, 8, 1} {
+		s.now = s.now.AddDate(0, 0, days)
+		s.work(s.c, s.now)
+	}
+}
+
+// seriesDays returns how many days of a series the month has.
+func (s *aged) seriesDays() float64 { return float64(s.month(s.c, s.now).Samples) / 1440 }
+
+// A new rule relies on no level that the rule before has emptied.
+func TestRulesChange(t *testing.T) {
+	s := newAged(t, "{} raw 1y")
+	s.rule("{} raw 30d, 5m 2y")
+	require.Len(t, s.has(s.needed()), 3, "there are no windows of 5 minutes to take their place")
+	s.rule("{} raw 30d, 1h forever")
+	require.Empty(t, s.has(s.needed()))
+	require.Equal(t, 6., s.seriesDays())
+}
+
+// What was deleted does not come back with late samples, when the deletion is forgotten.
+func TestDeletedWindowsStayAway(t *testing.T) {
+	s := newAged(t, "{} raw 1d, 1h forever")
+	for i, team := range []string{"guests", "secret"} {
+		s.erase(team, s.first, s.first+48, s.now)
+		s.wait()
+		require.Zero(t, s.deletions())
+		s.add(int(s.first), 24, [2]string{"other", "late"})
+		s.wait()
+		require.EqualValues(t, 5-2*i, s.seriesDays())
+	}
+}
+
+// While the only copy of a month lacks a file, nothing takes its place, and deletions wait for it.
+func TestAMonthIsRestored(t *testing.T) {
+	s := newAged(t, "{} raw 1d, 1h forever")
+	object := s.month(s.c, s.now).Objects(tenant)[1]
+	saved, err := s.bucket.Get(t.Context(), object)
+	require.NoError(t, err)
+	require.NoError(t, s.bucket.Delete(t.Context(), object))
+	s.wait()
+	s.add(int(s.first), 24, [2]string{"other", "late"})
+	s.erase("secret", s.first, s.first+48, s.now)
+	s.wait()
+	require.NoError(t, s.bucket.Upload(t.Context(), object, saved))
+	s.wait()
+	require.Equal(t, 5., s.seriesDays())
+}
+
+func TestReplicaLabelsChangeAfterSamplesHaveExpired(t *testing.T) {
+	s := newAged(t, "{} raw 1d, 1h forever")
+	s.c.replicaLabels = func(string) []string { return []string{"team"} }
+	s.wait()
+	require.Equal(t, 6., s.seriesDays())
+}
+
+// History that comes after the samples of its days have expired gets windows. Series that have some keep theirs.
+func TestHistoryOfDaysThatHaveExpired(t *testing.T) {
+	s := newAged(t, "{} raw 1d, 1h forever")
+	s.add(int(s.first), 48, [2]string{"util", "imported"})
+	s.add(int(s.first), 1, [2]string{"util", "home"})
+	s.wait()
+	require.Equal(t, 8., s.seriesDays())
+	require.Empty(t, s.has(s.needed()))
+}

@@ -87,8 +87,8 @@ func TestRetention(t *testing.T) {
 	at(11)
 	require.Equal(t, all, s.has(s.needed()))
 	require.Equal(t, map[time.Duration][]string{
-		minutes: {"util/home"}, hours: {"debug/home", "util/home"},
-	}, s.currentLevels(), "levels that no rule keeps")
+		minutes: {"util/home"}, hours: all,
+	}, s.currentLevels(), "a level that no rule keeps goes, but hours stay with the samples")
 	at(15)
 	require.Equal(t, []string{"util/guests", "util/home"}, s.has(s.needed()))
 
@@ -97,7 +97,7 @@ func TestRetention(t *testing.T) {
 	require.Len(t, s.needed(), 1)
 	require.Equal(t, []string{"util/guests", "util/home", "util/late"}, s.has(s.needed()))
 	require.Equal(t, map[time.Duration][]string{
-		minutes: {"util/home", "util/late"}, hours: {"debug/home", "util/home", "util/late"},
+		minutes: {"util/home", "util/late"}, hours: {"debug/home", "debug/late", "util/guests", "util/home", "util/late"},
 	}, s.currentLevels())
 
 	at(38)

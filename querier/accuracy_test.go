@@ -45,9 +45,11 @@ func TestAccuracyPage(t *testing.T) {
 		t: t, s: s, samples: headQueryable{head}, functions: functionsAsked(), questions: questionsAsked(string(questions)),
 	}
 	a.expect()
-	for _, rule := range []string{"{} raw 1y, 5m 1y", "{} raw 1y, 1h 1y", "{} raw 1d, 5m 1y, 1h 1y"} {
+	s.keep(40)
+	a.measure(5 * time.Minute)
+	for _, rule := range []string{"{} raw 1y, 1h 1y", "{} raw 1d, 5m 1y, 1h 1y"} {
 		s.keep(40, rule)
-		a.measure()
+		a.measure(time.Hour)
 	}
 	page, err := os.ReadFile(accuracyPage)
 	if err != nil {
@@ -217,8 +219,8 @@ func (a *accuracy) expect() {
 }
 
 // measure asks the server, and adds a cell to each row.
-func (a *accuracy) measure() {
-	ctx := tenant.NewContext(a.t.Context(), fleet)
+func (a *accuracy) measure(coarsest time.Duration) {
+	ctx := querier.WithCoarsest(tenant.NewContext(a.t.Context(), fleet), coarsest)
 	got := map[*asked][]result{}
 	windows := map[*asked]bool{}
 	a.each(func(of *asked, _ int, q corpusQuery, e evaluation) {

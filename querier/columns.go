@@ -276,7 +276,8 @@ func (c *columnReader) evaluate(
 	if len(q.Pieces) == 0 {
 		return nil, nil, leaves.ErrUnable
 	}
-	notes.Merge(days.Notes(manifestsOf(q.Pieces), q.Leaves[0].Matchers))
+	_, others := c.f.otherNames(ctx, q.Leaves[0].Matchers)
+	notes.Merge(q.Expired(others))
 	hasher := columns.Hasher{Without: c.f.cfg.replicaLabelsOf(q.Tenant)}
 	idOf := hasher.ID
 	if len(q.Others) > 0 {
@@ -359,13 +360,6 @@ func (c *columnReader) labelValues(
 		return nil, nil, false // the stores say what is wrong
 	}
 	return slices.Sorted(maps.Keys(found)), notes, true
-}
-
-func manifestsOf(pieces []days.Piece) (all []*days.Manifest) {
-	for _, p := range pieces {
-		all = append(all, p.Manifest)
-	}
-	return all
 }
 
 // gaps returns the times between mint and maxt, Unix ms, that are in no piece.

@@ -79,6 +79,8 @@ func TestWindowsStandInForSamples(t *testing.T) {
 	s.at(threeDays, allOfX, "partial_response", "true").has(t, "12960", "")
 	s.at(threeDays, "sum(avg_over_time((x * 2)[1d:1m]))").has(t, "6", "no samples")
 	s.at(threeDays, "sum(max_over_time(x[1d]) or stddev_over_time(x[1d]))").has(t, "3", "expired")
+	s.at(threeDays, "topk(scalar(count(x)) - 1, x)").has(t, "2", "")
+	require.Less(t, s.at(threeDays, "double_exponential_smoothing(x[1d:1h], 2, 2)").code, 500)
 	s.at(threeDays, `absent_over_time(x[1d]) or vector(7)`).has(t, "7", "")
 	for _, match := range [][]string{nil, {"x"}, {`{team=~".+"}`}} {
 		form := url.Values{"match[]": match, "start": {seconds(midnight)}, "end": {seconds(midnight + 30*hour)}}
@@ -89,7 +91,7 @@ func TestWindowsStandInForSamples(t *testing.T) {
 			require.Equal(t, 2, strings.Count(s.get("/api/v1/series", form).body, `"team":`))
 		}
 	}
-	s.keep(10, `{team="a"} raw 1d, 1h 1y`, `{team="c"} raw 1d`)
+	s.keep(10, `{team="a"} raw 1d, 1h 1y`, `{team="c"} raw 1d`, `{} raw 1y`)
 	s.at(30*hour+minute, "sum(x)").has(t, "3", "no samples")
 	s.at(threeDays, "sum(sum_over_time((x < bool 5)[3d:1m]))").has(t, "8640", "whole days")
 	s.keep(10, "{} raw 1d, 1h 9d") // one day of the month has expired
@@ -105,8 +107,9 @@ func TestMomentsWithinWindows(t *testing.T) {
 		17 * minute: "1", 24*hour + 17*minute: "1", change - 2*minute: "1", change + minute: "2", change + 50*minute: "2",
 	} {
 		s.at(at, "sum(x)").has(t, want, "no samples")
+		s.at(at, "sum(avg_over_time(x[1m]))").has(t, want, "no samples")
 	}
-	s.at(17*minute, "avg_over_time(x[5m])").has(t, "1", "no samples")
+	s.at(48*hour+minute, "sum(sum_over_time((x < bool (2))[1d:1m]))").has(t, "603", "windows of 1d")
 }
 
 // A late sample or a deletion must not hide a day of which only windows are left.
@@ -162,7 +165,7 @@ func TestWindowsOfRenamedMetrics(t *testing.T) {
 	s, _ := monthOf(t,
 		held{percent, "upgraded", 50, 0, upgrade}, held{ratio, "upgraded", 0.5, upgrade, threeDays},
 		held{percent, "on the hour", 50, 0, 30 * hour}, held{ratio, "on the hour", 0.5, 30 * hour, threeDays},
-		held{percent, "both", 50, 0, 40 * hour}, held{ratio, "both", 0.5, 10 * hour, threeDays},
+		held{percent, "both", 50, 0, upgrade}, held{ratio, "both", 0.5, 10*hour + 20*minute, threeDays},
 		held{percent, "old", 50, 0, threeDays}, held{ratio, "percent under the new name", 50, 0, threeDays},
 	)
 	for _, rule := range []string{"{} raw 1y, 1h 1y", onlyHours} {
@@ -173,4 +176,6 @@ func TestWindowsOfRenamedMetrics(t *testing.T) {
 		s.at(31*hour, "sum("+percent+")").has(t, "250", ratio)
 		s.at(threeDays, "sum(sum_over_time(("+percent+" == bool 50)[40d:1m])) / 4320").has(t, "5", ratio)
 	}
+	s.keep(10, `{__name__="`+percent+`"} raw 1d`)
+	s.at(30*hour, "count(count_over_time("+ratio+"[1d]))").has(t, "2", "expired")
 }

@@ -110,7 +110,9 @@ func newWriter(w io.Writer, kind Kind, schema *parquet.Schema) *Writer {
 		GroupRows: rowsOfGroup, kind: kind, places: placesOf(schema), to: counting{Writer: w},
 		values: make([][]parquet.Value, len(schema.Columns())),
 	}
-	out.out = parquet.NewGenericWriter[any](&out.to, schema, parquet.Compression(&parquet.Zstd), parquet.PageBufferSize(pageBytes))
+	out.out = parquet.NewGenericWriter[any](&out.to, schema, parquet.Compression(&parquet.Zstd),
+		parquet.PageBufferSize(pageBytes),
+		parquet.SkipPageBounds("chunk"), parquet.SkipPageStatistics("chunk")) // these would be copies of whole chunks
 	return out
 }
 

@@ -16,11 +16,15 @@ import (
 )
 
 // CopyLevel writes a level of a day anew, into dir, of manifests that have windows of that day: without what they hide.
-// Of each series the first one counts that has it. Sources, and what is said of HA twins, are those of the first one.
+// Of each series the first one counts that has it.
 func CopyLevel(ctx context.Context, dir string, all ...Day) (*Manifest, error) {
 	m, all := describeCopy(all)
 	m.Version, m.Window = version, all[0].Window
-	return m, copyLevel(ctx, dir, m, Input{Days: all, Apart: all[0].Unpaired, LargeFile: largeFile})
+	in := Input{Days: all, LargeFile: largeFile}
+	for _, d := range all { // a series without a twin in one of them may be the other twin in the next one
+		in.ReplicaLabels = union(in.ReplicaLabels, d.Unpaired)
+	}
+	return m, copyLevel(ctx, dir, m, in)
 }
 
 // Files of a month are cut so that a large metric has its own, with one row group for up to some 15,000 GPUs.
@@ -54,8 +58,11 @@ func WriteMonth(ctx context.Context, dir string, all []Day) (*Manifest, error) {
 func describeCopy(all []Day) (*Manifest, []Day) {
 	first := all[0]
 	m := &Manifest{
-		From: first.From, To: first.To, Sources: slices.Clone(first.Sources), Limits: first.Limits,
+		From: first.From, To: first.To, Limits: first.Limits,
 		Forms: map[string]Form{}, Impossible: map[string]int64{},
+	}
+	for _, d := range all { // one may know a deletion that is forgotten since: without that, the copy would not replace it
+		m.Sources = append(m.Sources, d.Sources...)
 	}
 	all = leaveOut(all, m, true)
 	slices.SortFunc(m.Sources, ulid.ULID.Compare)

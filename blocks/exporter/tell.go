@@ -3,6 +3,7 @@ package exporter
 import (
 	"fmt"
 	"math"
+	"slices"
 	"strings"
 
 	"github.com/varvedb/varve/blocks/days"
@@ -50,6 +51,13 @@ func (e *exporting) tell() error {
 	}
 	for _, what := range e.to.rest() {
 		say("left out: %s", what)
+	}
+	expired := slices.DeleteFunc(within(e.stock.Choose(inventory.Raw).Needed, e.From, e.To), func(m *days.Manifest) bool {
+		return len(m.Expired) == 0
+	})
+	if len(expired) > 0 {
+		say("left out: samples before %s that retention rules have deleted; windows are not exported",
+			tell.Time(newest(expired)))
 	}
 	for _, b := range e.stock.Waiting() {
 		if b.MinTime < e.To && b.MaxTime > e.From {

@@ -3,9 +3,8 @@ package levels
 import (
 	"math"
 
-	"github.com/prometheus/prometheus/model/value"
-
 	"github.com/varvedb/varve/blocks/columns"
+	"github.com/varvedb/varve/pkg/lineage"
 )
 
 // Convert multiplies numbers of a scale, given by column, by a factor, as where a unit has changed. It returns their
@@ -28,20 +27,10 @@ func Convert(of [][]int64, scale int, factor float64) int {
 	toFloats(of, scale)
 	for _, all := range of {
 		for i, bits := range all {
-			if v := columns.Float(bits, columns.Floats); uint64(bits) != value.StaleNaN {
-				all[i] = int64(math.Float64bits(multiply(v, factor)))
-			}
+			all[i] = int64(math.Float64bits(lineage.Multiply(columns.Float(bits, columns.Floats), factor)))
 		}
 	}
 	return columns.Floats
-}
-
-// multiply divides where that is exact: 57 * 0.01 is not 0.57.
-func multiply(v, factor float64) float64 {
-	if factor < 1 {
-		return v / (1 / factor)
-	}
-	return v * factor
 }
 
 func multiplyAll(of [][]int64, by int64) {

@@ -55,8 +55,8 @@ func (s *Shape) LimitsAreWrong() bool { return s.impossible > s.samples/1000 }
 const often = 50
 
 // IsCounter tells whether the values rise all the time, and hardly ever fall. Nobody asks how often a counter had which
-// value.
-func (s *Shape) IsCounter() bool { return s.rises > s.samples/often && s.falls < s.rises/20 }
+// value. A gauge that fills slowly and is emptied a few times a day is no counter.
+func (s *Shape) IsCounter() bool { return s.rises > s.samples/often && s.falls < s.rises/2000 }
 
 // IsGauge tells whether the values fall all the time.
 func (s *Shape) IsGauge() bool { return s.falls > s.samples/often }

@@ -52,12 +52,15 @@ func (v *Values) At(i int) float64 { return columns.Float(v.Values[i], v.Scale) 
 // mostExact is up to how many different values of a day are kept as they are.
 const mostExact = 128
 
+// A value is kept as it is, too, if one in so many samples has it: it may be the limit that somebody asks about.
+const frequent = 16
+
 // add appends the values of a day. It changes their order.
 func (v *Values) add(end, interval int64, all []int64) {
 	begin := v.Len()
 	v.count(all)
 	if len(v.Values)-begin > mostExact {
-		v.round(begin)
+		v.round(begin, int64(len(all)/frequent))
 	}
 	for range v.Values[begin:] {
 		v.Ends, v.Intervals = append(v.Ends, end), append(v.Intervals, interval)
@@ -87,14 +90,18 @@ func (v *Values) count(all []int64) {
 	}
 }
 
-// round rounds the values from begin on, and joins those that become the same.
-func (v *Values) round(begin int) {
+// round rounds the values from begin on, and joins those that become the same. A value that more than so many samples
+// have stays as it is.
+func (v *Values) round(begin int, many int64) {
 	round, n := rounded, begin
 	if v.Scale == columns.Floats {
 		round = roundedFloat
 	}
 	for i := begin; i < len(v.Values); i++ {
 		value, count := round(v.Values[i]), v.Counts[i]
+		if count > many {
+			value = v.Values[i]
+		}
 		v.Rounded = v.Rounded || value != v.Values[i]
 		if n > begin && v.Values[n-1] == value {
 			v.Counts[n-1] += count

@@ -28,6 +28,9 @@ var All = []Level{
 	{Name: "1h", Width: time.Hour.Milliseconds(), Edge: 60_000, Values: 24 * time.Hour.Milliseconds()},
 }
 
+// Coarsest returns the level of the widest windows.
+func Coarsest() Level { return All[len(All)-1] }
+
 // Of returns the level of windows of a width (ms), false if there is none.
 func Of(width int64) (Level, bool) {
 	for _, l := range All {

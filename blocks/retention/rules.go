@@ -22,7 +22,7 @@ type Rule struct {
 	Text     string
 	Tenant   string // empty: all
 	Matchers []*labels.Matcher
-	// Keep is how long, by the width of a level's windows (ms), 0 for samples. What is not there is not kept.
+	// Keep is how long, by the width of a level's windows (ms), 0 for samples. See age.
 	Keep map[int64]time.Duration
 }
 

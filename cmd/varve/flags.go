@@ -178,7 +178,7 @@ type twinFlags struct {
 
 // ruleFlags say how long samples are kept.
 type ruleFlags struct {
-	Retention []string `name:"retention" sep:"none" placeholder:"RULE" group:"Storage" help:"How long series are kept, at which level, such as '{__name__=~\"vllm:.+\"} raw 7d, 1h 1y'. Give the flag once for each rule; the first that matches a series counts. A level that it does not name is not kept. What no rule matches is kept for ever. A tenant's name before the selector makes it a rule for that one."`
+	Retention []string `name:"retention" sep:"none" placeholder:"RULE" group:"Storage" help:"How long series are kept, at which level, such as '{__name__=~\"vllm:.+\"} raw 7d, 1h 1y'. Give the flag once for each rule; the first that matches a series counts. 5m is kept only if it is named, 1h at least as long as the others. What no rule matches is kept for ever. A tenant's name before the selector makes it a rule for that one."`
 }
 
 // rules returns the retention rules of all tenants.

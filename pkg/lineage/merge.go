@@ -233,13 +233,21 @@ func (n *name) value() float64 {
 	if n.MaybePercent && n.hasPercent() {
 		factor /= 100
 	}
-	switch {
-	case factor == 1 || math.IsNaN(n.v): // whose bits mean something
-		return n.v
+	return Multiply(n.v, factor)
+}
+
+// Multiply returns a value in another unit, as near to the decimal number as can be: in floats, 57 * 0.01 is not 0.57,
+// and 0.57 * 100 is not 57.
+func Multiply(v, factor float64) float64 {
+	switch whole := math.Round(v * factor); {
+	case factor == 1 || math.IsNaN(v): // whose bits mean something
+		return v
 	case factor < 1:
-		return n.v / (1 / factor) // 57 * 0.01 is not 0.57
+		return v / (1 / factor)
+	case whole/factor == v:
+		return whole
 	}
-	return n.v * factor
+	return v * factor
 }
 
 // hasPercent tells whether most values of this hour that can tell are percent. Neither 0 nor 1 can, nor what is no

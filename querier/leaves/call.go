@@ -61,22 +61,6 @@ func (c *call) widen(widthAt func(t int64) int64) {
 	}
 }
 
-// widened moves the begin and the end of a range to the ends of their windows, where there is nothing finer. A range
-// within a window becomes that window.
-func (c *call) widened(begin, end int64) (int64, int64) {
-	if c.sums.widthAt == nil {
-		return begin, end
-	}
-	if width := c.sums.widthAt(begin); width > 0 {
-		begin = levels.EndOf(begin, width)
-	}
-	if width := c.sums.widthAt(end); width > 0 {
-		end = levels.EndOf(end, width)
-		begin = min(begin, end-width)
-	}
-	return begin, end
-}
-
 // grown returns how many more values there is room for than when it was asked before.
 func (c *call) grown() int {
 	if c.inner == nil {

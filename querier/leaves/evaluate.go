@@ -23,6 +23,7 @@ import (
 	"github.com/varvedb/varve/blocks/columns"
 	"github.com/varvedb/varve/blocks/days"
 	"github.com/varvedb/varve/pkg/lineage"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // Grid are the steps of an evaluation, in Unix ms. An instant query has one.
@@ -91,6 +92,9 @@ func Evaluate(ctx context.Context, r *days.Reader, q Question) ([][]promql.Serie
 			defer func() {
 				if p := recover(); p != nil { // functions of the engine refuse an argument like this
 					err = fmt.Errorf("evaluate %s on columns: %v", q.Leaves[0].Metric, p)
+					if _, bug := p.(runtime.Error); !bug {
+						err = series.Errorf(series.Invalid, "%v", p)
+					}
 				}
 			}()
 			for {
@@ -163,7 +167,7 @@ func (e *evaluation) result(workers []*worker) (results [][]promql.Series, notes
 			for _, g := range mergeGroups(groups, operation.merge) {
 				all = append(all, g.series(l.Grid, operation.value))
 			}
-			if l.Aggregation.Op == parser.AVG && slices.ContainsFunc(all, overflows) {
+			if l.Aggregation.Op == parser.AVG && e.level == nil && slices.ContainsFunc(all, overflows) {
 				return nil, nil, ErrUnable
 			}
 		}

@@ -114,14 +114,26 @@ var mirrored = map[parser.ItemType]parser.ItemType{
 // compared returns what an expression compares with a number, and how. It returns nil if it does something else.
 func compared(n *parser.BinaryExpr) (*parser.Expr, *comparison) {
 	of, number, op := &n.LHS, n.RHS, n.Op
-	if _, ok := n.LHS.(*parser.NumberLiteral); ok {
+	if _, ok := numberOf(n.LHS); ok {
 		of, number, op = &n.RHS, n.LHS, mirrored[n.Op]
 	}
-	to, ok := number.(*parser.NumberLiteral)
+	to, ok := numberOf(number)
 	if mirrored[op] == 0 || !ok {
 		return nil, nil
 	}
 	return of, &comparison{op, to.Val, n.ReturnBool}
+}
+
+// numberOf returns the number that an expression is, in parentheses or not.
+func numberOf(expr parser.Expr) (*parser.NumberLiteral, bool) {
+	switch n := expr.(type) {
+	case *parser.ParenExpr:
+		return numberOf(n.Expr)
+	case *parser.StepInvariantExpr:
+		return numberOf(n.Expr)
+	}
+	n, ok := expr.(*parser.NumberLiteral)
+	return n, ok
 }
 
 // of returns what a comparison makes of a value, false if nothing.
@@ -230,7 +242,7 @@ func (o Options) find(expr parser.Expr) (whole *Leaf, parts []*Leaf) {
 				whole.Aggregation, whole.lanes = n, true
 			}
 		}
-		return nil, o.place(&n.Expr, whole, parts)
+		return nil, append(o.place(&n.Expr, whole, parts), Find(&n.Param, o)...)
 	case *parser.BinaryExpr:
 		of, c := compared(n)
 		if c == nil {

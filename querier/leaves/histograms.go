@@ -110,7 +110,7 @@ func (c *call) ofPoints(all []levels.Point, at int64) (promql.Sample, bool) {
 		p := all[n-1] // if samples were skipped after it, nothing finer is left, and it holds for them
 		return promql.Sample{F: p.F, H: p.H}, !value.IsStaleNaN(p.F) && (p.T > begin || p.Skipped > 0)
 	}
-	from, to := c.widened(begin, end)
+	from, to := c.sums.widen(begin, end)
 	some := all[upTo(all, from):upTo(all, to)]
 	if slices.ContainsFunc(some, func(p levels.Point) bool { return p.Skipped > 0 }) {
 		return c.ofThinned(some, from, to)

@@ -38,10 +38,32 @@ func (q *Question) Matchers() []*labels.Matcher {
 func (q *Question) selectors() [][]*labels.Matcher {
 	all := [][]*labels.Matcher{q.Leaves[0].Matchers}
 	for _, o := range q.Others {
-		of := slices.DeleteFunc(slices.Clone(all[0]), func(m *labels.Matcher) bool { return m.Name == labels.MetricName })
-		all = append(all, append(of, labels.MustNewMatcher(labels.MatchEqual, labels.MetricName, o.Name)))
+		all = append(all, q.selectorOf(o.Name))
 	}
 	return all
+}
+
+// selectorOf returns the matchers with another name of the metric.
+func (q *Question) selectorOf(name string) []*labels.Matcher {
+	isName := func(m *labels.Matcher) bool { return m.Name == labels.MetricName }
+	return append(slices.DeleteFunc(slices.Clone(q.Leaves[0].Matchers), isName),
+		labels.MustNewMatcher(labels.MatchEqual, labels.MetricName, name))
+}
+
+// Expired returns a note if the pieces lack series that have expired. Other names of the metric count if a rule is about
+// them: most of these names were never stored.
+func (q *Question) Expired(others []lineage.Other) annotations.Annotations {
+	var all []*days.Manifest
+	for _, p := range q.Pieces {
+		all = append(all, p.Manifest)
+	}
+	notes := days.Notes(all, q.Leaves[0].Matchers)
+	if len(notes) == 0 && len(days.Notes(all, q.selectorOf("any"))) == 0 {
+		for _, o := range others {
+			notes.Merge(days.Notes(all, q.selectorOf(o.Name)))
+		}
+	}
+	return notes
 }
 
 // namesIn tells which of these metrics a manifest has.
@@ -117,6 +139,14 @@ func (e *evaluation) convert() {
 	}
 }
 
+// mayBePercent tells whether a level has values under another name that are too high for its ratios. Such a day is read
+// apart from the others of its month, so that the unit is decided for each series and day.
+func (q *Question) mayBePercent(p days.Piece) bool {
+	return p.Manifest != nil && slices.ContainsFunc(q.Others, func(o lineage.Other) bool {
+		return o.MaybePercent && slices.Contains(p.Unlimited, o.Name)
+	})
+}
+
 // isPercent tells whether values of a series that should be ratios are percent: most of those that can tell decide.
 func isPercent(values []int64, scale int) bool {
 	ratios, percents := 0, 0
@@ -139,10 +169,13 @@ func (e *evaluation) sortByName(of []stretch) {
 	slices.SortStableFunc(of, func(a, b stretch) int { return place(a) - place(b) })
 }
 
-// dropDoubled drops windows from more on, which are those of a name, where the windows from begin to more have samples of
-// the same time. It notes in w.doubled how many samples it has dropped, by the name and by the end of their window, or of
-// their day if values are read.
-func (w *worker) dropDoubled(begin, more int, name string) {
+// apart (ms) is from which distance on the samples of two names end, or begin, at different times.
+const apart = 60_000
+
+// dropDoubled keeps one of two windows that have samples of the same time. Windows from begin on are those of the name
+// that counts first, and windows from more on those of another name. The other window stays if it goes on for longer, or
+// goes on as long and has begun earlier.
+func (w *worker) dropDoubled(begin, more int, first, other string) {
 	if len(w.e.Others) == 0 {
 		return
 	}
@@ -163,19 +196,29 @@ func (w *worker) dropDoubled(begin, more int, name string) {
 		if firsts[i] > lasts[k] || lasts[i] < firsts[k] {
 			return false
 		}
-		end := of[columns.Time][i]
-		if w.e.values {
-			end = levels.EndOf(end, dayLength)
+		if later := lasts[i] - lasts[k]; later > apart || later >= -apart && firsts[k]-firsts[i] > apart {
+			w.noteDoubled(first, of[columns.Time][k], counts[k])
+			counts[k], firsts[k] = 0, begins[k]
+			return false
 		}
-		if w.doubled == nil {
-			w.doubled = map[string]map[int64]int64{}
-		}
-		if w.doubled[name] == nil {
-			w.doubled[name] = map[int64]int64{}
-		}
-		w.doubled[name][end] += counts[i]
+		w.noteDoubled(other, of[columns.Time][i], counts[i])
 		return true
 	})
+}
+
+// noteDoubled notes how many samples of a name were dropped: by the end of their window, or of their day if values are
+// read.
+func (w *worker) noteDoubled(name string, end, n int64) {
+	if w.e.values {
+		end = levels.EndOf(end, dayLength)
+	}
+	if w.doubled == nil {
+		w.doubled = map[string]map[int64]int64{}
+	}
+	if w.doubled[name] == nil {
+		w.doubled[name] = map[int64]int64{}
+	}
+	w.doubled[name][end] += n
 }
 
 // noteNames tells which other names the metric has, of those whose samples were read.

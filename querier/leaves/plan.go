@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"slices"
 	"sort"
-	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/util/annotations"
@@ -17,7 +16,6 @@ import (
 // Spans cuts the time between mint and maxt (Unix ms) at each midnight (UTC), and where the manifests of any list begin
 // and end. It leaves out what is in none.
 func Spans(have days.Finished, mint, maxt int64) (spans []days.Span) {
-	day := 24 * time.Hour.Milliseconds()
 	lists := append(slices.Concat(have.Levels, have.Spare), have.Samples)
 	var borders []int64
 	for _, all := range lists {
@@ -26,7 +24,7 @@ func Spans(have days.Finished, mint, maxt int64) (spans []days.Span) {
 				continue
 			}
 			borders = append(borders, m.From, m.To)
-			for at := levels.EndOf(m.From+1, day); at < m.To; at += day {
+			for at := levels.EndOf(m.From+1, dayLength); at < m.To; at += dayLength {
 				borders = append(borders, at)
 			}
 		}
@@ -143,9 +141,12 @@ func (q *Question) Plan(have days.Finished, spans, clean []days.Span) (notes ann
 	}
 	q.Pieces = nil
 	needed := q.columnsFor(chosen)
-	for _, p := range chosen {
-		p.Columns = needed
-		q.Pieces = join(q.Pieces, p)
+	for i, p := range chosen {
+		if p.Columns = needed; p.Manifest != nil && i > 0 && (q.mayBePercent(p) || q.mayBePercent(chosen[i-1])) {
+			q.Pieces = append(q.Pieces, p)
+		} else {
+			q.Pieces = join(q.Pieces, p)
+		}
 	}
 	return notes
 }
@@ -218,8 +219,9 @@ func (q *Question) columnsFor(pieces []days.Piece) (all []columns.Column) {
 		for _, l := range q.Leaves {
 			add(!p.Values, columns.Count)
 			add(!p.Values, needs[l.selector().function()]...)
-			add(!p.Values && p.Coarse && l.bare(), columns.First, columns.FirstTime)
+			add(!p.Values && p.Coarse && l.bare(), columns.First)
 		}
+		add(!p.Values && p.Coarse, columns.FirstTime, columns.LastTime)
 		add(p.Edges, columns.Last, columns.LastTime)                                            // the last sample of an edge is that of its window
 		add(len(q.Others) > 0, columns.Count, columns.FirstTime, columns.LastTime, columns.Max) // see names.go
 		for name := range p.Impossible {

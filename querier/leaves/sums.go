@@ -2,12 +2,14 @@ package leaves
 
 import (
 	"math"
+	"slices"
 	"sort"
 	"time"
 
 	"github.com/prometheus/prometheus/util/kahansum"
 
 	"github.com/varvedb/varve/blocks/columns"
+	"github.com/varvedb/varve/blocks/levels"
 )
 
 // sums computes functions over windows, for a range that moves on. What it computes depends on the columns that the
@@ -120,10 +122,20 @@ func (s *sums) loadBoth(c columns.Column, t *[2]total) {
 	t[1].load(joins, scale)
 }
 
-// advance moves the range on.
-func (s *sums) advance(begin, end int64) {
-	if s.widthAt != nil && s.function != "" {
-		begin, end = s.widen(begin, end)
+// advance moves the range on. It returns false if it is sure that the series has no samples there.
+func (s *sums) advance(begin, end int64) bool {
+	if s.widthAt == nil || s.function == "" || !s.within(begin) && !s.within(end) {
+		s.move(begin, end)
+		return true
+	}
+	s.move(s.widen(begin, end))
+	return s.begin == begin && s.end == end || !s.beside(begin, end)
+}
+
+// move finds the windows of a range. No range begins before the last one: what was added up cannot go back.
+func (s *sums) move(begin, end int64) {
+	if s.widthAt != nil && s.low > 0 && s.w.begins[s.low-1] >= begin {
+		begin = s.w.Of[columns.Time][s.low-1]
 	}
 	s.begin, s.end = begin, end
 	ends, begins, low, high := s.w.Of[columns.Time], s.w.begins, s.low, s.high
@@ -136,23 +148,44 @@ func (s *sums) advance(begin, end int64) {
 	s.low, s.high = low, high
 }
 
-// widen moves the begin and the end of a range to the ends of the windows in which they are. A range within a window
-// becomes that window.
-func (s *sums) widen(begin, end int64) (int64, int64) {
-	ends := s.w.Of[columns.Time]
-	endOf := func(t int64) (int64, int) {
-		i := sort.Search(len(ends), func(i int) bool { return ends[i] >= t })
-		if i == len(ends) || s.w.begins[i] >= t || s.widthAt(t) == 0 {
-			return t, i
-		}
-		return ends[i], i
+// widen moves the begin and the end of a range to the nearest ends of windows, where there is nothing finer. If less than
+// half of the range would be left, it gets the window in which its middle is.
+func (s *sums) widen(begin, end int64) (from, to int64) {
+	if s.widthAt == nil {
+		return begin, end
 	}
-	from, _ := endOf(begin)
-	to, i := endOf(end)
-	if from >= to {
-		from = s.w.begins[i]
+	nearest := func(t int64) int64 {
+		if width := s.widthAt(t); width > 0 {
+			return levels.EndOf(t-width/2, width)
+		}
+		return t
+	}
+	from, to = nearest(begin), nearest(end)
+	middle := end - (end-begin)/2
+	if width := s.widthAt(middle); width > 0 && 2*(to-from) < end-begin {
+		last := levels.EndOf(middle, width)
+		from, to = min(from, last-width), max(to, last)
 	}
 	return from, to
+}
+
+// within tells whether a time lies within a window of the series.
+func (s *sums) within(t int64) bool {
+	i, _ := slices.BinarySearch(s.w.Of[columns.Time], t+1)
+	return i < s.w.Len() && s.w.begins[i] < t
+}
+
+// beside tells whether the samples of a range that was widened lie all before the range that was asked for, or all after
+// it. Jobs that followed each other within a window must not look as if they ran at one time.
+func (s *sums) beside(begin, end int64) bool {
+	firsts, lasts := s.w.Of[columns.FirstTime], s.w.Of[columns.LastTime]
+	return len(firsts) > 0 && s.low < s.high && !shared[s.function] && (firsts[s.low] > end || lasts[s.high-1] <= begin)
+}
+
+// shared are the functions for which each range within a window gets its share of the window's value.
+var shared = map[string]bool{
+	"changes": true, "count_over_time": true, "delta": true, "increase": true, "rate": true, "resets": true,
+	"sum_over_time": true,
 }
 
 // over tells whether no range has any samples that begins at a time, or later.

@@ -52,6 +52,9 @@ func (q *Question) readsValues(offers []offer) bool {
 	if _, ok := l.quantile(); ok || !l.timeAbove() {
 		return ok
 	}
+	if slices.ContainsFunc(offers, func(o offer) bool { return o.alone && q.values(o).Manifest == nil }) {
+		return false // a day has nothing but windows
+	}
 	// Windows are exact if each step of the subquery is the end of one. Over a long time only the coarsest are fast.
 	return slices.ContainsFunc(offers, func(o offer) bool {
 		p := q.windows(o)
@@ -285,7 +288,7 @@ func (c *call) quantiles(q float64, of *counted, put putting) {
 // collect puts the values of a range into c.weighted.
 func (c *call) collect(of *counted, begin, end int64) {
 	c.weighted = c.weighted[:0]
-	begin, end = c.widened(begin, end)
+	begin, end = c.sums.widen(begin, end)
 	times := of.samples.Times
 	for i, _ := slices.BinarySearch(times, begin+1); i < len(times) && times[i] <= end; i++ {
 		c.weighted = append(c.weighted, weighted{of.samples.At(i), 1})

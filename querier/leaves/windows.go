@@ -191,8 +191,10 @@ func (c *call) overWindows(w *windows, put func(step int, v float64)) {
 	found := false
 	for step, steps := c.g.first(w.begins[0]+1+c.l.offset), c.g.steps(); step < steps; step++ {
 		end := c.g.at(step) - c.l.offset
-		c.sums.advance(end-c.l.window, end)
-		v, ok := c.sums.value(c.l)
+		v, ok := 0., c.sums.advance(end-c.l.window, end)
+		if ok {
+			v, ok = c.sums.value(c.l)
+		}
 		found = found || ok
 		if ok && c.l.comparison != nil {
 			v, ok = c.l.comparison.of(v)

@@ -52,7 +52,7 @@ type worker struct {
 	put        putting                    // appends to steps
 	limits     levels.Limits              // of the metric, for samples that are read beside a level
 	impossible int64                      // readings that were left out
-	doubled    map[string]map[int64]int64 // see dropDoubled
+	doubled    map[string]map[int64]int64 // see noteDoubled
 	markers    bool                       // a leaf needs stale markers: it is a selector alone
 	// timeless tells that only the values are there: all leaves look at all samples at once, and at no time.
 	timeless bool
@@ -206,7 +206,7 @@ func (w *worker) loadLevel(of []stretch) error {
 		}
 		w.windows.beginAll(from.Window())
 		if more > begin { // days of a month may be in files of different kinds, or have different names
-			w.dropDoubled(begin, more, from.Metric)
+			w.dropDoubled(begin, more, w.e.sources[of[0].Source].Metric, from.Metric)
 			w.windows.sort(begin)
 		}
 	}
