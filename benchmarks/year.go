@@ -108,11 +108,12 @@ func prepareYear(ctx context.Context, f yearFlags, stderr io.Writer) (has filled
 	if has.Samples, err = fillYear(ctx, f, has.Span, stderr); err != nil {
 		return has, err
 	}
-	p, err := startYear(ctx, f)
+	p, err := startYear(ctx, f, "--compactor.interval=5s", "--compactor.deletion-delay=2s",
+		"--query.timeout=5s", "--query.block-refresh=1s", "--ingester.visible-after=3s") // what is replaced goes soon
 	if err != nil {
 		return has, err
 	}
-	used, err := p.rest(ctx, historyFlags{Quiet: 8 * time.Second, Settle: f.Settle})
+	used, err := p.rest(ctx, historyFlags{Quiet: time.Minute, Settle: f.Settle})
 	if err = errors.Join(err, p.stop(time.Minute)); err != nil {
 		return has, err
 	}

@@ -20,6 +20,8 @@
   step: 24h
 - name: Q9 minutes throttled by heat
   query: increase(DCGM_FI_DEV_THERMAL_VIOLATION[all]) / 1e9 / 60
+- name: Q9, added up by GPU
+  query: sum by (UUID) (increase(DCGM_FI_DEV_THERMAL_VIOLATION[all])) / 1e9 / 60
 - name: Q16 least free memory by team
   query: min by (namespace) (min_over_time(DCGM_FI_DEV_FB_FREE{pod!=""}[all]))
 - name: Q22 energy by team

@@ -269,6 +269,11 @@ func wildQueries(random *rand.Rand, step time.Duration) (all []string) {
 				"last_over_time(%s(%s)[3h:1h])",
 			}
 			all = append(all, fmt.Sprintf(around[random.IntN(len(around))], function, text))
+			if of, _ := strings.CutSuffix(function, "_over_time"); slices.Contains([]string{"count", "max", "min", "sum"}, of) {
+				by := []string{"cluster", "gpu", "none"}[random.IntN(3)] // these sweep through files
+				all = append(all, fmt.Sprintf("%s by (%s) (%s(%s offset %dh))",
+					strings.Replace(of, "count", "sum", 1), by, function, text, random.IntN(2)))
+			}
 		}
 	}
 	return all

@@ -201,6 +201,9 @@ func (t *Table) erased(ctx context.Context, metric string) (all []erasure, err e
 	return all, nil
 }
 
+// Erased tells whether deletions may hide some of its rows.
+func (s *Source) Erased() bool { return len(s.erased) > 0 }
+
 // gaps returns the times of which no samples of a series are shown.
 func (s *Source) gaps(row uint32) (gaps []Span) {
 	for _, e := range s.erased {

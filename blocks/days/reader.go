@@ -405,7 +405,7 @@ func (c *Cursor) timesOf(of Stretch, mint, maxt int64, times []int64) (_ []int64
 	}
 	some, from := times[begin:], 0
 	if !of.Inside {
-		mint, maxt = c.of.bounds(mint, maxt)
+		mint, maxt = c.of.Bounds(mint, maxt)
 		from, _ = slices.BinarySearch(some, mint)
 		end, _ := slices.BinarySearch(some, maxt+1)
 		some = some[:copy(some, some[from:max(from, end)])]
@@ -447,12 +447,14 @@ func (c *Cursor) Windows(of Stretch, mint, maxt int64, to *levels.Windows) (err 
 	return nil
 }
 
-// Counted reads how many samples of a stretch have which value.
-func (c *Cursor) Counted(of Stretch, mint, maxt int64, to *levels.Values) (err error) {
+// Counted reads how many samples of a stretch have which value. Intervals that are not wanted are 0.
+func (c *Cursor) Counted(of Stretch, mint, maxt int64, intervals bool, to *levels.Values) (err error) {
 	all := [][]int64{to.Ends[:0], to.Values[:0], to.Counts[:0], to.Intervals[:0]}
 	all[0], err = c.timesOf(of, mint, maxt, all[0])
 	for i, column := range []columns.Column{columns.Value, columns.Count, columns.Interval} {
-		if err == nil {
+		if err == nil && column == columns.Interval && !intervals {
+			all[i+1] = append(all[i+1], make([]int64, c.n)...)
+		} else if err == nil {
 			all[i+1], err = c.Read(column, all[i+1], c.first, c.n)
 		}
 	}
@@ -729,9 +731,9 @@ func (s *Source) wanted() []columns.Column {
 	return all
 }
 
-// bounds returns the times (Unix ms) that rows have which say something of the samples between mint and maxt. A window
+// Bounds returns the times (Unix ms) that rows have which say something of the samples between mint and maxt. A window
 // stands at its end, which may be a day later.
-func (s *Source) bounds(mint, maxt int64) (int64, int64) {
+func (s *Source) Bounds(mint, maxt int64) (int64, int64) {
 	from, to := s.piece.Span.From, s.piece.Span.To
 	if s.Rows == columns.Samples {
 		return max(mint, from), min(maxt, to-1)
@@ -741,7 +743,7 @@ func (s *Source) bounds(mint, maxt int64) (int64, int64) {
 
 // find returns what the source has between mint and maxt of the rows of the table that match; nil means all rows.
 func (s *Source) find(ctx context.Context, rows []bool, mint, maxt int64, load bool) (found []Stretch, err error) {
-	mint, maxt = s.bounds(mint, maxt)
+	mint, maxt = s.Bounds(mint, maxt)
 	part, err := s.Part(s.Metric)
 	if err == nil && part == nil {
 		err = fmt.Errorf("it lacks the samples of %s", s.Metric)

@@ -46,9 +46,6 @@ func (c *coverage) endDay(end int64) { c.until(max(end, c.at+c.gap)) }
 // Len returns how many rows there are.
 func (v *Values) Len() int { return len(v.Ends) }
 
-// At returns the value of a row.
-func (v *Values) At(i int) float64 { return columns.Float(v.Values[i], v.Scale) }
-
 // mostExact is up to how many different values of a day are kept as they are.
 const mostExact = 128
 

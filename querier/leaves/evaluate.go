@@ -165,7 +165,9 @@ func (e *evaluation) result(workers []*worker) (results [][]promql.Series, notes
 		case l.Aggregation != nil && len(groups) > 0:
 			operation := aggregations[l.Aggregation.Op]
 			for _, g := range mergeGroups(groups, operation.merge) {
-				all = append(all, g.series(l.Grid, operation.value))
+				if s := g.series(l.Grid, operation.value); len(s.Floats) > 0 { // a sweep makes groups before it has values
+					all = append(all, s)
+				}
 			}
 			if l.Aggregation.Op == parser.AVG && e.level == nil && slices.ContainsFunc(all, overflows) {
 				return nil, nil, ErrUnable

@@ -4,12 +4,15 @@ import (
 	"cmp"
 	"maps"
 	"slices"
+
+	"github.com/varvedb/varve/blocks/columns"
 )
 
 // task are some series of a metric: for each source its stretches, by ID. That is the order in which they lie there.
 type task struct {
 	metric string
 	lists  [][]stretch // none is empty
+	swept  bool        // there is one list, whose series need not be put together
 }
 
 func byID(a, b stretch) int { return cmp.Or(a.ID.Compare(b.ID), cmp.Compare(a.From, b.From)) }
@@ -17,9 +20,16 @@ func byID(a, b stretch) int { return cmp.Or(a.ID.Compare(b.ID), cmp.Compare(a.Fr
 // tasks shares the series among workers.
 func (e *evaluation) tasks(workers int) (tasks []task) {
 	lists, live := map[string][][]stretch{}, map[string][]stretch{} // by metric
+	sweeps := e.sweeps()
 	for _, s := range e.sources {
 		metric := e.metric(s.Found[0])
-		lists[metric] = append(lists[metric], s.Found)
+		if !sweeps || s.Rows != columns.Windows || s.Scale == columns.Floats || s.Erased() {
+			lists[metric] = append(lists[metric], s.Found)
+			continue
+		}
+		for some := range slices.Chunk(s.Found, 1<<16) {
+			tasks = append(tasks, task{metric, [][]stretch{some}, true})
+		}
 	}
 	for i, of := range e.Live {
 		s := stretch{ID: of.ID, From: of.From, Source: ^int32(i)}
@@ -31,7 +41,7 @@ func (e *evaluation) tasks(workers int) (tasks []task) {
 		lists[metric] = append(lists[metric], list)
 	}
 	for _, metric := range slices.Sorted(maps.Keys(lists)) {
-		all := task{metric, lists[metric]}
+		all := task{metric: metric, lists: lists[metric]}
 		tasks = append(tasks, all.cut(all.parts(workers))...)
 	}
 	return tasks

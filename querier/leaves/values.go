@@ -106,13 +106,16 @@ type countedDay struct {
 // day.
 func (c *counted) add(doubled map[int64]int64) {
 	rows := &c.read
-	for i := 0; i < rows.Len(); {
-		day, n := countedDay{time: rows.Ends[i], interval: rows.Intervals[i], from: len(c.values)}, int64(0)
-		for ; i < len(rows.Ends) && rows.Ends[i] == day.time; i++ {
-			c.values = append(c.values, weighted{rows.At(i), float64(rows.Counts[i])})
-			n += rows.Counts[i]
+	begin, ends, scale := len(c.values), rows.Ends, rows.Scale
+	c.values = slices.Grow(c.values, len(ends))[:begin+len(ends)]
+	to, values, counts := c.values[begin:], rows.Values[:len(ends)], rows.Counts[:len(ends)]
+	for i := 0; i < len(ends); {
+		day, n := countedDay{time: ends[i], interval: rows.Intervals[i], from: begin + i}, int64(0)
+		for ; i < len(ends) && ends[i] == day.time; i++ {
+			to[i] = weighted{columns.Float(values[i], scale), float64(counts[i])}
+			n += counts[i]
 		}
-		day.to = len(c.values)
+		day.to = begin + i
 		less := doubled[levels.End(day.time)]
 		for k := day.from; less > 0 && k < day.to; k++ {
 			c.values[k].n *= float64(n-less) / float64(n)
@@ -143,7 +146,8 @@ func (w *worker) loadCountedPiece(of []stretch) error {
 	}
 	for _, s := range of {
 		if from := w.e.sources[s.Source]; from.Rows == columns.Values {
-			if err := w.cursor(s).Counted(s, w.mint, w.maxt, &w.counted.read); err != nil {
+			subquery := w.e.Leaves[0].inner != nil
+			if err := w.cursor(s).Counted(s, w.mint, w.maxt, subquery, &w.counted.read); err != nil {
 				return err
 			}
 			w.counted.add(w.doubled[from.Metric])
@@ -310,17 +314,17 @@ func quantileOf(q float64, all []weighted) float64 {
 	}
 	rank := q * (total - 1)
 	low, part := math.Floor(rank), rank-math.Floor(rank)
-	at := func(rank float64) float64 {
-		for _, w := range all {
-			if rank < w.n {
-				return w.v
-			}
-			rank -= w.n
-		}
-		return all[len(all)-1].v
+	// From the greatest value down: most quantiles are high ones.
+	i, below := len(all)-1, total-all[len(all)-1].n
+	for ; i > 0 && below > low; below -= all[i].n {
+		i--
 	}
+	next := all[i].v
 	if part == 0 {
-		return at(low)
+		return next
 	}
-	return at(low)*(1-part) + at(low+1)*part
+	if i+1 < len(all) && low+1 >= below+all[i].n {
+		next = all[i+1].v
+	}
+	return all[i].v*(1-part) + next*part
 }

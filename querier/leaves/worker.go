@@ -103,6 +103,9 @@ func (w *worker) task(t task) error {
 		w.close()
 		w.metric = t.metric
 	}
+	if t.swept {
+		return w.sweep(t.lists[0])
+	}
 	load, evaluate := w.load, w.series
 	switch {
 	case w.e.histograms:
