@@ -83,8 +83,8 @@ func thanos(ctx context.Context, f thanosFlags, stdout, stderr io.Writer) (err e
 	return err
 }
 
-// fillThanos writes Prometheus' blocks, uploads them for Thanos, has its compactor make levels of them, and imports them
-// into Varve.
+// fillThanos writes Prometheus' blocks, uploads them for Thanos, has its compactor make levels of them, and imports
+// them into Varve.
 func fillThanos(ctx context.Context, f thanosFlags, end time.Time, stderr io.Writer) error {
 	varve, err := readTarget(f.Target, f.Bin)
 	if err != nil {
@@ -187,7 +187,8 @@ func startThanos(ctx context.Context, f thanosFlags) (r rival, err error) {
 	at := func(i int) string { return fmt.Sprintf("127.0.0.1:%d", ports[i]) }
 	for i, args := range [][]string{
 		{"query", "--endpoint=" + at(3)},
-		{"store", "--data-dir=" + filepath.Join(f.Dir, "store"), "--objstore.config-file=" + filepath.Join(f.Dir, "thanos.yml")},
+		{"store", "--data-dir=" + filepath.Join(f.Dir, "store"),
+			"--objstore.config-file=" + filepath.Join(f.Dir, "thanos.yml")},
 	} {
 		http := at(2 * i)
 		t := &target{
@@ -208,7 +209,9 @@ func startThanos(ctx context.Context, f thanosFlags) (r rival, err error) {
 }
 
 // ask asks q three times, and returns the least CPU that it took.
-func (r rival) ask(ctx context.Context, l *load, q *query, resolution string) (a answer, least time.Duration, err error) {
+func (r rival) ask(
+	ctx context.Context, l *load, q *query, resolution string,
+) (a answer, least time.Duration, err error) {
 	client := &http.Client{Timeout: 10 * time.Minute}
 	defer client.CloseIdleConnections()
 	path, v := q.urlFor(l, 0)

@@ -41,8 +41,8 @@ type filled struct {
 	Samples int64 // of the first metric
 }
 
-// year fills a bucket with a year of a large fleet. It asks about the year up to the end of the last month, and about the
-// year up to now.
+// year fills a bucket with a year of a large fleet. It asks about the year up to the end of the last month, and about
+// the year up to now.
 func year(ctx context.Context, f yearFlags, stdout, stderr io.Writer) (err error) {
 	queries, err := parseQueries(yearQueries)
 	if err != nil {

@@ -51,8 +51,8 @@ func (f *yearFlags) samples(of days.Span) ([]days.Collected, error) {
 	}), f.copies()), nil
 }
 
-// fillYear puts the days of a fleet into a bucket: the last ones as samples, of which the target makes levels, and older
-// ones as the coarsest level, by the code that compactors use. It returns how many samples the first metric has.
+// fillYear puts the days of a fleet into a bucket: the last ones as samples, of which the target makes levels, and
+// older ones as the coarsest level, by the code that compactors use. It returns how many samples the first metric has.
 func fillYear(ctx context.Context, f yearFlags, all days.Span, stderr io.Writer) (int64, error) {
 	bkt, err := bucket.OpenDir(filepath.Join(f.Dir, "data", "bucket"))
 	if err != nil {
@@ -186,7 +186,7 @@ func (*collector) Histogram(series.LabelBytes, int64, int64, *histogram.Histogra
 // Exemplar implements fleet.Appender.
 func (*collector) Exemplar(series.LabelBytes, int64, float64) {}
 
-// writeSummed puts a day there as the coarsest level.
+// writeSummed puts a day there as the coarsest level, and as what retention rules leave of its samples: a manifest.
 func writeSummed(ctx context.Context, bkt *bucket.Opened, of days.Span, all []days.Collected) error {
 	return inFolder(func(dir string) error {
 		source := ulid.MustNew(uint64(of.From), nil)
@@ -194,7 +194,12 @@ func writeSummed(ctx context.Context, bkt *bucket.Opened, of days.Span, all []da
 		if err != nil {
 			return err
 		}
-		return days.Upload(ctx, bkt, tenant.Default, dir, m)
+		expired, err := days.Write(ctx, dir, days.Input{From: of.From, To: of.To, Sources: m.Sources})
+		if err != nil {
+			return err
+		}
+		return errors.Join(days.Upload(ctx, bkt, tenant.Default, dir, m),
+			days.Upload(ctx, bkt, tenant.Default, dir, expired.Without(days.Filter{{Hidden: true}})))
 	})
 }
 

@@ -103,7 +103,7 @@ func (c *Compactor) writeLevels(
 			if err != nil || len(d.Expired) == 0 {
 				return m, err
 			}
-			return c.addExpired(ctx, dir, days.Day{Manifest: m, Reader: d.Reader, Tenant: d.Tenant}, before)
+			return c.addExpired(ctx, dir, days.Day{Manifest: m, Reader: d.Reader, Tenant: d.Tenant}, d.Expired, before)
 		})
 		if err != nil {
 			return fmt.Errorf("write level %s: %w", l.Name, err)
@@ -118,11 +118,14 @@ func (c *Compactor) writeLevels(
 
 // addExpired adds the windows of series whose samples have expired: only the level before has them.
 func (c *Compactor) addExpired(
-	ctx context.Context, dir string, d days.Day, before []*days.Manifest,
+	ctx context.Context, dir string, d days.Day, expired []days.Filter, before []*days.Manifest,
 ) (*days.Manifest, error) {
 	old, err := c.bring(ctx, d.Tenant, dir, levelsOfDay(before, d.Manifest, d.Window), d.Reader)
 	if err != nil {
 		return nil, err
+	}
+	if len(old) == 0 { // the level must not look as if it had these series
+		d.Manifest = d.Without(expired...)
 	}
 	return days.CopyLevel(ctx, dir, append([]days.Day{d}, old...)...)
 }
@@ -153,8 +156,12 @@ func (c *Compactor) addLate(
 		return err
 	}
 	for _, l := range levelsFor(days.Span{From: in.From, To: in.To}) {
+		old := levelsOfDay(summed, d.Manifest, l.Width)
+		if len(old) == 0 {
+			continue // see addExpired
+		}
 		_, err := c.writeAs(ctx, d.Tenant, dir, func() (*days.Manifest, error) {
-			all, err := c.bring(ctx, d.Tenant, dir, levelsOfDay(summed, d.Manifest, l.Width), d.Reader)
+			all, err := c.bring(ctx, d.Tenant, dir, old, d.Reader)
 			if err != nil {
 				return nil, err
 			}
@@ -182,11 +189,12 @@ func (c *Compactor) levelsOf(ctx context.Context, tenant string, seen *tenantSee
 	if err != nil {
 		c.log.Error("levels cannot be read, and are made anew", "tenant", tenant, "err", err)
 	}
-	return slices.DeleteFunc(slices.Clone(all), func(m *days.Manifest) bool { return m.Window < 0 || c.faulty[m.Name()] }), nil
+	unreadable := func(m *days.Manifest) bool { return m.Window < 0 || c.faulty[m.Name()] }
+	return slices.DeleteFunc(slices.Clone(all), unreadable), nil
 }
 
-// lostLevels returns the levels that cannot be read, of all there are, and cannot be made anew, since samples of their time
-// have expired. Somebody may restore them.
+// lostLevels returns the levels that cannot be read, of all there are, and cannot be made anew, since samples of their
+// time have expired. Somebody may restore them.
 func lostLevels(all, readable, sound []*days.Manifest) (lost []*days.Manifest) {
 	for _, m := range all {
 		again := func(o *days.Manifest) bool {
@@ -202,8 +210,8 @@ func lostLevels(all, readable, sound []*days.Manifest) (lost []*days.Manifest) {
 	return lost
 }
 
-// keptLevels returns the levels that are of use: of those with the same samples, the one in which HA twins are merged by
-// these labels, or else the youngest.
+// keptLevels returns the levels that are of use: of those with the same samples, the one in which HA twins are merged
+// by these labels, or else the youngest.
 func keptLevels(all []*days.Manifest, replica []string) (kept []*days.Manifest) {
 	better := func(m, than *days.Manifest) bool {
 		switch {

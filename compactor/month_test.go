@@ -160,3 +160,11 @@ func TestHistoryOfDaysThatHaveExpired(t *testing.T) {
 	require.Equal(t, 8., s.seriesDays())
 	require.Empty(t, s.has(s.needed()))
 }
+
+// Somebody has given up a level whose samples have expired. What takes its place does not claim to have them.
+func TestALevelIsGone(t *testing.T) {
+	s := newAged(t, "{} raw 1d, 1h forever")
+	require.NoError(t, s.bucket.Delete(t.Context(), s.month(s.c, s.now).Name()))
+	s.wait()
+	require.False(t, s.month(s.c, s.now).Days[0].Shows(nil))
+}

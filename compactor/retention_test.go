@@ -63,8 +63,8 @@ func (s *store) currentLevels() map[time.Duration][]string {
 	return got
 }
 
-// What rules do not keep is deleted seven days after it has expired, and nothing else. The coarse windows of samples that
-// are gone stay when late samples of the day come.
+// What rules do not keep is deleted seven days after it has expired, and nothing else. The coarse windows of samples
+// that are gone stay when late samples of the day come.
 func TestRetention(t *testing.T) {
 	rules, err := retention.Parse([]string{
 		`{__name__="debug"} raw 7d, 1h 1y`, `{team="guests"} raw 30d`, `{} raw 1y, 5m 2y, 1h forever`,

@@ -31,8 +31,8 @@ FROM (SELECT coalesce(getvariable('replica_labels'), ['prometheus_replica', '__r
         days: 'STRUCT("from" BIGINT, "to" BIGINT, sources VARCHAR[], expired JSON[])[]',
         data: 'STRUCT(name VARCHAR, "rows" VARCHAR, metrics VARCHAR[])[]'}));
 
--- Of each time and level, one manifest that has everything: all sources of all others. If there are several, the longest
--- one, and then the youngest version.
+-- Of each time and level, one manifest that has everything: all sources of all others. If there are several, the
+-- longest one, and then the youngest version.
 CREATE OR REPLACE TEMP TABLE chosen AS
 WITH complete AS (
     SELECT m.* FROM manifests m ANTI JOIN manifests o

@@ -9,8 +9,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestClusterDeletesSeries deletes what ingesters have, through one querier. The other one sees that soon. What comes after
-// the deletion is there.
+// TestClusterDeletesSeries deletes what ingesters have, through one querier. The other one sees that soon. What comes
+// after the deletion is there.
 func TestClusterDeletesSeries(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)

@@ -48,8 +48,8 @@ func appendTeams(t *testing.T, app storage.AppenderV2, from, to int64, teams ...
 	}
 }
 
-// A deletion hides what was stored before, in the bucket and at ingesters, however it is asked for. What is stored later
-// is there.
+// A deletion hides what was stored before, in the bucket and at ingesters, however it is asked for. What is stored
+// later is there.
 func TestDeletedSeries(t *testing.T) {
 	s := serve(t, nil)
 	now := time.Now()

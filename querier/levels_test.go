@@ -42,7 +42,8 @@ func (s *server) writeLevels() {
 	for _, m := range all.Samples {
 		for _, l := range levels.All {
 			made := s.t.TempDir()
-			level, err := days.WriteLevel(s.t.Context(), made, days.Day{Manifest: m, Reader: reader, Tenant: fleet}, l, levels.DefaultTable())
+			level, err := days.WriteLevel(s.t.Context(), made, days.Day{Manifest: m, Reader: reader, Tenant: fleet}, l,
+				levels.DefaultTable())
 			if err == nil {
 				err = days.Upload(s.t.Context(), s.bucket, fleet, made, level)
 			}
@@ -92,8 +93,8 @@ func wildHistogram(n float64) *histogram.FloatHistogram {
 	return h
 }
 
-// wild are the samples of some series over days: some regular, some not, with gaps, resets, ends and new beginnings, also
-// exactly at the edges of windows. impossible ones are those of a GPU that no GPU can have.
+// wild are the samples of some series over days: some regular, some not, with gaps, resets, ends and new beginnings,
+// also exactly at the edges of windows. impossible ones are those of a GPU that no GPU can have.
 type wild struct {
 	labels     labels.Labels
 	times      []int64
@@ -226,7 +227,8 @@ func TestWindowsAgreeWithOneEngineOverOneTSDB(t *testing.T) {
 				before := leavesFrom(t, s.reg, "windows")
 				got := values(ctx, t, s.q.Engine(), s.q.Queryable(), corpusQuery{text: text}, e)
 				notes, samples := fmt.Sprint(got.notes), db
-				if asked++; i == 2 && got.err == "" && (strings.Contains(notes, "no samples") || strings.Contains(notes, "expired")) {
+				if asked++; i == 2 && got.err == "" &&
+					(strings.Contains(notes, "no samples") || strings.Contains(notes, "expired")) {
 					continue // the answer says that it is not exact
 				}
 				if leavesFrom(t, s.reg, "windows") > before {
@@ -335,7 +337,8 @@ func TestValuesOfWholeDays(t *testing.T) {
 		"quantile_over_time(0.5, load[1d]) > 200":                0.0013,
 	} {
 		for _, e := range []evaluation{
-			{name: "instant", start: end - base}, {name: "range", start: midnight - base + 24*hour, end: end - base, step: 24 * time.Hour},
+			{name: "instant", start: end - base},
+			{name: "range", start: midnight - base + 24*hour, end: end - base, step: 24 * time.Hour},
 		} {
 			want := values(ctx, t, bareEngine(), db, corpusQuery{text: text}, e)
 			got := values(ctx, t, s.q.Engine(), s.q.Queryable(), corpusQuery{text: text}, e)
@@ -355,12 +358,14 @@ func TestValuesOfWholeDays(t *testing.T) {
 	}
 	q, e := corpusQuery{text: `sum_over_time((load{gpu="0"} < bool 200)[2d:1m])`}, evaluation{start: end - base - 5*hour}
 	got := values(ctx, t, s.q.Engine(), s.q.Queryable(), q, e) // a range that ends within a day
-	if len(got.values) != 1 || math.Abs(got.values[0]-2*24*60) > 5 || !strings.Contains(fmt.Sprint(got.notes), "windows of 1d") {
+	if len(got.values) != 1 || math.Abs(got.values[0]-2*24*60) > 5 ||
+		!strings.Contains(fmt.Sprint(got.notes), "windows of 1d") {
 		t.Errorf("%s: got %v, %v", q.text, got.values, got.notes)
 	}
 }
 
-// Where samples have expired, ranges that begin or end within windows are answered all the same, and the answer says so.
+// Where samples have expired, ranges that begin or end within windows are answered all the same, and the answer says
+// so.
 func TestOnlyWindowsAreLeft(t *testing.T) {
 	const end = midnight + 2*24*hour
 	s := serve(t, nil)

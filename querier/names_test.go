@@ -218,8 +218,8 @@ func TestColumnsAndOtherNames(t *testing.T) {
 	}
 }
 
-// Exporters are upgraded on the second of three days, each at another time. What windows and columns say of these days is
-// what the engine says that has all samples.
+// Exporters are upgraded on the second of three days, each at another time. What windows and columns say of these days
+// is what the engine says that has all samples.
 func TestAnUpgradeInTheMiddleOfHistory(t *testing.T) {
 	const end = midnight + 3*24*hour
 	add := func(app storage.AppenderV2, from, to int64) {
@@ -232,7 +232,8 @@ func TestAnUpgradeInTheMiddleOfHistory(t *testing.T) {
 					host, names, busy, used = "hostname", []string{utilRatio, joules}, busy/100, used/1000
 				}
 				for i, v := range []float64{busy, used} {
-					ls := labels.FromStrings("__name__", names[i], "cluster", string(rune('a'+gpu%2)), "gpu", fmt.Sprint(gpu), host, "n1")
+					ls := labels.FromStrings("__name__", names[i], "cluster", string(rune('a'+gpu%2)),
+						"gpu", fmt.Sprint(gpu), host, "n1")
 					check(t, app, ls, at, v)
 				}
 			}

@@ -8,10 +8,10 @@ import (
 	"github.com/parquet-go/parquet-go/encoding/delta"
 )
 
-// aligned writes Parquet's DELTA_BINARY_PACKED (parquet.apache.org/docs/file-format/data-pages/encodings), and any reader
-// reads it. It packs differences into whole bytes, and leaves the rest to zstd, which finds repetitions only in whole
-// bytes. Series of a level are short, and the jump from one to the next makes the tightest packing a poor one: with this
-// the level of hours is a quarter smaller.
+// aligned writes Parquet's DELTA_BINARY_PACKED (parquet.apache.org/docs/file-format/data-pages/encodings), and any
+// reader reads it. It packs differences into whole bytes, and leaves the rest to zstd, which finds repetitions only in
+// whole bytes. Series of a level are short, and the jump from one to the next makes the tightest packing a poor one:
+// with this the level of hours is a quarter smaller.
 type aligned struct{ delta.BinaryPackedEncoding }
 
 // EncodeInt64 implements encoding.Encoding.

@@ -14,8 +14,8 @@ type Kind struct {
 	// Starts tells that samples have start timestamps.
 	Starts bool
 	Rows   Rows
-	// Rising tells that no value is less than the one before: the first value of a window is the least, and the last one
-	// the greatest, and there are no columns for these.
+	// Rising tells that no value is less than the one before: the first value of a window is the least, and the last
+	// one the greatest, and there are no columns for these.
 	Rising bool
 }
 
@@ -38,8 +38,8 @@ const (
 type Column int
 
 // The columns of windows are: how many samples there are; their sum; the first and the last one with their times; the
-// least and the greatest; the sum of the values before each fall, which are lost for a counter; how often a value is less
-// than the one before, and how often it is another one; whether the series ended after the last one; and how many
+// least and the greatest; the sum of the values before each fall, which are lost for a counter; how often a value is
+// less than the one before, and how often it is another one; whether the series ended after the last one; and how many
 // samples were left out, as no GPU can have such values.
 const (
 	Time Column = iota // of a sample, or the end of a window, which belongs to it

@@ -140,8 +140,8 @@ func unpack(document string, rows int64) (*Part, error) {
 	return p, nil
 }
 
-// Places returns where in the file these columns of a part are: pairs of the first byte and the one after the last. None
-// means all of them.
+// Places returns where in the file these columns of a part are: pairs of the first byte and the one after the last.
+// None means all of them.
 func (f *File) Places(p *Part, of ...Column) (places [][2]int64) {
 	end := p.First
 	for _, run := range p.Series {

@@ -12,8 +12,8 @@ import (
 
 // Writer writes the samples of metrics into one file, all of one kind.
 type Writer struct {
-	// GroupRows bounds the rows of a row group, which the writer holds in memory, compressed. A reader needs one request
-	// for each row group.
+	// GroupRows bounds the rows of a row group, which the writer holds in memory, compressed. A reader needs one
+	// request for each row group.
 	GroupRows int64
 
 	kind   Kind
@@ -138,8 +138,8 @@ func (w *Writer) End() error {
 	return w.endGroup()
 }
 
-// Write appends rows of the metric's next series, in the order of IDs. Their numbers are given by column, in the order of
-// the kind: times in Unix ms; values as decimals of the file's scale, or as the bits of floats; and, if the file has
+// Write appends rows of the metric's next series, in the order of IDs. Their numbers are given by column, in the order
+// of the kind: times in Unix ms; values as decimals of the file's scale, or as the bits of floats; and, if the file has
 // them, start timestamps, 0 for none. See Kind.Columns.
 func (w *Writer) Write(id ID, row uint32, numbers ...[]int64) error {
 	times := numbers[0]

@@ -52,8 +52,8 @@ func (g Grid) split(b tsdb.BlockMeta) (spans []Span) {
 
 // Needed returns the manifests that together have all samples of their time, sorted by time. One is left out if others
 // that are as long, or longer, have all of its sources. Of two with the same sources the one stays in which HA twins
-// are as they were sent, and then the one that lacks what has expired. Nobody knows what a damaged one has, so it stays.
-// Manifests cross each other at no time: of two that have a time in common, one has all of the other's time.
+// are as they were sent, and then the one that lacks what has expired. Nobody knows what a damaged one has, so it
+// stays. Manifests cross each other at no time: of two that have a time in common, one has all of the other's time.
 func Needed(all []*Manifest) (needed []*Manifest) {
 	all = slices.Clone(all)
 	slices.SortFunc(all, func(a, b *Manifest) int {
@@ -85,8 +85,8 @@ func byBegin(a, b *Manifest) int {
 	)
 }
 
-// Younger sorts manifests of the same sources, the one first that was made of the other one: more was left out of it, or
-// it is a later revision of a month.
+// Younger sorts manifests of the same sources, the one first that was made of the other one: more was left out of it,
+// or it is a later revision of a month.
 func Younger(a, b *Manifest) int {
 	return cmp.Or(cmp.Compare(len(b.Expired), len(a.Expired)), cmp.Compare(b.Revision, a.Revision),
 		strings.Compare(a.object, b.object))
@@ -241,9 +241,9 @@ type Finished struct {
 	Spare [][]*Manifest
 }
 
-// Spares returns, for each level and day, the best manifest in which no HA twins are apart that these labels tell apart.
-// It may lack late samples. Where no sound one is there it is a faulty one, so that who needs the day gets an error.
-// Both lists are sorted by time.
+// Spares returns, for each level and day, the best manifest in which no HA twins are apart that these labels tell
+// apart. It may lack late samples. Where no sound one is there it is a faulty one, so that who needs the day gets an
+// error. Both lists are sorted by time.
 func Spares(sound, faulty []*Manifest, replicaLabels []string) (all [][]*Manifest) {
 	for _, l := range levels.All {
 		of := slices.DeleteFunc(slices.Concat(sound, faulty), func(m *Manifest) bool {

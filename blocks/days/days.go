@@ -50,7 +50,8 @@ type Manifest struct {
 	Unpaired []string `json:"unpaired,omitempty"`
 	// Labels are the names of all labels that a series has, sorted, without that of the metric's name.
 	Labels []string `json:"labels,omitzero"`
-	// Expired is what was left out since retention rules no longer keep it. A series is hidden if any of these hides it.
+	// Expired is what was left out since retention rules no longer keep it. A series is hidden if any of these hides
+	// it.
 	Expired []Filter `json:"expired,omitempty"`
 
 	// Window (ms) is that of a level: see package levels. 0: the samples themselves.
@@ -228,8 +229,8 @@ func ending(document []byte) string {
 	return "-" + hex.EncodeToString(hash[:8]) + ".json"
 }
 
-// mostReads is how many manifests are read at one time.
-const mostReads = 16
+// mostReads is how many manifests are read at one time. A year has some 750.
+const mostReads = 64
 
 // List returns the tenant's manifests, sorted by time. Those in known are not read again. It also returns what it could
 // read before an error. The error is a corrupt one only if all other manifests were read. Damaged manifests are in the

@@ -227,8 +227,8 @@ func (s *Source) erasesAll(row uint32, of Span) bool {
 	return slices.ContainsFunc(s.gaps(row), func(g Span) bool { return g.From <= of.From && g.To >= of.To })
 }
 
-// dropErased drops the rows of a series, from one on, that stand for any time which is deleted: nothing can be taken out
-// of a window. The first column has their times. Empty columns stay as they are.
+// dropErased drops the rows of a series, from one on, that stand for any time which is deleted: nothing can be taken
+// out of a window. The first column has their times. Empty columns stay as they are.
 func (s *Source) dropErased(row uint32, from int, numbers [][]int64) {
 	gaps := s.gaps(row)
 	if len(gaps) == 0 {
@@ -278,7 +278,8 @@ func (o outside) pass(kind chunkenc.ValueType) chunkenc.ValueType {
 	return kind
 }
 
-// Untouched returns those of some times of which no deletion hides samples of series that match and are still in columns.
+// Untouched returns those of some times of which no deletion hides samples of series that match and are still in
+// columns.
 func (f *Finished) Untouched(times []Span, matchers []*labels.Matcher) []Span {
 	times = slices.Clone(times)
 	for _, all := range append(slices.Clone(f.Levels), f.Samples) {

@@ -61,7 +61,8 @@ func fetch(ctx context.Context, bkt objstore.BucketReader, object, dir string, o
 		return fmt.Errorf("read %s: %w", object, err)
 	}
 	if !strings.HasPrefix(path.Base(o.Name), hex.EncodeToString(hash.Sum(nil)[:16])+".") {
-		return series.Errorf(series.Corrupt, "read %s: its %d bytes are not the %d that were written", object, n, o.Bytes)
+		return series.Errorf(series.Corrupt, "read %s: its %d bytes have another hash than the %d that were written",
+			object, n, o.Bytes)
 	}
 	return nil
 }

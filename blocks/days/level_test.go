@@ -52,31 +52,32 @@ func simulated(tb testing.TB, nodes int, profile fleet.Profile) []made {
 	return all
 }
 
-// A day of 32 GPUs, as the compactor writes it, and then its levels. GB/GPU-year is what each takes in the bucket.
+// A day of 64 GPUs is written from a TSDB block, and then its levels. share is of the bytes that the samples take. With
+// -cpu=1 the time is CPU time.
 func BenchmarkWriteLevel(b *testing.B) {
+	const nodes = 8
 	for _, profile := range []fleet.Profile{fleet.Default25, fleet.H100Full} {
-		in := Input{From: from, To: from + 24*hour, Blocks: []tsdb.BlockReader{block(b, simulated(b, 4, profile))}, Now: from + 48*hour}
+		blocks := []tsdb.BlockReader{block(b, simulated(b, nodes, profile))}
+		in := Input{From: from, To: from + 24*hour, Blocks: blocks, Now: from + 48*hour}
 		m, dir := write(b, in)
-		yearly := func(b *testing.B, of *Manifest) {
-			b.ReportMetric(float64(of.Bytes())*365/32/1e9, "GB/GPU-year")
-			b.ReportMetric(float64(of.Bytes())/float64(m.Bytes()), "share")
-		}
-		b.Run(string(profile)+"/raw", func(b *testing.B) {
-			for b.Loop() {
-			}
-			yearly(b, m)
-		})
-		for _, l := range levels.All {
-			b.Run(string(profile)+"/"+l.Name, func(b *testing.B) {
+		measure := func(level string, write func() (*Manifest, error)) {
+			b.Run(string(profile)+"/"+level, func(b *testing.B) {
 				var of *Manifest
 				for b.Loop() {
 					var err error
-					if of, err = WriteLevel(b.Context(), dir, Day{m, reader(dir), "t"}, l, levels.DefaultTable()); err != nil {
+					if of, err = write(); err != nil {
 						b.Fatal(err)
 					}
 				}
 				b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/float64(m.Samples), "ns/sample")
-				yearly(b, of)
+				b.ReportMetric(float64(of.Bytes())*365/(8*nodes)/1e6, "MB/GPU-year")
+				b.ReportMetric(float64(of.Bytes())/float64(m.Bytes()), "share")
+			})
+		}
+		measure("raw", func() (*Manifest, error) { return Write(b.Context(), dir, in) })
+		for _, l := range levels.All {
+			measure(l.Name, func() (*Manifest, error) {
+				return WriteLevel(b.Context(), dir, Day{m, reader(dir), "t"}, l, levels.DefaultTable())
 			})
 		}
 	}

@@ -5,9 +5,9 @@ import (
 	"time"
 )
 
-// When a month is over, its days of the coarsest level are put into one set of files: a question about a year then reads
-// twelve tables of label sets instead of 365. They stay days for all decisions. Lists have one manifest for each day,
-// with the files of the month. So one day can expire, or get late samples, while the others are read as before.
+// When a month is over, its days of the coarsest level are put into one set of files: a question about a year then
+// reads twelve tables of label sets instead of 365. They stay days for all decisions. Lists have one manifest for each
+// day, with the files of the month. So one day can expire, or get late samples, while the others are read as before.
 
 // MonthOf returns the month (UTC) in which a time (Unix ms) lies.
 func MonthOf(t int64) Span {

@@ -561,8 +561,8 @@ type Stretch struct {
 // mostAtOnce is how many days are looked up at one time.
 const mostAtOnce = 16
 
-// Sources looks up what pieces have between mint and maxt (Unix ms) of the series that match. With load, the samples are
-// brought near.
+// Sources looks up what pieces have between mint and maxt (Unix ms) of the series that match. With load, the samples
+// are brought near.
 func (r *Reader) Sources(
 	ctx context.Context, tenant string, matchers []*labels.Matcher, all []Piece, mint, maxt int64, load bool,
 ) ([]*Source, error) {

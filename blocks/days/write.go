@@ -121,8 +121,8 @@ func (w *writer) writeAll(
 }
 
 // leaveOut returns the days without what has expired in any of them, and notes that in the manifest which is made of
-// them: windows of it may be there, to which nothing can be added. With erased, it knows the deletions that they do not:
-// a day with merged HA twins must not, as it would replace the one in which these are as they were sent.
+// them: windows of it may be there, to which nothing can be added. With erased, it knows the deletions that they do
+// not: a day with merged HA twins must not, as it would replace the one in which these are as they were sent.
 func leaveOut(all []Day, m *Manifest, erased bool) (left []Day) {
 	for _, d := range all {
 		if d.From < m.To && d.To > m.From {

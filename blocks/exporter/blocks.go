@@ -29,8 +29,8 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 )
 
-// Blocks returns a target that makes a TSDB block of each day in a folder. The end of a block's name says what is in it,
-// so that a second export of the same makes only those that are missing.
+// Blocks returns a target that makes a TSDB block of each day in a folder. The end of a block's name says what is in
+// it, so that a second export of the same makes only those that are missing.
 func Blocks(dir string) Target { return &blocks{dir: dir, mostOfRun: 64 << 20} }
 
 type blocks struct {
@@ -204,7 +204,7 @@ func (b *block) end() error {
 	made := b.runs[0]
 	if len(b.runs) > 1 {
 		log := slog.New(slog.DiscardHandler)
-		compactor, err := tsdb.NewLeveledCompactor(b.ctx, nil, log, []int64{int64(24 * time.Hour / time.Millisecond)}, nil, nil)
+		compactor, err := tsdb.NewLeveledCompactor(b.ctx, nil, log, []int64{24 * time.Hour.Milliseconds()}, nil, nil)
 		if err != nil {
 			return err
 		}

@@ -1,8 +1,8 @@
-// Package exporter writes what a tenant has in the bucket for other stores: as TSDB blocks, which Prometheus, Thanos and
-// Mimir take, or as OpenMetrics text.
+// Package exporter writes what a tenant has in the bucket for other stores: as TSDB blocks, which Prometheus, Thanos
+// and Mimir take, or as OpenMetrics text.
 //
-// It goes day by day. Mostly one manifest has all of a day, with HA twins as they are wanted, and is read as it is. Else
-// the day is written as one first, in a folder of this machine, as compactors do it.
+// It goes day by day. Mostly one manifest has all of a day, with HA twins as they are wanted, and is read as it is.
+// Else the day is written as one first, in a folder of this machine, as compactors do it.
 package exporter
 
 import (
@@ -36,8 +36,8 @@ type Config struct {
 	Tenant   string
 	From, To int64               // Unix ms: a sample at From belongs to it, one at To does not
 	Match    [][]*labels.Matcher // series that match all of one of these; none: all series
-	// ReplicaLabels tell HA twins apart, which become one series without these labels. None: all series are as they were
-	// sent.
+	// ReplicaLabels tell HA twins apart, which become one series without these labels. None: all series are as they
+	// were sent.
 	ReplicaLabels []string
 	Dir           string // for temporary files
 	Now           func() time.Time

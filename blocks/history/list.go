@@ -72,8 +72,8 @@ func newListing(
 	sound := slices.DeleteFunc(slices.Clone(summed), isFaulty)
 	view := func(all []*days.Manifest) []*days.Manifest { return rules.View(all, sound, at) }
 	next := &listing{
-		at: at, written: written, whole: view(choice.Sound), days: view(choice.Read()), lost: len(choice.Lost), blocks: blocks,
-		allSummed: summed, summed: view(sound),
+		at: at, written: written, whole: view(choice.Sound), days: view(choice.Read()), lost: len(choice.Lost),
+		blocks: blocks, allSummed: summed, summed: view(sound),
 		faulty: view(slices.DeleteFunc(slices.Clone(summed), func(m *days.Manifest) bool { return !isFaulty(m) })),
 	}
 	next.alone = days.Alone(next.days, next.summed)
@@ -283,7 +283,8 @@ func (l *lister) readList(ctx context.Context, t *tenantList) error {
 	if err != nil { // queries of that day meet it
 		l.log.Error("not all days can be read", "tenant", t.name, "err", err)
 	}
-	if t.summed, err = days.ListLevels(ctx, l.bucket, t.name, t.summed); err != nil && series.KindOf(err) != series.Corrupt {
+	t.summed, err = days.ListLevels(ctx, l.bucket, t.name, t.summed)
+	if err != nil && series.KindOf(err) != series.Corrupt {
 		return err
 	}
 	if err != nil { // samples are read instead

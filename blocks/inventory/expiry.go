@@ -12,7 +12,7 @@ import (
 )
 
 // ExpiryHeads are those of a list of Expiry.
-var ExpiryHeads = []string{"TENANT", "RULE", "LEVEL", "FROM", "TO", "DELETED FROM", "TO", "BYTES"}
+var ExpiryHeads = []string{"TENANT", "RULE", "LEVEL", "FROM", "TO", "FIRST DELETION", "LAST DELETION", "BYTES"}
 
 // Expiry is what a rule no longer keeps of a level.
 type Expiry struct {

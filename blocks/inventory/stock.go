@@ -1,4 +1,5 @@
-// Package inventory tells people who look after a bucket what tenants have there, what it takes, and whether it is whole.
+// Package inventory tells people who look after a bucket what tenants have there, what it takes, and whether it is
+// whole.
 package inventory
 
 import (

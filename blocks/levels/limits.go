@@ -11,8 +11,8 @@ import (
 	"github.com/varvedb/varve/blocks/columns"
 )
 
-// Limits are what readings of a metric can be. What is beyond is no reading: exporters send the numbers by which NVIDIA's
-// libraries say that there is none, and now and then nonsense, of which one sample spoils an average for ever.
+// Limits are what readings of a metric can be. What is beyond is no reading: exporters send the numbers by which
+// NVIDIA's libraries say that there is none, and now and then nonsense, of which one sample spoils an average for ever.
 type Limits struct {
 	Least, Most float64
 	// Blanks tells that the numbers which mean "no reading" are none.
@@ -33,7 +33,8 @@ func (l Limits) Allow(v float64) bool {
 	return v >= l.Least && v <= l.Most && !(l.Blanks && isBlank(v))
 }
 
-// isBlank tells whether a value is one of DCGM's blanks for integers of 32 and 64 bits and for floats: see dcgm_structs.h.
+// isBlank tells whether a value is one of DCGM's blanks for integers of 32 and 64 bits and for floats: see
+// dcgm_structs.h.
 func isBlank(v float64) bool {
 	return v >= 2147483632 && v <= 2147483635 || v >= 140737488355328 && v <= 140737488355331 || v == 1<<63
 }

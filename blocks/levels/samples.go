@@ -9,8 +9,8 @@ import (
 	"github.com/varvedb/varve/blocks/columns"
 )
 
-// Samples are those of one series, by time. Their values stay decimals as long as these have one scale: they are integers,
-// which are exact and fast to add up and to compare.
+// Samples are those of one series, by time. Their values stay decimals as long as these have one scale: they are
+// integers, which are exact and fast to add up and to compare.
 type Samples struct {
 	Times  []int64 // Unix ms; none if nobody looks at them
 	Values []int64 // see columns.Float; stale markers are Marker among decimals

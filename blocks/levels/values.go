@@ -23,8 +23,9 @@ func (v *Values) Reset() {
 // lookback (ms) is for how long PromQL takes a sample for the latest one at most, by default.
 const lookback = 5 * 60_000
 
-// coverage adds up for how long a series has a value: from each sample to the next one, or to a stale marker, but for no
-// longer than the lookback. So a scrape that was missed counts, as in a subquery, and a pause between two jobs does not.
+// coverage adds up for how long a series has a value: from each sample to the next one, or to a stale marker, but for
+// no longer than the lookback. So a scrape that was missed counts, as in a subquery, and a pause between two jobs does
+// not.
 type coverage struct {
 	sum  int64 // ms
 	gap  int64 // ms that the sample before was the latest one
@@ -113,8 +114,8 @@ func (v *Values) round(begin int, many int64) {
 // exactUpTo is up to which decimal none is rounded.
 const exactUpTo = 1000
 
-// rounded returns the nearest number with few digits, at most 0.13 % away. Limits have few digits, too, so what is exactly
-// at a limit, as the power of a GPU that is capped, stays there.
+// rounded returns the nearest number with few digits, at most 0.13 % away. Limits have few digits, too, so what is
+// exactly at a limit, as the power of a GPU that is capped, stays there.
 func rounded(v int64) int64 {
 	if v < 0 {
 		return -rounded(-v)

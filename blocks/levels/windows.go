@@ -15,8 +15,8 @@ type Level struct {
 	// Width (ms) is that of a window. A window has the samples after its begin, up to its end, like a range in PromQL.
 	// Windows end at multiples of their width since 1970.
 	Width int64
-	// Edge (ms) is the end of each window of which the samples are kept, too, but for the last one, which the window has:
-	// Grafana's $__rate_interval is longer than a step by the time between two samples.
+	// Edge (ms) is the end of each window of which the samples are kept, too, but for the last one, which the window
+	// has: Grafana's $__rate_interval is longer than a step by the time between two samples.
 	Edge int64
 	// Values (ms) is the time of which it is known how many samples had which value; 0: of none.
 	Values int64
@@ -41,7 +41,8 @@ func Of(width int64) (Level, bool) {
 	return Level{}, false
 }
 
-// Counts tells whether the level has values of a time (Unix ms). Ingesters with short blocks make days that are too short.
+// Counts tells whether the level has values of a time (Unix ms). Ingesters with short blocks make days that are too
+// short.
 func (l Level) Counts(from, to int64) bool {
 	return l.Values > 0 && from%l.Values == 0 && to%l.Values == 0
 }
@@ -55,9 +56,9 @@ func EndOf(t, width int64) int64 {
 	return end
 }
 
-// Midnight is added to the time of a row that has nothing but the sample at the very begin of a day. That sample belongs
-// to the last window of the day before, but to the files of its own day. With this, the rows of a day have times after
-// its begin, up to its end, and the days of a month can be told apart.
+// Midnight is added to the time of a row that has nothing but the sample at the very begin of a day. That sample
+// belongs to the last window of the day before, but to the files of its own day. With this, the rows of a day have
+// times after its begin, up to its end, and the days of a month can be told apart.
 const Midnight = 1
 
 // End returns the end of the window whose row has this time.
@@ -162,8 +163,8 @@ type row struct {
 	floatLost, compensatedLost float64
 }
 
-// Build makes the windows of a series. It returns false if a sum has more digits than a decimal: the samples have to come
-// as floats then. Samples beyond the limits are counted, and left out.
+// Build makes the windows of a series. It returns false if a sum has more digits than a decimal: the samples have to
+// come as floats then. Samples beyond the limits are counted, and left out.
 func (b *Builder) Build(s *Samples, limits Limits) bool {
 	b.Windows.Reset(s.Scale)
 	b.Edges = Samples{b.Edges.Times[:0], b.Edges.Values[:0], s.Scale}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"os"
 	"path/filepath"
 	"time"
 
@@ -53,6 +54,10 @@ func runBucket(ctx context.Context, args []string, stdout, stderr io.Writer) err
 	if err != nil {
 		return err
 	}
+	// A server would make the folder. Here that would hide a typing error: an empty bucket has no damage.
+	if _, err := os.Stat(filepath.Join(f.Storage.Path, "bucket")); err != nil && f.Bucket.ConfigFile == "" {
+		return fmt.Errorf("find the bucket by --storage.path: %w", err)
+	}
 	opened, err := openBucket(ctx, &f.places)
 	if err != nil {
 		return err
@@ -67,7 +72,8 @@ func (c *bucketCommand) stock(name string) (*inventory.Stock, error) {
 	}
 	s, err := inventory.Look(c.ctx, c.bucket, name, nil)
 	if err == nil && len(s.Written) == 0 && len(s.Waiting()) == 0 {
-		err = series.Errorf(series.Invalid, "tenant %s has nothing in the bucket; \"varve bucket ls\" lists those who have", name)
+		err = series.Errorf(series.Invalid,
+			"tenant %s has nothing in the bucket; \"varve bucket ls\" lists those who have", name)
 	}
 	return s, err
 }
@@ -134,6 +140,9 @@ func (i *bucketInspect) Run(c *bucketCommand) error {
 		rows = rows[:min(i.Top, len(rows))]
 	}
 	progress.End()
+	if len(rows) == 0 {
+		fmt.Fprintln(c.stderr, `there are no such samples; "varve bucket ls" lists windows, too`)
+	}
 	return tell.List(c.stdout, c.flags.JSON, inventory.UsageHeads, rows)
 }
 

@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/varvedb/varve/blocks/days"
@@ -44,6 +45,12 @@ func (b *bucketRetention) Run(c *bucketCommand) error {
 		rows = append(rows, more...)
 	}
 	progress.End()
+	for _, r := range rules {
+		if b.Tenant == "" && r.Tenant != "" && !slices.Contains(tenants, r.Tenant) {
+			fmt.Fprintf(c.stderr, "a rule is about tenant %s, who has nothing in the bucket\n", r.Tenant)
+		}
+	}
+	fmt.Fprintln(c.stderr, "this is a dry run: nothing is changed")
 	if len(rows) == 0 && !c.flags.JSON {
 		_, err := fmt.Fprintf(c.stdout, "nothing has expired by %s\n", tell.Many(len(rules), "rule"))
 		return err

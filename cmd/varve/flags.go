@@ -73,7 +73,7 @@ type flags struct {
 		DeletionDelay time.Duration `name:"deletion-delay" default:"2h" help:"How long objects stay in the bucket after others have replaced them."`
 		KeepBlocks    time.Duration `name:"keep-blocks" default:"48h" help:"How long after the end of a day TSDB blocks of it stay in the bucket, if there are any. The day itself is kept as columns."`
 		KeepTwins     time.Duration `name:"keep-twins" default:"720h" help:"How long after the end of a day the samples of HA pairs of Prometheus stay as they were sent. After that, one series of each pair is kept."`
-		Readings      []string      `name:"readings" default:"dcgm" placeholder:"NAME=LEAST..MOST" help:"What readings of metrics can be. Others are left out of windows, and stay among the samples. dcgm stands for the limits of DCGM's metrics; coolant_*_celsius=0..90 adds some. The first entry that names a metric counts. Empty: all readings count."`
+		Readings      []string      `name:"readings" default:"dcgm" placeholder:"NAME=LEAST..MOST" help:"What readings of metrics can be. Others are left out of windows, and stay among the samples. dcgm stands for the limits of DCGM's metrics; dcgm,coolant_*_celsius=0..90 has these and more. The first entry that names a metric counts. Empty: all readings count."`
 		Interval      time.Duration `name:"interval" default:"5m" hidden:"" help:"How often the bucket is looked at. For tests."`
 		Settle        time.Duration `name:"settle" default:"10m" hidden:"" help:"How long nothing of some hours must have come before they are merged. For tests."`
 	} `embed:"" prefix:"compactor." group:"Storage"`

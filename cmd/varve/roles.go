@@ -289,7 +289,7 @@ func (v *varve) erase(ctx context.Context, tenant string, mint, maxt int64, matc
 		return err
 	}
 	v.log.Info("series deleted", "tenant", tenant, "series", d.Series.String(),
-		"from", time.UnixMilli(d.From).UTC(), "to", time.UnixMilli(d.To).UTC())
+		"from", time.UnixMilli(max(0, d.From)).UTC(), "to", time.UnixMilli(d.To).UTC())
 	if err := v.history.Refresh(ctx, tenant); err != nil {
 		v.log.Warn("queries may see deleted series for a minute", "tenant", tenant, "err", err)
 	}

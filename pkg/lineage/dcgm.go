@@ -2,8 +2,8 @@ package lineage
 
 import "github.com/prometheus/prometheus/model/labels"
 
-// Labels are labels that dcgm-exporter has renamed on all its series, one of them with the metrics: the old name, and the
-// new one. Under both names they are the same.
+// Labels are labels that dcgm-exporter has renamed on all its series, one of them with the metrics: the old name, and
+// the new one. Under both names they are the same.
 var Labels = [][2]string{{"Hostname", "hostname"}, {"DCGM_FI_DRIVER_VERSION", "DCGM_FI_SYSTEM_DRIVER_VERSION"}}
 
 // Rename gives labels their new names.

@@ -119,5 +119,6 @@ func Matchers(of []*labels.Matcher, names []string) []*labels.Matcher {
 
 // Note tells who asked for a metric that samples of another name are shown, too.
 func Note(metric, other string) error {
-	return fmt.Errorf("%w: %s has been renamed: samples of %s are shown, too, in its unit", annotations.PromQLInfo, metric, other)
+	return fmt.Errorf("%w: %s has been renamed: samples of %s are shown, too, in its unit",
+		annotations.PromQLInfo, metric, other)
 }

@@ -10,8 +10,8 @@ import (
 	"github.com/prometheus/prometheus/schema"
 )
 
-// absent returns the leaf of absent or absent_over_time around a selector, and nil for any other call. The leaf finds out
-// when any series is present, and its result is the opposite.
+// absent returns the leaf of absent or absent_over_time around a selector, and nil for any other call. The leaf finds
+// out when any series is present, and its result is the opposite.
 func (o Options) absent(n *parser.Call) (l *Leaf) {
 	switch n.Func.Name {
 	case "absent":

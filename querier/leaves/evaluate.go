@@ -202,7 +202,8 @@ func (e *evaluation) ofLevel(s stretch) bool {
 	return s.Source >= 0 && e.sources[s.Source].Window() > 0
 }
 
-// widthAt returns how wide windows are, in ms, within which ranges may begin or end at a time, 0 if there is anything finer.
+// widthAt returns how wide windows are, in ms, within which ranges may begin or end at a time, 0 if there is anything
+// finer.
 func (e *evaluation) widthAt(t int64) int64 {
 	i := sort.Search(len(e.Pieces), func(i int) bool { return e.Pieces[i].Span.To >= t })
 	if i == len(e.Pieces) || t <= e.Pieces[i].Span.From || !e.Pieces[i].Coarse {

@@ -248,7 +248,8 @@ func (f *fast) increase(low, high int, start, end int64, seconds float64) (float
 		}
 		grown += f.At(i - 1)
 	}
-	return grown * (extension(grown, from, f.Times[low], f.Times[high-1], float64(high-low), start, end, true) / seconds), true
+	by := extension(grown, from, f.Times[low], f.Times[high-1], float64(high-low), start, end, true)
+	return grown * (by / seconds), true
 }
 
 // extension returns by how much more than n samples show a range from start to end has: their times are first and last,

@@ -15,7 +15,8 @@ import (
 )
 
 // Of a metric with native histograms, a leaf is the selector with its function, and the engine does the rest. The
-// engine's own function gets the samples that a level has kept. Its result is then corrected by those that were skipped.
+// engine's own function gets the samples that a level has kept. Its result is then corrected by those that were
+// skipped.
 
 // lowestOf returns the leaves without what stands around their selectors and functions.
 func lowestOf(all []*Leaf) (lowest []*Leaf) {
@@ -153,8 +154,8 @@ func (c *call) ofThinned(some []levels.Point, begin, end int64) (v promql.Sample
 	return v, ok
 }
 
-// fill makes points the samples that the engine's function gets. With sums, each sum of skipped ones is a sample, too. It
-// returns how many samples the points stand for.
+// fill makes points the samples that the engine's function gets. With sums, each sum of skipped ones is a sample, too.
+// It returns how many samples the points stand for.
 func (c *call) fill(some []levels.Point, sums bool) (n float64) {
 	s := &c.matrix[0]
 	s.Floats, s.Histograms = s.Floats[:0], s.Histograms[:0]

@@ -50,8 +50,8 @@ func (q *Question) selectorOf(name string) []*labels.Matcher {
 		labels.MustNewMatcher(labels.MatchEqual, labels.MetricName, name))
 }
 
-// Expired returns a note if the pieces lack series that have expired. Other names of the metric count if a rule is about
-// them: most of these names were never stored.
+// Expired returns a note if the pieces lack series that have expired. Other names of the metric count if a rule is
+// about them: most of these names were never stored.
 func (q *Question) Expired(others []lineage.Other) annotations.Annotations {
 	var all []*days.Manifest
 	for _, p := range q.Pieces {
@@ -173,8 +173,8 @@ func (e *evaluation) sortByName(of []stretch) {
 const apart = 60_000
 
 // dropDoubled keeps one of two windows that have samples of the same time. Windows from begin on are those of the name
-// that counts first, and windows from more on those of another name. The other window stays if it goes on for longer, or
-// goes on as long and has begun earlier.
+// that counts first, and windows from more on those of another name. The other window stays if it goes on for longer,
+// or goes on as long and has begun earlier.
 func (w *worker) dropDoubled(begin, more int, first, other string) {
 	if len(w.e.Others) == 0 {
 		return

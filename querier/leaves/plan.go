@@ -41,7 +41,8 @@ func Spans(have days.Finished, mint, maxt int64) (spans []days.Span) {
 	return spans
 }
 
-// covering returns the manifest that has a whole time, nil if there is none. They are sorted by time, and never overlap.
+// covering returns the manifest that has a whole time, nil if there is none. They are sorted by time, and never
+// overlap.
 func covering(all []*days.Manifest, of days.Span) *days.Manifest {
 	i := sort.Search(len(all), func(i int) bool { return all[i].From > of.From }) - 1
 	if i < 0 || all[i].To < of.To {
@@ -59,8 +60,8 @@ type offer struct {
 	spare   bool             // a level may lack what came late
 }
 
-// offer returns what there is of a time. clean tells that columns have all of it, and nothing that is deleted. Else only
-// the stores read it right, but they read no levels.
+// offer returns what there is of a time. clean tells that columns have all of it, and nothing that is deleted. Else
+// only the stores read it right, but they read no levels.
 func (q *Question) offer(have days.Finished, s days.Span, clean bool) offer {
 	o, selectors := offer{Span: s}, q.selectors()
 	var best *days.Manifest // it shows most series
@@ -101,8 +102,8 @@ func (q *Question) offer(have days.Finished, s days.Span, clean bool) offer {
 	return o
 }
 
-// NeedsLevels tells whether, in any of these times, levels have series whose samples have expired. The engine cannot take
-// the place of the leaves then.
+// NeedsLevels tells whether, in any of these times, levels have series whose samples have expired. The engine cannot
+// take the place of the leaves then.
 func (q *Question) NeedsLevels(have days.Finished, spans []days.Span) bool {
 	return slices.ContainsFunc(spans, func(s days.Span) bool { return q.offer(have, s, true).alone })
 }
@@ -222,8 +223,9 @@ func (q *Question) columnsFor(pieces []days.Piece) (all []columns.Column) {
 			add(!p.Values && p.Coarse && l.bare(), columns.First)
 		}
 		add(!p.Values && p.Coarse, columns.FirstTime, columns.LastTime)
-		add(p.Edges, columns.Last, columns.LastTime)                                            // the last sample of an edge is that of its window
-		add(len(q.Others) > 0, columns.Count, columns.FirstTime, columns.LastTime, columns.Max) // see names.go
+		add(p.Edges, columns.Last, columns.LastTime) // the last sample of an edge is that of its window
+		// Names are merged, and units are decided, by these.
+		add(len(q.Others) > 0, columns.Count, columns.FirstTime, columns.LastTime, columns.Max)
 		for name := range p.Impossible {
 			add(q.Leaves[0].Metric == "" || slices.Contains(q.stored(), name), columns.Impossible)
 		}
@@ -254,8 +256,8 @@ func join(pieces []days.Piece, p days.Piece) []days.Piece {
 	return append(pieces, p)
 }
 
-// exactly tells whether leaves have the same values from a level of some time as from the samples, and whether they need
-// the samples at the edges of windows for that.
+// exactly tells whether leaves have the same values from a level of some time as from the samples, and whether they
+// need the samples at the edges of windows for that.
 func exactly(of []*Leaf, level levels.Level, s days.Span) (exact, edges bool) {
 	var lowest []*Leaf
 	for _, l := range of {

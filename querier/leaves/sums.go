@@ -148,8 +148,8 @@ func (s *sums) move(begin, end int64) {
 	s.low, s.high = low, high
 }
 
-// widen moves the begin and the end of a range to the nearest ends of windows, where there is nothing finer. If less than
-// half of the range would be left, it gets the window in which its middle is.
+// widen moves the begin and the end of a range to the nearest ends of windows, where there is nothing finer. If less
+// than half of the range would be left, it gets the window in which its middle is.
 func (s *sums) widen(begin, end int64) (from, to int64) {
 	if s.widthAt == nil {
 		return begin, end
@@ -175,8 +175,8 @@ func (s *sums) within(t int64) bool {
 	return i < s.w.Len() && s.w.begins[i] < t
 }
 
-// beside tells whether the samples of a range that was widened lie all before the range that was asked for, or all after
-// it. Jobs that followed each other within a window must not look as if they ran at one time.
+// beside tells whether the samples of a range that was widened lie all before the range that was asked for, or all
+// after it. Jobs that followed each other within a window must not look as if they ran at one time.
 func (s *sums) beside(begin, end int64) bool {
 	firsts, lasts := s.w.Of[columns.FirstTime], s.w.Of[columns.LastTime]
 	return len(firsts) > 0 && s.low < s.high && !shared[s.function] && (firsts[s.low] > end || lasts[s.high-1] <= begin)

@@ -14,8 +14,8 @@ import (
 	"github.com/varvedb/varve/blocks/levels"
 )
 
-// Two kinds of question about whole days are answered from how many samples had which value: how long a metric was above
-// or below a limit, as in sum_over_time((util < bool 5)[30d:1m]), and quantiles. days.Piece.Values tells where.
+// Two kinds of question about whole days are answered from how many samples had which value: how long a metric was
+// above or below a limit, as in sum_over_time((util < bool 5)[30d:1m]), and quantiles. days.Piece.Values tells where.
 
 // dayLength is the time, in ms, of which values are counted together.
 const dayLength = 24 * int64(time.Hour/time.Millisecond)
@@ -102,8 +102,8 @@ type countedDay struct {
 	from, to int   // its values
 }
 
-// add appends the rows that were read. doubled are samples that another name of the metric has, too, by the end of their
-// day.
+// add appends the rows that were read. doubled are samples that another name of the metric has, too, by the end of
+// their day.
 func (c *counted) add(doubled map[int64]int64) {
 	rows := &c.read
 	begin, ends, scale := len(c.values), rows.Ends, rows.Scale
