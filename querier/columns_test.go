@@ -171,7 +171,7 @@ func TestTooManyValuesInColumns(t *testing.T) {
 		want float64
 		from string
 	}{
-		{strings.Repeat("quantile(1, last_over_time(x[1h])) + ", 4) + "0", 4, "engine"},
+		{strings.Repeat("stddev(last_over_time(x[1h])) + ", 4) + "4", 4, "engine"},
 		{"sum(sum_over_time((x > bool 0)[90m:1m]))", 90 * series, "columns"},
 	} {
 		before := leavesFrom(t, reg, c.from)

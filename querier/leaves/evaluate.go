@@ -153,18 +153,12 @@ func (e *evaluation) result(workers []*worker) (results [][]promql.Series, notes
 			groups = append(groups, of.groups)
 			all = append(all, of.single...)
 		}
-		switch {
-		case l.lanes:
-			for _, of := range groups {
-				for _, g := range of {
-					for _, lane := range g.lanes {
-						all = append(all, lane.series(l.Grid, func(c *cell) float64 { return c.value }))
-					}
-				}
-			}
-		case l.Aggregation != nil && len(groups) > 0:
+		if l.Aggregation != nil && len(groups) > 0 {
 			operation := aggregations[l.Aggregation.Op]
 			for _, g := range mergeGroups(groups, operation.merge) {
+				if q, ok := numberOf(l.Aggregation.Param); ok {
+					operation.value = func(c *cell) float64 { return g.quantile(q.Val, c) }
+				}
 				if s := g.series(l.Grid, operation.value); len(s.Floats) > 0 { // a sweep makes groups before it has values
 					all = append(all, s)
 				}

@@ -26,9 +26,6 @@ type Leaf struct {
 	offset int64 // ms: how long before these times
 	window int64 // ms: the range of the call, or the lookback of a selector
 
-	// lanes tells that the engine evaluates the aggregation. Who calls it needs all values, but not to know whose they
-	// are.
-	lanes      bool
 	args       parser.Expressions // of the call, as its function takes them
 	inner      *Leaf              // what the call has in a subquery; nil: it has a selector
 	comparison *comparison        // nil: none
@@ -218,7 +215,8 @@ func (o Options) place(expr *parser.Expr, whole *Leaf, parts []*Leaf) []*Leaf {
 	if whole == nil {
 		return parts
 	}
-	whole.Dense = o.subquery && whole.Call == nil && (whole.Aggregation == nil || whole.lanes) && o.Grid.Step < o.Lookback
+	keepsAll := whole.Aggregation == nil || whole.Aggregation.Op == parser.QUANTILE
+	whole.Dense = o.subquery && whole.Call == nil && keepsAll && o.Grid.Step < o.Lookback
 	whole.Place = expr
 	return []*Leaf{whole}
 }
@@ -234,12 +232,11 @@ func (o Options) find(expr parser.Expr) (whole *Leaf, parts []*Leaf) {
 		whole, parts = o.find(n.Expr)
 		if whole != nil && whole.Aggregation == nil {
 			whole.grow(&n.Expr)
-			if _, ok := aggregations[n.Op]; ok {
+			q, number := numberOf(n.Param)
+			quantile := n.Op == parser.QUANTILE && number && q.Val >= 0 && q.Val <= 1
+			if _, ok := aggregations[n.Op]; ok || quantile { // not stddev: its result depends on the order a little
 				whole.Aggregation = n
 				return whole, nil
-			}
-			if n.Op == parser.QUANTILE { // not stddev: its result depends on the order a little
-				whole.Aggregation, whole.lanes = n, true
 			}
 		}
 		return nil, append(o.place(&n.Expr, whole, parts), Find(&n.Param, o)...)

@@ -72,9 +72,7 @@ type group struct {
 	first  int      // page of the steps that is the first one here: subqueries have thousands
 	pages  [][]cell // nil: no values
 
-	// lanes are for aggregations that need all values. Each lane has one value at a step. So there are only as many as
-	// there were series at one time: jobs come and go.
-	lanes []*group
+	kept [][]float64 // for a quantile: all values of a step, whose cell has the number of its list
 }
 
 // add adds the values of a series, and returns how many cells were allocated. Without an operation all values are kept.
@@ -84,7 +82,8 @@ func (g *group) add(values []stepValue, op operation) (allocated int) {
 		allocated += more
 		switch {
 		case op == nil:
-			allocated += g.keep(at.step, c, at.v)
+			g.keep(c, at.v)
+			allocated++
 		case c.n == 0:
 			*c = cell{value: at.v, n: 1}
 		default:
@@ -94,16 +93,23 @@ func (g *group) add(values []stepValue, op operation) (allocated int) {
 	return allocated
 }
 
-// keep keeps a value in a lane that has none at a step, and returns how many cells were allocated for it. c has the
-// number of lanes that have one.
-func (g *group) keep(step int, c *cell, v float64) (allocated int) {
-	if int(c.n) == len(g.lanes) {
-		g.lanes = append(g.lanes, &group{labels: g.labels, steps: g.steps})
+// keep keeps values of the step of a cell.
+func (g *group) keep(c *cell, values ...float64) {
+	if c.n == 0 {
+		*c, g.kept = cell{value: float64(len(g.kept)), n: 1}, append(g.kept, nil)
 	}
-	place, allocated := g.lanes[int(c.n)].at(step)
-	*place = cell{value: v, n: 1}
-	c.n++
-	return allocated
+	g.kept[int(c.value)] = append(g.kept[int(c.value)], values...)
+}
+
+// quantile returns the q-quantile of the values that were kept for a cell, 0 <= q <= 1.
+func (g *group) quantile(q float64, c *cell) float64 {
+	all := g.kept[int(c.value)]
+	slices.Sort(all) // NaN is the least, as in the engine
+	below, part := math.Modf(q * float64(len(all)-1))
+	if part == 0 {
+		return all[int(below)]
+	}
+	return all[int(below)]*(1-part) + all[int(below)+1]*part
 }
 
 // page returns the place of a page of the steps.
@@ -130,7 +136,7 @@ func (g *group) at(step int) (c *cell, allocated int) {
 	return &(*page)[step%cellsOfPage], allocated
 }
 
-// mergeGroups makes one set of groups of those of several workers.
+// mergeGroups makes one set of groups of those of several workers. Without merge all values are kept.
 func mergeGroups(all []map[string]*group, merge func(c, other *cell)) map[string]*group {
 	one := all[0]
 	for _, other := range all[1:] {
@@ -146,12 +152,13 @@ func mergeGroups(all []map[string]*group, merge func(c, other *cell)) map[string
 				}
 				place := into.page(g.first + i)
 				if *place == nil {
-					*place = page
-					continue
+					*place = make([]cell, len(page))
 				}
 				for k := range page {
 					switch c, o := &(*place)[k], &page[k]; {
 					case o.n == 0:
+					case merge == nil:
+						into.keep(c, g.kept[int(o.value)]...)
 					case c.n == 0:
 						*c = *o
 					default:

@@ -22,7 +22,7 @@ type result struct {
 	naming    naming
 	named     [][]column // by source: the labels that name results
 	call      *call
-	operation operation // of the aggregation; nil: the engine does it
+	operation operation // of the aggregation; nil for a quantile
 	groups    map[string]*group
 	single    []promql.Series // without an aggregation; they get their names in the end
 	of        []stretch       // the begin of the series of each
