@@ -18,48 +18,62 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Writes to files that are deleted succeed, and are gone with the process. They are refused, and what was taken before that was
-// noticed is not lost.
+// Writes to deleted files succeed, and are gone with the process. So the ingester refuses writes when it notices
+// the deletion, and saves what it took before.
 func TestFoldersDeletedUnderARunningProcess(t *testing.T) {
 	for _, gone := range []string{".", "a", "a/wal", "a/wbl", "a/" + headChunksDir} {
-		for _, stops := range []bool{false, true} {
-			t.Run(fmt.Sprintf("%s, it stops then: %v", gone, stops), func(t *testing.T) {
-				w := newWorld(t, nil)
-				w.free = disk.Free
-				x := bytesOf("__name__", "x")
-				b := new(batch)
-				for i := range 400 { // several chunks, in several blocks
-					b.floats(x, sampleAt(time.Duration(i)*time.Minute/2, float64(i)*1.1))
-				}
-				w.append("a", b)
-				w.append("a", new(batch).floats(x, sampleAt(150*time.Minute+time.Second, -1)))
-				w.tenants["a"].db.ForceHeadMMap()
-				require.NoError(t, os.RemoveAll(filepath.Join(w.cfg.Dir, gone)))
-				w.append("a", new(batch).floats(x, sampleAt(4*time.Hour, -2))) // not noticed yet
-				before := w.read("a", named("x"))
-				require.Len(t, before[`{__name__="x"}`], 402)
-
-				w.checkDisk()
-				w.eachOpen((*tenantDB).checkLogs)
-				more := new(batch).floats(x, sampleAt(5*time.Hour, -3))
-				var res series.Appended
-				require.Equal(t, series.Unavailable, series.KindOf(w.Append(context.Background(), "a", &more.Batch, &res)))
-				require.Equal(t, before, w.read("a", named("x")))
-				if stops {
-					w.restart()
-				} else {
-					w.Maintain(context.Background())
-				}
-				require.Equal(t, before, w.read("a", named("x")))
-				require.Positive(t, w.lost.Load(), "blocks may be gone, too")
-				require.Equal(t, 1, w.append("a", more).Samples)
-				w.lost.Store(0)
-				w.restart()
-				require.Zero(t, w.lost.Load())
-				require.Len(t, w.read("a", named("x"))[`{__name__="x"}`], 403)
-			})
+		for _, cuts := range []bool{false, true} {
+			for _, stops := range []bool{false, true} {
+				t.Run(fmt.Sprintf("%s, cuts %v, stops %v", gone, cuts, stops), func(t *testing.T) {
+					testFolderDeleted(t, gone, cuts, stops)
+				})
+			}
 		}
 	}
+}
+
+// cuts: the ingester cuts a block before it notices the deletion. stops: it stops before its next maintenance.
+func testFolderDeleted(t *testing.T, gone string, cuts, stops bool) {
+	w := newWorld(t, nil)
+	w.free = disk.Free
+	x := bytesOf("__name__", "x")
+	w.append("a", new(batch).floats(x, sampleAt(0, 0)))
+	a := w.tenants["a"]
+	a.cutting.Store(true) // or a block would be written in the background, into the folder that is being deleted
+	b := new(batch)
+	for i := 1; i < 400; i++ { // several chunks, in several blocks
+		b.floats(x, sampleAt(time.Duration(i)*time.Minute/2, float64(i)*1.1))
+	}
+	w.append("a", b)
+	w.append("a", new(batch).floats(x, sampleAt(150*time.Minute+time.Second, -1)))
+	a.db.ForceHeadMMap()
+	require.NoError(t, os.RemoveAll(filepath.Join(w.cfg.Dir, gone)))
+	w.append("a", new(batch).floats(x, sampleAt(4*time.Hour, -2))) // not noticed yet
+	if cuts {
+		t.Log("the cut returned:", a.cutBlocks(t.Context())) // it may fail, but it must lose nothing
+	}
+	before := w.read("a", named("x"))
+	require.Len(t, before[`{__name__="x"}`], 402)
+
+	w.checkDisk()
+	w.eachOpen((*tenantDB).checkLogs)
+	a.cutting.Store(false)
+	more := new(batch).floats(x, sampleAt(5*time.Hour, -3))
+	var res series.Appended
+	require.Equal(t, series.Unavailable, series.KindOf(w.Append(t.Context(), "a", &more.Batch, &res)))
+	require.Equal(t, before, w.read("a", named("x")))
+	if stops {
+		w.restart()
+	} else {
+		w.Maintain(t.Context())
+	}
+	require.Equal(t, before, w.read("a", named("x")))
+	require.Positive(t, w.lost.Load(), "blocks may be gone, too")
+	require.Equal(t, 1, w.append("a", more).Samples)
+	w.lost.Store(0)
+	w.restart()
+	require.Zero(t, w.lost.Load())
+	require.Len(t, w.read("a", named("x"))[`{__name__="x"}`], 403)
 }
 
 // TSDB begins files for full chunks of the head now and then, and panics if it cannot: one tenant's folder would take the process with it.

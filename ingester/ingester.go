@@ -41,6 +41,8 @@ type Options struct {
 	// FreeDisk returns the bytes free on the file system of a folder. Nil asks the
 	// operating system.
 	FreeDisk func(dir string) (int64, error)
+	// DiskInterval is how often the disk is checked for free space and deleted folders. 0 means each second.
+	DiskInterval time.Duration
 	// Heap returns what this process' heap holds. Nil asks the runtime.
 	Heap func() heap
 	// ReplicaLabels returns the labels that tell a tenant's HA twins apart. Nil: there are none.
@@ -87,6 +89,7 @@ type Ingester struct {
 	tenure    tenure
 
 	replicaLabels func(tenant string) []string
+	diskInterval  time.Duration
 
 	ready    atomic.Bool
 	stopping atomic.Bool
@@ -145,6 +148,7 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 		powerLost: opts.PowerLost,
 
 		replicaLabels: opts.ReplicaLabels,
+		diskInterval:  cmp.Or(opts.DiskInterval, time.Second),
 	}
 	if i.replicaLabels == nil {
 		i.replicaLabels = func(string) []string { return nil }
@@ -518,7 +522,7 @@ func (i *Ingester) SetAside() ([]string, error) {
 
 // watchMachine keeps noDisk and memFull up to date, and notices logs that are deleted.
 func (i *Ingester) watchMachine(ctx context.Context) {
-	disk := time.NewTicker(time.Second)
+	disk := time.NewTicker(i.diskInterval)
 	defer disk.Stop()
 	memory := time.NewTicker(100 * time.Millisecond) // new series can take 100 MB a second
 	defer memory.Stop()

@@ -103,6 +103,7 @@ func (w *world) start() {
 		Bucket: w.bkt, Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry(), Now: w.clock.now,
 		FreeDisk: func(dir string) (int64, error) { return w.free(dir) }, Heap: func() heap { return *w.mem.Load() },
 		Damaged: func() error { w.lost.Add(1); return w.untold }, LowerFloor: w.lower,
+		DiskInterval: time.Hour, // tests call checkDisk and checkLogs
 	}
 	if w.alone {
 		options.Damaged = nil
