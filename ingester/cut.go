@@ -95,8 +95,7 @@ func (t *tenantDB) cutBlocks(ctx context.Context) error {
 func (t *tenantDB) cutLateSamples(ctx context.Context) error {
 	t.emptying.Lock()
 	defer t.emptying.Unlock()
-	t.checkLogs() // TSDB writes chunks of the head now, and panics if their folder is gone
-	if t.unlogged.Load() {
+	if t.logsAreGone() {
 		return nil // salvage saves them
 	}
 	if err := t.db.CompactOOOHead(ctx); err != nil {

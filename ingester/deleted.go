@@ -40,6 +40,12 @@ func (t *tenantDB) checkLogs() {
 	}
 }
 
+// logsAreGone checks now. To cut late samples TSDB writes chunks of the head, and panics if their folder is gone.
+func (t *tenantDB) logsAreGone() bool {
+	t.checkLogs()
+	return t.unlogged.Load()
+}
+
 // logs returns the folders in which an open tenant has its logs, and the chunks of its head that are full.
 func (t *tenantDB) logs() []string {
 	logs := []string{filepath.Join(t.dir, "wal"), filepath.Join(t.dir, headChunksDir)}

@@ -131,7 +131,7 @@ func manyOf(series uint64, head *tsdb.Head) bool {
 func (t *tenantDB) evict(ctx context.Context, cut func() error) error {
 	t.emptying.Lock()
 	defer t.emptying.Unlock()
-	if t.unlogged.Load() {
+	if t.logsAreGone() {
 		return t.failure()
 	}
 	// Series with late samples in the head stay.

@@ -288,7 +288,7 @@ func (t *tenantDB) cut(ctx context.Context) error {
 	defer t.emptying.Unlock()
 	t.gate.Lock()
 	defer t.gate.Unlock()
-	if t.unlogged.Load() {
+	if t.logsAreGone() {
 		return t.failure()
 	}
 	head := t.db.Head()
