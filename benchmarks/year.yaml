@@ -30,3 +30,11 @@
   query: avg by (cluster) (avg_over_time(up{job="dcgm-exporter"}[all]))
 - name: Q4 idle GPU-hours by team
   query: sum by (cluster, namespace) (sum_over_time((DCGM_FI_DEV_GPU_UTIL{pod!=""} < bool 5)[all:1m])) / 60
+- name: Q4, day by day
+  query: sum by (namespace) (sum_over_time((DCGM_FI_DEV_GPU_UTIL{pod!=""} < bool 5)[1d:1m])) / 60
+  range: 8760h
+  step: 24h
+- name: Q4, by days of Berlin
+  query: sum by (namespace) (sum_over_time((DCGM_FI_DEV_GPU_UTIL{pod!=""} < bool 5)[1d:1m] offset 1h)) / 60
+  range: 8760h
+  step: 24h

@@ -43,7 +43,7 @@ func BenchmarkMerge(b *testing.B) {
 			require.NoError(b, err)
 			j := job{days.Span{From: parts[0].From, To: parts[len(parts)-1].To}, parts}
 			for b.Loop() {
-				require.NoError(b, c.merge(b.Context(), tenant, j, parts, nil, nil))
+				require.NoError(b, c.merge(b.Context(), tenant, j, parts, nil))
 			}
 			all := int64(0)
 			for _, m := range parts {

@@ -220,7 +220,7 @@ func (c *Compactor) tenant(ctx context.Context, tenant string, seen *tenantSeen)
 		}
 	}
 	for _, j := range plan(there, replica, c.cfg, c.now()) {
-		do := func() error { return c.merge(ctx, tenant, j, there.Needed, summed, replica) }
+		do := func() error { return c.merge(ctx, tenant, j, there.Needed, replica) }
 		if !anyIn(lost, j.From, j.To) { // else late samples wait until somebody restores the level, or deletes it
 			todo = append(todo, work{j.name(), do})
 		}
@@ -258,8 +258,14 @@ func (c *Compactor) rewrites(
 			todo = append(todo, work{r.name(), func() error { return c.leaveOut(ctx, tenant, r, summed) }})
 		}
 	}
-	for _, m := range planMonths(there.Needed, usableLevels(summed, replica), slices.Concat(erase, expired), c.now()) {
-		todo = append(todo, work{m.name(), func() error { return c.writeMonth(ctx, tenant, m) }})
+	usable := map[bool][]*days.Manifest{} // days whose HA twins are not merged would spoil the table of the others
+	for _, m := range usableLevels(summed, there.Needed, replica) {
+		usable[m.Merged(replica)] = append(usable[m.Merged(replica)], m)
+	}
+	for _, merged := range []bool{true, false} {
+		for _, m := range planMonths(there.Needed, usable[merged], slices.Concat(erase, expired), c.now()) {
+			todo = append(todo, work{m.name(), func() error { return c.writeMonth(ctx, tenant, m) }})
+		}
 	}
 	return todo, errors.Join(err, err2)
 }

@@ -32,8 +32,10 @@ func (c *Compactor) erase(
 	defer objects.Close() // which keeps nothing
 	reader := days.NewReader(objects, columnTables, nil)
 	hiding := map[ulid.ULID]bool{}
-	have := days.Finish(there.Sound, there.Needed, summed, replica)
-	writable := slices.Concat(there.Needed, slices.Concat(have.Levels...))
+	have := days.Finished{Needed: there.Needed}
+	writable := func(m *days.Manifest) bool {
+		return m.Window > 0 && m.HasAll(there.Needed) || slices.Contains(there.Needed, m)
+	}
 	for _, m := range slices.Concat(there.Needed, there.Lost, keptLevels(summed, replica)) {
 		if _, expired := have.Expired(days.Span{From: m.From, To: m.To}, nil); m.Window > 0 && !expired {
 			continue // it is made anew of the samples, if anything of these is deleted
@@ -48,7 +50,7 @@ func (c *Compactor) erase(
 		// Samples that are left go first.
 		follows := func(r remainder) bool { return m.Window > 0 && r.From < m.To && r.To > m.From }
 		day := c.cfg.Grid.Day(m.From)
-		if len(of) > 0 && m.To >= day.To && !slices.ContainsFunc(todo, follows) && slices.Contains(writable, m) {
+		if len(of) > 0 && m.To >= day.To && !slices.ContainsFunc(todo, follows) && writable(m) {
 			todo = append(todo, remainder{m, m})
 		}
 	}

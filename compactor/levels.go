@@ -1,16 +1,12 @@
 package compactor
 
 import (
-	"bytes"
 	"context"
-	"crypto/sha256"
 	"errors"
 	"fmt"
 	"os"
 	"slices"
 	"time"
-
-	"github.com/oklog/ulid/v2"
 
 	"github.com/varvedb/varve/blocks/days"
 	"github.com/varvedb/varve/blocks/levels"
@@ -46,7 +42,7 @@ func lackLevels(there days.Choice, summed, lost []*days.Manifest, replica []stri
 			continue
 		}
 		good := complete
-		if len(m.Expired) > 0 { // without samples, HA twins cannot be merged by other labels
+		if !m.Whole() { // without samples, HA twins cannot be merged by other labels
 			good = summed
 		}
 		has := func(l levels.Level) bool {
@@ -87,7 +83,7 @@ func (c *Compactor) sumUp(ctx context.Context, tenant string, s summary, summed 
 // writeAllLevels makes the levels of a day that was just written into dir. If samples have expired, the new levels need
 // the old ones, and lackLevels decides.
 func (c *Compactor) writeAllLevels(ctx context.Context, dir string, d days.Day) error {
-	if len(d.Expired) > 0 {
+	if !d.Whole() {
 		return nil
 	}
 	return c.writeLevels(ctx, dir, d, levelsFor(days.Span{From: d.From, To: d.To}), nil)
@@ -100,10 +96,10 @@ func (c *Compactor) writeLevels(
 	for _, l := range of {
 		m, err := c.writeAs(ctx, d.Tenant, dir, func() (*days.Manifest, error) {
 			m, err := days.WriteLevel(ctx, dir, d, l, c.cfg.Limits)
-			if err != nil || len(d.Expired) == 0 {
+			if err != nil || d.Whole() {
 				return m, err
 			}
-			return c.addExpired(ctx, dir, days.Day{Manifest: m, Reader: d.Reader, Tenant: d.Tenant}, d.Expired, before)
+			return c.addExpired(ctx, dir, days.Day{Manifest: m, Reader: d.Reader, Tenant: d.Tenant}, before)
 		})
 		if err != nil {
 			return fmt.Errorf("write level %s: %w", l.Name, err)
@@ -118,14 +114,11 @@ func (c *Compactor) writeLevels(
 
 // addExpired adds the windows of series whose samples have expired: only the level before has them.
 func (c *Compactor) addExpired(
-	ctx context.Context, dir string, d days.Day, expired []days.Filter, before []*days.Manifest,
+	ctx context.Context, dir string, d days.Day, before []*days.Manifest,
 ) (*days.Manifest, error) {
 	old, err := c.bring(ctx, d.Tenant, dir, levelsOfDay(before, d.Manifest, d.Window), d.Reader)
-	if err != nil {
-		return nil, err
-	}
-	if len(old) == 0 { // the level must not look as if it had these series
-		d.Manifest = d.Without(expired...)
+	if err != nil || len(old) == 0 {
+		return d.Manifest, err
 	}
 	return days.CopyLevel(ctx, dir, append([]days.Day{d}, old...)...)
 }
@@ -135,47 +128,6 @@ func levelsOfDay(all []*days.Manifest, day *days.Manifest, width int64) []*days.
 	return keptLevels(slices.DeleteFunc(slices.Clone(all), func(m *days.Manifest) bool {
 		return m.Window != width || m.From != day.From || m.To != day.To
 	}), day.ReplicaLabels)
-}
-
-// addLate adds new series to the levels of a day whose samples have expired, before its parts are merged: that leaves
-// their samples out. So history can be imported at any time. Series that have windows already keep these.
-func (c *Compactor) addLate(
-	ctx context.Context, dir string, in days.Input, summed []*days.Manifest, replica []string,
-) error {
-	late := slices.DeleteFunc(slices.Clone(in.Days), func(d days.Day) bool { return len(d.Expired) > 0 })
-	if len(late) == 0 || len(late) == len(in.Days) {
-		return nil
-	}
-	// These levels must replace the old ones, but must not count as having all that came late.
-	hash := sha256.Sum256(fmt.Append(nil, in.Sources))
-	mark := ulid.MustNew(uint64(late[0].Newest()), bytes.NewReader(hash[:]))
-	in.Days, in.Sources, in.ReplicaLabels = late, []ulid.ULID{mark}, replica
-	d := late[0]
-	var err error
-	if d.Manifest, err = days.Write(ctx, dir, in); err != nil {
-		return err
-	}
-	for _, l := range levelsFor(days.Span{From: in.From, To: in.To}) {
-		old := levelsOfDay(summed, d.Manifest, l.Width)
-		if len(old) == 0 {
-			continue // see addExpired
-		}
-		_, err := c.writeAs(ctx, d.Tenant, dir, func() (*days.Manifest, error) {
-			all, err := c.bring(ctx, d.Tenant, dir, old, d.Reader)
-			if err != nil {
-				return nil, err
-			}
-			level := d
-			if level.Manifest, err = days.WriteLevel(ctx, dir, d, l, c.cfg.Limits); err != nil {
-				return nil, err
-			}
-			return days.CopyLevel(ctx, dir, append(all, level)...)
-		})
-		if err != nil {
-			return fmt.Errorf("add late series to level %s: %w", l.Name, err)
-		}
-	}
-	return nil
 }
 
 // levelsOf returns the levels that the bucket has of a tenant, as far as they can be read. Others are made anew where
@@ -198,7 +150,7 @@ func (c *Compactor) levelsOf(ctx context.Context, tenant string, seen *tenantSee
 func lostLevels(all, readable, sound []*days.Manifest) (lost []*days.Manifest) {
 	for _, m := range all {
 		again := func(o *days.Manifest) bool {
-			return len(o.Expired) == 0 && o.From <= m.From && o.To >= m.To && (m.Window < 0 || o.Replaces(m))
+			return o.Whole() && o.From <= m.From && o.To >= m.To && (m.Window < 0 || o.Replaces(m))
 		}
 		if m.Window < 0 && m.InMonth() && !anyIn(sound, m.From, m.To) {
 			continue // a damaged month stands for all its days, also for those that never had samples
@@ -232,8 +184,15 @@ func keptLevels(all []*days.Manifest, replica []string) (kept []*days.Manifest) 
 	return kept
 }
 
-// usableLevels returns the kept levels in which HA twins are merged by these labels. Queriers need that, so no others
-// take the place of samples.
-func usableLevels(all []*days.Manifest, replica []string) []*days.Manifest {
-	return slices.DeleteFunc(keptLevels(all, replica), func(m *days.Manifest) bool { return !m.Merged(replica) })
+// usableLevels returns the kept levels that queriers read: those in which HA twins are merged by these labels, and
+// those that cannot be made anew, since needed samples of their day have expired.
+func usableLevels(all, needed []*days.Manifest, replica []string) []*days.Manifest {
+	have := days.Finished{Needed: needed}
+	return slices.DeleteFunc(keptLevels(all, replica), func(m *days.Manifest) bool {
+		if m.Merged(replica) {
+			return false
+		}
+		_, expired := have.Expired(days.Span{From: m.From, To: m.To}, nil)
+		return !expired
+	})
 }

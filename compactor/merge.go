@@ -37,9 +37,9 @@ const columnTables = 64 << 20
 
 // merge makes one manifest of several: all series as they were sent, and, if that is a day with HA twins, once more
 // with these made one series. That is done from the first version, as twins are merged from twins only. needed are all
-// days that queries read, summed the levels that there are.
+// days that queries read.
 func (c *Compactor) merge(
-	ctx context.Context, tenant string, j job, needed, summed []*days.Manifest, replica []string,
+	ctx context.Context, tenant string, j job, needed []*days.Manifest, replica []string,
 ) (err error) {
 	defer func() {
 		if err != nil {
@@ -58,9 +58,6 @@ func (c *Compactor) merge(
 		in.Sources = append(in.Sources, m.Sources...)
 	}
 	if in.Days, err = c.bring(ctx, tenant, dir, j.parts, reader); err != nil {
-		return err
-	}
-	if err := c.addLate(ctx, dir, in, summed, replica); err != nil {
 		return err
 	}
 	first := j.parts[0]

@@ -87,9 +87,9 @@ func newAged(t *testing.T, rule string) *aged {
 	return s
 }
 
-func (s *aged) rule(text string) {
+func (s *aged) rule(texts ...string) {
 	var err error
-	s.c.retention, err = retention.Parse([]string{text})
+	s.c.retention, err = retention.Parse(texts)
 	require.NoError(s.t, err)
 	s.wait()
 }
@@ -149,6 +149,12 @@ func TestReplicaLabelsChangeAfterSamplesHaveExpired(t *testing.T) {
 	s.c.replicaLabels = func(string) []string { return []string{"team"} }
 	s.wait()
 	require.Equal(t, 6., s.seriesDays())
+	s.erase("secret", s.first, s.first+48, s.now)
+	s.wait()
+	require.Equal(t, 4., s.seriesDays(), "deletions are still carried out")
+	require.Zero(t, s.deletions())
+	s.rule(`{team="guests"} raw 1d`)
+	require.Equal(t, 2., s.seriesDays(), "and so are rules")
 }
 
 // History that comes after the samples of its days have expired gets windows. Series that have some keep theirs.

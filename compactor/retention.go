@@ -52,7 +52,7 @@ func (c *Compactor) expired(
 		return nil, retention.Announce(ctx, c.bucket, tenant, rules, c.now())
 	}
 	kept, _ := keptDays(there.Sound, there.Needed, replica, c.cfg.KeepTwins, c.now())
-	return remainders(rules, kept, usableLevels(summed, replica), since, c.now()), nil
+	return remainders(rules, kept, usableLevels(summed, there.Needed, replica), since, c.now()), nil
 }
 
 // leaveOut writes a manifest anew. The levels that are to keep what goes are read back before.

@@ -11,17 +11,14 @@ import (
 	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/util/annotations"
 
-	"github.com/varvedb/varve/blocks/columns"
 	"github.com/varvedb/varve/blocks/days"
 	"github.com/varvedb/varve/blocks/levels"
-	"github.com/varvedb/varve/pkg/lineage"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/storewire"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -66,7 +63,7 @@ func (q columnQuery) Exec(ctx context.Context) *promql.Result {
 	if err != nil {
 		return &promql.Result{Err: err, Warnings: notes}
 	}
-	if all, ok := matrixIn(q.statement); ok {
+	if all, ok := resultOf(q.statement); ok {
 		return &promql.Result{Value: all, Warnings: notes}
 	}
 	result := q.Query.Exec(bounded)
@@ -168,8 +165,7 @@ func (c *columnReader) replace(
 	if leaves.HasOthers(others, all, spans) || after <= maxt && c.f.hasOtherNames(ctx, after, maxt, q.Leaves[0].Matchers) {
 		q.Others = others
 	}
-	// The engine reads what it can of a request that is content with a part.
-	if (q.Leaves[0].Dense || series.PartialAllowed(ctx)) && !q.NeedsLevels(all, spans) {
+	if q.Leaves[0].Dense && !q.NeedsLevels(all, spans) {
 		return nil, 0, nil
 	}
 	values, notes, err := c.evaluate(ctx, &q, all, spans)
@@ -240,49 +236,29 @@ type computed struct {
 	values promql.Series
 }
 
-// matrixIn returns the result of a statement, if it is a range query for nothing but values that are at hand. To look
-// them up step by step would take the engine as long as to compute them.
-func matrixIn(s *parser.EvalStmt) (all promql.Matrix, ok bool) {
-	paren, _ := s.Expr.(*parser.ParenExpr)
-	if paren == nil || s.Interval == 0 {
-		return nil, false
-	}
-	selector, _ := paren.Expr.(*parser.VectorSelector)
-	if selector == nil || !isAnswered(selector.LabelMatchers) {
-		return nil, false
-	}
-	all = make(promql.Matrix, 0, len(selector.Series))
-	for _, series := range selector.Series {
-		of := series.(computed).values
-		isMarker := func(p promql.FPoint) bool { return value.IsStaleNaN(p.F) }
-		of.Floats = slices.DeleteFunc(of.Floats, isMarker)
-		all = append(all, of)
-	}
-	return all, true
-}
-
 // evaluate evaluates leaves on what the bucket has of these times as columns, and on what the stores have of all other
 // time.
 func (c *columnReader) evaluate(
 	ctx context.Context, q *leaves.Question, all days.Finished, spans []days.Span,
 ) (values [][]promql.Series, notes annotations.Annotations, err error) {
+	if series.PartialAllowed(ctx) { // if the bucket hangs, the engine needs time for what the ingesters have
+		var cancel context.CancelFunc
+		ctx, cancel = c.f.bucketTime(ctx)
+		defer cancel()
+	}
 	mint, maxt := q.Span()
 	notes.Merge(c.f.losses(q.Tenant, mint, maxt))
 	clean, err := c.complete(ctx, *q, spans, &notes)
 	if err != nil {
 		return nil, nil, err
 	}
-	notes.Merge(q.Plan(all, spans, all.Untouched(clean, q.Matchers())))
+	notes.Merge(q.Plan(all, spans, c.reader.Untouched(ctx, q.Tenant, all, clean, q.Matchers())))
 	if len(q.Pieces) == 0 {
 		return nil, nil, leaves.ErrUnable
 	}
 	_, others := c.f.otherNames(ctx, q.Leaves[0].Matchers)
 	notes.Merge(q.Expired(others))
-	hasher := columns.Hasher{Without: c.f.cfg.replicaLabelsOf(q.Tenant)}
-	idOf := hasher.ID
-	if len(q.Others) > 0 {
-		idOf = func(ls labels.Labels) columns.ID { return hasher.ID(lineage.Rename(ls)) }
-	}
+	idOf := q.Identity()
 	for _, gap := range gaps(q.Pieces, mint, maxt) {
 		stores := c.f.named(gap[0], gap[1])
 		defer stores.Close()
@@ -328,11 +304,11 @@ func (c *columnReader) labelValues(
 	var whole []days.Span
 	for _, m := range all.Samples {
 		// Where samples have expired, the stores look into levels, too.
-		if m.From >= mint && m.To <= maxt+1 && !c.f.ingesterHas(m.From) && len(m.Expired) == 0 {
+		if m.From >= mint && m.To <= maxt+1 && !c.f.ingesterHas(m.From) && m.Whole() {
 			whole = append(whole, days.Span{From: m.From, To: m.To})
 		}
 	}
-	whole = all.Untouched(whole, matchers)
+	whole = c.reader.Untouched(ctx, user, all, whole, matchers)
 	var notes annotations.Annotations
 	if len(whole) > 0 {
 		whole, err = c.complete(ctx, leaves.Question{Leaves: []*leaves.Leaf{l}, Tenant: user}, whole, &notes)
@@ -382,7 +358,11 @@ func (c *columnReader) complete(
 	ctx context.Context, q leaves.Question, spans []days.Span, notes *annotations.Annotations,
 ) ([]days.Span, error) {
 	from, to := spans[0].From, spans[len(spans)-1].To-1
-	recent, _, err := c.f.recent.Querier(ctx, q.Tenant, from, to, nil)
+	recent, _, err := c.f.querier(c.f.recent, ctx, q.Tenant, from, to, nil)
+	if err != nil && series.PartialAllowed(ctx) {
+		notes.Add(lacksIngester(err))
+		return spans, nil
+	}
 	if err != nil {
 		return nil, err
 	}

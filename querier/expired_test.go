@@ -1,7 +1,10 @@
 package querier_test
 
 import (
+	"errors"
+	"fmt"
 	"math"
+	"math/rand/v2"
 	"net/url"
 	"path"
 	"strings"
@@ -11,9 +14,11 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // held is a series that has one value each minute for some time after midnight (ms), and then a stale marker.
@@ -109,7 +114,7 @@ func TestMomentsWithinWindows(t *testing.T) {
 		s.at(at, "sum(x)").has(t, want, "no samples")
 		s.at(at, "sum(avg_over_time(x[1m]))").has(t, want, "no samples")
 	}
-	s.at(48*hour+minute, "sum(sum_over_time((x < bool (2))[1d:1m]))").has(t, "603", "windows of 1d")
+	s.at(48*hour+minute, "sum(sum_over_time((x < bool (2))[1d:1m]))").has(t, "603", "windows of 1h")
 }
 
 // A late sample or a deletion must not hide a day of which only windows are left.
@@ -178,4 +183,106 @@ func TestWindowsOfRenamedMetrics(t *testing.T) {
 	}
 	s.keep(10, `{__name__="`+percent+`"} raw 1d`)
 	s.at(30*hour, "count(count_over_time("+ratio+"[1d]))").has(t, "2", "expired")
+}
+
+// Many users of Thanos send partial_response=true with each request.
+func TestPartialAnswersFromWindows(t *testing.T) {
+	s, _ := monthOf(t, twoTeams...)
+	s.keep(10)
+	s.at(threeDays, allOfX, "partial_response", "true").has(t, "12960", "")
+	require.Positive(t, leavesFrom(t, s.reg, "windows"))
+	s.keep(10, onlyHours)
+	s.recent.failWith(errors.New("it is away"))
+	s.at(threeDays, allOfX, "partial_response", "true").has(t, "12960", "it is away")
+	require.GreaterOrEqual(t, s.at(threeDays, allOfX).code, 500)
+}
+
+// Somebody learns that a label tells HA twins apart, when only windows are left. Each twin has gaps of its own.
+func TestTwinsThatWereNeverMerged(t *testing.T) {
+	s := serve(t, nil)
+	for from := int64(0); from < threeDays; from += 24 * hour {
+		s.writeDay(midnight+from, midnight+from+24*hour, s.upload(func(app storage.AppenderV2) {
+			for i, twin := range []string{"a", "b"} {
+				for at := from + 1000; at < from+24*hour; at += minute {
+					if gap := 30*hour + int64(i)*5*hour; at > gap+10*minute && at < gap+2*hour {
+						continue
+					}
+					of := func(name string) labels.Labels { return labels.FromStrings("__name__", name, "instance", twin) }
+					check(t, app, of("x"), midnight+at, 2)
+					check(t, app, of("x_total"), midnight+at, float64(at/minute))
+					_, err := app.Append(0, of("h"), 0, midnight+at, 0, nil, wildHistogram(1), storage.AppendV2Options{})
+					require.NoError(t, err)
+				}
+			}
+		}))
+	}
+	s.writeLevels()
+	s.mergeMonth()
+	s.replicaLabels = []string{"instance"}
+	s.keep(10, onlyHours)
+	for query, want := range map[string]string{
+		allOfX: "8640", "count(x)": "1", "sum(x offset 1d17h)": "2", "sum(x offset 1d12h)": "2",
+		"round(sum(increase(x_total[2d])))": "2880", "round(60 * sum(rate(x_total[1h15s])))": "1",
+		"sum(count_over_time(h[3d]))": "4320", "sum(quantile_over_time(0.5, x[3d]))": "2",
+		"sum(sum_over_time((x < bool 5)[1d:1m]))": "1440",
+	} {
+		t.Log(query)
+		s.at(threeDays, query).has(t, want, "twin with most samples")
+	}
+	require.NotContains(t, s.at(threeDays, "x").body, "instance")
+}
+
+// Grafana's days begin at the user's midnight. A long graph of idle time reads no samples for that.
+func TestIdleTimeOfLocalDays(t *testing.T) {
+	add := func(app storage.AppenderV2, from, to int64) {
+		for gpu := range int64(4) {
+			random, idle := rand.New(rand.NewPCG(uint64(from), uint64(gpu))), gpu%2 == 0
+			for at := from + gpu*1000; at < to; at += 30_000 {
+				v := 85 + float64(random.IntN(16))
+				if idle = idle != (random.IntN(400) == 0); idle || random.IntN(100) == 0 { // a busy GPU has short pauses
+					v = 0
+				}
+				check(t, app, labels.FromStrings("__name__", "util", "gpu", fmt.Sprint(gpu)), at, v)
+			}
+		}
+	}
+	s, db := serve(t, nil), openDB(t, chunkenc.EncXOR2)
+	for from := int64(midnight); from < midnight+threeDays; from += 24 * hour {
+		fill(t, db, func(app storage.AppenderV2) { add(app, from, from+24*hour) })
+		s.writeDay(from, from+24*hour, s.upload(func(app storage.AppenderV2) { add(app, from, from+24*hour) }))
+	}
+	s.writeLevels()
+	s.mergeMonth()
+	ctx := tenant.NewContext(t.Context(), fleet)
+	for _, rule := range []string{"{} raw 1y", onlyHours} {
+		s.keep(10, rule)
+		for text, day := range map[string]float64{
+			"sum_over_time((util < bool 5)[1d:30s])": 2880, "count_over_time((util == 0)[1d:30s])": 2880,
+			"avg_over_time((util >= bool 50)[1d:30s])": 1, "sum_over_time((util != bool 90)[1d:30s])": 2880,
+		} {
+			for _, zone := range []int64{8 * hour, 15 * hour, 23 * hour} {
+				end := midnight - base + 48*hour + zone
+				e := evaluation{start: end - 40*24*hour, end: end, step: 24 * time.Hour}
+				want := values(ctx, t, bareEngine(), db, corpusQuery{text: text}, e)
+				got := values(ctx, t, s.q.Engine(), s.q.Queryable(), corpusQuery{text: text}, e)
+				require.Equal(t, want.keys, got.keys, text)
+				require.InDeltaSlice(t, want.values, got.values, 0.01*day, text)
+				require.Contains(t, fmt.Sprint(got.notes), "estimated")
+			}
+		}
+	}
+}
+
+// A deletion is remembered for a week. Days that have none of its series are as fast as before meanwhile.
+func TestDeletionOfOtherSeries(t *testing.T) {
+	s, _ := monthOf(t, twoTeams...)
+	for _, team := range []string{"junk", "b"} {
+		of := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "team", team)}
+		d, err := days.NewDeletion(0, math.MaxInt64, of, time.Now().Add(time.Second))
+		require.NoError(t, err)
+		require.NoError(t, d.Publish(t.Context(), s.bucket, fleet))
+		s.keep(10)
+		s.at(threeDays, allOfX).has(t, map[string]string{"junk": "12960", "b": "4320"}[team], "")
+		require.Equal(t, team == "junk", leavesFrom(t, s.reg, "windows") > 0)
+	}
 }

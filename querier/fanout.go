@@ -153,7 +153,7 @@ func openStores[Q storage.LabelQuerier](
 	case err == nil:
 		opened = append(opened, q)
 	case series.PartialAllowed(ctx):
-		warnings.Add(fmt.Errorf("the answer lacks what the ingester has: %w", err))
+		warnings.Add(lacksIngester(err))
 	default:
 		return nil, nil, fmt.Errorf("query the ingester: %w", err)
 	}
@@ -188,6 +188,10 @@ func openStores[Q storage.LabelQuerier](
 		return nil, nil, fmt.Errorf("query the bucket: %w", err)
 	}
 	return opened, warnings, nil
+}
+
+func lacksIngester(why error) error {
+	return fmt.Errorf("the answer lacks what the ingester has: %w", why)
 }
 
 // losses returns a warning for each time between mint and maxt (Unix ms) of which samples may be missing.

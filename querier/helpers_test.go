@@ -182,6 +182,8 @@ type server struct {
 	url     string
 	q       *querier.Querier
 	reg     *prometheus.Registry
+
+	replicaLabels []string // that keep adds to the setting
 }
 
 // serve makes a server; change may alter what it is made of.

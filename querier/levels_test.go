@@ -359,7 +359,7 @@ func TestValuesOfWholeDays(t *testing.T) {
 	q, e := corpusQuery{text: `sum_over_time((load{gpu="0"} < bool 200)[2d:1m])`}, evaluation{start: end - base - 5*hour}
 	got := values(ctx, t, s.q.Engine(), s.q.Queryable(), q, e) // a range that ends within a day
 	if len(got.values) != 1 || math.Abs(got.values[0]-2*24*60) > 5 ||
-		!strings.Contains(fmt.Sprint(got.notes), "windows of 1d") {
+		!strings.Contains(fmt.Sprint(got.notes), "estimated") {
 		t.Errorf("%s: got %v, %v", q.text, got.values, got.notes)
 	}
 }

@@ -32,7 +32,9 @@ func (s *server) keep(days int64, texts ...string) {
 	}
 	s.t.Cleanup(func() { kept.Close() })
 	s.reg = prometheus.NewRegistry()
-	s.listen(func(_ *querier.Config, o *querier.Options) { o.Bucket, o.Now = kept, now })
+	s.listen(func(c *querier.Config, o *querier.Options) {
+		o.Bucket, o.Now, c.ReplicaLabels = kept, now, append(c.ReplicaLabels, s.replicaLabels...)
+	})
 }
 
 // What has expired is hidden at once, although the files are there. Queries that need it say so. Those that coarser

@@ -193,12 +193,12 @@ func (m *Manifest) Newest() (at int64) {
 // Merged tells whether the day has what queries show that make one series of HA twins by these labels, which they hide.
 func (m *Manifest) Merged(replicaLabels []string) bool {
 	unknown := func(name string) bool { return !slices.Contains(replicaLabels, name) }
-	return m.damage == nil && !m.apart(replicaLabels) &&
+	return m.damage == nil && !m.Apart(replicaLabels) &&
 		!slices.ContainsFunc(m.ReplicaLabels, unknown) && !slices.ContainsFunc(m.Unpaired, unknown)
 }
 
-// apart tells whether the day may have HA twins that these labels tell apart.
-func (m *Manifest) apart(replicaLabels []string) bool {
+// Apart tells whether the day may have HA twins that these labels tell apart.
+func (m *Manifest) Apart(replicaLabels []string) bool {
 	return slices.ContainsFunc(m.Labels, func(name string) bool {
 		return slices.Contains(replicaLabels, name) && !slices.Contains(m.Unpaired, name)
 	})
@@ -222,12 +222,17 @@ func Complete(all, needed []*Manifest, replicaLabels []string) (complete []*Mani
 		for len(needed) > 0 && needed[0].To <= m.From {
 			needed = needed[1:]
 		}
-		lacks := func(n *Manifest) bool { return n.damage != nil || !m.Replaces(n) }
-		if !slices.ContainsFunc(around(needed, m.From, m.To), lacks) {
+		if m.HasAll(needed) {
 			complete = append(complete, m)
 		}
 	}
 	return complete
+}
+
+// HasAll tells whether the manifest has all that the needed ones, which are sorted by time, have of its time.
+func (m *Manifest) HasAll(needed []*Manifest) bool {
+	lacks := func(n *Manifest) bool { return n.damage != nil || !m.Replaces(n) }
+	return !slices.ContainsFunc(around(needed, m.From, m.To), lacks)
 }
 
 // Finished is what a tenant has in the bucket of which one manifest alone has everything, by time: see Complete.
@@ -241,13 +246,14 @@ type Finished struct {
 	Spare [][]*Manifest
 }
 
-// Spares returns, for each level and day, the best manifest in which no HA twins are apart that these labels tell
-// apart. It may lack late samples. Where no sound one is there it is a faulty one, so that who needs the day gets an
-// error. Both lists are sorted by time.
+// Spares returns, for each level and day, the best manifest: if possible one in which no HA twins are apart that these
+// labels tell apart. It may lack late samples. Where no sound one is there it is a faulty one, so that who needs the
+// day gets an error. Both lists are sorted by time.
 func Spares(sound, faulty []*Manifest, replicaLabels []string) (all [][]*Manifest) {
+	merged := slices.DeleteFunc(slices.Clone(sound), func(m *Manifest) bool { return m.Apart(replicaLabels) })
 	for _, l := range levels.All {
-		of := slices.DeleteFunc(slices.Concat(sound, faulty), func(m *Manifest) bool {
-			return m.damage == nil && (m.Window != l.Width || m.apart(replicaLabels))
+		of := slices.DeleteFunc(slices.Concat(merged, sound, faulty), func(m *Manifest) bool {
+			return m.damage == nil && m.Window != l.Width
 		})
 		slices.SortStableFunc(of, func(a, b *Manifest) int { return cmp.Compare(a.From, b.From) })
 		all = append(all, slices.CompactFunc(of, func(a, b *Manifest) bool { return a.From == b.From }))
@@ -262,7 +268,7 @@ func Alone(needed, summed []*Manifest) (alone []*Manifest) {
 	for _, level := range slices.Backward(Spares(summed, nil, nil)) {
 		for _, m := range level {
 			samples, expired := have.Expired(Span{m.From, m.To}, nil)
-			covers := func(o *Manifest) bool { return o != nil && o.Covers(m, nil) }
+			covers := func(o *Manifest) bool { return o != nil && o.Covers(m, nil) && !m.Exceeds(o, nil) }
 			if expired && !covers(samples) && !covers(coarser[m.From]) {
 				alone, coarser[m.From] = append(alone, m), m
 			}
@@ -277,7 +283,7 @@ func Alone(needed, summed []*Manifest) (alone []*Manifest) {
 func (f *Finished) Expired(of Span, matchers []*labels.Matcher) (*Manifest, bool) {
 	all := around(f.Needed, of.From, of.To)
 	for _, m := range all {
-		if len(m.hidden(matchers)) > 0 {
+		if len(m.missing(matchers)) > 0 {
 			return m, true
 		}
 	}

@@ -9,16 +9,20 @@ import (
 	"math"
 	"slices"
 
-	"github.com/oklog/ulid/v2"
-
 	"github.com/varvedb/varve/blocks/columns"
 	"github.com/varvedb/varve/blocks/levels"
 )
 
 // CopyLevel writes a level of a day anew, into dir, of manifests that have windows of that day: without what they hide.
-// Of each series the first one counts that has it.
+// If there are several, the first one is made of the samples that are left, and the others add what has expired.
 func CopyLevel(ctx context.Context, dir string, all ...Day) (*Manifest, error) {
-	m, all := describeCopy(all)
+	m := describeCopy(all)
+	if len(all) > 1 {
+		m.Lacks = nil
+		for _, d := range all[1:] {
+			m.Lacks = unite(m.Lacks, slices.Concat(d.Lacks, d.Expired))
+		}
+	}
 	m.Version, m.Window = version, all[0].Window
 	in := Input{Days: all, LargeFile: largeFile}
 	for _, d := range all { // a series without a twin in one of them may be the other twin in the next one
@@ -34,14 +38,14 @@ const (
 )
 
 // WriteMonth writes days of a level into one set of files in dir, without what they hide. The days lie in one month,
-// are sorted by time, and have one reader. HA twins are one series in all of them.
+// are sorted by time, and have one reader. HA twins are one series in all of them, or in none.
 func WriteMonth(ctx context.Context, dir string, all []Day) (*Manifest, error) {
 	of := MonthOf(all[0].From)
 	m := &Manifest{Version: version, From: of.From, To: of.To, Window: all[0].Window, Forms: all[0].forms()}
 	in := Input{LargeFile: largeFileOfMonth}
 	var read []*Manifest
 	for _, d := range all {
-		own, _ := describeCopy([]Day{d})
+		own := describeCopy([]Day{d})
 		own.ReplicaLabels = union(d.ReplicaLabels, d.Unpaired) // on the next day the other twin may be the only one
 		own.Forms = changedForms(m.Forms, own.Forms)
 		m.Days, m.Revision = append(m.Days, own), max(m.Revision, d.Revision+1)
@@ -53,9 +57,8 @@ func WriteMonth(ctx context.Context, dir string, all []Day) (*Manifest, error) {
 	return m, copyLevel(ctx, dir, m, in)
 }
 
-// describeCopy returns what a manifest says that is made of levels of one day, apart from files. It also returns these
-// levels as they are to be read.
-func describeCopy(all []Day) (*Manifest, []Day) {
+// describeCopy returns what a manifest says that is made of levels of one day, apart from files.
+func describeCopy(all []Day) *Manifest {
 	first := all[0]
 	m := &Manifest{
 		From: first.From, To: first.To, Limits: first.Limits,
@@ -64,9 +67,7 @@ func describeCopy(all []Day) (*Manifest, []Day) {
 	for _, d := range all { // one may know a deletion that is forgotten since: without that, the copy would not replace it
 		m.Sources = append(m.Sources, d.Sources...)
 	}
-	all = leaveOut(all, m, true)
-	slices.SortFunc(m.Sources, ulid.ULID.Compare)
-	m.Sources = slices.Compact(m.Sources)
+	m.inherit(all, true)
 	for _, d := range all {
 		for metric, form := range d.forms() {
 			if known := m.Forms[metric]; known == Counted || known == Rounded {
@@ -76,7 +77,7 @@ func describeCopy(all []Day) (*Manifest, []Day) {
 		maps.Copy(m.Impossible, d.Impossible)
 		m.Unlimited = union(m.Unlimited, d.Unlimited)
 	}
-	return m, all
+	return m
 }
 
 // union returns the texts of both lists, sorted.
@@ -138,6 +139,12 @@ func (w *levelCopier) metric(ctx context.Context, metric string) error {
 	slices.SortFunc(all, func(a, b rowsToCopy) int {
 		return cmp.Or(a.ID.Compare(b.ID), cmp.Compare(a.day, b.day), cmp.Compare(a.Source, b.Source))
 	})
+	if len(w.m.Days) == 0 && len(w.in.Days) > 1 {
+		var err error
+		if all, err = w.versionsThatCount(ctx, metric, all); err != nil {
+			return err
+		}
+	}
 	part := parts{w: w.writer, metric: metric}
 	for len(all) > 0 && ctx.Err() == nil {
 		n := 1
@@ -155,21 +162,23 @@ func (w *levelCopier) metric(ctx context.Context, metric string) error {
 // series copies the rows of a series.
 func (w *levelCopier) series(part *parts, all []rowsToCopy) (err error) {
 	id := all[0].ID
-	for _, of := range all {
-		switch {
-		case of.From == all[0].From && of.day != all[0].day: // another version of the same day
-		case of.cursor.of.Scale == columns.Chunks:
-			err = w.copyHistograms(part, of)
-		default:
-			err = w.gather(of)
-		}
-		if err != nil {
-			return fmt.Errorf("copy series %x: %w", id.Bytes(), err)
-		}
+	other := func(of rowsToCopy) bool { return of.version() != all[0].version() }
+	if len(w.m.Days) == 0 && slices.ContainsFunc(all, other) {
+		err = w.joinVersions(part, all)
+	} else {
+		err = w.copyRows(part, all)
+	}
+	if err != nil {
+		return fmt.Errorf("copy series %x: %w", id.Bytes(), err)
 	}
 	for _, g := range w.gathered {
 		if err := part.rows(g.kind, id, w.rows[id], g.numbers...); err != nil {
 			return err
+		}
+		if g.kind.Rows == columns.Windows {
+			for _, n := range g.counts() {
+				w.m.Samples += n
+			}
 		}
 		for i := range g.numbers {
 			g.numbers[i] = g.numbers[i][:0]
@@ -178,37 +187,51 @@ func (w *levelCopier) series(part *parts, all []rowsToCopy) (err error) {
 	return nil
 }
 
-// gather reads rows of numbers, but those that are deleted.
-func (w *levelCopier) gather(of rowsToCopy) (err error) {
-	c, kind := of.cursor, of.cursor.of.Kind
-	at := slices.IndexFunc(w.gathered, func(g *gathered) bool { return g.kind == kind })
-	if at < 0 {
-		at, w.gathered = len(w.gathered), append(w.gathered, &gathered{kind, make([][]int64, len(kind.Columns()))})
-	}
-	numbers := w.gathered[at].numbers
-	begin := len(numbers[0])
-	numbers[0], err = c.timesOf(*of.Stretch, math.MinInt64, latest, numbers[0])
-	for i, column := range kind.Columns() {
-		if i > 0 && err == nil {
-			numbers[i], err = c.Read(column, numbers[i], c.first, c.n)
+// copyRows writes histograms, and gathers all other rows.
+func (w *levelCopier) copyRows(part *parts, all []rowsToCopy) (err error) {
+	for _, of := range all {
+		var points []levels.Point
+		if kind := of.cursor.of.Kind; kind.Scale == columns.Chunks {
+			points, err = of.cursor.Histograms(*of.Stretch, nil)
+		} else {
+			err = w.gatheredOf(kind).read(of)
 		}
-	}
-	if err != nil {
-		return err
-	}
-	c.of.dropErased(of.Row, begin, numbers)
-	if kind.Rows == columns.Windows {
-		for _, n := range numbers[slices.Index(kind.Columns(), columns.Count)][begin:] {
-			w.m.Samples += n
+		if err == nil && len(points) > 0 {
+			err = part.points(of.ID, w.rows[of.ID], points)
+		}
+		if err != nil {
+			return err
 		}
 	}
 	return nil
 }
 
-func (w *levelCopier) copyHistograms(part *parts, of rowsToCopy) error {
-	all, err := of.cursor.Histograms(*of.Stretch, []levels.Point(nil))
-	if err != nil {
-		return err
+func (w *levelCopier) gatheredOf(kind columns.Kind) *gathered {
+	at := slices.IndexFunc(w.gathered, func(g *gathered) bool { return g.kind == kind })
+	if at < 0 {
+		at, w.gathered = len(w.gathered), append(w.gathered, newGathered(kind))
 	}
-	return part.points(of.ID, w.rows[of.ID], all)
+	return w.gathered[at]
+}
+
+func newGathered(kind columns.Kind) *gathered {
+	return &gathered{kind, make([][]int64, len(kind.Columns()))}
+}
+
+// counts returns for how many samples each window, or each value of a day, stands.
+func (g *gathered) counts() []int64 { return g.numbers[slices.Index(g.kind.Columns(), columns.Count)] }
+
+// read appends rows, but those that are deleted.
+func (g *gathered) read(of rowsToCopy) (err error) {
+	c, begin := of.cursor, len(g.numbers[0])
+	g.numbers[0], err = c.timesOf(*of.Stretch, math.MinInt64, latest, g.numbers[0])
+	for i, column := range g.kind.Columns() {
+		if i > 0 && err == nil {
+			g.numbers[i], err = c.Read(column, g.numbers[i], c.first, c.n)
+		}
+	}
+	if err == nil {
+		c.of.dropErased(of.Row, begin, g.numbers)
+	}
+	return err
 }

@@ -53,6 +53,8 @@ type Manifest struct {
 	// Expired is what was left out since retention rules no longer keep it. A series is hidden if any of these hides
 	// it.
 	Expired []Filter `json:"expired,omitempty"`
+	// Lacks is what had expired before late samples came. These are shown, but older ones of such series are missing.
+	Lacks []Filter `json:"lacks,omitempty"`
 
 	// Window (ms) is that of a level: see package levels. 0: the samples themselves.
 	Window int64 `json:"window,omitempty"`

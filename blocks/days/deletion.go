@@ -279,13 +279,32 @@ func (o outside) pass(kind chunkenc.ValueType) chunkenc.ValueType {
 }
 
 // Untouched returns those of some times of which no deletion hides samples of series that match and are still in
-// columns.
-func (f *Finished) Untouched(times []Span, matchers []*labels.Matcher) []Span {
+// columns. It looks into the files: a day that has nothing of a deletion is not written anew, and never learns of it.
+func (r *Reader) Untouched(
+	ctx context.Context, tenant string, f Finished, times []Span, matchers []*labels.Matcher,
+) []Span {
+	known := map[string]bool{}
+	hides := func(m *Manifest, d Deletion) bool {
+		key := m.Name() + d.ID.String()
+		if _, ok := known[key]; !ok {
+			d.Series = slices.Concat(d.Series, matchers)
+			found, err := r.Hides(ctx, tenant, m.Stored(), &d)
+			known[key] = found || err != nil // who reads the day meets the error
+		}
+		return known[key]
+	}
+	lists := append([][]*Manifest{f.Samples}, f.Levels...)
 	times = slices.Clone(times)
-	for _, all := range append(slices.Clone(f.Levels), f.Samples) {
-		for _, m := range all {
-			if len(m.deletions) > 0 && len(m.Erased(matchers)) > 0 {
-				times = slices.DeleteFunc(times, Span{m.From, m.To}.overlaps)
+	for _, m := range slices.Concat(lists...) {
+		of := Span{m.From, m.To}
+		for _, d := range m.Erased(matchers) {
+			// One look into a month saves a look into each of its days.
+			spared := func(c *Manifest) bool {
+				return c.Replaces(m) && !c.has(d.ID) && c.Covers(m, matchers) && !m.Exceeds(c, matchers) && !hides(c, *d)
+			}
+			if slices.ContainsFunc(times, of.overlaps) &&
+				!slices.ContainsFunc(around(lists[len(lists)-1], m.From, m.To), spared) && hides(m, *d) {
+				times = slices.DeleteFunc(times, of.overlaps)
 			}
 		}
 	}

@@ -95,13 +95,7 @@ func named(metric string) []*labels.Matcher {
 // Without returns the manifest as readers see it who hide series of it. It is not to be uploaded.
 func (m *Manifest) Without(filters ...Filter) *Manifest {
 	seen := *m
-	seen.Expired = slices.Clone(m.Expired)
-	for _, f := range filters {
-		known := func(o Filter) bool { return o.equal(f) }
-		if len(f) > 0 && !slices.ContainsFunc(seen.Expired, known) {
-			seen.Expired = append(seen.Expired, f)
-		}
-	}
+	seen.Expired = unite(m.Expired, filters)
 	if len(seen.Expired) == len(m.Expired) {
 		return m
 	}
@@ -118,16 +112,35 @@ func (m *Manifest) Without(filters ...Filter) *Manifest {
 // hides tells whether no series of a metric is shown.
 func (m *Manifest) hides(metric string) bool { return !m.Shows(named(metric)) }
 
-// hidden returns what is left of the filters for series that match.
-func (m *Manifest) hidden(matchers []*labels.Matcher) (left []Filter) {
-	for _, f := range m.Expired {
-		of := f.Of(matchers)
-		if len(of) > 0 && !slices.ContainsFunc(left, of.equal) {
-			left = append(left, of)
+// unite returns the filters of both lists, each once.
+func unite(all, more []Filter) []Filter {
+	all = slices.Clone(all)
+	for _, f := range more {
+		if len(f) > 0 && !slices.ContainsFunc(all, f.equal) {
+			all = append(all, f)
 		}
+	}
+	return all
+}
+
+// leftOf returns what is left of filters for series that match.
+func leftOf(all []Filter, matchers []*labels.Matcher) (left []Filter) {
+	for _, f := range all {
+		left = unite(left, []Filter{f.Of(matchers)})
 	}
 	return left
 }
+
+// hidden returns which of the series that match are not shown.
+func (m *Manifest) hidden(matchers []*labels.Matcher) []Filter { return leftOf(m.Expired, matchers) }
+
+// missing returns of which of the series that match something has expired.
+func (m *Manifest) missing(matchers []*labels.Matcher) []Filter {
+	return unite(m.hidden(matchers), leftOf(m.Lacks, matchers))
+}
+
+// Whole tells whether nothing of it has ever expired.
+func (m *Manifest) Whole() bool { return len(m.Expired)+len(m.Lacks) == 0 }
 
 // Has tells whether there is something in the manifest that the filter hides.
 func (m *Manifest) Has(f Filter) bool {
@@ -142,10 +155,18 @@ func (m *Manifest) Has(f Filter) bool {
 	return false
 }
 
-// Covers tells whether it is sure that the manifest shows all series that match, and that another one shows.
+// Covers tells whether it is sure that no more of the series that match has expired than in another manifest.
 func (m *Manifest) Covers(o *Manifest, matchers []*labels.Matcher) bool {
-	theirs := o.hidden(matchers)
-	return !slices.ContainsFunc(m.hidden(matchers), func(f Filter) bool { return !slices.ContainsFunc(theirs, f.within) })
+	return allWithin(m.missing(matchers), o.missing(matchers))
+}
+
+// Exceeds tells whether the manifest covers another one, and may show more of the series that match.
+func (m *Manifest) Exceeds(o *Manifest, matchers []*labels.Matcher) bool {
+	return m.Covers(o, matchers) && !(o.Covers(m, matchers) && allWithin(o.hidden(matchers), m.hidden(matchers)))
+}
+
+func allWithin(all, others []Filter) bool {
+	return !slices.ContainsFunc(all, func(f Filter) bool { return !slices.ContainsFunc(others, f.within) })
 }
 
 // within tells whether it is sure that another filter hides all that this one hides.
@@ -163,7 +184,7 @@ func (m *Manifest) Shows(matchers []*labels.Matcher) bool {
 // Notes tells of the latest of some manifests, which are sorted by time, that hides series that match.
 func Notes(all []*Manifest, matchers []*labels.Matcher) (notes annotations.Annotations) {
 	for _, m := range slices.Backward(all) {
-		if len(m.Expired) > 0 && len(m.hidden(matchers)) > 0 {
+		if len(m.missing(matchers)) > 0 {
 			return notes.Add(fmt.Errorf("%w: samples of %s have expired, all or some of those before %s (--retention)",
 				annotations.PromQLInfo, Selector(matchers), time.UnixMilli(m.To).UTC().Format(time.RFC3339)))
 		}
@@ -176,7 +197,12 @@ func (t *Table) shown(ctx context.Context, rows []bool, metric string) ([]bool, 
 	if len(t.day.Expired) == 0 {
 		return rows, nil
 	}
-	for _, f := range t.day.hidden(named(metric)) {
+	return t.passing(ctx, rows, t.day.hidden(named(metric)))
+}
+
+// passing returns which of these rows, nil for all, no filter hides.
+func (t *Table) passing(ctx context.Context, rows []bool, filters []Filter) ([]bool, error) {
+	for _, f := range filters {
 		shown := slices.Clone(rows)
 		if rows == nil {
 			shown = slices.Repeat([]bool{true}, len(t.IDs))

@@ -18,7 +18,7 @@ func WriteLevel(ctx context.Context, dir string, d Day, l levels.Level, limits l
 	q := d.Reader.Querier(d.Tenant, []*Manifest{d.Manifest}, d.From, d.To-1)
 	m, err := writeLevel(ctx, dir, &dayToSum{Day: d, q: q}, &Manifest{
 		From: d.From, To: d.To, Window: l.Width, Sources: d.Sources, Labels: d.Labels, Series: d.Series,
-		ReplicaLabels: d.ReplicaLabels, Unpaired: d.Unpaired, Limits: limits,
+		ReplicaLabels: d.ReplicaLabels, Unpaired: d.Unpaired, Limits: limits, Expired: d.Expired, Lacks: d.Lacks,
 	})
 	return m, errors.Join(err, q.Close())
 }
@@ -152,7 +152,8 @@ func (w *levelWriter) metric(ctx context.Context, metric string) error {
 		limits = limits.Wide()
 	}
 	w.build.Values = w.level.Values
-	if w.level.Values > 0 && shape.IsCounter() {
+	// A few late series do not tell what the metric is.
+	if w.level.Values > 0 && shape.IsCounter() && len(leftOf(w.m.Lacks, named(metric))) == 0 {
 		w.build.Values, w.m.Forms[metric] = 0, Counter
 	}
 	w.gauge = shape.IsGauge()

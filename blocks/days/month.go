@@ -48,7 +48,7 @@ func (m *Manifest) EachDay() (all []*Manifest) {
 // same files, and hide the same. Apart from its time, all that it says is about the first day.
 func (m *Manifest) Join(next *Manifest) *Manifest {
 	if m.month == nil || m.month != next.month || m.To != next.From ||
-		!slices.EqualFunc(m.Expired, next.Expired, Filter.equal) {
+		!slices.EqualFunc(m.Expired, next.Expired, Filter.equal) || !slices.EqualFunc(m.Lacks, next.Lacks, Filter.equal) {
 		return nil
 	}
 	both := *m

@@ -207,6 +207,21 @@ func (t *Table) Column(ctx context.Context, label string) (*columns.Labels, erro
 	return column, t.r.failed(ctx, t.tenant, t.day, t.object, err)
 }
 
+// IDsBy returns the IDs that a function gives the rows. They are kept under a key, which names the function.
+func (t *Table) IDsBy(ctx context.Context, key string, idOf func(labels.Labels) columns.ID) ([]columns.ID, error) {
+	return keep(ctx, t.r, t.object+"\xff\xff\xff"+key, func() ([]columns.ID, int64, error) {
+		all, err := t.rows(ctx)
+		if err != nil {
+			return nil, 0, err
+		}
+		ids, builder := make([]columns.ID, len(t.IDs)), labels.NewScratchBuilder(len(all.names))
+		for row := range ids {
+			ids[row] = idOf(all.labels(&builder, "", uint32(row)))
+		}
+		return ids, int64(len(ids)) * 16, nil
+	})
+}
+
 // Renamed returns the IDs that the rows would have if these labels, given by old and new names, had their new names.
 func (t *Table) Renamed(ctx context.Context, names [][2]string) ([]columns.ID, error) {
 	if !slices.ContainsFunc(names, func(pair [2]string) bool { return t.Has(pair[0]) }) {
@@ -520,6 +535,10 @@ type Piece struct {
 	Edges, Values, Histograms bool
 	// Coarse tells that ranges begin or end within windows, and that there is nothing finer.
 	Coarse bool
+	// Hours tells that ranges begin or end within days of which Values are read, and that windows are read for that.
+	Hours bool
+	// Twins tells that each HA twin has windows of its own.
+	Twins bool
 
 	whole bool // all rows of all files are read
 }
@@ -713,6 +732,9 @@ func (s *Source) width() int64 {
 	}
 	return 1
 }
+
+// Piece returns what is read of the source.
+func (s *Source) Piece() *Piece { return &s.piece }
 
 // Window returns the width (ms) of its windows, 0 if it has samples only.
 func (s *Source) Window() int64 { return s.day.Window }

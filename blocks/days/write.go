@@ -73,9 +73,11 @@ func Write(ctx context.Context, dir string, in Input) (m *Manifest, err error) {
 		in.LargeFile = largeFile
 	}
 	m = &Manifest{Version: version, From: in.From, To: in.To, Sources: slices.Clone(in.Sources)}
-	in.Days = leaveOut(in.Days, m, len(in.ReplicaLabels) == 0)
-	slices.SortFunc(m.Sources, ulid.ULID.Compare)
-	m.Sources = slices.Compact(m.Sources)
+	own := slices.DeleteFunc(slices.Clone(in.Days), func(d Day) bool { return d.From >= m.To || d.To <= m.From })
+	// A day with merged HA twins must not know more deletions than the one in which these are as they were sent, or it
+	// would replace that one.
+	merged := func(d Day) bool { return len(d.ReplicaLabels) > 0 }
+	m.inherit(own, len(in.ReplicaLabels) == 0 || slices.ContainsFunc(own, merged))
 	w := newWriter(dir, m, in)
 	defer func() { err = errors.Join(err, w.close()) }()
 	metrics, err := w.begin(ctx)
@@ -120,25 +122,25 @@ func (w *writer) writeAll(
 	return nil
 }
 
-// leaveOut returns the days without what has expired in any of them, and notes that in the manifest which is made of
-// them: windows of it may be there, to which nothing can be added. With erased, it knows the deletions that they do
-// not: a day with merged HA twins must not, as it would replace the one in which these are as they were sent.
-func leaveOut(all []Day, m *Manifest, erased bool) (left []Day) {
+// inherit notes what has expired of the days of which the manifest is made, and, with erased, the deletions that they
+// do not know. Nothing is left out that any of them shows: only retention rules delete, after they have checked that
+// levels have it.
+func (m *Manifest) inherit(all []Day, erased bool) {
 	for _, d := range all {
-		if d.From < m.To && d.To > m.From {
-			m.Expired = m.Without(d.Expired...).Expired
-			for i := 0; erased && i < len(d.deletions); i++ {
-				m.Sources = append(m.Sources, d.deletions[i].ID)
+		m.Lacks = unite(m.Lacks, d.Lacks)
+		for _, f := range d.Expired {
+			if slices.ContainsFunc(all, func(o Day) bool { return !slices.ContainsFunc(o.Expired, f.equal) }) {
+				m.Lacks = unite(m.Lacks, []Filter{f})
+			} else {
+				m.Expired = unite(m.Expired, []Filter{f})
 			}
 		}
-	}
-	for _, d := range all {
-		if d.From < m.To && d.To > m.From {
-			d.Manifest = d.Without(m.Expired...)
+		for i := 0; erased && i < len(d.deletions); i++ {
+			m.Sources = append(m.Sources, d.deletions[i].ID)
 		}
-		left = append(left, d)
 	}
-	return left
+	slices.SortFunc(m.Sources, ulid.ULID.Compare)
+	m.Sources = slices.Compact(m.Sources)
 }
 
 type writer struct {

@@ -52,9 +52,7 @@ func (e *exporting) tell() error {
 	for _, what := range e.to.rest() {
 		say("left out: %s", what)
 	}
-	expired := slices.DeleteFunc(within(e.stock.Choose(inventory.Raw).Needed, e.From, e.To), func(m *days.Manifest) bool {
-		return len(m.Expired) == 0
-	})
+	expired := slices.DeleteFunc(within(e.stock.Choose(inventory.Raw).Needed, e.From, e.To), (*days.Manifest).Whole)
 	if len(expired) > 0 {
 		say("left out: samples before %s that retention rules have deleted; windows are not exported",
 			tell.Time(newest(expired)))

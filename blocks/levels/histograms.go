@@ -2,7 +2,9 @@ package levels
 
 import (
 	"fmt"
+	"math"
 	"slices"
+	"sort"
 
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/value"
@@ -105,4 +107,34 @@ func DecodePoints(to []Point, b []byte) ([]Point, error) {
 		to = append(to, p)
 	}
 	return to, nil
+}
+
+// Fullest makes one series of two. Of each window of a width (ms), the one with more samples counts, or else the first.
+func Fullest(a, b []Point, width int64) (kept []Point) {
+	next := func(all []Point) int64 {
+		if len(all) == 0 {
+			return math.MaxInt64
+		}
+		return EndOf(all[0].T, width)
+	}
+	samples := func(all []Point) (n int) {
+		for _, p := range all {
+			n += 1 + p.Skipped
+		}
+		return n
+	}
+	for len(a)+len(b) > 0 {
+		end := min(next(a), next(b))
+		one, other := a[:UpTo(a, end)], b[:UpTo(b, end)]
+		if a, b = a[len(one):], b[len(other):]; samples(other) > samples(one) {
+			one = other
+		}
+		kept = append(kept, one...)
+	}
+	return kept
+}
+
+// UpTo returns how many points there are up to a time (Unix ms).
+func UpTo(all []Point, t int64) int {
+	return sort.Search(len(all), func(i int) bool { return all[i].T > t })
 }

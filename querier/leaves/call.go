@@ -32,6 +32,7 @@ type call struct {
 
 	ranges   windows // what days have, and steps of a subquery in others
 	weighted []weighted
+	guesses  []guess
 }
 
 func newCall(l *Leaf) *call {

@@ -156,7 +156,7 @@ func (e *evaluation) result(workers []*worker) (results [][]promql.Series, notes
 		if l.Aggregation != nil && len(groups) > 0 {
 			operation := aggregations[l.Aggregation.Op]
 			for _, g := range mergeGroups(groups, operation.merge) {
-				if q, ok := numberOf(l.Aggregation.Param); ok {
+				if q, ok := NumberOf(l.Aggregation.Param); ok {
 					operation.value = func(c *cell) float64 { return g.quantile(q.Val, c) }
 				}
 				if s := g.series(l.Grid, operation.value); len(s.Floats) > 0 { // a sweep makes groups before it has values
@@ -199,14 +199,27 @@ func (e *evaluation) ofLevel(s stretch) bool {
 // widthAt returns how wide windows are, in ms, within which ranges may begin or end at a time, 0 if there is anything
 // finer.
 func (e *evaluation) widthAt(t int64) int64 {
-	i := sort.Search(len(e.Pieces), func(i int) bool { return e.Pieces[i].Span.To >= t })
-	if i == len(e.Pieces) || t <= e.Pieces[i].Span.From || !e.Pieces[i].Coarse {
-		return 0
+	if p := pieceAt(e.Pieces, t); p != nil && p.Coarse {
+		return widthOf(*p)
 	}
-	if e.Pieces[i].Values {
+	return 0
+}
+
+// pieceAt returns the piece that has the window of a time (Unix ms), nil if there is none.
+func pieceAt(all []days.Piece, t int64) *days.Piece {
+	i := sort.Search(len(all), func(i int) bool { return all[i].Span.To >= t })
+	if i == len(all) || t <= all[i].Span.From {
+		return nil
+	}
+	return &all[i]
+}
+
+// widthOf returns the shortest time, in ms, that can be told apart in a piece of a level.
+func widthOf(p days.Piece) int64 {
+	if p.Values && !p.Hours {
 		return dayLength
 	}
-	return e.Pieces[i].Window
+	return p.Window
 }
 
 // noteCoarse tells of which time there are no samples any more, though the leaves needed them.
@@ -221,10 +234,7 @@ func (e *evaluation) noteCoarse(notes *annotations.Annotations) {
 		return
 	}
 	last := all[len(all)-1]
-	width := slices.MaxFunc(all, func(a, b days.Piece) int { return cmp.Compare(a.Window, b.Window) }).Window
-	if last.Values {
-		width = dayLength
-	}
+	width := widthOf(slices.MaxFunc(all, func(a, b days.Piece) int { return cmp.Compare(widthOf(a), widthOf(b)) }))
 	notes.Add(fmt.Errorf("%w: there are no samples of %s to %s any more: ranges begin and end with windows of %s there",
 		annotations.PromQLInfo, timeOf(all[0].Span.From), timeOf(last.Span.To),
 		model.Duration(time.Duration(width)*time.Millisecond)))

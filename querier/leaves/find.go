@@ -111,46 +111,48 @@ var mirrored = map[parser.ItemType]parser.ItemType{
 // compared returns what an expression compares with a number, and how. It returns nil if it does something else.
 func compared(n *parser.BinaryExpr) (*parser.Expr, *comparison) {
 	of, number, op := &n.LHS, n.RHS, n.Op
-	if _, ok := numberOf(n.LHS); ok {
+	if _, ok := NumberOf(n.LHS); ok {
 		of, number, op = &n.RHS, n.LHS, mirrored[n.Op]
 	}
-	to, ok := numberOf(number)
+	to, ok := NumberOf(number)
 	if mirrored[op] == 0 || !ok {
 		return nil, nil
 	}
 	return of, &comparison{op, to.Val, n.ReturnBool}
 }
 
-// numberOf returns the number that an expression is, in parentheses or not.
-func numberOf(expr parser.Expr) (*parser.NumberLiteral, bool) {
+// NumberOf returns the number that an expression is, in parentheses or not.
+func NumberOf(expr parser.Expr) (*parser.NumberLiteral, bool) {
 	switch n := expr.(type) {
 	case *parser.ParenExpr:
-		return numberOf(n.Expr)
+		return NumberOf(n.Expr)
 	case *parser.StepInvariantExpr:
-		return numberOf(n.Expr)
+		return NumberOf(n.Expr)
 	}
 	n, ok := expr.(*parser.NumberLiteral)
 	return n, ok
 }
 
-// of returns what a comparison makes of a value, false if nothing.
-func (c *comparison) of(v float64) (float64, bool) {
-	holds := false
+// holds tells whether the comparison is true of a value.
+func (c *comparison) holds(v float64) bool {
 	switch c.op {
 	case parser.EQLC:
-		holds = v == c.number
+		return v == c.number
 	case parser.NEQ:
-		holds = v != c.number
+		return v != c.number
 	case parser.GTR:
-		holds = v > c.number
+		return v > c.number
 	case parser.LSS:
-		holds = v < c.number
+		return v < c.number
 	case parser.GTE:
-		holds = v >= c.number
-	case parser.LTE:
-		holds = v <= c.number
+		return v >= c.number
 	}
-	switch {
+	return v <= c.number
+}
+
+// of returns what a comparison makes of a value, false if nothing.
+func (c *comparison) of(v float64) (float64, bool) {
+	switch holds := c.holds(v); {
 	case !c.bool:
 		return v, holds
 	case holds:
@@ -232,7 +234,7 @@ func (o Options) find(expr parser.Expr) (whole *Leaf, parts []*Leaf) {
 		whole, parts = o.find(n.Expr)
 		if whole != nil && whole.Aggregation == nil {
 			whole.grow(&n.Expr)
-			q, number := numberOf(n.Param)
+			q, number := NumberOf(n.Param)
 			quantile := n.Op == parser.QUANTILE && number && q.Val >= 0 && q.Val <= 1
 			if _, ok := aggregations[n.Op]; ok || quantile { // not stddev: its result depends on the order a little
 				whole.Aggregation = n

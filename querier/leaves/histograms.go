@@ -3,7 +3,6 @@ package leaves
 import (
 	"cmp"
 	"slices"
-	"sort"
 	"time"
 
 	"github.com/prometheus/prometheus/model/value"
@@ -53,7 +52,12 @@ func (w *worker) loadPoints(of []stretch) (err error) {
 			live := &w.e.Live[^s.Source]
 			w.points, err = levels.Points(w.points, live.Samples.Iterator(nil), live.From, live.To)
 		} else {
+			more := len(w.points)
 			w.points, err = w.cursor(s).Histograms(s, w.points)
+			if p := w.e.sources[s.Source].Piece(); p.Twins {
+				begin := levels.UpTo(w.points[:more], p.Span.From-1)
+				w.points = append(w.points[:begin], levels.Fullest(w.points[begin:more], w.points[more:], p.Window)...)
+			}
 		}
 		if err != nil {
 			return err
@@ -94,17 +98,12 @@ func (w *worker) seriesOfPoints(s stretch) error {
 	return nil
 }
 
-// upTo returns how many points there are up to a time.
-func upTo(all []levels.Point, t int64) int {
-	return sort.Search(len(all), func(i int) bool { return all[i].T > t })
-}
-
 // ofPoints returns the value of the leaf at a time (Unix ms), false if there is none.
 func (c *call) ofPoints(all []levels.Point, at int64) (promql.Sample, bool) {
 	end := at - c.l.offset
 	begin := end - c.l.window
 	if c.l.Call == nil {
-		n := upTo(all, end)
+		n := levels.UpTo(all, end)
 		if n == 0 {
 			return promql.Sample{}, false
 		}
@@ -112,11 +111,11 @@ func (c *call) ofPoints(all []levels.Point, at int64) (promql.Sample, bool) {
 		return promql.Sample{F: p.F, H: p.H}, !value.IsStaleNaN(p.F) && (p.T > begin || p.Skipped > 0)
 	}
 	from, to := c.sums.widen(begin, end)
-	some := all[upTo(all, from):upTo(all, to)]
+	some := all[levels.UpTo(all, from):levels.UpTo(all, to)]
 	if slices.ContainsFunc(some, func(p levels.Point) bool { return p.Skipped > 0 }) {
 		return c.ofThinned(some, from, to)
 	}
-	c.fill(all[upTo(all, begin):upTo(all, end)], false)
+	c.fill(all[levels.UpTo(all, begin):levels.UpTo(all, end)], false)
 	return c.engine(c.l.function(), c.l.args, at)
 }
 

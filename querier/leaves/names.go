@@ -1,6 +1,7 @@
 package leaves
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -96,20 +97,35 @@ func HasOthers(others []lineage.Other, have days.Finished, spans []days.Span) bo
 	return false
 }
 
-// identify gives series that differ in labels which were renamed with the metric the same ID.
-func (e *evaluation) identify(ctx context.Context) error {
-	if len(e.Others) == 0 {
-		return nil
+// Identity returns what gives a series its ID. HA twins have the same one, and so have series that differ in labels
+// which were renamed with the metric. The function belongs to one goroutine.
+func (q *Question) Identity() func(labels.Labels) columns.ID {
+	hasher := columns.Hasher{Without: q.Hidden}
+	if len(q.Others) == 0 {
+		return hasher.ID
 	}
+	return func(ls labels.Labels) columns.ID { return hasher.ID(lineage.Rename(ls)) }
+}
+
+// identify gives the stored series the IDs of Identity, where they have others.
+func (e *evaluation) identify(ctx context.Context) (err error) {
 	for _, s := range e.sources {
-		ids, err := s.Table.Renamed(ctx, lineage.Labels)
+		var ids []columns.ID
+		switch {
+		case s.Piece().Twins:
+			ids, err = s.Table.IDsBy(ctx, fmt.Sprintf("%q %v", e.Hidden, len(e.Others) > 0), e.Identity())
+		case len(e.Others) > 0:
+			ids, err = s.Table.Renamed(ctx, lineage.Labels)
+		default:
+			continue
+		}
 		if err != nil {
 			return err
 		}
 		for i := range s.Found {
 			s.Found[i].ID = ids[s.Found[i].Row]
 		}
-		slices.SortFunc(s.Found, byID)
+		slices.SortFunc(s.Found, func(a, b stretch) int { return cmp.Or(byID(a, b), cmp.Compare(a.Row, b.Row)) })
 	}
 	return nil
 }

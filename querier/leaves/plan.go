@@ -72,6 +72,9 @@ func (q *Question) offer(have days.Finished, s days.Span, clean bool) offer {
 	covers := func(m, other *days.Manifest) bool {
 		return !slices.ContainsFunc(selectors, func(of []*labels.Matcher) bool { return !m.Covers(other, of) })
 	}
+	exceeds := func(m, other *days.Manifest) bool {
+		return covers(m, other) && slices.ContainsFunc(selectors, func(of []*labels.Matcher) bool { return m.Exceeds(other, of) })
+	}
 	if !expired {
 		best = &days.Manifest{}
 	}
@@ -86,11 +89,11 @@ func (q *Question) offer(have days.Finished, s days.Span, clean bool) offer {
 		if m == nil || m.Window < 0 && best == nil || !slices.ContainsFunc(selectors, m.Shows) {
 			continue
 		}
-		if o.levels = append(o.levels, m); best == nil || covers(m, best) && !covers(best, m) {
+		if o.levels = append(o.levels, m); best == nil || exceeds(m, best) {
 			best, o.alone = m, true
 		}
 	}
-	o.levels = slices.DeleteFunc(o.levels, func(m *days.Manifest) bool { return !covers(m, best) })
+	o.levels = slices.DeleteFunc(o.levels, func(m *days.Manifest) bool { return !covers(m, best) || o.alone && exceeds(best, m) })
 	sure := slices.DeleteFunc(slices.Clone(o.levels), func(m *days.Manifest) bool { return slices.Contains(spare, m) })
 	if o.spare = o.alone && len(sure) == 0; !o.spare {
 		o.levels = sure
@@ -130,6 +133,7 @@ func (q *Question) Plan(have days.Finished, spans, clean []days.Span) (notes ann
 	var chosen []days.Piece
 	for _, o := range offers {
 		if p := choose(o); p.Manifest != nil {
+			p.Twins = p.Apart(q.Hidden)
 			chosen = append(chosen, p)
 			q.notePiece(&notes, p, o)
 		}
@@ -143,7 +147,10 @@ func (q *Question) Plan(have days.Finished, spans, clean []days.Span) (notes ann
 	q.Pieces = nil
 	needed := q.columnsFor(chosen)
 	for i, p := range chosen {
-		if p.Columns = needed; p.Manifest != nil && i > 0 && (q.mayBePercent(p) || q.mayBePercent(chosen[i-1])) {
+		if p.Columns = needed; p.Hours {
+			p.Columns = slices.Compact(slices.Sorted(slices.Values(slices.Concat(needed, hourColumns))))
+		}
+		if p.Manifest != nil && i > 0 && (q.mayBePercent(p) || q.mayBePercent(chosen[i-1])) {
 			q.Pieces = append(q.Pieces, p)
 		} else {
 			q.Pieces = join(q.Pieces, p)
@@ -159,8 +166,16 @@ func (q *Question) notePiece(notes *annotations.Annotations, p days.Piece, of of
 		notes.Add(fmt.Errorf("%w: samples of %s have expired, and some windows that stand for them are older than "+
 			"late samples, a deletion or a change of --ha.replica-labels", annotations.PromQLInfo, days.Selector(l.Matchers)))
 	}
+	if p.Twins {
+		notes.Add(fmt.Errorf("%w: HA twins of %s were not merged before their samples expired: of each window, the twin "+
+			"with most samples counts", annotations.PromQLInfo, days.Selector(l.Matchers)))
+	}
 	if !p.Values {
 		return
+	}
+	if p.Hours {
+		notes.Add(fmt.Errorf("%w: where a range begins or ends within a day (UTC), its share of the time that %s was above "+
+			"or below a limit is estimated from windows of 1h", annotations.PromQLInfo, l.Metric))
 	}
 	if l.timeAbove() {
 		notes.Add(fmt.Errorf("%w: how long %s was above or below a limit is counted from the samples of whole days, "+
@@ -195,7 +210,7 @@ func (q *Question) windows(o offer) days.Piece {
 		if !known { // it is damaged, and who reads it gets the error
 			return days.Piece{Span: o.Span, Manifest: m}
 		}
-		if exact, edges := exactly(q.Leaves, level, o.Span); exact {
+		if exact, edges := exactly(q.Leaves, level, o.Span); exact && !(edges && m.Apart(q.Hidden)) {
 			return days.Piece{Span: o.Span, Manifest: m, Edges: edges}
 		}
 	}
@@ -224,6 +239,7 @@ func (q *Question) columnsFor(pieces []days.Piece) (all []columns.Column) {
 		}
 		add(!p.Values && p.Coarse, columns.FirstTime, columns.LastTime)
 		add(p.Edges, columns.Last, columns.LastTime) // the last sample of an edge is that of its window
+		add(p.Twins, columns.Count)
 		// Names are merged, and units are decided, by these.
 		add(len(q.Others) > 0, columns.Count, columns.FirstTime, columns.LastTime, columns.Max)
 		for name := range p.Impossible {
@@ -243,7 +259,7 @@ func join(pieces []days.Piece, p days.Piece) []days.Piece {
 	if p.Manifest == nil {
 		return pieces
 	}
-	if n := len(pieces); n > 0 && pieces[n-1].Span.To == p.Span.From && pieces[n-1].Coarse == p.Coarse {
+	if n := len(pieces); n > 0 && pieces[n-1].Span.To == p.Span.From && readAlike(pieces[n-1], p) {
 		last, both := &pieces[n-1], p.Manifest
 		if last.Manifest != p.Manifest {
 			both = last.Join(p.Manifest)
@@ -254,6 +270,10 @@ func join(pieces []days.Piece, p days.Piece) []days.Piece {
 		}
 	}
 	return append(pieces, p)
+}
+
+func readAlike(a, b days.Piece) bool {
+	return a.Coarse == b.Coarse && a.Hours == b.Hours && a.Twins == b.Twins
 }
 
 // exactly tells whether leaves have the same values from a level of some time as from the samples, and whether they

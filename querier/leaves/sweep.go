@@ -35,7 +35,8 @@ func (e *evaluation) sweeps() bool {
 			return false
 		}
 	}
-	return len(e.Others) == 0 && !slices.ContainsFunc(e.Pieces, func(p days.Piece) bool { return p.Edges || p.Coarse })
+	bySeries := func(p days.Piece) bool { return p.Edges || p.Coarse || p.Twins }
+	return len(e.Others) == 0 && !slices.ContainsFunc(e.Pieces, bySeries)
 }
 
 // sweptAtOnce is about how many rows are read at one time. They stay in the processor's cache.

@@ -80,8 +80,10 @@ func (q *Question) values(o offer) days.Piece {
 		if !level.Counts(m.From, m.To) || q.hasForm(m, days.Counter) {
 			continue
 		}
-		if exact, _ := whole(q.Leaves, level.Values, 0, o.Span); exact && q.long() || o.alone {
-			return days.Piece{Span: o.Span, Manifest: m, Values: true, Coarse: !exact}
+		p := days.Piece{Span: o.Span, Manifest: m, Values: true, Hours: q.byHours(o)}
+		fits, _ := whole(q.Leaves, widthOf(p), 0, o.Span)
+		if p.Coarse = !fits; fits && q.long() || o.alone {
+			return p
 		}
 	}
 	return days.Piece{Span: o.Span, Manifest: o.samples}
@@ -92,6 +94,7 @@ type counted struct {
 	samples samples       // of the other days
 	days    []countedDay  // by time
 	values  []weighted    // of these days
+	hours   []hour        // by time, of the days within which ranges begin or end
 	read    levels.Values // of one file
 }
 
@@ -99,7 +102,8 @@ type counted struct {
 type countedDay struct {
 	time     int64 // of its rows: see levels.Midnight
 	interval int64 // ms for which a sample stands
-	from, to int   // its values
+	samples  int64
+	from, to int // its values
 }
 
 // add appends the rows that were read. doubled are samples that another name of the metric has, too, by the end of
@@ -115,7 +119,7 @@ func (c *counted) add(doubled map[int64]int64) {
 			to[i] = weighted{columns.Float(values[i], scale), float64(counts[i])}
 			n += counts[i]
 		}
-		day.to = begin + i
+		day.to, day.samples = begin+i, n
 		less := doubled[levels.End(day.time)]
 		for k := day.from; less > 0 && k < day.to; k++ {
 			c.values[k].n *= float64(n-less) / float64(n)
@@ -130,8 +134,7 @@ func (c *counted) add(doubled map[int64]int64) {
 func (w *worker) loadCounted(of []stretch) error {
 	c := &w.counted
 	c.samples.reset(0)
-	c.days, c.values = c.days[:0], c.values[:0]
-	w.windows.reset(w.e.columns)
+	c.days, c.values, c.hours = c.days[:0], c.values[:0], c.hours[:0]
 	err := eachPiece(of, w.loadCountedPiece)
 	slices.SortFunc(c.days, func(a, b countedDay) int { return cmp.Compare(a.time, b.time) })
 	return err
@@ -141,8 +144,13 @@ func (w *worker) loadCountedPiece(of []stretch) error {
 	if !w.e.ofLevel(of[0]) {
 		return w.loadCountedSamples(of)
 	}
+	p, begin := w.e.sources[of[0].Source].Piece(), len(w.counted.days)
+	w.windows.reset(p.Columns)
 	if err := w.loadLevel(of); err != nil { // windows tell of impossible readings, and of other names
 		return err
+	}
+	if p.Hours {
+		w.counted.addHours(&w.windows, p.Window)
 	}
 	for _, s := range of {
 		if from := w.e.sources[s.Source]; from.Rows == columns.Values {
@@ -152,6 +160,9 @@ func (w *worker) loadCountedPiece(of []stretch) error {
 			}
 			w.counted.add(w.doubled[from.Metric])
 		}
+	}
+	if p.Twins {
+		w.counted.days = append(w.counted.days[:begin], fullestDays(w.counted.days[begin:])...)
 	}
 	return nil
 }
@@ -195,8 +206,7 @@ func (c *call) above(of *counted, pieces []days.Piece, put putting) {
 	if len(of.samples.Times) > 0 {
 		c.inner.each(&of.samples, func(step int, v float64) {
 			t := c.inner.g.at(step)
-			i := sort.Search(len(pieces), func(i int) bool { return pieces[i].Span.To >= t })
-			if i == len(pieces) || !pieces[i].Values || t <= pieces[i].Span.From { // else the last sample before a day holds on
+			if p := pieceAt(pieces, t); p == nil || !p.Values { // else the last sample before a day holds on
 				c.addStep(step, v)
 			}
 		})
@@ -219,10 +229,10 @@ func (c *call) above(of *counted, pieces []days.Piece, put putting) {
 			n++
 		}
 		stepsUntil(end - dayLength)
-		if steps, sum := c.dayAbove(of, all[:n]); steps > 0 {
-			w.Of[columns.Time], w.begins = append(w.Of[columns.Time], end), append(w.begins, end-dayLength)
-			w.Of[columns.Count] = append(w.Of[columns.Count], steps)
-			w.Of[columns.Sum] = append(w.Of[columns.Sum], int64(math.Float64bits(sum)))
+		if p := pieceAt(pieces, end); p != nil && p.Hours {
+			c.addHours(of, all[:n], of.hoursOf(end), p.Window)
+		} else {
+			c.addDay(c.tallyOf(of, all[:n]), end)
 		}
 		all = all[n:]
 	}
@@ -230,24 +240,41 @@ func (c *call) above(of *counted, pieces []days.Piece, put putting) {
 	c.overWindows(w, put)
 }
 
-// dayAbove returns how many steps of the subquery have a value on a day, and their sum.
-func (c *call) dayAbove(of *counted, parts []countedDay) (int64, float64) {
-	steps, sum := 0., 0.
+// tally is what a subquery has on a day: how many of its steps have a value, and the sum of these values. all is how
+// many steps would have a value without the comparison.
+type tally struct{ steps, sum, all float64 }
+
+func (c *call) tallyOf(of *counted, parts []countedDay) (t tally) {
 	for _, day := range parts {
-		held, total := 0., 0.
+		var samples tally
 		for _, w := range of.values[day.from:day.to] {
+			samples.all += w.n
 			if v, ok := c.inner.l.comparison.of(w.v); ok {
-				held, total = held+w.n, total+w.n*v
+				samples.steps, samples.sum = samples.steps+w.n, samples.sum+w.n*v
 			}
 		}
-		perSample := float64(day.interval) / float64(c.inner.g.Step)
-		steps, sum = steps+held*perSample, sum+total*perSample
+		each := float64(day.interval) / float64(c.inner.g.Step)
+		t = tally{t.steps + samples.steps*each, t.sum + samples.sum*each, t.all + samples.all*each}
 	}
-	if c.l.Call.Func.Name == "sum_over_time" { // the number of steps only tells that there are some
-		return int64(math.Ceil(steps)), sum
+	return t
+}
+
+// addDay appends a day to the windows of the subquery.
+func (c *call) addDay(t tally, end int64) { c.addWindow(end-dayLength, end, t.steps, t.sum, 0) }
+
+// addWindow appends a window in which so many steps of the subquery have a value, and their sum. The number is rounded
+// together with the steps before it on the same day, so that errors do not add up.
+func (c *call) addWindow(begin, end int64, steps, sum, before float64) {
+	whole := math.Ceil(steps) // for a sum, the number only tells that there are some
+	if c.l.Call.Func.Name != "sum_over_time" {
+		whole = math.RoundToEven(before+steps) - math.RoundToEven(before)
+		sum = sum / steps * whole
 	}
-	whole := math.RoundToEven(steps)
-	return int64(whole), sum / steps * whole
+	if w := &c.ranges; whole > 0 {
+		w.Of[columns.Time], w.begins = append(w.Of[columns.Time], end), append(w.begins, begin)
+		w.Of[columns.Count] = append(w.Of[columns.Count], int64(whole))
+		w.Of[columns.Sum] = append(w.Of[columns.Sum], int64(math.Float64bits(sum)))
+	}
 }
 
 // weighted is a value, and how many samples have it.

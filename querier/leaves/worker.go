@@ -204,12 +204,20 @@ func (w *worker) loadLevel(of []stretch) error {
 		if from.Rows != columns.Windows {
 			continue
 		}
-		if err := w.cursor(s).Windows(s, w.mint, w.maxt, &w.windows.Windows); err != nil {
+		mint, maxt := w.mint, w.maxt
+		if from.Piece().Hours { // all hours of a day share its values
+			mint, maxt = levels.EndOf(mint, dayLength)-dayLength+1, levels.EndOf(maxt, dayLength)
+		}
+		if err := w.cursor(s).Windows(s, mint, maxt, &w.windows.Windows); err != nil {
 			return err
 		}
 		w.windows.beginAll(from.Window())
 		if more > begin { // days of a month may be in files of different kinds, or have different names
-			w.dropDoubled(begin, more, w.e.sources[of[0].Source].Metric, from.Metric)
+			if from.Piece().Twins {
+				w.windows.keepFullest(begin, more)
+			} else {
+				w.dropDoubled(begin, more, w.e.sources[of[0].Source].Metric, from.Metric)
+			}
 			w.windows.sort(begin)
 		}
 	}
