@@ -25,6 +25,7 @@ type Stock struct {
 	Unreadable map[ulid.ULID]error // TSDB blocks of which nobody knows what they have
 
 	blocks map[ulid.ULID]*bucket.Meta // the others
+	marked []*days.Manifest           // each day, with the deletions that it does not know
 }
 
 // Look lists what a tenant has. What before has already is not read again; it may be nil.
@@ -46,6 +47,7 @@ func Look(ctx context.Context, bkt objstore.BucketReader, tenant string, before 
 	if err != nil && series.KindOf(err) != series.Corrupt {
 		return nil, err
 	}
+	s.marked = slices.Concat(s.Written, summed)
 	for _, m := range summed {
 		if !slices.Contains(s.Written, m.Stored()) {
 			s.Written = append(s.Written, m.Stored())

@@ -12,6 +12,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/columns"
 	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/levels"
 	"github.com/varvedb/varve/pkg/tell"
 )
 
@@ -20,6 +21,7 @@ var UsageHeads = []string{"DAY", "METRIC", "SERIES", "SAMPLES", "BYTES", "B/SAMP
 
 // Usage is what a metric takes on a day, as its samples were sent: HA twins that are merged besides are not counted
 // again. Where copies of several ingesters are not merged yet, each counts.
+// In a level each window counts as a sample, and the day may be a month.
 type Usage struct {
 	Day            string  `json:"day"`
 	Metric         string  `json:"metric"`
@@ -37,47 +39,50 @@ func (u Usage) Cells() []string {
 	}
 }
 
-// Days returns the days of which the tenant has samples, by time.
-func (s *Stock) Days() (all []string) {
-	for _, m := range s.Choose(Raw).Needed {
-		all = append(all, tell.Day(m.From))
+// periodOf returns the day of a manifest, or its month if that has one set of files: 2026-12-20, or 2026-12.
+func periodOf(m *days.Manifest) string {
+	if m.InMonth() {
+		return timeOf(m.From).Format("2006-01")
 	}
+	return tell.Day(m.From)
+}
+
+// Periods returns the days and months of which the tenant has something at a level, by time.
+func (s *Stock) Periods(level string) (all []string) {
+	for _, m := range s.Choose(level).Needed {
+		if len(m.Data) > 0 {
+			all = append(all, periodOf(m))
+		}
+	}
+	slices.Sort(all)
 	return slices.Compact(all)
 }
 
-// Usage returns what metrics take on a day, the largest first. An empty metric stands for all. It reads metadata of
-// files, and native histograms, which it has to count.
-func (s *Stock) Usage(ctx context.Context, r *days.Reader, day, metric string) ([]Usage, error) {
-	of := slices.DeleteFunc(s.Choose(Raw).Needed, func(m *days.Manifest) bool { return tell.Day(m.From) != day })
-	var matchers []*labels.Matcher
-	if metric != "" {
-		matchers = append(matchers, labels.MustNewMatcher(labels.MatchEqual, labels.MetricName, metric))
-	}
-	sources, found, err := r.Find(ctx, s.Tenant, matchers, days.Wholes(of), math.MinInt64, math.MaxInt64-1, false)
-	if err != nil {
-		return nil, err
-	}
-	metrics := map[string]*counted{}
-	for len(found) > 0 { // what a source has lies together
-		n := 1
-		for n < len(found) && found[n].Source == found[0].Source {
-			n++
+// Usage returns what metrics take at a level in one of Periods, the largest first. An empty metric stands for all. It
+// reads metadata of files, and native histograms, which it has to count.
+func (s *Stock) Usage(ctx context.Context, r *days.Reader, level, period, metric string) (rows []Usage, err error) {
+	var of []*days.Manifest
+	names := map[string]bool{}
+	for _, m := range s.Choose(level).Needed {
+		if periodOf(m) != period || slices.Contains(of, m.Stored()) {
+			continue
 		}
-		from := sources[found[0].Source]
-		if metrics[from.Metric] == nil {
-			metrics[from.Metric] = &counted{series: map[columns.ID]bool{}}
+		of = append(of, m.Stored())
+		for _, o := range m.Data {
+			for _, name := range o.Metrics {
+				names[name] = true
+			}
 		}
-		if err := metrics[from.Metric].add(ctx, from, found[:n]); err != nil {
+	}
+	for name := range names { // one by one: the series of all metrics of a month would not fit into memory
+		if metric != "" && name != metric {
+			continue
+		}
+		u := Usage{Day: period, Metric: name}
+		if err := s.count(ctx, r, of, &u); err != nil {
 			return nil, err
 		}
-		found = found[n:]
-	}
-	rows := make([]Usage, 0, len(metrics))
-	for name, c := range metrics {
-		rows = append(rows, Usage{
-			Day: day, Metric: name, Series: len(c.series), Samples: c.samples, Bytes: c.bytes,
-			BytesPerSample: perSample(c.bytes, c.samples),
-		})
+		rows = append(rows, u)
 	}
 	slices.SortFunc(rows, func(a, b Usage) int {
 		return cmp.Or(cmp.Compare(b.Bytes, a.Bytes), strings.Compare(a.Metric, b.Metric))
@@ -85,24 +90,44 @@ func (s *Stock) Usage(ctx context.Context, r *days.Reader, day, metric string) (
 	return rows, nil
 }
 
-// counted is what a metric has.
-type counted struct {
-	series         map[columns.ID]bool
-	samples, bytes int64
+// count fills in what some manifests have of a metric.
+func (s *Stock) count(ctx context.Context, r *days.Reader, of []*days.Manifest, u *Usage) error {
+	matchers := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, labels.MetricName, u.Metric)}
+	sources, err := r.Sources(ctx, s.Tenant, matchers, days.Wholes(of), math.MinInt64, math.MaxInt64-1, false)
+	if err != nil {
+		return err
+	}
+	seen := map[columns.ID]bool{}
+	for _, from := range sources {
+		rows := int64(0)
+		for _, p := range from.Found {
+			n, err := samplesOf(ctx, from, p)
+			if err != nil {
+				return err
+			}
+			seen[p.ID], u.Samples, rows = true, u.Samples+n, rows+int64(p.N)
+		}
+		u.Bytes += from.Size(from.Found[0].First, rows)
+	}
+	u.Series, u.BytesPerSample = len(seen), perSample(u.Bytes, u.Samples)
+	return nil
 }
 
-// add counts all stretches of a source.
-func (c *counted) add(ctx context.Context, from *days.Source, all []days.Stretch) error {
-	rows := int64(0)
-	for _, p := range all {
-		n, err := from.Samples(ctx, p)
-		if err != nil {
-			return err
-		}
-		c.series[p.ID] = true
-		c.samples += n
-		rows += int64(p.N)
+// samplesOf returns how many samples a series has in a file, or how many windows.
+func samplesOf(ctx context.Context, from *days.Source, p days.Stretch) (int64, error) {
+	switch {
+	case from.Window() == 0:
+		return from.Samples(ctx, p)
+	case from.Rows == columns.Windows:
+		return int64(p.N), nil
+	case from.Scale != columns.Chunks: // edges, or values of days
+		return 0, nil
 	}
-	c.bytes += from.Size(all[0].First, rows)
-	return nil
+	cursor := from.Cursor(ctx)
+	defer cursor.Close()
+	all, err := cursor.Histograms(p, nil)
+	all = slices.CompactFunc(all, func(a, b levels.Point) bool {
+		return levels.EndOf(a.T, from.Window()) == levels.EndOf(b.T, from.Window())
+	})
+	return int64(len(all)), err
 }

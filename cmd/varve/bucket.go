@@ -7,6 +7,8 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/alecthomas/kong"
@@ -27,7 +29,8 @@ type bucketFlags struct {
 	Inspect bucketInspect `cmd:"" name:"inspect" help:"What the metrics of a tenant take: all of a day, or one on each day."`
 	Verify  bucketVerify  `cmd:"" name:"verify" help:"Read back all files that queries need, and compare them with what was written."`
 
-	Expired bucketRetention `cmd:"" name:"retention" help:"What retention rules no longer keep, when it is deleted, and how much space that frees. Nothing is changed: try rules with --retention before the server has them."`
+	Expired   bucketRetention `cmd:"" name:"retention" help:"What retention rules no longer keep, when it is deleted, and how much space that frees. Nothing is changed: try rules with --retention before the server has them."`
+	Deletions bucketDeletions `cmd:"" name:"deletions" help:"Deletions of series, and whether files still have these."`
 
 	JSON bool `name:"json" help:"Print JSON instead of a table."`
 	twinFlags
@@ -40,6 +43,7 @@ type bucketCommand struct {
 	ctx            context.Context
 	flags          *bucketFlags
 	bucket         *bucket.Opened
+	reader         *days.Reader
 	stdout, stderr io.Writer
 }
 
@@ -62,7 +66,12 @@ func runBucket(ctx context.Context, args []string, stdout, stderr io.Writer) err
 	if err != nil {
 		return err
 	}
-	return parsed.Run(&bucketCommand{ctx, &f, opened, stdout, stderr})
+	objects, err := ranges.New(ranges.Config{}, opened, nil, nil)
+	if err != nil {
+		return err
+	}
+	defer objects.Close() // which keeps nothing
+	return parsed.Run(&bucketCommand{ctx, &f, opened, days.NewReader(objects, 64<<20, nil), stdout, stderr})
 }
 
 // stock looks at what a tenant has, which must be something.
@@ -106,6 +115,7 @@ func (l *bucketList) Run(c *bucketCommand) error {
 type bucketInspect struct {
 	Tenant string `name:"tenant" required:"" placeholder:"NAME" help:"Whose metrics."`
 	Day    string `name:"day" placeholder:"DATE" help:"Day in UTC, such as 2026-12-20. By default the last one that is there, or with --metric all."`
+	Level  string `name:"level" enum:"raw,5m,1h" default:"raw" help:"Samples, or windows: ${enum}."`
 	Metric string `name:"metric" placeholder:"NAME" help:"Only this metric."`
 	Top    int    `name:"top" default:"30" help:"How many metrics are listed, the largest first. 0 for all."`
 }
@@ -120,17 +130,12 @@ func (i *bucketInspect) Run(c *bucketCommand) error {
 	if err != nil {
 		return err
 	}
-	objects, err := ranges.New(ranges.Config{}, c.bucket, nil, nil)
-	if err != nil {
-		return err
-	}
-	defer objects.Close() // which keeps nothing
-	reader, progress := days.NewReader(objects, 64<<20, nil), c.progress()
+	progress := c.progress()
 	defer progress.End()
 	var rows []inventory.Usage
 	for n, day := range of {
 		progress.Show(fmt.Sprintf("%d of %d days%s", n, len(of), progress.Left(int64(n), int64(len(of)))))
-		more, err := s.Usage(c.ctx, reader, day, i.Metric)
+		more, err := s.Usage(c.ctx, c.reader, i.Level, day, i.Metric)
 		if err != nil {
 			return err
 		}
@@ -141,24 +146,53 @@ func (i *bucketInspect) Run(c *bucketCommand) error {
 	}
 	progress.End()
 	if len(rows) == 0 {
-		fmt.Fprintln(c.stderr, `there are no such samples; "varve bucket ls" lists windows, too`)
+		fmt.Fprintf(c.stderr, "level %s has nothing of that; \"varve bucket ls\" lists all levels\n", i.Level)
 	}
 	return tell.List(c.stdout, c.flags.JSON, inventory.UsageHeads, rows)
 }
 
 // days returns those that are listed.
 func (i *bucketInspect) days(s *inventory.Stock) ([]string, error) {
-	all := s.Days()
+	all := s.Periods(i.Level)
 	switch {
 	case i.Day != "":
 		if _, err := time.Parse(time.DateOnly, i.Day); err != nil {
 			return nil, series.Errorf(series.Invalid, "--day=%s: want a date such as 2026-12-20", i.Day)
 		}
-		return []string{i.Day}, nil
+		return slices.DeleteFunc(all, func(period string) bool { return !strings.HasPrefix(i.Day, period) }), nil
 	case i.Metric == "" && len(all) > 0:
 		return all[len(all)-1:], nil
 	}
 	return all, nil
+}
+
+type bucketDeletions struct {
+	Tenant string `name:"tenant" required:"" placeholder:"NAME" help:"Whose deletions."`
+}
+
+// Run lists the deletions that compactors have not forgotten yet.
+func (b *bucketDeletions) Run(c *bucketCommand) error {
+	if err := tenant.Validate(b.Tenant); err != nil {
+		return err
+	}
+	all, err := days.Deletions(c.ctx, c.bucket, b.Tenant)
+	if err != nil {
+		return err
+	}
+	s, err := c.stock(b.Tenant)
+	if err != nil && (s == nil || len(all) == 0) { // with a deletion, the tenant is no typing error
+		return err
+	}
+	rows, progress := make([]inventory.Deletion, len(all)), c.progress()
+	defer progress.End()
+	for i, d := range all {
+		progress.Show(fmt.Sprintf("%d of %d deletions%s", i, len(all), progress.Left(int64(i), int64(len(all)))))
+		if rows[i], err = s.Deletion(c.ctx, c.reader, d); err != nil {
+			return err
+		}
+	}
+	progress.End()
+	return tell.List(c.stdout, c.flags.JSON, inventory.DeletionHeads, rows)
 }
 
 type bucketVerify struct {

@@ -2,6 +2,7 @@ package main
 
 import (
 	"encoding/json"
+	"math"
 	"os"
 	"path/filepath"
 	"strings"
@@ -12,7 +13,10 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/days/daystest"
 	"github.com/varvedb/varve/blocks/inventory"
+	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
@@ -111,4 +115,43 @@ func TestBucketVerify(t *testing.T) {
 	require.ErrorContains(t, err, "2 objects cannot be read back as written")
 	require.Contains(t, out, filepath.Base(files[0]))
 	require.Contains(t, out, "acme/"+id.String())
+}
+
+// Levels can be inspected like samples, and a deletion is listed until no file has its series any more.
+func TestBucketLevelsAndDeletions(t *testing.T) {
+	dir := store(t, time.Date(2026, 10, 20, 14, 0, 0, 0, time.UTC))
+	look := func(args ...string) []string {
+		t.Helper()
+		out, err := execute(t, append(append([]string{"bucket", "--storage.path", dir}, args...), "--tenant=acme")...)
+		require.NoError(t, err)
+		return cells(out)
+	}
+	bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
+	require.NoError(t, err)
+	daystest.Ship(t, bkt, "acme", blocktest.Write(t, func(app storage.AppenderV2) {
+		at := time.Date(2026, 10, 21, 14, 0, 0, 0, time.UTC).UnixMilli()
+		_, err := app.Append(0, labels.FromStrings("__name__", "junk"), 0, at, 1, nil, nil, storage.AppendV2Options{})
+		require.NoError(t, err)
+	}))
+	cfg, now := compactor.DefaultConfig(2*time.Hour), time.Now()
+	cfg.Dir = t.TempDir()
+	c, err := compactor.New(cfg, compactor.Options{Bucket: bkt, Now: func() time.Time { return now }})
+	require.NoError(t, err)
+	compact := func() {
+		for range 2 {
+			for now = now.Add(24 * time.Hour); c.Round(t.Context()); {
+			}
+		}
+	}
+	compact()
+	require.Regexp(t, `^2026-10-21 junk 1 1 `, look("inspect", "--level=5m")[1])
+	require.Regexp(t, `^2026-10 up 2 6 `, look("inspect", "--level=1h", "--day=2026-10-20", "--metric=up")[1])
+
+	junk := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "__name__", "junk")}
+	d, err := days.NewDeletion(math.MinInt64, math.MaxInt64, junk, time.Now())
+	require.NoError(t, err)
+	require.NoError(t, d.Publish(t.Context(), bkt, "acme"))
+	require.Regexp(t, `{__name__="junk"} - .* hidden, still in 3 manifests$`, look("deletions")[1])
+	compact()
+	require.Regexp(t, `in no manifest$`, look("deletions")[1])
 }

@@ -5,9 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/varvedb/varve/blocks/days"
 	"github.com/varvedb/varve/blocks/inventory"
-	"github.com/varvedb/varve/blocks/ranges"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/pkg/tell"
 )
@@ -28,17 +26,12 @@ func (b *bucketRetention) Run(c *bucketCommand) error {
 			return err
 		}
 	}
-	objects, err := ranges.New(ranges.Config{}, c.bucket, nil, nil)
-	if err != nil {
-		return err
-	}
-	defer objects.Close() // which keeps nothing
-	reader, progress := days.NewReader(objects, 64<<20, nil), c.progress()
+	progress := c.progress()
 	defer progress.End()
 	rows := []inventory.Expiry{}
 	for i, name := range tenants {
 		progress.Show(fmt.Sprintf("%d of %d tenants%s", i, len(tenants), progress.Left(int64(i), int64(len(tenants)))))
-		more, err := c.expired(reader, name, rules.Of(name))
+		more, err := c.expired(name, rules.Of(name))
 		if err != nil {
 			return err
 		}
@@ -59,7 +52,7 @@ func (b *bucketRetention) Run(c *bucketCommand) error {
 }
 
 // expired lists what a tenant's rules do not keep.
-func (c *bucketCommand) expired(r *days.Reader, name string, rules retention.Rules) ([]inventory.Expiry, error) {
+func (c *bucketCommand) expired(name string, rules retention.Rules) ([]inventory.Expiry, error) {
 	if len(rules) == 0 {
 		return nil, nil
 	}
@@ -75,5 +68,5 @@ func (c *bucketCommand) expired(r *days.Reader, name string, rules retention.Rul
 	if !known {
 		since = now
 	}
-	return s.Expired(c.ctx, r, rules, c.flags.replicaLabelsOf(name), since, now)
+	return s.Expired(c.ctx, c.reader, rules, c.flags.replicaLabelsOf(name), since, now)
 }
