@@ -45,6 +45,10 @@ race: ## run all tests with the race detector, in the binaries under test, too
 soak: ## kill -9 under load a hundred times, real Prometheus and a pair of twins for ten minutes each, a minute of overload
 	VARVE_SOAK=1 $(GO) test -count=1 -timeout 60m -v -run 'TestKill|TestEndToEnd|TestOverload|TestTwins' ./e2e
 
+.PHONY: explore
+explore: ## run the random tests of queries and of old days with ten new seeds; VARVE_SEED repeats a run
+	VARVE_SOAK=1 $(GO) test -count=10 -timeout 60m -run 'TestOracle|TestWindowsAgree|TestLifeOf|Unreliable' ./querier
+
 .PHONY: faults
 faults: ## let a hundred things happen to a cluster in network namespaces (takes root); VARVE_SEED repeats a run
 	VARVE_FAULTS=100 $(GO) test -count=1 -timeout 60m -v -run 'TestClusterFaults' ./e2e

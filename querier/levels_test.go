@@ -7,7 +7,6 @@ import (
 	"math"
 	"math/rand/v2"
 	"net/url"
-	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -189,10 +188,8 @@ func appendWild(t testing.TB, app storage.AppenderV2, all []wild, from, to int64
 
 // Whatever is asked of whole windows has the same answer as from the samples. VARVE_SEED repeats a run.
 func TestWindowsAgreeWithOneEngineOverOneTSDB(t *testing.T) {
-	seed := uint64(1)
-	if text := os.Getenv("VARVE_SEED"); text != "" {
-		seed, _ = strconv.ParseUint(text, 10, 64)
-	}
+	seed := seedOf(t)
+	t.Logf("VARVE_SEED=%d", seed)
 	const daysOf, end = 3, midnight + 3*24*hour + 3*hour
 	random := rand.New(rand.NewPCG(seed, 1))
 	data := wildSeries(random, midnight, end)

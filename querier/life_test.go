@@ -7,7 +7,6 @@ import (
 	"io"
 	"log/slog"
 	"math/rand/v2"
-	"os"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -24,14 +23,11 @@ import (
 )
 
 // Late samples, deletions, new rules and compactors that crash come in any order. As long as rules keep the hours of a
-// series, queries count each of its samples once. VARVE_SOAK=1 tries more orders.
+// series, queries count each of its samples once.
 func TestLifeOfOldDays(t *testing.T) {
-	seeds := uint64(3)
-	if os.Getenv("VARVE_SOAK") != "" {
-		seeds = 60
-	}
-	for seed := range seeds {
-		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+	first := seedOf(t)
+	for seed := first; seed < first+3; seed++ {
+		t.Run(fmt.Sprint("VARVE_SEED=", seed), func(t *testing.T) {
 			l := &life{server: serve(t, nil), random: rand.New(rand.NewPCG(seed, 17)), now: time.Now()}
 			for range 8 {
 				for range 3 {

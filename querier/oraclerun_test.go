@@ -34,7 +34,7 @@ import (
 // the same answers over HTTP. VARVE_SEED repeats a run; VARVE_ORACLE is how many random expressions are asked.
 func TestOracle(t *testing.T) {
 	t.Parallel()
-	seed := numberFrom(t, "VARVE_SEED", rand.Uint64N(1e9))
+	seed := seedOf(t)
 	rnd := rand.New(rand.NewPCG(seed, 0))
 	data := oracleData(rnd)
 	db := openDB(t, chunkenc.EncXOR2)
@@ -72,6 +72,15 @@ func TestOracle(t *testing.T) {
 	if results < len(questions)/3 {
 		t.Errorf("VARVE_SEED=%d: only %d of %d questions have results", seed, results, len(questions))
 	}
+}
+
+// seedOf returns the seed of a run. A usual run is always the same one, so that what it finds has to do with the change
+// that is tested. `make explore` tries others.
+func seedOf(t testing.TB) uint64 {
+	if os.Getenv("VARVE_SOAK") != "" {
+		return numberFrom(t, "VARVE_SEED", rand.Uint64N(1e9))
+	}
+	return numberFrom(t, "VARVE_SEED", 1)
 }
 
 func numberFrom(t testing.TB, variable string, otherwise uint64) uint64 {
@@ -281,4 +290,18 @@ func differAt(place string, want, got any) string {
 		}
 	}
 	return fmt.Sprintf("%s: got\n%.1000v\nwant\n%.1000v", place, got, want)
+}
+
+// Below histogram_avg, the engine looks for a selector with an @ at later times than it has asked for.
+func TestHistogramsAfterTheTimeThatWasAskedFor(t *testing.T) {
+	t.Parallel()
+	s := daysInBucket(t, oracleData(rand.New(rand.NewPCG(392791469, 0))), nil)
+	q := question{
+		"histogram_avg(sin(energy_total) unless (native_custom @ 1760114002.714 * served_total @ 1760300405.972))",
+		1760225922826, 1760228202735, time.Minute,
+	}
+	s.answer(question{text: `count({__name__=~".+"})`, start: q.start}) // from now on the querier expects HA twins
+	if a := s.answer(q); a.Status != "success" {
+		t.Errorf("%+v", a)
+	}
 }

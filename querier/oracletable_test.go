@@ -171,6 +171,7 @@ func (a asker) random(data []stored, n int) (all []question) {
 	}
 	smith := promqlsmith.New(oldrand.New(oldrand.NewSource(a.rnd.Int64())), metrics,
 		promqlsmith.WithEnableOffset(true), promqlsmith.WithEnableAtModifier(true), promqlsmith.WithMaxDepth(4),
+		promqlsmith.WithAtModifierMaxTimestamp(oracleEnd), // by default the clock, which no seed repeats
 		// Not quantile: the engine lets an @ in its parameter move with the steps, to times that it has not asked the
 		// storage for. Not topk and its kin: see calls.
 		promqlsmith.WithEnabledAggrs([]parser.ItemType{parser.SUM, parser.AVG, parser.MIN, parser.MAX, parser.COUNT,

@@ -56,7 +56,7 @@ func (u *unreliable) GetRange(ctx context.Context, name string, off, length int6
 
 // However unreliable the bucket is, an answer from columns is right, or an error that passes.
 func TestColumnsInAnUnreliableBucket(t *testing.T) {
-	seed := numberFrom(t, "VARVE_SEED", rand.Uint64N(1e9))
+	seed := seedOf(t)
 	data := fleetData()
 	s := serve(t, nil)
 	for part := range int64(2) {

@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"math"
 	"path"
 	"slices"
 	"strings"
@@ -273,6 +274,9 @@ func (o outside) Seek(t int64) chunkenc.ValueType { return o.pass(o.Iterator.See
 // pass goes on to the next sample that is shown.
 func (o outside) pass(kind chunkenc.ValueType) chunkenc.ValueType {
 	for kind != chunkenc.ValNone && in(o.gaps, o.AtT()) {
+		if last := o.gaps[len(o.gaps)-1]; last.To == math.MaxInt64 && o.AtT() >= last.From {
+			return chunkenc.ValNone // the rest need not be decoded
+		}
 		kind = o.Iterator.Next()
 	}
 	return kind

@@ -657,8 +657,10 @@ func (c *chunk) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
 		return floats
 	}
 	all := []chunkenc.Iterator{floats}
+	// Histograms end where floats do, and where the chunk says: else Next would find samples that Seek does not.
+	gaps := append(c.of.gaps(c.parts), Span{c.of.maxt + 1, math.MaxInt64})
 	for _, h := range histograms {
-		all = append(all, Outside(h.Iterator(nil), c.of.gaps(c.parts)))
+		all = append(all, Outside(h.Iterator(nil), gaps))
 	}
 	return storage.ChainSampleIteratorFromIterators(nil, all)
 }
