@@ -258,12 +258,10 @@ func (c *Compactor) rewrites(
 			todo = append(todo, work{r.name(), func() error { return c.leaveOut(ctx, tenant, r, summed) }})
 		}
 	}
-	usable := map[bool][]*days.Manifest{} // days whose HA twins are not merged would spoil the table of the others
-	for _, m := range usableLevels(summed, there.Needed, replica) {
-		usable[m.Merged(replica)] = append(usable[m.Merged(replica)], m)
-	}
-	for _, merged := range []bool{true, false} {
-		for _, m := range planMonths(there.Needed, usable[merged], slices.Concat(erase, expired), c.now()) {
+	usable := usableLevels(summed, there.Needed, replica)
+	for _, merged := range []bool{true, false} { // days whose HA twins are not merged would spoil the table of the others
+		together := func(m *days.Manifest) bool { return m.Merged(replica) == merged }
+		for _, m := range planMonths(there.Needed, usable, together, slices.Concat(erase, expired), c.now()) {
 			todo = append(todo, work{m.name(), func() error { return c.writeMonth(ctx, tenant, m) }})
 		}
 	}

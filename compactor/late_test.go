@@ -124,11 +124,13 @@ func TestImportAfterADeletionIntoMergedTwins(t *testing.T) {
 	})
 }
 
-// Twins that were never merged become one series with the late samples of one of them.
+// A wrong replica label takes no windows away, also if late samples come meanwhile.
 func TestLateSamplesOfTwinsThatWereNeverMerged(t *testing.T) {
 	s := newAged(t, "{} raw 1d, 1h forever")
 	s.c.replicaLabels = func(string) []string { return []string{"team"} }
 	s.add(int(s.first), 48, [2]string{"other", "home"})
 	s.wait()
-	require.Equal(t, 4., s.seriesDays())
+	s.c.replicaLabels = func(string) []string { return nil }
+	s.wait()
+	require.Equal(t, 8., s.seriesDays())
 }

@@ -95,11 +95,12 @@ func (c *Compactor) writeLevels(
 ) error {
 	for _, l := range of {
 		m, err := c.writeAs(ctx, d.Tenant, dir, func() (*days.Manifest, error) {
-			m, err := days.WriteLevel(ctx, dir, d, l, c.cfg.Limits)
+			old := levelsOfDay(before, d.Manifest, l.Width)
+			m, err := days.WriteLevel(ctx, dir, d, l, c.cfg.Limits, old...)
 			if err != nil || d.Whole() {
 				return m, err
 			}
-			return c.addExpired(ctx, dir, days.Day{Manifest: m, Reader: d.Reader, Tenant: d.Tenant}, before)
+			return c.addExpired(ctx, dir, days.Day{Manifest: m, Reader: d.Reader, Tenant: d.Tenant}, old)
 		})
 		if err != nil {
 			return fmt.Errorf("write level %s: %w", l.Name, err)
@@ -116,7 +117,7 @@ func (c *Compactor) writeLevels(
 func (c *Compactor) addExpired(
 	ctx context.Context, dir string, d days.Day, before []*days.Manifest,
 ) (*days.Manifest, error) {
-	old, err := c.bring(ctx, d.Tenant, dir, levelsOfDay(before, d.Manifest, d.Window), d.Reader)
+	old, err := c.bring(ctx, d.Tenant, dir, before, d.Reader)
 	if err != nil || len(old) == 0 {
 		return d.Manifest, err
 	}
@@ -155,7 +156,9 @@ func lostLevels(all, readable, sound []*days.Manifest) (lost []*days.Manifest) {
 		if m.Window < 0 && m.InMonth() && !anyIn(sound, m.From, m.To) {
 			continue // a damaged month stands for all its days, also for those that never had samples
 		}
-		if !slices.Contains(readable, m) && !slices.ContainsFunc(sound, again) {
+		// Nobody knows the sources of a damaged manifest, so a late part would look as if it had all samples.
+		expired := func(o *days.Manifest) bool { return m.Window < 0 && !o.Whole() && o.From < m.To && o.To > m.From }
+		if !slices.Contains(readable, m) && (!slices.ContainsFunc(sound, again) || slices.ContainsFunc(sound, expired)) {
 			lost = append(lost, m)
 		}
 	}

@@ -36,7 +36,10 @@ const monthSettles = 48 * time.Hour
 
 // planMonths decides which months to write, the newest first: those that are over and lie in several manifests, and
 // those of which something has to go. needed are the samples that queries read, and usable the levels, both by time.
-func planMonths(needed, usable []*days.Manifest, shortened []remainder, now time.Time) (todo []month) {
+// together chooses those that may share files.
+func planMonths(
+	needed, usable []*days.Manifest, together func(*days.Manifest) bool, shortened []remainder, now time.Time,
+) (todo []month) {
 	byMonth := map[int64][]*days.Manifest{}
 	for _, d := range usable {
 		of := days.MonthOf(d.From)
@@ -48,6 +51,9 @@ func planMonths(needed, usable []*days.Manifest, shortened []remainder, now time
 		m, shrinks := month{Span: days.MonthOf(from)}, false
 		// Of two versions of a day, the first one is read.
 		for _, d := range slices.CompactFunc(byMonth[from], func(a, b *days.Manifest) bool { return a.From == b.From }) {
+			if !together(d) {
+				continue
+			}
 			as := d.Unmarked() // a deletion is exact where the level is made anew of samples
 			if i := slices.IndexFunc(shortened, func(r remainder) bool { return r.of == d }); i >= 0 {
 				as, shrinks = shortened[i].Manifest, shrinks || d.InMonth()
@@ -55,7 +61,7 @@ func planMonths(needed, usable []*days.Manifest, shortened []remainder, now time
 			m.days = append(m.days, as)
 		}
 		over := now.Sub(time.UnixMilli(m.To)) >= monthSettles
-		if shrinks || over && len(m.stored()) > 1 && !m.waits(needed) {
+		if shrinks || over && len(m.stored()) > 1 && !m.waits(needed, byMonth[from]) {
 			todo = append(todo, m)
 		}
 	}
@@ -63,10 +69,10 @@ func planMonths(needed, usable []*days.Manifest, shortened []remainder, now time
 }
 
 // waits tells whether there are samples of the month that its levels will have, but do not have yet.
-func (m *month) waits(needed []*days.Manifest) bool {
+func (m *month) waits(needed, summed []*days.Manifest) bool {
 	return slices.ContainsFunc(needed, func(samples *days.Manifest) bool {
 		return samples.From < m.To && samples.To > m.From &&
-			!slices.ContainsFunc(m.days, func(d *days.Manifest) bool { return d.Replaces(samples) })
+			!slices.ContainsFunc(summed, func(d *days.Manifest) bool { return d.Replaces(samples) })
 	})
 }
 

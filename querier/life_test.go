@@ -77,8 +77,13 @@ func (l *life) erase() {
 	team, from, to := l.pick("delete")
 	clear(l.has[team][from:to])
 	l.cut[team] = true
-	of := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "team", fmt.Sprint(team))}
-	d, err := days.NewDeletion(midnight+from*hour+1, midnight+to*hour, of, time.Now())
+	l.delete(midnight+from*hour+1, midnight+to*hour, "team", fmt.Sprint(team))
+}
+
+// delete deletes the samples between mint and maxt (Unix ms) of the series that have a label.
+func (l *life) delete(mint, maxt int64, name, value string) {
+	of := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, name, value)}
+	d, err := days.NewDeletion(mint, maxt, of, time.Now())
 	require.NoError(l.t, err)
 	require.NoError(l.t, d.Publish(l.t.Context(), l.bucket, fleet))
 	time.Sleep(2 * time.Millisecond) // IDs of blocks and deletions tell their order by the millisecond
@@ -108,7 +113,8 @@ func (l *life) compact(uploads int64, settle time.Duration) {
 	rules, err := retention.Parse(l.rules)
 	require.NoError(l.t, err)
 	c, err := compactor.New(cfg, compactor.Options{
-		Bucket: &bucket.Opened{Bucket: failing}, Retention: rules, Now: func() time.Time { return l.now },
+		ReplicaLabels: func(string) []string { return append([]string{"prometheus_replica"}, l.replicaLabels...) },
+		Bucket:        &bucket.Opened{Bucket: failing}, Retention: rules, Now: func() time.Time { return l.now },
 		Logger: slog.New(slog.NewTextHandler(l.t.Output(), &slog.HandlerOptions{Level: slog.LevelError})),
 	})
 	require.NoError(l.t, err)
@@ -128,7 +134,7 @@ func (l *life) check() {
 		a := l.at(48*hour, "sum("+query+") or vector(0)")
 		require.Contains(l.t, string(a.Data), fmt.Sprintf(`,"%d"]`, want), "%s: %s", query, a.body)
 		if len(deletions) == 0 {
-			require.NotContains(l.t, a.body, "late samples")
+			require.NotContains(l.t, a.body, "older than late samples")
 		}
 	}
 	all := 0

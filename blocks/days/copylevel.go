@@ -28,7 +28,16 @@ func CopyLevel(ctx context.Context, dir string, all ...Day) (*Manifest, error) {
 	for _, d := range all { // a series without a twin in one of them may be the other twin in the next one
 		in.ReplicaLabels = union(in.ReplicaLabels, d.Unpaired)
 	}
+	in.ReplicaLabels = droppable(in.ReplicaLabels, all)
 	return m, copyLevel(ctx, dir, m, in)
+}
+
+// droppable returns the replica labels that tell no series of these days apart. The setting may be wrong, and windows
+// that became one could not be taken apart again.
+func droppable(replicaLabels []string, all []Day) []string {
+	return slices.DeleteFunc(replicaLabels, func(name string) bool {
+		return slices.ContainsFunc(all, func(d Day) bool { return d.Apart([]string{name}) })
+	})
 }
 
 // Files of a month are cut so that a large metric has its own, with one row group for up to some 15,000 GPUs.
@@ -51,6 +60,7 @@ func WriteMonth(ctx context.Context, dir string, all []Day) (*Manifest, error) {
 		m.Days, m.Revision = append(m.Days, own), max(m.Revision, d.Revision+1)
 		in.ReplicaLabels, read = union(in.ReplicaLabels, d.Unpaired), append(read, d.Manifest)
 	}
+	in.ReplicaLabels = droppable(in.ReplicaLabels, all)
 	for _, d := range joinAll(read) {
 		in.Days = append(in.Days, Day{d, all[0].Reader, all[0].Tenant})
 	}
@@ -162,7 +172,7 @@ func (w *levelCopier) metric(ctx context.Context, metric string) error {
 // series copies the rows of a series.
 func (w *levelCopier) series(part *parts, all []rowsToCopy) (err error) {
 	id := all[0].ID
-	other := func(of rowsToCopy) bool { return of.version() != all[0].version() }
+	other := func(of rowsToCopy) bool { return of.day != all[0].day }
 	if len(w.m.Days) == 0 && slices.ContainsFunc(all, other) {
 		err = w.joinVersions(part, all)
 	} else {

@@ -289,6 +289,9 @@ func (r *Reader) Untouched(
 ) []Span {
 	known := map[string]bool{}
 	hides := func(m *Manifest, d Deletion) bool {
+		if slices.ContainsFunc(d.Series, func(of *labels.Matcher) bool { return slices.Contains(m.ReplicaLabels, of.Name) }) {
+			return true // its files do not say of which HA twin a sample is
+		}
 		key := m.Name() + d.ID.String()
 		if _, ok := known[key]; !ok {
 			d.Series = slices.Concat(d.Series, matchers)

@@ -17,6 +17,8 @@ const (
 	Counted Form = ""
 	// Rounded metrics have windows and values. Some series had so many values that these were rounded.
 	Rounded Form = "rounded"
+	// Estimated metrics are like Rounded ones, but late samples overlapped with expired ones: see fullest.share.
+	Estimated Form = "estimated"
 	// Counter metrics have windows, and no values.
 	Counter Form = "counter"
 	// Histograms are metrics with native histograms: see levels.Point.

@@ -13,13 +13,16 @@ import (
 )
 
 // WriteLevel writes the windows of a day into dir, and returns their manifest. It has the same sources as the day, and
-// HA twins are what they are there. Readings beyond the limits are left out.
-func WriteLevel(ctx context.Context, dir string, d Day, l levels.Level, limits levels.Table) (*Manifest, error) {
+// HA twins are what they are there. Readings beyond the limits are left out. before are older versions of the level:
+// a metric of which samples have expired keeps the form that it has there.
+func WriteLevel(
+	ctx context.Context, dir string, d Day, l levels.Level, limits levels.Table, before ...*Manifest,
+) (*Manifest, error) {
 	q := d.Reader.Querier(d.Tenant, []*Manifest{d.Manifest}, d.From, d.To-1)
 	m, err := writeLevel(ctx, dir, &dayToSum{Day: d, q: q}, &Manifest{
 		From: d.From, To: d.To, Window: l.Width, Sources: d.Sources, Labels: d.Labels, Series: d.Series,
 		ReplicaLabels: d.ReplicaLabels, Unpaired: d.Unpaired, Limits: limits, Expired: d.Expired, Lacks: d.Lacks,
-	})
+	}, before...)
 	return m, errors.Join(err, q.Close())
 }
 
@@ -36,14 +39,14 @@ type toSum interface {
 }
 
 // writeLevel writes the level that the manifest describes, and completes the manifest.
-func writeLevel(ctx context.Context, dir string, of toSum, m *Manifest) (_ *Manifest, err error) {
+func writeLevel(ctx context.Context, dir string, of toSum, m *Manifest, before ...*Manifest) (_ *Manifest, err error) {
 	level, _ := levels.Of(m.Window)
 	if !level.Counts(m.From, m.To) {
 		level.Values = 0
 	}
 	m.Version, m.Forms, m.Impossible = version, map[string]Form{}, map[string]int64{}
 	w := &levelWriter{
-		writer: newWriter(dir, m, Input{LargeFile: largeFile}), of: of, level: level,
+		writer: newWriter(dir, m, Input{LargeFile: largeFile}), of: of, level: level, before: before,
 		build: levels.Builder{Level: level, From: m.From, To: m.To},
 	}
 	defer func() { err = errors.Join(err, w.close()) }()
@@ -127,10 +130,11 @@ func (d *dayToSum) eachHistogram(
 
 type levelWriter struct {
 	*writer
-	of    toSum
-	level levels.Level
-	build levels.Builder
-	gauge bool // the metric falls all the time: see columns.Kind
+	of     toSum
+	level  levels.Level
+	build  levels.Builder
+	before []*Manifest // see WriteLevel
+	gauge  bool        // the metric falls all the time: see columns.Kind
 }
 
 // metric writes the windows of a metric.
@@ -144,7 +148,11 @@ func (w *levelWriter) metric(ctx context.Context, metric string) error {
 	if err != nil {
 		return err
 	}
-	if !floats {
+	partly := len(w.m.missing(named(metric))) > 0 // the series that are left do not tell what the metric is
+	was := func(f Form) bool {
+		return slices.ContainsFunc(w.before, func(old *Manifest) bool { return old.Form(metric) == f })
+	}
+	if !floats || partly && was(Histograms) {
 		return w.histograms(ctx, metric)
 	}
 	if shape.LimitsAreWrong() {
@@ -152,8 +160,7 @@ func (w *levelWriter) metric(ctx context.Context, metric string) error {
 		limits = limits.Wide()
 	}
 	w.build.Values = w.level.Values
-	// A few late series do not tell what the metric is.
-	if w.level.Values > 0 && shape.IsCounter() && len(leftOf(w.m.Lacks, named(metric))) == 0 {
+	if w.level.Values > 0 && shape.IsCounter() && (!partly || was(Counter)) {
 		w.build.Values, w.m.Forms[metric] = 0, Counter
 	}
 	w.gauge = shape.IsGauge()

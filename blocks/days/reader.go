@@ -760,6 +760,10 @@ func (s *Source) Bounds(mint, maxt int64) (int64, int64) {
 	if s.Rows == columns.Samples {
 		return max(mint, from), min(maxt, to-1)
 	}
+	if s.piece.Hours { // all hours of a day share its values
+		day := levels.Coarsest().Values
+		mint, maxt = levels.EndOf(mint, day)-day+1, levels.EndOf(maxt, day)
+	}
 	return max(mint, from+levels.Midnight), min(levels.EndOf(min(maxt, to), s.width())+levels.Midnight, to)
 }
 

@@ -11,7 +11,7 @@ import (
 
 // Samples may come for a day of which others have expired. Then a series may be in two versions of a level: in the old
 // one, and in the one that is made of the late samples. Nobody knows which samples both have. So of each window, the
-// version with more samples counts, or else the new one.
+// version with more samples counts, or else the old one.
 
 // versionsThatCount drops the old rows of series whose samples are all there. Rows are sorted by series and version.
 func (w *levelCopier) versionsThatCount(
@@ -40,9 +40,6 @@ func (w *levelCopier) versionsThatCount(
 	return kept, nil
 }
 
-// version tells the versions of a series apart. HA twins that were never merged are versions, too.
-func (r rowsToCopy) version() [2]int { return [2]int{r.day, int(r.Row)} }
-
 // hasHistograms tells whether the rows are those of native histograms.
 func (r rowsToCopy) hasHistograms() bool { return r.cursor.of.Scale == columns.Chunks }
 
@@ -51,27 +48,32 @@ func (w *levelCopier) joinVersions(part *parts, all []rowsToCopy) error {
 	if all[0].hasHistograms() {
 		return w.joinHistograms(part, all)
 	}
-	read := make([]*gathered, len(all))
-	best := fullest{}
+	read, best := make([]*gathered, len(all)), fullest{}
+	values := make([][]*int64, len(w.in.Days)) // by version: how many samples have each value
 	for i, of := range all {
 		read[i] = newGathered(of.cursor.of.Kind)
 		if err := read[i].read(of); err != nil {
 			return err
 		}
 		if read[i].kind.Rows == columns.Windows {
-			best.add(of.version(), read[i])
+			best.add(of.day, read[i])
 		}
+		for row, t := range read[i].numbers[0] {
+			if read[i].kind.Rows == columns.Values && t == levels.End(t) { // the sample at midnight goes with its window
+				values[of.day] = append(values[of.day], &read[i].counts()[row])
+			}
+		}
+	}
+	if !best.share(values) && w.m.Forms[part.metric] != Counter {
+		w.m.Forms[part.metric] = Estimated
 	}
 	for i, of := range all {
 		g := read[i]
-		if g.kind.Rows == columns.Values {
-			g.thin(best.samplesOf(of.version()))
-		}
 		for row, t := range g.numbers[0] {
 			if g.kind.Rows == columns.Samples { // of an edge
 				t = levels.EndOf(t, w.m.Window)
 			}
-			counts := best[t].version == of.version()
+			counts := best[t].version == of.day
 			if g.kind.Rows == columns.Values && t == levels.End(t) {
 				counts = g.counts()[row] > 0
 			}
@@ -90,50 +92,54 @@ func (w *levelCopier) joinHistograms(part *parts, all []rowsToCopy) error {
 		if err != nil {
 			return err
 		}
-		joined = levels.Fullest(joined, more, w.m.Window)
+		joined = levels.Fullest(more, joined, w.m.Window)
 	}
 	return part.points(all[0].ID, w.rows[all[0].ID], joined)
 }
 
 // fullest says which version of each window counts, by the time of its row.
 type fullest map[int64]struct {
-	version [2]int
+	version int
 	samples int64
 }
 
-func (f fullest) add(version [2]int, windows *gathered) {
+func (f fullest) add(version int, windows *gathered) {
 	for row, n := range windows.counts() {
 		t := windows.numbers[0][row]
-		if best, ok := f[t]; !ok || n > best.samples {
+		if best, ok := f[t]; !ok || n >= best.samples {
 			best.version, best.samples = version, n
 			f[t] = best
 		}
 	}
 }
 
-// samplesOf returns how many samples of a version count, without the one at midnight.
-func (f fullest) samplesOf(version [2]int) (n int64) {
+// share lowers the counts of a day's values, by version, so that each sample counts once. That is exact if one version
+// has all samples, or if each version counts as a whole or not at all. Else it lowers them in proportion.
+func (f fullest) share(counts [][]*int64) (exact bool) {
+	has, keeps, all := make([]int64, len(counts)), make([]int64, len(counts)), int64(0)
 	for t, best := range f {
-		if best.version == version && t == levels.End(t) {
-			n += best.samples
+		if t == levels.End(t) {
+			keeps[best.version], all = keeps[best.version]+best.samples, all+best.samples
 		}
 	}
-	return n
-}
-
-// thin lowers all counts of a day's values in proportion, so that they stand for no more than so many samples.
-func (g *gathered) thin(most int64) {
-	counts, all := g.counts(), int64(0)
-	if times := g.numbers[0]; len(times) > 0 && times[0] != levels.End(times[0]) {
-		counts = counts[1:] // the sample at midnight goes with its window
+	for version, of := range counts {
+		for _, n := range of {
+			has[version] += *n
+		}
 	}
-	for _, n := range counts {
-		all += n
+	if only := slices.Index(has, all); only >= 0 && !slices.Contains(keeps, all) {
+		clear(keeps)
+		keeps[only] = all
 	}
-	for i, before := 0, int64(0); all > most && i < len(counts); i++ {
-		after := before + counts[i]
-		counts[i], before = after*most/all-before*most/all, after
+	exact = true
+	for version, of := range counts {
+		has, keeps, before := has[version], keeps[version], int64(0)
+		for i := 0; has > keeps && i < len(of); i++ {
+			after := before + *of[i]
+			*of[i], before, exact = after*keeps/has-before*keeps/has, after, exact && keeps == 0
+		}
 	}
+	return exact
 }
 
 // insert copies a row to its place in time.

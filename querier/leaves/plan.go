@@ -181,6 +181,10 @@ func (q *Question) notePiece(notes *annotations.Annotations, p days.Piece, of of
 		notes.Add(fmt.Errorf("%w: how long %s was above or below a limit is counted from the samples of whole days, "+
 			"not by the steps of the subquery; max_source_resolution=0s does that", annotations.PromQLInfo, l.Metric))
 	}
+	if q.hasForm(p.Manifest, days.Estimated) {
+		notes.Add(fmt.Errorf("%w: on some days, late samples of %s overlap with expired ones: how often it had which "+
+			"value is an estimate there", annotations.PromQLInfo, l.Metric))
+	}
 	if q.hasForm(p.Manifest, days.Rounded) {
 		notes.Add(fmt.Errorf("%w: the values that %s had on whole days are rounded, by 0.13 %% at most; "+
 			"max_source_resolution=0s reads all samples", annotations.PromQLInfo, l.Metric))

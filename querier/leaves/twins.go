@@ -1,7 +1,6 @@
 package leaves
 
 import (
-	"cmp"
 	"slices"
 
 	"github.com/varvedb/varve/blocks/columns"
@@ -27,8 +26,12 @@ func (w *windows) keepFullest(begin, more int) {
 
 // fullestDays is keepFullest for the values of days. It changes the list.
 func fullestDays(all []countedDay) []countedDay {
-	slices.SortStableFunc(all, func(a, b countedDay) int {
-		return cmp.Or(cmp.Compare(a.time, b.time), cmp.Compare(b.samples, a.samples))
-	})
-	return slices.CompactFunc(all, func(a, b countedDay) bool { return a.time == b.time })
+	samples, best := map[[2]int64]int64{}, map[int64][2]int64{} // by time and twin; by time
+	for _, d := range all {
+		twin := [2]int64{d.time, int64(d.row)}
+		if samples[twin] += d.samples; samples[twin] > samples[best[d.time]] {
+			best[d.time] = twin
+		}
+	}
+	return slices.DeleteFunc(all, func(d countedDay) bool { return best[d.time][1] != int64(d.row) })
 }

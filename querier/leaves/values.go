@@ -98,24 +98,25 @@ type counted struct {
 	read    levels.Values // of one file
 }
 
-// countedDay is what one file has of a day.
+// countedDay is what one file has of a day with one interval: late samples may have another one.
 type countedDay struct {
 	time     int64 // of its rows: see levels.Midnight
 	interval int64 // ms for which a sample stands
 	samples  int64
-	from, to int // its values
+	row      uint32 // of the table, which tells HA twins apart
+	from, to int    // its values
 }
 
 // add appends the rows that were read. doubled are samples that another name of the metric has, too, by the end of
 // their day.
-func (c *counted) add(doubled map[int64]int64) {
+func (c *counted) add(row uint32, doubled map[int64]int64) {
 	rows := &c.read
 	begin, ends, scale := len(c.values), rows.Ends, rows.Scale
 	c.values = slices.Grow(c.values, len(ends))[:begin+len(ends)]
 	to, values, counts := c.values[begin:], rows.Values[:len(ends)], rows.Counts[:len(ends)]
 	for i := 0; i < len(ends); {
-		day, n := countedDay{time: ends[i], interval: rows.Intervals[i], from: begin + i}, int64(0)
-		for ; i < len(ends) && ends[i] == day.time; i++ {
+		day, n := countedDay{time: ends[i], interval: rows.Intervals[i], row: row, from: begin + i}, int64(0)
+		for ; i < len(ends) && ends[i] == day.time && rows.Intervals[i] == day.interval; i++ {
 			to[i] = weighted{columns.Float(values[i], scale), float64(counts[i])}
 			n += counts[i]
 		}
@@ -158,7 +159,7 @@ func (w *worker) loadCountedPiece(of []stretch) error {
 			if err := w.cursor(s).Counted(s, w.mint, w.maxt, subquery, &w.counted.read); err != nil {
 				return err
 			}
-			w.counted.add(w.doubled[from.Metric])
+			w.counted.add(s.Row, w.doubled[from.Metric])
 		}
 	}
 	if p.Twins {

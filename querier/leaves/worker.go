@@ -204,11 +204,7 @@ func (w *worker) loadLevel(of []stretch) error {
 		if from.Rows != columns.Windows {
 			continue
 		}
-		mint, maxt := w.mint, w.maxt
-		if from.Piece().Hours { // all hours of a day share its values
-			mint, maxt = levels.EndOf(mint, dayLength)-dayLength+1, levels.EndOf(maxt, dayLength)
-		}
-		if err := w.cursor(s).Windows(s, mint, maxt, &w.windows.Windows); err != nil {
+		if err := w.cursor(s).Windows(s, w.mint, w.maxt, &w.windows.Windows); err != nil {
 			return err
 		}
 		w.windows.beginAll(from.Window())
