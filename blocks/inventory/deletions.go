@@ -18,21 +18,26 @@ type Deletion struct {
 	Series string    `json:"series"`
 	From   time.Time `json:"from,omitzero"` // none: from the begin of time
 	To     time.Time `json:"to"`
-	// Manifests is how many still have something of it in their files, those that were replaced included.
-	Manifests int `json:"manifests"`
+	// Needed and Replaced count the manifests in these states whose files still have something of it.
+	Needed   int `json:"needed"`
+	Replaced int `json:"replaced"`
 }
 
 // Cells returns the row for people.
 func (d Deletion) Cells() []string {
-	state := "in no manifest"
-	if d.Manifests > 0 {
-		state = "hidden, still in " + tell.Many(d.Manifests, "manifest")
+	state := "no day in the bucket has them"
+	if d.Needed > 0 {
+		state = "hidden; " + tell.Many(d.Needed, "set") + " of files to be written anew"
+	} else if d.Replaced > 0 {
+		state = "written anew; old files go after --compactor.deletion-delay"
 	}
 	return []string{timeCell(d.Made), d.Series, timeCell(d.From), timeCell(d.To), state}
 }
 
 // Deletion tells how far a deletion is carried out. It reads metadata of files.
-func (s *Stock) Deletion(ctx context.Context, r *days.Reader, d *days.Deletion) (Deletion, error) {
+func (s *Stock) Deletion(
+	ctx context.Context, r *days.Reader, d *days.Deletion, replicaLabels []string,
+) (Deletion, error) {
 	row := Deletion{Made: timeOf(int64(d.ID.Time())), Series: d.Series.String(), To: timeOf(max(0, d.To-1))}
 	if d.From > 0 {
 		row.From = timeOf(d.From)
@@ -50,6 +55,11 @@ func (s *Stock) Deletion(ctx context.Context, r *days.Reader, d *days.Deletion) 
 			having[m.Name()] = true
 		}
 	}
-	row.Manifests = len(having)
+	for m, state := range s.states(replicaLabels) {
+		if having[m.Name()] && state == Replaced {
+			row.Replaced++
+		}
+	}
+	row.Needed = len(having) - row.Replaced
 	return row, nil
 }

@@ -156,7 +156,7 @@ func (i *bucketInspect) days(s *inventory.Stock) ([]string, error) {
 	all := s.Periods(i.Level)
 	switch {
 	case i.Day != "":
-		if _, err := time.Parse(time.DateOnly, i.Day); err != nil {
+		if _, err := time.Parse(time.DateOnly, i.Day); err != nil && !slices.Contains(all, i.Day) { // a month
 			return nil, series.Errorf(series.Invalid, "--day=%s: want a date such as 2026-12-20", i.Day)
 		}
 		return slices.DeleteFunc(all, func(period string) bool { return !strings.HasPrefix(i.Day, period) }), nil
@@ -187,7 +187,7 @@ func (b *bucketDeletions) Run(c *bucketCommand) error {
 	defer progress.End()
 	for i, d := range all {
 		progress.Show(fmt.Sprintf("%d of %d deletions%s", i, len(all), progress.Left(int64(i), int64(len(all)))))
-		if rows[i], err = s.Deletion(c.ctx, c.reader, d); err != nil {
+		if rows[i], err = s.Deletion(c.ctx, c.reader, d, c.flags.replicaLabelsOf(b.Tenant)); err != nil {
 			return err
 		}
 	}

@@ -147,11 +147,16 @@ func TestBucketLevelsAndDeletions(t *testing.T) {
 	require.Regexp(t, `^2026-10-21 junk 1 1 `, look("inspect", "--level=5m")[1])
 	require.Regexp(t, `^2026-10 up 2 6 `, look("inspect", "--level=1h", "--day=2026-10-20", "--metric=up")[1])
 
+	require.Len(t, look("inspect", "--level=1h", "--day=2026-10"), 4)
+
 	junk := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "__name__", "junk")}
 	d, err := days.NewDeletion(math.MinInt64, math.MaxInt64, junk, time.Now())
 	require.NoError(t, err)
 	require.NoError(t, d.Publish(t.Context(), bkt, "acme"))
-	require.Regexp(t, `{__name__="junk"} - .* hidden, still in 3 manifests$`, look("deletions")[1])
+	require.Regexp(t, `{__name__="junk"} - .* hidden; 3 sets of files to be written anew$`, look("deletions")[1])
+	for c.Round(t.Context()) {
+	}
+	require.Contains(t, look("deletions")[1], "old files go")
 	compact()
-	require.Regexp(t, `in no manifest$`, look("deletions")[1])
+	require.Regexp(t, `no day in the bucket has them$`, look("deletions")[1])
 }

@@ -73,7 +73,8 @@ func (q *Question) offer(have days.Finished, s days.Span, clean bool) offer {
 		return !slices.ContainsFunc(selectors, func(of []*labels.Matcher) bool { return !m.Covers(other, of) })
 	}
 	exceeds := func(m, other *days.Manifest) bool {
-		return covers(m, other) && slices.ContainsFunc(selectors, func(of []*labels.Matcher) bool { return m.Exceeds(other, of) })
+		return covers(m, other) &&
+			slices.ContainsFunc(selectors, func(of []*labels.Matcher) bool { return m.Exceeds(other, of) })
 	}
 	if !expired {
 		best = &days.Manifest{}
@@ -93,7 +94,9 @@ func (q *Question) offer(have days.Finished, s days.Span, clean bool) offer {
 			best, o.alone = m, true
 		}
 	}
-	o.levels = slices.DeleteFunc(o.levels, func(m *days.Manifest) bool { return !covers(m, best) || o.alone && exceeds(best, m) })
+	o.levels = slices.DeleteFunc(o.levels, func(m *days.Manifest) bool {
+		return !covers(m, best) || o.alone && exceeds(best, m)
+	})
 	sure := slices.DeleteFunc(slices.Clone(o.levels), func(m *days.Manifest) bool { return slices.Contains(spare, m) })
 	if o.spare = o.alone && len(sure) == 0; !o.spare {
 		o.levels = sure
