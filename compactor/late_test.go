@@ -4,7 +4,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/prometheus/prometheus/model/histogram"
@@ -24,27 +23,21 @@ func (s *store) kept(width int64) []*days.Manifest {
 	return slices.DeleteFunc(keptLevels(s.levels(), nil), func(m *days.Manifest) bool { return m.Window != width })
 }
 
-// withOneClock runs a test in which time.Sleep moves the clock that gives blocks their IDs, too.
-func withOneClock(t *testing.T, test func(t *testing.T)) {
-	now := time.Now()
-	synctest.Test(t, func(t *testing.T) {
-		time.Sleep(time.Until(now))
-		test(t)
-	})
-}
+const century = 100 * 365 * 24 * time.Hour
 
 // A rule about other series is carried out on late samples while these wait to be merged.
 func TestLateSamplesMeetARuleBeforeTheirMerge(t *testing.T) {
-	withOneClock(t, func(t *testing.T) {
-		s := newAged(t, "{} raw 1y, 1h forever")
-		s.rule(`{team="guests"} raw 30d`, "{} raw 30d, 1h forever")
-		time.Sleep(time.Until(s.now))
-		s.add(int(s.first), 24, [2]string{"util", "imported"})
-		s.work(s.c, s.now.Add(5*time.Minute))
-		s.wait()
-		require.Empty(t, s.has(s.needed()))
-		require.Contains(t, s.has(s.kept(hour)), "util/imported")
-	})
+	s := newAged(t, "{} raw 1y, 1h forever")
+	s.rule(`{team="guests"} raw 30d`, "{} raw 30d, 1h forever")
+	s.add(int(s.first), 24, [2]string{"util", "imported"})
+	s.c.cfg.Settle = century
+	s.work(s.c, s.now)
+	require.Len(t, s.needed(), 3)
+	require.False(t, slices.ContainsFunc(s.needed(), (*days.Manifest).Whole), "the rule has met the late samples")
+	s.c.cfg.Settle = time.Minute
+	s.wait()
+	require.Empty(t, s.has(s.needed()))
+	require.Contains(t, s.has(s.kept(hour)), "util/imported")
 }
 
 // The rules of today decide about late samples, not those that have emptied their day.
@@ -101,27 +94,20 @@ func TestWindowsOfLateSamplesAreDamaged(t *testing.T) {
 
 // A deletion does not take what is imported after it, also where HA twins are there as one series only.
 func TestImportAfterADeletionIntoMergedTwins(t *testing.T) {
-	withOneClock(t, func(t *testing.T) {
-		s := &store{t: t, bucket: inMemory()}
-		s.add(0, 24, [2]string{"util", "a"}, [2]string{"util", "b"})
-		c := s.compactor(time.Now())
-		c.replicaLabels = func(string) []string { return []string{"team"} }
-		pass := func(days ...time.Duration) {
-			for _, n := range days {
-				time.Sleep(n * 24 * time.Hour)
-				s.work(c, time.Now())
-			}
-		}
-		pass(1, 40, 1)
-		temp := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "__name__", "temp")}
-		d, err := days.NewDeletion(0, maxTime, temp, time.Now())
-		require.NoError(t, err)
-		require.NoError(t, d.Publish(t.Context(), s.bucket, tenant))
-		pass(2)
-		s.add(0, 24, [2]string{"temp", "a"})
-		pass(2, 8)
-		require.EqualValues(t, 2*1440, s.current("team").Samples)
-	})
+	s := &aged{store: &store{t: t, bucket: inMemory()}, now: time.Now().AddDate(0, 0, 40)}
+	s.add(0, 24, [2]string{"util", "a"}, [2]string{"util", "b"})
+	s.c = s.compactor(s.now)
+	s.c.replicaLabels, s.c.cfg.KeepDeletions = func(string) []string { return []string{"team"} }, century
+	s.wait()
+	temp := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "__name__", "temp")}
+	d, err := days.NewDeletion(0, maxTime, temp, time.Now())
+	require.NoError(t, err)
+	require.NoError(t, d.Publish(t.Context(), s.bucket, tenant))
+	time.Sleep(2 * time.Millisecond) // IDs of blocks and deletions tell their order by the millisecond
+	s.wait()
+	s.add(0, 24, [2]string{"temp", "a"})
+	s.wait()
+	require.EqualValues(t, 2*1440, s.current("team").Samples)
 }
 
 // A wrong replica label takes no windows away, also if late samples come meanwhile.
