@@ -40,7 +40,8 @@ func (t *tenantDB) checkLogs() {
 	}
 }
 
-// logsAreGone checks now. To cut late samples TSDB writes chunks of the head, and panics if their folder is gone.
+// logsAreGone looks at the disk, and tells whether a folder of the head was deleted. To cut late samples, TSDB writes
+// chunks of the head, and panics if their folder is gone.
 func (t *tenantDB) logsAreGone() bool {
 	t.checkLogs()
 	return t.unlogged.Load()

@@ -58,13 +58,13 @@ func (c *counted) addHours(w *windows, width int64) {
 	}
 }
 
-// hoursOf returns those of the day with an end.
+// hoursOf returns the hours of the day that ends at a time (Unix ms).
 func (c *counted) hoursOf(end int64) []hour {
 	upTo := func(t int64) int { return sort.Search(len(c.hours), func(i int) bool { return c.hours[i].end > t }) }
 	return c.hours[upTo(end-dayLength):upTo(end)]
 }
 
-// guess is of how many samples of an hour a comparison is true, and how many of them may be fewer or more.
+// guess estimates for how many samples of an hour a comparison holds. fewer and more bound its correction.
 type guess struct{ held, fewer, more float64 }
 
 // usual are the averages that a day's values have where a comparison is true, and where it is false. Each may be NaN.
