@@ -55,7 +55,7 @@ faults: ## let a hundred things happen to a cluster in network namespaces (takes
 
 .PHONY: gossip300
 gossip300: ## start 300 gossip members in one process and tell how soon all know all, a change, and a death
-	VARVE_SOAK=1 $(GO) test -count=1 -timeout 20m -v -run 'TestConverge' ./pkg/gossip
+	VARVE_SOAK=1 $(GO) test -count=1 -timeout 20m -v -run 'TestConverge' ./cluster/gossip
 
 .PHONY: fuzz
 fuzz: ## fuzz every decoder that meets the network or a damaged disk, FUZZTIME each

@@ -12,7 +12,7 @@ import (
 	"github.com/prometheus/prometheus/model/value"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/varvedb/varve/pkg/fleet"
+	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 )

@@ -23,10 +23,10 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/blocks/days"
-	"github.com/varvedb/varve/blocks/levels"
+	levels "github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/pkg/bucket"
-	"github.com/varvedb/varve/pkg/fleet"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"

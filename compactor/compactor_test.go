@@ -21,9 +21,9 @@ import (
 
 	"github.com/varvedb/varve/blocks/days"
 	"github.com/varvedb/varve/blocks/days/daystest"
-	"github.com/varvedb/varve/blocks/ranges"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
+	ranges "github.com/varvedb/varve/pkg/rangecache"
 )
 
 const tenant = "fleet"

@@ -8,7 +8,7 @@ import (
 	"github.com/oklog/ulid/v2"
 
 	"github.com/varvedb/varve/blocks/days"
-	"github.com/varvedb/varve/blocks/ranges"
+	ranges "github.com/varvedb/varve/pkg/rangecache"
 	"github.com/varvedb/varve/pkg/series"
 )
 

@@ -27,10 +27,10 @@ import (
 
 	"github.com/varvedb/varve/blocks/days"
 	"github.com/varvedb/varve/blocks/days/daystest"
-	"github.com/varvedb/varve/blocks/history"
-	"github.com/varvedb/varve/blocks/ranges"
+	history "github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
+	ranges "github.com/varvedb/varve/pkg/rangecache"
 )
 
 // moody is a bucket for one round of a compactor. It refuses, loses answers, forgets objects for a moment, dies, and

@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/blocks/days"
-	"github.com/varvedb/varve/blocks/levels"
+	levels "github.com/varvedb/varve/blocks/downsample"
 )
 
 // month is one whose days of the coarsest level are to be put into one set of files. Finer levels stay by day: they

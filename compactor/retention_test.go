@@ -12,9 +12,9 @@ import (
 
 	"github.com/varvedb/varve/blocks/days"
 	"github.com/varvedb/varve/blocks/days/daystest"
-	"github.com/varvedb/varve/blocks/ranges"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
+	ranges "github.com/varvedb/varve/pkg/rangecache"
 )
 
 // add uploads some hours of series, each given by its metric and its team.

@@ -20,8 +20,8 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
-	"github.com/varvedb/varve/pkg/fleet"
 	"github.com/varvedb/varve/pkg/series"
 )
 

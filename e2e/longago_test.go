@@ -10,8 +10,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/pkg/bucket"
-	"github.com/varvedb/varve/pkg/registry"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 )

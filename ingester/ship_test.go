@@ -22,10 +22,10 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/days"
-	"github.com/varvedb/varve/blocks/ranges"
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/ingester/walrepair"
 	"github.com/varvedb/varve/pkg/bucket"
+	ranges "github.com/varvedb/varve/pkg/rangecache"
 	"github.com/varvedb/varve/pkg/series"
 )
 

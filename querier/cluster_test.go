@@ -25,9 +25,9 @@ import (
 
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
-	"github.com/varvedb/varve/pkg/storewire"
+	storewire "github.com/varvedb/varve/pkg/storerpc"
 	"github.com/varvedb/varve/querier"
-	"github.com/varvedb/varve/querier/holders"
+	holders "github.com/varvedb/varve/querier/quorum"
 )
 
 // behindTheWire makes of the server's ingester one of another process, beside others that cannot be asked.

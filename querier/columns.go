@@ -18,11 +18,11 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/days"
-	"github.com/varvedb/varve/blocks/levels"
+	levels "github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/storewire"
+	storewire "github.com/varvedb/varve/pkg/storerpc"
 	"github.com/varvedb/varve/pkg/tenant"
-	"github.com/varvedb/varve/querier/leaves"
+	leaves "github.com/varvedb/varve/querier/pushdown"
 )
 
 // Finished days are in the bucket as columns: see blocks/days. Before the engine evaluates an expression, the leaves of

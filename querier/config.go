@@ -9,7 +9,7 @@ import (
 	"github.com/grafana/regexp"
 	"github.com/prometheus/prometheus/model/labels"
 
-	"github.com/varvedb/varve/pkg/lineage"
+	lineage "github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )

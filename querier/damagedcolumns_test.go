@@ -12,7 +12,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 
 	"github.com/varvedb/varve/blocks/days"
-	"github.com/varvedb/varve/querier/leaves"
+	leaves "github.com/varvedb/varve/querier/pushdown"
 )
 
 // Wherever a bit of a file is another one, leaves have the same values, or an error.

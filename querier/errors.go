@@ -11,7 +11,7 @@ import (
 	v1 "github.com/prometheus/prometheus/web/api/v1"
 
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/storewire"
+	storewire "github.com/varvedb/varve/pkg/storerpc"
 )
 
 // statusClientClosed is what Prometheus answers a client that is gone.

@@ -16,10 +16,10 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 	v1 "github.com/prometheus/prometheus/web/api/v1"
 
+	lineage "github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/dedup"
-	"github.com/varvedb/varve/pkg/lineage"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/storewire"
+	storewire "github.com/varvedb/varve/pkg/storerpc"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 

@@ -27,7 +27,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/days"
 	"github.com/varvedb/varve/blocks/days/daystest"
-	"github.com/varvedb/varve/blocks/history"
+	history "github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 	"github.com/varvedb/varve/pkg/leaks"

@@ -21,9 +21,9 @@ import (
 	"github.com/prometheus/prometheus/storage/remote"
 	"github.com/prometheus/prometheus/util/httputil"
 
-	"github.com/varvedb/varve/blocks/ranges"
+	ranges "github.com/varvedb/varve/pkg/rangecache"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/storewire"
+	storewire "github.com/varvedb/varve/pkg/storerpc"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 

@@ -21,8 +21,8 @@ import (
 	"github.com/prometheus/prometheus/util/notifications"
 	v1 "github.com/prometheus/prometheus/web/api/v1"
 
-	"github.com/varvedb/varve/pkg/lineage"
-	"github.com/varvedb/varve/pkg/storewire"
+	lineage "github.com/varvedb/varve/pkg/alias"
+	storewire "github.com/varvedb/varve/pkg/storerpc"
 )
 
 // APIVersion is the version of Prometheus whose HTTP API and PromQL this is. Clients

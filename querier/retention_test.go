@@ -11,8 +11,8 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 
-	"github.com/varvedb/varve/blocks/history"
 	"github.com/varvedb/varve/blocks/retention"
+	history "github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/querier"
 )
 

@@ -5,7 +5,7 @@ import (
 
 	"github.com/prometheus/prometheus/util/stats"
 
-	"github.com/varvedb/varve/blocks/ranges"
+	ranges "github.com/varvedb/varve/pkg/rangecache"
 )
 
 // queryStats are what Prometheus says of a query that was sent with stats=all, and what was read of columns for it.

@@ -14,8 +14,8 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/thanos-io/objstore"
 
-	"github.com/varvedb/varve/blocks/history"
-	"github.com/varvedb/varve/blocks/ranges"
+	history "github.com/varvedb/varve/blocks/store"
+	ranges "github.com/varvedb/varve/pkg/rangecache"
 	"github.com/varvedb/varve/querier"
 )
 

@@ -11,8 +11,8 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
 
-	"github.com/varvedb/varve/blocks/columns"
-	"github.com/varvedb/varve/blocks/levels"
+	levels "github.com/varvedb/varve/blocks/downsample"
+	columns "github.com/varvedb/varve/blocks/encoding"
 )
 
 // Collected is a series in memory: Unix ms, and values.

@@ -9,8 +9,8 @@ import (
 	"math"
 	"slices"
 
-	"github.com/varvedb/varve/blocks/columns"
-	"github.com/varvedb/varve/blocks/levels"
+	levels "github.com/varvedb/varve/blocks/downsample"
+	columns "github.com/varvedb/varve/blocks/encoding"
 )
 
 // CopyLevel writes a level of a day anew, into dir, of manifests that have windows of that day: without what they hide.

@@ -23,8 +23,8 @@ import (
 	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/varvedb/varve/blocks/columns"
-	"github.com/varvedb/varve/blocks/levels"
+	levels "github.com/varvedb/varve/blocks/downsample"
+	columns "github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )

@@ -8,8 +8,8 @@ import (
 	"path"
 	"slices"
 
-	"github.com/varvedb/varve/blocks/columns"
-	"github.com/varvedb/varve/blocks/levels"
+	levels "github.com/varvedb/varve/blocks/downsample"
+	columns "github.com/varvedb/varve/blocks/encoding"
 )
 
 // WriteLevel writes the windows of a day into dir, and returns their manifest. It has the same sources as the day, and

@@ -8,8 +8,8 @@ import (
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/tsdb"
 
-	"github.com/varvedb/varve/blocks/levels"
-	"github.com/varvedb/varve/pkg/fleet"
+	"github.com/varvedb/varve/benchmarks/fleet"
+	levels "github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/pkg/series"
 )
 

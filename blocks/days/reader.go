@@ -15,8 +15,8 @@ import (
 	"github.com/prometheus/prometheus/promql"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/varvedb/varve/blocks/columns"
-	"github.com/varvedb/varve/blocks/levels"
+	levels "github.com/varvedb/varve/blocks/downsample"
+	columns "github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )

@@ -5,8 +5,8 @@ import (
 	"errors"
 	"slices"
 
-	"github.com/varvedb/varve/blocks/columns"
-	"github.com/varvedb/varve/blocks/levels"
+	levels "github.com/varvedb/varve/blocks/downsample"
+	columns "github.com/varvedb/varve/blocks/encoding"
 )
 
 // Samples may come for a day of which others have expired. Then a series may be in two versions of a level: in the old

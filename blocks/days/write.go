@@ -25,7 +25,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
 
-	"github.com/varvedb/varve/blocks/columns"
+	columns "github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/dedup"
 	"github.com/varvedb/varve/pkg/replicas"
 	"github.com/varvedb/varve/pkg/series"

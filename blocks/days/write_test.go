@@ -21,7 +21,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/tsdbutil"
 
-	"github.com/varvedb/varve/blocks/columns"
+	columns "github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 	"github.com/varvedb/varve/pkg/dedup"
 )

@@ -22,11 +22,11 @@ import (
 
 	"github.com/varvedb/varve/blocks/days"
 	"github.com/varvedb/varve/blocks/inventory"
-	"github.com/varvedb/varve/blocks/ranges"
 	"github.com/varvedb/varve/pkg/bucket"
+	tell "github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/disk"
+	ranges "github.com/varvedb/varve/pkg/rangecache"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/tell"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 

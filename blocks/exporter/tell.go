@@ -8,8 +8,8 @@ import (
 
 	"github.com/varvedb/varve/blocks/days"
 	"github.com/varvedb/varve/blocks/inventory"
+	tell "github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/tell"
 )
 
 // time returns what is exported in words.

@@ -22,9 +22,9 @@ import (
 
 	"github.com/varvedb/varve/blocks/days"
 	"github.com/varvedb/varve/pkg/bucket"
+	tell "github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/tell"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 

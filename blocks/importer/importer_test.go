@@ -24,11 +24,11 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
-	"github.com/varvedb/varve/blocks/columns"
 	"github.com/varvedb/varve/blocks/days"
+	columns "github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
-	"github.com/varvedb/varve/pkg/tell"
+	tell "github.com/varvedb/varve/pkg/cliutil"
 )
 
 // gauge is a series with a value each ten minutes, for some hours after first.

@@ -13,7 +13,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/days"
 	"github.com/varvedb/varve/pkg/bucket"
-	"github.com/varvedb/varve/pkg/tell"
+	tell "github.com/varvedb/varve/pkg/cliutil"
 )
 
 // first is the midnight before all blocks of these tests.

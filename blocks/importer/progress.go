@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/blocks/days"
-	"github.com/varvedb/varve/pkg/tell"
+	tell "github.com/varvedb/varve/pkg/cliutil"
 )
 
 // progress says how far an import is.

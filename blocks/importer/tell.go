@@ -7,8 +7,8 @@ import (
 	"slices"
 
 	"github.com/varvedb/varve/pkg/bucket"
+	tell "github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/tell"
 )
 
 func (im *importing) tell(format string, args ...any) { fmt.Fprintf(im.Out, format+"\n", args...) }

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/blocks/days"
-	"github.com/varvedb/varve/pkg/tell"
+	tell "github.com/varvedb/varve/pkg/cliutil"
 )
 
 // DeletionHeads are those of a list of Deletion.

@@ -8,7 +8,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/days"
 	"github.com/varvedb/varve/blocks/retention"
-	"github.com/varvedb/varve/pkg/tell"
+	tell "github.com/varvedb/varve/pkg/cliutil"
 )
 
 // ExpiryHeads are those of a list of Expiry.

@@ -9,7 +9,7 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/days"
-	"github.com/varvedb/varve/pkg/tell"
+	tell "github.com/varvedb/varve/pkg/cliutil"
 )
 
 // Rows are what is listed, for people and for programs. Each has its cells in the order of the heads.

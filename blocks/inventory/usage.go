@@ -10,10 +10,10 @@ import (
 
 	"github.com/prometheus/prometheus/model/labels"
 
-	"github.com/varvedb/varve/blocks/columns"
 	"github.com/varvedb/varve/blocks/days"
-	"github.com/varvedb/varve/blocks/levels"
-	"github.com/varvedb/varve/pkg/tell"
+	levels "github.com/varvedb/varve/blocks/downsample"
+	columns "github.com/varvedb/varve/blocks/encoding"
+	tell "github.com/varvedb/varve/pkg/cliutil"
 )
 
 // UsageHeads are those of a list of Usage.

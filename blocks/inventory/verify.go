@@ -13,8 +13,8 @@ import (
 
 	"github.com/varvedb/varve/blocks/days"
 	"github.com/varvedb/varve/pkg/bucket"
+	tell "github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/tell"
 )
 
 // DamageHeads are those of a list of Damage.

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/blocks/days"
-	"github.com/varvedb/varve/blocks/levels"
+	levels "github.com/varvedb/varve/blocks/downsample"
 )
 
 // age returns how long the windows of a width are kept, 0 if they are not. The coarsest level stays as long as any

@@ -9,7 +9,7 @@ import (
 
 	"github.com/prometheus/common/model"
 
-	"github.com/varvedb/varve/pkg/fleet"
+	"github.com/varvedb/varve/benchmarks/fleet"
 )
 
 // fleetFlags describe the fleet; all commands take them, and give the same fleet for

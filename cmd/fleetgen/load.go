@@ -17,7 +17,7 @@ import (
 	"github.com/prometheus/prometheus/model/histogram"
 	"golang.org/x/time/rate"
 
-	"github.com/varvedb/varve/pkg/fleet"
+	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 )

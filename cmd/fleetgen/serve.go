@@ -16,7 +16,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/varvedb/varve/pkg/fleet"
+	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/pkg/series"
 )
 

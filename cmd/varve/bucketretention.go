@@ -7,7 +7,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/inventory"
 	"github.com/varvedb/varve/blocks/retention"
-	"github.com/varvedb/varve/pkg/tell"
+	tell "github.com/varvedb/varve/pkg/cliutil"
 )
 
 type bucketRetention struct {

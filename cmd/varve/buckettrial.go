@@ -7,8 +7,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/pkg/disk"
-	"github.com/varvedb/varve/pkg/gossip"
 	"github.com/varvedb/varve/pkg/series"
 )
 

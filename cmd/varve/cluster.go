@@ -16,14 +16,14 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc"
 
+	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/distributor/replicate"
 	"github.com/varvedb/varve/ingester/remote"
-	"github.com/varvedb/varve/pkg/gossip"
 	"github.com/varvedb/varve/pkg/slots"
-	"github.com/varvedb/varve/pkg/storewire"
-	"github.com/varvedb/varve/pkg/wire"
+	storewire "github.com/varvedb/varve/pkg/storerpc"
+	wire "github.com/varvedb/varve/pkg/transport"
 	"github.com/varvedb/varve/proto/ingesterpb"
-	"github.com/varvedb/varve/querier/holders"
+	holders "github.com/varvedb/varve/querier/quorum"
 )
 
 // cluster is this process' place among the others: who is there, who owns and who holds what,

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/varvedb/varve/pkg/gossip"
+	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )

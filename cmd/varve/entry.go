@@ -13,9 +13,9 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
+	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/pkg/bucket"
-	"github.com/varvedb/varve/pkg/registry"
 	"github.com/varvedb/varve/pkg/slots"
 )
 

@@ -17,16 +17,16 @@ import (
 	"github.com/cespare/xxhash/v2"
 	"github.com/prometheus/common/model"
 
-	"github.com/varvedb/varve/blocks/history"
-	"github.com/varvedb/varve/blocks/levels"
+	levels "github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/retention"
+	history "github.com/varvedb/varve/blocks/store"
+	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/distributor"
 	"github.com/varvedb/varve/ingester"
-	"github.com/varvedb/varve/pkg/gossip"
-	"github.com/varvedb/varve/pkg/lineage"
+	lineage "github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/slots"
-	"github.com/varvedb/varve/pkg/wire"
+	wire "github.com/varvedb/varve/pkg/transport"
 	"github.com/varvedb/varve/querier"
 )
 

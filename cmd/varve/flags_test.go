@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.yaml.in/yaml/v3"
 
-	"github.com/varvedb/varve/pkg/lineage"
+	lineage "github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/querier"
 )
 

@@ -6,8 +6,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/ingester"
-	"github.com/varvedb/varve/pkg/registry"
 	"github.com/varvedb/varve/pkg/series"
 )
 

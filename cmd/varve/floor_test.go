@@ -12,12 +12,12 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/ingester"
-	"github.com/varvedb/varve/pkg/gossip"
-	"github.com/varvedb/varve/pkg/registry"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
-	"github.com/varvedb/varve/querier/holders"
+	holders "github.com/varvedb/varve/querier/quorum"
 )
 
 // entry is what the registry has of this member.

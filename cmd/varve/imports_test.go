@@ -14,7 +14,8 @@ const module = "github.com/varvedb/varve/"
 // layer says which folders of the module a folder may import from, itself and its
 // own subfolders aside. Dependencies point one way: cmd -> roles -> blocks -> pkg -> proto.
 var layers = map[string][]string{
-	"cmd":         {"distributor", "ingester", "querier", "compactor", "blocks", "pkg", "proto"},
+	"cluster":     {"pkg"},
+	"cmd":         {"cluster", "benchmarks", "distributor", "ingester", "querier", "compactor", "blocks", "pkg", "proto"},
 	"distributor": {"pkg", "proto"},
 	"ingester":    {"blocks", "pkg", "proto"},
 	"querier":     {"blocks", "pkg", "proto"},
@@ -34,10 +35,10 @@ var leaves = []string{"pkg/series"}
 // touches one place.
 var owners = map[string][]string{
 	"github.com/alecthomas/kong":                                     {"cmd", "benchmarks"},
-	"google.golang.org/grpc":                                         {"ingester/remote", "proto", "cmd", "pkg/wire", "pkg/storewire"},
-	"github.com/hashicorp/memberlist":                                {"pkg/gossip"},
+	"google.golang.org/grpc":                                         {"ingester/remote", "proto", "cmd", "pkg/transport", "pkg/storerpc"},
+	"github.com/hashicorp/memberlist":                                {"cluster/gossip"},
 	"github.com/golang/snappy":                                       {"pkg/remotewrite", "benchmarks", "ingester/walrepair", "querier"},
-	"github.com/prometheus/prometheus/tsdb":                          {"ingester", "querier", "compactor", "blocks", "pkg/bucket", "pkg/dedup", "pkg/lineage", "pkg/replicas", "pkg/storewire", "benchmarks"},
+	"github.com/prometheus/prometheus/tsdb":                          {"ingester", "querier", "compactor", "blocks", "pkg/bucket", "pkg/dedup", "pkg/alias", "pkg/replicas", "pkg/storerpc", "benchmarks"},
 	"github.com/prometheus/prometheus/web/api/v1":                    {"querier"},
 	"github.com/thanos-io/objstore/providers/s3":                     {"pkg/bucket"},
 	"github.com/thanos-io/objstore/providers/gcs":                    {"pkg/bucket"},

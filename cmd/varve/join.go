@@ -6,9 +6,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/distributor/replicate"
-	"github.com/varvedb/varve/pkg/gossip"
-	"github.com/varvedb/varve/pkg/registry"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/varvedb/varve/pkg/gossip"
+	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )

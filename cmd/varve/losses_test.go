@@ -6,10 +6,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/pkg/gossip"
-	"github.com/varvedb/varve/pkg/registry"
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/pkg/slots"
-	"github.com/varvedb/varve/querier/holders"
+	holders "github.com/varvedb/varve/querier/quorum"
 )
 
 // A loss has an end when each of the others that had some of its slots has answered it, and not before.

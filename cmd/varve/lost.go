@@ -11,8 +11,8 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/pkg/disk"
-	"github.com/varvedb/varve/pkg/registry"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )

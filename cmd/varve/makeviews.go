@@ -10,15 +10,15 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
 
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/distributor/replicate"
 	"github.com/varvedb/varve/ingester/remote"
-	"github.com/varvedb/varve/pkg/gossip"
-	"github.com/varvedb/varve/pkg/registry"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
-	"github.com/varvedb/varve/pkg/storewire"
-	"github.com/varvedb/varve/pkg/wire"
-	"github.com/varvedb/varve/querier/holders"
+	storewire "github.com/varvedb/varve/pkg/storerpc"
+	wire "github.com/varvedb/varve/pkg/transport"
+	holders "github.com/varvedb/varve/querier/quorum"
 )
 
 // views are what is made of one state of the cluster. They are never changed.

@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/varvedb/varve/pkg/gossip"
+	"github.com/varvedb/varve/cluster/gossip"
 )
 
 // Two processes under one name take samples in turn, as others see the one or the other, and neither has all that the name stands for. So the younger one

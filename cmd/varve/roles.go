@@ -20,19 +20,19 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/blocks/days"
-	"github.com/varvedb/varve/blocks/history"
-	"github.com/varvedb/varve/blocks/ranges"
+	history "github.com/varvedb/varve/blocks/store"
+	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/distributor"
 	"github.com/varvedb/varve/distributor/replicate"
 	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/pkg/bucket"
-	"github.com/varvedb/varve/pkg/gossip"
+	ranges "github.com/varvedb/varve/pkg/rangecache"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
-	"github.com/varvedb/varve/pkg/wire"
+	wire "github.com/varvedb/varve/pkg/transport"
 	"github.com/varvedb/varve/querier"
-	"github.com/varvedb/varve/querier/holders"
+	holders "github.com/varvedb/varve/querier/quorum"
 )
 
 // The components of one process, and who calls whom:

@@ -6,7 +6,7 @@ import (
 
 	"github.com/thanos-io/objstore"
 
-	"github.com/varvedb/varve/pkg/registry"
+	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/pkg/slots"
 )
 

@@ -6,10 +6,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/pkg/gossip"
-	"github.com/varvedb/varve/pkg/registry"
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/pkg/slots"
-	"github.com/varvedb/varve/querier/holders"
+	holders "github.com/varvedb/varve/querier/quorum"
 )
 
 // What was not on the disk when the power went is with the others only, of whom one may have missed it: queries ask all until it is in the bucket.

@@ -10,7 +10,7 @@ import (
 
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/wire"
+	wire "github.com/varvedb/varve/pkg/transport"
 	"github.com/varvedb/varve/proto/ingesterpb"
 )
 

@@ -1,0 +1,129 @@
+package leaves
+
+import (
+	"math"
+	"math/rand/v2"
+	"slices"
+	"testing"
+
+	"github.com/prometheus/prometheus/promql"
+
+	levels "github.com/varvedb/varve/blocks/downsample"
+	columns "github.com/varvedb/varve/blocks/encoding"
+)
+
+// Samples come from files of decimals, from files of floats that have the exceptions, and from elsewhere.
+func TestSamplesOfAnyFilesAreJoined(t *testing.T) {
+	random := rand.New(rand.NewPCG(1, 2))
+	for range 3000 {
+		var s samples
+		var want []promql.FPoint
+		next := int64(0)
+		for range random.IntN(5) { // days
+			for range 1 + random.IntN(2) { // files of one
+				scale, begin, at := random.IntN(4)-1, len(s.Values), next
+				for range random.IntN(5) {
+					at += 2 * (1 + random.Int64N(5))
+					v := random.Int64N(2000) - 1000
+					if scale == columns.Floats {
+						some := []float64{stale, 0.25, 3, 1. / 3, math.Copysign(0, -1)}
+						v = int64(math.Float64bits(some[random.IntN(len(some))]))
+					}
+					s.Times, s.Values = append(s.Times, at), append(s.Values, v)
+					want = append(want, promql.FPoint{T: at, F: columns.Float(v, scale)})
+				}
+				s.Join(begin, scale)
+				next++ // so that no two files have a sample at one time
+			}
+			next += 100
+		}
+		slices.SortFunc(want, func(a, b promql.FPoint) int { return int(a.T - b.T) })
+		for range 2 { // with and without stale markers
+			if s.points = s.points[:0]; random.IntN(2) == 0 {
+				s.Decimals()
+			}
+			levels.ToFloats(s.Values, s.Scale)
+			s.Scale = columns.Floats
+			same := func(a, b promql.FPoint) bool { return a.T == b.T && math.Float64bits(a.F) == math.Float64bits(b.F) }
+			if !slices.EqualFunc(s.floats(), want, same) {
+				t.Fatalf("%v, want %v", s.floats(), want)
+			}
+			s.DropMarkers(0, s.Scale)
+			want = slices.DeleteFunc(want, func(p promql.FPoint) bool { return math.Float64bits(p.F) == math.Float64bits(stale) })
+		}
+	}
+}
+
+func TestSamplesAfterATimeAreFound(t *testing.T) {
+	random := rand.New(rand.NewPCG(1, 2))
+	for range 3000 {
+		s := samples{Samples: levels.Samples{Times: make([]int64, random.IntN(30))}}
+		for i := range s.Times {
+			s.Times[i] = random.Int64N(60)
+		}
+		slices.Sort(s.Times)
+		s.Times = slices.Compact(s.Times)
+		at, from, guess := random.Int64N(70)-5, random.IntN(len(s.Times)+1), random.IntN(40)-5
+		want := from
+		for want < len(s.Times) && s.Times[want] <= at {
+			want++
+		}
+		if got := s.after(at, from, guess); got != want && (from == 0 || s.Times[from-1] <= at) {
+			t.Fatalf("the first of %v after %d from %d on is %d, want %d", s.Times, at, from, got, want)
+		}
+	}
+}
+
+func TestChoosePutsOneKeyInPlace(t *testing.T) {
+	random := rand.New(rand.NewPCG(1, 2))
+	for range 2000 {
+		keys := make([]int64, 1+random.IntN(50))
+		for i := range keys {
+			keys[i] = random.Int64N(1 + random.Int64N(60))
+		}
+		want, n := slices.Sorted(slices.Values(keys)), random.IntN(len(keys))
+		choose(keys, n)
+		if keys[n] != want[n] || slices.Max(keys[:n+1]) > want[n] || slices.Min(keys[n:]) < want[n] {
+			t.Fatalf("%v is in place %d of %v, want %v", keys[n], n, keys, want)
+		}
+		if slices.Sort(keys); !slices.Equal(keys, want) {
+			t.Fatalf("%v, want %v", keys, want)
+		}
+	}
+}
+
+func TestStretchesAreSorted(t *testing.T) {
+	random := rand.New(rand.NewPCG(1, 2))
+	for n := range 300 {
+		var all, got []stretch
+		var whole task
+		for range 1 + n%40 {
+			begin := len(all)
+			from, row := random.Int64N(5), uint64(0)
+			for range 1 + random.IntN(6) {
+				row += random.Uint64N(4)
+				all = append(all, stretch{ID: columns.ID{All: row}, From: from, First: int64(len(all))})
+			}
+			whole.lists = append(whole.lists, all[begin:])
+		}
+		want := slices.Clone(all)
+		slices.SortStableFunc(want, func(a, b stretch) int {
+			if a.ID != b.ID {
+				return a.ID.Compare(b.ID)
+			}
+			return int(a.From - b.From)
+		})
+		for _, part := range whole.cut(1 + n%5) {
+			check(t, part.each(func(of []stretch) error {
+				if of[0].ID != of[len(of)-1].ID || len(got) > 0 && got[len(got)-1].ID == of[0].ID {
+					t.Errorf("%v is not one whole series", of)
+				}
+				got = append(got, of...)
+				return nil
+			}))
+		}
+		if !slices.Equal(got, want) {
+			t.Fatalf("%v is sorted as %v, want %v", all, got, want)
+		}
+	}
+}
