@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 GO ?= go
 # Label sets as numbers of strings that are kept once: half the memory of a series. The
-# code builds and passes without the tag as well; see docs/performance.md.
+# code builds and passes without the tag as well; see benchmarks/README.md.
 export GOFLAGS := $(strip $(GOFLAGS) -tags=dedupelabels)
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null)
 LDFLAGS := -s -w -X main.version=$(VERSION)

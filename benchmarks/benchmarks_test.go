@@ -25,13 +25,12 @@ import (
 	"github.com/varvedb/varve/pkg/remotewrite"
 )
 
-// The test binary is its own fake target: started with this variable set, it
-// serves on the address that it names.
+// If this environment variable is set, the test binary runs as a fake target on the given address.
 const fakeAddress = "VARVE_BENCH_FAKE"
 
 func TestMain(m *testing.M) {
 	if address := os.Getenv(fakeAddress); address != "" {
-		if err := fakeTarget(address, os.Getenv("VARVE_BENCH_FAKE_DIR"), os.Getenv("VARVE_BENCH_FAKE_LOSES") != ""); err != nil {
+		if err := fakeTarget(address, os.Getenv("VARVE_BENCH_FAKE_DIR"), os.Getenv("VARVE_BENCH_FAKE_LOSSY") != ""); err != nil {
 			fmt.Fprintln(os.Stderr, err)
 			os.Exit(1)
 		}
@@ -40,10 +39,9 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// fakeTarget keeps the times of what is written in a log and answers every query with
-// one row, their count in the query's range. It refuses the first write, as a busy
-// store does; one that loses drops its first sample and does not read its log.
-func fakeTarget(address, dir string, loses bool) error {
+// fakeTarget logs sample timestamps to disk and responds to every query with the sample count in its range. It rejects
+// the first write with 503. If lossy is set, it drops one sample and does not replay its log.
+func fakeTarget(address, dir string, lossy bool) error {
 	l, err := net.Listen("tcp", address)
 	if err != nil {
 		return err
@@ -55,10 +53,10 @@ func fakeTarget(address, dir string, loses bool) error {
 	if err != nil {
 		return err
 	}
-	var mu sync.Mutex // guards what follows, and log
-	refused := false
+	var mu sync.Mutex // guards log and the variables below
+	rejected := false
 	var temps []int64
-	if !loses {
+	if !lossy {
 		for lines := bufio.NewScanner(log); lines.Scan(); {
 			at, err := strconv.ParseInt(lines.Text(), 10, 64)
 			if err != nil {
@@ -72,8 +70,8 @@ func fakeTarget(address, dir string, loses bool) error {
 	mux.HandleFunc("/write", func(w http.ResponseWriter, r *http.Request) {
 		mu.Lock()
 		defer mu.Unlock()
-		if !refused {
-			refused = true
+		if !rejected {
+			rejected = true
 			http.Error(w, "busy", http.StatusServiceUnavailable)
 			return
 		}
@@ -82,9 +80,9 @@ func fakeTarget(address, dir string, loses bool) error {
 			http.Error(w, err.Error(), http.StatusBadRequest)
 			return
 		}
-		if loses && len(added) > 0 {
+		if lossy && len(added) > 0 {
 			added = added[1:]
-			loses = false
+			lossy = false
 		}
 		for _, at := range added {
 			fmt.Fprintln(log, at)
@@ -110,8 +108,7 @@ func fakeTarget(address, dir string, loses bool) error {
 	return http.Serve(l, mux)
 }
 
-// inRange tells whether a query at a time, in seconds, with a range like [90ms] has at
-// in it, which is in milliseconds.
+// inRange reports whether at (milliseconds) is within the range selector of a query evaluated at time (seconds).
 func inRange(at int64, query, time string) bool {
 	seconds, err := strconv.ParseFloat(time, 64)
 	_, rest, _ := strings.Cut(query, "[")
@@ -124,7 +121,7 @@ func inRange(at int64, query, time string) bool {
 	return end-width < at && at <= end
 }
 
-// readTemps returns the times of the samples of one metric.
+// readTemps returns the timestamps of the GPU temperature samples in a write request.
 func readTemps(body io.Reader) ([]int64, error) {
 	b, err := io.ReadAll(body)
 	if err != nil {
@@ -152,7 +149,7 @@ func readTemps(body io.Reader) ([]int64, error) {
 	return temps, nil
 }
 
-func fakeTargetFile(t *testing.T, loses string) string {
+func fakeTargetFile(t *testing.T, lossy string) string {
 	t.Helper()
 	self, err := os.Executable()
 	if err != nil {
@@ -165,14 +162,14 @@ args: []
 env:
   %s: 127.0.0.1:{{port}}
   VARVE_BENCH_FAKE_DIR: "{{dir}}/data"
-  VARVE_BENCH_FAKE_LOSES: "%s"
+  VARVE_BENCH_FAKE_LOSSY: "%s"
 writeURL: http://127.0.0.1:{{port}}/write
 queryURL: http://127.0.0.1:{{port}}
 readyURL: http://127.0.0.1:{{port}}/ready
 data: "{{dir}}/data"
 logs: [wal]
 protocols: [1]
-`, self, fakeAddress, loses)
+`, self, fakeAddress, lossy)
 	path := filepath.Join(t.TempDir(), "fake.yaml")
 	if err := os.WriteFile(path, []byte(text), 0o666); err != nil {
 		t.Fatal(err)
@@ -184,11 +181,11 @@ func smallRun(t *testing.T, targets ...string) runFlags {
 	return runFlags{
 		Targets: targets, Series: 2000, Profile: "h100-147", Rounds: 3, Interval: 15 * time.Second,
 		Batch: 500, Protocols: []int{1}, Senders: 2, Seed: 1, Repetitions: 2, QueryRounds: 2,
-		WorkDir: t.TempDir(), Out: filepath.Join(t.TempDir(), "result.md"), ReadyTimeout: 2 * time.Minute, Visible: time.Second,
+		WorkDir: t.TempDir(), Out: filepath.Join(t.TempDir(), "result.md"), ReadyTimeout: 2 * time.Minute, VisibleWithin: time.Second,
 	}
 }
 
-func TestRunOfAFakeTarget(t *testing.T) {
+func TestRun(t *testing.T) {
 	f := smallRun(t, fakeTargetFile(t, ""))
 	var out strings.Builder
 	if err := run(t.Context(), f, &out, io.Discard); err != nil {
@@ -207,17 +204,17 @@ func TestRunOfAFakeTarget(t *testing.T) {
 	}
 	for _, m := range r.Runs {
 		if m.PeakRSS == 0 || m.SamplesPerS == 0 || m.Disk == 0 || m.DiskLog != m.Disk || m.WriteP99 == 0 {
-			t.Errorf("measurement has holes: %+v", m)
+			t.Errorf("incomplete measurement: %+v", m)
 		}
 		if len(m.Queries) == 0 || m.Queries[0].Rows != 1 {
-			t.Errorf("queries = %+v; want one row of the first", m.Queries)
+			t.Errorf("queries = %+v; want one row for the first query", m.Queries)
 		}
 	}
 	if r.Loads[0].Series < 2000 || r.Loads[0].Samples != 3*r.Loads[0].Series {
 		t.Errorf("load = %+v; want at least 2000 series with 3 samples each", r.Loads[0])
 	}
 	if !strings.Contains(out.String(), "| fake | 1.0 |") {
-		t.Errorf("table has no row of the target:\n%s", out.String())
+		t.Errorf("target missing from table:\n%s", out.String())
 	}
 	left, err := os.ReadDir(f.WorkDir)
 	if err != nil || len(left) != 0 {
@@ -225,27 +222,26 @@ func TestRunOfAFakeTarget(t *testing.T) {
 	}
 }
 
-func TestATargetThatLosesSamplesFails(t *testing.T) {
+func TestRunDetectsDataLoss(t *testing.T) {
 	f := smallRun(t, fakeTargetFile(t, "1"))
 	f.Repetitions = 1
 	err := run(t.Context(), f, io.Discard, io.Discard)
 	if err == nil || !strings.Contains(err.Error(), "were sent and acknowledged") {
-		t.Fatalf("run: %v; want an error that says what is missing", err)
+		t.Fatalf("run: %v; want a missing samples error", err)
 	}
 }
 
-// TestBurstAndKill: the fake target reads its log when it starts, so nothing of the
-// last round is lost.
+// The fake target replays its log on startup, so it must lose no samples.
 func TestBurstAndKill(t *testing.T) {
 	f := smallRun(t, fakeTargetFile(t, ""))
-	f.Repetitions, f.Burst, f.Pace, f.Kill = 1, 3000, 2000, true
+	f.Repetitions, f.Burst, f.BackgroundRate, f.Kill = 1, 3000, 2000, true
 	var out strings.Builder
 	if err := run(t.Context(), f, &out, io.Discard); err != nil {
 		t.Fatal(err)
 	}
 	for _, want := range []string{"burst: CPU µs/new series", "kill -9: s until ready"} {
 		if !strings.Contains(out.String(), want) {
-			t.Errorf("table lacks %q:\n%s", want, out.String())
+			t.Errorf("table does not contain %q:\n%s", want, out.String())
 		}
 	}
 	b, err := os.ReadFile(jsonPath(f.Out))
@@ -257,17 +253,16 @@ func TestBurstAndKill(t *testing.T) {
 		t.Fatal(err)
 	}
 	m := r.Runs[0]
-	if b := m.Burst; b.Series < 3000 || b.SeriesPerS == 0 || b.CalmP99 == 0 || b.P99 == 0 {
-		t.Errorf("burst has holes: %+v", b)
+	if b := m.Burst; b.Series < 3000 || b.SeriesPerS == 0 || b.BaselineP99 == 0 || b.P99 == 0 {
+		t.Errorf("incomplete burst result: %+v", b)
 	}
 	if k := m.Kill; k.ReadySeconds <= 0 || k.Series != r.Loads[0].Series+m.Burst.Series || k.Lost != 0 {
 		t.Errorf("kill = %+v; want a time, all series and nothing lost", k)
 	}
 }
 
-// TestPaced: requests go out when they are due, and one that waited for another counts
-// its wait.
-func TestPaced(t *testing.T) {
+// Latency must include the time that a request spends queued behind others.
+func TestSendAtRate(t *testing.T) {
 	const slow = 50 * time.Millisecond
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		time.Sleep(slow)
@@ -276,40 +271,40 @@ func TestPaced(t *testing.T) {
 	defer server.Close()
 	s := newSender(server.URL, remotewrite.Protocol1, 1)
 	defer s.close()
-	began := time.Now()
+	start := time.Now()
 	rounds := [][]request{{{samples: 10}, {samples: 10}}, {{samples: 10}, {samples: 10}}}
-	w, err := s.paced(t.Context(), 1000, rounds) // one each 10 ms, which is too much
+	w, err := s.sendAtRate(t.Context(), 1000, rounds) // one request per 10 ms overloads the server
 	if err != nil {
 		t.Fatal(err)
 	}
 	if w.Samples != 40 || len(w.Latency) != 4 || w.Latency[3] < 4*slow-30*time.Millisecond {
-		t.Errorf("written = %+v; want 40 samples, the last one due after 30 ms and answered after 200", w)
+		t.Errorf("stats = %+v; want 40 samples and a final latency of at least 170 ms", w)
 	}
-	if w, err = s.paced(t.Context(), 100, rounds); err != nil || time.Since(began) < 4*slow+300*time.Millisecond {
-		t.Errorf("paced took %v (%v); the last request is due after 300 ms", w.Wall, err)
+	if w, err = s.sendAtRate(t.Context(), 100, rounds); err != nil || time.Since(start) < 4*slow+300*time.Millisecond {
+		t.Errorf("sendAtRate took %v (%v); want at least 300 ms", w.Wall, err)
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	if w, err := s.paced(ctx, 1, rounds); err != nil || w.Samples > 10 { // the first is due at once
-		t.Errorf("paced = %+v, %v; told to end it has not failed", w, err)
+	if w, err := s.sendAtRate(ctx, 1, rounds); err != nil || w.Samples > 10 { // the first request is due immediately
+		t.Errorf("sendAtRate = %+v, %v; want a clean stop on cancellation", w, err)
 	}
 	server.Config.Handler = http.NotFoundHandler()
-	if w, err := s.paced(t.Context(), 1000, rounds); err == nil {
-		t.Errorf("paced = %+v; want the fault of a request", w)
+	if w, err := s.sendAtRate(t.Context(), 1000, rounds); err == nil {
+		t.Errorf("sendAtRate = %+v; want an error", w)
 	}
 }
 
-func TestATargetThatCannotStartIsShown(t *testing.T) {
+func TestRunStartupFailure(t *testing.T) {
 	path := fakeTargetFile(t, "")
 	f := smallRun(t, path)
 	f.Bin = map[string]string{"fake": "/bin/false"}
 	err := run(t.Context(), f, io.Discard, io.Discard)
-	if err == nil || !strings.Contains(err.Error(), "ended before it was ready") {
-		t.Fatalf("run: %v; want an error that says that it ended", err)
+	if err == nil || !strings.Contains(err.Error(), "exited before it was ready") {
+		t.Fatalf("run: %v; want an early exit error", err)
 	}
 }
 
-func TestShippedTargetsParse(t *testing.T) {
+func TestTargetFiles(t *testing.T) {
 	paths, err := filepath.Glob("targets/*.yaml")
 	if err != nil || len(paths) < 3 {
 		t.Fatalf("%d target files, %v", len(paths), err)
@@ -328,31 +323,31 @@ func TestShippedTargetsParse(t *testing.T) {
 		for i := range ports {
 			ports[i] = 1234
 		}
-		at := tg.at("/d", "/c", ports)
+		at := tg.expand("/d", "/c", ports)
 		all := fmt.Sprint(at.Args, at.WriteURL, at.QueryURL, at.ReadyURL, at.Data)
 		if strings.Contains(all, "{{") || !strings.Contains(all, "1234") {
-			t.Errorf("%s: placeholders are left, or none was there: %s", path, all)
+			t.Errorf("%s: placeholders missing or not expanded: %s", path, all)
 		}
 		if tg.Name+".yaml" != filepath.Base(path) {
-			t.Errorf("%s names its target %s", path, tg.Name)
+			t.Errorf("%s: target name %s does not match the file name", path, tg.Name)
 		}
 	}
 }
 
-func TestParseTargetRefuses(t *testing.T) {
+func TestParseTargetInvalid(t *testing.T) {
 	good := "name: a\nbinary: b\nwriteURL: w\nqueryURL: q\nreadyURL: r\ndata: d\nprotocols: [1]\n"
 	if _, err := parseTarget([]byte(good)); err != nil {
 		t.Fatal(err)
 	}
 	tests := map[string]string{
-		"an unknown key":             good + "unknown: 1\n",
-		"a missing URL":              strings.Replace(good, "writeURL: w\n", "", 1),
-		"no protocol":                strings.Replace(good, "[1]", "[]", 1),
-		"a protocol that is no such": strings.Replace(good, "[1]", "[3]", 1),
+		"unknown key":      good + "unknown: 1\n",
+		"missing URL":      strings.Replace(good, "writeURL: w\n", "", 1),
+		"no protocol":      strings.Replace(good, "[1]", "[]", 1),
+		"unknown protocol": strings.Replace(good, "[1]", "[3]", 1),
 	}
 	for name, text := range tests {
 		if _, err := parseTarget([]byte(text)); err == nil {
-			t.Errorf("%s is accepted", name)
+			t.Errorf("%s: expected an error", name)
 		}
 	}
 }
@@ -365,7 +360,7 @@ func TestParseStat(t *testing.T) {
 	}
 	for _, bad := range []string{"", "1 (x) S 1", "1 x S 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15", "1 (x) S p 1 1 0 -1 0 1 2 3 4 100 20 3 1 20"} {
 		if _, err := parseStat(bad); err == nil {
-			t.Errorf("parseStat(%q) succeeds", bad)
+			t.Errorf("parseStat(%q): expected an error", bad)
 		}
 	}
 }
@@ -387,7 +382,7 @@ func TestQuantileAndMedian(t *testing.T) {
 		}
 	}
 	if got := quantile(nil, 0.5); got != 0 {
-		t.Errorf("quantile of nothing = %d, want 0", got)
+		t.Errorf("quantile(nil) = %d, want 0", got)
 	}
 	if got := median([]float64{4, 1, 3, 2}); got != 2.5 {
 		t.Errorf("median of 1..4 = %v, want 2.5", got)
@@ -402,11 +397,11 @@ func TestBuiltinQueries(t *testing.T) {
 	if err != nil || len(qs) < 10 {
 		t.Fatalf("%d built-in queries, %v; want at least 10", len(qs), err)
 	}
-	l := &load{nodes: []string{"n1", "n2"}, gpu: []string{"GPU-1"}, from: 1_000_000, to: 1_900_000}
+	l := &load{nodes: []string{"n1", "n2"}, uuids: []string{"GPU-1"}, from: 1_000_000, to: 1_900_000}
 	for _, q := range qs {
 		path, v := q.urlFor(l, 3)
 		if text := path + v.Encode(); strings.Contains(text, "%7B%7B") || strings.Contains(v.Get("query"), "[all") {
-			t.Errorf("query %q keeps a placeholder: %s", q.Name, text)
+			t.Errorf("query %q has an unexpanded placeholder: %s", q.Name, text)
 		}
 		if q.Range > 0 && v.Get("end") != "1900.000" {
 			t.Errorf("query %q ends at %s, want 1900.000", q.Name, v.Get("end"))
@@ -414,16 +409,16 @@ func TestBuiltinQueries(t *testing.T) {
 	}
 }
 
-func TestParseQueriesRefuses(t *testing.T) {
+func TestParseQueriesInvalid(t *testing.T) {
 	for name, text := range map[string]string{
-		"a query without a name":      "- {query: up}",
-		"a query and a match":         "- {name: a, query: up, match: up}",
-		"neither a query nor a match": "- {name: a}",
-		"a range without a step":      "- {name: a, query: up, range: 1m}",
-		"an unknown key":              "- {name: a, query: up, steps: 1m}",
+		"missing name":            "- {query: up}",
+		"both query and match":    "- {name: a, query: up, match: up}",
+		"neither query nor match": "- {name: a}",
+		"range without step":      "- {name: a, query: up, range: 1m}",
+		"unknown key":             "- {name: a, query: up, steps: 1m}",
 	} {
 		if _, err := parseQueries([]byte(text)); err == nil {
-			t.Errorf("%s is accepted", name)
+			t.Errorf("%s: expected an error", name)
 		}
 	}
 }
@@ -440,12 +435,12 @@ func TestCountRows(t *testing.T) {
 	}
 	for _, bad := range []string{``, `{"status":"error","error":"x"}`, `{"status":"success","data":7}`} {
 		if _, err := countRows([]byte(bad)); err == nil {
-			t.Errorf("countRows(%s) succeeds", bad)
+			t.Errorf("countRows(%s): expected an error", bad)
 		}
 	}
 }
 
-func TestLoadIsSteady(t *testing.T) {
+func TestLoadSteadyState(t *testing.T) {
 	for _, p := range []remotewrite.Protocol{remotewrite.Protocol1, remotewrite.Protocol2} {
 		f := smallRun(t)
 		now := time.Now()
@@ -453,8 +448,8 @@ func TestLoadIsSteady(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if l.later != 0 || l.series != l.gpus*147 || len(l.gpu) != l.gpus {
-			t.Errorf("protocol %d: %d series and %d later for %d GPUs (%d by UUID), want 147 each and none later", p, l.series, l.later, l.gpus, len(l.gpu))
+		if l.addedSeries != 0 || l.series != l.gpus*147 || len(l.uuids) != l.gpus {
+			t.Errorf("protocol %d: %d series and %d later for %d GPUs (%d by UUID), want 147 each and none later", p, l.series, l.addedSeries, l.gpus, len(l.uuids))
 		}
 		if l.to > now.UnixMilli() || now.UnixMilli()-l.to > 60_000 {
 			t.Errorf("protocol %d: last sample is %d ms before now, want at most a minute", p, now.UnixMilli()-l.to)
@@ -467,7 +462,7 @@ func TestLoadIsSteady(t *testing.T) {
 			for _, q := range reqs {
 				n += q.samples
 				if q.samples > f.Batch {
-					t.Errorf("protocol %d: request of %d samples, at most %d are wanted", p, q.samples, f.Batch)
+					t.Errorf("protocol %d: request has %d samples, want at most %d", p, q.samples, f.Batch)
 				}
 			}
 		}
@@ -477,9 +472,8 @@ func TestLoadIsSteady(t *testing.T) {
 	}
 }
 
-// TestSeriesStayWithTheirSender holds what keeps samples in order: a series stands
-// in the same request of every round, whatever the jitter of its scrapes.
-func TestSeriesStayWithTheirSender(t *testing.T) {
+// Sample ordering relies on each series having the same request index in every round, regardless of jitter.
+func TestSeriesSenderAffinity(t *testing.T) {
 	f := smallRun(t)
 	f.Series, f.Rounds = 30_000, 8
 	l, err := newLoad(f, remotewrite.Protocol1, time.Now())
@@ -500,12 +494,12 @@ func TestSeriesStayWithTheirSender(t *testing.T) {
 			}
 			for _, ts := range req.Timeseries {
 				name := fmt.Sprint(ts.Labels)
-				if was, ok := at[name]; ok && was != i {
-					t.Fatalf("round %d: series moved from request %d to %d: %s", r, was, i, name)
+				if prev, ok := at[name]; ok && prev != i {
+					t.Fatalf("round %d: series moved from request %d to %d: %s", r, prev, i, name)
 				}
 				at[name] = i
 				if ts.Samples[0].Timestamp <= newest[name] {
-					t.Fatalf("round %d: time of %s stands still", r, name)
+					t.Fatalf("round %d: timestamp of %s did not advance", r, name)
 				}
 				newest[name] = ts.Samples[0].Timestamp
 			}
@@ -533,10 +527,10 @@ func TestMerge(t *testing.T) {
 		t.Fatal(err)
 	}
 	if !strings.Contains(out.String(), "| a | 1.0 | 2.000 (-50/+50 %) |") || !strings.Contains(out.String(), "medians of 2 ") {
-		t.Errorf("merged table is not that of both runs:\n%s", out.String())
+		t.Errorf("merged table does not reflect both runs:\n%s", out.String())
 	}
 	if err := merge(mergeFlags{Files: paths}, io.Discard); err == nil || !strings.Contains(err.Error(), "flags differ") {
-		t.Errorf("merge of unlike runs: %v; want an error", err)
+		t.Errorf("merge with different flags: %v; want an error", err)
 	}
 }
 
@@ -554,7 +548,7 @@ func TestMarkdown(t *testing.T) {
 	got := r.markdown()
 	for _, want := range []string{"| a | 1.0 | 0.200 (-50/+50 %) |", "| b | 1.0 | 0.800 (×4.00) |", " 2.00 (+0/+0 %) ", " 1.00 (×0.50) ", "**3 / 2**"} {
 		if !strings.Contains(got, want) {
-			t.Errorf("table lacks %q:\n%s", want, got)
+			t.Errorf("table does not contain %q:\n%s", want, got)
 		}
 	}
 }

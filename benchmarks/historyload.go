@@ -17,16 +17,16 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// historyMetrics are those that are asked for, and some of other kinds.
+// historyMetrics are the queried metrics, plus a few with other value patterns.
 var historyMetrics = []string{
 	"DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_POWER_USAGE", "DCGM_FI_DEV_GPU_TEMP", "DCGM_FI_DEV_FB_FREE", "DCGM_FI_DEV_FB_USED",
 	"DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", "DCGM_FI_DEV_THERMAL_VIOLATION", "DCGM_FI_DEV_XID_ERRORS", "DCGM_FI_DEV_SM_CLOCK",
 	"DCGM_FI_PROF_PIPE_TENSOR_ACTIVE",
 }
 
-// writePast sends the same samples to all targets, half an hour a request, and notes in l what they were. It returns
-// how many there were of the metric that checkStored counts.
-func writePast(ctx context.Context, f historyFlags, l *load, all []*past, stderr io.Writer) (counted int, err error) {
+// writeHistory sends the same samples to all targets, 30 minutes per request, and records the nodes and sample count in
+// l. It returns the count that checkStored should expect.
+func writeHistory(ctx context.Context, f historyFlags, l *load, instances []*instance, stderr io.Writer) (counted int, err error) {
 	const perNode = 4
 	fl, err := plainFleet(f.Seed, historyMetrics, time.Minute, (f.GPUs+perNode-1)/perNode, perNode)
 	if err != nil {
@@ -42,7 +42,7 @@ func writePast(ctx context.Context, f historyFlags, l *load, all []*past, stderr
 	var g errgroup.Group
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	e := &pastEncoder{enc: remotewrite.NewEncoder(remotewrite.Protocol1), at: map[uint64]int{}}
+	e := &historyEncoder{enc: remotewrite.NewEncoder(remotewrite.Protocol1), index: map[uint64]int{}}
 	g.Go(func() error {
 		defer close(requests)
 		for to := l.from; to < l.to && ctx.Err() == nil; {
@@ -62,22 +62,22 @@ func writePast(ctx context.Context, f historyFlags, l *load, all []*past, stderr
 		return e.err
 	})
 	var senders []*sender
-	for _, p := range all {
+	for _, p := range instances {
 		s := newSender(p.t.WriteURL, remotewrite.Protocol1, 1)
 		defer s.close()
 		senders = append(senders, s)
 	}
 	for r := range requests {
-		var both errgroup.Group
+		var sends errgroup.Group
 		for i, s := range senders {
-			both.Go(func() error {
+			sends.Go(func() error {
 				if _, err := s.send(ctx, []request{r}); err != nil {
-					return fmt.Errorf("%s: %w", all[i].t.Name, err)
+					return fmt.Errorf("%s: %w", instances[i].t.Name, err)
 				}
 				return nil
 			})
 		}
-		if err := both.Wait(); err != nil {
+		if err := sends.Wait(); err != nil {
 			return 0, err
 		}
 		l.samples += r.samples
@@ -86,33 +86,33 @@ func writePast(ctx context.Context, f historyFlags, l *load, all []*past, stderr
 	return e.counted, err
 }
 
-// pastEncoder makes requests with many samples of each series.
-type pastEncoder struct {
-	enc  remotewrite.Encoder
-	at   map[uint64]int // places in runs, by the hash of the labels
-	runs []pastRun
-	err  error
+// historyEncoder builds requests with many samples per series.
+type historyEncoder struct {
+	enc   remotewrite.Encoder
+	index map[uint64]int // index in runs by label hash
+	runs  []seriesRun
+	err   error
 
-	counted int // samples that checkStored looks for
+	counted int // samples of the metric that checkStored counts
 }
 
-// pastRun is a series in the request that is being made.
-type pastRun struct {
+// seriesRun holds the samples of one series in the current request.
+type seriesRun struct {
 	labels  series.LabelBytes
 	samples []series.Sample
-	drop    bool // what Prometheus says of its scrapes, but for up
+	drop    bool // set for scrape_* series
 	counted bool
 }
 
 // Sample implements fleet.Appender.
-func (e *pastEncoder) Sample(ls series.LabelBytes, st, t int64, v float64) {
+func (e *historyEncoder) Sample(ls series.LabelBytes, st, t int64, v float64) {
 	h := xxhash.Sum64(ls)
-	i, ok := e.at[h]
+	i, ok := e.index[h]
 	if !ok {
 		i = len(e.runs)
-		e.at[h] = i
+		e.index[h] = i
 		name := ls.Get("__name__")
-		e.runs = append(e.runs, pastRun{
+		e.runs = append(e.runs, seriesRun{
 			labels: bytes.Clone(ls), drop: bytes.HasPrefix(name, []byte("scrape_")), counted: string(name) == "DCGM_FI_DEV_GPU_TEMP",
 		})
 	}
@@ -120,14 +120,14 @@ func (e *pastEncoder) Sample(ls series.LabelBytes, st, t int64, v float64) {
 }
 
 // Histogram implements fleet.Appender.
-func (e *pastEncoder) Histogram(ls series.LabelBytes, _, _ int64, _ *histogram.Histogram) {
+func (e *historyEncoder) Histogram(ls series.LabelBytes, _, _ int64, _ *histogram.Histogram) {
 	e.err = fmt.Errorf("BUG: the load has only floats, got a histogram of %s", ls)
 }
 
 // Exemplar implements fleet.Appender.
-func (e *pastEncoder) Exemplar(series.LabelBytes, int64, float64) {}
+func (e *historyEncoder) Exemplar(series.LabelBytes, int64, float64) {}
 
-func (e *pastEncoder) cut() request {
+func (e *historyEncoder) cut() request {
 	var r request
 	for _, run := range e.runs {
 		if run.drop {
@@ -144,7 +144,7 @@ func (e *pastEncoder) cut() request {
 	}
 	r.body = bytes.Clone(e.enc.Snappy())
 	e.enc.Reset()
-	clear(e.at)
+	clear(e.index)
 	e.runs = e.runs[:0]
 	return r
 }

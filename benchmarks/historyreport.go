@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// values returns what an answer of the API says, by labels and time.
-func values(body []byte) (map[string]float64, error) {
+// parseValues returns the values in an API response, keyed by labels and timestamp.
+func parseValues(body []byte) (map[string]float64, error) {
 	type row struct {
 		Metric map[string]string
 		Value  []any
@@ -25,11 +25,11 @@ func values(body []byte) (map[string]float64, error) {
 	}
 	var r struct{ Data struct{ Result []row } }
 	if err := json.Unmarshal(body, &r); err != nil {
-		return nil, fmt.Errorf("parse answer: %w", err)
+		return nil, fmt.Errorf("parse response: %w", err)
 	}
 	all := map[string]float64{}
 	for _, s := range r.Data.Result {
-		delete(s.Metric, "prometheus_replica") // Varve shows twins as one
+		delete(s.Metric, "prometheus_replica") // Varve removes the HA replica label.
 		if s.Value != nil {
 			s.Values = append(s.Values, s.Value)
 		}
@@ -44,15 +44,15 @@ func values(body []byte) (map[string]float64, error) {
 	return all, nil
 }
 
-// differ returns the share of values that only a or b has, or that are further apart than within, relative to the
-// larger one.
-func differ(a, b map[string]float64, within float64) float64 {
+// mismatchRatio returns the fraction of values that are missing from a or b or differ by more than the relative
+// tolerance.
+func mismatchRatio(a, b map[string]float64, tolerance float64) float64 {
 	union, same := len(b), 0
 	for k, x := range a {
 		y, ok := b[k]
 		if !ok {
 			union++
-		} else if x == y || math.Abs(x-y) <= within*max(math.Abs(x), math.Abs(y)) || math.IsNaN(x) && math.IsNaN(y) {
+		} else if x == y || math.Abs(x-y) <= tolerance*max(math.Abs(x), math.Abs(y)) || math.IsNaN(x) && math.IsNaN(y) {
 			same++
 		}
 	}
@@ -62,51 +62,51 @@ func differ(a, b map[string]float64, within float64) float64 {
 	return 1 - float64(same)/float64(union)
 }
 
-// pastTables renders what was measured.
-func pastTables(f historyFlags, l *load, end time.Time, all []*past, queries []query, unlike []float64) string {
+// historyTables renders the results as Markdown.
+func historyTables(f historyFlags, l *load, end time.Time, all []*instance, queries []query, mismatches []float64) string {
 	var b strings.Builder
 	m := machine()
-	fmt.Fprintf(&b, "%s. %d × %s, Linux %s. %d GPUs, %d days up to %s, %d samples, one a minute.\n\n",
+	fmt.Fprintf(&b, "%s. %d × %s, Linux %s. %d GPUs, %d days up to %s, %d samples, 1m scrape interval.\n\n",
 		time.Now().UTC().Format("2006-01-02"), m.CPUs, m.CPU, m.Kernel, f.GPUs, f.Days, end.Format(time.RFC3339), l.samples)
 	for _, p := range all {
 		fmt.Fprintf(&b, "- %s: `%s`\n", p.t.Name, p.t.version())
 	}
-	b.WriteString("\n| target | write, CPU µs/sample | merge, CPU µs/sample | stored B/sample | of it columns | peak RSS MiB: writing | merging | querying |\n")
+	b.WriteString("\n| target | write CPU µs/sample | compaction CPU µs/sample | stored B/sample | raw block B/sample | peak RSS MiB: write | compaction | query |\n")
 	b.WriteString("| --- |" + strings.Repeat(" ---: |", 7) + "\n")
 	for _, p := range all {
 		fmt.Fprintf(&b, "| %s | %.3f | %.3f | %.2f | %.2f | %d | %d | %d |\n", p.t.Name,
-			perUnit(p.write, l.samples)/1000, perUnit(p.merge, l.samples)/1000, float64(p.storage)/float64(l.samples),
-			float64(p.columns)/float64(l.samples), p.writing>>20, p.merging>>20, p.querying>>20)
+			perUnit(p.writeCPU, l.samples)/1000, perUnit(p.compactCPU, l.samples)/1000, float64(p.storage)/float64(l.samples),
+			float64(p.rawBlocks)/float64(l.samples), p.writeRSS>>20, p.compactRSS>>20, p.queryRSS>>20)
 	}
 	first, last := all[0], all[len(all)-1]
-	b.WriteString("\n| CPU ms a query |")
-	for _, when := range []string{"", ", cold"} {
+	b.WriteString("\n| CPU ms/query |")
+	for _, phase := range []string{"", ", cold"} {
 		for _, p := range all {
-			fmt.Fprintf(&b, " %s%s |", p.t.Name, when)
+			fmt.Fprintf(&b, " %s%s |", p.t.Name, phase)
 		}
 		b.WriteString(" ratio |")
 	}
-	b.WriteString(" rows | unlike values |\n| --- |" + strings.Repeat(" ---: |", 2*len(all)+4) + "\n")
-	line := func(name string, of func([]time.Duration) time.Duration) {
+	b.WriteString(" rows | mismatched values |\n| --- |" + strings.Repeat(" ---: |", 2*len(all)+4) + "\n")
+	line := func(name string, value func([]time.Duration) time.Duration) {
 		fmt.Fprintf(&b, "| %s |", name)
-		for when := range first.queries {
+		for phase := range first.queries {
 			for _, p := range all {
-				fmt.Fprintf(&b, " %.1f |", ms(of(p.queries[when])))
+				fmt.Fprintf(&b, " %.1f |", ms(value(p.queries[phase])))
 			}
-			fmt.Fprintf(&b, " %.2f |", ms(of(first.queries[when]))/ms(of(last.queries[when])))
+			fmt.Fprintf(&b, " %.2f |", ms(value(first.queries[phase]))/ms(value(last.queries[phase])))
 		}
 	}
 	sum := func(d []time.Duration) (all time.Duration) {
 		for i, q := range queries {
-			if !q.Apart {
+			if !q.ExcludeFromTotal {
 				all += d[i]
 			}
 		}
 		return all
 	}
 	for i, q := range queries {
-		if q.Apart && !queries[i-1].Apart {
-			line("**all of these**", sum)
+		if q.ExcludeFromTotal && !queries[i-1].ExcludeFromTotal {
+			line("**total**", sum)
 			b.WriteString(" | |\n")
 		}
 		line(q.Name, func(d []time.Duration) time.Duration { return d[i] })
@@ -114,8 +114,8 @@ func pastTables(f historyFlags, l *load, end time.Time, all []*past, queries []q
 		if last.rows[i] != first.rows[i] {
 			rows = fmt.Sprintf("**%d / %d**", first.rows[i], last.rows[i])
 		}
-		fmt.Fprintf(&b, " %s | %.2f %% |\n", rows, 100*unlike[i])
+		fmt.Fprintf(&b, " %s | %.2f %% |\n", rows, 100*mismatches[i])
 	}
-	fmt.Fprintf(&b, "\nratio: %s divided by %s. cold: asked once, in this order, after a restart.\n", first.t.Name, last.t.Name)
+	fmt.Fprintf(&b, "\nratio: %s divided by %s. cold: first run after a restart, in the order listed.\n", first.t.Name, last.t.Name)
 	return b.String()
 }

@@ -7,43 +7,43 @@ import (
 	"time"
 )
 
-// killResult is what a kill -9 right after an acknowledgement did.
+// killResult describes recovery from a SIGKILL sent immediately after an acknowledged write.
 type killResult struct {
-	ReadySeconds float64 // from the start of the new process until it is ready
-	CPUSeconds   float64 // that it has used by then
-	Series       int     // that it held
-	Lost         float64 // part of the last acknowledged round that is gone, 0 to 1
+	ReadySeconds float64 // time from restart to readiness
+	CPUSeconds   float64 // CPU time used until ready
+	Series       int     // active series before the kill
+	Lost         float64 // fraction of the last acknowledged round
 }
 
-// kill sends one more round, ends p as if its machine had failed, starts it again on
-// the same folder, and asks for the round. It returns the new process.
+// kill sends a final round, kills p, restarts it in the same directory and checks how much of the round survived. It
+// returns the new process.
 func (m *measurement) kill(ctx context.Context, f runFlags, p *process, dir string, l *load) (*process, error) {
 	s := newSender(p.t.WriteURL, l.protocol, f.Senders)
 	defer s.close()
-	last := l.more[len(l.more)-1]
+	last := l.extraRounds[len(l.extraRounds)-1]
 	if _, err := s.send(ctx, last); err != nil {
 		return p, fmt.Errorf("last round before the kill: %w", err)
 	}
 	p.kill()
-	began := time.Now()
-	again, err := start(ctx, p.t, dir, f.TargetCPUs, f.ReadyTimeout)
+	start := time.Now()
+	restarted, err := startProcess(ctx, p.t, dir, f.TargetCPUs, f.ReadyTimeout)
 	if err != nil {
 		return p, fmt.Errorf("start after the kill: %w", err)
 	}
-	ready := time.Since(began)
-	u, err := again.usage()
+	ready := time.Since(start)
+	u, err := restarted.usage()
 	if err != nil {
-		return again, err
+		return restarted, err
 	}
 	client := &http.Client{Timeout: time.Minute}
 	defer client.CloseIdleConnections()
-	held, err := storedBetween(ctx, client, again.t, l.lastFrom, l.lastTo)
+	recovered, err := countSamples(ctx, client, restarted.t, l.lastFrom, l.lastTo)
 	if err != nil {
-		return again, fmt.Errorf("ask after the kill: %w", err)
+		return restarted, fmt.Errorf("query after kill: %w", err)
 	}
 	m.Kill = killResult{
 		ReadySeconds: ready.Seconds(), CPUSeconds: u.CPU.Seconds(), Series: l.series + m.Burst.Series,
-		Lost: 1 - held/float64(l.gpus),
+		Lost: 1 - recovered/float64(l.gpus),
 	}
-	return again, nil
+	return restarted, nil
 }

@@ -19,23 +19,22 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// load is everything that is written, encoded before anything is measured: the
-// generator must not compete with the target for the machine.
+// load holds write requests, encoded in advance so that the generator does not compete with the target for CPU.
 type load struct {
-	protocol remotewrite.Protocol
-	create   []request   // the first sample of every series
-	rounds   [][]request // the timed part
-	series   int
-	later    int         // series that first appear in the timed part
-	samples  int         // of the timed part
-	bytes    int64       // of all bodies
-	from, to int64       // times of the first and last sample, milliseconds
-	more     [][]request // rounds after that, for a burst and a kill
-	lastFrom int64       // times of the last of them
-	lastTo   int64
-	gpus     int
-	nodes    []string
-	gpu      []string // UUIDs
+	protocol    remotewrite.Protocol
+	create      []request   // the first sample of every series
+	rounds      [][]request // the timed phase
+	series      int
+	addedSeries int         // series created during the timed phase
+	samples     int         // in the timed phase
+	bytes       int64       // total request size
+	from, to    int64       // first and last timestamp, in milliseconds
+	extraRounds [][]request // rounds for --burst and --kill
+	lastFrom    int64       // time range of the last extra round
+	lastTo      int64
+	gpus        int
+	nodes       []string
+	uuids       []string
 }
 
 type request struct {
@@ -43,18 +42,16 @@ type request struct {
 	samples int
 }
 
-// newLoad simulates a fleet of at least n series in which nothing comes or goes,
-// so that what is measured is the steady state. The last sample lies shortly
-// before now.
+// newLoad generates a steady-state load of at least f.Series series, without churn, that ends shortly before now.
 func newLoad(f runFlags, protocol remotewrite.Protocol, now time.Time) (*load, error) {
 	cfg := fleet.DefaultConfig()
 	cfg.Seed = f.Seed
 	cfg.Profile = fleet.Profile(f.Profile)
 	cfg.ScrapeInterval = f.Interval
-	cfg.CollectInterval = 2 * f.Interval // held for two scrapes, as Helm's defaults make it
+	cfg.CollectInterval = 2 * f.Interval // as with the Helm chart's defaults
 	cfg.MIG, cfg.TimeSlicing = 0, 0
 	cfg.Failures, cfg.Churn, cfg.Rollouts, cfg.Garbage = 0, 0, 0, 0
-	cfg.Cooling, cfg.Training, cfg.Inferring, cfg.TargetSeries = false, false, false, false
+	cfg.Cooling, cfg.Training, cfg.VLLM, cfg.TargetSeries = false, false, false, false
 	perGPU := 25
 	if cfg.Profile == fleet.H100Full {
 		perGPU = 147
@@ -66,8 +63,8 @@ func newLoad(f runFlags, protocol remotewrite.Protocol, now time.Time) (*load, e
 		return nil, err
 	}
 	l := &load{protocol: protocol, gpus: cfg.Nodes * cfg.GPUsPerNode}
-	more := moreRounds(f, cfg.Nodes*cfg.GPUsPerNode*perGPU)
-	first := now.Add(-time.Duration(f.Rounds+more+2) * f.Interval).UnixMilli()
+	extraRounds := numExtraRounds(f, cfg.Nodes*cfg.GPUsPerNode*perGPU)
+	first := now.Add(-time.Duration(f.Rounds+extraRounds+2) * f.Interval).UnixMilli()
 	e := &requestEncoder{enc: remotewrite.NewEncoder(protocol), batch: f.Batch, seen: map[uint64]struct{}{}, uuids: map[string]struct{}{}, load: l}
 	var scrapers []*fleet.Scraper
 	for i := range fl.Targets() {
@@ -76,8 +73,7 @@ func newLoad(f runFlags, protocol remotewrite.Protocol, now time.Time) (*load, e
 			l.nodes = append(l.nodes, tg.Name)
 		}
 	}
-	// In the order of their places in the interval, and always in the same one: a
-	// series must stand in the same request of each round, see sender.
+	// Sort by scrape offset only once: sender requires each series to have the same request index in every round.
 	slices.SortStableFunc(scrapers, func(a, b *fleet.Scraper) int { return int(a.At() - b.At()) })
 	round := func() []request {
 		for _, s := range scrapers {
@@ -95,23 +91,23 @@ func newLoad(f runFlags, protocol remotewrite.Protocol, now time.Time) (*load, e
 		}
 	}
 	l.from, l.to = e.from, e.to
-	l.later = len(e.seen) - l.series
-	for range more {
+	l.addedSeries = len(e.seen) - l.series
+	for range extraRounds {
 		e.from = 0
-		l.more = append(l.more, round())
+		l.extraRounds = append(l.extraRounds, round())
 		l.lastFrom, l.lastTo = e.from, e.to
 	}
 	if e.err != nil {
 		return nil, e.err
 	}
 	for u := range e.uuids {
-		l.gpu = append(l.gpu, u)
+		l.uuids = append(l.uuids, u)
 	}
-	slices.Sort(l.gpu)
+	slices.Sort(l.uuids)
 	return l, nil
 }
 
-// requestEncoder makes requests out of what scrapes yield.
+// requestEncoder batches scraped samples into write requests.
 type requestEncoder struct {
 	enc   remotewrite.Encoder
 	batch int
@@ -119,7 +115,7 @@ type requestEncoder struct {
 	done  []request
 	seen  map[uint64]struct{}
 	uuids map[string]struct{}
-	from  int64 // times of the first and last sample, milliseconds
+	from  int64 // first and last timestamp, in milliseconds
 	to    int64
 	load  *load
 	err   error
@@ -160,7 +156,7 @@ func (e *requestEncoder) cut() {
 	e.n = 0
 }
 
-// flush ends a round: no request holds samples of two.
+// flush ends a round and returns its requests. Requests never span rounds.
 func (e *requestEncoder) flush() []request {
 	if e.n > 0 {
 		e.cut()
@@ -170,17 +166,15 @@ func (e *requestEncoder) flush() []request {
 	return done
 }
 
-// written says how sending went.
-type written struct {
+type writeStats struct {
 	Wall    time.Duration
 	Samples int
 	Retries int
-	Latency []time.Duration // of each request
+	Latency []time.Duration // per request
 }
 
-// sender writes requests over a fixed number of connections. Requests at the same
-// place of each round go over the same connection, one after the other, so that no
-// series is ever out of order.
+// sender writes over a fixed number of connections. Requests with the same index in each round share a connection,
+// which keeps every series in order.
 type sender struct {
 	url     string
 	headers http.Header
@@ -202,12 +196,12 @@ func (s *sender) close() {
 	}
 }
 
-// send sends the rounds as fast as the target takes them.
-func (s *sender) send(ctx context.Context, rounds ...[]request) (written, error) {
+// send sends the rounds as fast as the target accepts them.
+func (s *sender) send(ctx context.Context, rounds ...[]request) (writeStats, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	results := make([]written, len(s.clients))
-	began := time.Now()
+	results := make([]writeStats, len(s.clients))
+	start := time.Now()
 	var wg sync.WaitGroup
 	for i, client := range s.clients {
 		wg.Go(func() {
@@ -222,12 +216,11 @@ func (s *sender) send(ctx context.Context, rounds ...[]request) (written, error)
 		})
 	}
 	wg.Wait()
-	return merged(results, time.Since(began)), context.Cause(ctx)
+	return mergeStats(results, time.Since(start)), context.Cause(ctx)
 }
 
-// merged is what all connections did together.
-func merged(results []written, wall time.Duration) written {
-	w := written{Wall: wall}
+func mergeStats(results []writeStats, wall time.Duration) writeStats {
+	w := writeStats{Wall: wall}
 	for _, r := range results {
 		w.Samples += r.Samples
 		w.Retries += r.Retries
@@ -236,23 +229,23 @@ func merged(results []written, wall time.Duration) written {
 	return w
 }
 
-// maxRetries bounds how often one request is sent again after 429 or 5xx.
+// maxRetries limits the retries of a request after 429 or 5xx.
 const maxRetries = 100
 
-func (s *sender) post(ctx context.Context, client *http.Client, q request, w *written) error {
-	for try := 0; ; try++ {
-		began := time.Now()
-		status, answer, err := s.postOnce(ctx, client, q.body)
+func (s *sender) post(ctx context.Context, client *http.Client, q request, w *writeStats) error {
+	for attempt := 0; ; attempt++ {
+		start := time.Now()
+		status, msg, err := s.postOnce(ctx, client, q.body)
 		if err != nil {
 			return fmt.Errorf("write %d samples: %w", q.samples, err)
 		}
-		w.Latency = append(w.Latency, time.Since(began))
+		w.Latency = append(w.Latency, time.Since(start))
 		switch {
 		case status/100 == 2:
 			w.Samples += q.samples
 			return nil
-		case status != http.StatusTooManyRequests && status/100 != 5 || try == maxRetries:
-			return fmt.Errorf("write %d samples: answer %d: %s", q.samples, status, answer)
+		case status != http.StatusTooManyRequests && status/100 != 5 || attempt == maxRetries:
+			return fmt.Errorf("write %d samples: status %d: %s", q.samples, status, msg)
 		}
 		w.Retries++
 		select {
@@ -274,9 +267,9 @@ func (s *sender) postOnce(ctx context.Context, client *http.Client, body []byte)
 		return 0, "", err
 	}
 	defer resp.Body.Close()
-	answer, err := io.ReadAll(io.LimitReader(resp.Body, 2000))
-	return resp.StatusCode, string(bytes.TrimSpace(answer)), err
+	msg, err := io.ReadAll(io.LimitReader(resp.Body, 2000))
+	return resp.StatusCode, string(bytes.TrimSpace(msg)), err
 }
 
-// seconds writes a time in milliseconds as the API wants it.
+// seconds formats a millisecond timestamp for the HTTP API.
 func seconds(ms int64) string { return strconv.FormatFloat(float64(ms)/1000, 'f', 3, 64) }

@@ -24,14 +24,14 @@ type process struct {
 	cmd    *exec.Cmd
 	log    *os.File
 	exited chan struct{}
-	err    error // of the exit; set before exited is closed
+	err    error // exit error; set before exited is closed
 }
 
-// start starts t, whose placeholders are filled in, and waits until it is ready.
-func start(ctx context.Context, t *target, dir, cpus string, timeout time.Duration) (*process, error) {
+// startProcess starts t and waits until it is ready. Placeholders must already be expanded.
+func startProcess(ctx context.Context, t *target, dir, cpus string, timeout time.Duration) (*process, error) {
 	name, args := t.Binary, t.Args
 	if cpus != "" {
-		// taskset becomes the target, with the same process number.
+		// taskset execs the target, so the PID is unchanged.
 		name, args = "taskset", append([]string{"-c", cpus, t.Binary}, t.Args...)
 	}
 	p := &process{t: t, cmd: exec.Command(name, args...), exited: make(chan struct{})}
@@ -79,7 +79,7 @@ func (p *process) waitReady(ctx context.Context, timeout time.Duration) error {
 		}
 		select {
 		case <-p.exited:
-			return fmt.Errorf("%s ended before it was ready: %v\n%s", p.t.Name, p.err, p.tail())
+			return fmt.Errorf("%s exited before it was ready: %v\n%s", p.t.Name, p.err, p.tail())
 		case <-ctx.Done():
 			return fmt.Errorf("%s is not ready at %s: %w\n%s", p.t.Name, p.t.ReadyURL, ctx.Err(), p.tail())
 		case <-tick.C:
@@ -87,10 +87,10 @@ func (p *process) waitReady(ctx context.Context, timeout time.Duration) error {
 	}
 }
 
-// stop ends the target by its process number and waits for it.
+// stop sends SIGTERM and waits for the target to exit, killing it after the timeout.
 func (p *process) stop(timeout time.Duration) error {
 	defer p.log.Close()
-	_ = p.cmd.Process.Signal(syscall.SIGTERM) // it may have ended already
+	_ = p.cmd.Process.Signal(syscall.SIGTERM) // It may already have exited.
 	select {
 	case <-p.exited:
 		return nil
@@ -101,24 +101,23 @@ func (p *process) stop(timeout time.Duration) error {
 	}
 }
 
-// kill ends the target as a failing machine would.
+// kill simulates a process crash with SIGKILL.
 func (p *process) kill() {
-	_ = p.cmd.Process.Kill() // it may have ended already
+	_ = p.cmd.Process.Kill() // It may already have exited.
 	<-p.exited
 	p.log.Close()
 }
 
-// alive returns an error if the target has ended by itself.
-func (p *process) alive() error {
+func (p *process) checkAlive() error {
 	select {
 	case <-p.exited:
-		return fmt.Errorf("%s ended by itself: %v\n%s", p.t.Name, p.err, p.tail())
+		return fmt.Errorf("%s exited unexpectedly: %v\n%s", p.t.Name, p.err, p.tail())
 	default:
 		return nil
 	}
 }
 
-// tail returns the end of what the target printed.
+// tail returns the last lines of the target's output.
 func (p *process) tail() string {
 	b, err := os.ReadFile(p.log.Name())
 	if err != nil {
@@ -128,17 +127,16 @@ func (p *process) tail() string {
 	return strings.Join(lines[max(0, len(lines)-15):], "\n")
 }
 
-// usage is what a process and its descendants have used so far.
+// usage is the cumulative resource usage of a process tree.
 type usage struct {
 	CPU     time.Duration // user and system
-	PeakRSS int64         // bytes; the sum over processes of each one's peak
+	PeakRSS int64         // sum of per-process peaks, in bytes
 }
 
-// clockTick is the unit of CPU times in /proc, fixed in the kernel's interface.
+// clockTick is the unit of CPU times in /proc (USER_HZ).
 const clockTick = 10 * time.Millisecond
 
-// usage reads /proc: the target's own CPU, that of its descendants, and of those
-// that have ended.
+// usage reads the usage of the target and its descendants from /proc.
 func (p *process) usage() (usage, error) {
 	procs, err := readProcs("/proc")
 	if err != nil {
@@ -150,14 +148,14 @@ func (p *process) usage() (usage, error) {
 		u.PeakRSS += peakRSS(filepath.Join("/proc", strconv.Itoa(pid), "status"))
 	}
 	if u.CPU == 0 && u.PeakRSS == 0 {
-		return u, p.alive()
+		return u, p.checkAlive()
 	}
 	return u, nil
 }
 
 type procStat struct {
 	parent int
-	cpu    time.Duration // with that of children that were waited for
+	cpu    time.Duration // includes reaped children
 }
 
 func readProcs(root string) (map[int]procStat, error) {
@@ -173,7 +171,7 @@ func readProcs(root string) (map[int]procStat, error) {
 		}
 		b, err := os.ReadFile(filepath.Join(root, e.Name(), "stat"))
 		if err != nil {
-			continue // ended meanwhile
+			continue // The process has exited.
 		}
 		if s, err := parseStat(string(b)); err == nil {
 			procs[pid] = s
@@ -182,8 +180,8 @@ func readProcs(root string) (map[int]procStat, error) {
 	return procs, nil
 }
 
-// parseStat reads the line of /proc/<pid>/stat. The command in brackets may hold
-// anything, so fields are counted from its last bracket.
+// parseStat parses /proc/<pid>/stat. The command name may contain any character, so fields are counted from the last
+// parenthesis.
 func parseStat(line string) (procStat, error) {
 	i := strings.LastIndexByte(line, ')')
 	if i < 0 {
@@ -236,9 +234,8 @@ func peakRSS(path string) int64 {
 	return 0
 }
 
-// diskUse returns the bytes of all files below dir, and of those in folders called
-// by one of the names in logs.
-func diskUse(dir string, logs []string) (total, inLogs int64, err error) {
+// diskUsage returns the size of all files under dir, and of the files in subdirectories with the given names.
+func diskUsage(dir string, subdirs []string) (total, inSubdirs int64, err error) {
 	err = filepath.WalkDir(dir, func(path string, e fs.DirEntry, err error) error {
 		if err != nil || !e.Type().IsRegular() {
 			return err
@@ -253,18 +250,18 @@ func diskUse(dir string, logs []string) (total, inLogs int64, err error) {
 			return err
 		}
 		for _, part := range strings.Split(filepath.Dir(rel), string(filepath.Separator)) {
-			if slices.Contains(logs, part) {
-				inLogs += fi.Size()
+			if slices.Contains(subdirs, part) {
+				inSubdirs += fi.Size()
 				break
 			}
 		}
 		return nil
 	})
-	return total, inLogs, err
+	return total, inSubdirs, err
 }
 
-// freePorts returns ports that were free a moment ago. They are below those that the kernel gives to outgoing connections: one of these could have a port
-// when a target is started again.
+// freePorts returns currently unused ports. It avoids the ephemeral range, where an outgoing connection could take a
+// port while a target restarts.
 func freePorts() (ports [16]int, err error) {
 	const first, n = 10_000, 22_000
 	found := 0
@@ -279,5 +276,5 @@ func freePorts() (ports [16]int, err error) {
 			return ports, nil
 		}
 	}
-	return ports, fmt.Errorf("there are no %d free ports from %d to %d", len(ports), first, first+n-1)
+	return ports, fmt.Errorf("fewer than %d free ports between %d and %d", len(ports), first, first+n-1)
 }

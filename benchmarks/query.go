@@ -18,8 +18,8 @@ import (
 //go:embed queries.yaml
 var builtinQueries []byte
 
-// query is one question of the set: an instant query, a range query if Range is
-// set, the values of Label, or the series of Match.
+// query is an instant query, a range query (Range), a label values request (Label and Match) or a series request
+// (Match).
 type query struct {
 	Name  string        `yaml:"name"`
 	Query string        `yaml:"query"`
@@ -28,9 +28,9 @@ type query struct {
 	Label string        `yaml:"label"`
 	Match string        `yaml:"match"`
 
-	// Of the history workload only, see history.yaml.
-	Within float64 `yaml:"within"`
-	Apart  bool    `yaml:"apart"` // it is not in the sum of all
+	// Used only by the history benchmark; see history.yaml.
+	Tolerance        float64 `yaml:"tolerance"`
+	ExcludeFromTotal bool    `yaml:"excludeFromTotal"`
 }
 
 func parseQueries(b []byte) ([]query, error) {
@@ -56,7 +56,7 @@ func parseQueries(b []byte) ([]query, error) {
 // urlFor returns the path and parameters of q's i-th repetition over l.
 func (q *query) urlFor(l *load, i int) (string, url.Values) {
 	fill := strings.NewReplacer(
-		"{{node}}", pick(l.nodes, i), "{{uuid}}", pick(l.gpu, i),
+		"{{node}}", pick(l.nodes, i), "{{uuid}}", pick(l.uuids, i),
 		"[all", fmt.Sprintf("[%ds", (l.to-l.from)/1000+1)).Replace
 	v := url.Values{}
 	switch {
@@ -80,7 +80,7 @@ func (q *query) urlFor(l *load, i int) (string, url.Values) {
 	return "/api/v1/series", v
 }
 
-// pick deals out values so that repetitions differ and runs do not.
+// pick deterministically selects a value for repetition i.
 func pick(values []string, i int) string {
 	if len(values) == 0 {
 		return ""
@@ -88,33 +88,31 @@ func pick(values []string, i int) string {
 	return values[(i*7919+13)%len(values)]
 }
 
-// answer is what was asked, how long it took and how much came back.
-type answer struct {
+type response struct {
 	Latency time.Duration
-	Rows    int // series, or values, in the answer
+	Rows    int // number of series or label values
 	Bytes   int
 	Body    []byte
 }
 
-// ask sends one question.
-func ask(ctx context.Context, client *http.Client, base, path string, v url.Values) (answer, error) {
-	began := time.Now()
+func doQuery(ctx context.Context, client *http.Client, base, path string, v url.Values) (response, error) {
+	start := time.Now()
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, base+path+"?"+v.Encode(), nil)
 	if err != nil {
-		return answer{}, err
+		return response{}, err
 	}
 	resp, err := client.Do(req)
 	if err != nil {
-		return answer{}, err
+		return response{}, err
 	}
 	defer resp.Body.Close()
 	body, err := io.ReadAll(resp.Body)
-	a := answer{Latency: time.Since(began), Bytes: len(body), Body: body}
+	a := response{Latency: time.Since(start), Bytes: len(body), Body: body}
 	if err != nil {
 		return a, err
 	}
 	if resp.StatusCode != http.StatusOK {
-		return a, fmt.Errorf("answer %d: %.500s", resp.StatusCode, body)
+		return a, fmt.Errorf("status %d: %.500s", resp.StatusCode, body)
 	}
 	if a.Rows, err = countRows(body); err != nil {
 		return a, err
@@ -122,7 +120,7 @@ func ask(ctx context.Context, client *http.Client, base, path string, v url.Valu
 	return a, nil
 }
 
-// countRows returns the number of series or values in an answer of the API.
+// countRows returns the number of series or label values in an API response.
 func countRows(body []byte) (int, error) {
 	var r struct {
 		Status string
@@ -130,7 +128,7 @@ func countRows(body []byte) (int, error) {
 		Data   json.RawMessage
 	}
 	if err := json.Unmarshal(body, &r); err != nil {
-		return 0, fmt.Errorf("parse answer: %w", err)
+		return 0, fmt.Errorf("parse response: %w", err)
 	}
 	if r.Status != "success" {
 		return 0, fmt.Errorf("status %s: %s", r.Status, r.Error)
@@ -141,18 +139,17 @@ func countRows(body []byte) (int, error) {
 	}
 	var result struct{ Result []json.RawMessage }
 	if err := json.Unmarshal(r.Data, &result); err != nil {
-		return 0, fmt.Errorf("parse answer's data: %w", err)
+		return 0, fmt.Errorf("parse response data: %w", err)
 	}
 	return len(result.Result), nil
 }
 
-// stored asks how many samples of one metric the target holds.
-func stored(ctx context.Context, client *http.Client, t *target, l *load) (float64, error) {
-	return storedBetween(ctx, client, t, l.from, l.to)
+func countLoadSamples(ctx context.Context, client *http.Client, t *target, l *load) (float64, error) {
+	return countSamples(ctx, client, t, l.from, l.to)
 }
 
-// storedBetween asks for those from one time to another, in milliseconds, both included.
-func storedBetween(ctx context.Context, client *http.Client, t *target, from, to int64) (float64, error) {
+// countSamples returns the number of GPU temperature samples that t holds in [from, to], in milliseconds.
+func countSamples(ctx context.Context, client *http.Client, t *target, from, to int64) (float64, error) {
 	v := url.Values{}
 	v.Set("query", fmt.Sprintf("sum(count_over_time(DCGM_FI_DEV_GPU_TEMP[%dms]))", to-from+1))
 	v.Set("time", seconds(to))
@@ -178,7 +175,7 @@ func storedBetween(ctx context.Context, client *http.Client, t *target, from, to
 		return 0, err
 	}
 	if err := json.Unmarshal(body, &r); err != nil || resp.StatusCode != http.StatusOK {
-		return 0, fmt.Errorf("answer %d: %.300s", resp.StatusCode, body)
+		return 0, fmt.Errorf("status %d: %.300s", resp.StatusCode, body)
 	}
 	if len(r.Data.Result) != 1 || len(r.Data.Result[0].Value) != 2 {
 		return 0, nil // nothing visible yet

@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-// report is everything that was measured.
+// report holds the results of the run command. Its field names are the keys in results/*.json.
 type report struct {
 	Started time.Time
 	Machine machineInfo
@@ -28,23 +28,22 @@ type loadInfo struct {
 	BytesPerSample                                      float64
 }
 
-// column is one number of the table.
 type column struct {
-	title  string
-	value  func(m measurement, l loadInfo) float64
-	format func(float64) string
-	more   bool // more is better
+	title          string
+	value          func(m measurement, l loadInfo) float64
+	format         func(float64) string
+	higherIsBetter bool
 }
 
-// extraColumns are those of runs with a burst, with a kill.
+// extraColumns are reported for --burst and --kill.
 var extraColumns = []struct {
-	when func(runFlags) bool
+	enabled func(runFlags) bool
 	column
 }{
 	{hasBurst, column{"burst: CPU µs/new series", func(m measurement, _ loadInfo) float64 { return m.Burst.CreateNanos / 1000 }, decimals(1), false}},
 	{hasBurst, column{"new series/s", func(m measurement, _ loadInfo) float64 { return m.Burst.SeriesPerS }, thousands, true}},
-	{hasBurst, column{"others' p50 ms before", func(m measurement, _ loadInfo) float64 { return ms(m.Burst.CalmP50) }, decimals(1), false}},
-	{hasBurst, column{"p99 before", func(m measurement, _ loadInfo) float64 { return ms(m.Burst.CalmP99) }, decimals(1), false}},
+	{hasBurst, column{"background p50 ms before", func(m measurement, _ loadInfo) float64 { return ms(m.Burst.BaselineP50) }, decimals(1), false}},
+	{hasBurst, column{"p99 before", func(m measurement, _ loadInfo) float64 { return ms(m.Burst.BaselineP99) }, decimals(1), false}},
 	{hasBurst, column{"p50 during", func(m measurement, _ loadInfo) float64 { return ms(m.Burst.P50) }, decimals(1), false}},
 	{hasBurst, column{"p99 during", func(m measurement, _ loadInfo) float64 { return ms(m.Burst.P99) }, decimals(1), false}},
 	{hasKill, column{"kill -9: s until ready", func(m measurement, _ loadInfo) float64 { return m.Kill.ReadySeconds }, decimals(1), false}},
@@ -68,7 +67,7 @@ var columns = []column{
 	{"CPU µs/new series", func(m measurement, _ loadInfo) float64 { return m.CreateNanos / 1000 }, decimals(1), false},
 	{"peak RSS MiB", func(m measurement, _ loadInfo) float64 { return float64(m.PeakRSS) / (1 << 20) }, decimals(0), false},
 	{"disk B/sample", func(m measurement, l loadInfo) float64 { return float64(m.Disk) / float64(l.Samples+l.Series) }, decimals(2), false},
-	{"of it in logs", func(m measurement, l loadInfo) float64 { return float64(m.DiskLog) / float64(l.Samples+l.Series) }, decimals(2), false},
+	{"WAL B/sample", func(m measurement, l loadInfo) float64 { return float64(m.DiskLog) / float64(l.Samples+l.Series) }, decimals(2), false},
 	{"write p99 ms", func(m measurement, _ loadInfo) float64 { return ms(m.WriteP99) }, decimals(1), false},
 	{"query p50 ms", func(m measurement, _ loadInfo) float64 { return ms(m.QueryP50) }, decimals(1), false},
 	{"query p99 ms", func(m measurement, _ loadInfo) float64 { return ms(m.QueryP99) }, decimals(1), false},
@@ -83,7 +82,6 @@ func decimals(n int) func(float64) string {
 
 func thousands(v float64) string { return fmt.Sprintf("%.0fk", v/1000) }
 
-// median returns the middle value, the mean of the two middle ones if there are two.
 func median(v []float64) float64 {
 	if len(v) == 0 {
 		return 0
@@ -96,24 +94,23 @@ func median(v []float64) float64 {
 	return s[len(s)/2]
 }
 
-// key names one row of the table.
-type key struct {
+type rowKey struct {
 	target   string
 	protocol int
 }
 
 // rows returns the targets with their protocols in the order of their first run.
-func (r *report) rows() []key {
-	var keys []key
+func (r *report) rows() []rowKey {
+	var keys []rowKey
 	for _, m := range r.Runs {
-		if k := (key{m.Target, m.Protocol}); !slices.Contains(keys, k) {
+		if k := (rowKey{m.Target, m.Protocol}); !slices.Contains(keys, k) {
 			keys = append(keys, k)
 		}
 	}
 	return keys
 }
 
-func (r *report) medianOf(k key, value func(measurement, loadInfo) float64) (mid, low, high float64) {
+func (r *report) summarize(k rowKey, value func(measurement, loadInfo) float64) (mid, low, high float64) {
 	var v []float64
 	for _, m := range r.Runs {
 		if m.Target == k.target && m.Protocol == k.protocol {
@@ -135,7 +132,6 @@ func (r *report) load(protocol int) loadInfo {
 	return loadInfo{}
 }
 
-// markdown renders the tables.
 func (r *report) markdown() string {
 	var b strings.Builder
 	base := r.Flags.Base
@@ -144,7 +140,7 @@ func (r *report) markdown() string {
 	}
 	l := r.load(r.Flags.Protocols[0])
 	fmt.Fprintf(&b, "%s. %d × %s, %d GiB, Linux %s.\n", r.Started.UTC().Format("2006-01-02"), r.Machine.CPUs, r.Machine.CPU, r.Machine.MemoryGiB, r.Machine.Kernel)
-	fmt.Fprintf(&b, "%d series (%d nodes, %d GPUs, profile %s), %d samples each in the timed part, %d a request, %d senders; medians of %d interleaved runs.\n",
+	fmt.Fprintf(&b, "%d series (%d nodes, %d GPUs, profile %s), %d timed samples per series, %d samples per request, %d senders; medians of %d interleaved runs.\n",
 		l.Series, l.Nodes, l.GPUs, r.Flags.Profile, r.Flags.Rounds, r.Flags.Batch, r.Flags.Senders, r.Flags.Repetitions)
 	if r.Flags.TargetCPUs != "" {
 		fmt.Fprintf(&b, "Targets ran on CPU %s, the load on CPU %s.\n", r.Flags.TargetCPUs, r.Flags.LoadCPUs)
@@ -161,7 +157,7 @@ func (r *report) markdown() string {
 	b.WriteString("\n")
 	var extra []column
 	for _, c := range extraColumns {
-		if c.when(r.Flags) {
+		if c.enabled(r.Flags) {
 			extra = append(extra, c.column)
 		}
 	}
@@ -174,7 +170,7 @@ func (r *report) markdown() string {
 }
 
 func (r *report) mainTable(b *strings.Builder, base string, columns []column) {
-	b.WriteString("| target | write |")
+	b.WriteString("| target | protocol |")
 	for _, c := range columns {
 		b.WriteString(" " + c.title + " |")
 	}
@@ -182,9 +178,9 @@ func (r *report) mainTable(b *strings.Builder, base string, columns []column) {
 	for _, k := range r.rows() {
 		fmt.Fprintf(b, "| %s | %d.0 |", k.target, k.protocol)
 		for _, c := range columns {
-			mid, low, high := r.medianOf(k, c.value)
+			mid, low, high := r.summarize(k, c.value)
 			fmt.Fprintf(b, " %s", c.format(mid))
-			if ref, _, _ := r.medianOf(key{base, k.protocol}, c.value); k.target != base && ref > 0 {
+			if ref, _, _ := r.summarize(rowKey{base, k.protocol}, c.value); k.target != base && ref > 0 {
 				fmt.Fprintf(b, " (×%.2f)", mid/ref)
 			} else if mid > 0 && r.Flags.Repetitions > 1 {
 				fmt.Fprintf(b, " (%+.0f/%+.0f %%)", 100*(low/mid-1), 100*(high/mid-1))
@@ -193,14 +189,13 @@ func (r *report) mainTable(b *strings.Builder, base string, columns []column) {
 		}
 		b.WriteString("\n")
 	}
-	fmt.Fprintf(b, "\n×: median divided by that of %s with the same protocol. In its own rows: lowest and highest run against the median.\n", base)
+	fmt.Fprintf(b, "\n×: ratio to the median of %s with the same protocol. Percentages: minimum and maximum relative to the median.\n", base)
 }
 
-// queryTable shows each query's median latency, and how much came back: a target
-// that answers less is not faster.
+// queryTable renders each query's median latency and result size. Latencies are comparable only if the sizes match.
 func (r *report) queryTable(b *strings.Builder) {
 	protocol := r.Flags.Protocols[0]
-	var keys []key
+	var keys []rowKey
 	b.WriteString("| query, p50 ms |")
 	for _, k := range r.rows() {
 		if k.protocol == protocol {
@@ -215,23 +210,23 @@ func (r *report) queryTable(b *strings.Builder) {
 	for i, q := range r.Runs[0].Queries {
 		fmt.Fprintf(b, "| %s |", q.Name)
 		rows := map[int]bool{}
-		var each []string
+		var counts []string
 		for _, k := range keys {
-			mid, _, _ := r.medianOf(k, func(m measurement, _ loadInfo) float64 { return ms(m.Queries[i].P50) })
-			n, _, _ := r.medianOf(k, func(m measurement, _ loadInfo) float64 { return float64(m.Queries[i].Rows) })
+			mid, _, _ := r.summarize(k, func(m measurement, _ loadInfo) float64 { return ms(m.Queries[i].P50) })
+			n, _, _ := r.summarize(k, func(m measurement, _ loadInfo) float64 { return float64(m.Queries[i].Rows) })
 			fmt.Fprintf(b, " %.1f |", mid)
 			rows[int(n)] = true
-			each = append(each, fmt.Sprintf("%.0f", n))
+			counts = append(counts, fmt.Sprintf("%.0f", n))
 		}
 		if len(rows) == 1 {
-			fmt.Fprintf(b, " %s |\n", each[0])
+			fmt.Fprintf(b, " %s |\n", counts[0])
 		} else {
-			fmt.Fprintf(b, " **%s** |\n", strings.Join(each, " / "))
+			fmt.Fprintf(b, " **%s** |\n", strings.Join(counts, " / "))
 		}
 	}
 }
 
-// write prints the tables, and writes them and the raw numbers where --out says.
+// write prints the tables and, if out is set, saves them together with the raw JSON results.
 func (r *report) write(out string, stdout io.Writer) error {
 	table := r.markdown()
 	if _, err := io.WriteString(stdout, table); err != nil {
@@ -245,27 +240,25 @@ func (r *report) write(out string, stdout io.Writer) error {
 	}
 	raw, err := json.MarshalIndent(r, "", "  ")
 	if err != nil {
-		return fmt.Errorf("encode raw numbers: %w", err)
+		return fmt.Errorf("encode results: %w", err)
 	}
 	if err := os.WriteFile(jsonPath(out), append(raw, '\n'), 0o666); err != nil {
-		return fmt.Errorf("write raw numbers: %w", err)
+		return fmt.Errorf("write results: %w", err)
 	}
 	return nil
 }
 
-// merge reads several reports and writes them as one: a machine that others need in
-// between is used for one repetition at a time. Only runs that measured the same
-// thing can be merged.
+// merge combines reports with identical settings, so that repetitions can be run separately on a shared machine.
 func merge(f mergeFlags, stdout io.Writer) error {
 	var all report
 	for i, path := range f.Files {
 		b, err := os.ReadFile(path)
 		if err != nil {
-			return fmt.Errorf("read raw numbers: %w", err)
+			return fmt.Errorf("read results: %w", err)
 		}
 		var r report
 		if err := json.Unmarshal(b, &r); err != nil {
-			return fmt.Errorf("parse raw numbers %s: %w", path, err)
+			return fmt.Errorf("parse results %s: %w", path, err)
 		}
 		if i == 0 {
 			all = r
@@ -278,8 +271,7 @@ func merge(f mergeFlags, stdout io.Writer) error {
 	return all.write(f.Out, stdout)
 }
 
-// add appends the runs of other, whose flags but for the number of repetitions must
-// be the same.
+// add appends the runs in other. All flags except --repetitions and --out must match.
 func (r *report) add(other report) error {
 	a, b := r.Flags, other.Flags
 	a.Repetitions, b.Repetitions, a.Out, b.Out = 0, 0, "", ""

@@ -23,24 +23,24 @@ type measurement struct {
 	Protocol   int
 	Repetition int
 
-	CreateNanos  float64 // CPU per new series, its first sample included
-	SamplesPerS  float64 // wall clock, all senders together
+	CreateNanos  float64 // CPU per new series, including its first sample
+	SamplesPerS  float64 // wall-clock throughput of all senders
 	SampleNanos  float64 // CPU per sample in the steady state
 	WriteP50     time.Duration
 	WriteP99     time.Duration
 	Retries      int
-	PeakRSSWrite int64 // bytes, when writing was done
-	PeakRSS      int64 // bytes, at the end
+	PeakRSSWrite int64 // bytes, after the write phase
+	PeakRSS      int64 // bytes, after the query phase
 
 	Disk    int64 // bytes after a clean stop
-	DiskLog int64 // of these in write-ahead logs
+	DiskLog int64 // WAL bytes, included in Disk
 
 	QueryP50   time.Duration
 	QueryP99   time.Duration
 	QueryNanos float64 // CPU per query
 	Queries    []queryResult
 
-	Burst burstResult // if one was asked for
+	Burst burstResult
 	Kill  killResult
 }
 
@@ -51,7 +51,7 @@ type queryResult struct {
 	Bytes    int
 }
 
-// run is the whole program.
+// run measures ingestion and recent-data queries on each target.
 func run(ctx context.Context, f runFlags, stdout, stderr io.Writer) error {
 	if err := pinSelf(f.LoadCPUs); err != nil {
 		return err
@@ -67,10 +67,10 @@ func run(ctx context.Context, f runFlags, stdout, stderr io.Writer) error {
 	for _, p := range f.Protocols {
 		l, err := newLoad(f, remotewrite.Protocol(p), time.Now())
 		if err != nil {
-			return fmt.Errorf("make load: %w", err)
+			return fmt.Errorf("generate load: %w", err)
 		}
-		rep.Loads = append(rep.Loads, describe(l))
-		fmt.Fprintf(stderr, "load: %d series (%d more later), %d samples, %.1f B each on the wire\n", l.series, l.later, l.samples, float64(l.bytes)/float64(l.samples+l.series))
+		rep.Loads = append(rep.Loads, newLoadInfo(l))
+		fmt.Fprintf(stderr, "load: %d series (%d more later), %d samples, %.1f B each on the wire\n", l.series, l.addedSeries, l.samples, float64(l.bytes)/float64(l.samples+l.series))
 		for r := range f.Repetitions {
 			for _, t := range targets {
 				if !slices.Contains(t.Protocols, p) {
@@ -109,11 +109,11 @@ func readInputs(f runFlags) ([]*target, []query, error) {
 	return targets, queries, err
 }
 
-// measure runs t once in a fresh folder.
+// measure runs t once in a new directory.
 func measure(ctx context.Context, f runFlags, t *target, l *load, queries []query) (m measurement, err error) {
 	dir, err := os.MkdirTemp(f.WorkDir, "bench-"+t.Name+"-")
 	if err != nil {
-		return m, fmt.Errorf("make folder: %w", err)
+		return m, fmt.Errorf("create work directory: %w", err)
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
 	ports, err := freePorts()
@@ -122,10 +122,10 @@ func measure(ctx context.Context, f runFlags, t *target, l *load, queries []quer
 	}
 	cwd, err := os.Getwd()
 	if err != nil {
-		return m, fmt.Errorf("find the working folder: %w", err)
+		return m, fmt.Errorf("get working directory: %w", err)
 	}
-	t = t.at(dir, cwd, ports)
-	p, err := start(ctx, t, dir, f.TargetCPUs, f.ReadyTimeout)
+	t = t.expand(dir, cwd, ports)
+	p, err := startProcess(ctx, t, dir, f.TargetCPUs, f.ReadyTimeout)
 	if err != nil {
 		return m, err
 	}
@@ -152,18 +152,18 @@ func measure(ctx context.Context, f runFlags, t *target, l *load, queries []quer
 			return m, err
 		}
 	}
-	if err := p.alive(); err != nil {
+	if err := p.checkAlive(); err != nil {
 		return m, err
 	}
 	stopped = true
 	if err := p.stop(2 * time.Minute); err != nil {
 		return m, err
 	}
-	m.Disk, m.DiskLog, err = diskUse(t.Data, t.Logs)
+	m.Disk, m.DiskLog, err = diskUsage(t.Data, t.Logs)
 	return m, err
 }
 
-// write sends the load and fills in what writing cost.
+// write sends the load and records its cost.
 func (m *measurement) write(ctx context.Context, f runFlags, p *process, l *load) error {
 	s := newSender(p.t.WriteURL, l.protocol, f.Senders)
 	defer s.close()
@@ -174,7 +174,7 @@ func (m *measurement) write(ctx context.Context, f runFlags, p *process, l *load
 	if _, err := s.send(ctx, l.create); err != nil {
 		return fmt.Errorf("create series: %w", err)
 	}
-	if err := pause(ctx, f.Settle); err != nil {
+	if err := sleep(ctx, f.Settle); err != nil {
 		return err
 	}
 	created, err := p.usage()
@@ -186,14 +186,14 @@ func (m *measurement) write(ctx context.Context, f runFlags, p *process, l *load
 	if err := errors.Join(err, <-profiled); err != nil {
 		return err
 	}
-	if err := pause(ctx, f.Settle); err != nil {
+	if err := sleep(ctx, f.Settle); err != nil {
 		return err
 	}
 	done, err := p.usage()
 	if err != nil {
 		return err
 	}
-	if err := checkStored(ctx, p.t, l, l.gpus*(f.Rounds+1), f.Visible); err != nil {
+	if err := checkStored(ctx, p.t, l, l.gpus*(f.Rounds+1), f.VisibleWithin); err != nil {
 		return err
 	}
 	m.CreateNanos = perUnit(created.CPU-idle.CPU, l.series)
@@ -204,8 +204,7 @@ func (m *measurement) write(ctx context.Context, f runFlags, p *process, l *load
 	return nil
 }
 
-// profile takes a CPU profile of t while the caller loads it, if one is asked for, and
-// sends what came of it.
+// profile captures a CPU profile of t in the background, if requested. The channel receives the outcome.
 func profile(ctx context.Context, f runFlags, t *target, l *load) <-chan error {
 	done := make(chan error, 1)
 	if f.CPUProfile == "" || t.ProfileURL == "" {
@@ -214,13 +213,12 @@ func profile(ctx context.Context, f runFlags, t *target, l *load) <-chan error {
 	}
 	go func() {
 		file := filepath.Join(f.CPUProfile, fmt.Sprintf("%s-rw%d.pprof", t.Name, l.protocol))
-		done <- fetch(ctx, fmt.Sprintf("%s?seconds=%d", t.ProfileURL, int(f.ProfileFor.Seconds())), file)
+		done <- download(ctx, fmt.Sprintf("%s?seconds=%d", t.ProfileURL, int(f.ProfileDuration.Seconds())), file)
 	}()
 	return done
 }
 
-// fetch stores what url answers in a file.
-func fetch(ctx context.Context, url, file string) error {
+func download(ctx context.Context, url, file string) error {
 	b, err := get(ctx, url)
 	if err != nil {
 		return err
@@ -231,7 +229,6 @@ func fetch(ctx context.Context, url, file string) error {
 	return os.WriteFile(file, b, 0o666)
 }
 
-// get returns what url answers.
 func get(ctx context.Context, url string) ([]byte, error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {
@@ -244,7 +241,7 @@ func get(ctx context.Context, url string) ([]byte, error) {
 	defer resp.Body.Close()
 	b, err := io.ReadAll(resp.Body)
 	if err == nil && resp.StatusCode != http.StatusOK {
-		err = fmt.Errorf("answer %d: %.200s", resp.StatusCode, b)
+		err = fmt.Errorf("status %d: %.200s", resp.StatusCode, b)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("get %s: %w", url, err)
@@ -252,33 +249,32 @@ func get(ctx context.Context, url string) ([]byte, error) {
 	return b, nil
 }
 
-// checkStored fails unless the target soon holds exactly what was sent: so many samples
-// of the one metric that is counted.
-func checkStored(ctx context.Context, t *target, l *load, want int, within time.Duration) error {
+// checkStored waits until the target returns exactly want GPU temperature samples.
+func checkStored(ctx context.Context, t *target, l *load, want int, timeout time.Duration) error {
 	client := &http.Client{Timeout: time.Minute}
 	defer client.CloseIdleConnections()
 	var got float64
-	for deadline := time.Now().Add(within); time.Now().Before(deadline); {
+	for deadline := time.Now().Add(timeout); time.Now().Before(deadline); {
 		var err error
-		if got, err = stored(ctx, client, t, l); err != nil {
-			return fmt.Errorf("count what is stored: %w", err)
+		if got, err = countLoadSamples(ctx, client, t, l); err != nil {
+			return fmt.Errorf("count stored samples: %w", err)
 		}
 		if got == float64(want) {
 			return nil
 		}
-		if err := pause(ctx, 500*time.Millisecond); err != nil {
+		if err := sleep(ctx, 500*time.Millisecond); err != nil {
 			return err
 		}
 	}
 	return fmt.Errorf("%s holds %.0f samples of DCGM_FI_DEV_GPU_TEMP, %d were sent and acknowledged", t.Name, got, want)
 }
 
-// query asks the whole set in turn, so that no question comes twice in a row.
+// query runs the query set round-robin, so that no query runs twice in a row.
 func (m *measurement) query(ctx context.Context, f runFlags, p *process, l *load, queries []query) error {
 	client := &http.Client{Timeout: 2 * time.Minute}
 	defer client.CloseIdleConnections()
-	for i, began := 0, time.Now(); time.Since(began) < f.QueryWarmup; i++ {
-		if _, err := askAll(ctx, client, p.t, l, queries, i); err != nil {
+	for i, start := 0, time.Now(); time.Since(start) < f.QueryWarmup; i++ {
+		if _, err := runQueries(ctx, client, p.t, l, queries, i); err != nil {
 			return err
 		}
 	}
@@ -290,11 +286,11 @@ func (m *measurement) query(ctx context.Context, f runFlags, p *process, l *load
 	m.Queries = make([]queryResult, len(queries))
 	var all []time.Duration
 	for i := range f.QueryRounds {
-		answers, err := askAll(ctx, client, p.t, l, queries, i)
+		results, err := runQueries(ctx, client, p.t, l, queries, i)
 		if err != nil {
 			return err
 		}
-		for j, a := range answers {
+		for j, a := range results {
 			latencies[j] = append(latencies[j], a.Latency)
 			all = append(all, a.Latency)
 			m.Queries[j].Rows, m.Queries[j].Bytes = a.Rows, a.Bytes
@@ -314,20 +310,20 @@ func (m *measurement) query(ctx context.Context, f runFlags, p *process, l *load
 	return nil
 }
 
-// askAll asks the i-th repetition of each query.
-func askAll(ctx context.Context, client *http.Client, t *target, l *load, queries []query, i int) ([]answer, error) {
-	answers := make([]answer, len(queries))
+// runQueries runs repetition i of each query.
+func runQueries(ctx context.Context, client *http.Client, t *target, l *load, queries []query, i int) ([]response, error) {
+	results := make([]response, len(queries))
 	for j := range queries {
 		path, v := queries[j].urlFor(l, i)
 		for k, x := range t.QueryParams {
 			v.Set(k, x)
 		}
 		var err error
-		if answers[j], err = ask(ctx, client, t.QueryURL, path, v); err != nil {
+		if results[j], err = doQuery(ctx, client, t.QueryURL, path, v); err != nil {
 			return nil, fmt.Errorf("query %q: %w", queries[j].Name, err)
 		}
 	}
-	return answers, nil
+	return results, nil
 }
 
 func (m measurement) String() string {
@@ -335,7 +331,7 @@ func (m measurement) String() string {
 		m.SamplesPerS, m.SampleNanos, m.CreateNanos/1000, m.WriteP99.Round(time.Millisecond), m.PeakRSS>>20, m.Disk>>20,
 		m.QueryP50.Round(100*time.Microsecond), m.QueryP99.Round(100*time.Microsecond))
 	if b := m.Burst; b.Series > 0 {
-		s += fmt.Sprintf(", burst of %d series: %.1f us each, %.0f/s, others' p99 %v before and %v during", b.Series, b.CreateNanos/1000, b.SeriesPerS, b.CalmP99.Round(100*time.Microsecond), b.P99.Round(100*time.Microsecond))
+		s += fmt.Sprintf(", burst of %d series: %.1f us each, %.0f/s, background p99 %v before and %v during", b.Series, b.CreateNanos/1000, b.SeriesPerS, b.BaselineP99.Round(100*time.Microsecond), b.P99.Round(100*time.Microsecond))
 	}
 	if k := m.Kill; k.Series > 0 {
 		s += fmt.Sprintf(", kill -9: ready after %.1f s and %.1f CPU s for %d series, %.1f %% of the last round lost", k.ReadySeconds, k.CPUSeconds, k.Series, 100*k.Lost)
@@ -343,7 +339,7 @@ func (m measurement) String() string {
 	return s
 }
 
-func pause(ctx context.Context, d time.Duration) error {
+func sleep(ctx context.Context, d time.Duration) error {
 	select {
 	case <-ctx.Done():
 		return ctx.Err()
@@ -359,7 +355,7 @@ func perUnit(d time.Duration, n int) float64 {
 	return float64(d.Nanoseconds()) / float64(n)
 }
 
-// quantile returns the q-quantile of d by nearest rank, 0 of nothing.
+// quantile returns the nearest-rank q-quantile of d, or 0 if d is empty.
 func quantile(d []time.Duration, q float64) time.Duration {
 	if len(d) == 0 {
 		return 0
@@ -382,7 +378,6 @@ func pinSelf(cpus string) error {
 	return nil
 }
 
-// machineInfo says what the numbers were measured on.
 type machineInfo struct {
 	CPU, Kernel, Go string
 	CPUs            int
@@ -411,12 +406,12 @@ func machine() machineInfo {
 	return m
 }
 
-func describe(l *load) loadInfo {
+func newLoadInfo(l *load) loadInfo {
 	return loadInfo{
-		Protocol: int(l.protocol), Series: l.series, LaterSeries: l.later, Samples: l.samples, GPUs: l.gpus, Nodes: len(l.nodes),
+		Protocol: int(l.protocol), Series: l.series, LaterSeries: l.addedSeries, Samples: l.samples, GPUs: l.gpus, Nodes: len(l.nodes),
 		BytesPerSample: float64(l.bytes) / float64(l.samples+l.series),
 	}
 }
 
-// jsonPath is where raw numbers go beside a table.
+// jsonPath returns the path of the raw results that accompany the Markdown file out.
 func jsonPath(out string) string { return strings.TrimSuffix(out, filepath.Ext(out)) + ".json" }

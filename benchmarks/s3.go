@@ -13,10 +13,10 @@ import (
 	"github.com/johannesboyne/gofakes3/backend/s3mem"
 )
 
-// serveS3 serves a copy of a folder from memory, as a bucket on loopback whose answers begin after a latency. It writes
-// objstore's file about that bucket to config.
-func serveS3(folder, config string, latency time.Duration) (*httptest.Server, error) {
-	backend, files := s3mem.New(), os.DirFS(folder)
+// serveS3 serves an in-memory copy of dir as an S3 bucket, adding latency to every request. It writes the bucket's
+// objstore configuration to configPath.
+func serveS3(dir, configPath string, latency time.Duration) (*httptest.Server, error) {
+	backend, files := s3mem.New(), os.DirFS(dir)
 	if err := backend.CreateBucket("varve"); err != nil {
 		return nil, err
 	}
@@ -32,16 +32,16 @@ func serveS3(folder, config string, latency time.Duration) (*httptest.Server, er
 		return err
 	})
 	if err != nil {
-		return nil, fmt.Errorf("copy %s into a bucket: %w", folder, err)
+		return nil, fmt.Errorf("copy %s into a bucket: %w", dir, err)
 	}
 	s3 := gofakes3.New(backend).Server()
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		time.Sleep(latency)
 		s3.ServeHTTP(w, r)
 	}))
-	document := fmt.Appendf(nil, `{type: S3, config: {bucket: varve, endpoint: "%s", access_key: any, secret_key: any,
+	data := fmt.Appendf(nil, `{type: S3, config: {bucket: varve, endpoint: "%s", access_key: any, secret_key: any,
   region: local, insecure: true, bucket_lookup_type: path}}`, server.Listener.Addr())
-	if err := os.WriteFile(config, document, 0o666); err != nil {
+	if err := os.WriteFile(configPath, data, 0o666); err != nil {
 		server.Close()
 		return nil, err
 	}

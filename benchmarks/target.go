@@ -13,52 +13,50 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// target describes a store to measure. In every text {{dir}} stands for a fresh
-// folder of the run, {{cwd}} for the folder in which the harness runs, and {{port}} and {{port1}} to
-// {{port15}} for free ports.
+// target describes a store to benchmark. Arguments, environment values, URLs and data paths may use the placeholders
+// {{dir}} (the run's directory), {{cwd}} (the harness's working directory), and {{port}} or {{port1}} to {{port15}}
+// (free ports).
 type target struct {
 	Name string `yaml:"name"`
-	// Binary is the program, a path or a name on PATH; BinaryEnv names an
-	// environment variable that overrides it, and --bin overrides both.
+	// Binary is a path or a name on PATH. The environment variable named by BinaryEnv overrides it, and --bin overrides
+	// both.
 	Binary    string `yaml:"binary"`
 	BinaryEnv string `yaml:"binaryEnv"`
-	// Version are arguments that print the version; VersionCommand is a whole command
-	// that does, where the binary does not know it.
+	// Version holds the arguments that make Binary print its version. VersionCommand is a full command to use instead.
 	Version        []string          `yaml:"version"`
 	VersionCommand []string          `yaml:"versionCommand"`
 	Args           []string          `yaml:"args"`
 	Env            map[string]string `yaml:"env"`
 
 	WriteURL string `yaml:"writeURL"`
-	QueryURL string `yaml:"queryURL"` // /api/v1/query and so on come after it
-	ReadyURL string `yaml:"readyURL"` // answers 200 once writes and queries work
+	QueryURL string `yaml:"queryURL"` // base URL, without /api/v1
+	ReadyURL string `yaml:"readyURL"` // returns 200 when ready for writes and queries
 
-	// ProfileURL answers a CPU profile in pprof's format; ?seconds=N is added to it.
+	// ProfileURL is a pprof CPU profile endpoint.
 	ProfileURL string `yaml:"profileURL"`
 
-	Data string   `yaml:"data"` // folder whose size counts
-	Logs []string `yaml:"logs"` // names of folders below it that hold write-ahead logs
-	// Protocols are the remote write versions that it speaks.
+	Data string   `yaml:"data"` // directory measured for disk usage
+	Logs []string `yaml:"logs"` // names of WAL directories under Data
+	// Protocols lists the supported remote write versions.
 	Protocols []int `yaml:"protocols"`
-	// QueryParams go with every query, such as those that switch off a cache of
-	// results: the same question would else be answered once and repeated.
+	// QueryParams are added to every query, for example to disable a result cache.
 	QueryParams map[string]string `yaml:"queryParams"`
 
-	History pastTarget `yaml:"history"`
+	History historyConfig `yaml:"history"`
 }
 
-// pastTarget is what the history workload needs beside the rest.
-type pastTarget struct {
-	Args []string `yaml:"args"` // beside the others
-	// WriteArgs are for the time of writing only, so that what merging costs can be told apart.
+// historyConfig holds a target's settings for the history benchmark.
+type historyConfig struct {
+	Args []string `yaml:"args"` // appended to target.Args
+	// WriteArgs apply only to the write phase, so that compaction can be measured separately.
 	WriteArgs  []string `yaml:"writeArgs"`
-	MergeURL   string   `yaml:"mergeURL"` // has everything merged
+	MergeURL   string   `yaml:"mergeURL"` // triggers a full compaction
 	MetricsURL string   `yaml:"metricsURL"`
-	Busy       []string `yaml:"busy"` // metrics that are 0 when there is nothing left to do
-	Data       string   `yaml:"data"` // folder in which samples stay, if it is another one
+	Busy       []string `yaml:"busy"` // metrics that are 0 when the target is idle
+	Data       string   `yaml:"data"` // long-term storage directory; defaults to target.Data
 }
 
-// readTarget reads and checks a target file.
+// readTarget parses a target file and resolves its binary.
 func readTarget(path string, bins map[string]string) (*target, error) {
 	b, err := os.ReadFile(path)
 	if err != nil {
@@ -75,7 +73,7 @@ func readTarget(path string, bins map[string]string) (*target, error) {
 		t.Binary = v
 	}
 	if t.Binary, err = exec.LookPath(t.Binary); err != nil {
-		return nil, fmt.Errorf("target %s: find its binary: %w", t.Name, err)
+		return nil, fmt.Errorf("target %s: find binary: %w", t.Name, err)
 	}
 	if t.Binary, err = filepath.Abs(t.Binary); err != nil {
 		return nil, fmt.Errorf("target %s: %w", t.Name, err)
@@ -98,19 +96,19 @@ func parseTarget(b []byte) (*target, error) {
 	}
 	for _, p := range t.Protocols {
 		if p != 1 && p != 2 {
-			return nil, fmt.Errorf("protocol %d is none, want 1 or 2", p)
+			return nil, fmt.Errorf("invalid protocol %d: must be 1 or 2", p)
 		}
 	}
 	return &t, nil
 }
 
-// at returns t with its placeholders filled in.
-func (t *target) at(dir, cwd string, ports [16]int) *target {
-	places := []string{"{{dir}}", dir, "{{cwd}}", cwd, "{{port}}", strconv.Itoa(ports[0])}
+// expand returns a copy of t with its placeholders replaced.
+func (t *target) expand(dir, cwd string, ports [16]int) *target {
+	replacements := []string{"{{dir}}", dir, "{{cwd}}", cwd, "{{port}}", strconv.Itoa(ports[0])}
 	for i, port := range ports {
-		places = append(places, fmt.Sprintf("{{port%d}}", i), strconv.Itoa(port))
+		replacements = append(replacements, fmt.Sprintf("{{port%d}}", i), strconv.Itoa(port))
 	}
-	r := strings.NewReplacer(places...)
+	r := strings.NewReplacer(replacements...)
 	u := *t
 	for _, args := range []*[]string{&u.Args, &u.History.Args, &u.History.WriteArgs} {
 		*args = slices.Clone(*args)
@@ -128,7 +126,7 @@ func (t *target) at(dir, cwd string, ports [16]int) *target {
 	return &u
 }
 
-// version asks the binary for its version; "" if it does not say.
+// version returns the target's version, or "" if no version command is configured.
 func (t *target) version() string {
 	command := append([]string{t.Binary}, t.Version...)
 	if len(t.VersionCommand) > 0 {

@@ -15,7 +15,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
@@ -23,30 +23,29 @@ import (
 var thanosQueries []byte
 
 type thanosFlags struct {
-	Thanos     string            `name:"thanos" required:"" type:"existingfile" help:"Binary of Thanos."`
-	Target     string            `name:"target" default:"benchmarks/targets/varve.yaml" help:"Target file of Varve."`
-	Prometheus string            `name:"prometheus" default:"benchmarks/targets/prometheus-3.yaml" help:"Target file of Prometheus, whose answers count as right."`
-	Bin        map[string]string `name:"bin" help:"Binary of a target: name=path."`
+	Thanos     string            `name:"thanos" required:"" type:"existingfile" help:"Path to the Thanos binary."`
+	Target     string            `name:"target" default:"benchmarks/targets/varve.yaml" help:"Varve target file."`
+	Prometheus string            `name:"prometheus" default:"benchmarks/targets/prometheus-3.yaml" help:"Prometheus target file, for the reference results."`
+	Bin        map[string]string `name:"bin" help:"Override a target's binary: name=path."`
 	GPUs       int               `name:"gpus" default:"64" help:"GPUs, rounded up to whole nodes of four."`
-	End        string            `name:"end" default:"midnight" help:"End of the four weeks, a midnight (UTC): the last one, or a time as in RFC 3339."`
-	Dir        string            `name:"dir" required:"" type:"path" help:"Folder of all three. If it has history, that is asked, and none is written."`
+	End        string            `name:"end" default:"midnight" help:"End of the four weeks: midnight, or a UTC midnight in RFC 3339."`
+	Dir        string            `name:"dir" required:"" type:"path" help:"Data directory. Existing data is reused."`
 }
 
-// prometheus is the folder of Prometheus.
-func (f *thanosFlags) prometheus() string { return filepath.Join(f.Dir, "prometheus") }
+func (f *thanosFlags) prometheusDir() string { return filepath.Join(f.Dir, "prometheus") }
 
-// Thanos makes its 1h level of blocks of ten days or more. Its compactor leaves blocks of two weeks.
+// Thanos downsamples to 1h only blocks that span at least ten days. Its largest blocks span two weeks.
 const (
 	thanosBlock  = 14 * dayLength
 	thanosBlocks = 2
 )
 
-// ways are whom questions are asked, and the coarsest level that may be read. The first one gives the right answers.
-var ways = []string{"Prometheus", "Thanos 0s", "Thanos 5m", "Thanos 1h", "Thanos auto", "Varve 0s", "Varve auto"}
+// variants lists the store and max_source_resolution combinations to query. The first is the reference.
+var variants = []string{"Prometheus", "Thanos 0s", "Thanos 5m", "Thanos 1h", "Thanos auto", "Varve 0s", "Varve auto"}
 
-// thanos fills Prometheus, Thanos and Varve with the same blocks, and asks them the same.
+// thanos compares query cost and accuracy on Prometheus, Thanos and Varve, using identical data.
 func thanos(ctx context.Context, f thanosFlags, stdout, stderr io.Writer) (err error) {
-	end, err := endOf(f.End, time.Now())
+	end, err := parseEnd(f.End, time.Now())
 	if err != nil {
 		return err
 	}
@@ -59,13 +58,13 @@ func thanos(ctx context.Context, f thanosFlags, stdout, stderr io.Writer) (err e
 			return errors.Join(err, os.RemoveAll(f.Dir))
 		}
 	}
-	stores := map[string]rival{}
+	stores := map[string]deployment{}
 	defer func() {
-		for _, r := range stores {
-			err = errors.Join(err, r.stop())
+		for _, d := range stores {
+			err = errors.Join(err, d.stop())
 		}
 	}()
-	for name, start := range map[string]func(context.Context, thanosFlags) (rival, error){
+	for name, start := range map[string]func(context.Context, thanosFlags) (deployment, error){
 		"Prometheus": startPrometheus, "Thanos": startThanos, "Varve": startVarve,
 	} {
 		if stores[name], err = start(ctx, f); err != nil {
@@ -83,14 +82,13 @@ func thanos(ctx context.Context, f thanosFlags, stdout, stderr io.Writer) (err e
 	return err
 }
 
-// fillThanos writes Prometheus' blocks, uploads them for Thanos, has its compactor make levels of them, and imports
-// them into Varve.
+// fillThanos writes TSDB blocks for Prometheus, uploads and downsamples them with Thanos, and imports them into Varve.
 func fillThanos(ctx context.Context, f thanosFlags, end time.Time, stderr io.Writer) error {
 	varve, err := readTarget(f.Target, f.Bin)
 	if err != nil {
 		return err
 	}
-	blocks, bucket := filepath.Join(f.prometheus(), "data"), filepath.Join(f.Dir, "thanos.yml")
+	blocks, bucket := filepath.Join(f.prometheusDir(), "data"), filepath.Join(f.Dir, "thanos.yml")
 	if err := os.MkdirAll(blocks, 0o777); err != nil {
 		return err
 	}
@@ -103,7 +101,8 @@ func fillThanos(ctx context.Context, f thanosFlags, end time.Time, stderr io.Wri
 	}
 	for _, command := range [][]string{
 		{f.Thanos, "tools", "bucket", "upload-blocks", "--objstore.config-file=" + bucket, "--path=" + blocks,
-			`--label=prometheus="monitoring/k8s"`}, // which they have already: an external label is required
+			// Thanos requires an external label; the series already have this one.
+			`--label=prometheus="monitoring/k8s"`},
 		{f.Thanos, "compact", "--objstore.config-file=" + bucket, "--data-dir=" + filepath.Join(f.Dir, "compact"),
 			"--consistency-delay=0s", "--http-address=127.0.0.1:0"},
 		{varve.Binary, "import", "--tenant=" + tenant.Default, "--storage.path=" + filepath.Join(f.Dir, "data"), bucket},
@@ -117,7 +116,7 @@ func fillThanos(ctx context.Context, f thanosFlags, end time.Time, stderr io.Wri
 	return nil
 }
 
-// writeBlocks writes the samples of a fleet, one each 30 s.
+// writeBlocks writes TSDB blocks with a 30 s scrape interval.
 func writeBlocks(dir string, gpus int, end time.Time) error {
 	const perNode = 4
 	fl, err := plainFleet(1, []string{
@@ -129,19 +128,19 @@ func writeBlocks(dir string, gpus int, end time.Time) error {
 	}
 	for i := range thanosBlocks {
 		to := end.Add(-time.Duration(i) * thanosBlock)
-		of := days.Span{From: to.Add(-thanosBlock).UnixMilli(), To: to.UnixMilli()}
-		if _, err := writeBlock(dir, of, scrape(fl, of.From, of.To)); err != nil {
+		tr := block.TimeRange{From: to.Add(-thanosBlock).UnixMilli(), To: to.UnixMilli()}
+		if _, err := writeBlock(dir, tr, scrape(fl, tr.From, tr.To)); err != nil {
 			return fmt.Errorf("write block %d of %d: %w", i+1, thanosBlocks, err)
 		}
 	}
 	return nil
 }
 
-// rival is a store: its processes, the first of which is asked.
-type rival []*past
+// deployment holds a store's processes. The first one serves queries.
+type deployment []*instance
 
-func (r rival) cpu() (all time.Duration, err error) {
-	for _, p := range r {
+func (d deployment) cpu() (all time.Duration, err error) {
+	for _, p := range d {
 		used, err := p.cpu()
 		if err != nil {
 			return 0, err
@@ -151,149 +150,148 @@ func (r rival) cpu() (all time.Duration, err error) {
 	return all, nil
 }
 
-func (r rival) stop() (err error) {
-	for _, p := range r {
+func (d deployment) stop() (err error) {
+	for _, p := range d {
 		err = errors.Join(err, p.stop(time.Minute))
 	}
 	return err
 }
 
-func startPrometheus(ctx context.Context, f thanosFlags) (rival, error) {
-	p, err := startYear(ctx, yearFlags{Target: f.Prometheus, Bin: f.Bin, Dir: f.prometheus()})
+func startPrometheus(ctx context.Context, f thanosFlags) (deployment, error) {
+	p, err := startYear(ctx, yearFlags{Target: f.Prometheus, Bin: f.Bin, Dir: f.prometheusDir()})
 	if err != nil {
 		return nil, err
 	}
-	return rival{p}, nil
+	return deployment{p}, nil
 }
 
-// startVarve starts Varve, and once more when all levels are made.
-func startVarve(ctx context.Context, f thanosFlags) (rival, error) {
+// startVarve starts Varve, waits for downsampling to finish, and restarts it.
+func startVarve(ctx context.Context, f thanosFlags) (deployment, error) {
 	p, err := startYear(ctx, yearFlags{Target: f.Target, Bin: f.Bin, Dir: f.Dir})
 	if err != nil {
 		return nil, err
 	}
-	if _, err := p.rest(ctx, historyFlags{Quiet: 8 * time.Second, Settle: 30 * time.Minute}); err != nil {
-		return rival{p}, err
+	if _, err := p.waitIdle(ctx, historyFlags{IdlePeriod: 8 * time.Second, SettleTimeout: 30 * time.Minute}); err != nil {
+		return deployment{p}, err
 	}
-	return rival{p}, p.restart(ctx)
+	return deployment{p}, p.restart(ctx)
 }
 
 // startThanos starts a querier and a store gateway with their default settings.
-func startThanos(ctx context.Context, f thanosFlags) (r rival, err error) {
+func startThanos(ctx context.Context, f thanosFlags) (d deployment, err error) {
 	ports, err := freePorts()
 	if err != nil {
 		return nil, err
 	}
-	at := func(i int) string { return fmt.Sprintf("127.0.0.1:%d", ports[i]) }
+	addr := func(i int) string { return fmt.Sprintf("127.0.0.1:%d", ports[i]) }
 	for i, args := range [][]string{
-		{"query", "--endpoint=" + at(3)},
+		{"query", "--endpoint=" + addr(3)},
 		{"store", "--data-dir=" + filepath.Join(f.Dir, "store"),
 			"--objstore.config-file=" + filepath.Join(f.Dir, "thanos.yml")},
 	} {
-		http := at(2 * i)
+		http := addr(2 * i)
 		t := &target{
 			Name: "thanos-" + args[0], Binary: f.Thanos, QueryURL: "http://" + http, ReadyURL: "http://" + http + "/-/ready",
-			Args: append(args, "--http-address="+http, "--grpc-address="+at(2*i+1)),
+			Args: append(args, "--http-address="+http, "--grpc-address="+addr(2*i+1)),
 		}
 		dir := filepath.Join(f.Dir, t.Name)
 		if err := os.MkdirAll(dir, 0o777); err != nil {
-			return r, err
+			return d, err
 		}
-		p, err := start(ctx, t, dir, "", time.Minute)
+		p, err := startProcess(ctx, t, dir, "", time.Minute)
 		if err != nil {
-			return r, err
+			return d, err
 		}
-		r = append(r, &past{process: p, dir: dir})
+		d = append(d, &instance{process: p, dir: dir})
 	}
-	return r, pause(ctx, 15*time.Second) // the querier looks for stores each 5 s
+	return d, sleep(ctx, 15*time.Second) // The querier discovers stores every 5 s.
 }
 
-// ask asks q three times, and returns the least CPU that it took.
-func (r rival) ask(
+// measureQuery runs q three times and returns the lowest CPU time.
+func (d deployment) measureQuery(
 	ctx context.Context, l *load, q *query, resolution string,
-) (a answer, least time.Duration, err error) {
+) (a response, minCPU time.Duration, err error) {
 	client := &http.Client{Timeout: 10 * time.Minute}
 	defer client.CloseIdleConnections()
 	path, v := q.urlFor(l, 0)
 	v.Set("max_source_resolution", resolution)
-	least = math.MaxInt64
+	minCPU = math.MaxInt64
 	for range 3 {
-		before, err := r.cpu()
+		before, err := d.cpu()
 		if err != nil {
 			return a, 0, err
 		}
-		if a, err = ask(ctx, client, r[0].t.QueryURL, path, v); err != nil {
-			return a, 0, fmt.Errorf("%s, query %q: %w", r[0].t.Name, q.Name, err)
+		if a, err = doQuery(ctx, client, d[0].t.QueryURL, path, v); err != nil {
+			return a, 0, fmt.Errorf("%s, query %q: %w", d[0].t.Name, q.Name, err)
 		}
-		after, err := r.cpu()
+		after, err := d.cpu()
 		if err != nil {
 			return a, 0, err
 		}
-		least = min(least, after-before)
+		minCPU = min(minCPU, after-before)
 	}
-	return a, least, nil
+	return a, minCPU, nil
 }
 
-// compare asks each question in all ways. It returns a table of what that cost, and one of how far off the answers are.
-func compare(ctx context.Context, l *load, queries []query, stores map[string]rival, stderr io.Writer) (string, error) {
-	var cpu, off strings.Builder
+// compare runs every query on every variant and returns Markdown tables of CPU time and relative error.
+func compare(ctx context.Context, l *load, queries []query, stores map[string]deployment, stderr io.Writer) (string, error) {
+	var cpu, errTable strings.Builder
 	cpu.WriteString("| CPU, ms |")
-	off.WriteString("| off by: median / most |")
-	fmt.Fprintf(&cpu, " %s |", strings.Join(ways, " | "))
-	fmt.Fprintf(&off, " %s |", strings.Join(ways[1:], " | "))
-	cpu.WriteString("\n| --- |" + strings.Repeat(" ---: |", len(ways)))
-	off.WriteString("\n| --- |" + strings.Repeat(" ---: |", len(ways)-1))
+	errTable.WriteString("| relative error: median / max |")
+	fmt.Fprintf(&cpu, " %s |", strings.Join(variants, " | "))
+	fmt.Fprintf(&errTable, " %s |", strings.Join(variants[1:], " | "))
+	cpu.WriteString("\n| --- |" + strings.Repeat(" ---: |", len(variants)))
+	errTable.WriteString("\n| --- |" + strings.Repeat(" ---: |", len(variants)-1))
 	for _, q := range queries {
 		fmt.Fprintf(&cpu, "\n| %s |", q.Name)
-		fmt.Fprintf(&off, "\n| %s |", q.Name)
-		var right map[string]float64
-		for i, way := range ways {
-			store, resolution, _ := strings.Cut(way, " ")
-			a, used, err := stores[store].ask(ctx, l, &q, resolution)
+		fmt.Fprintf(&errTable, "\n| %s |", q.Name)
+		var reference map[string]float64
+		for i, variant := range variants {
+			store, resolution, _ := strings.Cut(variant, " ")
+			a, used, err := stores[store].measureQuery(ctx, l, &q, resolution)
 			if err != nil {
 				return "", err
 			}
-			got, err := values(a.Body)
+			got, err := parseValues(a.Body)
 			if err != nil {
-				return "", fmt.Errorf("%s, query %q: %w", way, q.Name, err)
+				return "", fmt.Errorf("%s, query %q: %w", variant, q.Name, err)
 			}
 			fmt.Fprintf(&cpu, " %.0f |", ms(used))
 			if i == 0 {
-				right = got
+				reference = got
 			} else {
-				fmt.Fprintf(&off, " %s%s |", offBy(right, got), notes(a.Body))
+				fmt.Fprintf(&errTable, " %s%s |", formatError(reference, got), annotationSuffix(a.Body))
 			}
-			fmt.Fprintf(stderr, "%s, %s: %v\n", q.Name, way, used)
+			fmt.Fprintf(stderr, "%s, %s: %v\n", q.Name, variant, used)
 		}
 	}
-	return cpu.String() + "\n\n" + off.String() + "\n", nil
+	return cpu.String() + "\n\n" + errTable.String() + "\n", nil
 }
 
-// offBy tells how far values are from the right ones, relative to these, and how many there are that should not be, or
-// are missing.
-func offBy(right, got map[string]float64) string {
-	var all []float64
-	most := 0.0
-	for k, want := range right {
+// formatError formats the median and maximum relative error of got, and the fractions of missing and extra values.
+func formatError(reference, got map[string]float64) string {
+	var relErrs []float64
+	maxErr := 0.0
+	for k, want := range reference {
 		v, ok := got[k]
 		if !ok {
 			continue
 		}
-		off := math.Abs(v-want) / math.Abs(want)
-		if v == want || off < 1e-9 {
-			off = 0
+		relErr := math.Abs(v-want) / math.Abs(want)
+		if v == want || relErr < 1e-9 {
+			relErr = 0
 		}
-		all, most = append(all, off), max(most, off)
+		relErrs, maxErr = append(relErrs, relErr), max(maxErr, relErr)
 	}
 	text := "0"
-	if most > 0 {
-		text = percent(median(all)) + " / " + percent(most)
+	if maxErr > 0 {
+		text = percent(median(relErrs)) + " / " + percent(maxErr)
 	}
-	if n := len(right) - len(all); n > 0 {
-		text += fmt.Sprintf(", %s missing", percent(float64(n)/float64(len(right))))
+	if n := len(reference) - len(relErrs); n > 0 {
+		text += fmt.Sprintf(", %s missing", percent(float64(n)/float64(len(reference))))
 	}
-	if n := len(got) - len(all); n > 0 {
-		text += fmt.Sprintf(", %s too many", percent(float64(n)/float64(len(right))))
+	if n := len(got) - len(relErrs); n > 0 {
+		text += fmt.Sprintf(", %s extra", percent(float64(n)/float64(len(reference))))
 	}
 	return text
 }
@@ -310,13 +308,13 @@ func percent(v float64) string {
 	return fmt.Sprintf("%.0f %%", 100*v)
 }
 
-// notes tells whether an answer says something about itself, other than that the name of a counter is unusual.
-func notes(body []byte) string {
-	var r struct{ Warnings, Infos []string }
-	_ = json.Unmarshal(body, &r) // values has parsed it
-	for _, note := range append(r.Warnings, r.Infos...) {
-		if !strings.Contains(note, "might not be a counter") {
-			return ", and says so"
+// annotationSuffix returns a marker if the response has any annotation other than the counter naming hint.
+func annotationSuffix(body []byte) string {
+	var d struct{ Warnings, Infos []string }
+	_ = json.Unmarshal(body, &d) // already validated by parseValues
+	for _, annotation := range append(d.Warnings, d.Infos...) {
+		if !strings.Contains(annotation, "might not be a counter") {
+			return ", annotated"
 		}
 	}
 	return ""

@@ -1,18 +1,17 @@
-# What Prometheus, Thanos and Varve are asked about four weeks: questions of the year workload, and others that panels
-# ask. [all] is the whole time.
-- name: Q1 utilisation by cluster
+# Queries for the Thanos comparison. [all] expands to the full four weeks.
+- name: utilization by cluster
   query: sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[1d])) / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[1d]))
   range: 672h
   step: 24h
-- name: utilisation by cluster, with avg_over_time
+- name: utilization by cluster, with avg_over_time
   query: avg by (cluster) (avg_over_time(DCGM_FI_DEV_GPU_UTIL[1d]))
   range: 672h
   step: 24h
-- name: Q8 peak power by cluster
+- name: peak power by cluster
   query: sum by (cluster) (max_over_time(DCGM_FI_DEV_POWER_USAGE[1d]))
   range: 672h
   step: 24h
-- name: Q20 week over week
+- name: week over week
   query: >-
     sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[1d])) / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[1d]))
     - sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[1d] offset 7d)) / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[1d] offset 7d))
@@ -22,7 +21,7 @@
   query: quantile by (cluster) (0.95, quantile_over_time(0.95, DCGM_FI_DEV_GPU_UTIL[1d]))
   range: 672h
   step: 24h
-- name: peak power of each GPU
+- name: peak power by series
   query: max_over_time(DCGM_FI_DEV_POWER_USAGE[1d])
   range: 672h
   step: 24h
@@ -30,7 +29,7 @@
   query: sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[1d]))
   range: 672h
   step: 24h
-- name: a bare selector, hourly
+- name: plain selector, hourly
   query: DCGM_FI_DEV_GPU_UTIL
   range: 672h
   step: 1h
@@ -38,11 +37,11 @@
   query: sum by (cluster) (rate(DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION[1h30s])) / 1e3
   range: 672h
   step: 1h
-- name: minutes throttled by power
+- name: power throttling by series
   query: increase(DCGM_FI_DEV_POWER_VIOLATION[all]) / 1e9 / 60
-- name: Q16 least free memory by team
+- name: minimum free memory by team
   query: min by (namespace) (min_over_time(DCGM_FI_DEV_FB_FREE{pod!=""}[all]))
-- name: Q22 energy by team
+- name: energy by team
   query: sum by (namespace) (increase(DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION{namespace!=""}[all])) / 3.6e9
-- name: Q4 idle GPU-hours by team
+- name: idle GPU-hours by team
   query: sum by (cluster, namespace) (sum_over_time((DCGM_FI_DEV_GPU_UTIL{pod!=""} < bool 5)[all:1m])) / 60

@@ -24,8 +24,10 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/benchmarks/fleet"
-	"github.com/varvedb/varve/blocks/days"
-	levels "github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
@@ -34,26 +36,26 @@ import (
 
 const dayLength = 24 * time.Hour
 
-// simulatedGPUs is how many GPUs have values of their own. All others are copies under other names: to simulate them
-// would take longer than to write them.
+// simulatedGPUs is the number of GPUs with distinct values. The rest are relabeled copies, because simulating them
+// would dominate the setup time.
 const simulatedGPUs = 128
 
 func (f *yearFlags) copies() int { return (f.GPUs + simulatedGPUs - 1) / simulatedGPUs }
 
-// samples returns those of the whole fleet in a time.
-func (f *yearFlags) samples(of days.Span) ([]days.Collected, error) {
+// generate returns the series of the entire fleet in tr.
+func (f *yearFlags) generate(tr block.TimeRange) ([]memSeries, error) {
 	fl, err := plainFleet(f.Seed, f.Metrics, f.Interval, simulatedGPUs/8, 8)
 	if err != nil {
 		return nil, err
 	}
-	return multiply(slices.DeleteFunc(scrape(fl, of.From, of.To), func(s days.Collected) bool {
+	return cloneSeries(slices.DeleteFunc(scrape(fl, tr.From, tr.To), func(s memSeries) bool {
 		return strings.HasPrefix(s.Labels.Get(labels.MetricName), "scrape_")
 	}), f.copies()), nil
 }
 
-// fillYear puts the days of a fleet into a bucket: the last ones as samples, of which the target makes levels, and
-// older ones as the coarsest level, by the code that compactors use. It returns how many samples the first metric has.
-func fillYear(ctx context.Context, f yearFlags, all days.Span, stderr io.Writer) (int64, error) {
+// fillYear uploads daily blocks: raw for the last f.RawDays days and 1h resolution for older days. It returns the
+// sample count of the first metric.
+func fillYear(ctx context.Context, f yearFlags, all block.TimeRange, stderr io.Writer) (int64, error) {
 	bkt, err := bucket.OpenDir(filepath.Join(f.Dir, "data", "bucket"))
 	if err != nil {
 		return 0, err
@@ -64,20 +66,20 @@ func fillYear(ctx context.Context, f yearFlags, all days.Span, stderr io.Writer)
 	day := dayLength.Milliseconds()
 	for from := all.From; from < all.To && ctx.Err() == nil; from += day {
 		group.Go(func() error {
-			of, write := days.Span{From: from, To: from + day}, writeSummed
-			if from >= all.To-int64(f.Samples)*day {
-				write = writeSampled
+			tr, write := block.TimeRange{From: from, To: from + day}, writeDownsampled
+			if from >= all.To-int64(f.RawDays)*day {
+				write = writeRaw
 			}
-			made, err := f.samples(of)
+			generated, err := f.generate(tr)
 			if err == nil {
-				err = write(ctx, bkt, of, made)
+				err = write(ctx, bkt, tr, generated)
 			}
 			if err != nil {
-				return fmt.Errorf("write the day %s: %w", time.UnixMilli(from).UTC().Format(time.DateOnly), err)
+				return fmt.Errorf("write block for %s: %w", time.UnixMilli(from).UTC().Format(time.DateOnly), err)
 			}
-			samples.Add(countOf(made, f.Metrics[0]))
+			samples.Add(countNonStale(generated, f.Metrics[0]))
 			if n := done.Add(1); n%10 == 0 {
-				fmt.Fprintf(stderr, "%d of %d days are written\n", n, (all.To-all.From)/day)
+				fmt.Fprintf(stderr, "wrote %d of %d days\n", n, (all.To-all.From)/day)
 			}
 			return nil
 		})
@@ -86,8 +88,7 @@ func fillYear(ctx context.Context, f yearFlags, all days.Span, stderr io.Writer)
 	return samples.Load(), err
 }
 
-// countOf returns how many samples a metric has, without stale markers.
-func countOf(all []days.Collected, metric string) (n int64) {
+func countNonStale(all []memSeries, metric string) (n int64) {
 	for _, s := range all {
 		if s.Labels.Get(labels.MetricName) != metric {
 			continue
@@ -101,43 +102,43 @@ func countOf(all []days.Collected, metric string) (n int64) {
 	return n
 }
 
-// sendToday sends the samples since the end of the history by remote write, five minutes in a request.
-func sendToday(ctx context.Context, f yearFlags, p *past, from, to int64) error {
+// sendToday remote-writes the samples in [from, to), five minutes per request.
+func sendToday(ctx context.Context, f yearFlags, p *instance, from, to int64) error {
 	s, enc := newSender(p.t.WriteURL, remotewrite.Protocol1, 1), remotewrite.NewEncoder(remotewrite.Protocol1)
 	defer s.close()
 	for step := 5 * time.Minute.Milliseconds(); from < to; from += step {
-		all, err := f.samples(days.Span{From: from, To: min(from+step, to)})
+		all, err := f.generate(block.TimeRange{From: from, To: min(from+step, to)})
 		if err != nil {
 			return err
 		}
 		enc.Reset()
-		for _, of := range all {
-			enc.Series(series.AppendLabels(nil, of.Labels))
-			for i, t := range of.Times {
-				enc.Sample(0, t, of.Values[i])
+		for _, ms := range all {
+			enc.Series(series.AppendLabels(nil, ms.Labels))
+			for i, t := range ms.Times {
+				enc.Sample(0, t, ms.Values[i])
 			}
 		}
 		if _, err := s.send(ctx, []request{{body: enc.Snappy()}}); err != nil {
-			return fmt.Errorf("send the samples of today: %w", err)
+			return fmt.Errorf("send today's samples: %w", err)
 		}
 	}
 	return nil
 }
 
-// plainFleet returns a fleet on which jobs come and go, and nothing else happens.
+// plainFleet returns a fleet with only dcgm-exporter targets and no MIG, time slicing or invalid values.
 func plainFleet(seed uint64, metrics []string, interval time.Duration, nodes, gpusPerNode int) (*fleet.Fleet, error) {
 	cfg := fleet.DefaultConfig()
 	cfg.Seed, cfg.Profile, cfg.Metrics = seed, fleet.H100Full, metrics
 	cfg.ScrapeInterval, cfg.CollectInterval = interval, 30*time.Second
 	cfg.Nodes, cfg.GPUsPerNode, cfg.Clusters = nodes, gpusPerNode, min(3, nodes)
 	cfg.MIG, cfg.TimeSlicing, cfg.Garbage = 0, 0, 0
-	cfg.Cooling, cfg.Training, cfg.Inferring = false, false, false
+	cfg.Cooling, cfg.Training, cfg.VLLM = false, false, false
 	return fleet.New(cfg)
 }
 
-// scrape returns the samples from one time to another, the latter not included.
-func scrape(fl *fleet.Fleet, from, to int64) []days.Collected {
-	c := collector{at: map[string]int{}}
+// scrape returns the fleet's samples in [from, to).
+func scrape(fl *fleet.Fleet, from, to int64) []memSeries {
+	c := collector{index: map[string]int{}}
 	for i := range fl.Targets() {
 		for s := fl.NewScraper(&fl.Targets()[i], 0, from); s.At() < to; {
 			s.Scrape(&c)
@@ -146,8 +147,8 @@ func scrape(fl *fleet.Fleet, from, to int64) []days.Collected {
 	return c.all
 }
 
-// multiply adds series of other nodes with the same values. They are as after HA twins were merged.
-func multiply(all []days.Collected, copies int) (more []days.Collected) {
+// cloneSeries returns copies of every series with distinct node labels and no HA replica label.
+func cloneSeries(all []memSeries, copies int) (clones []memSeries) {
 	for i := range copies {
 		for _, s := range all {
 			b := labels.NewBuilder(s.Labels).Del("prometheus_replica")
@@ -156,25 +157,25 @@ func multiply(all []days.Collected, copies int) (more []days.Collected) {
 					b.Set(name, fmt.Sprint(v, "-", i))
 				}
 			}
-			more = append(more, days.Collected{Labels: b.Labels(), Times: s.Times, Values: s.Values})
+			clones = append(clones, memSeries{Labels: b.Labels(), Times: s.Times, Values: s.Values})
 		}
 	}
-	return more
+	return clones
 }
 
-// collector collects samples by series.
+// collector groups samples by series.
 type collector struct {
-	at  map[string]int
-	all []days.Collected
+	index map[string]int
+	all   []memSeries
 }
 
 // Sample implements fleet.Appender.
 func (c *collector) Sample(ls series.LabelBytes, _, t int64, v float64) {
-	i, ok := c.at[string(ls)]
+	i, ok := c.index[string(ls)]
 	if !ok {
 		i = len(c.all)
 		builder := labels.NewScratchBuilder(20)
-		c.at[string(ls)], c.all = i, append(c.all, days.Collected{Labels: ls.Labels(&builder)})
+		c.index[string(ls)], c.all = i, append(c.all, memSeries{Labels: ls.Labels(&builder)})
 	}
 	s := &c.all[i]
 	s.Times, s.Values = append(s.Times, t), append(s.Values, v)
@@ -186,27 +187,27 @@ func (*collector) Histogram(series.LabelBytes, int64, int64, *histogram.Histogra
 // Exemplar implements fleet.Appender.
 func (*collector) Exemplar(series.LabelBytes, int64, float64) {}
 
-// writeSummed puts a day there as the coarsest level, and as what retention rules leave of its samples: a manifest.
-func writeSummed(ctx context.Context, bkt *bucket.Opened, of days.Span, all []days.Collected) error {
-	return inFolder(func(dir string) error {
-		source := ulid.MustNew(uint64(of.From), nil)
-		m, err := days.WriteCollected(ctx, dir, of, source, all, levels.Coarsest())
+// writeDownsampled uploads a 1h block and the empty raw manifest that retention would leave behind.
+func writeDownsampled(ctx context.Context, bkt *bucket.Client, tr block.TimeRange, all []memSeries) error {
+	return withTempDir(func(dir string) error {
+		source := ulid.MustNew(uint64(tr.From), nil)
+		m, err := build.DownsampleFloats(ctx, dir, tr, source, newMemSource(all), downsample.Coarsest())
 		if err != nil {
 			return err
 		}
-		expired, err := days.Write(ctx, dir, days.Input{From: of.From, To: of.To, Sources: m.Sources})
+		expired, err := build.Write(ctx, dir, build.Input{From: tr.From, To: tr.To, Sources: m.Sources})
 		if err != nil {
 			return err
 		}
-		return errors.Join(days.Upload(ctx, bkt, tenant.Default, dir, m),
-			days.Upload(ctx, bkt, tenant.Default, dir, expired.Without(days.Filter{{Hidden: true}})))
+		return errors.Join(catalog.Upload(ctx, bkt, tenant.Default, dir, m),
+			catalog.Upload(ctx, bkt, tenant.Default, dir, expired.Without(block.Filter{{Hidden: true}})))
 	})
 }
 
-// writeSampled puts a day there as samples.
-func writeSampled(ctx context.Context, bkt *bucket.Opened, of days.Span, all []days.Collected) error {
-	return inFolder(func(dir string) error {
-		block, err := writeBlock(dir, of, all)
+// writeRaw uploads a raw daily block.
+func writeRaw(ctx context.Context, bkt *bucket.Client, tr block.TimeRange, all []memSeries) error {
+	return withTempDir(func(dir string) error {
+		block, err := writeBlock(dir, tr, all)
 		if err != nil {
 			return err
 		}
@@ -215,19 +216,19 @@ func writeSampled(ctx context.Context, bkt *bucket.Opened, of days.Span, all []d
 			return err
 		}
 		defer b.Close()
-		m, err := days.Write(ctx, dir, days.Input{
-			From: of.From, To: of.To, Blocks: []tsdb.BlockReader{b}, Sources: b.Meta().Compaction.Sources, Now: of.To,
-			Apart: []string{"prometheus_replica", "__replica__"},
+		m, err := build.Write(ctx, dir, build.Input{
+			From: tr.From, To: tr.To, TSDBBlocks: []tsdb.BlockReader{b}, Sources: b.Meta().Compaction.Sources, Now: tr.To,
+			KeepReplicaLabels: []string{"prometheus_replica", "__replica__"},
 		})
 		if err != nil {
 			return err
 		}
-		return days.Upload(ctx, bkt, tenant.Default, dir, m)
+		return catalog.Upload(ctx, bkt, tenant.Default, dir, m)
 	})
 }
 
-// writeBlock makes a TSDB block in dir, and returns its folder.
-func writeBlock(dir string, of days.Span, all []days.Collected) (string, error) {
+// writeBlock creates a TSDB block in dir and returns its path.
+func writeBlock(dir string, tr block.TimeRange, all []memSeries) (string, error) {
 	var written []storage.Series
 	for _, s := range all {
 		points := make([]promql.FPoint, len(s.Times))
@@ -236,13 +237,13 @@ func writeBlock(dir string, of days.Span, all []days.Collected) (string, error) 
 		}
 		written = append(written, promql.NewStorageSeries(promql.Series{Metric: s.Labels, Floats: points}))
 	}
-	return tsdb.CreateBlock(written, dir, 2*(of.To-of.From), slog.New(slog.DiscardHandler))
+	return tsdb.CreateBlock(written, dir, 2*(tr.To-tr.From), slog.New(slog.DiscardHandler))
 }
 
-func inFolder(do func(dir string) error) error {
+func withTempDir(fn func(dir string) error) error {
 	dir, err := os.MkdirTemp("", "year-")
 	if err != nil {
 		return err
 	}
-	return errors.Join(do(dir), os.RemoveAll(dir))
+	return errors.Join(fn(dir), os.RemoveAll(dir))
 }

@@ -9,22 +9,23 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/days"
-	"github.com/varvedb/varve/blocks/days/daystest"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build/buildtest"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
-// What several ingesters have of two hours at 15 s becomes one, and 12 parts become a day.
+// BenchmarkMerge merges three replicas of a 2h block, and twelve 2h blocks into a daily block.
 func BenchmarkMerge(b *testing.B) {
 	const series, samples = 2_000, 480
-	for name, c := range map[string]struct{ windows, replicas int }{"replicas": {1, 3}, "day": {12, 1}} {
+	for name, c := range map[string]struct{ ranges, replicas int }{"replicas": {1, 3}, "day": {12, 1}} {
 		b.Run(name, func(b *testing.B) {
-			folder, err := bucket.OpenDir(b.TempDir())
+			bkt, err := bucket.OpenDir(b.TempDir())
 			require.NoError(b, err)
-			for part := range c.windows * c.replicas {
-				from := day.Add(time.Duration(part/c.replicas) * 2 * time.Hour)
-				daystest.Ship(b, folder, tenant, blocktest.Write(b, func(app storage.AppenderV2) {
+			for n := range c.ranges * c.replicas {
+				from := testDay.Add(time.Duration(n/c.replicas) * 2 * time.Hour)
+				buildtest.Ship(b, bkt, tenant, blocktest.Write(b, func(app storage.AppenderV2) {
 					for i := range series {
 						ls := labels.FromStrings("__name__", fmt.Sprint("DCGM_", i%10), "UUID", fmt.Sprint("GPU-", i/10), "cluster", "eu-1")
 						for k := range samples {
@@ -37,19 +38,19 @@ func BenchmarkMerge(b *testing.B) {
 			}
 			cfg := DefaultConfig(2 * time.Hour)
 			cfg.Dir = b.TempDir()
-			c, err := New(cfg, Options{Bucket: folder})
+			c, err := New(cfg, Options{Bucket: bkt})
 			require.NoError(b, err)
-			parts, err := days.List(b.Context(), folder, tenant, nil)
+			blocks, err := catalog.List(b.Context(), bkt, tenant, nil)
 			require.NoError(b, err)
-			j := job{days.Span{From: parts[0].From, To: parts[len(parts)-1].To}, parts}
+			j := mergeJob{block.TimeRange{From: blocks[0].From, To: blocks[len(blocks)-1].To}, blocks}
 			for b.Loop() {
-				require.NoError(b, c.merge(b.Context(), tenant, j, parts, nil))
+				require.NoError(b, c.merge(b.Context(), tenant, j, blocks, nil))
 			}
-			all := int64(0)
-			for _, m := range parts {
-				all += m.Samples
+			total := int64(0)
+			for _, m := range blocks {
+				total += m.Samples
 			}
-			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(int64(b.N)*all), "ns/sample")
+			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(int64(b.N)*total), "ns/sample")
 		})
 	}
 }

@@ -11,37 +11,37 @@ import (
 	"slices"
 	"time"
 
-	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Options are what a Compactor needs of its surroundings.
+// Options holds the dependencies of a Compactor.
 type Options struct {
-	Bucket *bucket.Opened
-	// Mine tells whether this compactor does the work of this name, which all compactors answer alike as a rule. Where
-	// two do the same it is done twice, and nothing else is amiss. Nil: it does all.
-	Mine func(work string) bool
-	// ReplicaLabels returns the labels that tell a tenant's HA twins apart, which become one series. Queriers evaluate
-	// only columns that were made by the same labels. Nil: there are none.
+	Bucket *bucket.Client
+	// Owns reports whether this compactor is responsible for a job key. If compactors disagree, work is duplicated but
+	// remains correct. If nil, the compactor owns all jobs.
+	Owns func(key string) bool
+	// ReplicaLabels returns the labels used to deduplicate a tenant's HA replicas. Pushdown requires queriers to use
+	// the same labels. If nil, nothing is deduplicated.
 	ReplicaLabels func(tenant string) []string
-	// Retention says what is to be deleted.
+	// Retention holds the retention rules of all tenants.
 	Retention  retention.Rules
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
-	// Now is the clock. Nil means time.Now.
+	// Now defaults to time.Now.
 	Now func() time.Time
 }
 
-// Compactor merges the columns of a bucket.
+// Compactor maintains the blocks in a bucket. It is not safe for concurrent use.
 type Compactor struct {
 	cfg     Config
-	bucket  *bucket.Opened
-	mine    func(string) bool
+	bucket  *bucket.Client
+	owns    func(string) bool
 	log     *slog.Logger
 	now     func() time.Time
 	metrics *metrics
@@ -49,36 +49,33 @@ type Compactor struct {
 	replicaLabels func(tenant string) []string
 	retention     retention.Rules
 
-	// What follows belongs to Run.
-	known  map[string]*tenantSeen // by name
-	rested map[string]*rest       // by work that failed
-	// compared and faulty are manifests, by name: those whose files were read back, and those that lack some.
-	compared map[string]time.Time
-	faulty   map[string]bool
+	tenants  map[string]*tenantState
+	backoffs map[string]*backoff // by job key or manifest name
+	// verifiedAt and corrupt are keyed by manifest name.
+	verifiedAt map[string]time.Time
+	corrupt    map[string]bool
 }
 
-// tenantSeen is what was seen of a tenant in the last round.
-type tenantSeen struct {
-	days     []*days.Manifest
-	levels   []*days.Manifest
-	blocks   map[ulid.ULID]*bucket.Meta // they do not change
-	needless map[string]needless        // objects of columns that nobody needs
-	spared   map[string]bool            // manifests, with deletions that are about nothing in them
+// tenantState caches per-tenant information between passes.
+type tenantState struct {
+	raw         []*block.Manifest
+	downsampled []*block.Manifest
+	candidates  map[string]deletionCandidate // by object name
+	unaffected  map[string]bool              // (block, tombstone) pairs known not to match
 }
 
-// rest is how long something that failed is let alone.
-type rest struct {
+type backoff struct {
 	failures int
 	until    time.Time
 }
 
-// New makes a compactor. It does nothing before Run.
+// New returns a Compactor. Call Run to start it.
 func New(cfg Config, opts Options) (*Compactor, error) {
-	if err := cfg.Validate(); err != nil {
+	if err := cfg.validate(); err != nil {
 		return nil, err
 	}
-	if opts.Mine == nil {
-		opts.Mine = func(string) bool { return true }
+	if opts.Owns == nil {
+		opts.Owns = func(string) bool { return true }
 	}
 	if opts.ReplicaLabels == nil {
 		opts.ReplicaLabels = func(string) []string { return nil }
@@ -90,216 +87,198 @@ func New(cfg Config, opts Options) (*Compactor, error) {
 		opts.Now = time.Now
 	}
 	return &Compactor{
-		cfg: cfg, bucket: opts.Bucket, mine: opts.Mine, replicaLabels: opts.ReplicaLabels, retention: opts.Retention,
+		cfg: cfg, bucket: opts.Bucket, owns: opts.Owns, replicaLabels: opts.ReplicaLabels, retention: opts.Retention,
 		log: opts.Logger, now: opts.Now, metrics: newMetrics(opts.Registerer),
-		known: map[string]*tenantSeen{}, rested: map[string]*rest{},
-		compared: map[string]time.Time{}, faulty: map[string]bool{},
+		tenants: map[string]*tenantState{}, backoffs: map[string]*backoff{},
+		verifiedAt: map[string]time.Time{}, corrupt: map[string]bool{},
 	}, nil
 }
 
-// Run works until ctx ends. What is wrong is logged and counted, and tried again later.
+// Run compacts until ctx is canceled. Failed jobs are logged and retried with backoff.
 func (c *Compactor) Run(ctx context.Context) error {
 	if err := os.RemoveAll(c.cfg.Dir); err != nil {
-		return fmt.Errorf("clear the compactor's folder: %w", err)
+		return fmt.Errorf("clear compactor directory: %w", err)
 	}
 	for ctx.Err() == nil {
-		if more := c.Round(ctx); more {
+		if more := c.RunOnce(ctx); more {
 			continue
 		}
-		pause := time.NewTimer(c.cfg.Interval + time.Duration(rand.Int64N(int64(c.cfg.Interval)/10+1)))
+		timer := time.NewTimer(c.cfg.Interval + time.Duration(rand.Int64N(int64(c.cfg.Interval)/10+1)))
 		select {
 		case <-ctx.Done():
-		case <-pause.C:
+		case <-timer.C:
 		}
-		pause.Stop()
+		timer.Stop()
 	}
 	return nil
 }
 
-// turn is how many jobs one tenant may have done before it is another one's turn.
-const turn = 10
+// maxJobsPerTenant limits each pass so that one tenant cannot starve the others.
+const maxJobsPerTenant = 10
 
-// Round looks after each tenant once. It tells whether there is more to do.
-func (c *Compactor) Round(ctx context.Context) (more bool) {
-	tenants, err := bucket.Tenants(ctx, c.bucket) // who has TSDB blocks
-	if err == nil {
-		var dated []string
-		dated, err = days.Tenants(ctx, c.bucket)
-		tenants = append(tenants, dated...)
-		slices.Sort(tenants)
-		tenants = slices.Compact(tenants)
-	}
+// RunOnce makes one pass over all tenants and reports whether more work may be ready.
+func (c *Compactor) RunOnce(ctx context.Context) (more bool) {
+	tenants, err := catalog.Tenants(ctx, c.bucket)
 	if err != nil {
-		c.failed(ctx, "", err)
+		c.recordFailure(ctx, "", err)
 		return false
 	}
-	known, whole, jobs := map[string]*tenantSeen{}, true, 0
+	states, succeeded, jobs := map[string]*tenantState{}, true, 0
 	for _, tenant := range tenants {
-		seen := c.known[tenant]
-		if seen == nil {
-			seen = &tenantSeen{}
+		state := c.tenants[tenant]
+		if state == nil {
+			state = &tenantState{}
 		}
-		known[tenant] = seen
-		did, waiting := true, 0
-		for i := 0; did && i < turn; i++ { // what was done makes another plan
-			if did, waiting, err = c.tenant(ctx, tenant, seen); err != nil {
-				c.failed(ctx, tenant, err)
-				whole = false
+		states[tenant] = state
+		ran, pending := true, 0
+		for i := 0; ran && i < maxJobsPerTenant; i++ { // replan after each job
+			if ran, pending, err = c.compactTenant(ctx, tenant, state); err != nil {
+				c.recordFailure(ctx, tenant, err)
+				succeeded = false
 			}
 		}
 		if ctx.Err() != nil {
 			return false
 		}
-		more, jobs = more || did, jobs+waiting
+		more, jobs = more || ran, jobs+pending
 	}
-	c.known = known // without tenants that are gone
-	c.forget()
-	c.metrics.waiting.Set(float64(jobs))
-	if whole {
-		c.metrics.lastRound.Set(float64(c.now().Unix()))
+	c.tenants = states // drops deleted tenants
+	c.pruneState()
+	c.metrics.pending.Set(float64(jobs))
+	if succeeded {
+		c.metrics.lastSuccess.Set(float64(c.now().Unix()))
 	}
 	return more
 }
 
-// forget drops what is noted of manifests that are gone, and of work that failed long ago.
-func (c *Compactor) forget() {
-	there := map[string]bool{}
-	for _, seen := range c.known {
-		for _, m := range slices.Concat(seen.days, seen.levels) {
-			there[m.Name()] = true
+// pruneState drops the state of deleted blocks and long-expired backoffs.
+func (c *Compactor) pruneState() {
+	exists := map[string]bool{}
+	for _, state := range c.tenants {
+		for _, m := range slices.Concat(state.raw, state.downsampled) {
+			exists[m.Name()] = true
 		}
 	}
-	maps.DeleteFunc(c.compared, func(manifest string, _ time.Time) bool { return !there[manifest] })
-	maps.DeleteFunc(c.faulty, func(manifest string, _ bool) bool { return !there[manifest] })
-	maps.DeleteFunc(c.rested, func(_ string, r *rest) bool { return c.now().Sub(r.until) > damagedFor })
+	maps.DeleteFunc(c.verifiedAt, func(manifest string, _ time.Time) bool { return !exists[manifest] })
+	maps.DeleteFunc(c.corrupt, func(manifest string, _ bool) bool { return !exists[manifest] })
+	maps.DeleteFunc(c.backoffs, func(_ string, b *backoff) bool { return c.now().Sub(b.until) > recheckInterval })
 }
 
-// failed logs and counts what went wrong, unless it is that the process ends.
-func (c *Compactor) failed(ctx context.Context, tenant string, err error) {
+// recordFailure logs and counts err unless the compactor is shutting down.
+func (c *Compactor) recordFailure(ctx context.Context, tenant string, err error) {
 	if ctx.Err() != nil {
 		return
 	}
 	c.metrics.failures.Inc()
-	c.log.Error("compaction failed; it will be tried again", "tenant", tenant, "err", err)
+	c.log.Error("compaction failed", "tenant", tenant, "err", err)
 }
 
-// work is a job that is due. Its name says which compactor does it.
-type work struct {
-	name string
-	do   func() error
+// job is a unit of work. Its key determines which compactor owns it.
+type job struct {
+	key string
+	run func() error
 }
 
-// tenant does one job for a tenant, if one is due. waiting is how many there are, whoever does them.
-func (c *Compactor) tenant(ctx context.Context, tenant string, seen *tenantSeen) (worked bool, waiting int, err error) {
-	// Blocks are listed first: what becomes columns meanwhile is in one of both lists.
-	blocks, err := c.blocks(ctx, tenant, seen)
-	if err != nil {
-		return false, 0, err
-	}
-	there, err := c.daysOf(ctx, tenant, seen, blocks)
+// compactTenant cleans up, plans the tenant's jobs and runs them until one succeeds. pending counts the planned jobs,
+// including those owned by other compactors.
+func (c *Compactor) compactTenant(ctx context.Context, tenant string, state *tenantState) (ran bool, pending int, err error) {
+	raw, err := c.syncRaw(ctx, tenant, state)
 	if err != nil && series.KindOf(err) != series.Corrupt {
 		return false, 0, err
 	}
-	summed, err2 := c.levelsOf(ctx, tenant, seen)
-	if err2 != nil {
-		return false, 0, err2
+	downsampled, listErr := c.syncDownsampled(ctx, tenant, state)
+	if listErr != nil {
+		return false, 0, listErr
 	}
 	errs := []error{err}
-	lost := lostLevels(seen.levels, summed, there.Sound)
-	c.reconsider(ctx, tenant, slices.Concat(there.Lost, lost))
-	replica := slices.Sorted(slices.Values(c.replicaLabels(tenant)))
-	if c.mine(tenant) {
-		errs = append(errs,
-			c.deleteBlocks(ctx, tenant, blocks, there.Needed), c.clean(ctx, tenant, seen, there, summed, replica))
+	unreadable := unrecoverable(state.downsampled, downsampled, raw.Intact)
+	c.recheckUnreadable(ctx, tenant, slices.Concat(raw.Unreadable, unreadable))
+	replicaLabels := slices.Sorted(slices.Values(c.replicaLabels(tenant)))
+	if c.owns(tenant) {
+		errs = append(errs, c.cleanup(ctx, tenant, state, raw, downsampled, replicaLabels))
 	}
-	var todo []work
-	for _, b := range blocks {
-		if !days.Have(there.Needed, b.BlockMeta) {
-			do := func() error { return c.convert(ctx, tenant, b, there.Needed, replica) }
-			todo = append(todo, work{b.ULID.String(), do})
+	var jobs []job
+	for _, j := range planMerges(raw, replicaLabels, c.cfg, c.now()) {
+		run := func() error { return c.merge(ctx, tenant, j, raw.Live, replicaLabels) }
+		// Defer backfill until an operator restores or deletes an unreadable downsampled block in its range.
+		if !anyOverlaps(unreadable, j.From, j.To) {
+			jobs = append(jobs, job{j.key(), run})
 		}
 	}
-	for _, j := range plan(there, replica, c.cfg, c.now()) {
-		do := func() error { return c.merge(ctx, tenant, j, there.Needed, replica) }
-		if !anyIn(lost, j.From, j.To) { // else late samples wait until somebody restores the level, or deletes it
-			todo = append(todo, work{j.name(), do})
-		}
+	// Downsampling must apply tombstones, so pending jobs prevent their removal below.
+	for _, s := range planDownsampling(raw, downsampled, unreadable, replicaLabels, c.cfg.BlockRanges) {
+		jobs = append(jobs, job{s.key(), func() error { return c.runDownsample(ctx, tenant, s, downsampled) }})
 	}
-	// Levels come before deletions are forgotten, which they have to know.
-	for _, s := range lackLevels(there, summed, lost, replica, c.cfg.Grid) {
-		todo = append(todo, work{s.name(), func() error { return c.sumUp(ctx, tenant, s, summed) }})
-	}
-	more, err := c.rewrites(ctx, tenant, seen, there, summed, replica, len(todo) == 0)
-	todo, errs = append(todo, more...), append(errs, err)
-	for _, w := range todo {
-		done, err := c.do(ctx, tenant, w.name, w.do)
+	rewrites, err := c.planRewrites(ctx, tenant, state, raw, downsampled, replicaLabels, len(jobs) == 0)
+	jobs, errs = append(jobs, rewrites...), append(errs, err)
+	for _, j := range jobs {
+		done, err := c.tryJob(ctx, tenant, j.key, j.run)
 		if errs = append(errs, err); done {
-			return true, len(todo), errors.Join(errs...)
+			return true, len(jobs), errors.Join(errs...)
 		}
 	}
-	return false, len(todo), errors.Join(errs...)
+	return false, len(jobs), errors.Join(errs...)
 }
 
-// rewrites returns the work on what is finished: to leave out what is deleted or has expired, and to make months. idle
-// tells that there is no other work.
-func (c *Compactor) rewrites(
-	ctx context.Context, tenant string, seen *tenantSeen, there days.Choice, summed []*days.Manifest, replica []string,
+// planRewrites returns the purge, retention and monthly compaction jobs. idle is true if no merge or downsampling job
+// is pending.
+func (c *Compactor) planRewrites(
+	ctx context.Context, tenant string, state *tenantState, raw catalog.LiveSet, downsampled []*block.Manifest, replicaLabels []string,
 	idle bool,
-) (todo []work, err error) {
-	erase, err := c.erase(ctx, tenant, seen, there, summed, replica, idle)
-	for _, r := range erase {
+) (jobs []job, err error) {
+	purges, err := c.planPurges(ctx, tenant, state, raw, downsampled, replicaLabels, idle)
+	for _, r := range purges {
 		if !r.InMonth() {
-			todo = append(todo, work{r.name(), func() error { return c.leaveOut(ctx, tenant, r, nil) }})
+			jobs = append(jobs, job{r.key(), func() error { return c.rewrite(ctx, tenant, r, nil) }})
 		}
 	}
-	expired, err2 := c.expired(ctx, tenant, there, summed, replica)
+	expired, retentionErr := c.planRetention(ctx, tenant, raw, downsampled, replicaLabels)
 	for _, r := range expired {
 		if !r.InMonth() {
-			todo = append(todo, work{r.name(), func() error { return c.leaveOut(ctx, tenant, r, summed) }})
+			jobs = append(jobs, job{r.key(), func() error { return c.rewrite(ctx, tenant, r, downsampled) }})
 		}
 	}
-	usable := usableLevels(summed, there.Needed, replica)
-	for _, merged := range []bool{true, false} { // days whose HA twins are not merged would spoil the table of the others
-		together := func(m *days.Manifest) bool { return m.Merged(replica) == merged }
-		for _, m := range planMonths(there.Needed, usable, together, slices.Concat(erase, expired), c.now()) {
-			todo = append(todo, work{m.name(), func() error { return c.writeMonth(ctx, tenant, m) }})
+	usable := queryableDownsampled(downsampled, raw.Live, replicaLabels)
+	for _, deduplicated := range []bool{true, false} { // keep non-deduplicated days in a separate series table
+		include := func(m *block.Manifest) bool { return m.Deduplicated(replicaLabels) == deduplicated }
+		for _, m := range planMonths(raw.Live, usable, include, slices.Concat(purges, expired), c.now()) {
+			jobs = append(jobs, job{m.key(), func() error { return c.writeMonth(ctx, tenant, m) }})
 		}
 	}
-	return todo, errors.Join(err, err2)
+	return jobs, errors.Join(err, retentionErr)
 }
 
-// do does some work, unless it is another compactor's, or has failed of late.
-func (c *Compactor) do(ctx context.Context, tenant, name string, work func() error) (done bool, err error) {
-	name = tenant + "/" + name
-	if ctx.Err() != nil || !c.mine(name) || c.rests(name) {
+// tryJob runs a job unless another compactor owns it or it is backing off.
+func (c *Compactor) tryJob(ctx context.Context, tenant, key string, run func() error) (done bool, err error) {
+	key = tenant + "/" + key
+	if ctx.Err() != nil || !c.owns(key) || c.inBackoff(key) {
 		return false, nil
 	}
-	started := time.Now()
-	defer func() { c.metrics.seconds.Add(time.Since(started).Seconds()) }()
-	if err := work(); err != nil {
-		c.letRest(ctx, name)
+	start := time.Now()
+	defer func() { c.metrics.seconds.Add(time.Since(start).Seconds()) }()
+	if err := run(); err != nil {
+		c.extendBackoff(ctx, key)
 		return false, err
 	}
-	delete(c.rested, name)
+	delete(c.backoffs, key)
 	return true, nil
 }
 
-// rests tells whether some work failed lately.
-func (c *Compactor) rests(work string) bool {
-	r := c.rested[work]
-	return r != nil && c.now().Before(r.until)
+func (c *Compactor) inBackoff(key string) bool {
+	b := c.backoffs[key]
+	return b != nil && c.now().Before(b.until)
 }
 
-// letRest lets work that failed alone for a minute, and longer each time, up to an hour.
-func (c *Compactor) letRest(ctx context.Context, work string) {
+// extendBackoff delays a failed job exponentially, from one minute up to one hour.
+func (c *Compactor) extendBackoff(ctx context.Context, key string) {
 	if ctx.Err() != nil {
 		return
 	}
-	r := c.rested[work]
-	if r == nil {
-		r = &rest{}
-		c.rested[work] = r
+	b := c.backoffs[key]
+	if b == nil {
+		b = &backoff{}
+		c.backoffs[key] = b
 	}
-	r.until = c.now().Add(min(time.Minute<<min(r.failures, 6), time.Hour))
-	r.failures++
+	b.until = c.now().Add(min(time.Minute<<min(b.failures, 6), time.Hour))
+	b.failures++
 }

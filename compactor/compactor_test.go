@@ -1,6 +1,7 @@
 package compactor
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -19,11 +20,13 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
-	"github.com/varvedb/varve/blocks/days"
-	"github.com/varvedb/varve/blocks/days/daystest"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build/buildtest"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
-	ranges "github.com/varvedb/varve/pkg/rangecache"
+	"github.com/varvedb/varve/pkg/rangecache"
 )
 
 const tenant = "fleet"
@@ -33,44 +36,41 @@ const (
 	maxTime = int64(1 << 60)
 )
 
-// noon is when all that these tests upload is long in the bucket.
-var noon = time.Now().Add(100 * time.Hour)
+// afterWait is a time at which every wait period has elapsed for the blocks that tests upload.
+var afterWait = time.Now().Add(100 * time.Hour)
 
-// day is the day whose samples are merged.
-var day = time.Now().Add(-72 * time.Hour).UTC().Truncate(24 * time.Hour)
+// testDay is the start of the day that contains the test samples.
+var testDay = time.Now().Add(-72 * time.Hour).UTC().Truncate(24 * time.Hour)
 
-// store is a bucket with what it should answer.
-type store struct {
+// testEnv holds a bucket and the samples it is expected to contain.
+type testEnv struct {
 	t      *testing.T
-	bucket *bucket.Opened
+	bucket *bucket.Client
 	want   map[string]string
 }
 
-// windows is of how many times two hours newStore has something.
-const windows = 4
+// numRanges is the number of 2h ranges that newReplicatedEnv fills.
+const numRanges = 4
 
-// newStore has what three ingesters put there of a day, every two hours, none of which has all; where one of them has
-// another value than the two others, theirs counts. put does it with a block of one of them.
-func newStore(t *testing.T, b *bucket.Opened, put func(dir string)) *store {
-	s := &store{t: t, bucket: b, want: map[string]string{}}
-	if put == nil {
-		put = func(dir string) { daystest.Ship(t, b, tenant, dir) }
-	}
-	for window := range windows {
+// newReplicatedEnv uploads 2h blocks from three ingesters. Each ingester misses some samples and has a few conflicting
+// values, for which the majority must win.
+func newReplicatedEnv(t *testing.T, b *bucket.Client) *testEnv {
+	env := &testEnv{t: t, bucket: b, want: map[string]string{}}
+	for rangeIdx := range numRanges {
 		for replica := range 3 {
-			put(blocktest.Write(t, func(app storage.AppenderV2) {
+			buildtest.Ship(t, b, tenant, blocktest.Write(t, func(app storage.AppenderV2) {
 				for i := range 6 {
 					ls := labels.FromStrings("__name__", "x", "gpu", fmt.Sprint(i))
-					for k := range 24 { // each 5 minutes
-						if (k+i+window)%7 == replica {
-							continue // it was away
+					for k := range 24 {
+						if (k+i+rangeIdx)%7 == replica {
+							continue // missed by this ingester
 						}
-						at := day.Add(time.Duration(window)*2*time.Hour + time.Duration(k)*5*time.Minute).UnixMilli()
-						n := int64(window*24 + k)
+						at := testDay.Add(time.Duration(rangeIdx)*2*time.Hour + time.Duration(k)*5*time.Minute).UnixMilli()
+						n := int64(rangeIdx*24 + k)
 						v, h := float64(n), (*histogram.Histogram)(nil)
 						if i == 5 {
 							v, h = 0, tsdbutil.GenerateTestHistogram(n%50)
-						} else if k == 3 && replica == window%3 && (k+i+window)%7 > 2 {
+						} else if k == 3 && replica == rangeIdx%3 && (k+i+rangeIdx)%7 > 2 {
 							v = -1
 						}
 						_, err := app.Append(0, ls, 0, at, v, h, nil, storage.AppendV2Options{})
@@ -79,37 +79,36 @@ func newStore(t *testing.T, b *bucket.Opened, put func(dir string)) *store {
 						if i == 5 {
 							want = fmt.Sprint(tsdbutil.GenerateTestHistogram(n % 50).Count)
 						}
-						s.want[fmt.Sprint(ls, at)] = want
+						env.want[fmt.Sprint(ls, at)] = want
 					}
 				}
 			}))
 		}
 	}
-	return s
+	return env
 }
 
-// needed returns the manifests that queries read.
-func (s *store) needed() []*days.Manifest {
-	s.t.Helper()
-	all, err := days.List(context.Background(), s.bucket, tenant, nil)
-	require.NoError(s.t, err)
-	return days.Needed(all)
+func (env *testEnv) liveBlocks() []*block.Manifest {
+	env.t.Helper()
+	all, err := catalog.List(context.Background(), env.bucket, tenant, nil)
+	require.NoError(env.t, err)
+	return catalog.Live(all)
 }
 
-// check reads all columns: every sample is there, once.
-func (s *store) check() {
-	s.t.Helper()
-	columns, err := ranges.New(ranges.Config{}, s.bucket, nil, nil)
-	require.NoError(s.t, err)
-	defer columns.Close()
-	q := days.NewReader(columns, 1<<20, nil).Querier(tenant, s.needed(), minTime, maxTime)
+// requireSamples asserts that the live blocks return every expected sample exactly once.
+func (env *testEnv) requireSamples() {
+	env.t.Helper()
+	cache, err := rangecache.New(rangecache.Config{}, env.bucket, nil, nil)
+	require.NoError(env.t, err)
+	defer cache.Close()
+	q := scan.NewReader(cache, 1<<20, nil).Querier(tenant, env.liveBlocks(), minTime, maxTime)
 	got := map[string]string{}
 	set := q.Select(context.Background(), true, nil, labels.MustNewMatcher(labels.MatchRegexp, "__name__", ".+"))
 	for set.Next() {
-		it, before := set.At().Iterator(nil), int64(0)
+		it, prev := set.At().Iterator(nil), int64(0)
 		for typ := it.Next(); typ != chunkenc.ValNone; typ = it.Next() {
-			require.Greater(s.t, it.AtT(), before)
-			before = it.AtT()
+			require.Greater(env.t, it.AtT(), prev)
+			prev = it.AtT()
 			text := ""
 			if typ == chunkenc.ValFloat {
 				_, v := it.At()
@@ -120,45 +119,42 @@ func (s *store) check() {
 			}
 			got[fmt.Sprint(set.At().Labels(), it.AtT())] = text
 		}
-		require.NoError(s.t, it.Err())
+		require.NoError(env.t, it.Err())
 	}
-	require.NoError(s.t, set.Err())
-	require.NoError(s.t, q.Close())
-	require.Equal(s.t, s.want, got)
+	require.NoError(env.t, set.Err())
+	require.NoError(env.t, q.Close())
+	require.Equal(env.t, env.want, got)
 }
 
-func (s *store) compactor(now time.Time) *Compactor {
+func (env *testEnv) newCompactor(now time.Time) *Compactor {
 	cfg := DefaultConfig(2 * time.Hour)
-	cfg.Dir = filepath.Join(s.t.TempDir(), "compactor")
+	cfg.Dir = filepath.Join(env.t.TempDir(), "compactor")
 	cfg.MinFreeDisk = 1
-	cfg.KeepBlocks = 1e6 * time.Hour
-	c, err := New(cfg, Options{Bucket: s.bucket, Now: func() time.Time { return now }})
-	require.NoError(s.t, err)
+	c, err := New(cfg, Options{Bucket: env.bucket, Now: func() time.Time { return now }})
+	require.NoError(env.t, err)
 	return c
 }
 
-func inMemory() *bucket.Opened { return &bucket.Opened{Bucket: objstore.NewInMemBucket()} }
+func newMemBucket() *bucket.Client { return &bucket.Client{Bucket: objstore.NewInMemBucket()} }
 
-// What three ingesters have of a day becomes one day, which has all that any of them had, once; what it was made of is
-// deleted later.
-func TestADayOfThreeIngesters(t *testing.T) {
-	folder, err := bucket.OpenDir(t.TempDir())
+func TestMergeDailyBlock(t *testing.T) {
+	fsBucket, err := bucket.OpenDir(t.TempDir())
 	require.NoError(t, err)
-	for name, b := range map[string]*bucket.Opened{"folder": folder, "elsewhere": inMemory()} {
+	for name, b := range map[string]*bucket.Client{"filesystem": fsBucket, "in-memory": newMemBucket(), "S3": blocktest.NewS3(t).Client} {
 		t.Run(name, func(t *testing.T) {
-			s := newStore(t, b, nil)
-			s.check()
-			require.Len(t, s.needed(), 3*windows)
-			c := s.compactor(noon)
-			s.work(c, noon)
-			s.check()
-			merged := s.needed()
+			env := newReplicatedEnv(t, b)
+			env.requireSamples()
+			require.Len(t, env.liveBlocks(), 3*numRanges)
+			c := env.newCompactor(afterWait)
+			env.compactAt(c, afterWait)
+			env.requireSamples()
+			merged := env.liveBlocks()
 			require.Len(t, merged, 1)
-			require.Len(t, merged[0].Sources, 3*windows)
-			require.Greater(t, s.objects(), 3*windows, "who has an old list can still read")
-			s.work(c, noon.Add(3*time.Hour))
-			require.Equal(t, 4, s.objects())
-			s.check()
+			require.Len(t, merged[0].Sources, 3*numRanges)
+			require.Greater(t, env.countRawObjects(), 3*numRanges, "inputs must outlive the deletion delay")
+			env.compactAt(c, afterWait.Add(3*time.Hour))
+			require.Equal(t, 4, env.countRawObjects())
+			env.requireSamples()
 			entries, err := os.ReadDir(c.cfg.Dir)
 			require.NoError(t, err)
 			require.Empty(t, entries)
@@ -166,93 +162,101 @@ func TestADayOfThreeIngesters(t *testing.T) {
 	}
 }
 
-// While the day goes on, its parts become one each.
-func TestPartsOfThreeIngesters(t *testing.T) {
-	s := newStore(t, inMemory(), nil)
-	c := s.compactor(noon)
-	c.cfg.Late = 1e6 * time.Hour
-	s.work(c, noon)
-	require.Len(t, s.needed(), windows)
-	s.check()
+// While a day is open, each 2h range is merged separately.
+func TestMergeOpenDay(t *testing.T) {
+	env := newReplicatedEnv(t, newMemBucket())
+	c := env.newCompactor(afterWait)
+	c.cfg.UploadGracePeriod = 1e6 * time.Hour
+	env.compactAt(c, afterWait)
+	require.Len(t, env.liveBlocks(), numRanges)
+	env.requireSamples()
 }
 
-// flaky is a bucket that dies after some changes.
-type flaky struct {
+// crashingBucket fails all uploads and deletions after a fixed number of them.
+type crashingBucket struct {
 	objstore.Bucket
-	mu   sync.Mutex
-	left int
+	mu        sync.Mutex
+	remaining int
 }
 
-var errDead = errors.New("the machine is off")
+var errInjected = errors.New("injected failure")
 
-func (f *flaky) change() error {
+func (f *crashingBucket) countWrite() error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.left--
-	if f.left < 0 {
-		return errDead
+	f.remaining--
+	if f.remaining < 0 {
+		return errInjected
 	}
 	return nil
 }
 
-func (f *flaky) Upload(ctx context.Context, name string, r io.Reader, options ...objstore.ObjectUploadOption) error {
-	if err := f.change(); err != nil {
+func (f *crashingBucket) Upload(ctx context.Context, name string, r io.Reader, options ...objstore.ObjectUploadOption) error {
+	if err := f.countWrite(); err != nil {
 		return err
 	}
 	return f.Bucket.Upload(ctx, name, r, options...)
 }
 
-func (f *flaky) Delete(ctx context.Context, name string) error {
-	if err := f.change(); err != nil {
+func (f *crashingBucket) Delete(ctx context.Context, name string) error {
+	if err := f.countWrite(); err != nil {
 		return err
 	}
 	return f.Bucket.Delete(ctx, name)
 }
 
-// Wherever a compactor is stopped, nothing is lost, and the next one brings it to an end.
-func TestACompactorMayDieAnyTime(t *testing.T) {
-	s := newStore(t, inMemory(), nil)
-	whole := s.bucket.Bucket
-	for step := 0; len(s.needed()) > 1; step++ {
+// A crash at any point loses no data, and the next compactor finishes the work.
+func TestCrashRecovery(t *testing.T) {
+	env := newReplicatedEnv(t, newMemBucket())
+	healthy := env.bucket.Bucket
+	for step := 0; len(env.liveBlocks()) > 1; step++ {
 		require.Less(t, step, 300)
-		s.bucket.Bucket = &flaky{Bucket: whole, left: step % 9}
-		s.compactor(noon).Round(t.Context())
-		s.bucket.Bucket = whole
-		s.check()
+		env.bucket.Bucket = &crashingBucket{Bucket: healthy, remaining: step % 9}
+		env.newCompactor(afterWait).RunOnce(t.Context())
+		env.bucket.Bucket = healthy
+		env.requireSamples()
 	}
-	c := s.compactor(noon)
-	for step := 0; s.objects() > 4; step++ {
+	c := env.newCompactor(afterWait)
+	for step := 0; env.countRawObjects() > 4; step++ {
 		require.Less(t, step, 300)
-		c.now = func() time.Time { return noon.Add(time.Duration(step) * 3 * time.Hour) }
-		c.bucket = &bucket.Opened{Bucket: &flaky{Bucket: whole, left: step % 4}}
-		c.Round(t.Context())
+		c.now = func() time.Time { return afterWait.Add(time.Duration(step) * 3 * time.Hour) }
+		c.bucket = &bucket.Client{Bucket: &crashingBucket{Bucket: healthy, remaining: step % 4}}
+		c.RunOnce(t.Context())
 	}
-	s.check()
+	env.requireSamples()
 }
 
-// Two that do the same at the same time do it in vain, and no harm.
-func TestTwoCompactorsAtOnce(t *testing.T) {
-	s := newStore(t, inMemory(), nil)
-	var both sync.WaitGroup
+func TestConcurrentCompactors(t *testing.T) {
+	env := newReplicatedEnv(t, newMemBucket())
+	var wg sync.WaitGroup
 	for range 2 {
-		c := s.compactor(noon)
-		both.Go(func() {
-			for c.Round(t.Context()) {
+		c := env.newCompactor(afterWait)
+		wg.Go(func() {
+			for c.RunOnce(t.Context()) {
 			}
 		})
 	}
-	both.Wait()
-	s.check()
-	require.Len(t, s.needed(), 1)
+	wg.Wait()
+	env.requireSamples()
+	require.Len(t, env.liveBlocks(), 1)
 }
 
-// Work is shared by names.
-func TestOnlyOwnWorkIsDone(t *testing.T) {
-	s := newStore(t, inMemory(), nil)
-	c := s.compactor(noon)
-	var asked []string
-	c.mine = func(work string) bool { asked = append(asked, work); return false }
-	require.False(t, c.Round(t.Context()))
-	require.Len(t, s.needed(), 3*windows)
-	require.Equal(t, []string{tenant, fmt.Sprintf("%s/86400000/%d", tenant, day.UnixMilli())}, asked)
+func TestSkipsUnownedJobs(t *testing.T) {
+	env := newReplicatedEnv(t, newMemBucket())
+	c := env.newCompactor(afterWait)
+	var keys []string
+	c.owns = func(key string) bool { keys = append(keys, key); return false }
+	require.False(t, c.RunOnce(t.Context()))
+	require.Len(t, env.liveBlocks(), 3*numRanges)
+	require.Equal(t, []string{tenant, fmt.Sprintf("%s/86400000/%d", tenant, testDay.UnixMilli())}, keys)
+}
+
+// modifyObject replaces an object's content with the result of f.
+func (env *testEnv) modifyObject(object string, f func([]byte) []byte) {
+	env.t.Helper()
+	r, err := env.bucket.Get(context.Background(), object)
+	require.NoError(env.t, err)
+	content, err := io.ReadAll(r)
+	require.NoError(env.t, err)
+	require.NoError(env.t, env.bucket.Upload(context.Background(), object, bytes.NewReader(f(bytes.Clone(content)))))
 }

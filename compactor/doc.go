@@ -1,6 +1,10 @@
-// Package compactor keeps what is in the bucket small and fast to read. Ingesters put columns there, each its own, for
-// two hours at a time. A compactor makes one of what several ingesters have, and days of these parts; then once more
-// days in which HA twins are one series. TSDB blocks that lie in the bucket become columns, too. What has been replaced
-// is deleted. Several compactors share the work; none of them keeps anything that another could not find out from the
-// bucket.
+// Package compactor schedules compaction, downsampling, retention and cleanup of the blocks in the bucket.
+//
+// Each ingester uploads its own 2h blocks. The compactor merges them into daily blocks, deduplicates HA replicas,
+// downsamples, and combines the coarsest resolution into monthly blocks. It also rewrites blocks to remove expired and
+// tombstoned data.
+//
+// All durable state is in the bucket, so a compactor may crash at any point and two compactors may safely run the same
+// job. A superseded block is deleted only after Config.DeletionDelay, and only once its replacements have been read
+// back and verified.
 package compactor

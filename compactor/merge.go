@@ -9,176 +9,167 @@ import (
 	"strings"
 	"time"
 
-	"github.com/prometheus/prometheus/tsdb"
-
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/dedup"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// daysOf returns what there is of the tenant's days. The error is a corrupt one only if that is all. blocks are those
-// in the bucket.
-func (c *Compactor) daysOf(
-	ctx context.Context, tenant string, seen *tenantSeen, blocks []*bucket.Meta,
-) (days.Choice, error) {
-	written, err := days.List(ctx, c.bucket, tenant, seen.days)
-	seen.days = written
-	metas := make([]tsdb.BlockMeta, 0, len(blocks))
-	for _, b := range blocks {
-		metas = append(metas, b.BlockMeta)
-	}
-	return days.Choose(written, metas, func(m *days.Manifest) bool { return c.faulty[m.Name()] }), err
+// syncRaw lists the tenant's raw blocks. The result is still usable if the error is series.Corrupt.
+func (c *Compactor) syncRaw(ctx context.Context, tenant string, state *tenantState) (catalog.LiveSet, error) {
+	blocks, err := catalog.List(ctx, c.bucket, tenant, state.raw)
+	state.raw = blocks
+	return catalog.NewLiveSet(blocks, func(m *block.Manifest) bool { return c.corrupt[m.Name()] }), err
 }
 
-// columnTables is how many bytes of label sets stay in memory while days are merged.
-const columnTables = 64 << 20
+// tableCacheBytes limits the memory that a job uses to cache series tables.
+const tableCacheBytes = 64 << 20
 
-// merge makes one manifest of several: all series as they were sent, and, if that is a day with HA twins, once more
-// with these made one series. That is done from the first version, as twins are merged from twins only. needed are all
-// days that queries read.
+// merge combines the inputs of j into one block that preserves HA replicas. For a daily block, it then derives a
+// deduplicated version if needed and downsamples the result. live is the tenant's live raw blocks.
 func (c *Compactor) merge(
-	ctx context.Context, tenant string, j job, needed []*days.Manifest, replica []string,
+	ctx context.Context, tenant string, j mergeJob, live []*block.Manifest, replicaLabels []string,
 ) (err error) {
 	defer func() {
 		if err != nil {
 			from := time.UnixMilli(j.From).UTC().Format(time.RFC3339)
-			err = fmt.Errorf("merge %d parts from %s: %w", len(j.parts), from, err)
+			err = fmt.Errorf("merge %d blocks starting at %s: %w", len(j.inputs), from, err)
 		}
 	}()
-	dir, err := c.makeRoom("merge-*", 4*j.bytes()) // the parts, two versions of what is made of them, and levels
+	dir, err := c.createWorkDir("merge-*", 4*j.bytes()) // inputs, two raw outputs and downsampled outputs
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	reader := days.NewReader(days.Folder(dir), columnTables, nil)
-	in := days.Input{From: j.From, To: j.To, Now: c.now().UnixMilli()}
-	for _, m := range j.parts {
+	reader := scan.NewReader(scan.Dir(dir), tableCacheBytes, nil)
+	in := build.Input{From: j.From, To: j.To, Now: c.now().UnixMilli()}
+	for _, m := range j.inputs {
 		in.Sources = append(in.Sources, m.Sources...)
 	}
-	if in.Days, err = c.bring(ctx, tenant, dir, j.parts, reader); err != nil {
+	if in.Blocks, err = c.download(ctx, tenant, dir, j.inputs, reader); err != nil {
 		return err
 	}
-	first := j.parts[0]
-	sent := len(j.parts) == 1 && first.From == j.From && first.To == j.To // it was written already
-	merged := slices.ContainsFunc(j.parts, func(m *days.Manifest) bool { return len(m.ReplicaLabels) > 0 })
-	if !sent && !merged {
-		in.Apart = replica
-		m, err := c.write(ctx, tenant, dir, in)
-		if err != nil || j.Span != c.cfg.Grid.Day(j.From) {
+	first := j.inputs[0]
+	alreadyMerged := len(j.inputs) == 1 && first.From == j.From && first.To == j.To
+	deduplicated := slices.ContainsFunc(j.inputs, func(m *block.Manifest) bool { return len(m.ReplicaLabels) > 0 })
+	if !alreadyMerged && !deduplicated {
+		in.KeepReplicaLabels = replicaLabels
+		m, err := c.writeRaw(ctx, tenant, dir, in)
+		if err != nil || j.TimeRange != c.cfg.BlockRanges.Day(j.From) {
 			return err
 		}
-		in.Days, in.Sources = []days.Day{{Manifest: m, Reader: reader, Tenant: tenant}}, m.Sources
-		if m.Merged(replica) {
-			return c.writeAllLevels(ctx, dir, in.Days[0])
+		in.Blocks, in.Sources = []build.Block{{Manifest: m, Reader: reader, Tenant: tenant}}, m.Sources
+		if m.Deduplicated(replicaLabels) {
+			return c.downsampleNew(ctx, dir, in.Blocks[0])
 		}
 	}
-	// What is shown of twins at the ends of a day depends on the hours around it.
-	in.ReplicaLabels, in.Apart = replica, nil
+	// Deduplication near the day's boundaries depends on samples in the adjacent blocks.
+	in.ReplicaLabels, in.KeepReplicaLabels = replicaLabels, nil
 	from, to := dedup.Around(j.From, j.To-1, in.Now)
-	around := slices.DeleteFunc(slices.Clone(needed), func(m *days.Manifest) bool {
+	adjacent := slices.DeleteFunc(slices.Clone(live), func(m *block.Manifest) bool {
 		return m.From > to || m.To <= from || m.From < j.To && m.To > j.From
 	})
-	more, err := c.bring(ctx, tenant, dir, around, reader)
+	extra, err := c.download(ctx, tenant, dir, adjacent, reader)
 	if err != nil {
 		return err
 	}
-	in.Days = append(in.Days, more...)
-	m, err := c.write(ctx, tenant, dir, in)
+	in.Blocks = append(in.Blocks, extra...)
+	m, err := c.writeRaw(ctx, tenant, dir, in)
 	if err != nil {
 		return err
 	}
-	return c.writeAllLevels(ctx, dir, days.Day{Manifest: m, Reader: reader, Tenant: tenant})
+	return c.downsampleNew(ctx, dir, build.Block{Manifest: m, Reader: reader, Tenant: tenant})
 }
 
-// bring brings columns here, to be read.
-func (c *Compactor) bring(
-	ctx context.Context, tenant, dir string, parts []*days.Manifest, reader *days.Reader,
-) (all []days.Day, err error) {
-	for _, m := range parts {
-		// Days of a month share its files, of which each may hide others.
-		if !slices.ContainsFunc(all, func(d days.Day) bool { return d.Name() == m.Name() }) {
-			if err := c.hasRoom(m.Stored().Bytes()); err != nil { // that of one day may not be enough
+// download copies blocks into dir and returns them as build inputs.
+func (c *Compactor) download(
+	ctx context.Context, tenant, dir string, blocks []*block.Manifest, reader *scan.Reader,
+) (inputs []build.Block, err error) {
+	for _, m := range blocks {
+		// The days of a monthly block share its files but have their own filters.
+		if !slices.ContainsFunc(inputs, func(d build.Block) bool { return d.Name() == m.Name() }) {
+			if err := c.checkDiskSpace(m.Stored().Bytes()); err != nil { // the job may have budgeted for only one day
 				return nil, err
 			}
 			if err := c.fetch(ctx, tenant, dir, m.Stored()); err != nil {
 				return nil, fmt.Errorf("fetch %s: %w", m.Name(), err)
 			}
 		}
-		all = append(all, days.Day{Manifest: m, Reader: reader, Tenant: tenant})
+		inputs = append(inputs, build.Block{Manifest: m, Reader: reader, Tenant: tenant})
 	}
-	return all, nil
+	return inputs, nil
 }
 
-// fetch is days.Fetch within its time. It notes what is damaged.
-func (c *Compactor) fetch(ctx context.Context, tenant, dir string, m *days.Manifest) error {
-	ctx, cancel := context.WithTimeout(ctx, bucket.TimeFor(m.Bytes()))
+// fetch calls catalog.Fetch with a timeout and records corruption. If dir is empty, it only verifies the block.
+func (c *Compactor) fetch(ctx context.Context, tenant, dir string, m *block.Manifest) error {
+	ctx, cancel := context.WithTimeout(ctx, bucket.TransferTimeout(m.Bytes()))
 	defer cancel()
-	err := days.Fetch(ctx, c.bucket, tenant, dir, m)
+	err := catalog.Fetch(ctx, c.bucket, tenant, dir, m)
 	if series.KindOf(err) == series.Corrupt {
-		c.foundFault(m)
+		c.markCorrupt(m)
 	}
 	return err
 }
 
-// foundFault notes that a day is damaged. If others have its samples, these are read, and stay.
-func (c *Compactor) foundFault(m *days.Manifest) {
-	c.faulty[m.Name()] = true
-	delete(c.compared, m.Name())
+// markCorrupt excludes m from the live set, so that any blocks it superseded become live again.
+func (c *Compactor) markCorrupt(m *block.Manifest) {
+	c.corrupt[m.Name()] = true
+	delete(c.verifiedAt, m.Name())
 }
 
-// write writes and uploads a day, or a part of one.
-func (c *Compactor) write(ctx context.Context, tenant, dir string, in days.Input) (*days.Manifest, error) {
-	return c.writeAs(ctx, tenant, dir, func() (*days.Manifest, error) { return days.Write(ctx, dir, in) })
+func (c *Compactor) writeRaw(ctx context.Context, tenant, dir string, in build.Input) (*block.Manifest, error) {
+	return c.buildAndUpload(ctx, tenant, dir, func() (*block.Manifest, error) { return build.Write(ctx, dir, in) })
 }
 
-// writeAs uploads what write leaves in dir.
-func (c *Compactor) writeAs(
-	ctx context.Context, tenant, dir string, write func() (*days.Manifest, error),
-) (*days.Manifest, error) {
-	started := time.Now()
+// buildAndUpload calls write to build a block in dir, then uploads the block.
+func (c *Compactor) buildAndUpload(
+	ctx context.Context, tenant, dir string, write func() (*block.Manifest, error),
+) (*block.Manifest, error) {
+	start := time.Now()
 	m, err := write()
 	if err != nil {
 		return nil, err
 	}
-	uploading, cancel := context.WithTimeout(ctx, min(bucket.TimeFor(m.Bytes()), c.cfg.DeletionDelay/2))
+	uploadCtx, cancel := context.WithTimeout(ctx, min(bucket.TransferTimeout(m.Bytes()), c.cfg.DeletionDelay/2))
 	defer cancel()
-	if err := days.Upload(uploading, c.bucket, tenant, dir, m); err != nil {
+	if err := catalog.Upload(uploadCtx, c.bucket, tenant, dir, m); err != nil {
 		return nil, err
 	}
-	c.wrote(m)
-	c.log.Info("columns written", "tenant", tenant,
+	c.recordUpload(m)
+	c.log.Info("uploaded block", "tenant", tenant,
 		"from", time.UnixMilli(m.From).UTC(), "to", time.UnixMilli(m.To).UTC(),
-		"series", m.Series, "samples", m.Samples, "bytes", m.Bytes(), "window", time.Duration(m.Window)*time.Millisecond,
-		"twins", strings.Join(m.ReplicaLabels, ","), "took", time.Since(started).Round(time.Millisecond))
+		"series", m.Series, "samples", m.Samples, "bytes", m.Bytes(), "resolution", time.Duration(m.Resolution)*time.Millisecond,
+		"replica_labels", strings.Join(m.ReplicaLabels, ","), "duration", time.Since(start).Round(time.Millisecond))
 	return m, nil
 }
 
-// wrote notes what was uploaded.
-func (c *Compactor) wrote(m *days.Manifest) {
-	delete(c.faulty, m.Name()) // it may have been written anew, byte by byte
+func (c *Compactor) recordUpload(m *block.Manifest) {
+	delete(c.corrupt, m.Name()) // a rebuilt block can have the same name
 	c.metrics.written.Inc()
 	c.metrics.samples.Add(float64(m.Samples))
 }
 
-// makeRoom makes a folder for so many bytes, unless that may fill the disk, on which there may be an ingester's log.
-func (c *Compactor) makeRoom(pattern string, need int64) (string, error) {
+// createWorkDir creates a temporary directory if need bytes are available. The disk may be shared with an ingester's
+// WAL and must not fill up.
+func (c *Compactor) createWorkDir(pattern string, need int64) (string, error) {
 	if err := os.MkdirAll(c.cfg.Dir, 0o777); err != nil {
 		return "", err
 	}
-	if err := c.hasRoom(need); err != nil {
+	if err := c.checkDiskSpace(need); err != nil {
 		return "", err
 	}
 	return os.MkdirTemp(c.cfg.Dir, pattern)
 }
 
-// hasRoom returns an error if so many bytes may fill the disk.
-func (c *Compactor) hasRoom(need int64) error {
+func (c *Compactor) checkDiskSpace(need int64) error {
 	need += c.cfg.MinFreeDisk
 	free, err := disk.Free(c.cfg.Dir)
 	if err == nil && free < need {
-		err = series.Errorf(series.Unavailable, "%s has %d MiB free, %d are needed", c.cfg.Dir, free>>20, need>>20)
+		err = series.Errorf(series.Unavailable, "insufficient disk space in %s: %d MiB free, %d MiB required", c.cfg.Dir, free>>20, need>>20)
 	}
 	return err
 }

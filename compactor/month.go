@@ -9,93 +9,94 @@ import (
 	"slices"
 	"time"
 
-	"github.com/varvedb/varve/blocks/days"
-	levels "github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/scan"
 )
 
-// month is one whose days of the coarsest level are to be put into one set of files. Finer levels stay by day: they
-// answer questions about days and weeks, and a month of them would need a large disk.
-type month struct {
-	days.Span
-	days []*days.Manifest // by time, as they are to be
+// monthJob combines a month's daily blocks of the coarsest resolution into one block. Finer resolutions stay daily
+// because they serve shorter queries and a month of them would need too much local disk.
+type monthJob struct {
+	block.TimeRange
+	days []*block.Manifest // sorted by time, with pending filters applied
 }
 
-func (m *month) name() string { return fmt.Sprintf("month/%d", m.From) }
+func (j *monthJob) key() string { return fmt.Sprintf("month/%d", j.From) }
 
-// stored returns the size in bytes of each manifest in which the days are now, by its name.
-func (m *month) stored() map[string]int64 {
-	all := map[string]int64{}
-	for _, d := range m.days {
-		all[d.Name()] = d.Stored().Bytes()
+// inputSizes returns the size in bytes of each distinct input block, keyed by manifest name.
+func (j *monthJob) inputSizes() map[string]int64 {
+	sizes := map[string]int64{}
+	for _, d := range j.days {
+		sizes[d.Name()] = d.Stored().Bytes()
 	}
-	return all
+	return sizes
 }
 
-// monthSettles is how long after its end a month waits for late samples: all of it is written anew for them.
-const monthSettles = 48 * time.Hour
+// monthWaitPeriod is how long to wait for backfill after a month ends. Later backfill rewrites the whole block.
+const monthWaitPeriod = 48 * time.Hour
 
-// planMonths decides which months to write, the newest first: those that are over and lie in several manifests, and
-// those of which something has to go. needed are the samples that queries read, and usable the levels, both by time.
-// together chooses those that may share files.
+// planMonths returns jobs, newest first, for the completed months that span several blocks and for the monthly blocks
+// affected by rewrites. live holds raw blocks and usable downsampled ones, both sorted by time. include selects the
+// days that may share a block.
 func planMonths(
-	needed, usable []*days.Manifest, together func(*days.Manifest) bool, shortened []remainder, now time.Time,
-) (todo []month) {
-	byMonth := map[int64][]*days.Manifest{}
+	live, usable []*block.Manifest, include func(*block.Manifest) bool, rewrites []rewriteJob, now time.Time,
+) (jobs []monthJob) {
+	byMonth := map[int64][]*block.Manifest{}
 	for _, d := range usable {
-		of := days.MonthOf(d.From)
-		if d.Window == levels.Coarsest().Width && d.To-d.From == 24*time.Hour.Milliseconds() {
-			byMonth[of.From] = append(byMonth[of.From], d)
+		month := block.MonthRange(d.From)
+		if d.Resolution == downsample.Coarsest().Width && d.To-d.From == 24*time.Hour.Milliseconds() {
+			byMonth[month.From] = append(byMonth[month.From], d)
 		}
 	}
 	for _, from := range slices.Backward(slices.Sorted(maps.Keys(byMonth))) {
-		m, shrinks := month{Span: days.MonthOf(from)}, false
-		// Of two versions of a day, the first one is read.
-		for _, d := range slices.CompactFunc(byMonth[from], func(a, b *days.Manifest) bool { return a.From == b.From }) {
-			if !together(d) {
+		j, shrinks := monthJob{TimeRange: block.MonthRange(from)}, false
+		// If a day has two versions, queriers read the first.
+		for _, d := range slices.CompactFunc(byMonth[from], func(a, b *block.Manifest) bool { return a.From == b.From }) {
+			if !include(d) {
 				continue
 			}
-			as := d.Unmarked() // a deletion is exact where the level is made anew of samples
-			if i := slices.IndexFunc(shortened, func(r remainder) bool { return r.of == d }); i >= 0 {
-				as, shrinks = shortened[i].Manifest, shrinks || d.InMonth()
+			input := d.WithoutTombstones() // downsampling again applies tombstones more precisely
+			if i := slices.IndexFunc(rewrites, func(r rewriteJob) bool { return r.original == d }); i >= 0 {
+				input, shrinks = rewrites[i].Manifest, shrinks || d.InMonth()
 			}
-			m.days = append(m.days, as)
+			j.days = append(j.days, input)
 		}
-		over := now.Sub(time.UnixMilli(m.To)) >= monthSettles
-		if shrinks || over && len(m.stored()) > 1 && !m.waits(needed, byMonth[from]) {
-			todo = append(todo, m)
+		ended := now.Sub(time.UnixMilli(j.To)) >= monthWaitPeriod
+		if shrinks || ended && len(j.inputSizes()) > 1 && !j.awaitsDownsampling(live, byMonth[from]) {
+			jobs = append(jobs, j)
 		}
 	}
-	return todo
+	return jobs
 }
 
-// waits tells whether there are samples of the month that its levels will have, but do not have yet.
-func (m *month) waits(needed, summed []*days.Manifest) bool {
-	return slices.ContainsFunc(needed, func(samples *days.Manifest) bool {
-		return samples.From < m.To && samples.To > m.From &&
-			!slices.ContainsFunc(summed, func(d *days.Manifest) bool { return d.Replaces(samples) })
+// awaitsDownsampling reports whether any raw block in the month has yet to be downsampled.
+func (j *monthJob) awaitsDownsampling(live, downsampled []*block.Manifest) bool {
+	return slices.ContainsFunc(live, func(raw *block.Manifest) bool {
+		return raw.From < j.To && raw.To > j.From &&
+			!slices.ContainsFunc(downsampled, func(d *block.Manifest) bool { return d.Supersedes(raw) })
 	})
 }
 
-// writeMonth fetches the days of a month, and writes them as one.
-func (c *Compactor) writeMonth(ctx context.Context, tenant string, m month) (err error) {
+func (c *Compactor) writeMonth(ctx context.Context, tenant string, j monthJob) (err error) {
 	defer func() {
 		if err != nil {
-			err = fmt.Errorf("write the month %s: %w", time.UnixMilli(m.From).UTC().Format("2006-01"), err)
+			err = fmt.Errorf("write monthly block %s: %w", time.UnixMilli(j.From).UTC().Format("2006-01"), err)
 		}
 	}()
 	need := int64(0)
-	for _, bytes := range m.stored() {
+	for _, bytes := range j.inputSizes() {
 		need += 2 * bytes
 	}
-	dir, err := c.makeRoom("month-*", need)
+	dir, err := c.createWorkDir("month-*", need)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	brought, err := c.bring(ctx, tenant, dir, m.days, days.NewReader(days.Folder(dir), 4*columnTables, nil))
+	inputs, err := c.download(ctx, tenant, dir, j.days, scan.NewReader(scan.Dir(dir), 4*tableCacheBytes, nil))
 	if err != nil {
 		return err
 	}
-	_, err = c.writeAs(ctx, tenant, dir, func() (*days.Manifest, error) { return days.WriteMonth(ctx, dir, brought) })
+	_, err = c.buildAndUpload(ctx, tenant, dir, func() (*block.Manifest, error) { return build.WriteMonth(ctx, dir, inputs) })
 	return err
 }

@@ -6,171 +6,174 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/retention"
 )
 
-// month lets a compactor work until all that is replaced is gone. It returns the only manifest of hours that is left.
-func (s *store) month(c *Compactor, now time.Time) *days.Manifest {
-	s.t.Helper()
+// compactMonth runs c until superseded blocks are deleted and returns the single remaining 1h block.
+func (env *testEnv) compactMonth(c *Compactor, now time.Time) *block.Manifest {
+	env.t.Helper()
 	for i := range 3 {
-		s.work(c, now.Add(time.Duration(i)*3*time.Hour))
+		env.compactAt(c, now.Add(time.Duration(i)*3*time.Hour))
 	}
-	var month *days.Manifest
-	for _, m := range s.levels() {
-		if m.Window == hour {
-			require.True(s.t, m.InMonth() && (month == nil || month == m.Stored()), m.Name())
+	var month *block.Manifest
+	for _, m := range env.downsampledBlocks() {
+		if m.Resolution == hour {
+			require.True(env.t, m.InMonth() && (month == nil || month == m.Stored()), m.Name())
 			month = m.Stored()
 		}
 	}
 	return month
 }
 
-// A month takes the place of its days. Late samples, deletions and retention rules still work day by day.
-func TestMonth(t *testing.T) {
-	s := &store{t: t, bucket: inMemory()}
-	of := days.MonthOf(day.AddDate(0, 0, -40).UnixMilli())
-	first := (of.From - day.UnixMilli()) / hour
-	s.add(int(first), 72, [2]string{"util", "home"}, [2]string{"util", "guests"}, [2]string{"debug", "home"})
+// A monthly block supersedes its daily blocks, but backfill, tombstones and retention still apply per day.
+func TestMonthlyBlock(t *testing.T) {
+	env := &testEnv{t: t, bucket: newMemBucket()}
+	month := block.MonthRange(testDay.AddDate(0, 0, -40).UnixMilli())
+	startHour := (month.From - testDay.UnixMilli()) / hour
+	env.shipSeries(int(startHour), 72, [2]string{"util", "home"}, [2]string{"util", "guests"}, [2]string{"debug", "home"})
 	now := time.Now()
-	c := s.compactor(now)
+	c := env.newCompactor(now)
 	after := func(days int) time.Time { return now.AddDate(0, 0, days) }
-	m := s.month(c, after(1))
-	require.Equal(t, of, days.Span{From: m.From, To: m.To})
+	m := env.compactMonth(c, after(1))
+	require.Equal(t, month, block.TimeRange{From: m.From, To: m.To})
 	require.Len(t, m.Days, 3)
 	require.EqualValues(t, 9*1440, m.Samples)
-	require.Equal(t, m.Name(), s.month(s.compactor(now), after(2)).Name(), "nothing is done twice")
+	require.Equal(t, m.Name(), env.compactMonth(env.newCompactor(now), after(2)).Name(), "block must not be rewritten")
 
-	s.add(int(first)+24, 1, [2]string{"util", "late"})
-	require.EqualValues(t, 9*1440+60, s.month(c, after(3)).Samples)
-	s.erase("guests", first+23, first+26, after(3))
-	m = s.month(c, after(4))
-	require.EqualValues(t, 9*1440+60-180, m.Samples, "while there are samples, a deletion is exact")
+	env.shipSeries(int(startHour)+24, 1, [2]string{"util", "late"})
+	require.EqualValues(t, 9*1440+60, env.compactMonth(c, after(3)).Samples)
+	env.deleteTeam("guests", startHour+23, startHour+26, after(3))
+	m = env.compactMonth(c, after(4))
+	require.EqualValues(t, 9*1440+60-180, m.Samples, "purging is exact while raw data exists")
 
-	require.NoError(t, s.bucket.Delete(t.Context(), m.Objects(tenant)[1]))
-	s.work(c, after(5))
-	m = s.month(c, after(6))
-	require.NoError(t, days.Fetch(t.Context(), s.bucket, tenant, "", m), "a damaged month is made anew")
+	require.NoError(t, env.bucket.Delete(t.Context(), m.Objects(tenant)[1]))
+	env.compactAt(c, after(5))
+	m = env.compactMonth(c, after(6))
+	require.NoError(t, catalog.Fetch(t.Context(), env.bucket, tenant, "", m), "corrupt monthly block must be rebuilt")
 
 	var err error
 	c.retention, err = retention.Parse([]string{`{__name__="util"} raw 1d, 1h 200d`})
 	require.NoError(t, err)
-	s.work(c, after(7))
-	s.work(c, after(15))
-	require.Equal(t, []string{"debug/home"}, s.has(s.needed()))
-	s.add(int(first)+24, 1, [2]string{"debug", "late"})
-	require.EqualValues(t, 9*1440+120-180, s.month(c, after(16)).Samples, "windows of expired samples stay")
-	s.erase("guests", first, first+72, after(16))
-	m = s.month(c, after(17))
+	env.compactAt(c, after(7))
+	env.compactAt(c, after(15))
+	require.Equal(t, []string{"debug/home"}, env.seriesIn(env.liveBlocks()))
+	env.shipSeries(int(startHour)+24, 1, [2]string{"debug", "late"})
+	require.EqualValues(t, 9*1440+120-180, env.compactMonth(c, after(16)).Samples, "aggregates must outlive raw data")
+	env.deleteTeam("guests", startHour, startHour+72, after(16))
+	m = env.compactMonth(c, after(17))
 	require.EqualValues(t, 6*1440+120, m.Samples)
-	require.Equal(t, 2, m.Series, "the labels are gone, too")
+	require.Equal(t, 2, m.Series, "purged series must leave the series table")
 
-	end := time.UnixMilli(of.To)
-	require.Equal(t, m.Name(), s.month(c, end.AddDate(0, 0, 206)).Name(), "all days of a month go together")
-	require.Equal(t, []string{"debug/home", "debug/late"}, s.has(s.month(c, end.AddDate(0, 0, 208)).EachDay()))
-	require.Zero(t, s.deletions())
+	end := time.UnixMilli(month.To)
+	require.Equal(t, m.Name(), env.compactMonth(c, end.AddDate(0, 0, 206)).Name(), "days must expire together")
+	require.Equal(t, []string{"debug/home", "debug/late"}, env.seriesIn(env.compactMonth(c, end.AddDate(0, 0, 208)).SplitDays()))
+	require.Zero(t, env.countTombstones())
 }
 
-// aged is a bucket with two days of a month that is over, and a compactor that has carried out a rule.
-type aged struct {
-	*store
-	c     *Compactor
-	first int64 // hour of the month's begin
-	now   time.Time
+// monthEnv holds two days of a past month, compacted under a retention rule.
+type monthEnv struct {
+	*testEnv
+	c         *Compactor
+	startHour int64 // start of the month, in hours since testDay
+	now       time.Time
 }
 
-func newAged(t *testing.T, rule string) *aged {
-	s := &aged{store: &store{t: t, bucket: inMemory()}, now: time.Now()}
-	s.c, s.first = s.compactor(s.now), (days.MonthOf(day.AddDate(0, 0, -40).UnixMilli()).From-day.UnixMilli())/hour
-	s.add(int(s.first), 48, [2]string{"util", "home"}, [2]string{"util", "guests"}, [2]string{"util", "secret"})
-	s.rule(rule)
-	return s
+func newMonthEnv(t *testing.T, rule string) *monthEnv {
+	env := &monthEnv{testEnv: &testEnv{t: t, bucket: newMemBucket()}, now: time.Now()}
+	env.c, env.startHour = env.newCompactor(env.now), (block.MonthRange(testDay.AddDate(0, 0, -40).UnixMilli()).From-testDay.UnixMilli())/hour
+	env.shipSeries(int(env.startHour), 48, [2]string{"util", "home"}, [2]string{"util", "guests"}, [2]string{"util", "secret"})
+	env.applyRules(rule)
+	return env
 }
 
-func (s *aged) rule(texts ...string) {
+func (env *monthEnv) applyRules(texts ...string) {
 	var err error
-	s.c.retention, err = retention.Parse(texts)
-	require.NoError(s.t, err)
-	s.wait()
+	env.c.retention, err = retention.Parse(texts)
+	require.NoError(env.t, err)
+	env.advance()
 }
 
-// wait lets so much time pass that all which waits for some days is done.
-func (s *aged) wait() {
+// advance runs the compactor past all wait periods, grace periods and deletion delays.
+func (env *monthEnv) advance() {
 	for _, days := range []int{2, 8, 1} {
-		s.now = s.now.AddDate(0, 0, days)
-		s.work(s.c, s.now)
+		env.now = env.now.AddDate(0, 0, days)
+		env.compactAt(env.c, env.now)
 	}
 }
 
-// seriesDays returns how many days of a series the month has.
-func (s *aged) seriesDays() float64 { return float64(s.month(s.c, s.now).Samples) / 1440 }
-
-// A new rule relies on no level that the rule before has emptied.
-func TestRulesChange(t *testing.T) {
-	s := newAged(t, "{} raw 1y")
-	s.rule("{} raw 30d, 5m 2y")
-	require.Len(t, s.has(s.needed()), 3, "there are no windows of 5 minutes to take their place")
-	s.rule("{} raw 30d, 1h forever")
-	require.Empty(t, s.has(s.needed()))
-	require.Equal(t, 6., s.seriesDays())
+// seriesDays returns the monthly block's sample count in units of one series for one day.
+func (env *monthEnv) seriesDays() float64 {
+	return float64(env.compactMonth(env.c, env.now).Samples) / 1440
 }
 
-// What was deleted does not come back with late samples, when the deletion is forgotten.
-func TestDeletedWindowsStayAway(t *testing.T) {
-	s := newAged(t, "{} raw 1d, 1h forever")
+// A new rule must not rely on a resolution that the previous rule expired.
+func TestRetentionRuleChange(t *testing.T) {
+	env := newMonthEnv(t, "{} raw 1y")
+	env.applyRules("{} raw 30d, 5m 2y")
+	require.Len(t, env.seriesIn(env.liveBlocks()), 3, "raw data must be kept without 5m aggregates")
+	env.applyRules("{} raw 30d, 1h forever")
+	require.Empty(t, env.seriesIn(env.liveBlocks()))
+	require.Equal(t, 6., env.seriesDays())
+}
+
+// Backfill must not resurrect purged aggregates after their tombstone is removed.
+func TestBackfillAfterPurge(t *testing.T) {
+	env := newMonthEnv(t, "{} raw 1d, 1h forever")
 	for i, team := range []string{"guests", "secret"} {
-		s.erase(team, s.first, s.first+48, s.now)
-		s.wait()
-		require.Zero(t, s.deletions())
-		s.add(int(s.first), 24, [2]string{"other", "late"})
-		s.wait()
-		require.EqualValues(t, 5-2*i, s.seriesDays())
+		env.deleteTeam(team, env.startHour, env.startHour+48, env.now)
+		env.advance()
+		require.Zero(t, env.countTombstones())
+		env.shipSeries(int(env.startHour), 24, [2]string{"other", "late"})
+		env.advance()
+		require.EqualValues(t, 5-2*i, env.seriesDays())
 	}
 }
 
-// While the only copy of a month lacks a file, nothing takes its place, and deletions wait for it.
-func TestAMonthIsRestored(t *testing.T) {
-	s := newAged(t, "{} raw 1d, 1h forever")
-	object := s.month(s.c, s.now).Objects(tenant)[1]
-	saved, err := s.bucket.Get(t.Context(), object)
+// A monthly block that cannot be rebuilt is not superseded, and its tombstones are kept until it is restored.
+func TestMonthlyBlockRestored(t *testing.T) {
+	env := newMonthEnv(t, "{} raw 1d, 1h forever")
+	object := env.compactMonth(env.c, env.now).Objects(tenant)[1]
+	saved, err := env.bucket.Get(t.Context(), object)
 	require.NoError(t, err)
-	require.NoError(t, s.bucket.Delete(t.Context(), object))
-	s.wait()
-	s.add(int(s.first), 24, [2]string{"other", "late"})
-	s.erase("secret", s.first, s.first+48, s.now)
-	s.wait()
-	require.NoError(t, s.bucket.Upload(t.Context(), object, saved))
-	s.wait()
-	require.Equal(t, 5., s.seriesDays())
+	require.NoError(t, env.bucket.Delete(t.Context(), object))
+	env.advance()
+	env.shipSeries(int(env.startHour), 24, [2]string{"other", "late"})
+	env.deleteTeam("secret", env.startHour, env.startHour+48, env.now)
+	env.advance()
+	require.NoError(t, env.bucket.Upload(t.Context(), object, saved))
+	env.advance()
+	require.Equal(t, 5., env.seriesDays())
 }
 
-func TestReplicaLabelsChangeAfterSamplesHaveExpired(t *testing.T) {
-	s := newAged(t, "{} raw 1d, 1h forever")
-	s.c.replicaLabels = func(string) []string { return []string{"team"} }
-	s.wait()
-	require.Equal(t, 6., s.seriesDays())
-	s.erase("secret", s.first, s.first+48, s.now)
-	s.wait()
-	require.Equal(t, 4., s.seriesDays(), "deletions are still carried out")
-	require.Zero(t, s.deletions())
-	s.rule(`{team="guests"} raw 1d`)
-	require.Equal(t, 2., s.seriesDays(), "and so are rules")
+func TestReplicaLabelChangeAfterExpiry(t *testing.T) {
+	env := newMonthEnv(t, "{} raw 1d, 1h forever")
+	env.c.replicaLabels = func(string) []string { return []string{"team"} }
+	env.advance()
+	require.Equal(t, 6., env.seriesDays())
+	env.deleteTeam("secret", env.startHour, env.startHour+48, env.now)
+	env.advance()
+	require.Equal(t, 4., env.seriesDays(), "tombstones must still apply")
+	require.Zero(t, env.countTombstones())
+	env.applyRules(`{team="guests"} raw 1d`)
+	require.Equal(t, 2., env.seriesDays(), "retention must still apply")
 }
 
-// History that comes after the samples of its days have expired gets windows. Series that have some keep theirs.
-func TestHistoryOfDaysThatHaveExpired(t *testing.T) {
-	s := newAged(t, "{} raw 1d, 1h forever")
-	s.add(int(s.first), 48, [2]string{"util", "imported"})
-	s.add(int(s.first), 1, [2]string{"util", "home"})
-	s.wait()
-	require.Equal(t, 8., s.seriesDays())
-	require.Empty(t, s.has(s.needed()))
+// Backfill into a day whose raw data has expired adds new series and keeps the aggregates of existing ones.
+func TestBackfillAfterExpiry(t *testing.T) {
+	env := newMonthEnv(t, "{} raw 1d, 1h forever")
+	env.shipSeries(int(env.startHour), 48, [2]string{"util", "imported"})
+	env.shipSeries(int(env.startHour), 1, [2]string{"util", "home"})
+	env.advance()
+	require.Equal(t, 8., env.seriesDays())
+	require.Empty(t, env.seriesIn(env.liveBlocks()))
 }
 
-// Somebody has given up a level whose samples have expired. What takes its place does not claim to have them.
-func TestALevelIsGone(t *testing.T) {
-	s := newAged(t, "{} raw 1d, 1h forever")
-	require.NoError(t, s.bucket.Delete(t.Context(), s.month(s.c, s.now).Name()))
-	s.wait()
-	require.False(t, s.month(s.c, s.now).Days[0].Shows(nil))
+// If an operator deletes a downsampled-only block, its replacement must not claim to contain the expired data.
+func TestDownsampledOnlyBlockDeleted(t *testing.T) {
+	env := newMonthEnv(t, "{} raw 1d, 1h forever")
+	require.NoError(t, env.bucket.Delete(t.Context(), env.compactMonth(env.c, env.now).Name()))
+	env.advance()
+	require.False(t, env.compactMonth(env.c, env.now).Days[0].MayContain(nil))
 }

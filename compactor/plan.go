@@ -6,83 +6,84 @@ import (
 	"slices"
 	"time"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 )
 
-// job is a time whose columns are to become one.
-type job struct {
-	days.Span
-	// parts have all samples of that time: several manifests, or one of a day whose HA twins are to be made one series.
-	parts []*days.Manifest
+// mergeJob merges the raw blocks in a time range.
+type mergeJob struct {
+	block.TimeRange
+	// inputs are all live blocks in the range.
+	inputs []*block.Manifest
 }
 
-// name tells who does a job, and stays the same while parts are added.
-func (j *job) name() string { return fmt.Sprintf("%d/%d", j.To-j.From, j.From) }
+// key depends only on the time range, so that ownership is stable as inputs are added.
+func (j *mergeJob) key() string { return fmt.Sprintf("%d/%d", j.To-j.From, j.From) }
 
-// bytes returns the size of all parts.
-func (j *job) bytes() (sum int64) {
-	for _, m := range j.parts {
+func (j *mergeJob) bytes() (sum int64) {
+	for _, m := range j.inputs {
 		sum += m.Bytes()
 	}
 	return sum
 }
 
-// plan decides what to merge, the newest first. A day is made of all its parts once it is over, and once more with HA
-// twins made one series that these labels tell apart. Of a day that goes on, parts of the same hours become one.
-func plan(there days.Choice, replica []string, cfg Config, now time.Time) (jobs []job) {
-	byDay := map[int64][]*days.Manifest{}
-	for _, m := range there.Needed {
-		if day := cfg.Grid.Day(m.From); m.To <= day.To {
+// planMerges returns the merge jobs that are due, newest first. While a day is open, only blocks with identical ranges
+// are merged. Once it closes, all of its blocks are merged into a daily block and deduplicated.
+func planMerges(raw catalog.LiveSet, replicaLabels []string, cfg Config, now time.Time) (jobs []mergeJob) {
+	byDay := map[int64][]*block.Manifest{}
+	for _, m := range raw.Live {
+		if day := cfg.BlockRanges.Day(m.From); m.To <= day.To {
 			byDay[day.From] = append(byDay[day.From], m)
 		}
 	}
 	for _, from := range slices.Backward(slices.Sorted(maps.Keys(byDay))) {
-		day := job{cfg.Grid.Day(from), byDay[from]}
-		// If there are HA twins, the end of the next part is needed, too.
-		if over := time.UnixMilli(cfg.Grid.Part(day.To).To).Add(cfg.Late); now.Before(over) {
-			jobs = append(jobs, sameHours(day.parts, cfg, now)...)
-		} else if settled(day.parts, cfg, now) && !finished(day, there.Sound, replica) {
+		day := mergeJob{cfg.BlockRanges.Day(from), byDay[from]}
+		// Deduplication also needs the first block of the next day.
+		if closesAt := time.UnixMilli(cfg.BlockRanges.Base(day.To).To).Add(cfg.UploadGracePeriod); now.Before(closesAt) {
+			jobs = append(jobs, planOpenDay(day.inputs, cfg, now)...)
+		} else if waitElapsed(day.inputs, cfg, now) && !isCompacted(day, raw.Intact, replicaLabels) {
 			jobs = append(jobs, day)
 		}
 	}
 	return jobs
 }
 
-// sameHours returns the jobs of a day that goes on. parts are sorted by time.
-func sameHours(parts []*days.Manifest, cfg Config, now time.Time) (jobs []job) {
-	for len(parts) > 0 {
+// planOpenDay groups blocks, which must be sorted by time, by identical range.
+func planOpenDay(blocks []*block.Manifest, cfg Config, now time.Time) (jobs []mergeJob) {
+	for len(blocks) > 0 {
 		n := 1
-		for n < len(parts) && parts[n].From == parts[0].From && parts[n].To == parts[0].To {
+		for n < len(blocks) && blocks[n].From == blocks[0].From && blocks[n].To == blocks[0].To {
 			n++
 		}
-		if n > 1 && settled(parts[:n], cfg, now) {
-			jobs = append(jobs, job{days.Span{From: parts[0].From, To: parts[0].To}, parts[:n]})
+		if n > 1 && waitElapsed(blocks[:n], cfg, now) {
+			jobs = append(jobs, mergeJob{block.TimeRange{From: blocks[0].From, To: blocks[0].To}, blocks[:n]})
 		}
-		parts = parts[n:]
+		blocks = blocks[n:]
 	}
 	slices.Reverse(jobs)
 	return jobs
 }
 
-// settled tells whether no part has come of late. A few late samples wait for others, as all is written anew for them.
-func settled(parts []*days.Manifest, cfg Config, now time.Time) bool {
-	came, all, largest := int64(0), int64(0), int64(0)
-	for _, m := range parts {
-		came, all, largest = max(came, m.Newest()), all+m.Samples, max(largest, m.Samples)
+// waitElapsed reports whether the newest block is old enough to merge. Small backfills wait longer so that they can be
+// batched, because each merge rewrites the whole range.
+func waitElapsed(blocks []*block.Manifest, cfg Config, now time.Time) bool {
+	newest, total, largest := int64(0), int64(0), int64(0)
+	for _, m := range blocks {
+		newest, total, largest = max(newest, m.NewestSourceTime()), total+m.Samples, max(largest, m.Samples)
 	}
-	settle := cfg.Settle
-	if len(parts) > 1 && all-largest < largest/10 {
-		settle = max(settle, cfg.SettleFew)
+	wait := cfg.WaitPeriod
+	if len(blocks) > 1 && total-largest < largest/10 {
+		wait = max(wait, cfg.BackfillWaitPeriod)
 	}
-	return now.Sub(time.UnixMilli(came)) >= settle
+	return now.Sub(time.UnixMilli(newest)) >= wait
 }
 
-// finished tells whether there is nothing to merge in a day: one manifest has all of it, and there is one in which HA
-// twins are one series, unless none can be made. sound are all that can be read, sorted by time.
-func finished(day job, sound []*days.Manifest, replica []string) bool {
-	isDay := func(m *days.Manifest) bool { return m.From == day.From && m.To == day.To }
-	if len(day.parts) > 1 || !isDay(day.parts[0]) {
+// isCompacted reports whether a day consists of a single daily block and, if deduplication is needed, its deduplicated
+// version. intact must be sorted by time.
+func isCompacted(day mergeJob, intact []*block.Manifest, replicaLabels []string) bool {
+	isDay := func(m *block.Manifest) bool { return m.From == day.From && m.To == day.To }
+	if len(day.inputs) > 1 || !isDay(day.inputs[0]) {
 		return false
 	}
-	return !day.parts[0].Mergeable(replica) || slices.ContainsFunc(days.Complete(sound, day.parts, replica), isDay)
+	return !day.inputs[0].NeedsDeduplication(replicaLabels) || slices.ContainsFunc(catalog.FullyCompacted(intact, day.inputs, replicaLabels), isDay)
 }

@@ -8,82 +8,86 @@ import (
 	"slices"
 	"time"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/retention"
+	"github.com/varvedb/varve/blocks/scan"
 )
 
-// remainder is a manifest that is to be written anew, without what has expired.
-type remainder struct {
-	*days.Manifest // as it is to be
-	of             *days.Manifest
+// rewriteJob rewrites a block without its expired or tombstoned data.
+type rewriteJob struct {
+	*block.Manifest // original with the data to drop masked
+	original        *block.Manifest
 }
 
-func (r *remainder) name() string { return "retention/" + r.of.Name() }
+func (r *rewriteJob) key() string { return "retention/" + r.original.Name() }
 
-// remainders returns the manifests of which something has expired so long ago that it may go. since is when the rules
-// were changed last.
-func remainders(rules retention.Rules, kept, summed []*days.Manifest, since, now time.Time) (all []remainder) {
-	for _, m := range slices.Concat(kept, summed) {
-		if gone := rules.Gone(m, summed, since, now); m.Has(gone) {
-			all = append(all, remainder{m.Unmarked().Without(gone), m}) // deletions are carried out by themselves
+// retentionJobs returns a job for each block with expired data whose grace period has elapsed. since is the time of the
+// last rule change.
+func retentionJobs(rules retention.Rules, kept, downsampled []*block.Manifest, since, now time.Time) (jobs []rewriteJob) {
+	for _, m := range slices.Concat(kept, downsampled) {
+		if deletable := rules.Deletable(m, downsampled, since, now); m.AffectedBy(deletable) {
+			jobs = append(jobs, rewriteJob{m.WithoutTombstones().Without(deletable), m}) // tombstones are purged separately
 		}
 	}
-	return all
+	return jobs
 }
 
-// expired returns what there is to do for a tenant's retention rules. The days are those that are read.
-func (c *Compactor) expired(
-	ctx context.Context, tenant string, there days.Choice, summed []*days.Manifest, replica []string,
-) ([]remainder, error) {
-	rules := c.retention.Of(tenant)
+// planRetention returns the tenant's retention jobs. If the rules have changed, it records them instead, which starts
+// the grace period.
+func (c *Compactor) planRetention(
+	ctx context.Context, tenant string, raw catalog.LiveSet, downsampled []*block.Manifest, replicaLabels []string,
+) ([]rewriteJob, error) {
+	rules := c.retention.ForTenant(tenant)
 	if len(rules) == 0 {
 		return nil, nil
 	}
-	since, known, err := retention.Since(ctx, c.bucket, tenant, rules)
+	since, recorded, err := retention.ActiveSince(ctx, c.bucket, tenant, rules)
 	if err != nil {
-		return nil, fmt.Errorf("find out since when the retention rules hold: %w", err)
+		return nil, fmt.Errorf("read retention rule record: %w", err)
 	}
-	if !known {
-		if !c.mine(tenant) {
+	if !recorded {
+		if !c.owns(tenant) {
 			return nil, nil
 		}
-		c.log.Info("retention rules have changed; what they do not keep is hidden, and deleted later",
-			"tenant", tenant, "rules", rules.Texts(), "later", retention.Grace)
-		return nil, retention.Announce(ctx, c.bucket, tenant, rules, c.now())
+		c.log.Info("retention rules changed",
+			"tenant", tenant, "rules", rules.Strings(), "grace_period", retention.GracePeriod)
+		return nil, retention.Record(ctx, c.bucket, tenant, rules, c.now())
 	}
-	kept, _ := keptDays(there.Sound, there.Needed, replica, c.cfg.KeepTwins, c.now())
-	return remainders(rules, kept, usableLevels(summed, there.Needed, replica), since, c.now()), nil
+	kept, _ := retainedRaw(raw.Intact, raw.Live, replicaLabels, c.cfg.HAReplicaRetention, c.now())
+	return retentionJobs(rules, kept, queryableDownsampled(downsampled, raw.Live, replicaLabels), since, c.now()), nil
 }
 
-// leaveOut writes a manifest anew. The levels that are to keep what goes are read back before.
-func (c *Compactor) leaveOut(ctx context.Context, tenant string, r remainder, summed []*days.Manifest) (err error) {
+// rewrite runs r after verifying the coarser blocks that will hold the only copy of the dropped data.
+func (c *Compactor) rewrite(ctx context.Context, tenant string, r rewriteJob, downsampled []*block.Manifest) (err error) {
 	defer func() {
 		if err != nil {
-			err = fmt.Errorf("write %s without what has expired or is deleted: %w", r.of.Name(), err)
+			err = fmt.Errorf("rewrite block %s: %w", r.original.Name(), err)
 		}
 	}()
-	coarser := slices.DeleteFunc(keptLevels(summed, r.ReplicaLabels), func(m *days.Manifest) bool {
-		return m.Window <= r.Window
+	coarser := slices.DeleteFunc(retainedDownsampled(downsampled, r.ReplicaLabels), func(m *block.Manifest) bool {
+		return m.Resolution <= r.Resolution
 	})
-	if err := c.compare(ctx, tenant, coarser, r.From, r.To); err != nil {
+	if err := c.verifyBlocks(ctx, tenant, coarser, r.From, r.To); err != nil {
 		return err
 	}
-	dir, err := c.makeRoom("retention-*", 2*r.Bytes())
+	dir, err := c.createWorkDir("retention-*", 2*r.Bytes())
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	reader := days.NewReader(days.Folder(dir), columnTables, nil)
-	brought, err := c.bring(ctx, tenant, dir, []*days.Manifest{r.Manifest}, reader)
+	reader := scan.NewReader(scan.Dir(dir), tableCacheBytes, nil)
+	inputs, err := c.download(ctx, tenant, dir, []*block.Manifest{r.Manifest}, reader)
 	if err != nil {
 		return err
 	}
-	if r.Window > 0 {
-		_, err = c.writeAs(ctx, tenant, dir, func() (*days.Manifest, error) { return days.CopyLevel(ctx, dir, brought...) })
+	if r.Resolution > 0 {
+		_, err = c.buildAndUpload(ctx, tenant, dir, func() (*block.Manifest, error) { return build.RewriteDownsampled(ctx, dir, inputs...) })
 		return err
 	}
-	_, err = c.write(ctx, tenant, dir, days.Input{
-		From: r.From, To: r.To, Days: brought, Sources: r.Sources, Apart: r.Unpaired, Now: c.now().UnixMilli(),
+	_, err = c.writeRaw(ctx, tenant, dir, build.Input{
+		From: r.From, To: r.To, Blocks: inputs, Sources: r.Sources, KeepReplicaLabels: r.SingleReplicaLabels, Now: c.now().UnixMilli(),
 	})
 	return err
 }

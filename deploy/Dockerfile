@@ -18,4 +18,4 @@ USER 65532:65532
 EXPOSE 9433
 VOLUME /var/lib/varve
 ENTRYPOINT ["/usr/bin/varve"]
-CMD ["--http.listen=:9433", "--storage.path=/var/lib/varve"]
+CMD ["--web.listen-address=:9433", "--storage.path=/var/lib/varve"]

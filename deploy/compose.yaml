@@ -12,7 +12,7 @@ services:
     build:
       context: ..
       dockerfile: deploy/Dockerfile
-    command: [--http.listen=:9433, --storage.path=/var/lib/varve]
+    command: [--web.listen-address=:9433, --storage.path=/var/lib/varve]
     ports: ["127.0.0.1:9433:9433"]
     volumes: [varve-data:/var/lib/varve]
     stop_grace_period: 2m # the last requests, then the head

@@ -55,10 +55,10 @@ func TestAnalytics(t *testing.T) {
 		filepath.Dir(block))
 	waitFor(t, "the import ends", bring.ended)
 	require.Zero(t, bring.cmd.ProcessState.ExitCode(), bring.log)
-	varve := startVarve(t, dir, "--compactor.interval=500ms", "--compactor.settle=1s", "--query.block-refresh=500ms")
+	varve := startVarve(t, dir, "--compactor.interval=500ms", "--compactor.wait-period=1s", "--bucket-store.sync-interval=500ms")
 	bucket := filepath.Join(dir, "bucket")
 	waitFor(t, "all days have levels, and two of them are a month", func() bool {
-		all, err := filepath.Glob(filepath.Join(bucket, "__varve__/days/anonymous/levels/*.json"))
+		all, err := filepath.Glob(filepath.Join(bucket, "__varve__/blocks/anonymous/downsampled/*.json"))
 		require.NoError(t, err)
 		return len(all) > 2*days
 	})
@@ -113,7 +113,7 @@ func TestAnalyticsCountsNothingTwice(t *testing.T) {
 		{"samples have expired", month + "a-1h 1h 0 24 x, a-5m 5m 0 24 x", "a-5m month month"},
 	} {
 		bucket := t.TempDir()
-		folder := filepath.Join(bucket, "__varve__/days/anonymous/manifests")
+		folder := filepath.Join(bucket, "__varve__/blocks/anonymous/manifests")
 		require.NoError(t, os.MkdirAll(folder, 0o777))
 		for text := range strings.SplitSeq(strings.TrimSuffix(c.manifests, ", "), ", ") {
 			name, document := manifestOf(t, text)
@@ -137,7 +137,7 @@ func manifestOf(t *testing.T, text string) (name string, document []byte) {
 	}
 	m := map[string]any{
 		"from": from * 3_600_000, "to": to * 3_600_000, "sources": strings.Split(sources, ""), "labels": labels,
-		"window": map[string]int{"5m": 300_000, "1h": 3_600_000}[level], "table": map[string]string{"name": "none"},
+		"resolution": map[string]int{"5m": 300_000, "1h": 3_600_000}[level], "series_table": map[string]string{"name": "none"},
 	}
 	if first, second, month := strings.Cut(sources, "/"); month {
 		m["revision"], m["days"] = 1, []map[string]any{
@@ -223,7 +223,7 @@ func (s *server) lastYear(query string, byDay bool) answers {
 func fleetBlock(t *testing.T, from, to time.Time) (dir string) {
 	cfg := fleet.DefaultConfig()
 	cfg.Clusters, cfg.Nodes, cfg.Garbage = 2, 4, 0
-	cfg.Cooling, cfg.Training, cfg.Inferring, cfg.TargetSeries = false, false, false, false
+	cfg.Cooling, cfg.Training, cfg.VLLM, cfg.TargetSeries = false, false, false, false
 	cfg.Metrics = []string{
 		"DCGM_FI_DEV_FB_FREE", "DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_POWER_USAGE",
 		"DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION",

@@ -9,7 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 	"github.com/varvedb/varve/pkg/remotewrite"
@@ -32,14 +32,14 @@ func TestBlocksInTheBucket(t *testing.T) {
 	t.Run("S3", func(t *testing.T) {
 		s3 := blocktest.NewS3(t)
 		config := filepath.Join(t.TempDir(), "bucket.yml")
-		require.NoError(t, os.WriteFile(config, s3.Document, 0o600))
-		s3.Shorten(".parquet", 3) // a reader asks again for what it lacks
-		testBucket(t, t.TempDir(), s3.Opened, "--bucket.config-file="+config)
-		require.Zero(t, s3.Shortened(".parquet"))
+		require.NoError(t, os.WriteFile(config, s3.Config, 0o600))
+		s3.TruncateResponses(".parquet", 3) // a reader asks again for what it lacks
+		testBucket(t, t.TempDir(), s3.Client, "--objstore.config-file="+config)
+		require.Zero(t, s3.PendingTruncations(".parquet"))
 	})
 }
 
-func testBucket(t *testing.T, dir string, bkt *bucket.Opened, args ...string) {
+func testBucket(t *testing.T, dir string, bkt *bucket.Client, args ...string) {
 	args = append(args, "--ingester.maintenance-interval=200ms")
 	varve := startVarve(t, dir, args...)
 	const (
@@ -76,12 +76,12 @@ func testBucket(t *testing.T, dir string, bkt *bucket.Opened, args ...string) {
 	check("with blocks", 0, all)
 	varve.interrupt()
 
-	written, err := days.List(t.Context(), bkt, "anonymous", nil)
+	written, err := catalog.List(t.Context(), bkt, "anonymous", nil)
 	require.NoError(t, err)
 	require.NoError(t, bkt.Delete(t.Context(), written[3].Objects("anonymous")[1]))
 	varve = startVarve(t, dir, args...)
 	waitFor(t, "what has disappeared is uploaded again", func() bool {
-		vanished := metric(t, varve, "varve_ingester_blocks_vanished_total") > 0
+		vanished := metric(t, varve, "varve_ingester_shipper_missing_blocks_total") > 0
 		return vanished && metric(t, varve, "varve_ingester_blocks_pending_upload") == 0
 	})
 	varve.interrupt()
@@ -89,7 +89,7 @@ func testBucket(t *testing.T, dir string, bkt *bucket.Opened, args ...string) {
 	require.NoError(t, os.RemoveAll(filepath.Join(dir, "ingester")))
 	varve = startVarve(t, dir, args...)
 	check("from the bucket alone", 0, 42*time.Hour)
-	require.Zero(t, metric(t, varve, "varve_history_damage_total"))
+	require.Zero(t, metric(t, varve, "varve_bucket_store_corruptions_total"))
 	varve.interrupt()
 }
 

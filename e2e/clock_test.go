@@ -23,11 +23,11 @@ func TestClusterClockThatIsWrong(t *testing.T) {
 	e.Sample(0, now.UnixMilli(), 1)
 	waitFor(t, "it knows that its clock is wrong", func() bool {
 		s, err := late.status()
-		return err == nil && s.NotReady == "its clock is 15m0s behind those of most other members"
+		return err == nil && s.NotReady == "local clock is 15m0s behind the cluster median"
 	})
 	code, message := late.post(remotewrite.Protocol2, e.Snappy())
 	require.Equal(t, 503, code, message)
-	require.Contains(t, message, "its clock is 15m0s behind")
+	require.Contains(t, message, "local clock is 15m0s behind")
 	code, message = distributor.post(remotewrite.Protocol2, e.Snappy())
 	require.Equal(t, 204, code, message)
 	require.Len(t, querier.instant("now", now), 1)

@@ -76,9 +76,9 @@ func (c *cluster) start(name, role string, args ...string) *node {
 		}
 	}
 	all := []string{
-		"--target=" + n.role, "--node.name=" + n.name, "--node.host=host-of-" + n.name, "--http.listen=" + n.http, "--gossip.listen=" + n.gossip, "--grpc.listen=" + n.grpc,
-		"--cluster.join=" + strings.Join(c.seeds, ","), "--gossip.fast", "--storage.path=" + filepath.Join(c.dir, n.name), "--bucket.config-file=" + c.bucket, "--memory.limit=512MiB",
-		"--http.drain=0s", "--query.block-refresh=1s", "--ingester.visible-after=3s", "--ingester.maintenance-interval=1s",
+		"--target=" + n.role, "--node.name=" + n.name, "--node.host=host-of-" + n.name, "--web.listen-address=" + n.http, "--gossip.listen-address=" + n.gossip, "--grpc.listen-address=" + n.grpc,
+		"--cluster.join=" + strings.Join(c.seeds, ","), "--gossip.fast", "--storage.path=" + filepath.Join(c.dir, n.name), "--objstore.config-file=" + c.bucket, "--memory.limit=512MiB",
+		"--shutdown-delay=0s", "--bucket-store.sync-interval=1s", "--ingester.visible-after=3s", "--ingester.maintenance-interval=1s",
 	}
 	n.server = &server{url: "http://" + n.http}
 	all = append(append([]string{filepath.Join(bin, "varve")}, append(all, c.args...)...), n.args...)
@@ -115,9 +115,9 @@ func (c *cluster) usual() (distributor, querier *node) {
 // status is what /cluster tells, as far as tests want to know.
 type status struct {
 	NotReady string
-	Slots    struct{ All, Full, Writable, Unavailable int }
+	Slots    struct{ Total, Healthy, Degraded, Unavailable int }
 	Members  []struct {
-		Name, Roles, State, Fault string
+		Name, Roles, State, Error string
 		Alive                     bool
 		Started                   time.Time
 		SlotsOwned, SlotsHeld     int
@@ -284,7 +284,7 @@ func (h *ledger) failsWithout(healthy, querier *node) {
 	healthy.kill()
 	waitFor(h.t, "a query fails", func() bool { return h.check(querier) != nil })
 	err := h.check(querier)
-	require.ErrorContains(h.t, err, "ingester-0 (it has lost samples with its disk")
+	require.ErrorContains(h.t, err, "ingester-0 (data loss")
 	require.ErrorContains(h.t, err, healthy.name+" (")
 }
 
@@ -375,7 +375,7 @@ func TestClusterReadyMeansThatItWasFound(t *testing.T) {
 		lost := c.start("lost "+role, role, "--cluster.name=another for the "+role)
 		waitFor(t, lost.name+" says why it is not ready", func() bool {
 			s, err := lost.status()
-			return err == nil && strings.Contains(s.NotReady, "the bucket belongs to another cluster: ingester ingester-0")
+			return err == nil && strings.Contains(s.NotReady, "bucket belongs to another cluster: ingester ingester-0")
 		})
 	}
 	c.start("distributor", "distributor").waitReady()
@@ -483,7 +483,7 @@ func TestClusterProcessesServeOnWhileTheyStop(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
 	c.start("ingester-0", "ingester", "--replication-factor=1")
-	n := c.start("all", "distributor,querier", "--replication-factor=1", "--http.drain=1h")
+	n := c.start("all", "distributor,querier", "--replication-factor=1", "--shutdown-delay=1h")
 	c.settled(1)
 	h := newLedger(t, 4)
 	require.Equal(t, 204, h.write(n))
@@ -523,7 +523,7 @@ func TestClusterRecoversFromTwoLostDisks(t *testing.T) {
 		}
 		return err == nil
 	})
-	waitFor(t, "the losses have an end", func() bool { return metric(t, querier.server, "varve_cluster_ingesters_with_loss") == 0 })
+	waitFor(t, "the losses have an end", func() bool { return metric(t, querier.server, "varve_cluster_ingesters_with_data_loss") == 0 })
 	third := c.nodes["ingester-2"]
 	third.kill()
 	require.Equal(t, 204, h.write(distributor))
@@ -556,7 +556,7 @@ func TestClusterRemembersALostDisk(t *testing.T) {
 	querier.kill()
 	c.start(querier.name, querier.role)
 	c.settled(2)
-	require.ErrorContains(t, h.check(querier), "ingester-0 (it has lost samples with its disk", "one that never knew is told by the registry")
+	require.ErrorContains(t, h.check(querier), "ingester-0 (data loss", "one that never knew is told by the registry")
 
 	// It remembers when it is restarted, and others can come and go.
 	c.start(healthy.name, healthy.role)
@@ -578,7 +578,7 @@ func TestClusterRemembersALostDisk(t *testing.T) {
 	}
 	code, text := forget(querier)
 	require.Equal(t, 400, code)
-	require.Contains(t, text, "ask that of itself, at "+lost.http)
+	require.Contains(t, text, "send this request directly to it at "+lost.http)
 	code, text = forget(lost)
 	require.Equal(t, 200, code, text)
 	waitFor(t, "queries go on", func() bool {
@@ -611,7 +611,7 @@ func TestClusterTwoProcessesWithOneName(t *testing.T) {
 	second := c.start("second", "ingester", "--node.name="+first.name)
 	waitFor(t, "the first one ends", first.ended)
 	require.Equal(t, 1, first.cmd.ProcessState.ExitCode())
-	require.Contains(t, first.log.String(), "began later")
+	require.Contains(t, first.log.String(), "has the same node name")
 	c.settled(3)
 
 	absent.kill()

@@ -522,7 +522,7 @@ func (c *chaos) whole() {
 	for _, n := range c.running("distributor") {
 		waitFor(c.t, n.name+" sees all owners of all slots at work", func() bool {
 			s, err := n.status()
-			return err == nil && s.Slots.Full == s.Slots.All
+			return err == nil && s.Slots.Healthy == s.Slots.Total
 		})
 	}
 }
@@ -569,7 +569,7 @@ func (c *chaos) mountDisks() {
 // build makes a cluster of three to five ingesters, two distributors and two queriers, as the seed has it.
 func (c *chaos) build() {
 	patience := []time.Duration{10 * time.Minute, 8 * time.Second}[c.rng.IntN(2)]
-	c.args = append(c.args, "--cluster.restart-patience="+patience.String())
+	c.args = append(c.args, "--cluster.restart-timeout="+patience.String())
 	if c.s3 = c.rng.IntN(2) == 0; c.s3 {
 		c.onS3(func(s3 http.Handler) http.Handler {
 			return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

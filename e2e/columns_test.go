@@ -27,14 +27,14 @@ func TestFinishedDaysAreReadAsColumns(t *testing.T) {
 	t.Run("a folder", func(t *testing.T) { testColumns(t) })
 	t.Run("S3", func(t *testing.T) {
 		config := filepath.Join(t.TempDir(), "bucket.yml")
-		require.NoError(t, os.WriteFile(config, blocktest.NewS3(t).Document, 0o600))
-		testColumns(t, "--bucket.config-file="+config)
+		require.NoError(t, os.WriteFile(config, blocktest.NewS3(t).Config, 0o600))
+		testColumns(t, "--objstore.config-file="+config)
 	})
 	t.Run("an S3 that fails", func(t *testing.T) {
 		s3, config := blocktest.NewS3(t), filepath.Join(t.TempDir(), "bucket.yml")
-		require.NoError(t, os.WriteFile(config, s3.Document, 0o600))
+		require.NoError(t, os.WriteFile(config, s3.Config, 0o600))
 		done := misbehave(t, s3)
-		testColumns(t, "--bucket.config-file="+config)
+		testColumns(t, "--objstore.config-file="+config)
 		done()
 	})
 }
@@ -44,7 +44,7 @@ func TestFinishedDaysAreReadAsColumns(t *testing.T) {
 func misbehave(t *testing.T, s3 *blocktest.S3) (done func()) {
 	const again = "X-Again"
 	var reads, errors, stalls, flips atomic.Int64
-	s3.Shorten(".parquet", 5)
+	s3.TruncateResponses(".parquet", 5)
 	s3.Intercept(func(w http.ResponseWriter, r *http.Request) bool {
 		if r.Header.Get("Range") == "" || !strings.HasSuffix(r.URL.Path, ".parquet") || r.Header.Get(again) != "" {
 			return false
@@ -77,7 +77,7 @@ func misbehave(t *testing.T, s3 *blocktest.S3) (done func()) {
 	return func() {
 		t.Logf("%d reads, %d errors, %d stalls, %d flipped bits", reads.Load(), errors.Load(), stalls.Load(), flips.Load())
 		require.Positive(t, errors.Load()*stalls.Load()*flips.Load())
-		require.Zero(t, s3.Shortened(".parquet"))
+		require.Zero(t, s3.PendingTruncations(".parquet"))
 	}
 }
 
@@ -88,8 +88,8 @@ func testColumns(t *testing.T, args ...string) {
 		series = 7
 	)
 	dir := t.TempDir()
-	args = append(args, "--ingester.maintenance-interval=200ms", "--ingester.visible-after=2s", "--query.block-refresh=500ms",
-		"--compactor.interval=500ms", "--compactor.settle=1s")
+	args = append(args, "--ingester.maintenance-interval=200ms", "--ingester.visible-after=2s", "--bucket-store.sync-interval=500ms",
+		"--compactor.interval=500ms", "--compactor.wait-period=1s")
 	varve := startVarve(t, dir, args...)
 	now := time.Now()
 	begin := now.UTC().Truncate(24*time.Hour).AddDate(0, 0, -days)
@@ -116,7 +116,7 @@ func testColumns(t *testing.T, args ...string) {
 		return answers
 	}
 	want := ask()
-	fromColumns := func() float64 { return metric(t, varve, `varve_query_leaves_total{from="columns"}`) }
+	fromColumns := func() float64 { return metric(t, varve, `varve_query_pushdowns_total{source="raw"}`) }
 	waitFor(t, "queries read columns", func() bool {
 		before := fromColumns()
 		require.Equal(t, want, ask())
@@ -135,11 +135,11 @@ func testColumns(t *testing.T, args ...string) {
 	var data struct {
 		Stats struct {
 			Samples map[string]any
-			Columns struct{ BucketRequests, BucketBytes, CacheBytes int64 }
+			Blocks  struct{ BucketRequests, BucketBytes, CacheBytes int64 }
 		}
 	}
 	mustUnmarshal(t, varve.get("/api/v1/query_range", q).Data, &data)
-	read := data.Stats.Columns
+	read := data.Stats.Blocks
 	require.NotEmpty(t, data.Stats.Samples)
 	require.Positive(t, read.BucketBytes+read.CacheBytes, "%+v", read)
 	varve.interrupt()

@@ -9,7 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/remotewrite"
 )
@@ -18,7 +18,7 @@ import (
 // deleted, also if the compactor is killed on its way: until it is back ingesters may do its work.
 func TestCompactorsMergeReplicas(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, "--replication-factor=2", "--ingester.late-window=72h", "--compactor.interval=100ms", "--compactor.settle=1s",
+	c := newCluster(t, "--replication-factor=2", "--ingester.out-of-order-time-window=72h", "--compactor.interval=100ms", "--compactor.wait-period=1s",
 		"--compactor.deletion-delay=1s", "--query.timeout=5s")
 	const (
 		step   = 5 * time.Minute
@@ -36,7 +36,7 @@ func TestCompactorsMergeReplicas(t *testing.T) {
 	bkt, err := bucket.OpenDir(filepath.Join(c.dir, "bucket"))
 	require.NoError(t, err)
 	parts := func() int {
-		all, err := days.List(t.Context(), bkt, "anonymous", nil)
+		all, err := catalog.List(t.Context(), bkt, "anonymous", nil)
 		if err != nil { // one was deleted meanwhile
 			return 1000
 		}
@@ -44,7 +44,7 @@ func TestCompactorsMergeReplicas(t *testing.T) {
 	}
 	merged := func() (n float64) { // since their starts
 		for _, name := range []string{"compactor", "ingester-0", "ingester-1"} {
-			n += metric(t, c.nodes[name].server, "varve_compactor_days_total")
+			n += metric(t, c.nodes[name].server, "varve_compactor_blocks_written_total")
 		}
 		return n
 	}
@@ -70,7 +70,7 @@ func TestCompactorsMergeReplicas(t *testing.T) {
 			return false
 		}
 		// There were 48. Days that are over are one each, others have one for two hours, and two that are not merged yet.
-		return parts() <= 20 && metric(t, compactor.server, "varve_compactor_jobs") == 0 && metric(t, compactor.server, "varve_compactor_last_success_timestamp_seconds") > 0
+		return parts() <= 20 && metric(t, compactor.server, "varve_compactor_todo_compactions") == 0 && metric(t, compactor.server, "varve_compactor_last_success_timestamp_seconds") > 0
 	})
 }
 

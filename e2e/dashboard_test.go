@@ -55,7 +55,7 @@ func TestDashboard(t *testing.T) {
 		"--from="+end.Add(-2*time.Hour).UTC().Format(time.RFC3339), "--to="+end.UTC().Format(time.RFC3339))
 	out, err := load.CombinedOutput()
 	require.NoError(t, err, "%s", out)
-	require.Contains(t, string(out), "0 refused")
+	require.Contains(t, string(out), "0 rejected")
 
 	content, err := os.ReadFile("../deploy/grafana/dashboards/fleet.json")
 	require.NoError(t, err)

@@ -183,7 +183,7 @@ func TestBadWrites(t *testing.T) {
 		}
 	})
 	t.Run("limits answer by their kind (LM-02)", func(t *testing.T) {
-		limited := startVarve(t, t.TempDir(), "--limits.series=2", "--limits.sample-rate=1", "--limits.sample-burst=3")
+		limited := startVarve(t, t.TempDir(), "--limits.max-global-series-per-tenant=2", "--limits.ingestion-rate=1", "--limits.ingestion-burst-size=3")
 		body := rw1(t, ts(now, 1, "__name__", "a"), ts(now, 1, "__name__", "b"), ts(now, 1, "__name__", "c"))
 		code, text, _ := limited.send("/api/v1/write", snappy.Encode(nil, body), "Content-Type", v1, "Content-Encoding", "snappy")
 		require.Equal(t, 400, code, text)

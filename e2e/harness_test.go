@@ -259,7 +259,7 @@ func startVarve(t *testing.T, dir string, args ...string) *server {
 func startVarveAt(t *testing.T, addr, dir string, args ...string) *server {
 	t.Helper()
 	s := &server{url: "http://" + addr}
-	s.process = start(t, filepath.Join(bin, "varve"), append([]string{"--http.listen=" + addr, "--storage.path=" + dir}, args...)...)
+	s.process = start(t, filepath.Join(bin, "varve"), append([]string{"--web.listen-address=" + addr, "--storage.path=" + dir}, args...)...)
 	s.waitReady()
 	return s
 }

@@ -18,7 +18,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
@@ -35,12 +35,12 @@ func TestImport(t *testing.T) {
 	})
 	t.Run("S3", func(t *testing.T) {
 		s3, config := blocktest.NewS3(t), filepath.Join(t.TempDir(), "bucket.yml")
-		require.NoError(t, os.WriteFile(config, s3.Document, 0o600))
-		testImport(t, t.TempDir(), s3.Opened, "--bucket.config-file="+config)
+		require.NoError(t, os.WriteFile(config, s3.Config, 0o600))
+		testImport(t, t.TempDir(), s3.Client, "--objstore.config-file="+config)
 	})
 }
 
-func testImport(t *testing.T, dir string, bkt *bucket.Opened, args ...string) {
+func testImport(t *testing.T, dir string, bkt *bucket.Client, args ...string) {
 	const blocks, width, step = 9, 20 * time.Hour, time.Minute // eight days
 	begin := time.Now().UTC().Truncate(24*time.Hour).AddDate(0, 0, -20)
 	source, options := t.TempDir(), storage.AppendV2Options{}
@@ -60,7 +60,7 @@ func testImport(t *testing.T, dir string, bkt *bucket.Opened, args ...string) {
 	args = append(args, "--storage.path="+dir)
 	command := append([]string{"import", "--tenant=acme", source}, args...)
 	there := func() int {
-		all, err := days.List(t.Context(), bkt, "acme", nil)
+		all, err := catalog.List(t.Context(), bkt, "acme", nil)
 		require.NoError(t, err)
 		return len(all)
 	}
@@ -70,7 +70,7 @@ func testImport(t *testing.T, dir string, bkt *bucket.Opened, args ...string) {
 	second := start(t, filepath.Join(bin, "varve"), command...)
 	waitFor(t, "the import ends", second.ended)
 	require.Zero(t, second.cmd.ProcessState.ExitCode(), second.log)
-	require.Contains(t, second.log.String(), "there already: ")
+	require.Contains(t, second.log.String(), "already imported: ")
 	require.Equal(t, 8, there())
 
 	require.NoError(t, os.Mkdir(filepath.Join(source, "wal"), 0o777)) // else Prometheus does not open it
@@ -127,8 +127,8 @@ func TestImportOfTwins(t *testing.T) {
 		require.NoError(t, bucket.WriteMeta(meta, made))
 		require.NoError(t, os.Rename(made, filepath.Join(source, filepath.Base(made))))
 	}
-	varve := startVarve(t, dir, "--ha.replica-labels=replica", "--compactor.interval=500ms", "--compactor.settle=1s",
-		"--query.block-refresh=500ms").as("acme")
+	varve := startVarve(t, dir, "--deduplication.replica-label=replica", "--compactor.interval=500ms", "--compactor.wait-period=1s",
+		"--bucket-store.sync-interval=500ms").as("acme")
 	bring := func() string {
 		p := start(t, filepath.Join(bin, "varve"), "import", "--tenant=acme", "--storage.path="+dir, source)
 		waitFor(t, "the import ends", p.ended)
@@ -151,8 +151,8 @@ func TestImportOfTwins(t *testing.T) {
 		return true
 	}
 	waitFor(t, "queriers know the day", whole)
-	waitFor(t, "twins are merged", func() bool { return metric(t, varve, "varve_compactor_days_total") > 0 })
+	waitFor(t, "twins are merged", func() bool { return metric(t, varve, "varve_compactor_blocks_written_total") > 0 })
 	require.True(t, whole())
-	require.Contains(t, bring(), "there already: 1 day")
+	require.Contains(t, bring(), "already imported: 1 day")
 	varve.interrupt()
 }

@@ -151,7 +151,7 @@ func TestClusterLeaverWaitsToBeStopped(t *testing.T) {
 	waitFor(t, "it has left", func() bool {
 		s, err := leaver.status()
 		require.NoError(t, err)
-		return s.NotReady == "it has left the cluster, and waits to be stopped"
+		return s.NotReady == "left the cluster, waiting to be stopped"
 	})
 	require.Equal(t, 204, h.write(distributor))
 	require.NoError(t, h.check(querier))
@@ -185,7 +185,7 @@ func TestClusterLeaverOutlivesItsLoss(t *testing.T) {
 
 	require.Equal(t, http.StatusAccepted, postCode(lost.url+"/cluster/leave"))
 	waitFor(t, "it has handed over, and stays", func() bool {
-		return strings.Contains(lost.log.String(), "it stays until the others have put into the bucket what it has lost")
+		return strings.Contains(lost.log.String(), "waiting for data loss recovery before leaving")
 	})
 	require.False(t, lost.ended(), "the absent one may have the last copies")
 	c.start(absent.name, absent.role)

@@ -64,7 +64,7 @@ func TestClusterLimitsSeries(t *testing.T) {
 				// at RF=1; it is less if each owns more.
 				tolerance = limit * 8 / 100
 			)
-			c := newCluster(t, fmt.Sprint("--replication-factor=", rf), fmt.Sprint("--limits.series=", limit), fmt.Sprint("--limits.series-grace=", grace))
+			c := newCluster(t, fmt.Sprint("--replication-factor=", rf), fmt.Sprint("--limits.max-global-series-per-tenant=", limit), fmt.Sprint("--limits.series-grace=", grace))
 			distributor, querier := c.usual()
 			s := &sender{t: t, to: distributor, begin: time.Now().Add(-20 * time.Minute).Truncate(time.Second)}
 			none := func(from, to int) {
@@ -116,7 +116,7 @@ func TestClusterLimitsSeries(t *testing.T) {
 // A tenant's rate is divided among the distributors that are there.
 func TestClusterLimitsRate(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, "--replication-factor=1", "--limits.sample-rate=100", "--limits.sample-burst=100")
+	c := newCluster(t, "--replication-factor=1", "--limits.ingestion-rate=100", "--limits.ingestion-burst-size=100")
 	c.start("ingester-0", "ingester")
 	first, second := c.start("distributor", "distributor"), c.start("distributor-2", "distributor")
 	c.settled(1)

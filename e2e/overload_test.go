@@ -34,7 +34,7 @@ func TestOverload(t *testing.T) {
 		duration = time.Minute
 	}
 	dir := t.TempDir()
-	args := []string{fmt.Sprintf("--memory.limit=%dMiB", limit>>20), "--write.max-body=2MiB", "--write.max-decoded=4MiB", "--write.max-inflight=128MiB"}
+	args := []string{fmt.Sprintf("--memory.limit=%dMiB", limit>>20), "--write.max-body=2MiB", "--write.max-decoded=4MiB", "--write.max-inflight-bytes=128MiB"}
 	varve := startVarve(t, dir, args...)
 	begin := time.Now().Add(-time.Hour).Truncate(time.Second)
 
@@ -92,7 +92,7 @@ func TestOverload(t *testing.T) {
 // same clients repeat what was refused, and known series go on, whose time passes faster than ours, so that the
 // head is cut. All must be taken in the end, with nobody's help (case LM-02).
 func TestRecovery(t *testing.T) {
-	varve := startVarve(t, t.TempDir(), "--memory.limit=128MiB", "--write.max-body=2MiB", "--write.max-decoded=4MiB", "--write.max-inflight=32MiB", "--ingester.block-duration=1m")
+	varve := startVarve(t, t.TempDir(), "--memory.limit=128MiB", "--write.max-body=2MiB", "--write.max-decoded=4MiB", "--write.max-inflight-bytes=32MiB", "--ingester.block-duration=1m")
 	begin := time.Now().Add(-time.Hour).Truncate(time.Minute)
 	known := newOverloader("known", remotewrite.Protocol2, begin, false)
 	known.step = 5 * time.Second

@@ -16,10 +16,10 @@ import (
 func TestNobodyIsRefusedForOthers(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	varve, now := startVarve(t, dir, "--limits.series=3000"), time.Now().Add(-time.Minute).Truncate(time.Second)
+	varve, now := startVarve(t, dir, "--limits.max-global-series-per-tenant=3000"), time.Now().Add(-time.Minute).Truncate(time.Second)
 	late, ended := lateBesideTheFuture(t, varve.as("ahead"), now), upgrade(t, varve.as("upgrade"), now)
 	varve.kill()
-	varve = startVarve(t, dir, "--limits.series=3000")
+	varve = startVarve(t, dir, "--limits.max-global-series-per-tenant=3000")
 	late(t, varve.as("ahead"))
 	ended(t, varve.as("upgrade"))
 }

@@ -16,7 +16,7 @@ import (
 // are taken all the time, and no answer lacks anything.
 func TestClusterOfNewIngestersWithoutACompactor(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, "--ingester.late-window=96h", "--compactor.interval=1000h")
+	c := newCluster(t, "--ingester.out-of-order-time-window=96h", "--compactor.interval=1000h")
 	distributor, querier := c.usual()
 	const (
 		step   = 10 * time.Minute
@@ -59,5 +59,5 @@ func TestClusterOfNewIngestersWithoutACompactor(t *testing.T) {
 		c.settled(3)
 		check("after it has left")
 	}
-	require.Zero(t, metric(t, c.nodes["ingester-5"].server, "varve_compactor_days_total"))
+	require.Zero(t, metric(t, c.nodes["ingester-5"].server, "varve_compactor_blocks_written_total"))
 }

@@ -352,7 +352,7 @@ func lastRecordTorn(t *testing.T, s *server, now time.Time) func(*testing.T, *se
 	return func(t *testing.T, s *server) {
 		damage := map[string]float64{}
 		for _, kind := range []string{"torn tail", "corruption", "missing segment"} {
-			damage[kind] = metric(t, s, fmt.Sprintf(`varve_ingester_wal_damage_total{kind="%s"}`, kind))
+			damage[kind] = metric(t, s, fmt.Sprintf(`varve_ingester_wal_corruptions_total{kind="%s"}`, kind))
 		}
 		require.Equal(t, map[string]float64{"torn tail": 1, "corruption": 2, "missing segment": 0}, damage, "flippedBytes has the other two")
 		require.Equal(t, []string{"0", "1"}, s.samples("x", now.Add(time.Minute))[`{__name__="x"}`], "what was torn is lost, nothing else")
@@ -397,7 +397,7 @@ func flippedBytes(t *testing.T, s *server, now time.Time) func(*testing.T, *serv
 func TestLossOfPower(t *testing.T) {
 	t.Parallel()
 	dir, now := t.TempDir(), time.Now()
-	boot := filepath.Join(dir, "boot")
+	boot := filepath.Join(dir, "boot-id")
 	if _, err := os.Stat("/proc/sys/kernel/random/boot_id"); err != nil {
 		t.Skip("a loss of power is noticed on Linux only")
 	}

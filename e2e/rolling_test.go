@@ -103,7 +103,7 @@ func (b *balancer) rewrite(r *httputil.ProxyRequest) {
 	}
 }
 
-// Every process is restarted, one at a time, as docs/cluster.md has it, while writes and queries go on: none fails, no answer is wrong or
+// Every process is restarted, one at a time, as docs/guides/cluster.md has it, while writes and queries go on: none fails, no answer is wrong or
 // lacks anything, of what is at ingesters as of what is in the bucket.
 func TestClusterRollingRestart(t *testing.T) {
 	t.Parallel()
@@ -119,7 +119,7 @@ func TestClusterRollingRestart(t *testing.T) {
 }
 
 func rollingRestart(t *testing.T, roles []string) {
-	c := newCluster(t, "--http.drain=3s", "--ingester.late-window=72h")
+	c := newCluster(t, "--shutdown-delay=3s", "--ingester.out-of-order-time-window=72h")
 	var names, distributors, queriers []string
 	for i, role := range roles {
 		name := fmt.Sprintf("%s-%d", role, i)
@@ -147,7 +147,7 @@ func rollingRestart(t *testing.T, roles []string) {
 	for _, name := range queriers {
 		waitFor(t, name+" knows what is in the bucket", func() bool {
 			_ = c.nodes[name].as("past").instant("count(history)", begin.Add(time.Hour))
-			return metric(t, c.nodes[name].server, "varve_history_days") >= 3
+			return metric(t, c.nodes[name].server, "varve_bucket_store_blocks_loaded") >= 3
 		})
 	}
 

@@ -49,7 +49,7 @@ config:
 // blocks are cut, uploaded and dropped from ingesters' disks, whichever querier is asked.
 func TestSeamBetweenIngestersAndBucket(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, "--replication-factor=2", "--ingester.late-window=3h")
+	c := newCluster(t, "--replication-factor=2", "--ingester.out-of-order-time-window=3h")
 	c.onS3(nil)
 	ingesters := []*node{c.start("ingester-0", "ingester"), c.start("ingester-1", "ingester")}
 	distributor := c.start("distributor", "distributor")
@@ -84,6 +84,6 @@ func TestSeamBetweenIngestersAndBucket(t *testing.T) {
 				return false
 			}
 		}
-		return metric(t, queriers[0].server, "varve_history_days") > 10
+		return metric(t, queriers[0].server, "varve_bucket_store_blocks_loaded") > 10
 	})
 }

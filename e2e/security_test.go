@@ -125,7 +125,7 @@ func newSecured(t *testing.T) *secured {
 	s.keys = s.file("gossip.keys", "# of this test\n"+newGossipKey(t)+"\n")
 	shown := s.ca.member()
 	s.web = s.file("web.yaml", fmt.Sprintf("tls_server_config:\n  cert_file: %s\n  key_file: %s\n", shown.cert, shown.key))
-	s.args = append(s.args, "--http.web-config="+s.web)
+	s.args = append(s.args, "--web.config.file="+s.web)
 	return s
 }
 
@@ -144,7 +144,7 @@ func (s *secured) member(name, role string) (*node, pair) {
 
 // tls returns the flags of a member that shows p and trusts ca.
 func (s *secured) tls(p pair, ca string) []string {
-	return []string{"--grpc.tls.cert=" + p.cert, "--grpc.tls.key=" + p.key, "--grpc.tls.ca=" + ca, "--gossip.key-file=" + s.keys}
+	return []string{"--grpc.tls.cert-file=" + p.cert, "--grpc.tls.key-file=" + p.key, "--grpc.tls.ca-file=" + ca, "--gossip.key-file=" + s.keys}
 }
 
 func (s *secured) start(name, role string, args ...string) *node {
@@ -255,7 +255,7 @@ func TestClusterSpeaksTLS(t *testing.T) {
 		want string
 	}{
 		"foreign":   {s.tls(stranger, s.ca.file), "unknown certificate authority"},
-		"anonymous": {[]string{"--grpc.tls.ca=" + s.ca.file, "--gossip.key-file=" + s.keys}, "certificate required"},
+		"anonymous": {[]string{"--grpc.tls.ca-file=" + s.ca.file, "--gossip.key-file=" + s.keys}, "certificate required"},
 		"plain":     {[]string{"--gossip.key-file=" + s.keys}, "does it want TLS?"},
 		"wary":      {s.tls(s.ca.member(), theirs.file), "certificate signed by unknown authority"},
 	} {
@@ -269,7 +269,7 @@ func TestClusterSpeaksTLS(t *testing.T) {
 		})
 		waitFor(t, "the distributor's log says so, too", func() bool {
 			log := d.log.String()
-			return strings.Contains(log, "an ingester does not take writes") && strings.Contains(log, c.want)
+			return strings.Contains(log, "failed to write to ingester") && strings.Contains(log, c.want)
 		})
 		d.interrupt()
 		q := s.start("querier-"+name, "querier", c.args...)
@@ -311,7 +311,7 @@ func TestClusterGossipIsEncrypted(t *testing.T) {
 	s.works(distributor, querier)
 
 	p := s.ca.member()
-	open := []string{"--grpc.tls.cert=" + p.cert, "--grpc.tls.key=" + p.key, "--grpc.tls.ca=" + s.ca.file}
+	open := []string{"--grpc.tls.cert-file=" + p.cert, "--grpc.tls.key-file=" + p.key, "--grpc.tls.ca-file=" + s.ca.file}
 	for name, args := range map[string][]string{
 		"keyless": open,
 		"other":   append(open, "--gossip.key-file="+s.file("other.keys", newGossipKey(t))),

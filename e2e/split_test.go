@@ -42,7 +42,7 @@ func (c *cluster) twoWays() (flag string, block, unblock func()) {
 	block = func() { require.NoError(c.t, os.Remove(way)) }
 	unblock = func() { require.NoError(c.t, os.Symlink(folder, way)) }
 	unblock()
-	return "--bucket.config-file=" + config, block, unblock
+	return "--objstore.config-file=" + config, block, unblock
 }
 
 // The network falls in two, and on one side two ingesters take the place of the other three. Queriers on the other side reach all who had some
@@ -117,7 +117,7 @@ func TestClusterSplitNetwork(t *testing.T) {
 		s, err := distributor.status()
 		for _, m := range s.Members {
 			if m.Name == "ingester-0" {
-				return err == nil && m.SlotsOwned == s.Slots.All
+				return err == nil && m.SlotsOwned == s.Slots.Total
 			}
 		}
 		return false

@@ -21,7 +21,7 @@ func TestClusterStandsInForAFullDisk(t *testing.T) {
 	require.Equal(t, 204, h.write(distributor))
 	waitFor(t, "all know that it takes no writes", func() bool {
 		s, err := distributor.status()
-		return err == nil && s.Slots.Writable > 0 && s.Slots.Unavailable == 0
+		return err == nil && s.Slots.Degraded > 0 && s.Slots.Unavailable == 0
 	})
 	require.Equal(t, 204, h.write(distributor))
 	c.nodes["ingester-0"].kill()

@@ -25,10 +25,10 @@ func TestClusterKeepsStrangersOut(t *testing.T) {
 		fault string
 		*node
 	}{
-		{"the bucket is another one than that of ingester-", c.start("elsewhere", "ingester", "--bucket.config-file="+other)},
-		{"the bucket is another one than that of ingester-", c.start("blind", "querier", "--bucket.config-file="+other)},
-		{"the bucket belongs to another cluster", c.start("theirs", "ingester", "--cluster.name=theirs")},
-		{"it has not found the cluster", c.start("lonely", "ingester", "--slots.node-labels=machine")},
+		{"bucket mismatch: active ingesters ingester-", c.start("elsewhere", "ingester", "--objstore.config-file="+other)},
+		{"bucket mismatch: active ingesters ingester-", c.start("blind", "querier", "--objstore.config-file="+other)},
+		{"bucket belongs to another cluster", c.start("theirs", "ingester", "--cluster.name=theirs")},
+		{"cluster not found", c.start("lonely", "ingester", "--slots.node-labels=machine")},
 	}
 	for _, n := range strangers {
 		waitFor(t, n.name+": "+n.fault, func() bool {

@@ -15,7 +15,8 @@ import (
 	"github.com/prometheus/prometheus/tsdb/tsdbutil"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
@@ -24,11 +25,11 @@ import (
 func TestClusterAnswersFromAMonth(t *testing.T) {
 	t.Parallel()
 	s3 := blocktest.NewS3(t)
-	c := newCluster(t, "--replication-factor=1", "--compactor.interval=200ms", "--compactor.settle=1s",
-		"--compactor.readings=coolant_*=0..90")
-	require.NoError(t, os.WriteFile(c.bucket, s3.Document, 0o666))
+	c := newCluster(t, "--replication-factor=1", "--compactor.interval=200ms", "--compactor.wait-period=1s",
+		"--compactor.valid-ranges=coolant_*=0..90")
+	require.NoError(t, os.WriteFile(c.bucket, s3.Config, 0o666))
 	begin := time.Date(2025, 6, 3, 0, 0, 0, 0, time.UTC)
-	block := blocktest.Write(t, func(app storage.AppenderV2) {
+	blk := blocktest.Write(t, func(app storage.AppenderV2) {
 		for i := range int64(3 * 5760) {
 			for name, v := range map[string]int64{"energy_total": i % 997, "coolant_celsius": 30, "latency": 0} {
 				h := tsdbutil.GenerateTestHistogram(i % 1000)
@@ -45,14 +46,14 @@ func TestClusterAnswersFromAMonth(t *testing.T) {
 		}
 	})
 	bring := start(t, filepath.Join(bin, "varve"), "import", "--tenant=anonymous", "--storage.path="+t.TempDir(),
-		"--bucket.config-file="+c.bucket, filepath.Dir(block))
+		"--objstore.config-file="+c.bucket, filepath.Dir(blk))
 	waitFor(t, "the import ends", bring.ended)
 	require.Zero(t, bring.cmd.ProcessState.ExitCode(), bring.log)
 	c.start("ingester", "ingester")
 	c.start("compactor", "compactor")
 	waitFor(t, "there is a month", func() bool {
-		all, _ := days.ListLevels(t.Context(), s3, "anonymous", nil)
-		return slices.ContainsFunc(all, (*days.Manifest).InMonth)
+		all, _ := catalog.ListDownsampled(t.Context(), s3, "anonymous", nil)
+		return slices.ContainsFunc(all, (*block.Manifest).InMonth)
 	})
 	all, thin := c.start("all", "querier"), c.start("thin", "querier", "--retention={} raw 30d, 1h forever")
 	c.settled(1)
@@ -71,17 +72,17 @@ func TestClusterAnswersFromAMonth(t *testing.T) {
 		want := ask(all, query, "0s")
 		require.Greater(t, strings.Count(string(want.Data), "["), 70, query)
 		for _, of := range []*node{all, thin} {
-			before := metric(t, of.server, `varve_query_leaves_total{from="windows"}`)
+			before := metric(t, of.server, `varve_query_pushdowns_total{source="downsampled"}`)
 			got := ask(of, query, "auto")
 			require.JSONEq(t, string(want.Data), string(got.Data), query)
 			require.Empty(t, append(got.Infos, got.Warnings...), query)
-			require.Greater(t, metric(t, of.server, `varve_query_leaves_total{from="windows"}`), before, query)
+			require.Greater(t, metric(t, of.server, `varve_query_pushdowns_total{source="downsampled"}`), before, query)
 		}
 	}
 	require.Contains(t, string(ask(all, "max_over_time(coolant_celsius[1h])", "0s").Data), `"6553"`)
 	hottest := ask(thin, "max_over_time(coolant_celsius[1h])", "auto")
 	require.NotContains(t, string(hottest.Data), `"6553"`)
-	require.Contains(t, fmt.Sprint(hottest.Infos), "1 readings of coolant_celsius are impossible")
+	require.Contains(t, fmt.Sprint(hottest.Infos), "excluded 1 out-of-range samples of coolant_celsius")
 	require.Contains(t, fmt.Sprint(ask(thin, "irate(energy_total[5m])", "auto").Infos), "expired")
 	require.JSONEq(t, `["eu"]`, string(thin.get("/api/v1/label/cluster/values", nil).Data))
 }

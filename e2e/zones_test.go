@@ -51,9 +51,9 @@ func TestZones(t *testing.T) {
 	}
 	asked := func(selector string) float64 {
 		t.Helper()
-		before, n := metric(t, querier.server, "varve_querier_ingesters_asked_sum"), metric(t, querier.server, "varve_querier_ingesters_asked_count")
+		before, n := metric(t, querier.server, "varve_querier_ingesters_queried_sum"), metric(t, querier.server, "varve_querier_ingesters_queried_count")
 		sum(selector)
-		return (metric(t, querier.server, "varve_querier_ingesters_asked_sum") - before) / (metric(t, querier.server, "varve_querier_ingesters_asked_count") - n)
+		return (metric(t, querier.server, "varve_querier_ingesters_queried_sum") - before) / (metric(t, querier.server, "varve_querier_ingesters_queried_count") - n)
 	}
 	for range 5 {
 		write()

@@ -19,8 +19,6 @@ type Config struct {
 	// although it is in the bucket. Recent queries are then answered without the
 	// bucket. A block that is not uploaded yet is never deleted.
 	LocalRetention time.Duration
-	// UploadBlocks has blocks put into the bucket as TSDB has them, too, for tools that read such.
-	UploadBlocks bool
 	// VisibleAfter is how long after its upload a block is deleted at the earliest:
 	// longer than queriers take to learn of it.
 	VisibleAfter time.Duration
@@ -57,10 +55,6 @@ type Config struct {
 	MemoryPatience time.Duration
 	// FutureTolerance is how far ahead of this machine's clock an exemplar may be.
 	FutureTolerance time.Duration
-	// FloatChunks is the encoding of float chunks: "xor2" keeps start timestamps and
-	// is a little smaller; "xor" is readable by tools older than Prometheus 3.14, and
-	// start timestamps of float samples are not kept.
-	FloatChunks string
 	// HeadStripes is the number of stripes of a head's series map: more costs
 	// memory per tenant, fewer costs time per sample. 0 lets each tenant have what its
 	// series need, see stripesFor.
@@ -83,7 +77,6 @@ func DefaultConfig() Config {
 		MinFreeDisk:         256 << 20,
 		MemoryPatience:      2 * time.Minute,
 		FutureTolerance:     10 * time.Minute,
-		FloatChunks:         "xor2",
 	}
 }
 
@@ -110,8 +103,6 @@ func (c Config) Validate() error {
 		return fmt.Errorf("ingester: %d tenants are allowed, at least 1 is needed", c.MaxTenants)
 	case c.MaxSeries < 0, c.MaxExemplars < 0, c.MaxMetadataFamilies < 0:
 		return fmt.Errorf("ingester: a limit is negative: series %d, exemplars %d, metadata families %d", c.MaxSeries, c.MaxExemplars, c.MaxMetadataFamilies)
-	case c.FloatChunks != "xor" && c.FloatChunks != "xor2":
-		return fmt.Errorf("ingester: float chunk encoding %q is neither xor nor xor2", c.FloatChunks)
 	case c.MemoryLimit < 0, c.MemoryPatience < 0:
 		return fmt.Errorf("ingester: memory limit %d or patience %s is negative", c.MemoryLimit, c.MemoryPatience)
 	case c.HeadStripes < 0 || c.HeadStripes&(c.HeadStripes-1) != 0:

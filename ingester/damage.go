@@ -43,7 +43,7 @@ type watchedChunks struct {
 // ChunkOrIterable implements tsdb.ChunkReader.
 func (c watchedChunks) ChunkOrIterable(meta chunks.Meta) (chunkenc.Chunk, chunkenc.Iterable, error) {
 	chunk, iterable, err := c.ChunkReader.ChunkOrIterable(meta)
-	if bucket.Judge(err) == bucket.Damaged {
+	if bucket.Classify(err) == bucket.Corrupt {
 		c.of.t.suspects.Store(c.of.Meta().ULID, true)
 	}
 	return chunk, iterable, err
@@ -73,9 +73,9 @@ func (t *tenantDB) checkSuspects() {
 		if _, suspect := t.suspects.Load(id); !suspect {
 			continue
 		}
-		if err := bucket.Verify(context.Background(), b); err == nil {
+		if err := bucket.VerifyTSDBBlock(context.Background(), b); err == nil {
 			t.suspects.Delete(id)
-		} else if bucket.Judge(err) != bucket.Damaged {
+		} else if bucket.Classify(err) != bucket.Corrupt {
 			t.log.Warn("a local block in which a query found damage cannot be read again now", "block", id, "err", err)
 		} else if _, known := t.damaged.LoadOrStore(id, true); !known {
 			t.owner.metrics.damagedBlocks.Inc()
@@ -133,7 +133,7 @@ func (t *tenantDB) rescue(ctx context.Context, b *tsdb.Block, damage error) (res
 		if p := recover(); p != nil { // as in bucket.Verify
 			err = fmt.Errorf("read index: %v", p)
 		}
-		if bucket.Judge(err) == bucket.Damaged {
+		if bucket.Classify(err) == bucket.Corrupt {
 			t.log.Error("nothing can be read of a damaged block", "block", meta.ULID, "err", err)
 			err = nil
 		}
@@ -155,12 +155,12 @@ func (b legible) Index() (tsdb.IndexReader, error) {
 		return nil, errors.Join(err, chunkReader.Close())
 	}
 	return legibleIndex{sieve{index, func(metas *[]chunks.Meta, err error) error {
-		if bucket.Judge(err) == bucket.Damaged {
+		if bucket.Classify(err) == bucket.Corrupt {
 			return storage.ErrNotFound // TSDB goes on with the next series
 		}
 		*metas = slices.DeleteFunc(*metas, func(m chunks.Meta) bool {
 			_, _, err := chunkReader.ChunkOrIterable(m)
-			return bucket.Judge(err) == bucket.Damaged
+			return bucket.Classify(err) == bucket.Corrupt
 		})
 		return err
 	}}, chunkReader}, nil

@@ -156,7 +156,7 @@ func (t *tenantDB) newWriter(ctx context.Context) (*tsdb.LeveledCompactor, error
 	width := t.owner.cfg.BlockDuration.Milliseconds()
 	return tsdb.NewLeveledCompactorWithOptions(ctx, nil, t.log, []int64{width}, nil, tsdb.LeveledCompactorOptions{
 		MaxBlockChunkSegmentSize: segmentSize,
-		FloatChunkEncoding:       func() chunkenc.Encoding { return t.floatChunks() },
+		FloatChunkEncoding:       func() chunkenc.Encoding { return chunkenc.EncXOR2 },
 	})
 }
 

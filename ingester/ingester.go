@@ -123,9 +123,6 @@ type Ingester struct {
 // is rewrite, the logs that the first appends to. No tenant can have this name.
 const lockFile = "lock~"
 
-// oldLockFile is what older versions hold instead. A tenant may be called so.
-const oldLockFile = "lock"
-
 // New makes an ingester; it does nothing before Start.
 func New(cfg Config, opts Options) (*Ingester, error) {
 	if err := cfg.Validate(); err != nil {
@@ -188,7 +185,7 @@ func (i *Ingester) Lock() error {
 
 // lockAnew locks the folder as it is now. The caller holds locking.
 func (i *Ingester) lockAnew() error {
-	lock, err := lockFolder(i.cfg.Dir)
+	lock, _, err := fileutil.Flock(filepath.Join(i.cfg.Dir, lockFile))
 	if err != nil {
 		return fmt.Errorf("lock %s: %w; another process may have it, and --storage.path is for one only", i.cfg.Dir, err)
 	}
@@ -236,27 +233,6 @@ func (i *Ingester) Start(ctx context.Context) error {
 	i.done.Go(func() { i.watchMachine(i.life) })
 	i.ready.Store(true)
 	return nil
-}
-
-// lockFolder takes the folder for this process. It removes the lock file of an older version, unless one
-// runs: that is an error, too.
-func lockFolder(dir string) (fileutil.Releaser, error) {
-	lock, _, err := fileutil.Flock(filepath.Join(dir, lockFile))
-	if err != nil {
-		return nil, err
-	}
-	old := filepath.Join(dir, oldLockFile)
-	if info, err := os.Lstat(old); err != nil || !info.Mode().IsRegular() {
-		return lock, nil // none, or a tenant
-	}
-	held, _, err := fileutil.Flock(old)
-	if err != nil {
-		return nil, errors.Join(err, lock.Release())
-	}
-	if err := errors.Join(os.Remove(old), held.Release()); err != nil {
-		return nil, errors.Join(fmt.Errorf("remove the lock file of an older version: %w", err), lock.Release())
-	}
-	return lock, nil
 }
 
 // openAll opens the tenants that have samples on disk, two at a time: replay uses

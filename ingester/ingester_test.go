@@ -23,7 +23,6 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
-	"github.com/prometheus/prometheus/tsdb/fileutil"
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
@@ -524,21 +523,9 @@ func TestOneProcessPerFolder(t *testing.T) {
 	require.Equal(t, 1, w.append("a", new(batch).floats(bytesOf("__name__", "x"), sampleAt(0, 1))).Samples)
 }
 
-// Older versions locked a file that stands where the folder of a tenant called lock belongs.
-func TestLockFileOfAnOlderVersion(t *testing.T) {
+// The lock file must not collide with a tenant directory.
+func TestTenantNamedLock(t *testing.T) {
 	w := newWorld(t, nil)
-	require.NoError(t, w.Close())
-	old := filepath.Join(w.cfg.Dir, "lock")
-	running, _, err := fileutil.Flock(old)
-	require.NoError(t, err)
-	second, err := New(w.cfg, Options{Bucket: w.bkt, Logger: slog.New(slog.DiscardHandler)})
-	require.NoError(t, err)
-	require.ErrorContains(t, second.Start(context.Background()), "another process")
-	require.NoError(t, second.Close())
-	require.FileExists(t, old)
-
-	require.NoError(t, running.Release())
-	w.start()
 	x := new(batch).floats(bytesOf("__name__", "x"), sampleAt(0, 1))
 	require.Equal(t, 1, w.append("lock", x).Samples)
 	w.restart()

@@ -37,7 +37,7 @@ func (l loss) and(o loss) loss { return loss{min(l.From, o.From), max(l.To, o.To
 // newest one, so the samples next to a hole bound what was in it.
 func lossIn(r walrepair.Report, window, now int64) loss {
 	all := loss{math.MaxInt64, math.MinInt64}
-	for _, d := range r.Damages {
+	for _, d := range r.Faults {
 		if !acknowledged(d) {
 			continue
 		}

@@ -22,7 +22,7 @@ type metrics struct {
 func newMetrics(reg prometheus.Registerer, i *Ingester) *metrics {
 	m := &metrics{
 		late: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "varve_ingester_late_samples_total",
+			Name: "varve_ingester_out_of_order_samples_appended_total",
 			Help: "Samples stored out of order, within the late window.",
 		}),
 		shed: prometheus.NewCounter(prometheus.CounterOpts{
@@ -30,27 +30,27 @@ func newMetrics(reg prometheus.Registerer, i *Ingester) *metrics {
 			Help: "Times that a sample of a new series was answered 503 because memory was full.",
 		}),
 		uploads: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "varve_ingester_block_uploads_total",
+			Name: "varve_ingester_shipper_uploads_total",
 			Help: "Blocks uploaded to the bucket.",
 		}),
 		uploadFailures: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "varve_ingester_block_upload_failures_total",
+			Name: "varve_ingester_shipper_upload_failures_total",
 			Help: "Block uploads that failed; they are tried again.",
 		}),
 		vanished: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "varve_ingester_blocks_vanished_total",
+			Name: "varve_ingester_shipper_missing_blocks_total",
 			Help: "Blocks that were in the bucket and are there no longer, or lack an object; they are uploaded again.",
 		}),
 		damagedBlocks: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "varve_ingester_damaged_blocks_total",
+			Name: "varve_ingester_block_corruptions_total",
 			Help: "Blocks not uploaded as they cannot be read to their end; counted in each round.",
 		}),
 		setAside: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "varve_ingester_set_aside_total",
+			Name: "varve_ingester_quarantined_total",
 			Help: "Blocks and head chunks that could not be opened and were moved to the tenant's folder set-aside.",
 		}),
 		walDamage: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "varve_ingester_wal_damage_total",
+			Name: "varve_ingester_wal_corruptions_total",
 			Help: "Damaged places found in WALs at start, by kind: a torn tail is what a hard stop leaves, the others are faults of the disk.",
 		}, []string{"kind"}),
 		walLost: prometheus.NewCounterVec(prometheus.CounterOpts{
@@ -69,7 +69,7 @@ func newMetrics(reg prometheus.Registerer, i *Ingester) *metrics {
 }
 
 func (m *metrics) countRepair(r walrepair.Report) {
-	for _, d := range r.Damages {
+	for _, d := range r.Faults {
 		m.walDamage.WithLabelValues(string(d.Kind)).Inc()
 		m.walLost.WithLabelValues(string(d.Kind)).Add(float64(d.Bytes))
 	}
@@ -86,7 +86,7 @@ type state struct{ i *Ingester }
 
 var (
 	descTenants = prometheus.NewDesc("varve_ingester_tenants", "Tenants known on this disk, by state: open, or closed, as idle ones are.", []string{"state"}, nil)
-	descSeries  = prometheus.NewDesc("varve_ingester_series", "Series in the heads of all tenants.", nil, nil)
+	descSeries  = prometheus.NewDesc("varve_ingester_memory_series", "Series in the heads of all tenants.", nil, nil)
 	descPending = prometheus.NewDesc("varve_ingester_blocks_pending_upload", "Local blocks that are not in the bucket yet.", nil, nil)
 	descBroken  = prometheus.NewDesc("varve_ingester_tenants_failed", "Tenants that take no writes, because their WAL could not be written, or that cannot be opened at all.", nil, nil)
 	descFull    = prometheus.NewDesc("varve_ingester_disk_full", "1 while writes are refused for want of disk space, or because it cannot be measured.", nil, nil)

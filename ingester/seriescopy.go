@@ -21,7 +21,7 @@ import (
 )
 
 // seriesCopy is a second copy of the WAL's records of series. Samples refer to their series by number, so a few bad
-// bytes in the record that says what a number means would cost all samples of many series. See walrepair.SeriesCopy.
+// bytes in the record that says what a number means would cost all samples of many series. See walrepair.SeriesBackupDir.
 type seriesCopy struct {
 	log     *wlog.WL
 	renewed time.Time // when log was opened, or written anew
@@ -37,7 +37,7 @@ const copyBatch = 1000
 // openSeriesCopy opens the copy that belongs to db. If there is none, as after an older version, it is written.
 func (t *tenantDB) openSeriesCopy(db *tsdb.DB) error {
 	t.copy = &seriesCopy{renewed: t.owner.now()}
-	dir := filepath.Join(t.dir, walrepair.SeriesCopy)
+	dir := filepath.Join(t.dir, walrepair.SeriesBackupDir)
 	_, last, err := wlog.Segments(dir)
 	missing := err != nil || last < 0
 	if missing {

@@ -13,7 +13,9 @@ import (
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/tsdb"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/series"
@@ -143,12 +145,12 @@ func (t *tenantDB) ship(ctx context.Context, all bool) error {
 // damageOf returns what is wrong with a block that could not be uploaded, nil if it is whole: then something else is to
 // blame.
 func damageOf(ctx context.Context, b *tsdb.Block, failure error) error {
-	if bucket.Judge(failure) == bucket.Passing {
+	if bucket.Classify(failure) == bucket.Transient {
 		return nil
 	}
 	for range 2 { // see Judge
-		damage := bucket.Verify(ctx, b)
-		if bucket.Judge(damage) != bucket.Damaged {
+		damage := bucket.VerifyTSDBBlock(ctx, b)
+		if bucket.Classify(damage) != bucket.Corrupt {
 			return nil
 		}
 		failure = damage
@@ -162,24 +164,18 @@ const columnsDir = "columns"
 // upload puts what is in a block into the bucket, as columns. A slow bucket has the time that it needs and no more, so
 // that one that hangs does not hold up the others for ever. The caller holds t.shipping: there is one folder for it.
 func (t *tenantDB) upload(ctx context.Context, b *tsdb.Block) (err error) {
-	ctx, cancel := context.WithTimeout(ctx, min(bucket.TimeFor(b.Size()), days.LongestUpload))
+	ctx, cancel := context.WithTimeout(ctx, min(bucket.TransferTimeout(b.Size()), catalog.MaxUploadDuration))
 	defer cancel()
 	dir := filepath.Join(t.dir, columnsDir)
 	if err := os.MkdirAll(dir, 0o777); err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	shipping := days.Shipping{
-		Grid: days.Grid(t.owner.cfg.BlockDuration.Milliseconds()), Apart: t.owner.replicaLabels(t.name),
-		LargeFile: min(max(t.owner.free.Load()/16, 8<<20), 128<<20),
+	shipping := build.Shipper{
+		Ranges: block.Ranges(t.owner.cfg.BlockDuration.Milliseconds()), KeepReplicaLabels: t.owner.replicaLabels(t.name),
+		TargetFileSize: min(max(t.owner.free.Load()/16, 8<<20), 128<<20),
 	}
-	if _, err := shipping.Ship(ctx, t.owner.bucket, t.name, dir, b, nil); err != nil {
-		return err
-	}
-	if !t.owner.cfg.UploadBlocks {
-		return nil
-	}
-	_, err = bucket.UploadBlock(ctx, t.owner.bucket, t.name, b.Dir())
+	_, err = shipping.Ship(ctx, t.owner.bucket, t.name, dir, b)
 	return err
 }
 
@@ -209,7 +205,7 @@ func (t *tenantDB) confirm(ctx context.Context, all bool) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, time.Minute) // other tenants wait
 	defer cancel()
-	missing, err := days.Missing(ctx, t.owner.bucket, t.name, metas)
+	missing, err := catalog.MissingTSDBBlocks(ctx, t.owner.bucket, t.name, metas)
 	if err != nil {
 		return fmt.Errorf("look whether the bucket still has %d blocks of tenant %s: %w", len(due), t.name, err)
 	}

@@ -21,11 +21,13 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/ingester/walrepair"
 	"github.com/varvedb/varve/pkg/bucket"
-	ranges "github.com/varvedb/varve/pkg/rangecache"
+	"github.com/varvedb/varve/pkg/rangecache"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -46,14 +48,14 @@ func (w *world) objects() map[string][]byte {
 }
 
 // written returns what queriers read of the bucket, of all tenants.
-func (w *world) written() (all []*days.Manifest) {
+func (w *world) written() (all []*block.Manifest) {
 	w.t.Helper()
-	tenants, err := days.Tenants(context.Background(), w.bkt)
+	tenants, err := catalog.Tenants(context.Background(), w.bkt)
 	require.NoError(w.t, err)
 	for _, tenant := range tenants {
-		found, err := days.List(context.Background(), w.bkt, tenant, nil)
+		found, err := catalog.List(context.Background(), w.bkt, tenant, nil)
 		require.NoError(w.t, err)
-		all = append(all, days.Needed(found)...)
+		all = append(all, catalog.Live(found)...)
 	}
 	return all
 }
@@ -75,24 +77,13 @@ func TestBlocksAreCutByTheirGridAndShippedWhole(t *testing.T) {
 	for _, m := range written {
 		require.Equal(t, m.From/width*width, m.From)
 		require.Equal(t, m.From+width, m.To)
-		require.NoError(t, days.Fetch(t.Context(), w.bkt, "a", "", m))
+		require.NoError(t, catalog.Fetch(t.Context(), w.bkt, "a", "", m))
 	}
 	require.EqualValues(t, 5*60+1, w.samplesInBucket())
 	require.NoDirExists(t, filepath.Join(w.tenants["a"].dir, columnsDir))
 	for object := range w.objects() {
 		require.NotContains(t, object, bucket.MetaFile)
 	}
-}
-
-// Tools may read TSDB blocks, if somebody wants that.
-func TestBlocksForTools(t *testing.T) {
-	w := newWorld(t, func(c *Config) { c.UploadBlocks = true })
-	w.append("a", new(batch).floats(bytesOf("__name__", "x"), sampleAt(0, 1)))
-	require.NoError(t, w.Flush(t.Context()))
-	listed, err := bucket.List(t.Context(), w.bkt, "a")
-	require.NoError(t, err)
-	require.Len(t, listed, 1)
-	require.Equal(t, w.written()[0].Sources[0], listed[0].ID)
 }
 
 func TestExpired(t *testing.T) {
@@ -208,14 +199,14 @@ func TestWhatWasMergedInTheBucketIsNotUploadedAgain(t *testing.T) {
 	cfg := compactor.DefaultConfig(w.cfg.BlockDuration)
 	cfg.Dir, cfg.MinFreeDisk = t.TempDir(), 1
 	later := 100 * time.Hour
-	c, err := compactor.New(cfg, compactor.Options{Bucket: &bucket.Opened{Bucket: w.bkt}, Now: func() time.Time { return time.Now().Add(later) }})
+	c, err := compactor.New(cfg, compactor.Options{Bucket: &bucket.Client{Bucket: w.bkt}, Now: func() time.Time { return time.Now().Add(later) }})
 	require.NoError(t, err)
 	for range 2 {
-		for c.Round(ctx) {
+		for c.RunOnce(ctx) {
 		}
 		later += 2 * cfg.DeletionDelay
 	}
-	left, err := days.List(ctx, w.bkt, "a", nil)
+	left, err := catalog.List(ctx, w.bkt, "a", nil)
 	require.NoError(t, err)
 	require.Len(t, left, 1)
 
@@ -363,7 +354,7 @@ func TestLossIsToldThoughTheRepairFails(t *testing.T) {
 			return func() { require.NoError(w.t, os.Remove(gone)) }
 		}, false},
 		"it cannot be mended": {func(w *world, dir string) func() {
-			file := filepath.Join(dir, "damaged") // where originals are kept
+			file := filepath.Join(dir, "corrupt-segments") // where originals are kept
 			require.NoError(w.t, os.WriteFile(file, nil, 0o666))
 			return func() { require.NoError(w.t, os.Remove(file)) }
 		}, true},
@@ -534,10 +525,10 @@ func (w *world) harmInPlace(file string, change func([]byte)) {
 // inBucket returns what queriers find in the bucket of tenant a, as read does.
 func (w *world) inBucket() map[string][]string {
 	w.t.Helper()
-	columns, err := ranges.New(ranges.Config{}, w.bkt, nil, nil)
+	columns, err := rangecache.New(rangecache.Config{}, w.bkt, nil, nil)
 	require.NoError(w.t, err)
 	defer columns.Close()
-	q := days.NewReader(columns, 1<<20, nil).Querier("a", w.written(), math.MinInt64, math.MaxInt64)
+	q := scan.NewReader(columns, 1<<20, nil).Querier("a", w.written(), math.MinInt64, math.MaxInt64)
 	defer q.Close()
 	return w.samplesOf(q, labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, ".+"))
 }

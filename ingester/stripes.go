@@ -5,7 +5,7 @@ import "math/bits"
 // A head finds its series by reference in a map that is split into stripes. With
 // many series in a stripe each look-up misses the CPU's caches several times: at a
 // million series the whole of a write costs 590 ns a sample with 2,048 stripes and 400
-// with 131,072 (docs/performance.md). An empty stripe takes about 250 bytes.
+// with 131,072 (benchmarks/README.md). An empty stripe takes about 250 bytes.
 const (
 	seriesPerStripe = 8
 	minStripes      = 1 << 11

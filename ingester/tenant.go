@@ -26,7 +26,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/fileutil"
 	"github.com/prometheus/prometheus/util/compression"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/ingester/walrepair"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/disk"
@@ -265,7 +265,7 @@ func (t *tenantDB) open() (*tsdb.DB, *prometheus.Registry, error) {
 	t.replay.Store(stats.Head.WALReplayStatus)
 	defer t.replay.Store(nil)
 	db, err := tsdb.Open(t.dir, log, reg, opts, stats)
-	if err != nil && t.hasHeadChunks() && bucket.Judge(err) != bucket.Passing && t.setAside(headChunksDir, err) == nil {
+	if err != nil && t.hasHeadChunks() && bucket.Classify(err) != bucket.Transient && t.setAside(headChunksDir, err) == nil {
 		// All that the head's chunk files hold is in the logs as well.
 		reg = prometheus.NewRegistry()
 		t.countBySlot()
@@ -355,7 +355,7 @@ func (t *tenantDB) repair() (int64, error) {
 	// TSDB takes samples in order until they are so late.
 	window := max(t.owner.cfg.LateWindow, t.owner.cfg.BlockDuration/2).Milliseconds()
 	report, err := walrepair.Repair(t.owner.life, t.dir, t.log, func(report walrepair.Report) error {
-		if !slices.ContainsFunc(report.Damages, acknowledged) {
+		if !slices.ContainsFunc(report.Faults, acknowledged) {
 			return nil
 		}
 		return t.tellLoss(lossIn(report, window, t.owner.now().UnixMilli()))
@@ -389,7 +389,7 @@ func (t *tenantDB) repair() (int64, error) {
 
 // acknowledged tells whether a damage cost records that may have been acknowledged: a torn tail is what a hard stop
 // leaves of one that was not.
-func acknowledged(d walrepair.Damage) bool { return d.Kind != walrepair.TornTail && !d.Restored }
+func acknowledged(d walrepair.Fault) bool { return d.Kind != walrepair.TornTail && !d.Restored }
 
 // tellLoss tells that records are lost in the logs, before anything hides that. A tenant that this process had open before is opened anew because
 // writing its log has failed: what is damaged then was not acknowledged.
@@ -489,7 +489,7 @@ func (t *tenantDB) checkBlock(name string) error {
 	switch {
 	case err == nil:
 		return block.Close()
-	case bucket.Judge(err) == bucket.Passing:
+	case bucket.Classify(err) == bucket.Transient:
 		return fmt.Errorf("open block %s: %w", name, err)
 	}
 	if id, parsed := ulid.Parse(name); parsed != nil || !t.visible(id) || !t.inBucket(id) {
@@ -514,7 +514,7 @@ func (t *tenantDB) inBucket(id ulid.ULID) bool {
 	var b tsdb.BlockMeta
 	b.ULID, b.Compaction.Sources = id, []ulid.ULID{id}
 	b.MinTime, b.MaxTime, _ = t.timeOf(id.String()) // columns are looked for by it
-	missing, err := days.Missing(ctx, t.owner.bucket, t.name, []tsdb.BlockMeta{b})
+	missing, err := catalog.MissingTSDBBlocks(ctx, t.owner.bucket, t.name, []tsdb.BlockMeta{b})
 	return err == nil && len(missing) == 0
 }
 
@@ -601,18 +601,10 @@ func (t *tenantDB) options(series int64) *tsdb.Options {
 	opts.EnableExemplarStorage = cfg.MaxExemplars > 0
 	opts.MaxExemplars = t.exemplarRing()
 	opts.SeriesLifecycleCallback = seriesLimit{t}
-	if opts.FloatChunkEncoding = t.floatChunks(); opts.FloatChunkEncoding == chunkenc.EncXOR2 {
-		opts.EnableSTStorage = true
-		opts.EnableHistogramSTEncoding = true
-	}
+	opts.FloatChunkEncoding = chunkenc.EncXOR2
+	opts.EnableSTStorage = true
+	opts.EnableHistogramSTEncoding = true
 	return opts
-}
-
-func (t *tenantDB) floatChunks() chunkenc.Encoding {
-	if t.owner.cfg.FloatChunks == "xor2" {
-		return chunkenc.EncXOR2
-	}
-	return chunkenc.EncXOR
 }
 
 // exemplarsFile is there once the tenant has sent an exemplar.

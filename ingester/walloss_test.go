@@ -136,7 +136,7 @@ func TestFlippedBytes(t *testing.T) {
 	rng := rand.New(rand.NewPCG(6, 15))
 	for n := range 40 {
 		w.put(whole)
-		file := []string{firstSegment, firstSegment, "wbl/00000000", "chunks_head/000001", walrepair.SeriesCopy + "/00000001"}[n%5]
+		file := []string{firstSegment, firstSegment, "wbl/00000000", "chunks_head/000001", walrepair.SeriesBackupDir + "/00000001"}[n%5]
 		var place int
 		w.harm(file, func(b []byte) {
 			place = rng.IntN(len(bytes.TrimRight(b, "\x00")))
@@ -169,7 +169,7 @@ func TestSeriesCopyIsRenewed(t *testing.T) {
 	w := newWorld(t, nil)
 	w.writeHour()
 	require.NoError(t, w.Close())
-	dir := filepath.Join(w.cfg.Dir, "a", walrepair.SeriesCopy)
+	dir := filepath.Join(w.cfg.Dir, "a", walrepair.SeriesBackupDir)
 	require.NoError(t, os.RemoveAll(dir))
 	w.start()
 	want := w.read("a", named("x"))

@@ -18,8 +18,10 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/varvedb/varve/blocks/days"
-	levels "github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier"
 )
@@ -79,34 +81,34 @@ func (s *server) writeMonth(head *tsdb.Head) {
 	group := errgroup.Group{}
 	group.SetLimit(runtime.GOMAXPROCS(0))
 	for from := monthBegin; from < monthEnd; from += 24 * hour {
-		dir := s.t.TempDir()
+		dir := s.T.TempDir()
 		group.Go(func() error { return s.writeDayAndLevels(dir, tsdb.NewRangeHead(head, from, from+24*hour-1), from) })
 	}
 	if err := group.Wait(); err != nil {
-		s.t.Fatal(err)
+		s.T.Fatal(err)
 	}
 }
 
 func (s *server) writeDayAndLevels(dir string, samples tsdb.BlockReader, from int64) error {
-	ctx := s.t.Context()
-	m, err := days.Write(ctx, dir, days.Input{
-		From: from, To: from + 24*hour, Now: monthEnd, Apart: querier.DefaultConfig().ReplicaLabels,
-		Blocks: []tsdb.BlockReader{samples}, Sources: []ulid.ULID{ulid.MustNew(uint64(from), nil)},
+	ctx := s.T.Context()
+	m, err := build.Write(ctx, dir, build.Input{
+		From: from, To: from + 24*hour, Now: monthEnd, KeepReplicaLabels: querier.DefaultConfig().ReplicaLabels,
+		TSDBBlocks: []tsdb.BlockReader{samples}, Sources: []ulid.ULID{ulid.MustNew(uint64(from), nil)},
 	})
 	if err != nil {
 		return err
 	}
-	day := days.Day{Manifest: m, Reader: days.NewReader(days.Folder(dir), 1<<20, nil), Tenant: fleet}
-	for _, l := range levels.All {
-		level, err := days.WriteLevel(ctx, dir, day, l, levels.DefaultTable())
+	day := build.Block{Manifest: m, Reader: scan.NewReader(scan.Dir(dir), 1<<20, nil), Tenant: fleet}
+	for _, l := range downsample.Resolutions {
+		level, err := build.Downsample(ctx, dir, day, l, downsample.DefaultValidRanges())
 		if err == nil {
-			err = days.Upload(ctx, s.bucket, fleet, dir, level)
+			err = catalog.Upload(ctx, s.Bucket, fleet, dir, level)
 		}
 		if err != nil {
 			return err
 		}
 	}
-	return days.Upload(ctx, s.bucket, fleet, dir, m)
+	return catalog.Upload(ctx, s.Bucket, fleet, dir, m)
 }
 
 // asked is a row of the page: a question, or a function that is asked of several metrics.
@@ -220,13 +222,13 @@ func (a *accuracy) expect() {
 
 // measure asks the server, and adds a cell to each row.
 func (a *accuracy) measure(coarsest time.Duration) {
-	ctx := querier.WithCoarsest(tenant.NewContext(a.t.Context(), fleet), coarsest)
+	ctx := querier.WithRequestOptions(tenant.NewContext(a.t.Context(), fleet), querier.RequestOptions{MaxResolution: &coarsest})
 	got := map[*asked][]result{}
 	windows := map[*asked]bool{}
 	a.each(func(of *asked, _ int, q corpusQuery, e evaluation) {
-		before := leavesFrom(a.t, a.s.reg, "windows")
-		got[of] = append(got[of], values(ctx, a.t, a.s.q.Engine(), a.s.q.Queryable(), q, e))
-		windows[of] = windows[of] || leavesFrom(a.t, a.s.reg, "windows") > before
+		before := leavesFrom(a.t, a.s.Registry, "downsampled")
+		got[of] = append(got[of], values(ctx, a.t, a.s.Querier.Engine(), a.s.Querier.Queryable(), q, e))
+		windows[of] = windows[of] || leavesFrom(a.t, a.s.Registry, "downsampled") > before
 	})
 	for _, of := range slices.Concat(a.functions, a.questions) {
 		cell := differences(of.want, got[of])

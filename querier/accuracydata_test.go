@@ -13,7 +13,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/tsdbutil"
 
-	simulated "github.com/varvedb/varve/pkg/fleet"
+	simulated "github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -55,7 +55,7 @@ func monthOfGPUs(t *testing.T, text string) *tsdb.Head {
 func scrapersOfGPUs(t *testing.T) (all []*simulated.Scraper) {
 	cfg := simulated.DefaultConfig()
 	cfg.Profile, cfg.Nodes, cfg.GPUsPerNode, cfg.Inference, cfg.Liquid = simulated.H100Full, 2, 2, 0.5, 1
-	cfg.Video, cfg.MIG, cfg.TimeSlicing, cfg.Training, cfg.Inferring = 0, 0, 0, false, false
+	cfg.Video, cfg.MIG, cfg.TimeSlicing, cfg.Training, cfg.VLLM = 0, 0, 0, false, false
 	cfg.Failures, cfg.PowerCaps, cfg.Garbage = 30, true, 0
 	for _, name := range strings.Fields(`ECC_DBE_AGG_TOTAL FB_FREE FB_USED GPU_TEMP GPU_UTIL MEMORY_TEMP
 		NVLINK_REPLAY_ERROR_COUNT_TOTAL POWER_USAGE POWER_VIOLATION ROW_REMAP_FAILURE THERMAL_VIOLATION

@@ -11,22 +11,15 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/util/annotations"
 
-	lineage "github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/alias"
 )
 
-// A metric that was renamed is shown under each of its names with the samples of all of them: docs/names.md. Only the
-// engine sees that. All else (columns, remote reads, lists of series and labels) has the names that are stored.
+// Metric aliases apply only to PromQL. Remote read and the series and label endpoints return the stored names. See
+// docs/design/deduplication.md.
 
-type storedNamesKey struct{}
-
-// storedNames returns a context whose query sees samples under the names that they were stored with.
-func storedNames(ctx context.Context) context.Context {
-	return context.WithValue(ctx, storedNamesKey{}, true)
-}
-
-// otherNames returns the metric that matchers name, and its other names, if samples of these are to be shown, too.
-func (f *fanout) otherNames(ctx context.Context, matchers []*labels.Matcher) (metric string, others []lineage.Other) {
-	if stored, _ := ctx.Value(storedNamesKey{}).(bool); stored {
+// lookupAliases returns the metric that matchers select by equality, and its aliases unless the request disables them.
+func (f *fanout) lookupAliases(ctx context.Context, matchers []*labels.Matcher) (metric string, aliases []alias.Other) {
+	if requestOptions(ctx).NoAliases {
 		return "", nil
 	}
 	for _, m := range matchers {
@@ -37,191 +30,182 @@ func (f *fanout) otherNames(ctx context.Context, matchers []*labels.Matcher) (me
 			metric = m.Value
 		}
 	}
-	return metric, f.names.Others(metric)
+	return metric, f.aliases.Others(metric)
 }
 
-// hasOtherNames tells whether there are samples between mint and maxt (Unix ms) of the metric that matchers name, but
-// under another name. It knows that from lists of metrics, so these may be samples of other series, or of the same day.
-func (f *fanout) hasOtherNames(ctx context.Context, mint, maxt int64, matchers []*labels.Matcher) bool {
-	_, others := f.otherNames(ctx, matchers)
-	if len(others) == 0 {
+// hasAliasData reports whether an alias of the selected metric may have samples in [mint, maxt]. It checks only metric
+// names, so other series or other times in the same block cause false positives.
+func (f *fanout) hasAliasData(ctx context.Context, mint, maxt int64, matchers []*labels.Matcher) bool {
+	_, aliases := f.lookupAliases(ctx, matchers)
+	if len(aliases) == 0 {
 		return false
 	}
 	stores := f.samples(mint, maxt)
 	defer stores.Close()
-	found, _, err := stores.lazyQuerier.LabelValues(ctx, labels.MetricName, nil, lineage.Matchers(nil, namesOf(others))...)
-	return err != nil || len(found) > 0 // the engine meets that error, too
+	found, _, err := stores.lazyQuerier.LabelValues(ctx, labels.MetricName, nil, alias.Matchers(nil, aliasNames(aliases))...)
+	return err != nil || len(found) > 0 // the subsequent read will report the error
 }
 
-func namesOf(all []lineage.Other) (names []string) {
-	for _, n := range all {
+func aliasNames(aliases []alias.Other) (names []string) {
+	for _, n := range aliases {
 		names = append(names, n.Name)
 	}
 	return names
 }
 
-// namesQueryable shows the engine metrics under all their names.
-type namesQueryable struct{ f *fanout }
+// aliasQueryable expands selectors to include metric aliases.
+type aliasQueryable struct{ f *fanout }
 
-// Querier implements storage.Queryable.
-func (n namesQueryable) Querier(mint, maxt int64) (storage.Querier, error) {
-	return n.f.named(mint, maxt), nil
+func (n aliasQueryable) Querier(mint, maxt int64) (storage.Querier, error) {
+	return n.f.withAliases(mint, maxt), nil
 }
 
-// named reads samples between mint and maxt (Unix ms) of metrics under all their names.
-func (f *fanout) named(mint, maxt int64) *namesQuerier {
-	return &namesQuerier{sampleQuerier: f.samples(mint, maxt)}
+func (f *fanout) withAliases(mint, maxt int64) *aliasQuerier {
+	return &aliasQuerier{sampleQuerier: f.samples(mint, maxt)}
 }
 
-type namesQuerier struct {
+type aliasQuerier struct {
 	*sampleQuerier
-	wide []*sampleQuerier // of metrics with samples under several names
+	padded []*sampleQuerier // opened by Select to merge aliases
 }
 
-// Close implements storage.Querier.
-func (q *namesQuerier) Close() error {
+func (q *aliasQuerier) Close() error {
 	errs := []error{q.sampleQuerier.Close()}
-	for _, w := range q.wide {
+	for _, w := range q.padded {
 		errs = append(errs, w.Close())
 	}
 	return errors.Join(errs...)
 }
 
-// Select implements storage.Querier.
-func (q *namesQuerier) Select(
+func (q *aliasQuerier) Select(
 	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
 ) storage.SeriesSet {
-	metric, others := q.f.otherNames(ctx, matchers)
-	if len(others) == 0 || hints == nil {
+	metric, aliases := q.f.lookupAliases(ctx, matchers)
+	if len(aliases) == 0 || hints == nil {
 		return q.sampleQuerier.Select(ctx, sorted, hints, matchers...)
 	}
-	names := append([]lineage.Other{{Name: metric, Factor: 1}}, others...)
-	matchers = lineage.Matchers(matchers, namesOf(names))
-	return &namesSet{
+	names := append([]alias.Other{{Name: metric, Factor: 1}}, aliases...)
+	matchers = alias.Matchers(matchers, aliasNames(names))
+	return &aliasSet{
 		SeriesSet: q.sampleQuerier.Select(ctx, sorted, hints, matchers...),
 		q:         q, names: names, start: hints.Start, end: hints.End, sorted: sorted,
-		at: -1, noted: make([]bool, len(names)),
-		widen: func() storage.SeriesSet {
-			around := *hints
-			around.Start, around.End = lineage.Around(hints.Start, hints.End, others)
-			wide := q.f.samples(around.Start, around.End)
-			q.wide = append(q.wide, wide)
-			return wide.Select(ctx, false, &around, matchers...)
+		pos: -1, annotated: make([]bool, len(names)),
+		selectPadded: func() storage.SeriesSet {
+			paddedHints := *hints
+			paddedHints.Start, paddedHints.End = alias.Around(hints.Start, hints.End)
+			padded := q.f.samples(paddedHints.Start, paddedHints.End)
+			q.padded = append(q.padded, padded)
+			return padded.Select(ctx, false, &paddedHints, matchers...)
 		},
 	}
 }
 
-// namesSet makes one series of those in a set that differ in the name of the metric only. It reads all of the set with
-// the first step.
-type namesSet struct {
+// aliasSet merges series that differ only in which alias they are stored under. The first call to Next reads the whole
+// input.
+type aliasSet struct {
 	storage.SeriesSet
-	q          *namesQuerier
-	names      []lineage.Other // the first one was asked for
-	start, end int64           // Unix ms: what is shown
-	sorted     bool
-	widen      func() storage.SeriesSet // reads what is around that, too
+	q            *aliasQuerier
+	names        []alias.Other // the queried name comes first
+	start, end   int64         // query range, Unix ms
+	sorted       bool
+	selectPadded func() storage.SeriesSet // selects again with the margin that merging needs
 
-	read  bool
-	all   []storage.Series
-	at    int
-	noted []bool // the names of which notes tell
-	notes annotations.Annotations
+	loaded    bool
+	series    []storage.Series
+	pos       int
+	annotated []bool // parallel to names
+	annos     annotations.Annotations
 }
 
-// Next implements storage.SeriesSet.
-func (s *namesSet) Next() bool {
-	if !s.read {
-		s.read = true
-		if s.readAll(); s.SeriesSet.Err() == nil && slices.ContainsFunc(s.all, s.isOther) {
-			s.SeriesSet = s.widen()
-			s.readAll()
-			s.join()
+func (s *aliasSet) Next() bool {
+	if !s.loaded {
+		s.loaded = true
+		if s.load(); s.SeriesSet.Err() == nil && slices.ContainsFunc(s.series, s.isAlias) {
+			s.SeriesSet = s.selectPadded()
+			s.load()
+			s.merge()
 		}
 	}
-	s.at++
-	return s.at < len(s.all) && s.SeriesSet.Err() == nil
+	s.pos++
+	return s.pos < len(s.series) && s.SeriesSet.Err() == nil
 }
 
-// At implements storage.SeriesSet.
-func (s *namesSet) At() storage.Series { return s.all[s.at] }
+func (s *aliasSet) At() storage.Series { return s.series[s.pos] }
 
-// Warnings implements storage.SeriesSet.
-func (s *namesSet) Warnings() annotations.Annotations {
+func (s *aliasSet) Warnings() annotations.Annotations {
 	var all annotations.Annotations
 	all.Merge(s.SeriesSet.Warnings())
-	return all.Merge(s.notes)
+	return all.Merge(s.annos)
 }
 
-func (s *namesSet) readAll() {
-	s.all = nil
+func (s *aliasSet) load() {
+	s.series = nil
 	for s.SeriesSet.Next() {
-		s.all = append(s.all, s.SeriesSet.At())
+		s.series = append(s.series, s.SeriesSet.At())
 	}
 }
 
-func (s *namesSet) isOther(one storage.Series) bool {
-	return one.Labels().Get(labels.MetricName) != s.names[0].Name
+func (s *aliasSet) isAlias(stored storage.Series) bool {
+	return stored.Labels().Get(labels.MetricName) != s.names[0].Name
 }
 
-// join makes one series of those that are the same but for the name. They come in the order of the names.
-func (s *namesSet) join() {
-	var joined []storage.Series
-	of := map[string]*namedSeries{}
+// merge combines the aliases of each series, in order of precedence.
+func (s *aliasSet) merge() {
+	var merged []storage.Series
+	byKey := map[string]*aliasSeries{}
 	for i, name := range s.names {
-		for _, one := range s.all {
-			ls := one.Labels()
+		for _, stored := range s.series {
+			ls := stored.Labels()
 			if ls.Get(labels.MetricName) != name.Name {
 				continue
 			}
-			key := lineage.Identity(ls)
-			if of[key] == nil {
+			key := alias.Identity(ls)
+			if byKey[key] == nil {
 				if i > 0 {
 					ls = labels.NewBuilder(ls).Set(labels.MetricName, s.names[0].Name).Labels()
 				}
-				of[key] = &namedSeries{labels: ls, now: s.q.now}
-				joined = append(joined, of[key])
+				byKey[key] = &aliasSeries{labels: ls, now: s.q.now}
+				merged = append(merged, byKey[key])
 			}
-			of[key].names = append(of[key].names, lineage.Named{Other: name, Samples: one})
-			if i > 0 && !s.noted[i] {
-				s.noted[i] = s.note(name.Name, one)
+			byKey[key].names = append(byKey[key].names, alias.Named{Other: name, Samples: stored})
+			if i > 0 && !s.annotated[i] {
+				s.annotated[i] = s.annotate(name.Name, stored)
 			}
 		}
 	}
-	s.all = joined
+	s.series = merged
 	if s.sorted {
-		slices.SortFunc(s.all, func(a, b storage.Series) int { return labels.Compare(a.Labels(), b.Labels()) })
+		slices.SortFunc(s.series, func(a, b storage.Series) int { return labels.Compare(a.Labels(), b.Labels()) })
 	}
 }
 
-// note tells of another name, if the series has a value under it in the time that is shown.
-func (s *namesSet) note(name string, one storage.Series) bool {
-	it := one.Iterator(nil)
+// annotate adds an annotation if the series has a non-stale sample in the query range, and reports whether it did.
+func (s *aliasSet) annotate(name string, stored storage.Series) bool {
+	it := stored.Iterator(nil)
 	for kind := it.Seek(s.start); kind != chunkenc.ValNone && it.AtT() <= s.end; kind = it.Next() {
 		if kind == chunkenc.ValFloat {
 			if _, v := it.At(); value.IsStaleNaN(v) {
 				continue
 			}
 		}
-		s.notes.Add(lineage.Note(s.names[0].Name, name))
+		s.annos.Add(alias.Note(s.names[0].Name, name))
 		return true
 	}
 	return false
 }
 
-// namedSeries is what is stored of a series under several names.
-type namedSeries struct {
+// aliasSeries is a series stored under one or more aliases.
+type aliasSeries struct {
 	labels labels.Labels
-	names  []lineage.Named // the first one counts most
-	now    int64           // Unix ms
+	names  []alias.Named // in order of precedence
+	now    int64         // Unix ms
 }
 
-// Labels implements storage.Series.
-func (n *namedSeries) Labels() labels.Labels { return n.labels }
+func (n *aliasSeries) Labels() labels.Labels { return n.labels }
 
-// Iterator implements storage.Series.
-func (n *namedSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
-	if first := n.names[0]; len(n.names) == 1 && first.Factor == 1 && !first.MaybePercent {
+func (n *aliasSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
+	if first := n.names[0]; len(n.names) == 1 && first.Factor == 1 {
 		return first.Samples.Iterator(it)
 	}
-	return lineage.Merge(it, n.names, n.now)
+	return alias.Merge(it, n.names, n.now)
 }

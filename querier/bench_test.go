@@ -15,6 +15,7 @@ import (
 
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier"
+	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
 // fillPower appends an hour of 1,000 series of one Prometheus that has a replica label, but no twin, a sample each 15 s.
@@ -42,7 +43,7 @@ func (d *discard) Write(p []byte) (int, error) { return len(p), nil }
 // (the same TSDB and an empty bucket), and with the whole way through HTTP.
 func BenchmarkQuery(b *testing.B) {
 	s := serve(b, nil)
-	fill(b, s.recent.db, func(app storage.AppenderV2) { fillPower(app, base, base+hour) })
+	queriertest.Fill(b, s.Ingester.DB, func(app storage.AppenderV2) { fillPower(app, base, base+hour) })
 	ctx := tenant.NewContext(context.Background(), fleet)
 	queries := []struct{ name, text string }{
 		{"select", "power"},
@@ -61,9 +62,9 @@ func BenchmarkQuery(b *testing.B) {
 					var query promql.Query
 					var err error
 					if k.step == 0 {
-						query, err = s.q.Engine().NewInstantQuery(ctx, store, nil, q.text, end)
+						query, err = s.Querier.Engine().NewInstantQuery(ctx, store, nil, q.text, end)
 					} else {
-						query, err = s.q.Engine().NewRangeQuery(ctx, store, nil, q.text, start, end, k.step)
+						query, err = s.Querier.Engine().NewRangeQuery(ctx, store, nil, q.text, start, end, k.step)
 					}
 					if err != nil {
 						b.Fatal(err)
@@ -75,20 +76,20 @@ func BenchmarkQuery(b *testing.B) {
 				}
 			}
 			name := q.name + "/" + k.name
-			b.Run(name+"/engine over TSDB", func(b *testing.B) { over(b, s.recent.db) })
-			b.Run(name+"/engine over stores", func(b *testing.B) { over(b, s.q.Queryable()) })
+			b.Run(name+"/engine over TSDB", func(b *testing.B) { over(b, s.Ingester.DB) })
+			b.Run(name+"/engine over stores", func(b *testing.B) { over(b, s.Querier.Queryable()) })
 			b.Run(name+"/HTTP over stores", func(b *testing.B) {
-				form := url.Values{"query": {q.text}, "time": {seconds(end.UnixMilli())}}
+				form := url.Values{"query": {q.text}, "time": {queriertest.Seconds(end.UnixMilli())}}
 				path := "/api/v1/query?"
 				if k.step > 0 {
-					form = url.Values{"query": {q.text}, "start": {seconds(start.UnixMilli())}, "end": {seconds(end.UnixMilli())}, "step": {"30"}}
+					form = url.Values{"query": {q.text}, "start": {queriertest.Seconds(start.UnixMilli())}, "end": {queriertest.Seconds(end.UnixMilli())}, "step": {"30"}}
 					path = "/api/v1/query_range?"
 				}
 				r := httptest.NewRequest(http.MethodGet, path+form.Encode(), nil)
 				b.ReportAllocs()
 				for b.Loop() {
 					w := &discard{header: http.Header{}}
-					s.q.ServeHTTP(w, r)
+					s.API.ServeHTTP(w, r)
 					if w.code != http.StatusOK {
 						b.Fatal(w.code)
 					}
@@ -101,12 +102,12 @@ func BenchmarkQuery(b *testing.B) {
 // BenchmarkSeam reads what lies half in the head, half in a block of the bucket.
 func BenchmarkSeam(b *testing.B) {
 	s := serve(b, nil)
-	s.upload(func(app storage.AppenderV2) { fillPower(app, base, base+hour/2) })
-	fill(b, s.recent.db, func(app storage.AppenderV2) { fillPower(app, base+hour/2-10*60_000, base+hour) })
+	s.Upload(func(app storage.AppenderV2) { fillPower(app, base, base+hour/2) })
+	queriertest.Fill(b, s.Ingester.DB, func(app storage.AppenderV2) { fillPower(app, base+hour/2-10*60_000, base+hour) })
 	ctx := tenant.NewContext(context.Background(), fleet)
 	b.ReportAllocs()
 	for b.Loop() {
-		query, err := s.q.Engine().NewRangeQuery(ctx, s.q.Queryable(), nil, "sum by (cluster) (rate(power[5m]))", time.UnixMilli(base), time.UnixMilli(base+hour), time.Minute)
+		query, err := s.Querier.Engine().NewRangeQuery(ctx, s.Querier.Queryable(), nil, "sum by (cluster) (rate(power[5m]))", time.UnixMilli(base), time.UnixMilli(base+hour), time.Minute)
 		if err != nil {
 			b.Fatal(err)
 		}
@@ -121,21 +122,21 @@ func BenchmarkSeam(b *testing.B) {
 // variables do.
 func BenchmarkLabelValues(b *testing.B) {
 	s := serve(b, func(*querier.Config, *querier.Options) {})
-	fill(b, s.recent.db, func(app storage.AppenderV2) {
+	queriertest.Fill(b, s.Ingester.DB, func(app storage.AppenderV2) {
 		for i := range 250_000 {
 			_, _ = app.Append(0, labels.FromStrings("__name__", "power", "gpu", fmt.Sprint(i), "node", fmt.Sprint(i%500)), 0, base, 1, nil, nil, storage.AppendV2Options{})
 		}
 	})
 	for name, form := range map[string]url.Values{
 		"of a metric":               {"match[]": {"power"}},
-		"of a metric, in a range":   {"match[]": {"power"}, "start": {seconds(base)}, "end": {seconds(base + hour)}},
+		"of a metric, in a range":   {"match[]": {"power"}, "start": {queriertest.Seconds(base)}, "end": {queriertest.Seconds(base + hour)}},
 		"of a metric, with a limit": {"match[]": {"power"}, "limit": {"100"}},
 	} {
 		b.Run(name, func(b *testing.B) {
 			r := httptest.NewRequest(http.MethodGet, "/api/v1/label/node/values?"+form.Encode(), nil)
 			for b.Loop() {
 				w := &discard{header: http.Header{}}
-				s.q.ServeHTTP(w, r)
+				s.API.ServeHTTP(w, r)
 				if w.code != http.StatusOK {
 					b.Fatal(w.code)
 				}

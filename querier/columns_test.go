@@ -3,14 +3,11 @@ package querier_test
 import (
 	"context"
 	"fmt"
-	"io"
 	"maps"
 	"math"
 	"net/url"
-	"path/filepath"
 	"slices"
 	"strings"
-	"sync/atomic"
 	"testing"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -21,55 +18,46 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier"
+	"github.com/varvedb/varve/querier/internal/queriertest"
 )
-
-// inFolder reads objects of a bucket that is a folder.
-type inFolder struct {
-	dir    string
-	opened atomic.Int64
-}
-
-func (f *inFolder) At(ctx context.Context, name string, size int64) io.ReaderAt {
-	f.opened.Add(1)
-	return days.Folder(filepath.Join(f.dir, filepath.Dir(name))).At(ctx, name, size)
-}
-func (*inFolder) Load(context.Context, string, int64, int64, int64) error { return nil }
-func (*inFolder) Forget(string, int64)                                    {}
 
 // writeDay makes a day of the blocks in these folders, which were uploaded.
 func (s *server) writeDay(from, to int64, dirs ...string) {
-	s.t.Helper()
+	s.T.Helper()
 	replica := querier.DefaultConfig().ReplicaLabels
-	in := days.Input{From: from, To: to, Apart: replica, Now: to + 24*hour}
+	in := build.Input{From: from, To: to, KeepReplicaLabels: replica, Now: to + 24*hour}
 	for _, dir := range dirs {
 		b, err := tsdb.OpenBlock(nil, dir, nil, nil)
 		if err != nil {
-			s.t.Fatal(err)
+			s.T.Fatal(err)
 		}
 		defer b.Close()
-		in.Blocks, in.Sources = append(in.Blocks, b), append(in.Sources, b.Meta().Compaction.Sources...)
+		in.TSDBBlocks, in.Sources = append(in.TSDBBlocks, b), append(in.Sources, b.Meta().Compaction.Sources...)
 	}
-	write := func() *days.Manifest {
-		made := s.t.TempDir()
-		m, err := days.Write(s.t.Context(), made, in)
+	write := func() *block.Manifest {
+		made := s.T.TempDir()
+		m, err := build.Write(s.T.Context(), made, in)
 		if err != nil {
-			s.t.Fatal(err)
+			s.T.Fatal(err)
 		}
-		if err := days.Upload(s.t.Context(), s.bucket, fleet, made, m); err != nil {
-			s.t.Fatal(err)
+		if err := catalog.Upload(s.T.Context(), s.Bucket, fleet, made, m); err != nil {
+			s.T.Fatal(err)
 		}
-		in.Blocks, in.Days = nil, []days.Day{{Manifest: m, Reader: days.NewReader(days.Folder(made), 1<<20, nil), Tenant: fleet}}
+		in.TSDBBlocks, in.Blocks = nil, []build.Block{{Manifest: m, Reader: scan.NewReader(scan.Dir(made), 1<<20, nil), Tenant: fleet}}
 		return m
 	}
-	if m := write(); !m.Merged(replica) {
-		in.ReplicaLabels, in.Apart = replica, nil
+	if m := write(); !m.Deduplicated(replica) {
+		in.ReplicaLabels, in.KeepReplicaLabels = replica, nil
 		write()
 	}
-	if err := s.history.Refresh(context.Background(), fleet); err != nil {
-		s.t.Fatal(err)
+	if err := s.Store.Sync(context.Background(), fleet); err != nil {
+		s.T.Fatal(err)
 	}
 }
 
@@ -91,16 +79,16 @@ func TestColumnsAgreeWithOneEngineOverOneTSDB(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			s := serve(t, nil)
 			reg := prometheus.NewRegistry()
-			s.listen(func(_ *querier.Config, o *querier.Options) {
+			s.Listen(func(_ *querier.Config, o *querier.Options) {
 				o.Registerer = reg
 			})
 			for part := range int64(2) {
-				dir := s.upload(func(app storage.AppenderV2) { appendFleet(t, app, data, part*2*hour, (part+1)*2*hour) })
+				dir := s.Upload(func(app storage.AppenderV2) { appendFleet(t, app, data, part*2*hour, (part+1)*2*hour) })
 				if slices.Contains(c.columns, part) {
 					s.writeDay(base+part*2*hour, base+(part+1)*2*hour, dir)
 				}
 			}
-			fill(t, s.recent.db, func(app storage.AppenderV2) { appendFleet(t, app, data, c.head, fleetSpan) })
+			queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { appendFleet(t, app, data, c.head, fleetSpan) })
 			ctx := tenant.NewContext(t.Context(), fleet)
 			for _, q := range corpus(t) {
 				for _, e := range c.evaluations {
@@ -108,13 +96,13 @@ func TestColumnsAgreeWithOneEngineOverOneTSDB(t *testing.T) {
 						continue
 					}
 					want := values(ctx, t, reference, db, q, e)
-					got := values(ctx, t, s.q.Engine(), s.q.Queryable(), q, e)
+					got := values(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), q, e)
 					if diff := unlike(want, got); diff != "" {
 						t.Errorf("testdata/queries.txt:%d: %s, %s: %s", q.line, q.text, e.name, diff)
 					}
 				}
 			}
-			if n := leavesFrom(t, reg, "columns"); n < 100 {
+			if n := leavesFrom(t, reg, "raw"); n < 100 {
 				t.Errorf("%v leaves were evaluated on columns, %v by the engine", n, leavesFrom(t, reg, "engine"))
 			}
 		})
@@ -126,11 +114,11 @@ func TestGroupsInColumnsCountAsSamples(t *testing.T) {
 	const series = 100
 	s := serve(t, nil)
 	reg := prometheus.NewRegistry()
-	s.listen(func(c *querier.Config, o *querier.Options) {
+	s.Listen(func(c *querier.Config, o *querier.Options) {
 		c.MaxSamples = 4 * series
 		o.Registerer = reg
 	})
-	s.writeDay(base, base+2*hour, s.upload(func(app storage.AppenderV2) {
+	s.writeDay(base, base+2*hour, s.Upload(func(app storage.AppenderV2) {
 		for i := range series {
 			ls := labels.FromStrings("__name__", "x", "i", fmt.Sprint(i))
 			if _, err := app.Append(0, ls, 0, base+hour, 1, nil, nil, storage.AppendV2Options{}); err != nil {
@@ -139,9 +127,9 @@ func TestGroupsInColumnsCountAsSamples(t *testing.T) {
 		}
 	}))
 	ctx := tenant.NewContext(t.Context(), fleet)
-	got := values(ctx, t, s.q.Engine(), s.q.Queryable(), corpusQuery{text: "sum by (i) (x)"}, evaluation{start: hour})
-	if got.err != "" || len(got.keys) != series || leavesFrom(t, reg, "columns") != 1 {
-		t.Errorf("got %d groups, error %q, and %v leaves from columns", len(got.keys), got.err, leavesFrom(t, reg, "columns"))
+	got := values(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), corpusQuery{text: "sum by (i) (x)"}, evaluation{start: hour})
+	if got.err != "" || len(got.keys) != series || leavesFrom(t, reg, "raw") != 1 {
+		t.Errorf("got %d groups, error %q, and %v leaves from columns", len(got.keys), got.err, leavesFrom(t, reg, "raw"))
 	}
 }
 
@@ -151,11 +139,11 @@ func TestTooManyValuesInColumns(t *testing.T) {
 	const series = 100
 	s := serve(t, nil)
 	reg := prometheus.NewRegistry()
-	s.listen(func(c *querier.Config, o *querier.Options) {
+	s.Listen(func(c *querier.Config, o *querier.Options) {
 		c.MaxSamples = 3 * series
 		o.Registerer = reg
 	})
-	s.writeDay(base, base+2*hour, s.upload(func(app storage.AppenderV2) {
+	s.writeDay(base, base+2*hour, s.Upload(func(app storage.AppenderV2) {
 		for at := base + 1; at < base+2*hour; at += minute {
 			for i := range series {
 				ls := labels.FromStrings("__name__", "x", "i", fmt.Sprint(i))
@@ -172,10 +160,10 @@ func TestTooManyValuesInColumns(t *testing.T) {
 		from string
 	}{
 		{strings.Repeat("stddev(last_over_time(x[1h])) + ", 4) + "4", 4, "engine"},
-		{"sum(sum_over_time((x > bool 0)[90m:1m]))", 90 * series, "columns"},
+		{"sum(sum_over_time((x > bool 0)[90m:1m]))", 90 * series, "raw"},
 	} {
 		before := leavesFrom(t, reg, c.from)
-		got := values(ctx, t, s.q.Engine(), s.q.Queryable(), corpusQuery{text: c.text}, evaluation{start: 2*hour - 1})
+		got := values(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), corpusQuery{text: c.text}, evaluation{start: 2*hour - 1})
 		more := leavesFrom(t, reg, c.from) - before
 		if got.err != "" || !slices.Equal(got.values, []float64{c.want}) || more == 0 {
 			t.Errorf("%s: got %v, error %q, and %v leaves from %s", c.text, got.values, got.err, more, c.from)
@@ -189,14 +177,14 @@ func TestLabelValuesFromColumns(t *testing.T) {
 	s := serve(t, nil)
 	var dirs []string
 	for part := range int64(2) {
-		dirs = append(dirs, s.upload(func(app storage.AppenderV2) { appendFleet(t, app, data, part*2*hour, (part+1)*2*hour) }))
+		dirs = append(dirs, s.Upload(func(app storage.AppenderV2) { appendFleet(t, app, data, part*2*hour, (part+1)*2*hour) }))
 	}
-	fill(t, s.recent.db, func(app storage.AppenderV2) { appendFleet(t, app, data, 4*hour, fleetSpan) })
+	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { appendFleet(t, app, data, 4*hour, fleetSpan) })
 	ask := func(from, to int64) (all []string) {
 		for _, label := range []string{"gpu", "cluster", "pod", "nosuch", "__name__", "prometheus_replica"} {
 			for _, selector := range []string{"DCGM_FI_DEV_GPU_TEMP", `DCGM_FI_DEV_GPU_TEMP{cluster="b"}`, "native_int", `{cluster="a"}`, "nosuch"} {
-				form := url.Values{"match[]": {selector}, "start": {seconds(base + from)}, "end": {seconds(base + to)}, "limit": {"7"}}
-				all = append(all, s.get("/api/v1/label/"+label+"/values", form).body)
+				form := url.Values{"match[]": {selector}, "start": {queriertest.Seconds(base + from)}, "end": {queriertest.Seconds(base + to)}, "limit": {"7"}}
+				all = append(all, s.Get("/api/v1/label/"+label+"/values", form).Body)
 			}
 		}
 		return all
@@ -214,7 +202,7 @@ func TestLabelValuesFromColumns(t *testing.T) {
 			t.Errorf("from %d to %d: got\n%s\nwant\n%s", r[0], r[1], got, want[i])
 		}
 	}
-	if s.columns.opened.Load() == 0 {
+	if s.Objects.Opens.Load() == 0 {
 		t.Error("nothing was read from columns")
 	}
 }
@@ -228,7 +216,7 @@ func leavesFrom(t testing.TB, reg prometheus.Gatherer, from string) float64 {
 	}
 	for _, f := range families {
 		for _, m := range f.Metric {
-			if f.GetName() == "varve_query_leaves_total" && m.Label[0].GetValue() == from {
+			if f.GetName() == "varve_query_pushdowns_total" && m.Label[0].GetValue() == from {
 				return m.Counter.GetValue()
 			}
 		}

@@ -19,7 +19,7 @@ func BenchmarkLongQueries(b *testing.B) {
 	s := serve(b, nil)
 	for d := range int64(days) {
 		from, to := midnight+d*day, midnight+(d+1)*day
-		dir := s.upload(func(app storage.AppenderV2) {
+		dir := s.Upload(func(app storage.AppenderV2) {
 			for gpu := range int64(96) {
 				of := []string{"cluster", fmt.Sprint("c", gpu/48), "gpu", fmt.Sprint(gpu), "pod", fmt.Sprint("pod-", d, "-", gpu)}
 				util, energy := labels.FromStrings(append(of, "__name__", "util")...), labels.FromStrings(append(of, "__name__", "energy_total")...)
@@ -48,9 +48,9 @@ func BenchmarkLongQueries(b *testing.B) {
 			b.ReportAllocs()
 			before := cpu(b)
 			for b.Loop() {
-				query, err := s.q.Engine().NewInstantQuery(ctx, s.q.Queryable(), nil, q.text, end)
+				query, err := s.Querier.Engine().NewInstantQuery(ctx, s.Querier.Queryable(), nil, q.text, end)
 				if q.step > 0 {
-					query, err = s.q.Engine().NewRangeQuery(ctx, s.q.Queryable(), nil, q.text, end.Add(-(days-1)*24*time.Hour), end, q.step)
+					query, err = s.Querier.Engine().NewRangeQuery(ctx, s.Querier.Queryable(), nil, q.text, end.Add(-(days-1)*24*time.Hour), end, q.step)
 				}
 				if err != nil {
 					b.Fatal(err)
@@ -84,7 +84,7 @@ func cpu(b *testing.B) time.Duration {
 func BenchmarkAnyQuery(b *testing.B) {
 	const midnight = base + 2*hour
 	s := serve(b, nil)
-	dir := s.upload(func(app storage.AppenderV2) {
+	dir := s.Upload(func(app storage.AppenderV2) {
 		for gpu := range int64(1500) {
 			for metric := range int64(4) {
 				ls := labels.FromStrings("__name__", fmt.Sprint("metric_", metric), "cluster", fmt.Sprint("c", gpu/750), "node", fmt.Sprint("n", gpu/8),
@@ -104,7 +104,7 @@ func BenchmarkAnyQuery(b *testing.B) {
 			b.ReportAllocs()
 			before := cpu(b)
 			for b.Loop() {
-				query, err := s.q.Engine().NewInstantQuery(ctx, s.q.Queryable(), nil, text, time.UnixMilli(midnight+day-1))
+				query, err := s.Querier.Engine().NewInstantQuery(ctx, s.Querier.Queryable(), nil, text, time.UnixMilli(midnight+day-1))
 				if err != nil {
 					b.Fatal(err)
 				}

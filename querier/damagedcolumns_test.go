@@ -11,14 +11,16 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 
-	"github.com/varvedb/varve/blocks/days"
-	leaves "github.com/varvedb/varve/querier/pushdown"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/pushdown"
 )
 
 // Wherever a bit of a file is another one, leaves have the same values, or an error.
 func TestDamagedColumnsGiveNoOtherValues(t *testing.T) {
 	s := serve(t, nil)
-	s.writeDay(base, base+2*hour, s.upload(func(app storage.AppenderV2) {
+	s.writeDay(base, base+2*hour, s.Upload(func(app storage.AppenderV2) {
 		for i := range int64(60) {
 			for gpu := range 4 {
 				for name, v := range map[string]float64{"energy_total": float64(int(i) * gpu), "ratio": 1 / float64(i+3)} {
@@ -31,23 +33,23 @@ func TestDamagedColumnsGiveNoOtherValues(t *testing.T) {
 			}
 		}
 	}))
-	written, err := s.history.Days(t.Context(), fleet, nil)
-	if err != nil || len(written.Samples) != 1 {
-		t.Fatalf("%d days, %v", len(written.Samples), err)
+	written, err := s.Store.Compacted(t.Context(), fleet, nil)
+	if err != nil || len(written.Raw) != 1 {
+		t.Fatalf("%d days, %v", len(written.Raw), err)
 	}
-	o := leaves.Options{Grid: leaves.Grid{Start: base, End: base + 2*hour, Step: 600_000}, Lookback: 300_000}
+	o := plan.Options{Steps: plan.Steps{Start: base, End: base + 2*hour, Step: 600_000}, Lookback: 300_000}
 	evaluate := func() (values []string) {
-		r := days.NewReader(&s.columns, 1<<20, nil)
+		r := scan.NewReader(&s.Objects, 1<<20, nil)
 		for _, text := range []string{"energy_total", `sum by (node) (rate(ratio{gpu!="3"}[20m]))`} {
 			expr, err := corpusParser().ParseExpr(text)
 			if err != nil {
 				t.Fatal(err)
 			}
-			q := leaves.Question{
-				Leaves: leaves.Find(&expr, o),
-				Tenant: fleet, Pieces: days.Wholes(written.Samples), MaxSamples: math.MaxInt64,
+			q := plan.Request{
+				Scans:  plan.Find(&expr, o),
+				Tenant: fleet, Ranges: scan.FullRanges(written.Raw), MaxSamples: math.MaxInt64,
 			}
-			found, _, err := leaves.Evaluate(t.Context(), r, q)
+			found, _, err := pushdown.Evaluate(t.Context(), r, q)
 			values = append(values, fmt.Sprint(found, err))
 			if err != nil {
 				values[len(values)-1] = ""
@@ -59,8 +61,8 @@ func TestDamagedColumnsGiveNoOtherValues(t *testing.T) {
 	if slices.Contains(want, "") {
 		t.Fatal("there are no values to compare with")
 	}
-	for _, o := range append([]days.Object{written.Samples[0].Table}, written.Samples[0].Data...) {
-		name := filepath.Join(s.bucket.LocalDir, days.FolderOf(fleet), o.Name)
+	for _, o := range append([]block.File{written.Raw[0].SeriesTable}, written.Raw[0].Data...) {
+		name := filepath.Join(s.Bucket.LocalDir, block.TenantPrefix(fleet), o.Name)
 		whole, err := os.ReadFile(name)
 		if err != nil {
 			t.Fatal(err)

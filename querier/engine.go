@@ -2,10 +2,8 @@ package querier
 
 import (
 	"context"
-	"net/url"
 	"regexp"
 	"regexp/syntax"
-	"strconv"
 	"strings"
 	"time"
 
@@ -17,36 +15,34 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// The engine's limit of samples counts what a query reads and makes, but some short queries take any amount of memory before the
-// first sample is counted. boundedEngine refuses them between parsing and evaluation.
-
-// boundedEngine is the engine as the API gets it.
-type boundedEngine struct {
+// engine wraps the PromQL engine with aliases, pushdown and error classification. It also rejects queries that would
+// allocate unbounded memory before the sample limit takes effect.
+type engine struct {
 	*promql.Engine
 	maxSamples int
 }
 
 // NewInstantQuery implements promql.QueryEngine.
-func (e boundedEngine) NewInstantQuery(ctx context.Context, q storage.Queryable, opts promql.QueryOpts, text string, at time.Time) (promql.Query, error) {
-	query, err := e.Engine.NewInstantQuery(ctx, seenByEngine(q), opts, text, at)
-	return e.bound(query, err, q, opts)
+func (e engine) NewInstantQuery(ctx context.Context, q storage.Queryable, opts promql.QueryOpts, qs string, ts time.Time) (promql.Query, error) {
+	query, err := e.Engine.NewInstantQuery(ctx, wrapQueryable(q), opts, qs, ts)
+	return e.wrapQuery(query, err, q, opts)
 }
 
 // NewRangeQuery implements promql.QueryEngine.
-func (e boundedEngine) NewRangeQuery(ctx context.Context, q storage.Queryable, opts promql.QueryOpts, text string, start, end time.Time, step time.Duration) (promql.Query, error) {
-	query, err := e.Engine.NewRangeQuery(ctx, seenByEngine(q), opts, text, start, end, step)
-	return e.bound(query, err, q, opts)
+func (e engine) NewRangeQuery(ctx context.Context, q storage.Queryable, opts promql.QueryOpts, qs string, start, end time.Time, step time.Duration) (promql.Query, error) {
+	query, err := e.Engine.NewRangeQuery(ctx, wrapQueryable(q), opts, qs, start, end, step)
+	return e.wrapQuery(query, err, q, opts)
 }
 
-// seenByEngine returns what the engine reads from.
-func seenByEngine(q storage.Queryable) storage.Queryable {
+// wrapQueryable adds the layers that apply only to PromQL.
+func wrapQueryable(q storage.Queryable) storage.Queryable {
 	if f, ok := q.(*fanout); ok {
-		q = namesQueryable{f}
+		q = aliasQueryable{f}
 	}
-	return pausingQueryable{q}
+	return gapQueryable{q}
 }
 
-func (e boundedEngine) bound(query promql.Query, err error, q storage.Queryable, opts promql.QueryOpts) (promql.Query, error) {
+func (e engine) wrapQuery(query promql.Query, err error, q storage.Queryable, opts promql.QueryOpts) (promql.Query, error) {
 	if err != nil {
 		return nil, err
 	}
@@ -55,16 +51,16 @@ func (e boundedEngine) bound(query promql.Query, err error, q storage.Queryable,
 			query.Close()
 			return nil, err
 		}
-		if f, ok := q.(*fanout); ok && f.columns != nil {
-			query = columnQuery{query, f.columns, s, opts}
+		if f, ok := q.(*fanout); ok && f.pushdown != nil {
+			query = pushdownQuery{query, f.pushdown, s, opts}
 		}
 	}
-	return judgedQuery{query}, nil
+	return classifyingQuery{query}, nil
 }
 
-// checkEvaluation refuses what takes memory without bound when it is evaluated.
+// checkEvaluation rejects statements with oversized subqueries or label values.
 func checkEvaluation(s *parser.EvalStmt, maxSteps int) error {
-	// As the engine has it, also for times so far away that their nanoseconds overflow.
+	// Compute this as the engine does, including the overflow for extreme timestamps.
 	span := s.End.UnixNano()/1e6 - s.Start.UnixNano()/1e6
 	if err := checkSubqueries(s.Expr, float64(max(0, span)), 0, float64(maxSteps)); err != nil {
 		return err
@@ -73,9 +69,9 @@ func checkEvaluation(s *parser.EvalStmt, maxSteps int) error {
 	return err
 }
 
-// checkSubqueries refuses subqueries of more than maxSteps steps, for each of which the engine holds 16 bytes from the start.
-// The node is evaluated over span milliseconds, while the subqueries around it hold that many steps already.
-func checkSubqueries(node parser.Node, span, held, maxSteps float64) error {
+// checkSubqueries rejects nested subqueries with more than maxSteps steps in total, because the engine preallocates 16
+// bytes per step. The node is evaluated over span milliseconds, and steps is the total of the enclosing subqueries.
+func checkSubqueries(node parser.Node, span, steps, maxSteps float64) error {
 	switch n := node.(type) {
 	case *parser.StepInvariantExpr:
 		span = 0 // evaluated once
@@ -85,20 +81,20 @@ func checkSubqueries(node parser.Node, span, held, maxSteps float64) error {
 			step = subqueryStep * time.Millisecond
 		}
 		if step < time.Millisecond {
-			return series.Errorf(series.Invalid, "the subquery [%s:%s] has a step of less than 1ms", model.Duration(n.Range), step)
+			return series.Errorf(series.Invalid, "invalid subquery [%s:%s]: step must be at least 1ms", model.Duration(n.Range), step)
 		}
 		if n.Timestamp != nil {
-			span = 0 // every step of what is around it takes the same window
+			span = 0 // every outer step uses the same range
 		}
 		span += float64(n.Range.Milliseconds())
-		held += span / float64(step.Milliseconds())
-		if held > maxSteps {
-			return series.Errorf(series.Invalid, "the subquery [%s:%s] has %.0f steps, those of subqueries around it included, at most %.0f are allowed (--query.max-samples)",
-				model.Duration(n.Range), model.Duration(step), held, maxSteps)
+		steps += span / float64(step.Milliseconds())
+		if steps > maxSteps {
+			return series.Errorf(series.Invalid, "subquery [%s:%s] has %.0f steps including enclosing subqueries, limit is %.0f (--query.max-samples)",
+				model.Duration(n.Range), model.Duration(step), steps, maxSteps)
 		}
 	}
 	for child := range parser.ChildrenIter(node) {
-		if err := checkSubqueries(child, span, held, maxSteps); err != nil {
+		if err := checkSubqueries(child, span, steps, maxSteps); err != nil {
 			return err
 		}
 	}
@@ -106,25 +102,25 @@ func checkSubqueries(node parser.Node, span, held, maxSteps float64) error {
 }
 
 const (
-	// storedLabelBytes is what a stored label's value is taken to have.
+	// storedLabelBytes is the assumed size of a stored label value.
 	storedLabelBytes = 32
-	// maxMadeLabelBytes bounds what label_join and label_replace may make of such labels. Where one takes a label twice and puts
-	// it in its own place, each further call around it doubles the value.
-	maxMadeLabelBytes = 64 << 10
+	// maxDerivedLabelBytes limits the estimated output of label_join and label_replace. Nested calls can double a
+	// value's size at each level.
+	maxDerivedLabelBytes = 64 << 10
 )
 
-// labelSizes returns how many bytes the values have that an expression makes, by label.
+// labelSizes estimates the size in bytes of each label value that node creates.
 func labelSizes(node parser.Node) (map[string]int, error) {
 	sizes := map[string]int{}
 	for child := range parser.ChildrenIter(node) {
-		more, err := labelSizes(child)
+		childSizes, err := labelSizes(child)
 		if err != nil {
 			return nil, err
 		}
-		if len(more) > len(sizes) {
-			sizes, more = more, sizes
+		if len(childSizes) > len(sizes) {
+			sizes, childSizes = childSizes, sizes
 		}
-		for name, size := range more {
+		for name, size := range childSizes {
 			sizes[name] = max(sizes[name], size)
 		}
 	}
@@ -132,37 +128,36 @@ func labelSizes(node parser.Node) (map[string]int, error) {
 	if !ok || call.Func.Name != "label_join" && call.Func.Name != "label_replace" {
 		return sizes, nil
 	}
-	sizeOf := func(name string) int {
-		if size, made := sizes[name]; made {
+	labelSize := func(name string) int {
+		if size, ok := sizes[name]; ok {
 			return size
 		}
 		return storedLabelBytes
 	}
-	var texts []string
+	var args []string
 	for _, arg := range call.Args[1:] {
-		texts = append(texts, textOf(arg))
+		args = append(args, stringArg(arg))
 	}
-	target, size := texts[0], 0
+	target, size := args[0], 0
 	if call.Func.Name == "label_join" {
-		separator, sources := texts[1], texts[2:]
+		separator, sources := args[1], args[2:]
 		size = len(separator) * max(0, len(sources)-1)
 		for _, source := range sources {
-			size += sizeOf(source)
+			size += labelSize(source)
 		}
 	} else {
-		// Where the pattern does not match, the label stays as it is.
-		size = max(sizeOf(target), replacedBytes(texts[1], texts[3], sizeOf(texts[2])))
+		// The label is unchanged if the pattern does not match.
+		size = max(labelSize(target), maxReplacementBytes(args[1], args[3], labelSize(args[2])))
 	}
-	if size > maxMadeLabelBytes {
-		return nil, series.Errorf(series.Invalid, "%s makes values of %d bytes for label %q where stored ones have %d, at most %d are allowed",
-			call.Func.Name, size, target, storedLabelBytes, maxMadeLabelBytes)
+	if size > maxDerivedLabelBytes {
+		return nil, series.Errorf(series.Invalid, "%s would create %d-byte values for label %q from %d-byte inputs, limit is %d",
+			call.Func.Name, size, target, storedLabelBytes, maxDerivedLabelBytes)
 	}
 	sizes[target] = size
 	return sizes, nil
 }
 
-// textOf returns the text of a string argument.
-func textOf(arg parser.Expr) string {
+func stringArg(arg parser.Expr) string {
 	for {
 		switch a := arg.(type) {
 		case *parser.ParenExpr:
@@ -177,56 +172,46 @@ func textOf(arg parser.Expr) string {
 	}
 }
 
-// replacedBytes returns how long a template of label_replace becomes at most, for a value of that many bytes.
-func replacedBytes(template, pattern string, value int) int {
-	pattern = "^(?s:" + pattern + ")$" // as the engine has it
+// maxReplacementBytes returns an upper bound on the size of an expanded label_replace template.
+func maxReplacementBytes(template, pattern string, inputBytes int) int {
+	pattern = "^(?s:" + pattern + ")$" // anchored as in the engine
 	compiled, err := regexp.Compile(pattern)
 	if err != nil {
-		return 0 // the engine says so
+		return 0 // the engine will report the error
 	}
 	tree, err := syntax.Parse(pattern, syntax.Perl)
 	if err != nil {
 		return 0
 	}
-	// Each group matches one rune of its own, which is counted in what the template becomes.
-	const first, runeBytes = '\U000F0000', 4 // for private use
+	// Count references by expanding the template with a distinct rune for each group.
+	const first, runeBytes = '\U000F0000', 4 // Unicode private use area
 	var groups strings.Builder
 	var match []int
 	for i := range compiled.NumSubexp() + 1 {
 		match = append(match, groups.Len(), groups.Len()+runeBytes)
 		groups.WriteRune(first + rune(i))
 	}
-	uses := make([]int, compiled.NumSubexp()+1)
+	refs := make([]int, compiled.NumSubexp()+1)
 	literal := 0
 	for _, r := range string(compiled.ExpandString(nil, template, groups.String(), match)) {
-		if i := int(r - first); i >= 0 && i < len(uses) {
-			uses[i]++
+		if i := int(r - first); i >= 0 && i < len(refs) {
+			refs[i]++
 		} else {
 			literal += len(string(r))
 		}
 	}
-	return literal + value*(uses[0]+mostUses(tree, uses))
+	return literal + inputBytes*(refs[0]+maxCopies(tree, refs))
 }
 
-// mostUses returns how often one byte of a value can be used, where each group is used so often: only groups within each other
-// have bytes in common.
-func mostUses(tree *syntax.Regexp, uses []int) int {
-	most := 0
+// maxCopies returns how many times one input byte can appear in the output, given the number of references to each
+// group. Only nested groups share bytes.
+func maxCopies(tree *syntax.Regexp, refs []int) int {
+	n := 0
 	for _, sub := range tree.Sub {
-		most = max(most, mostUses(sub, uses))
+		n = max(n, maxCopies(sub, refs))
 	}
 	if tree.Op == syntax.OpCapture {
-		most += uses[tree.Cap]
+		n += refs[tree.Cap]
 	}
-	return most
-}
-
-// checkStep refuses steps of range queries that are none in the engine's milliseconds. What else is wrong with a step
-// Prometheus' API says itself.
-func checkStep(form url.Values) error {
-	step, err := strconv.ParseFloat(form.Get("step"), 64)
-	if err == nil && step > 0 && step < .001 {
-		return series.Errorf(series.Invalid, "invalid parameter %q: it is %gs, at least 1ms is needed", "step", step)
-	}
-	return nil
+	return n
 }

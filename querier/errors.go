@@ -8,28 +8,27 @@ import (
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
-	v1 "github.com/prometheus/prometheus/web/api/v1"
 
 	"github.com/varvedb/varve/pkg/series"
-	storewire "github.com/varvedb/varve/pkg/storerpc"
+	"github.com/varvedb/varve/pkg/storerpc"
 )
 
-// statusClientClosed is what Prometheus answers a client that is gone.
+// statusClientClosed is the status Prometheus uses when the client has disconnected.
 const statusClientClosed = 499
 
-// judge decides what err is to the client whose request has the context ctx: the status code, and the errorType of the JSON.
-// Every endpoint goes by it. What ctx ended is not a fault of whoever noticed first, whatever that one says.
-func judge(ctx context.Context, err error) (code int, errorType string) {
+// ClassifyError maps err to an HTTP status code and a Prometheus errorType. If ctx is done, the cancellation or timeout
+// takes precedence over err, which is probably a consequence of it.
+func ClassifyError(ctx context.Context, err error) (code int, errorType string) {
 	kind := series.KindOf(err)
 	code = kind.HTTPStatus()
-	var many *tooManySeries
+	var limitErr *seriesLimitError
 	switch {
 	case errors.Is(ctx.Err(), context.Canceled):
 		return statusClientClosed, "canceled"
 	case ctx.Err() != nil || errors.Is(err, context.DeadlineExceeded):
 		return http.StatusServiceUnavailable, "timeout"
-	case errors.As(err, &many), kind == series.Limited && errors.Is(err, storewire.ErrBudget):
-		return http.StatusUnprocessableEntity, "execution" // as of too many samples: it is not to come again later
+	case errors.As(err, &limitErr), kind == series.Limited && errors.Is(err, storerpc.ErrBudget):
+		return http.StatusUnprocessableEntity, "execution" // not retryable, like the sample limit
 	case kind == series.Limited:
 		return code, "too_many_requests"
 	case kind == series.Invalid:
@@ -41,8 +40,8 @@ func judge(ctx context.Context, err error) (code int, errorType string) {
 	}
 }
 
-// apiError is a judged error on its way through Prometheus' engine and API, which tell errors apart by their own types. It
-// stands for those types.
+// apiError carries a classified error through Prometheus' engine and API. It implements Is and As to match the error
+// types they recognize.
 type apiError struct {
 	err       error
 	code      int
@@ -50,11 +49,11 @@ type apiError struct {
 }
 
 func asAPIError(ctx context.Context, err error) error {
-	var done *apiError
-	if err == nil || errors.As(err, &done) {
+	var apiErr *apiError
+	if err == nil || errors.As(err, &apiErr) {
 		return err
 	}
-	code, errorType := judge(ctx, err)
+	code, errorType := ClassifyError(ctx, err)
 	return &apiError{err, code, errorType}
 }
 
@@ -62,13 +61,13 @@ func (e *apiError) Error() string { return e.err.Error() }
 
 func (e *apiError) Unwrap() error { return e.err }
 
-// Is lets the API see what is unavailable as it sees a TSDB that is not ready.
+// Is maps unavailability to tsdb.ErrNotReady.
 func (e *apiError) Is(target error) bool {
 	return target == tsdb.ErrNotReady && e.errorType == "unavailable"
 }
 
-// As lets the API see the end of a request as the engine's own, and all else but limits as storage errors. What is neither it
-// calls "execution".
+// As maps cancellations and timeouts to the engine's error types, and all errors except exceeded limits to
+// promql.ErrStorage. The API reports unmatched errors as "execution".
 func (e *apiError) As(target any) bool {
 	switch target := target.(type) {
 	case *promql.ErrQueryCanceled:
@@ -90,40 +89,37 @@ func (e *apiError) As(target any) bool {
 	return false
 }
 
-// overrideStatus chooses the status code of an API error. The number's type has no exported name, which a type parameter can do
-// without.
-func overrideStatus[N comparable](number N, err error) (code int, override bool) {
-	var judged *apiError
-	var kinded *series.Error
-	switch {
-	case errors.As(err, &judged):
-		return judged.code, true
-	case errors.As(err, &kinded), errors.Is(err, context.DeadlineExceeded):
-		code, _ = judge(context.Background(), err)
-		return code, true
-	case any(number) == any(v1.ErrorUnavailable):
-		return http.StatusServiceUnavailable, true
-	default:
-		return 0, false
-	}
-}
+// classifyingQuery classifies the context and iterator errors that the engine returns unwrapped. The API would
+// otherwise blame them on the query.
+type classifyingQuery struct{ promql.Query }
 
-// judgedQuery is a query whose errors are judged, too, where the engine passes on bare ones: of its context, and of samples that
-// it reads. The API would take them for faults of the query.
-type judgedQuery struct{ promql.Query }
-
-// Exec implements promql.Query.
-func (q judgedQuery) Exec(ctx context.Context) *promql.Result {
+func (q classifyingQuery) Exec(ctx context.Context) *promql.Result {
 	result := q.Query.Exec(ctx)
-	var kinded *series.Error
+	var seriesErr *series.Error
 	switch err := result.Err; {
 	case err == nil:
 	case errors.Is(err, storage.ErrNotFound):
-		// TSDB lets a series that has ended go from memory while somebody begins to read it. It is in a block then.
-		err = series.Errorf(series.Unavailable, "samples went into a block while they were read, ask again: %w", err)
+		// Head truncation can remove an inactive series just as a query starts to read it. A retry finds it in the new
+		// block.
+		err = series.Errorf(series.Unavailable, "head was compacted during the query, please retry: %w", err)
 		result.Err = asAPIError(ctx, err)
-	case ctx.Err() != nil, errors.Is(err, context.DeadlineExceeded), errors.As(err, &kinded):
+	case ctx.Err() != nil, errors.Is(err, context.DeadlineExceeded), errors.As(err, &seriesErr):
 		result.Err = asAPIError(ctx, err)
 	}
 	return result
+}
+
+// StatusCode returns the HTTP status code for an error from Engine or Queryable. It returns false for errors that
+// Prometheus' API classifies correctly by itself.
+func StatusCode(err error) (code int, ok bool) {
+	var apiErr *apiError
+	var seriesErr *series.Error
+	switch {
+	case errors.As(err, &apiErr):
+		return apiErr.code, true
+	case errors.As(err, &seriesErr), errors.Is(err, context.DeadlineExceeded):
+		code, _ = ClassifyError(context.Background(), err)
+		return code, true
+	}
+	return 0, false
 }

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/varvedb/varve/querier"
+	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
 // nested puts calls around x; each %s stands for what is inside.
@@ -21,7 +22,7 @@ func nested(call string, levels int) string {
 // The limits are so low that what a broken check lets through does no harm.
 func TestShortQueriesThatTakeMuchMemory(t *testing.T) {
 	s := serve(t, func(c *querier.Config, _ *querier.Options) { c.MaxSamples = 10_000 })
-	fill(t, s.recent.db, gauge("x", base, base+hour, "a", "v", "b", "w"))
+	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("x", base, base+hour, "a", "v", "b", "w"))
 	joined := "x"
 	for i := range 20 {
 		joined = fmt.Sprintf(`label_join(%s,"l%d","-","a","b")`, joined, i)
@@ -45,7 +46,7 @@ func TestShortQueriesThatTakeMuchMemory(t *testing.T) {
 		"a step below a millisecond":              {`x[5m:0.0001]`, 0, "[5m:100µs]"},
 
 		"label_join that doubles":                 {nested(`label_join(%s,"a","","a","a")`, 11), 0, ""},
-		"label_join that doubles too often":       {nested(`label_join(%s,"a","","a","a")`, 12), 0, `label_join makes values of 131072 bytes for label "a"`},
+		"label_join that doubles too often":       {nested(`label_join(%s,"a","","a","a")`, 12), 0, `label_join would create 131072-byte values for label "a"`},
 		"label_join by way of another label":      {nested(`label_join(label_join(%s,"b","","a","a"),"a","","b")`, 12), 0, "label_join"},
 		"label_join into twenty labels":           {joined, 0, ""},
 		"label_join with long separators":         {`label_join(x,"a","` + strings.Repeat("-", 2000) + `"` + strings.Repeat(`,"b"`, 100) + `)`, 0, "label_join"},
@@ -56,43 +57,29 @@ func TestShortQueriesThatTakeMuchMemory(t *testing.T) {
 		"label_replace that turns two parts":      {nested(`label_replace(%s,"a","$2-$1","a","(.*)-(.*)")`, 50), 0, ""},
 		"label_replace below an aggregation":      {"sum by (a) (" + nested(`label_replace(%s,"a","$1$1","a","(.*)")`, 12) + ") + 1", 0, "label_replace"},
 	} {
-		path, form := "/api/v1/query", url.Values{"query": {c.query}, "time": {seconds(base + hour)}}
+		path, form := "/api/v1/query", url.Values{"query": {c.query}, "time": {queriertest.Seconds(base + hour)}}
 		if c.hours > 0 {
 			path = "/api/v1/query_range"
-			form = url.Values{"query": {c.query}, "start": {seconds(base)}, "end": {seconds(base + int64(c.hours)*hour)}, "step": {"1m"}}
+			form = url.Values{"query": {c.query}, "start": {queriertest.Seconds(base)}, "end": {queriertest.Seconds(base + int64(c.hours)*hour)}, "step": {"1m"}}
 		}
-		a := s.do("POST", path, form)
+		a := s.Do("POST", path, form)
 		switch {
 		case c.text == "":
 			// What is evaluated may still have too many samples.
-			if a.code != 200 && !strings.Contains(a.Error, "too many samples") {
-				t.Errorf("%s: got %d %s, want 200", name, a.code, a.body)
+			if a.Code != 200 && !strings.Contains(a.Error, "too many samples") {
+				t.Errorf("%s: got %d %s, want 200", name, a.Code, a.Body)
 			}
-		case a.code != 400 || !strings.Contains(a.Error, c.text):
-			t.Errorf("%s: got %d %.300s, want 400 with %q", name, a.code, a.body, c.text)
+		case a.Code != 400 || !strings.Contains(a.Error, c.text):
+			t.Errorf("%s: got %d %.300s, want 400 with %q", name, a.Code, a.Body, c.text)
 		}
 	}
 	// Times that overflow in the engine: it takes these for a range of 456 years.
-	a := s.get("/api/v1/query_range", url.Values{"query": {"count_over_time(x[1h:1h])"}, "start": {"-9300007000000000"}, "end": {"9300007000000000"}, "step": {"9000000000"}})
-	if a.code != 400 || !strings.Contains(a.Error, "[1h:1h] has") {
-		t.Errorf("a subquery over times that overflow: got %d %.300s, want 400", a.code, a.body)
+	a := s.Get("/api/v1/query_range", url.Values{"query": {"count_over_time(x[1h:1h])"}, "start": {"-9300007000000000"}, "end": {"9300007000000000"}, "step": {"9000000000"}})
+	if a.Code != 400 || !strings.Contains(a.Error, "[1h:1h] has") {
+		t.Errorf("a subquery over times that overflow: got %d %.300s, want 400", a.Code, a.Body)
 	}
-	a = s.get("/api/v1/query", url.Values{"query": {`label_replace(x,"a","$1","a","(")`}, "time": {seconds(base)}})
-	if a.code != 422 || !strings.Contains(a.Error, "invalid regular expression") {
-		t.Errorf("label_replace of a pattern that is none: got %d %s, want 422 as the engine says it", a.code, a.body)
-	}
-}
-
-func TestStepsBelowAMillisecond(t *testing.T) {
-	s := serve(t, nil)
-	for step, code := range map[string]int{"0.0001": 400, "1e-9": 400, "0.001": 200, "1ms": 200, "0.0015": 200} {
-		a := s.get("/api/v1/query_range", url.Values{"query": {"vector(1)"}, "start": {"1"}, "end": {"1"}, "step": {step}})
-		if a.code != code || code == 400 && !strings.Contains(a.Error, `invalid parameter "step"`) {
-			t.Errorf("step %s: got %d %s, want %d", step, a.code, a.body, code)
-		}
-	}
-	// Instant queries have no step: what some clients send is not read.
-	if a := s.get("/api/v1/query", url.Values{"query": {"vector(1)"}, "step": {"0.0001"}}); a.code != 200 {
-		t.Errorf("an instant query with a step: got %d %s, want 200", a.code, a.body)
+	a = s.Get("/api/v1/query", url.Values{"query": {`label_replace(x,"a","$1","a","(")`}, "time": {queriertest.Seconds(base)}})
+	if a.Code != 422 || !strings.Contains(a.Error, "invalid regular expression") {
+		t.Errorf("label_replace of a pattern that is none: got %d %s, want 422 as the engine says it", a.Code, a.Body)
 	}
 }

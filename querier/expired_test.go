@@ -17,8 +17,10 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
 // held is a series that has one value each minute for some time after midnight (ms), and then a stale marker.
@@ -34,10 +36,10 @@ const (
 )
 
 // monthOf returns a server with three days of these series, whose hours are in the files of a month.
-func monthOf(t *testing.T, all ...held) (*server, *days.Manifest) {
+func monthOf(t *testing.T, all ...held) (*server, *block.Manifest) {
 	s := serve(t, nil)
 	for from := int64(0); from < threeDays; from += 24 * hour {
-		s.writeDay(midnight+from, midnight+from+24*hour, s.upload(func(app storage.AppenderV2) {
+		s.writeDay(midnight+from, midnight+from+24*hour, s.Upload(func(app storage.AppenderV2) {
 			for _, of := range all {
 				ls := labels.FromStrings("__name__", of.name, "team", of.team)
 				for at := max(from, of.from); at < from+24*hour && at <= of.to; at += minute {
@@ -54,21 +56,23 @@ func monthOf(t *testing.T, all ...held) (*server, *days.Manifest) {
 }
 
 // at asks at a time after midnight. more are names and values of parameters.
-func (s *server) at(after int64, query string, more ...string) answer {
-	form := url.Values{"query": {query}, "time": {seconds(midnight + after)}}
+func (s *server) at(after int64, query string, more ...string) response {
+	form := url.Values{"query": {query}, "time": {queriertest.Seconds(midnight + after)}}
 	for i := 0; i < len(more); i += 2 {
 		form.Set(more[i], more[i+1])
 	}
-	return s.get("/api/v1/query", form)
+	return response{s.Get("/api/v1/query", form)}
 }
 
+type response struct{ queriertest.Response }
+
 // has checks that an answer has a value, and says something.
-func (a answer) has(t *testing.T, value, says string) {
+func (a response) has(t *testing.T, value, says string) {
 	t.Helper()
-	require.Contains(t, string(a.Data), `,"`+value+`"]`, a.body)
-	require.Contains(t, a.body, says)
+	require.Contains(t, string(a.Data), `,"`+value+`"]`, a.Body)
+	require.Contains(t, a.Body, says)
 	if says == "" {
-		require.NotContains(t, a.body, "PromQL info")
+		require.NotContains(t, a.Body, "PromQL info")
 	}
 }
 
@@ -82,23 +86,23 @@ func TestWindowsStandInForSamples(t *testing.T) {
 	s.keep(10, onlyHours)
 	s.at(threeDays, allOfX).has(t, "12960", "")
 	s.at(threeDays, allOfX, "partial_response", "true").has(t, "12960", "")
-	s.at(threeDays, "sum(avg_over_time((x * 2)[1d:1m]))").has(t, "6", "no samples")
+	s.at(threeDays, "sum(avg_over_time((x * 2)[1d:1m]))").has(t, "6", "no longer available")
 	s.at(threeDays, "sum(max_over_time(x[1d]) or stddev_over_time(x[1d]))").has(t, "3", "expired")
 	s.at(threeDays, "topk(scalar(count(x)) - 1, x)").has(t, "2", "")
-	require.Less(t, s.at(threeDays, "double_exponential_smoothing(x[1d:1h], 2, 2)").code, 500)
+	require.Less(t, s.at(threeDays, "double_exponential_smoothing(x[1d:1h], 2, 2)").Code, 500)
 	s.at(threeDays, `absent_over_time(x[1d]) or vector(7)`).has(t, "7", "")
 	for _, match := range [][]string{nil, {"x"}, {`{team=~".+"}`}} {
-		form := url.Values{"match[]": match, "start": {seconds(midnight)}, "end": {seconds(midnight + 30*hour)}}
-		require.Equal(t, []string{"a", "b"}, s.get("/api/v1/label/team/values", form).strings(t))
-		require.Equal(t, []string{"x"}, s.get("/api/v1/label/__name__/values", form).strings(t))
-		require.Equal(t, []string{"__name__", "team"}, s.get("/api/v1/labels", form).strings(t))
+		form := url.Values{"match[]": match, "start": {queriertest.Seconds(midnight)}, "end": {queriertest.Seconds(midnight + 30*hour)}}
+		require.Equal(t, []string{"a", "b"}, s.Get("/api/v1/label/team/values", form).Strings(t))
+		require.Equal(t, []string{"x"}, s.Get("/api/v1/label/__name__/values", form).Strings(t))
+		require.Equal(t, []string{"__name__", "team"}, s.Get("/api/v1/labels", form).Strings(t))
 		if match != nil {
-			require.Equal(t, 2, strings.Count(s.get("/api/v1/series", form).body, `"team":`))
+			require.Equal(t, 2, strings.Count(s.Get("/api/v1/series", form).Body, `"team":`))
 		}
 	}
 	s.keep(10, `{team="a"} raw 1d, 1h 1y`, `{team="c"} raw 1d`, `{} raw 1y`)
-	s.at(30*hour+minute, "sum(x)").has(t, "3", "no samples")
-	s.at(threeDays, "sum(sum_over_time((x < bool 5)[3d:1m]))").has(t, "8640", "whole days")
+	s.at(30*hour+minute, "sum(x)").has(t, "3", "no longer available")
+	s.at(threeDays, "sum(sum_over_time((x < bool 5)[3d:1m]))").has(t, "8640", "daily value distributions")
 	s.keep(10, "{} raw 1d, 1h 9d") // one day of the month has expired
 	s.at(threeDays, allOfX).has(t, "8640", "expired")
 }
@@ -111,22 +115,22 @@ func TestMomentsWithinWindows(t *testing.T) {
 	for at, want := range map[int64]string{
 		17 * minute: "1", 24*hour + 17*minute: "1", change - 2*minute: "1", change + minute: "2", change + 50*minute: "2",
 	} {
-		s.at(at, "sum(x)").has(t, want, "no samples")
-		s.at(at, "sum(avg_over_time(x[1m]))").has(t, want, "no samples")
+		s.at(at, "sum(x)").has(t, want, "no longer available")
+		s.at(at, "sum(avg_over_time(x[1m]))").has(t, want, "no longer available")
 	}
-	s.at(48*hour+minute, "sum(sum_over_time((x < bool (2))[1d:1m]))").has(t, "603", "windows of 1h")
+	s.at(48*hour+minute, "sum(sum_over_time((x < bool (2))[1d:1m]))").has(t, "603", "intervals of 1d")
 }
 
 // A late sample or a deletion must not hide a day of which only windows are left.
 func TestWindowsThatWaitForACompactor(t *testing.T) {
 	s, _ := monthOf(t, twoTeams...)
-	s.upload(func(app storage.AppenderV2) { check(t, app, labels.FromStrings("__name__", "y"), midnight+30*hour, 1) })
+	s.Upload(func(app storage.AppenderV2) { check(t, app, labels.FromStrings("__name__", "y"), midnight+30*hour, 1) })
 	s.keep(10, onlyHours)
-	s.at(threeDays, allOfX).has(t, "12960", "late samples")
+	s.at(threeDays, allOfX).has(t, "12960", "predates a backfill")
 	team := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "team", "b")}
-	d, err := days.NewDeletion(midnight+1, midnight+2*hour, team, time.Now().Add(time.Second))
+	d, err := block.NewTombstone(midnight+1, midnight+2*hour, team, time.Now().Add(time.Second))
 	require.NoError(t, err)
-	require.NoError(t, d.Publish(t.Context(), s.bucket, fleet))
+	require.NoError(t, catalog.PublishTombstone(t.Context(), s.Bucket, fleet, d))
 	s.keep(10, onlyHours)
 	s.at(threeDays, allOfX).has(t, "12720", "deletion")
 }
@@ -135,28 +139,28 @@ func TestWindowsThatWaitForACompactor(t *testing.T) {
 func TestDamagedWindowsWithoutSamples(t *testing.T) {
 	for _, manifest := range []bool{false, true} {
 		s, month := monthOf(t, twoTeams...)
-		written, err := days.List(t.Context(), s.bucket, fleet, nil)
+		written, err := catalog.List(t.Context(), s.Bucket, fleet, nil)
 		require.NoError(t, err)
 		object := month.Objects(fleet)[0]
 		if manifest {
 			object = month.Name()
 		}
-		require.NoError(t, s.bucket.Upload(t.Context(), object, strings.NewReader("damaged")))
+		require.NoError(t, s.Bucket.Upload(t.Context(), object, strings.NewReader("damaged")))
 		s.keep(10)
 		s.at(threeDays, allOfX).has(t, "12960", "")
-		finer, _ := days.ListLevels(t.Context(), s.bucket, fleet, nil)
+		finer, _ := catalog.ListDownsampled(t.Context(), s.Bucket, fleet, nil)
 		for _, m := range append(written, finer...) {
 			if !m.InMonth() {
-				require.NoError(t, s.bucket.Delete(t.Context(), m.Name()))
+				require.NoError(t, s.Bucket.Delete(t.Context(), m.Name()))
 			}
-			if m.Window == 0 { // as a compactor leaves a day whose samples have expired
-				require.NoError(t, m.Without(days.Filter{{Hidden: true}}).Publish(t.Context(), s.bucket, fleet))
+			if m.Resolution == 0 { // as a compactor leaves a day whose samples have expired
+				require.NoError(t, catalog.Publish(t.Context(), s.Bucket, fleet, m.Without(block.Filter{{Hidden: true}})))
 			}
 		}
 		s.keep(10, onlyHours)
 		for range 2 { // the second query knows of the damage
 			a := s.at(threeDays, allOfX)
-			require.GreaterOrEqual(t, a.code, 500, a.body)
+			require.GreaterOrEqual(t, a.Code, 500, a.Body)
 			require.Contains(t, a.Error, path.Base(object))
 		}
 		require.NotEmpty(t, s.at(threeDays, allOfX, "partial_response", "true").Warnings)
@@ -171,11 +175,11 @@ func TestWindowsOfRenamedMetrics(t *testing.T) {
 		held{percent, "upgraded", 50, 0, upgrade}, held{ratio, "upgraded", 0.5, upgrade, threeDays},
 		held{percent, "on the hour", 50, 0, 30 * hour}, held{ratio, "on the hour", 0.5, 30 * hour, threeDays},
 		held{percent, "both", 50, 0, upgrade}, held{ratio, "both", 0.5, 10*hour + 20*minute, threeDays},
-		held{percent, "old", 50, 0, threeDays}, held{ratio, "percent under the new name", 50, 0, threeDays},
+		held{percent, "old", 50, 0, threeDays}, held{ratio, "new", 0.5, 0, threeDays},
 	)
 	for _, rule := range []string{"{} raw 1y, 1h 1y", onlyHours} {
 		s.keep(10, rule)
-		s.at(threeDays, "sum(sum_over_time("+percent+"[3d])) / 4320").has(t, "250", "window by window")
+		s.at(threeDays, "sum(sum_over_time("+percent+"[3d])) / 4320").has(t, "250", "per downsampling interval")
 		s.at(threeDays, "sum(count_over_time("+ratio+"[3d])) / 4320").has(t, "5", percent)
 		s.at(30*hour, "sum(count_over_time("+percent+"[1d1m]))").has(t, "7205", ratio)
 		s.at(31*hour, "sum("+percent+")").has(t, "250", ratio)
@@ -190,18 +194,18 @@ func TestPartialAnswersFromWindows(t *testing.T) {
 	s, _ := monthOf(t, twoTeams...)
 	s.keep(10)
 	s.at(threeDays, allOfX, "partial_response", "true").has(t, "12960", "")
-	require.Positive(t, leavesFrom(t, s.reg, "windows"))
+	require.Positive(t, leavesFrom(t, s.Registry, "downsampled"))
 	s.keep(10, onlyHours)
-	s.recent.failWith(errors.New("it is away"))
+	s.Ingester.FailWith(errors.New("it is away"))
 	s.at(threeDays, allOfX, "partial_response", "true").has(t, "12960", "it is away")
-	require.GreaterOrEqual(t, s.at(threeDays, allOfX).code, 500)
+	require.GreaterOrEqual(t, s.at(threeDays, allOfX).Code, 500)
 }
 
 // Somebody learns that a label tells HA twins apart, when only windows are left. Each twin has gaps of its own.
 func TestTwinsThatWereNeverMerged(t *testing.T) {
 	s := serve(t, nil)
 	for from := int64(0); from < threeDays; from += 24 * hour {
-		s.writeDay(midnight+from, midnight+from+24*hour, s.upload(func(app storage.AppenderV2) {
+		s.writeDay(midnight+from, midnight+from+24*hour, s.Upload(func(app storage.AppenderV2) {
 			for i, twin := range []string{"a", "b"} {
 				for at := from + 1000; at < from+24*hour; at += minute {
 					if gap := 30*hour + int64(i)*5*hour; at > gap+10*minute && at < gap+2*hour {
@@ -227,12 +231,13 @@ func TestTwinsThatWereNeverMerged(t *testing.T) {
 		"sum(sum_over_time((x < bool 5)[1d:1m]))": "1440",
 	} {
 		t.Log(query)
-		s.at(threeDays, query).has(t, want, "twin with most samples")
+		s.at(threeDays, query).has(t, want, "replica with the most samples")
 	}
-	require.NotContains(t, s.at(threeDays, "x").body, "instance")
+	require.NotContains(t, s.at(threeDays, "x").Body, "instance")
 }
 
-// Grafana's days begin at the user's midnight. A long graph of idle time reads no samples for that.
+// Grafana's days begin at the user's midnight. Such ranges are read from raw samples, or rounded to UTC days with an
+// annotation once those have expired.
 func TestIdleTimeOfLocalDays(t *testing.T) {
 	add := func(app storage.AppenderV2, from, to int64) {
 		for gpu := range int64(4) {
@@ -246,10 +251,10 @@ func TestIdleTimeOfLocalDays(t *testing.T) {
 			}
 		}
 	}
-	s, db := serve(t, nil), openDB(t, chunkenc.EncXOR2)
+	s, db := serve(t, nil), queriertest.OpenDB(t, chunkenc.EncXOR2)
 	for from := int64(midnight); from < midnight+threeDays; from += 24 * hour {
-		fill(t, db, func(app storage.AppenderV2) { add(app, from, from+24*hour) })
-		s.writeDay(from, from+24*hour, s.upload(func(app storage.AppenderV2) { add(app, from, from+24*hour) }))
+		queriertest.Fill(t, db, func(app storage.AppenderV2) { add(app, from, from+24*hour) })
+		s.writeDay(from, from+24*hour, s.Upload(func(app storage.AppenderV2) { add(app, from, from+24*hour) }))
 	}
 	s.writeLevels()
 	s.mergeMonth()
@@ -264,10 +269,14 @@ func TestIdleTimeOfLocalDays(t *testing.T) {
 				end := midnight - base + 48*hour + zone
 				e := evaluation{start: end - 40*24*hour, end: end, step: 24 * time.Hour}
 				want := values(ctx, t, bareEngine(), db, corpusQuery{text: text}, e)
-				got := values(ctx, t, s.q.Engine(), s.q.Queryable(), corpusQuery{text: text}, e)
+				got := values(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), corpusQuery{text: text}, e)
+				if rule == onlyHours {
+					require.NotEmpty(t, got.values, text)
+					require.Contains(t, fmt.Sprint(got.notes), "intervals of 1d")
+					continue
+				}
 				require.Equal(t, want.keys, got.keys, text)
-				require.InDeltaSlice(t, want.values, got.values, 0.01*day, text)
-				require.Contains(t, fmt.Sprint(got.notes), "estimated")
+				require.InDeltaSlice(t, want.values, got.values, 1e-9*day, text)
 			}
 		}
 	}
@@ -278,11 +287,11 @@ func TestDeletionOfOtherSeries(t *testing.T) {
 	s, _ := monthOf(t, twoTeams...)
 	for _, team := range []string{"junk", "b"} {
 		of := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "team", team)}
-		d, err := days.NewDeletion(0, math.MaxInt64, of, time.Now().Add(time.Second))
+		d, err := block.NewTombstone(0, math.MaxInt64, of, time.Now().Add(time.Second))
 		require.NoError(t, err)
-		require.NoError(t, d.Publish(t.Context(), s.bucket, fleet))
+		require.NoError(t, catalog.PublishTombstone(t.Context(), s.Bucket, fleet, d))
 		s.keep(10)
 		s.at(threeDays, allOfX).has(t, map[string]string{"junk": "12960", "b": "4320"}[team], "")
-		require.Equal(t, team == "junk", leavesFrom(t, s.reg, "windows") > 0)
+		require.Equal(t, team == "junk", leavesFrom(t, s.Registry, "downsampled") > 0)
 	}
 }

@@ -16,51 +16,52 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 	v1 "github.com/prometheus/prometheus/web/api/v1"
 
-	lineage "github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/dedup"
 	"github.com/varvedb/varve/pkg/series"
-	storewire "github.com/varvedb/varve/pkg/storerpc"
+	"github.com/varvedb/varve/pkg/storerpc"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// fanout makes one storage of the stores: the ingester is asked first, then the bucket for what the ingester does not
-// answer for.
+// fanout merges the ingesters and the bucket into one Queryable. It opens the ingesters first, then reads only those
+// blocks from the bucket that the ingesters do not cover.
 type fanout struct {
-	recent Recent
-	bucket Store // nil: there is none
-	cfg    Config
-	now    func() time.Time
-	m      *metrics
+	ingesters IngesterStore
+	bucket    Store // may be nil
+	cfg       Config
+	now       func() time.Time
+	metrics   *metrics
 
-	holdsSince func() time.Time // see Options.HoldsSince; may be nil
+	localSince func() time.Time // see Options.LocalSince; may be nil
 
-	columns *columnReader // nil: there are none
-	names   *lineage.Table
+	pushdown *pushdownReader // nil if the bucket store does not support pushdown
+	aliases  *alias.Table
 
-	pairs sync.Map // the tenants that have HA twins, as queries have seen: the next ones read the samples around their range at once
+	// haTenants is the set of tenants seen with HA replicas. Their queries read the padded range up front.
+	haTenants sync.Map
 }
 
-// Querier implements storage.Queryable. The stores are opened by the first call
-// that has a context, which names the tenant.
+// Querier implements storage.Queryable. The stores are opened lazily because the tenant is only known from the context
+// of a later call.
 func (f *fanout) Querier(mint, maxt int64) (storage.Querier, error) {
 	return f.samples(mint, maxt), nil
 }
 
 func (f *fanout) samples(mint, maxt int64) *sampleQuerier {
 	q := &sampleQuerier{mint: mint, maxt: maxt, now: f.now().UnixMilli()}
-	q.f, q.around.f = f, f
-	q.open = f.openSamples(mint, maxt, f.querier, storage.ChainedSeriesMerge)
+	q.f, q.padded.f = f, f
+	q.open = f.sampleOpener(mint, maxt, f.querier, storage.ChainedSeriesMerge)
 	from, to := dedup.Around(mint, maxt, q.now)
-	q.around.open = f.openSamples(from, to, f.seekableQuerier, mergeChunks(from, to))
+	q.padded.open = f.sampleOpener(from, to, f.seekableQuerier, mergeChunks(from, to))
 	return q
 }
 
-// openSamples returns what opens a querier over all stores, whose series are merged by merge.
-func (f *fanout) openSamples(
-	mint, maxt int64, ask askFunc[storage.Querier], merge storage.VerticalSeriesMergeFunc,
+// sampleOpener returns a function that opens a merged querier over all stores.
+func (f *fanout) sampleOpener(
+	mint, maxt int64, open openFunc[storage.Querier], merge storage.VerticalSeriesMergeFunc,
 ) func(context.Context) (storage.Querier, annotations.Annotations, error) {
 	return func(ctx context.Context) (storage.Querier, annotations.Annotations, error) {
-		opened, warnings, err := openStores(ctx, f, mint, maxt, ask)
+		opened, warnings, err := openStores(ctx, f, mint, maxt, open)
 		if err != nil {
 			return nil, nil, err
 		}
@@ -68,8 +69,7 @@ func (f *fanout) openSamples(
 	}
 }
 
-// querier opens a store's querier, one that turns errors into warnings where the
-// request allows partial answers.
+// querier opens a querier on s. If the request allows partial responses, its errors become warnings.
 func (f *fanout) querier(
 	s Store, ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
 ) (storage.Querier, series.BlockSet, error) {
@@ -77,22 +77,22 @@ func (f *fanout) querier(
 	if err != nil || !series.PartialAllowed(ctx) {
 		return q, covered, err
 	}
-	best := &bestEffort{Querier: q}
+	wrapped := &bestEffortQuerier{Querier: q}
 	if deadline, ok := ctx.Deadline(); ok {
-		best.deadline = deadline
+		wrapped.deadline = deadline
 	}
-	return best, covered, nil
+	return wrapped, covered, nil
 }
 
-// seekableQuerier is querier for reading twins.
+// seekableQuerier is like querier, but its iterators skip chunks without decoding them.
 func (f *fanout) seekableQuerier(
 	s Store, ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
 ) (storage.Querier, series.BlockSet, error) {
 	return f.querier(seekable{s}, ctx, tenant, mint, maxt, skip)
 }
 
-// ChunkQuerier implements storage.ChunkQueryable, for remote read: its chunks have
-// encodings that every Prometheus since 2.40 reads.
+// ChunkQuerier implements storage.ChunkQueryable for remote read. It returns only chunk encodings that Prometheus 2.40
+// and later understand.
 func (f *fanout) ChunkQuerier(mint, maxt int64) (storage.ChunkQuerier, error) {
 	q := &chunkQuerier{samples: f.samples(mint, maxt)}
 	q.f = f
@@ -107,20 +107,20 @@ func (f *fanout) ChunkQuerier(mint, maxt int64) (storage.ChunkQuerier, error) {
 	return q, nil
 }
 
-// ExemplarQuerier implements storage.ExemplarQueryable: exemplars are at the ingester.
+// ExemplarQuerier implements storage.ExemplarQueryable. Only ingesters store exemplars.
 func (f *fanout) ExemplarQuerier(ctx context.Context) (storage.ExemplarQuerier, error) {
-	name, err := tenant.FromContext(ctx)
+	tenantID, err := tenant.FromContext(ctx)
 	if err != nil {
 		return nil, asAPIError(ctx, err)
 	}
-	q, err := f.recent.ExemplarQuerier(ctx, name)
+	q, err := f.ingesters.ExemplarQuerier(ctx, tenantID)
 	if err != nil {
 		return nil, asAPIError(ctx, err)
 	}
 	return exemplarQuerier{q, ctx, f}, nil
 }
 
-// exemplarQuerier makes one of twins, and gives errors the form that the API understands.
+// exemplarQuerier deduplicates HA replicas and classifies errors for the API.
 type exemplarQuerier struct {
 	storage.ExemplarQuerier
 	ctx context.Context
@@ -130,111 +130,96 @@ type exemplarQuerier struct {
 func (q exemplarQuerier) Select(start, end int64, matchers ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
 	found, err := q.ExemplarQuerier.Select(start, end, matchers...)
 	if found == nil {
-		found = []exemplar.QueryResult{} // which is [] in JSON, not null
+		found = []exemplar.QueryResult{} // encode as [], not null
 	}
-	return twinExemplars(found, q.f.replicaLabels(q.ctx, matchers...)), asAPIError(q.ctx, err)
+	return dedupExemplars(found, q.f.replicaLabels(q.ctx, matchers...)), asAPIError(q.ctx, err)
 }
 
-// askFunc opens a querier on a store.
-type askFunc[Q any] func(s Store, ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet) (q Q, covered series.BlockSet, err error)
+// openFunc opens a sample or chunk querier on a store.
+type openFunc[Q any] func(s Store, ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet) (q Q, covered series.BlockSet, err error)
 
-// openStores opens a querier on every store that can have samples in the range. The
-// caller closes them. A store that fails is an error, or a warning where the
-// request allows partial answers.
+// openStores opens a querier on each store; the caller must close them. A store failure is an error, or a warning if
+// the request allows partial responses.
 func openStores[Q storage.LabelQuerier](
-	ctx context.Context, f *fanout, mint, maxt int64, ask askFunc[Q],
+	ctx context.Context, f *fanout, mint, maxt int64, open openFunc[Q],
 ) (opened []Q, warnings annotations.Annotations, err error) {
-	name, err := tenant.FromContext(ctx)
+	tenantID, err := tenant.FromContext(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
-	q, covered, err := ask(f.recent, ctx, name, mint, maxt, nil)
+	q, covered, err := open(f.ingesters, ctx, tenantID, mint, maxt, nil)
 	switch {
 	case err == nil:
 		opened = append(opened, q)
 	case series.PartialAllowed(ctx):
-		warnings.Add(lacksIngester(err))
+		warnings.Add(ingesterWarning(err))
 	default:
-		return nil, nil, fmt.Errorf("query the ingester: %w", err)
+		return nil, nil, fmt.Errorf("query ingesters: %w", err)
 	}
-	warnings.Merge(lossesOf(f.recent, name, mint, maxt))
+	warnings.Merge(f.dataLossWarnings(tenantID, mint, maxt))
 	if f.bucket == nil {
 		return opened, warnings, nil
 	}
-	bounded, cancel := f.bucketTime(ctx)
+	bucketCtx, cancel := f.withBucketTimeout(ctx)
 	defer cancel()
-	q, _, err = ask(f.bucket, bounded, name, mint, maxt, covered)
+	q, _, err = open(f.bucket, bucketCtx, tenantID, mint, maxt, covered)
 	if len(opened) > 0 {
-		opened[0] = without(opened[0], deletionsOf(f.bucket, name, mint, maxt), mint, maxt)
-	}
-	lacking := lossesOf(f.bucket, name, mint, maxt) // it knows by now
-	warnings.Merge(lacking)
-	if err == nil && len(lacking) > 0 && !canWarn(ctx) {
-		// These samples come when a compactor had its turn. What an ingester has lost never comes: no reason to fail.
-		err = series.Errorf(series.Unavailable, "%w", errors.Join(lacking.AsErrors()...))
-		q.Close()
+		opened[0] = maskQuerier(opened[0], listTombstones(f.bucket, tenantID, mint, maxt), mint, maxt)
 	}
 	switch {
 	case err == nil:
 		opened = append(opened, q)
 	case series.PartialAllowed(ctx):
-		warnings.Add(fmt.Errorf("the answer lacks what the bucket has: %w", err))
-	case canWarn(ctx) && f.ingesterHas(mint) && series.KindOf(err) == series.Unavailable && ctx.Err() == nil:
-		warnings.Add(fmt.Errorf("the answer comes from the ingester only: %w", err))
+		warnings.Add(fmt.Errorf("partial response: failed to query bucket: %w", err))
+	case !requestOptions(ctx).NoWarnings && f.ingestersCover(mint) && series.KindOf(err) == series.Unavailable && ctx.Err() == nil:
+		warnings.Add(fmt.Errorf("result contains ingester data only: %w", err))
 	default:
 		for _, q := range opened {
 			q.Close()
 		}
-		return nil, nil, fmt.Errorf("query the bucket: %w", err)
+		return nil, nil, fmt.Errorf("query bucket: %w", err)
 	}
 	return opened, warnings, nil
 }
 
-func lacksIngester(why error) error {
-	return fmt.Errorf("the answer lacks what the ingester has: %w", why)
+func ingesterWarning(err error) error {
+	return fmt.Errorf("partial response: failed to query ingesters: %w", err)
 }
 
-// losses returns a warning for each time between mint and maxt (Unix ms) of which samples may be missing.
-func (f *fanout) losses(tenant string, mint, maxt int64) (warnings annotations.Annotations) {
-	warnings.Merge(lossesOf(f.recent, tenant, mint, maxt))
-	return warnings.Merge(lossesOf(f.bucket, tenant, mint, maxt))
-}
-
-// lossesOf returns those of one store.
-func lossesOf(s Store, tenant string, mint, maxt int64) annotations.Annotations {
-	if lossy, ok := s.(Lossy); ok {
-		return lossy.Losses(tenant, mint, maxt)
+// dataLossWarnings returns a warning for each known data loss that overlaps [mint, maxt].
+func (f *fanout) dataLossWarnings(tenant string, mint, maxt int64) annotations.Annotations {
+	if reporter, ok := f.ingesters.(dataLossReporter); ok {
+		return reporter.Losses(tenant, mint, maxt)
 	}
 	return nil
 }
 
-// bucketTime bounds the bucket's part of a query, so that there is time left for an
-// answer without it.
-func (f *fanout) bucketTime(ctx context.Context) (context.Context, context.CancelFunc) {
+// withBucketTimeout limits bucket reads to a fraction of the remaining time, leaving enough to respond without them.
+func (f *fanout) withBucketTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
 	end, ok := ctx.Deadline()
 	if !ok {
 		return context.WithCancel(ctx)
 	}
-	return context.WithTimeout(ctx, time.Duration(float64(time.Until(end))*f.cfg.StoreShare))
+	return context.WithTimeout(ctx, time.Duration(float64(time.Until(end))*f.cfg.BucketTimeoutRatio))
 }
 
-// ingesterHas tells whether samples since mint are sure to be at the ingester.
-func (f *fanout) ingesterHas(mint int64) bool {
-	since := f.now().Add(-f.cfg.IngesterHolds)
-	if f.holdsSince != nil {
-		if joined := f.holdsSince(); joined.After(since) {
-			since = joined
+// ingestersCover reports whether the ingesters are guaranteed to hold all samples since mint.
+func (f *fanout) ingestersCover(mint int64) bool {
+	since := f.now().Add(-f.cfg.IngesterRetention)
+	if f.localSince != nil {
+		if t := f.localSince(); t.After(since) {
+			since = t
 		}
 	}
-	return f.cfg.IngesterHolds > 0 && mint > since.UnixMilli()
+	return f.cfg.IngesterRetention > 0 && mint > since.UnixMilli()
 }
 
-// lazyQuerier opens the stores when a context is there to do it with, once.
+// lazyQuerier opens the stores on first use.
 type lazyQuerier[Q storage.LabelQuerier] struct {
 	f    *fanout
 	open func(context.Context) (Q, annotations.Annotations, error)
 
-	mu       sync.Mutex // guards what follows
+	mu       sync.Mutex // guards the fields below
 	opened   bool
 	q        Q
 	warnings annotations.Annotations
@@ -248,11 +233,11 @@ func (l *lazyQuerier[Q]) get(ctx context.Context) (Q, annotations.Annotations, e
 		l.q, l.warnings, l.err = l.open(ctx)
 		l.opened = true
 		if len(l.warnings) > 0 {
-			l.f.m.partial.Inc()
+			l.f.metrics.partial.Inc()
 		}
 	}
 	if l.err != nil {
-		noteFailure(ctx, l.err)
+		reportError(ctx, l.err)
 	}
 	return l.q, l.warnings, asAPIError(ctx, l.err)
 }
@@ -264,8 +249,8 @@ func (l *lazyQuerier[Q]) LabelValues(
 	if err != nil {
 		return nil, nil, err
 	}
-	values, more, err := q.LabelValues(ctx, name, hints, matchers...)
-	return l.labels(ctx, "values of label "+name, values, warnings, more, err)
+	values, queryWarnings, err := q.LabelValues(ctx, name, hints, matchers...)
+	return l.labelResult(ctx, "values of label "+name, values, warnings, queryWarnings, err)
 }
 
 func (l *lazyQuerier[Q]) LabelNames(
@@ -275,24 +260,24 @@ func (l *lazyQuerier[Q]) LabelNames(
 	if err != nil {
 		return nil, nil, err
 	}
-	names, more, err := q.LabelNames(ctx, hints, matchers...)
-	return l.labels(ctx, "label names", names, warnings, more, err)
+	names, queryWarnings, err := q.LabelNames(ctx, hints, matchers...)
+	return l.labelResult(ctx, "label names", names, warnings, queryWarnings, err)
 }
 
-// labels finishes an answer of label names or values.
-func (l *lazyQuerier[Q]) labels(
-	ctx context.Context, what string, values []string, opening, more annotations.Annotations, err error,
+// labelResult enforces Config.MaxLabels and merges warnings.
+func (l *lazyQuerier[Q]) labelResult(
+	ctx context.Context, kind string, values []string, openWarnings, queryWarnings annotations.Annotations, err error,
 ) ([]string, annotations.Annotations, error) {
 	if err != nil {
 		return nil, nil, asAPIError(ctx, err)
 	}
-	if most := l.f.cfg.MaxLabels; most > 0 && len(values) > most {
-		return nil, nil, fmt.Errorf("the answer would hold %d %s, at most %d are allowed: ask for less with match[] or limit", len(values), what, most)
+	if limit := l.f.cfg.MaxLabels; limit > 0 && len(values) > limit {
+		return nil, nil, fmt.Errorf("result has %d %s, limit is %d; narrow the request with match[] or limit", len(values), kind, limit)
 	}
-	var all annotations.Annotations
-	all.Merge(opening)
-	all.Merge(more)
-	return values, all, nil
+	var merged annotations.Annotations
+	merged.Merge(openWarnings)
+	merged.Merge(queryWarnings)
+	return values, merged, nil
 }
 
 func (l *lazyQuerier[Q]) Close() error {
@@ -304,44 +289,42 @@ func (l *lazyQuerier[Q]) Close() error {
 	return l.q.Close()
 }
 
-// sampleQuerier is what PromQL and the series endpoint read from.
+// sampleQuerier serves PromQL and the series and label endpoints.
 type sampleQuerier struct {
 	lazyQuerier[storage.Querier]
 	mint, maxt, now int64                        // Unix ms
-	around          lazyQuerier[storage.Querier] // has the samples around the range, too, by which twins are chosen, and gives them by chunk
+	padded          lazyQuerier[storage.Querier] // also covers the margin that deduplication needs; seeks by chunk
 }
 
-// Close implements storage.Querier.
 func (s *sampleQuerier) Close() error {
-	return errors.Join(s.lazyQuerier.Close(), s.around.Close())
+	return errors.Join(s.lazyQuerier.Close(), s.padded.Close())
 }
 
-// exactSeries is how many series are looked at, one by one, for the values of a label: a
-// node has some 1,200. Each costs three microseconds, also where there turn out to be more.
-const exactSeries = 1_500
+// maxExactSeries is the maximum number of series that LabelValues inspects individually, at about 3 µs each. It covers
+// one GPU node, which has about 1,200 series.
+const maxExactSeries = 1_500
 
-// LabelValues returns the values that matching series have in the querier's range, as
-// long as these are few. An index knows its label values for the whole of a head or
-// block only, so that for more series there can be values of other times among them,
-// as in Prometheus.
+// LabelValues returns the label's values among the matching series. Up to maxExactSeries series, the result is exact
+// for the querier's range. Beyond that it comes from the index and, as in Prometheus, may include values from anywhere
+// in the overlapping head or blocks.
 func (s *sampleQuerier) LabelValues(
 	ctx context.Context, name string, hints *storage.LabelHints, matchers ...*labels.Matcher,
 ) ([]string, annotations.Annotations, error) {
 	if len(matchers) == 0 || s.mint <= v1.MinTime.UnixMilli() && s.maxt >= v1.MaxTime.UnixMilli() {
 		return s.lazyQuerier.LabelValues(ctx, name, hints, matchers...)
 	}
-	if s.f.columns != nil {
-		if values, notes, ok := s.f.columns.labelValues(ctx, name, s.mint, s.maxt, matchers); ok {
-			return values[:limitOfLabels(hints, len(values))], notes, nil
+	if s.f.pushdown != nil {
+		if values, annos, ok := s.f.pushdown.labelValues(ctx, name, s.mint, s.maxt, matchers); ok {
+			return values[:applyLabelLimit(hints, len(values))], annos, nil
 		}
 	}
 	if slices.Contains(s.f.replicaLabels(ctx, matchers), name) {
-		ctx = showTwins(ctx) // its values are asked for
+		ctx = withoutDedup(ctx) // deduplication would drop the requested label
 	}
-	set, twins := s.sel(ctx, false, &storage.SelectHints{Start: s.mint, End: s.maxt, Func: "series", Limit: exactSeries + 1}, matchers, true)
+	set, deduped := s.selectSeries(ctx, false, &storage.SelectHints{Start: s.mint, End: s.maxt, Func: "series", Limit: maxExactSeries + 1}, matchers, true)
 	found := map[string]struct{}{}
 	n := 0
-	for ; n <= exactSeries && set.Next(); n++ {
+	for ; n <= maxExactSeries && set.Next(); n++ {
 		if value := set.At().Labels().Get(name); value != "" {
 			found[value] = struct{}{}
 		}
@@ -349,15 +332,14 @@ func (s *sampleQuerier) LabelValues(
 	if set.Err() != nil {
 		return nil, nil, set.Err()
 	}
-	if n > exactSeries || twins != nil && twins.cut {
+	if n > maxExactSeries || deduped != nil && deduped.truncated {
 		return s.lazyQuerier.LabelValues(ctx, name, hints, matchers...)
 	}
 	values := slices.Sorted(maps.Keys(found))
-	return values[:limitOfLabels(hints, len(values))], set.Warnings(), nil
+	return values[:applyLabelLimit(hints, len(values))], set.Warnings(), nil
 }
 
-// limitOfLabels returns how many of n values are wanted.
-func limitOfLabels(hints *storage.LabelHints, n int) int {
+func applyLabelLimit(hints *storage.LabelHints, n int) int {
 	if hints != nil && hints.Limit > 0 {
 		return min(n, hints.Limit)
 	}
@@ -367,114 +349,111 @@ func limitOfLabels(hints *storage.LabelHints, n int) int {
 func (s *sampleQuerier) Select(
 	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
 ) storage.SeriesSet {
-	set, _ := s.sel(ctx, sorted, hints, matchers, false)
+	set, _ := s.selectSeries(ctx, sorted, hints, matchers, false)
 	return set
 }
 
-// sel is Select. Where twins are shown as one they are returned, too; with once, those stored series are enough that
-// are read at once, and there may be fewer in the set than hints want.
-func (s *sampleQuerier) sel(
-	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers []*labels.Matcher, once bool,
-) (storage.SeriesSet, *twinSet) {
-	matchers, asked := takeMarks(matchers)
-	replica := less(s.f.replicaLabels(ctx, matchers), asked)
-	read := func(hints *storage.SelectHints, around bool) storage.SeriesSet {
+// selectSeries implements Select and also returns the dedupSet, if any. With noRetry, it does not read again when
+// deduplication leaves fewer series than hints.Limit.
+func (s *sampleQuerier) selectSeries(
+	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers []*labels.Matcher, noRetry bool,
+) (storage.SeriesSet, *dedupSet) {
+	matchers, keep := stripMarks(matchers)
+	replicaLabels := subtract(s.f.replicaLabels(ctx, matchers), keep)
+	read := func(hints *storage.SelectHints, padded bool) storage.SeriesSet {
 		open := s.get
-		if around || isLong(hints) {
-			open = s.around.get
+		if padded || isLongRange(hints) {
+			open = s.padded.get
 		}
-		if around {
-			wide := storage.SelectHints{Start: s.mint, End: s.maxt} // of a remote read
+		if padded {
+			paddedHints := storage.SelectHints{Start: s.mint, End: s.maxt} // remote read may omit hints
 			if hints != nil {
-				wide = *hints
+				paddedHints = *hints
 			}
-			wide.Start, wide.End = dedup.Around(wide.Start, wide.End, s.now)
-			hints = &wide
+			paddedHints.Start, paddedHints.End = dedup.Around(paddedHints.Start, paddedHints.End, s.now)
+			hints = &paddedHints
 		}
 		q, warnings, err := open(ctx)
 		if err != nil {
 			return storage.ErrSeriesSet(err)
 		}
-		return &answer{q.Select(ctx, sorted, hints, slices.Clone(matchers)...), ctx, warnings}
+		return &apiSeriesSet{q.Select(ctx, sorted, hints, slices.Clone(matchers)...), ctx, warnings}
 	}
 	var set storage.SeriesSet
-	var twins *twinSet
-	if len(replica) == 0 {
+	var deduped *dedupSet
+	if len(replicaLabels) == 0 {
 		set = read(hints, false)
 	} else {
 		name, _ := tenant.FromContext(ctx)
-		twins = &twinSet{q: s, tenant: name, replica: replica, sorted: sorted, once: once, hints: hints, open: read}
-		twins.begin()
-		set = twins
+		deduped = &dedupSet{q: s, tenant: name, replicaLabels: replicaLabels, sorted: sorted, noRetry: noRetry, hints: hints, open: read}
+		deduped.init()
+		set = deduped
 	}
 	if series.PartialAllowed(ctx) {
-		// The series endpoint asks for warnings before the first series.
+		// The series endpoint reads warnings before the first call to Next.
 		set = peek(set)
 	}
 	if hints != nil && hints.Func == "series" {
-		set = limitSeries(set, s.f.cfg.MaxSeries)
+		set = LimitSeries(set, s.f.cfg.MaxSeries)
 	}
-	return set, twins
+	return set, deduped
 }
 
-// answer is a series set with what is known of it besides: the warnings of its
-// opening, and errors in the form that the API understands.
-type answer struct {
+// apiSeriesSet adds the warnings from opening the stores and classifies errors for the API.
+type apiSeriesSet struct {
 	storage.SeriesSet
-	ctx     context.Context
-	opening annotations.Annotations
+	ctx          context.Context
+	openWarnings annotations.Annotations
 }
 
-// Next ends with the request: not all that is below looks at its context, nor do all who read it.
-func (a *answer) Next() bool { return a.ctx.Err() == nil && a.SeriesSet.Next() }
+// Next checks for cancellation because not every store or caller does.
+func (a *apiSeriesSet) Next() bool { return a.ctx.Err() == nil && a.SeriesSet.Next() }
 
-func (a *answer) Err() error {
+func (a *apiSeriesSet) Err() error {
 	err := cmp.Or(a.SeriesSet.Err(), a.ctx.Err())
 	if err == nil {
 		return nil
 	}
-	noteFailure(a.ctx, err)
+	reportError(a.ctx, err)
 	return asAPIError(a.ctx, err)
 }
 
-func (a *answer) Warnings() annotations.Annotations {
-	var all annotations.Annotations
-	all.Merge(a.opening)
-	all.Merge(a.SeriesSet.Warnings())
-	return all
+func (a *apiSeriesSet) Warnings() annotations.Annotations {
+	var merged annotations.Annotations
+	merged.Merge(a.openWarnings)
+	merged.Merge(a.SeriesSet.Warnings())
+	return merged
 }
 
-// limitedSet fails when there are more series than one answer may hold.
 type limitedSet struct {
 	storage.SeriesSet
-	left, most int
-	err        error
+	remaining, limit int
+	err              error
 }
 
-// limitSeries bounds a set, unless most is 0.
-func limitSeries(set storage.SeriesSet, most int) storage.SeriesSet {
-	if most == 0 {
+// LimitSeries returns a set that fails if set has more than limit series. Zero means no limit.
+func LimitSeries(set storage.SeriesSet, limit int) storage.SeriesSet {
+	if limit == 0 {
 		return set
 	}
-	return &limitedSet{SeriesSet: set, left: most, most: most}
+	return &limitedSet{SeriesSet: set, remaining: limit, limit: limit}
 }
 
-// tooManySeries says that an answer would hold more series than allowed.
-type tooManySeries struct{ most int }
+type seriesLimitError struct{ limit int }
 
-func (e *tooManySeries) Error() string {
-	return fmt.Sprintf("the answer would hold more than %d series, the most allowed: ask for less with match[], start, end or limit", e.most)
+func (e *seriesLimitError) Error() string {
+	return fmt.Sprintf("result has more than %d series; narrow the request with match[], start, end or limit", e.limit)
 }
 
 func (s *limitedSet) Next() bool {
 	if s.err != nil || !s.SeriesSet.Next() {
 		return false
 	}
-	if s.left == 0 {
-		s.err = &tooManySeries{s.most}
+	if s.remaining == 0 {
+		s.err = &seriesLimitError{s.limit}
 		return false
 	}
-	s.left--
+	s.remaining--
 	return true
 }
 
@@ -485,18 +464,18 @@ func (s *limitedSet) Err() error {
 	return s.SeriesSet.Err()
 }
 
-// bestEffort turns what its querier fails with into warnings, its lack of time
-// included.
-type bestEffort struct {
+// bestEffortQuerier turns a store's errors and timeouts into warnings.
+type bestEffortQuerier struct {
 	storage.Querier
-	deadline time.Time // by which the store must have answered
+	deadline time.Time
 
 	mu      sync.Mutex // guards cancels
 	cancels []context.CancelFunc
 }
 
-// bounded is ctx with the deadline, until Close: sets may need their context until then.
-func (b *bestEffort) bounded(ctx context.Context) context.Context {
+// withDeadline applies the store's deadline to ctx. It defers cancellation to Close because series sets keep using the
+// context.
+func (b *bestEffortQuerier) withDeadline(ctx context.Context) context.Context {
 	if b.deadline.IsZero() {
 		return ctx
 	}
@@ -507,7 +486,7 @@ func (b *bestEffort) bounded(ctx context.Context) context.Context {
 	return ctx
 }
 
-func (b *bestEffort) Close() error {
+func (b *bestEffortQuerier) Close() error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	for _, cancel := range b.cancels {
@@ -516,54 +495,54 @@ func (b *bestEffort) Close() error {
 	return b.Querier.Close()
 }
 
-func (b *bestEffort) Select(
+func (b *bestEffortQuerier) Select(
 	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
 ) storage.SeriesSet {
-	set := peek(b.Querier.Select(b.bounded(ctx), sorted, hints, matchers...))
-	if err := set.Err(); err != nil && ctx.Err() == nil && !errors.Is(err, storewire.ErrBudget) {
+	set := peek(b.Querier.Select(b.withDeadline(ctx), sorted, hints, matchers...))
+	if err := set.Err(); err != nil && ctx.Err() == nil && !errors.Is(err, storerpc.ErrBudget) {
 		var warnings annotations.Annotations
 		warnings.Merge(set.Warnings())
-		return warningsOnly(warnings.Add(fmt.Errorf("the answer lacks a store: %w", err)))
+		return warningsOnly(warnings.Add(fmt.Errorf("partial response: failed to query store: %w", err)))
 	}
 	return set
 }
 
-func (b *bestEffort) LabelValues(
+func (b *bestEffortQuerier) LabelValues(
 	ctx context.Context, name string, hints *storage.LabelHints, matchers ...*labels.Matcher,
 ) ([]string, annotations.Annotations, error) {
-	values, warnings, err := b.Querier.LabelValues(b.bounded(ctx), name, hints, matchers...)
-	return lessError(ctx, values, warnings, err)
+	values, warnings, err := b.Querier.LabelValues(b.withDeadline(ctx), name, hints, matchers...)
+	return errorToWarning(ctx, values, warnings, err)
 }
 
-func (b *bestEffort) LabelNames(
+func (b *bestEffortQuerier) LabelNames(
 	ctx context.Context, hints *storage.LabelHints, matchers ...*labels.Matcher,
 ) ([]string, annotations.Annotations, error) {
-	names, warnings, err := b.Querier.LabelNames(b.bounded(ctx), hints, matchers...)
-	return lessError(ctx, names, warnings, err)
+	names, warnings, err := b.Querier.LabelNames(b.withDeadline(ctx), hints, matchers...)
+	return errorToWarning(ctx, names, warnings, err)
 }
 
-func lessError(
+func errorToWarning(
 	ctx context.Context, values []string, warnings annotations.Annotations, err error,
 ) ([]string, annotations.Annotations, error) {
-	if err == nil || ctx.Err() != nil || errors.Is(err, storewire.ErrBudget) {
+	if err == nil || ctx.Err() != nil || errors.Is(err, storerpc.ErrBudget) {
 		return values, warnings, err
 	}
-	return nil, warnings.Add(fmt.Errorf("the answer lacks a store: %w", err)), nil
+	return nil, warnings.Add(fmt.Errorf("partial response: failed to query store: %w", err)), nil
 }
 
-// peek makes the set's first step, so that errors and warnings show before it.
+// peek prefetches the first series, so that errors and warnings are available before the first call to Next.
 func peek(set storage.SeriesSet) *peekedSet {
-	return &peekedSet{SeriesSet: set, ok: set.Next(), fresh: true}
+	return &peekedSet{SeriesSet: set, ok: set.Next(), pending: true}
 }
 
 type peekedSet struct {
 	storage.SeriesSet
-	ok, fresh bool
+	ok, pending bool
 }
 
 func (p *peekedSet) Next() bool {
-	if p.fresh {
-		p.fresh = false
+	if p.pending {
+		p.pending = false
 		return p.ok
 	}
 	return p.ok && p.SeriesSet.Next()
@@ -577,10 +556,10 @@ func (warningsOnly) At() storage.Series                  { return nil }
 func (warningsOnly) Err() error                          { return nil }
 func (w warningsOnly) Warnings() annotations.Annotations { return annotations.Annotations(w) }
 
-// chunkQuerier is what streamed remote reads read from.
+// chunkQuerier serves streamed remote reads.
 type chunkQuerier struct {
 	lazyQuerier[storage.ChunkQuerier]
-	samples *sampleQuerier // to read twins
+	samples *sampleQuerier // for series that need deduplication
 }
 
 func (c *chunkQuerier) Close() error {
@@ -590,26 +569,26 @@ func (c *chunkQuerier) Close() error {
 func (c *chunkQuerier) Select(
 	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
 ) storage.ChunkSeriesSet {
-	twins, err := c.anyOf(ctx, c.f.replicaLabels(ctx, matchers), matchers)
+	needsDedup, err := c.hasAnyLabel(ctx, c.f.replicaLabels(ctx, matchers), matchers)
 	if err != nil {
-		noteFailure(ctx, err)
+		reportError(ctx, err)
 		return storage.ErrChunkSeriesSet(err)
 	}
-	if twins {
-		// Of twins there are no chunks as they are stored.
+	if needsDedup {
+		// Deduplicated series have no stored chunks, so encode new ones.
 		return &portableSet{storage.NewSeriesSetToChunkSet(c.samples.Select(ctx, sorted, hints, slices.Clone(matchers)...)), ctx}
 	}
 	q, _, err := c.get(ctx)
 	if err != nil {
 		return storage.ErrChunkSeriesSet(err)
 	}
-	// Series are written one after the other, and kept no longer: however many they are, that is no matter of memory.
-	ctx = storewire.WithBudget(ctx, nil)
+	// Streamed series are not retained, so they do not count against the fetched bytes limit.
+	ctx = storerpc.WithBudget(ctx, nil)
 	return &portableSet{q.Select(ctx, sorted, hints, slices.Clone(matchers)...), ctx}
 }
 
-// anyOf tells whether any series that matches has one of these labels.
-func (c *chunkQuerier) anyOf(ctx context.Context, names []string, matchers []*labels.Matcher) (bool, error) {
+// hasAnyLabel reports whether any matching series has one of the named labels.
+func (c *chunkQuerier) hasAnyLabel(ctx context.Context, names []string, matchers []*labels.Matcher) (bool, error) {
 	for _, name := range names {
 		values, _, err := c.LabelValues(ctx, name, &storage.LabelHints{Limit: 1}, slices.Clone(matchers)...)
 		if err != nil || len(values) > 0 {

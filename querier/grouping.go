@@ -7,17 +7,14 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 )
 
-// An aggregation by a replica label asks for it: sum by (prometheus_replica) (rate(x[5m])). Only who has the whole
-// expression sees that, but the engine tells a selector's Querier no more than what stands directly around it. So the engine's
-// parser gives the selectors below such an aggregation a mark, a matcher that takes all series, and Select takes the marks off.
-
-// markingParser marks selectors whose replica labels are asked for by an aggregation.
+// markingParser disables deduplication on replica labels that a query groups by, as in sum by (prometheus_replica)
+// (rate(x[5m])). SelectHints describe only a selector's immediate parent, so the parser marks the affected selectors
+// with an always-true matcher, which Select removes.
 type markingParser struct {
 	parser.Parser
-	replica []string // the replica labels of any tenant
+	replicaLabels []string // union over all tenants
 }
 
-// ParseExpr implements parser.Parser.
 func (p markingParser) ParseExpr(text string) (parser.Expr, error) {
 	expr, err := p.Parser.ParseExpr(text)
 	if err == nil {
@@ -26,89 +23,90 @@ func (p markingParser) ParseExpr(text string) (parser.Expr, error) {
 	return expr, err
 }
 
-// mark marks the selectors of an expression whose result is asked for these replica labels.
-func (p markingParser) mark(node parser.Node, asked []string) {
+// mark marks the selectors under node so that its result retains the replica labels in keep.
+func (p markingParser) mark(node parser.Node, keep []string) {
 	switch n := node.(type) {
 	case *parser.VectorSelector:
-		for _, label := range asked {
+		for _, label := range keep {
 			n.LabelMatchers = append(n.LabelMatchers, labels.MustNewMatcher(labels.MatchNotEqual, label, markValue))
 		}
 	case *parser.AggregateExpr:
 		if n.Param != nil {
 			p.mark(n.Param, nil)
 		}
-		p.mark(n.Expr, p.askedBelow(n, asked))
+		p.mark(n.Expr, p.keepInAggregation(n, keep))
 	case *parser.BinaryExpr:
-		left, right := askedOfSides(n, asked)
+		left, right := keepInOperands(n, keep)
 		p.mark(n.LHS, left)
 		p.mark(n.RHS, right)
 	case *parser.Call:
 		for i, arg := range n.Args {
-			if losesLabels[n.Func.Name] || n.Func.Name == "info" && i > 0 { // whose second one names labels only
+			// info's second argument only selects labels
+			if dropsLabels[n.Func.Name] || n.Func.Name == "info" && i > 0 {
 				p.mark(arg, nil)
 			} else {
-				p.mark(arg, asked)
+				p.mark(arg, keep)
 			}
 		}
 	default:
 		for child := range parser.ChildrenIter(n) {
-			p.mark(child, asked)
+			p.mark(child, keep)
 		}
 	}
 }
 
-// losesLabels are the functions whose results have no labels of their argument's series.
-var losesLabels = map[string]bool{"scalar": true, "absent": true, "absent_over_time": true}
+// dropsLabels is the set of functions that discard the labels of their input series.
+var dropsLabels = map[string]bool{"scalar": true, "absent": true, "absent_over_time": true}
 
-// askedBelow returns what is asked for of the argument of an aggregation.
-func (p markingParser) askedBelow(n *parser.AggregateExpr, asked []string) []string {
-	own := both(p.replica, n.Grouping)
+// keepInAggregation returns the replica labels that the aggregation's input must retain.
+func (p markingParser) keepInAggregation(n *parser.AggregateExpr, keep []string) []string {
+	grouped := intersect(p.replicaLabels, n.Grouping)
 	switch n.Op {
-	case parser.TOPK, parser.BOTTOMK, parser.LIMITK, parser.LIMIT_RATIO: // these show series with all their labels
+	case parser.TOPK, parser.BOTTOMK, parser.LIMITK, parser.LIMIT_RATIO: // these preserve all labels
 		if n.Without {
-			return asked
+			return keep
 		}
-		return join(asked, own)
+		return union(keep, grouped)
 	}
 	if n.Without {
-		return less(asked, own)
+		return subtract(keep, grouped)
 	}
-	return own
+	return grouped
 }
 
-// askedOfSides returns what is asked for of both sides of a binary operation: a side from which the result has
-// its labels is asked for all, and one that is matched for those by which it is matched.
-func askedOfSides(n *parser.BinaryExpr, asked []string) (left, right []string) {
+// keepInOperands returns the replica labels that each operand must retain. The operand that supplies the result's
+// labels retains all of keep; the other retains those used for matching or included by a group modifier.
+func keepInOperands(n *parser.BinaryExpr, keep []string) (left, right []string) {
 	m := n.VectorMatching
 	if m == nil || n.Op == parser.LOR {
-		return asked, asked
+		return keep, keep
 	}
-	matched := less(asked, m.MatchingLabels)
+	matched := subtract(keep, m.MatchingLabels)
 	if m.On {
-		matched = both(asked, m.MatchingLabels)
+		matched = intersect(keep, m.MatchingLabels)
 	}
-	many, one := less(asked, m.Include), join(matched, both(asked, m.Include))
+	many, one := subtract(keep, m.Include), union(matched, intersect(keep, m.Include))
 	switch m.Card {
 	case parser.CardManyToOne:
 		return many, one
 	case parser.CardOneToMany:
 		return one, many
 	case parser.CardManyToMany: // and, unless
-		return asked, matched
+		return keep, matched
 	}
 	return matched, matched
 }
 
-func both(a, b []string) (all []string) {
+func intersect(a, b []string) (common []string) {
 	for _, name := range a {
 		if slices.Contains(b, name) {
-			all = append(all, name)
+			common = append(common, name)
 		}
 	}
-	return all
+	return common
 }
 
-func less(a, b []string) (rest []string) {
+func subtract(a, b []string) (rest []string) {
 	for _, name := range a {
 		if !slices.Contains(b, name) {
 			rest = append(rest, name)
@@ -117,23 +115,23 @@ func less(a, b []string) (rest []string) {
 	return rest
 }
 
-func join(a, b []string) []string { return append(less(a, b), b...) }
+func union(a, b []string) []string { return append(subtract(a, b), b...) }
 
-// markValue is no value of any label.
-const markValue = "\xff asked for"
+// markValue is invalid UTF-8, so no label has this value.
+const markValue = "\xff keep"
 
-// takeMarks returns the matchers that are no marks, and the labels that are asked for by marks.
-func takeMarks(matchers []*labels.Matcher) (rest []*labels.Matcher, asked []string) {
+// stripMarks separates markingParser's marks from the real matchers and returns the marked label names.
+func stripMarks(matchers []*labels.Matcher) (rest []*labels.Matcher, keep []string) {
 	marked := func(m *labels.Matcher) bool { return m.Type == labels.MatchNotEqual && m.Value == markValue }
 	if !slices.ContainsFunc(matchers, marked) {
 		return matchers, nil
 	}
 	for _, m := range matchers {
 		if marked(m) {
-			asked = append(asked, m.Name)
+			keep = append(keep, m.Name)
 		} else {
 			rest = append(rest, m)
 		}
 	}
-	return rest, asked
+	return rest, keep
 }

@@ -51,7 +51,7 @@ func TestAggregationsAskForReplicaLabels(t *testing.T) {
 		var got []string
 		parser.Inspect(expr, func(node parser.Node, _ []parser.Node) error {
 			if s, ok := node.(*parser.VectorSelector); ok {
-				rest, asked := takeMarks(s.LabelMatchers)
+				rest, asked := stripMarks(s.LabelMatchers)
 				require.Len(t, rest, 1, text)
 				one := rest[0].Value
 				if len(asked) > 0 {

@@ -13,7 +13,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/catalog"
 )
 
 // These tests are about samples and deletions that come for days of which only windows are left.
@@ -36,19 +36,19 @@ const (
 
 // put uploads samples of a series. Times are ms after midnight.
 func (l *life) put(from, to, step int64, v float64, name string, ls ...string) {
-	l.upload(func(app storage.AppenderV2) {
+	l.Upload(func(app storage.AppenderV2) {
 		of := labels.FromStrings(append([]string{"__name__", name}, ls...)...)
 		for at := from + 1000; at < to; at += step {
 			switch v {
 			case nativeHistograms:
 				_, err := app.Append(0, of, 0, midnight+at, 0, nil, wildHistogram(1), storage.AppendV2Options{})
-				require.NoError(l.t, err)
+				require.NoError(l.T, err)
 			case rising:
-				check(l.t, app, of, midnight+at, float64(at/step))
+				check(l.T, app, of, midnight+at, float64(at/step))
 			case zeroOneTwo:
-				check(l.t, app, of, midnight+at, float64(at/step%3))
+				check(l.T, app, of, midnight+at, float64(at/step%3))
 			default:
-				check(l.t, app, of, midnight+at, v)
+				check(l.T, app, of, midnight+at, v)
 			}
 		}
 	})
@@ -62,14 +62,14 @@ func (l *life) run() {
 
 // want checks the sum of an answer at the end of the second day.
 func (l *life) want(query string, want float64) {
-	l.t.Helper()
-	got, err := strconv.ParseFloat(l.value("sum("+query+") or vector(0)", midnight+48*hour), 64)
-	require.NoError(l.t, err)
+	l.T.Helper()
+	got, err := strconv.ParseFloat(l.Value("sum("+query+") or vector(0)", midnight+48*hour), 64)
+	require.NoError(l.T, err)
 	within := 0.
 	if strings.Contains(query, "bool") { // the last sample of each upload holds for five minutes
 		within = 12
 	}
-	require.InDelta(l.t, want, got, within, query)
+	require.InDelta(l.T, want, got, within, query)
 }
 
 func TestLateSamplesThatOverlapInPart(t *testing.T) {
@@ -79,7 +79,7 @@ func TestLateSamplesThatOverlapInPart(t *testing.T) {
 	l.put(6*hour, 24*hour, minute, 0, "x")
 	l.run()
 	l.want(idleX, 1440)
-	require.Contains(t, l.at(48*hour, idleX).body, "is an estimate")
+	require.Contains(t, l.at(48*hour, idleX).Body, "is estimated")
 }
 
 func TestLateSamplesThatWereThereBefore(t *testing.T) {
@@ -127,7 +127,8 @@ func TestLateSamplesWithMoreDecimals(t *testing.T) {
 	l.put(12*hour, 24*hour, minute, 1.5, "x")
 	l.run()
 	l.want("count_over_time(x[2d])", 1440)
-	l.want("sum_over_time((x < bool 5)[1d:1m] offset 11h)", 660)
+	l.want("sum_over_time(x[1d] offset 11h)", 660*1.5)
+	l.want("sum_over_time((x > bool 1)[1d:1m] offset 1d)", 720)
 	l.put(0, 12*hour, minute, 1, "x")
 	l.run()
 	l.want(idleX, 1440)
@@ -178,7 +179,7 @@ func TestFloatsAreLeftOfAMetricWithHistograms(t *testing.T) {
 	l.run()
 	l.delete(0, math.MaxInt64, "__name__", "secret")
 	l.run()
-	require.NotContains(t, l.at(48*hour, `count_over_time(h{team="a"}[2d])`).body, "older than")
+	require.NotContains(t, l.at(48*hour, `count_over_time(h{team="a"}[2d])`).Body, "predates")
 }
 
 func TestRisingSeriesAreLeftOfAGauge(t *testing.T) {
@@ -198,24 +199,24 @@ func TestLateDayBesideADamagedLevel(t *testing.T) {
 	l.put(0, 24*hour, minute, 1, "x")
 	l.run()
 	l.run()
-	all, err := days.ListLevels(t.Context(), l.bucket, fleet, nil)
+	all, err := catalog.ListDownsampled(t.Context(), l.Bucket, fleet, nil)
 	require.NoError(t, err)
 	var objects []string
 	for _, m := range all {
-		if m.Window == hour {
+		if m.Resolution == hour {
 			objects = m.Objects(fleet)
-			require.NoError(t, l.bucket.Upload(t.Context(), m.Name(), strings.NewReader("damaged")))
+			require.NoError(t, l.Bucket.Upload(t.Context(), m.Name(), strings.NewReader("damaged")))
 		}
 	}
 	l.put(0, 24*hour, minute, 1, "y")
 	l.run()
 	l.run()
 	for _, o := range objects {
-		ok, _ := l.bucket.Exists(t.Context(), o)
+		ok, _ := l.Bucket.Exists(t.Context(), o)
 		require.True(t, ok, o)
 	}
 	a := l.at(48*hour, "count_over_time(x[2d])")
-	require.GreaterOrEqual(t, a.code, 400, a.body)
+	require.GreaterOrEqual(t, a.Code, 400, a.Body)
 }
 
 // One day of a month keeps unmerged windows, the other one is merged anew.
@@ -228,10 +229,10 @@ func TestMonthWithTwinsOnOneDay(t *testing.T) {
 	l.put(24*hour, 96*hour, minute, 1, "y")
 	l.run()
 	l.run()
-	all, err := days.ListLevels(t.Context(), l.bucket, fleet, nil)
+	all, err := catalog.ListDownsampled(t.Context(), l.Bucket, fleet, nil)
 	require.NoError(t, err)
 	for _, m := range all {
-		if m.Window == hour && m.From > midnight {
+		if m.Resolution == hour && m.From > midnight {
 			require.True(t, m.InMonth())
 		}
 	}

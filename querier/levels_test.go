@@ -21,58 +21,62 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/days"
-	levels "github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier"
+	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
 const midnight = base + 2*hour
 
 // writeLevels makes the levels of all days that there are.
 func (s *server) writeLevels() {
-	s.t.Helper()
+	s.T.Helper()
 	replica := querier.DefaultConfig().ReplicaLabels
-	all, err := s.history.Days(s.t.Context(), fleet, replica)
+	all, err := s.Store.Compacted(s.T.Context(), fleet, replica)
 	if err != nil {
-		s.t.Fatal(err)
+		s.T.Fatal(err)
 	}
-	reader := days.NewReader(&s.columns, 1<<20, nil)
-	for _, m := range all.Samples {
-		for _, l := range levels.All {
-			made := s.t.TempDir()
-			level, err := days.WriteLevel(s.t.Context(), made, days.Day{Manifest: m, Reader: reader, Tenant: fleet}, l,
-				levels.DefaultTable())
+	reader := scan.NewReader(&s.Objects, 1<<20, nil)
+	for _, m := range all.Raw {
+		for _, l := range downsample.Resolutions {
+			made := s.T.TempDir()
+			level, err := build.Downsample(s.T.Context(), made, build.Block{Manifest: m, Reader: reader, Tenant: fleet}, l,
+				downsample.DefaultValidRanges())
 			if err == nil {
-				err = days.Upload(s.t.Context(), s.bucket, fleet, made, level)
+				err = catalog.Upload(s.T.Context(), s.Bucket, fleet, made, level)
 			}
 			if err != nil {
-				s.t.Fatal(err)
+				s.T.Fatal(err)
 			}
 		}
 	}
-	if err := s.history.Refresh(s.t.Context(), fleet); err != nil {
-		s.t.Fatal(err)
+	if err := s.Store.Sync(s.T.Context(), fleet); err != nil {
+		s.T.Fatal(err)
 	}
 }
 
 // mergeMonth puts the days of the coarsest level into one set of files. It returns their manifest.
-func (s *server) mergeMonth() *days.Manifest {
-	s.t.Helper()
-	ctx, dir, reader := s.t.Context(), s.t.TempDir(), days.NewReader(&s.columns, 1<<20, nil)
-	all, err := s.history.Days(ctx, fleet, querier.DefaultConfig().ReplicaLabels)
-	require.NoError(s.t, err)
-	var of []days.Day
-	for _, m := range all.Levels[len(all.Levels)-1] {
-		of = append(of, days.Day{Manifest: m, Reader: reader, Tenant: fleet})
+func (s *server) mergeMonth() *block.Manifest {
+	s.T.Helper()
+	ctx, dir, reader := s.T.Context(), s.T.TempDir(), scan.NewReader(&s.Objects, 1<<20, nil)
+	all, err := s.Store.Compacted(ctx, fleet, querier.DefaultConfig().ReplicaLabels)
+	require.NoError(s.T, err)
+	var of []build.Block
+	for _, m := range all.Downsampled[len(all.Downsampled)-1] {
+		of = append(of, build.Block{Manifest: m, Reader: reader, Tenant: fleet})
 	}
-	month, err := days.WriteMonth(ctx, dir, of)
-	require.NoError(s.t, err)
-	require.NoError(s.t, days.Upload(ctx, s.bucket, fleet, dir, month))
+	month, err := build.WriteMonth(ctx, dir, of)
+	require.NoError(s.T, err)
+	require.NoError(s.T, catalog.Upload(ctx, s.Bucket, fleet, dir, month))
 	for _, d := range of {
-		require.NoError(s.t, s.bucket.Delete(ctx, d.Name()))
+		require.NoError(s.T, s.Bucket.Delete(ctx, d.Name()))
 	}
-	require.NoError(s.t, s.history.Refresh(ctx, fleet))
+	require.NoError(s.T, s.Store.Sync(ctx, fleet))
 	return month
 }
 
@@ -112,14 +116,14 @@ func wildSeries(random *rand.Rand, from, to int64) (all []wild) {
 		at, v := from+random.Int64N(2)*random.Int64N(pace), 0.
 		for ; at < to; at += pace {
 			rare := 400
-			if edge := levels.EndOf(at, hour); edge-at < pace && random.IntN(2) == 0 {
+			if edge := downsample.IntervalEnd(at, hour); edge-at < pace && random.IntN(2) == 0 {
 				at, rare = edge, 8 // much happens exactly at the ends of hours and days
 			}
 			switch random.IntN(rare) {
 			case 0: // a gap, which may end at the edge of a window
 				at += random.Int64N(3 * hour)
 				if random.IntN(2) == 0 {
-					at = levels.EndOf(at, 300_000) + random.Int64N(2)*random.Int64N(2)
+					at = downsample.IntervalEnd(at, 300_000) + random.Int64N(2)*random.Int64N(2)
 				}
 			case 1: // the series ends
 				s.times, s.values = append(s.times, at), append(s.values, math.Float64frombits(value.StaleNaN))
@@ -128,7 +132,7 @@ func wildSeries(random *rand.Rand, from, to int64) (all []wild) {
 			case 2:
 				v = 0
 			}
-			if edge := levels.EndOf(at, 300_000); edge-at < pace && random.IntN(10) == 0 {
+			if edge := downsample.IntervalEnd(at, 300_000); edge-at < pace && random.IntN(10) == 0 {
 				at = edge
 			}
 			switch i % 5 {
@@ -194,17 +198,17 @@ func TestWindowsAgreeWithOneEngineOverOneTSDB(t *testing.T) {
 	random := rand.New(rand.NewPCG(seed, 1))
 	data := wildSeries(random, midnight, end)
 	ctx := tenant.NewContext(t.Context(), fleet)
-	db, sent := openDB(t, chunkenc.EncXOR2), openDB(t, chunkenc.EncXOR2) // without impossible readings, and with them
-	fill(t, sent, func(app storage.AppenderV2) { appendWild(t, app, data, 0, end, true) })
-	fill(t, db, func(app storage.AppenderV2) { appendWild(t, app, data, 0, end, false) })
+	db, sent := queriertest.OpenDB(t, chunkenc.EncXOR2), queriertest.OpenDB(t, chunkenc.EncXOR2) // without impossible readings, and with them
+	queriertest.Fill(t, sent, func(app storage.AppenderV2) { appendWild(t, app, data, 0, end, true) })
+	queriertest.Fill(t, db, func(app storage.AppenderV2) { appendWild(t, app, data, 0, end, false) })
 	s := serve(t, nil)
 	for day := range int64(daysOf) {
 		from := midnight + day*24*hour
-		dir := s.upload(func(app storage.AppenderV2) { appendWild(t, app, data, from, from+24*hour, true) })
+		dir := s.Upload(func(app storage.AppenderV2) { appendWild(t, app, data, from, from+24*hour, true) })
 		s.writeDay(from, from+24*hour, dir)
 	}
 	s.writeLevels()
-	fill(t, s.recent.db, func(app storage.AppenderV2) { appendWild(t, app, data, midnight+daysOf*24*hour, end, true) })
+	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { appendWild(t, app, data, midnight+daysOf*24*hour, end, true) })
 
 	// With other rules some days are read from one level, and the next ones from another.
 	for i, rule := range []string{"{} raw 1y, 5m 1y, 1h 1y", "{} raw 1y, 1h 1y", "{} raw 8d, 5m 9d, 1h 1y"} {
@@ -217,24 +221,24 @@ func TestWindowsAgreeWithOneEngineOverOneTSDB(t *testing.T) {
 			for _, text := range wildQueries(random, cmp.Or(step, 24*time.Hour)) {
 				e := evaluation{start: midnight - base + random.Int64N(75)*hour, end: end - base, step: step}
 				if step > 0 {
-					e.start = levels.EndOf(midnight+random.Int64N(12*hour), step.Milliseconds()) - base
+					e.start = downsample.IntervalEnd(midnight+random.Int64N(12*hour), step.Milliseconds()) - base
 				} else {
 					text = `sort_by_label(` + text + `, "gpu")`
 				}
-				before := leavesFrom(t, s.reg, "windows")
-				got := values(ctx, t, s.q.Engine(), s.q.Queryable(), corpusQuery{text: text}, e)
+				before := leavesFrom(t, s.Registry, "downsampled")
+				got := values(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), corpusQuery{text: text}, e)
 				notes, samples := fmt.Sprint(got.notes), db
 				if asked++; i == 2 && got.err == "" &&
-					(strings.Contains(notes, "no samples") || strings.Contains(notes, "expired")) {
+					(strings.Contains(notes, "no longer available") || strings.Contains(notes, "expired")) {
 					continue // the answer says that it is not exact
 				}
-				if leavesFrom(t, s.reg, "windows") > before {
+				if leavesFrom(t, s.Registry, "downsampled") > before {
 					exact++
 				} else {
 					samples = sent
 				}
 				want := values(ctx, t, bareEngine(), samples, corpusQuery{text: text}, e)
-				got.notes = slices.DeleteFunc(got.notes, func(n string) bool { return strings.Contains(n, "impossible") })
+				got.notes = slices.DeleteFunc(got.notes, func(n string) bool { return strings.Contains(n, "out-of-range") })
 				if diff := unlike(want, got); diff != "" {
 					t.Errorf("seed %d, %s: %s from %d, step %s: %s", seed, rule, text, e.start, step, diff)
 				}
@@ -305,22 +309,22 @@ func TestValuesOfWholeDays(t *testing.T) {
 		}
 	}
 	s := serve(t, nil)
-	db := openDB(t, chunkenc.EncXOR2)
+	db := queriertest.OpenDB(t, chunkenc.EncXOR2)
 	for from := int64(midnight); from < end; from += 24 * hour {
-		fill(t, db, func(app storage.AppenderV2) { add(app, from, from+24*hour) })
-		s.writeDay(from, from+24*hour, s.upload(func(app storage.AppenderV2) { add(app, from, from+24*hour) }))
+		queriertest.Fill(t, db, func(app storage.AppenderV2) { add(app, from, from+24*hour) })
+		s.writeDay(from, from+24*hour, s.Upload(func(app storage.AppenderV2) { add(app, from, from+24*hour) }))
 	}
 	s.writeLevels()
-	written, err := days.List(t.Context(), s.bucket, fleet, nil)
+	written, err := catalog.List(t.Context(), s.Bucket, fleet, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, m := range written {
-		if err := s.bucket.Delete(t.Context(), m.Name()); err != nil {
+		if err := s.Bucket.Delete(t.Context(), m.Name()); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if err := s.history.Refresh(t.Context(), fleet); err != nil {
+	if err := s.Store.Sync(t.Context(), fleet); err != nil {
 		t.Fatal(err)
 	}
 	ctx := tenant.NewContext(t.Context(), fleet)
@@ -338,7 +342,7 @@ func TestValuesOfWholeDays(t *testing.T) {
 			{name: "range", start: midnight - base + 24*hour, end: end - base, step: 24 * time.Hour},
 		} {
 			want := values(ctx, t, bareEngine(), db, corpusQuery{text: text}, e)
-			got := values(ctx, t, s.q.Engine(), s.q.Queryable(), corpusQuery{text: text}, e)
+			got := values(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), corpusQuery{text: text}, e)
 			if got.err != "" || !slices.Equal(got.keys, want.keys) {
 				t.Errorf("%s, %s: got %v, error %q, want %v", text, e.name, got.keys, got.err, want.keys)
 				continue
@@ -348,15 +352,15 @@ func TestValuesOfWholeDays(t *testing.T) {
 					t.Errorf("%s, %s: got %v for %s, want %v", text, e.name, v, got.keys[i], want.values[i])
 				}
 			}
-			if !strings.Contains(fmt.Sprint(got.notes), "whole days") {
+			if !strings.Contains(fmt.Sprint(got.notes), "daily value distributions") {
 				t.Errorf("%s, %s: no note says that the answer is not exact: %v", text, e.name, got.notes)
 			}
 		}
 	}
 	q, e := corpusQuery{text: `sum_over_time((load{gpu="0"} < bool 200)[2d:1m])`}, evaluation{start: end - base - 5*hour}
-	got := values(ctx, t, s.q.Engine(), s.q.Queryable(), q, e) // a range that ends within a day
+	got := values(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), q, e) // a range that ends within a day
 	if len(got.values) != 1 || math.Abs(got.values[0]-2*24*60) > 5 ||
-		!strings.Contains(fmt.Sprint(got.notes), "estimated") {
+		!strings.Contains(fmt.Sprint(got.notes), "intervals of 1d") {
 		t.Errorf("%s: got %v, %v", q.text, got.values, got.notes)
 	}
 }
@@ -367,7 +371,7 @@ func TestOnlyWindowsAreLeft(t *testing.T) {
 	const end = midnight + 2*24*hour
 	s := serve(t, nil)
 	for from := int64(midnight); from < end; from += 24 * hour {
-		s.writeDay(from, from+24*hour, s.upload(func(app storage.AppenderV2) {
+		s.writeDay(from, from+24*hour, s.Upload(func(app storage.AppenderV2) {
 			for at := from; at < from+24*hour; at += 15_000 {
 				check(t, app, labels.FromStrings("__name__", "grown_total"), at, float64(at-midnight)/1000)
 				check(t, app, labels.FromStrings("__name__", "hot"), at, float64(70+at/hour%2))
@@ -376,29 +380,29 @@ func TestOnlyWindowsAreLeft(t *testing.T) {
 	}
 	s.writeLevels()
 	reg := prometheus.NewRegistry()
-	s.listen(func(_ *querier.Config, o *querier.Options) { o.Registerer = reg })
-	ask := func(query, resolution string) answer {
-		return s.get("/api/v1/query_range", url.Values{
-			"query": {query}, "start": {seconds(midnight + 3*hour)}, "end": {seconds(end)}, "step": {"420"},
+	s.Listen(func(_ *querier.Config, o *querier.Options) { o.Registerer = reg })
+	ask := func(query, resolution string) queriertest.Response {
+		return s.Get("/api/v1/query_range", url.Values{
+			"query": {query}, "start": {queriertest.Seconds(midnight + 3*hour)}, "end": {queriertest.Seconds(end)}, "step": {"420"},
 			"max_source_resolution": {resolution},
 		})
 	}
-	if a := ask("rate(grown_total[1h])", "0s"); a.code != 200 || leavesFrom(t, reg, "windows") > 0 {
-		t.Errorf("windows were read though the request forbids it: %d %s", a.code, a.Error)
+	if a := ask("rate(grown_total[1h])", "0s"); a.Code != 200 || leavesFrom(t, reg, "downsampled") > 0 {
+		t.Errorf("windows were read though the request forbids it: %d %s", a.Code, a.Error)
 	}
-	if a := ask("rate(grown_total[1h])", "soon"); a.code != 400 || !strings.Contains(a.Error, "max_source_resolution") {
-		t.Errorf("got %d %s", a.code, a.Error)
+	if a := ask("rate(grown_total[1h])", "soon"); a.Code != 400 || !strings.Contains(a.Error, "max_source_resolution") {
+		t.Errorf("got %d %s", a.Code, a.Error)
 	}
-	written, err := days.List(t.Context(), s.bucket, fleet, nil)
+	written, err := catalog.List(t.Context(), s.Bucket, fleet, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, m := range written {
-		if err := s.bucket.Delete(t.Context(), m.Name()); err != nil {
+		if err := s.Bucket.Delete(t.Context(), m.Name()); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if err := s.history.Refresh(t.Context(), fleet); err != nil {
+	if err := s.Store.Sync(t.Context(), fleet); err != nil {
 		t.Fatal(err)
 	}
 	for query, want := range map[string][2]float64{ // the least value, and the greatest
@@ -412,7 +416,7 @@ func TestOnlyWindowsAreLeft(t *testing.T) {
 			a := ask(query, resolution)
 			var result struct{ Result []struct{ Values [][2]any } }
 			if err := json.Unmarshal(a.Data, &result); err != nil || len(result.Result) != 1 {
-				t.Errorf("%s from %s: %v, %s", query, resolution, err, a.body)
+				t.Errorf("%s from %s: %v, %s", query, resolution, err, a.Body)
 				continue
 			}
 			all := result.Result[0].Values
@@ -425,7 +429,7 @@ func TestOnlyWindowsAreLeft(t *testing.T) {
 					break
 				}
 			}
-			if !strings.Contains(a.body, "no samples of") {
+			if !strings.Contains(a.Body, "no longer available") {
 				t.Errorf("%s from %s does not say that it is coarse", query, resolution)
 			}
 		}

@@ -16,7 +16,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/pkg/bucket"
@@ -55,19 +56,19 @@ const samplesOfHour = 12
 func (l *life) pick(what string) (team int, from, to int64) {
 	team, from = l.random.IntN(len(l.has)), l.random.Int64N(48)
 	to = min(48, from+1+l.random.Int64N(30))
-	l.t.Logf("%s team %d, hours %d to %d", what, team, from, to)
+	l.T.Logf("%s team %d, hours %d to %d", what, team, from, to)
 	return team, from, to
 }
 
 func (l *life) send() {
 	team, from, to := l.pick("send")
-	l.upload(func(app storage.AppenderV2) {
+	l.Upload(func(app storage.AppenderV2) {
 		for at := from*hour + 1000; at < to*hour; at += hour / samplesOfHour {
 			l.has[team][at/hour] = true
 			for _, name := range []string{fmt.Sprint(team), "guests"} {
 				_, err := app.Append(0, labels.FromStrings("__name__", "x", "team", name), 0, midnight+at, 2, nil, nil,
 					storage.AppendV2Options{})
-				require.NoError(l.t, err)
+				require.NoError(l.T, err)
 			}
 		}
 	})
@@ -83,9 +84,9 @@ func (l *life) erase() {
 // delete deletes the samples between mint and maxt (Unix ms) of the series that have a label.
 func (l *life) delete(mint, maxt int64, name, value string) {
 	of := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, name, value)}
-	d, err := days.NewDeletion(mint, maxt, of, time.Now())
-	require.NoError(l.t, err)
-	require.NoError(l.t, d.Publish(l.t.Context(), l.bucket, fleet))
+	d, err := block.NewTombstone(mint, maxt, of, time.Now())
+	require.NoError(l.T, err)
+	require.NoError(l.T, catalog.PublishTombstone(l.T.Context(), l.Bucket, fleet, d))
 	time.Sleep(2 * time.Millisecond) // IDs of blocks and deletions tell their order by the millisecond
 }
 
@@ -95,7 +96,7 @@ func (l *life) changeRules() {
 		{`{team="guests"} raw 1d`, "{} raw 1d, 1h forever"}, {`{team="1"} raw 1d, 1h forever`}, {`{team="guests"} raw 1d`},
 	}
 	l.rules = all[l.random.IntN(len(all))]
-	l.t.Log("rules", l.rules)
+	l.T.Log("rules", l.rules)
 }
 
 // crash lets a compactor do a part of its work. Half of the time, late samples still wait for others.
@@ -105,36 +106,36 @@ func (l *life) crash() {
 
 // compact lets a compactor work for longer than anything waits. Only so many of its uploads succeed.
 func (l *life) compact(uploads int64, settle time.Duration) {
-	l.t.Logf("compact with %d uploads, settle for %s", uploads, settle)
-	cfg, failing := compactor.DefaultConfig(2*time.Hour), &failingUploads{Bucket: l.bucket}
-	cfg.Dir, cfg.Settle = l.t.TempDir(), max(cfg.Settle, settle)
-	cfg.KeepDeletions *= time.Duration(1 + 1000*l.random.IntN(2))
+	l.T.Logf("compact with %d uploads, settle for %s", uploads, settle)
+	cfg, failing := compactor.DefaultConfig(2*time.Hour), &failingUploads{Bucket: l.Bucket}
+	cfg.Dir, cfg.WaitPeriod = l.T.TempDir(), max(cfg.WaitPeriod, settle)
+	cfg.MinTombstoneAge *= time.Duration(1 + 1000*l.random.IntN(2))
 	failing.left.Store(uploads)
 	rules, err := retention.Parse(l.rules)
-	require.NoError(l.t, err)
+	require.NoError(l.T, err)
 	c, err := compactor.New(cfg, compactor.Options{
 		ReplicaLabels: func(string) []string { return append([]string{"prometheus_replica"}, l.replicaLabels...) },
-		Bucket:        &bucket.Opened{Bucket: failing}, Retention: rules, Now: func() time.Time { return l.now },
-		Logger: slog.New(slog.NewTextHandler(l.t.Output(), &slog.HandlerOptions{Level: slog.LevelError})),
+		Bucket:        &bucket.Client{Bucket: failing}, Retention: rules, Now: func() time.Time { return l.now },
+		Logger: slog.New(slog.NewTextHandler(l.T.Output(), &slog.HandlerOptions{Level: slog.LevelError})),
 	})
-	require.NoError(l.t, err)
+	require.NoError(l.T, err)
 	for _, days := range []int{2, 8, 1} {
 		l.now = l.now.AddDate(0, 0, days)
-		for i := 0; c.Round(l.t.Context()); i++ {
-			require.Less(l.t, i, 20, "the compactor comes to no end")
+		for i := 0; c.RunOnce(l.T.Context()); i++ {
+			require.Less(l.T, i, 20, "the compactor comes to no end")
 		}
 	}
 }
 
 func (l *life) check() {
 	l.keep(400, l.rules...)
-	deletions, err := days.Deletions(l.t.Context(), l.bucket, fleet)
-	require.NoError(l.t, err)
+	deletions, err := catalog.ListTombstones(l.T.Context(), l.Bucket, fleet)
+	require.NoError(l.T, err)
 	ask := func(query string, want int) {
 		a := l.at(48*hour, "sum("+query+") or vector(0)")
-		require.Contains(l.t, string(a.Data), fmt.Sprintf(`,"%d"]`, want), "%s: %s", query, a.body)
+		require.Contains(l.T, string(a.Data), fmt.Sprintf(`,"%d"]`, want), "%s: %s", query, a.Body)
 		if len(deletions) == 0 {
-			require.NotContains(l.t, a.body, "older than late samples")
+			require.NotContains(l.T, a.Body, "predates a backfill")
 		}
 	}
 	all := 0

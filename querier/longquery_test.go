@@ -20,6 +20,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/querier"
+	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
 // gpus returns the names of n GPUs.
@@ -40,14 +41,14 @@ func TestAMatcherNamesAWholeFleet(t *testing.T) {
 	temp := `temp{UUID=~"` + all + `"}`
 	for kind, change := range kindsOfServer(t) {
 		s := serve(t, change)
-		fill(t, s.recent.db, func(app storage.AppenderV2) {
+		queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 			for i, name := range names[:3] {
 				ls := labels.FromStrings("__name__", "temp", "UUID", name, "gpu", fmt.Sprint(i))
 				_, err := app.Append(0, ls, 0, base, float64(i), nil, nil, storage.AppendV2Options{Exemplars: []exemplar.Exemplar{{Labels: labels.FromStrings("t", name), Value: 1, Ts: base, HasTs: true}}})
 				require.NoError(t, err)
 			}
 		})
-		span := url.Values{"time": {seconds(base)}, "start": {seconds(base)}, "end": {seconds(base)}, "step": {"60"}, "query": {temp}, "match[]": {temp}}
+		span := url.Values{"time": {queriertest.Seconds(base)}, "start": {queriertest.Seconds(base)}, "end": {queriertest.Seconds(base)}, "step": {"60"}, "query": {temp}, "match[]": {temp}}
 		for path, found := range map[string]string{
 			"query": `"UUID":"%s"`, "query_range": `"UUID":"%s"`, "series": `"UUID":"%s"`, "labels": `"UUID"`, "label/UUID/values": `"%s"`, "query_exemplars": `"UUID":"%s"`,
 		} {
@@ -55,18 +56,18 @@ func TestAMatcherNamesAWholeFleet(t *testing.T) {
 				if path == "label/UUID/values" && method == http.MethodPost {
 					continue // there is none
 				}
-				a := s.do(method, "/api/v1/"+path, span)
-				require.Equal(t, http.StatusOK, a.code, "%s: %s %s: %.300s", kind, method, path, a.body)
+				a := s.Do(method, "/api/v1/"+path, span)
+				require.Equal(t, http.StatusOK, a.Code, "%s: %s %s: %.300s", kind, method, path, a.Body)
 				for i, name := range names[:3] {
 					if strings.Contains(found, "%s") {
-						require.Equal(t, i > 0, strings.Contains(string(a.Data), fmt.Sprintf(found, name)), "%s: %s %s: GPU %d in %.500s", kind, method, path, i, a.body)
+						require.Equal(t, i > 0, strings.Contains(string(a.Data), fmt.Sprintf(found, name)), "%s: %s %s: GPU %d in %.500s", kind, method, path, i, a.Body)
 					}
 				}
 			}
 		}
 		for _, path := range []string{"format_query", "parse_query"} {
-			a := s.do(http.MethodPost, "/api/v1/"+path, span)
-			require.Equal(t, http.StatusOK, a.code, "%s: %s: %.300s", kind, path, a.body)
+			a := s.Do(http.MethodPost, "/api/v1/"+path, span)
+			require.Equal(t, http.StatusOK, a.Code, "%s: %s: %.300s", kind, path, a.Body)
 			require.Contains(t, string(a.Data), all, "%s: %s shows the expression as it came", kind, path)
 		}
 		require.Equal(t, []string{"1", "2"}, readGPUs(t, s, all), "%s: read", kind)
@@ -87,7 +88,7 @@ func readGPUs(t testing.TB, s *server, pattern string) (gpus []string) {
 	}}}
 	document, err := request.Marshal()
 	require.NoError(t, err)
-	response, err := http.Post(s.url+"/api/v1/read", "application/x-protobuf", bytes.NewReader(snappy.Encode(nil, document)))
+	response, err := http.Post(s.URL+"/api/v1/read", "application/x-protobuf", bytes.NewReader(snappy.Encode(nil, document)))
 	require.NoError(t, err)
 	defer response.Body.Close()
 	body, err := io.ReadAll(response.Body)
@@ -114,7 +115,7 @@ func TestManySelectors(t *testing.T) {
 	t.Parallel()
 	for kind, change := range kindsOfServer(t) {
 		s := serve(t, change)
-		fill(t, s.recent.db, func(app storage.AppenderV2) {
+		queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 			for i := range 600 {
 				_, err := app.Append(0, labels.FromStrings("__name__", fmt.Sprintf("m%d", i), "i", fmt.Sprint(i)), 0, base, 1, nil, nil, storage.AppendV2Options{})
 				require.NoError(t, err)
@@ -124,10 +125,10 @@ func TestManySelectors(t *testing.T) {
 		for i := range 600 {
 			selectors = append(selectors, fmt.Sprintf("m%d", i))
 		}
-		form := url.Values{"query": {strings.Join(selectors, " or ")}, "time": {seconds(base)}, "start": {seconds(base)}, "end": {seconds(base)}, "step": {"60"}, "match[]": append(selectors, selectors...)}
+		form := url.Values{"query": {strings.Join(selectors, " or ")}, "time": {queriertest.Seconds(base)}, "start": {queriertest.Seconds(base)}, "end": {queriertest.Seconds(base)}, "step": {"60"}, "match[]": append(selectors, selectors...)}
 		for _, path := range []string{"query", "query_range", "series", "labels", "label/__name__/values", "format_query", "parse_query", "query_exemplars"} {
-			a := s.get("/api/v1/"+path, form)
-			require.Equal(t, http.StatusOK, a.code, "%s: %s: %.300s", kind, path, a.body)
+			a := s.Get("/api/v1/"+path, form)
+			require.Equal(t, http.StatusOK, a.Code, "%s: %s: %.300s", kind, path, a.Body)
 			var data any
 			require.NoError(t, json.Unmarshal(a.Data, &data))
 			switch path {

@@ -14,6 +14,8 @@ import (
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
 // scrapes writes what a twin has of four hours in [from, to) minutes: scrape gives a float or a histogram for each moment, neither
@@ -73,15 +75,15 @@ func TestTwinsOverHours(t *testing.T) {
 				}))
 			}
 		}
-		return together(all...)
+		return queriertest.Combine(all...)
 	}
-	s.upload(part(0, 120))
-	fill(t, s.recent.db, part(110, 240))
+	s.Upload(part(0, 120))
+	queriertest.Fill(t, s.Ingester.DB, part(110, 240))
 
 	end := base + 239*minute
 	number := func(query string, at int64) float64 {
 		t.Helper()
-		v, err := strconv.ParseFloat(s.vector(query, at)["{}"], 64)
+		v, err := strconv.ParseFloat(s.Vector(query, at)["{}"], 64)
 		require.NoError(t, err, query)
 		return v
 	}
@@ -93,12 +95,12 @@ func TestTwinsOverHours(t *testing.T) {
 	}
 	require.InDelta(t, 239*60, number("increase(c[239m])", end), 60)
 	require.InDelta(t, 239*60, number("histogram_count(increase(h[239m]))", end), 60)
-	require.Equal(t, map[string]string{`{__name__="loss"}`: "NaN"}, s.vector("loss", end))
+	require.Equal(t, map[string]string{`{__name__="loss"}`: "NaN"}, s.Vector("loss", end))
 	require.InDelta(t, 79*4, number("count_over_time((loss != loss)[79m:15s])", end), 2)
 
 	// An answer over hours says the same of each moment as one about that moment.
-	a := s.get("/api/v1/query_range", url.Values{"query": {"count(job) or vector(0)"}, "start": {seconds(base + 60*minute)}, "end": {seconds(end)}, "step": {"60"}})
-	require.Equal(t, http.StatusOK, a.code, a.body)
+	a := s.Get("/api/v1/query_range", url.Values{"query": {"count(job) or vector(0)"}, "start": {queriertest.Seconds(base + 60*minute)}, "end": {queriertest.Seconds(end)}, "step": {"60"}})
+	require.Equal(t, http.StatusOK, a.Code, a.Body)
 	var data struct{ Result []struct{ Values [][2]any } }
 	require.NoError(t, json.Unmarshal(a.Data, &data))
 	require.Len(t, data.Result, 1)
@@ -135,11 +137,11 @@ func TestSendersThatSplitTheTargetsLoseNothing(t *testing.T) {
 			}
 		}
 	}
-	fill(t, s.recent.db, together(all...))
+	queriertest.Fill(t, s.Ingester.DB, queriertest.Combine(all...))
 	for _, at := range []int64{base + 30*minute, base + 119*minute} {
-		require.Equal(t, map[string]string{`{prometheus="shard-0"}`: "5", `{prometheus="shard-1"}`: "5"}, s.vector("count by (prometheus) (x)", at))
-		require.Equal(t, map[string]string{"{}": "2"}, s.vector("count(scrapes)", at))
+		require.Equal(t, map[string]string{`{prometheus="shard-0"}`: "5", `{prometheus="shard-1"}`: "5"}, s.Vector("count by (prometheus) (x)", at))
+		require.Equal(t, map[string]string{"{}": "2"}, s.Vector("count(scrapes)", at))
 	}
-	require.Equal(t, map[string]string{"{}": "10"}, s.vector("round(sum(rate(x[110m])), 0.01)", base+119*minute))
-	require.Equal(t, map[string]string{"{}": "4800"}, s.vector("sum(count_over_time(x[2h]))", base+2*hour-1))
+	require.Equal(t, map[string]string{"{}": "10"}, s.Vector("round(sum(rate(x[110m])), 0.01)", base+119*minute))
+	require.Equal(t, map[string]string{"{}": "4800"}, s.Vector("sum(count_over_time(x[2h]))", base+2*hour-1))
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/querier"
+	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
 // A counter grows by 10 a second. Twin a scrapes it each 15 s and misses some, b misses nothing. Alerts, which look at
@@ -46,7 +47,7 @@ func lossyPair(t *testing.T, now, offset int64, lost func(scrape int64) bool) *s
 	s := serve(t, func(_ *querier.Config, o *querier.Options) {
 		o.Now = func() time.Time { return time.UnixMilli(now) }
 	})
-	fill(t, s.recent.db, func(app storage.AppenderV2) {
+	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 		add := func(twin string, at int64) {
 			ls := labels.FromStrings("__name__", "c_total", "instance", "n1", "prometheus_replica", twin)
 			_, err := app.Append(0, ls, 0, at, float64(at-base)/100, nil, nil, storage.AppendV2Options{})
@@ -64,22 +65,22 @@ func lossyPair(t *testing.T, now, offset int64, lost func(scrape int64) bool) *s
 
 // matrix evaluates a query of one series each step (s) and returns the values by time in s.
 func (s *server) matrix(query string, from, to int64, step int) map[float64]float64 {
-	s.t.Helper()
-	a := s.get("/api/v1/query_range", url.Values{
-		"query": {query}, "start": {seconds(from)}, "end": {seconds(to)}, "step": {strconv.Itoa(step)},
+	s.T.Helper()
+	a := s.Get("/api/v1/query_range", url.Values{
+		"query": {query}, "start": {queriertest.Seconds(from)}, "end": {queriertest.Seconds(to)}, "step": {strconv.Itoa(step)},
 	})
-	require.Equal(s.t, http.StatusOK, a.code, a.body)
+	require.Equal(s.T, http.StatusOK, a.Code, a.Body)
 	var data struct {
 		Result []struct {
 			Values [][2]any
 		}
 	}
-	require.NoError(s.t, json.Unmarshal(a.Data, &data))
-	require.Len(s.t, data.Result, 1)
+	require.NoError(s.T, json.Unmarshal(a.Data, &data))
+	require.Len(s.T, data.Result, 1)
 	values := map[float64]float64{}
 	for _, p := range data.Result[0].Values {
 		v, err := strconv.ParseFloat(p[1].(string), 64)
-		require.NoError(s.t, err)
+		require.NoError(s.T, err)
 		values[p[0].(float64)] = v
 	}
 	return values

@@ -20,9 +20,10 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
-	lineage "github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier"
+	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
 const (
@@ -67,21 +68,21 @@ func upgraded(from, to int64, more ...string) func(storage.AppenderV2) {
 func upgradedFleet(t *testing.T) (s *server, reg *prometheus.Registry) {
 	reg = prometheus.NewRegistry()
 	s = serve(t, nil)
-	s.listen(func(_ *querier.Config, o *querier.Options) { o.Registerer = reg })
-	s.writeDay(base, base+2*hour, s.upload(upgraded(base, base+2*hour)))
-	fill(t, s.recent.db, upgraded(base+2*hour, base+4*hour))
+	s.Listen(func(_ *querier.Config, o *querier.Options) { o.Registerer = reg })
+	s.writeDay(base, base+2*hour, s.Upload(upgraded(base, base+2*hour)))
+	queriertest.Fill(t, s.Ingester.DB, upgraded(base+2*hour, base+4*hour))
 	return s, reg
 }
 
 // byMinute returns the values of a range query with a step of a minute, by their series, and what is noted of it.
 func (s *server) byMinute(query string, from, to int64, more ...string) (values map[string][]float64, infos []string) {
-	s.t.Helper()
-	form := url.Values{"query": {query}, "start": {seconds(from)}, "end": {seconds(to)}, "step": {"60"}}
+	s.T.Helper()
+	form := url.Values{"query": {query}, "start": {queriertest.Seconds(from)}, "end": {queriertest.Seconds(to)}, "step": {"60"}}
 	for i := 0; i < len(more); i += 2 {
 		form.Set(more[i], more[i+1])
 	}
-	a := s.get("/api/v1/query_range", form)
-	require.Equal(s.t, http.StatusOK, a.code, a.body)
+	a := s.Get("/api/v1/query_range", form)
+	require.Equal(s.T, http.StatusOK, a.Code, a.Body)
 	var answer struct {
 		Data struct {
 			Result []struct {
@@ -91,12 +92,12 @@ func (s *server) byMinute(query string, from, to int64, more ...string) (values 
 		}
 		Infos []string
 	}
-	require.NoError(s.t, json.Unmarshal([]byte(a.body), &answer))
+	require.NoError(s.T, json.Unmarshal([]byte(a.Body), &answer))
 	values = map[string][]float64{}
 	for _, r := range answer.Data.Result {
 		for _, point := range r.Values {
 			v, err := strconv.ParseFloat(point[1].(string), 64)
-			require.NoError(s.t, err)
+			require.NoError(s.T, err)
 			key := labels.FromMap(r.Metric).String()
 			values[key] = append(values[key], v)
 		}
@@ -139,14 +140,14 @@ func TestQueriesAcrossARename(t *testing.T) {
 	require.Equal(t, map[string]string{
 		`{DCGM_FI_SYSTEM_DRIVER_VERSION="580", __name__="DCGM_FI_DEV_GPU_UTIL", cluster="a", gpu="0"}`: "50",
 		`{DCGM_FI_SYSTEM_DRIVER_VERSION="580", __name__="DCGM_FI_DEV_GPU_UTIL", cluster="a", gpu="1"}`: "50",
-	}, s.vector(util, base+3*hour))
+	}, s.Vector(util, base+3*hour))
 }
 
 // HA twins become one series first.
 func TestARenameSeenByTwins(t *testing.T) {
 	s := serve(t, nil)
 	for _, twin := range []string{"a", "b"} {
-		fill(t, s.recent.db, upgraded(base, base+2*hour, "prometheus_replica", twin))
+		queriertest.Fill(t, s.Ingester.DB, upgraded(base, base+2*hour, "prometheus_replica", twin))
 	}
 	for query, want := range map[string]float64{"count(" + util + ")": 2, "sum(rate(" + joules + "[5m]))": 1200} {
 		got, _ := s.byMinute(query, base+10*minute, base+2*hour-minute)
@@ -161,36 +162,36 @@ func TestARenameSeenByTwins(t *testing.T) {
 func TestNamesAsTheyAreStored(t *testing.T) {
 	s, _ := upgradedFleet(t)
 	at := base + 3*hour
-	require.Empty(t, s.vector(util, at, "renamed", "false"))
-	named := s.vector(`count by (__name__) ({__name__=~"`+util+`.*"})`, at)
+	require.Empty(t, s.Vector(util, at, "aliases", "false"))
+	named := s.Vector(`count by (__name__) ({__name__=~"`+util+`.*"})`, at)
 	require.Equal(t, map[string]string{`{__name__="` + utilRatio + `"}`: "2"}, named)
-	span := url.Values{"match[]": {util}, "start": {seconds(at)}, "end": {seconds(at + minute)}}
-	require.JSONEq(t, "[]", string(s.get("/api/v1/series", span).Data))
-	require.Empty(t, s.get("/api/v1/label/gpu/values", span).strings(t))
-	_, body := s.read(at, at+minute, prompb.ReadRequest_STREAMED_XOR_CHUNKS)
+	span := url.Values{"match[]": {util}, "start": {queriertest.Seconds(at)}, "end": {queriertest.Seconds(at + minute)}}
+	require.JSONEq(t, "[]", string(s.Get("/api/v1/series", span).Data))
+	require.Empty(t, s.Get("/api/v1/label/gpu/values", span).Strings(t))
+	_, body := s.RemoteRead(at, at+minute, prompb.ReadRequest_STREAMED_XOR_CHUNKS)
 	require.Contains(t, string(body), utilRatio)
 	require.NotContains(t, string(body), energy)
-	require.Equal(t, 400, s.get("/api/v1/query", url.Values{"query": {"1"}, "renamed": {"perhaps"}}).code)
+	require.Equal(t, 400, s.Get("/api/v1/query", url.Values{"query": {"1"}, "aliases": {"perhaps"}}).Code)
 
-	s.listen(func(c *querier.Config, o *querier.Options) { c.Renamed, o.Registerer = nil, nil })
-	require.Empty(t, s.vector(util, at))
-	s.listen(func(c *querier.Config, o *querier.Options) {
-		c.Renamed, o.Registerer = []lineage.Pair{{Name: "busy", Other: utilRatio, Factor: 10}}, nil
+	s.Listen(func(c *querier.Config, o *querier.Options) { c.MetricAliases, o.Registerer = nil, nil })
+	require.Empty(t, s.Vector(util, at))
+	s.Listen(func(c *querier.Config, o *querier.Options) {
+		c.MetricAliases, o.Registerer = []alias.Pair{{Name: "busy", Other: utilRatio, Factor: 10}}, nil
 	})
-	require.Equal(t, map[string]string{"{}": "5"}, s.vector("avg(busy)", at))
+	require.Equal(t, map[string]string{"{}": "5"}, s.Vector("avg(busy)", at))
 }
 
 // An exporter may have both names.
 func TestNoGPUCountsTwice(t *testing.T) {
 	s := serve(t, nil)
-	fill(t, s.recent.db, together(
-		gauge("DCGM_FI_DEV_XID_ERRORS", base, base+hour, "gpu", "0"),
-		gauge("DCGM_FI_DEV_XID_ERROR", base, base+hour, "gpu", "0"),
-		gauge("DCGM_FI_DEV_XID_ERROR", base, base+hour, "gpu", "1"),
+	queriertest.Fill(t, s.Ingester.DB, queriertest.Combine(
+		queriertest.Gauge("DCGM_FI_DEV_XID_ERRORS", base, base+hour, "gpu", "0"),
+		queriertest.Gauge("DCGM_FI_DEV_XID_ERROR", base, base+hour, "gpu", "0"),
+		queriertest.Gauge("DCGM_FI_DEV_XID_ERROR", base, base+hour, "gpu", "1"),
 	))
 	for _, name := range []string{"DCGM_FI_DEV_XID_ERRORS", "DCGM_FI_DEV_XID_ERROR"} {
-		require.Equal(t, map[string]string{"{}": "2"}, s.vector("count("+name+")", base+hour/2))
-		require.Equal(t, map[string]string{"{}": "20"}, s.vector("sum(count_over_time("+name+"[5m]))", base+hour/2))
+		require.Equal(t, map[string]string{"{}": "2"}, s.Vector("count("+name+")", base+hour/2))
+		require.Equal(t, map[string]string{"{}": "20"}, s.Vector("sum(count_over_time("+name+"[5m]))", base+hour/2))
 	}
 }
 
@@ -198,9 +199,9 @@ func TestNoGPUCountsTwice(t *testing.T) {
 func TestColumnsAndOtherNames(t *testing.T) {
 	s := serve(t, nil)
 	reg := prometheus.NewRegistry()
-	s.listen(func(_ *querier.Config, o *querier.Options) { o.Registerer = reg })
-	s.writeDay(base, base+2*hour, s.upload(gauge("DCGM_FI_DEV_GPU_TEMP", base+1, base+2*hour)))
-	s.writeDay(base+2*hour, base+4*hour, s.upload(gauge("DCGM_FI_DEV_GPU_TEMP_CELSIUS", base+2*hour+1, base+4*hour)))
+	s.Listen(func(_ *querier.Config, o *querier.Options) { o.Registerer = reg })
+	s.writeDay(base, base+2*hour, s.Upload(queriertest.Gauge("DCGM_FI_DEV_GPU_TEMP", base+1, base+2*hour)))
+	s.writeDay(base+2*hour, base+4*hour, s.Upload(queriertest.Gauge("DCGM_FI_DEV_GPU_TEMP_CELSIUS", base+2*hour+1, base+4*hour)))
 	for _, q := range []struct {
 		query   string
 		at      int64
@@ -213,8 +214,8 @@ func TestColumnsAndOtherNames(t *testing.T) {
 		{"sum(count_over_time(DCGM_FI_DEV_GPU_TEMP_CELSIUS[4h]))", base + 4*hour, "480", 4},
 		{"sum(count_over_time(DCGM_FI_DEV_GPU_TEMP[1h]))", base + 4*hour, "120", 5},
 	} {
-		require.Equal(t, map[string]string{"{}": q.want}, s.vector(q.query, q.at), q.query)
-		require.Equal(t, q.columns, leavesFrom(t, reg, "columns"), q.query)
+		require.Equal(t, map[string]string{"{}": q.want}, s.Vector(q.query, q.at), q.query)
+		require.Equal(t, q.columns, leavesFrom(t, reg, "raw"), q.query)
 	}
 }
 
@@ -241,12 +242,12 @@ func TestAnUpgradeInTheMiddleOfHistory(t *testing.T) {
 	}
 	reference, s := serve(t, nil), serve(t, nil)
 	for from := int64(midnight); from < end; from += 24 * hour {
-		fill(t, reference.recent.db, func(app storage.AppenderV2) { add(app, from, from+24*hour) })
-		s.writeDay(from, from+24*hour, s.upload(func(app storage.AppenderV2) { add(app, from, from+24*hour) }))
+		queriertest.Fill(t, reference.Ingester.DB, func(app storage.AppenderV2) { add(app, from, from+24*hour) })
+		s.writeDay(from, from+24*hour, s.Upload(func(app storage.AppenderV2) { add(app, from, from+24*hour) }))
 	}
 	s.writeLevels()
 	reg := prometheus.NewRegistry()
-	s.listen(func(_ *querier.Config, o *querier.Options) { o.Registerer = reg })
+	s.Listen(func(_ *querier.Config, o *querier.Options) { o.Registerer = reg })
 	ctx := tenant.NewContext(t.Context(), fleet)
 	for _, step := range []time.Duration{7 * time.Minute, time.Hour, 24 * time.Hour} {
 		for _, query := range []string{
@@ -256,24 +257,24 @@ func TestAnUpgradeInTheMiddleOfHistory(t *testing.T) {
 			for _, name := range []string{util, utilRatio, energy, joules} {
 				q := corpusQuery{text: fmt.Sprintf(query, name)}
 				e := evaluation{start: midnight - base + 24*hour, end: end - base, step: step}
-				want := values(ctx, t, reference.q.Engine(), reference.q.Queryable(), q, e)
-				got := values(ctx, t, s.q.Engine(), s.q.Queryable(), q, e)
+				want := values(ctx, t, reference.Querier.Engine(), reference.Querier.Queryable(), q, e)
+				got := values(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), q, e)
 				if diff := unlike(want, got); diff != "" {
 					t.Errorf("%s, step %s: %s", q.text, step, diff)
 				}
 			}
 		}
 	}
-	if columns, windows := leavesFrom(t, reg, "columns"), leavesFrom(t, reg, "windows"); columns+windows < 84 {
+	if columns, windows := leavesFrom(t, reg, "raw"), leavesFrom(t, reg, "downsampled"); columns+windows < 84 {
 		t.Errorf("%v questions were answered from columns, and %v from windows", columns, windows)
 	}
 }
 
 // BenchmarkNames asks for 1,000 GPUs: a metric without other names, one that has some, but no samples under these, and
-// two whose samples are all under another name. The last one may be percent.
+// two whose samples are all under another name.
 func BenchmarkNames(b *testing.B) {
 	s := serve(b, nil)
-	fill(b, s.recent.db, func(app storage.AppenderV2) {
+	queriertest.Fill(b, s.Ingester.DB, func(app storage.AppenderV2) {
 		for i := range 1000 {
 			for _, name := range []string{"power", "DCGM_FI_DEV_POWER_USAGE", joules, utilRatio} {
 				ls := labels.FromStrings("__name__", name, "cluster", fmt.Sprint(i%10), "gpu", fmt.Sprint(i))
@@ -290,7 +291,7 @@ func BenchmarkNames(b *testing.B) {
 				b.ReportAllocs()
 				end, text := time.UnixMilli(base+hour-1), "sum by (cluster) (avg_over_time("+name+"[5m]))"
 				for b.Loop() {
-					query, err := s.q.Engine().NewRangeQuery(ctx, s.q.Queryable(), nil, text, end.Add(-length), end, 30*time.Second)
+					query, err := s.Querier.Engine().NewRangeQuery(ctx, s.Querier.Queryable(), nil, text, end.Add(-length), end, 30*time.Second)
 					if err != nil {
 						b.Fatal(err)
 					}

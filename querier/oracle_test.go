@@ -19,8 +19,9 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
-	"github.com/varvedb/varve/blocks/days/daystest"
+	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
 // corpusQuery is one line of testdata/queries.txt.
@@ -103,30 +104,30 @@ func splitFleet(t testing.TB, s *server, data []source) {
 	t.Helper()
 	for _, part := range [][2]int64{{0, 2 * hour}, {2*hour - 10*60_000, 4 * hour}} {
 		dir := t.TempDir()
-		db, err := tsdb.Open(dir, slog.New(slog.DiscardHandler), nil, options(chunkenc.EncXOR2), nil)
+		db, err := tsdb.Open(dir, slog.New(slog.DiscardHandler), nil, queriertest.TSDBOptions(chunkenc.EncXOR2), nil)
 		if err != nil {
 			t.Fatal(err)
 		}
-		fill(t, db, func(app storage.AppenderV2) { appendFleet(t, app, data, part[0], part[1]) })
+		queriertest.Fill(t, db, func(app storage.AppenderV2) { appendFleet(t, app, data, part[0], part[1]) })
 		if err := db.CompactHead(rangeHead(db, base+part[0], base+part[1])); err != nil {
 			t.Fatal(err)
 		}
-		daystest.Ship(t, s.bucket, fleet, db.Blocks()[0].Dir())
+		buildtest.Ship(t, s.Bucket, fleet, db.Blocks()[0].Dir())
 		if err := db.Close(); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if err := s.history.Refresh(context.Background(), fleet); err != nil {
+	if err := s.Store.Sync(context.Background(), fleet); err != nil {
 		t.Fatal(err)
 	}
-	fill(t, s.recent.db, func(app storage.AppenderV2) { appendFleet(t, app, data, 4*hour-30*60_000, fleetSpan) })
+	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { appendFleet(t, app, data, 4*hour-30*60_000, fleetSpan) })
 }
 
 // plain is the reference: the engine of the same version over one TSDB.
 func plain(t testing.TB, data []source) (*promql.Engine, *tsdb.DB) {
 	t.Helper()
-	db := openDB(t, chunkenc.EncXOR2)
-	fill(t, db, func(app storage.AppenderV2) { appendFleet(t, app, data, 0, fleetSpan) })
+	db := queriertest.OpenDB(t, chunkenc.EncXOR2)
+	queriertest.Fill(t, db, func(app storage.AppenderV2) { appendFleet(t, app, data, 0, fleetSpan) })
 	return bareEngine(), db
 }
 
@@ -160,7 +161,7 @@ func TestEveryQueryAgreesWithOneEngineOverOneTSDB(t *testing.T) {
 				continue
 			}
 			want := run(ctx, t, reference, db, q, e)
-			got := run(ctx, t, s.q.Engine(), s.q.Queryable(), q, e)
+			got := run(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), q, e)
 			found = found || len(want.series) > 0
 			if diff := compare(want, got); diff != "" {
 				t.Errorf("testdata/queries.txt:%d: %s, %s: %s", q.line, q.text, e.name, diff)

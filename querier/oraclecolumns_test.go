@@ -11,8 +11,8 @@ import (
 )
 
 // compacted lets a compactor do its work, long after the last sample: all days are there as one then, and no part is.
-func compacted(t testing.TB) func(*bucket.Opened) {
-	return func(b *bucket.Opened) {
+func compacted(t testing.TB) func(*bucket.Client) {
+	return func(b *bucket.Client) {
 		cfg := compactor.DefaultConfig(2 * time.Hour)
 		cfg.Dir, cfg.MinFreeDisk = filepath.Join(t.TempDir(), "compactor"), 1
 		now := time.Now().Add(100 * time.Hour)
@@ -24,7 +24,7 @@ func compacted(t testing.TB) func(*bucket.Opened) {
 			t.Fatal(err)
 		}
 		for range 2 { // days are written, and their parts go
-			for c.Round(t.Context()) {
+			for c.RunOnce(t.Context()) {
 			}
 			now = now.Add(3 * time.Hour)
 		}

@@ -24,10 +24,11 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	v1 "github.com/prometheus/prometheus/web/api/v1"
 
-	"github.com/varvedb/varve/blocks/days/daystest"
+	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 	"github.com/varvedb/varve/querier"
+	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
 // The oracle is Prometheus' engine over one TSDB, without any of our code. Wherever the samples lie, Varve must give
@@ -37,8 +38,8 @@ func TestOracle(t *testing.T) {
 	seed := seedOf(t)
 	rnd := rand.New(rand.NewPCG(seed, 0))
 	data := oracleData(rnd)
-	db := openDB(t, chunkenc.EncXOR2)
-	fill(t, db, func(app storage.AppenderV2) { appendStored(t, app, data, func(sample) bool { return true }) })
+	db := queriertest.OpenDB(t, chunkenc.EncXOR2)
+	queriertest.Fill(t, db, func(app storage.AppenderV2) { appendStored(t, app, data, func(sample) bool { return true }) })
 	o := &oracle{bareEngine(), db}
 	servers := map[string]*server{
 		"all recent":      allRecent(t, data),
@@ -66,8 +67,8 @@ func TestOracle(t *testing.T) {
 			}
 		}
 	}
-	if n := leavesFrom(t, servers["days in columns"].reg, "columns"); int(n) < len(questions)/10 {
-		t.Errorf("only %v leaves were evaluated on columns, %v by the engine", n, leavesFrom(t, servers["days in columns"].reg, "engine"))
+	if n := leavesFrom(t, servers["days in columns"].Registry, "raw"); int(n) < len(questions)/10 {
+		t.Errorf("only %v leaves were evaluated on columns, %v by the engine", n, leavesFrom(t, servers["days in columns"].Registry, "engine"))
 	}
 	if results < len(questions)/3 {
 		t.Errorf("VARVE_SEED=%d: only %d of %d questions have results", seed, results, len(questions))
@@ -98,7 +99,7 @@ func numberFrom(t testing.TB, variable string, otherwise uint64) uint64 {
 
 func allRecent(t testing.TB, data []stored) *server {
 	s := serve(t, nil)
-	fill(t, s.recent.db, func(app storage.AppenderV2) {
+	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 		appendStored(t, app, withTwins(data), func(sample) bool { return true })
 	})
 	return s
@@ -106,14 +107,14 @@ func allRecent(t testing.TB, data []stored) *server {
 
 // daysInBucket puts a block for each day into the bucket, and another one of its samples that came late. Then change, if there is
 // one, may make something else of them. What is newer is recent.
-func daysInBucket(t testing.TB, data []stored, change func(*bucket.Opened)) *server {
+func daysInBucket(t testing.TB, data []stored, change func(*bucket.Client)) *server {
 	s := serve(t, nil)
-	s.reg = prometheus.NewRegistry()
-	s.listen(nil)
+	s.Registry = prometheus.NewRegistry()
+	s.Listen(nil)
 	data = withTwins(data)
 	upload := func(chosen func(sample) bool) {
 		block := blocktest.Write(t, func(app storage.AppenderV2) { appendStored(t, app, data, chosen) })
-		daystest.Ship(t, s.bucket, fleet, block, querier.DefaultConfig().ReplicaLabels...)
+		buildtest.Ship(t, s.Bucket, fleet, block, querier.DefaultConfig().ReplicaLabels...)
 	}
 	for midnight := base - base%day + day; midnight <= lastMidnight; midnight += day {
 		for _, late := range []bool{false, true} {
@@ -121,12 +122,12 @@ func daysInBucket(t testing.TB, data []stored, change func(*bucket.Opened)) *ser
 		}
 	}
 	if change != nil {
-		change(s.bucket)
+		change(s.Bucket)
 	}
-	if err := s.history.Refresh(t.Context(), fleet); err != nil {
+	if err := s.Store.Sync(t.Context(), fleet); err != nil {
 		t.Fatal(err)
 	}
-	fill(t, s.recent.db, func(app storage.AppenderV2) {
+	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 		appendStored(t, app, data, func(p sample) bool { return p.at >= lastMidnight-10*minute })
 	})
 	return s
@@ -134,16 +135,16 @@ func daysInBucket(t testing.TB, data []stored, change func(*bucket.Opened)) *ser
 
 // answer asks over HTTP.
 func (s *server) answer(q question) (r v1Answer) {
-	s.t.Helper()
+	s.T.Helper()
 	path, form := "/api/v1/query", url.Values{"query": {q.text}, "time": {stamp(q.start)}}
 	if q.step > 0 {
 		path = "/api/v1/query_range"
 		form = url.Values{"query": {q.text}, "start": {stamp(q.start)}, "end": {stamp(q.end)}}
 		form.Set("step", model.Duration(q.step).String())
 	}
-	a := s.do(http.MethodPost, path, form)
-	if err := json.Unmarshal([]byte(a.body), &r); err != nil {
-		s.t.Fatalf("%s: the answer %.300s is no JSON: %v", q, a.body, err)
+	a := s.Do(http.MethodPost, path, form)
+	if err := json.Unmarshal([]byte(a.Body), &r); err != nil {
+		s.T.Fatalf("%s: the answer %.300s is no JSON: %v", q, a.Body, err)
 	}
 	return r
 }

@@ -16,6 +16,7 @@ import (
 
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier"
+	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
 // bareEngine is Prometheus' engine with our settings, but none of our code.
@@ -71,7 +72,7 @@ func TestSeriesThatPauseAndEndAgreeWithThePlainEngine(t *testing.T) {
 	const span = 12 * hour
 	rnd := rand.New(rand.NewPCG(15, 10))
 	s := serve(t, nil)
-	fill(t, s.recent.db, func(app storage.AppenderV2) { fillPausing(t, app, rnd, span) })
+	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { fillPausing(t, app, rnd, span) })
 	reference := bareEngine()
 	ctx := tenant.NewContext(t.Context(), fleet)
 	pick := func(all ...string) string { return all[rnd.IntN(len(all))] }
@@ -91,8 +92,8 @@ func TestSeriesThatPauseAndEndAgreeWithThePlainEngine(t *testing.T) {
 		start := rnd.Int64N(span)
 		e := evaluation{start: start, end: start + rnd.Int64N(span), step: []time.Duration{0, 10 * time.Second, time.Minute, 6 * time.Minute, time.Hour}[rnd.IntN(5)]}
 		c := corpusQuery{text: text}
-		want, wantStats := runCounted(ctx, t, reference, s.recent.db, c, e)
-		got, gotStats := runCounted(ctx, t, s.q.Engine(), s.recent.db, c, e)
+		want, wantStats := runCounted(ctx, t, reference, s.Ingester.DB, c, e)
+		got, gotStats := runCounted(ctx, t, s.Querier.Engine(), s.Ingester.DB, c, e)
 		if diff := compare(want, got); diff != "" {
 			t.Fatalf("%s from %d to %d each %s: %s", text, e.start, e.end, e.step, diff)
 		}
@@ -112,7 +113,7 @@ func TestSeriesThatPauseAndEndAgreeWithThePlainEngine(t *testing.T) {
 func BenchmarkEndedSeries(b *testing.B) {
 	const days, pods, life, scrape = 30, 3000, 3 * hour, 30_000
 	s := serve(b, nil)
-	fill(b, s.recent.db, func(app storage.AppenderV2) {
+	queriertest.Fill(b, s.Ingester.DB, func(app storage.AppenderV2) {
 		for i := range int64(pods) {
 			ls := labels.FromStrings("__name__", "requests_total", "pod", fmt.Sprintf("pod-%04d", i))
 			var ref storage.SeriesRef
@@ -127,11 +128,11 @@ func BenchmarkEndedSeries(b *testing.B) {
 		text string
 		step time.Duration
 	}{{"sum(rate(requests_total[1h]))", time.Hour}, {"sum(rate(requests_total[1h]))", 15 * time.Minute}, {"sum(rate(requests_total[5m]))", time.Hour}} {
-		for name, engine := range map[string]promql.QueryEngine{"plain engine": bareEngine(), "Varve": s.q.Engine()} {
+		for name, engine := range map[string]promql.QueryEngine{"plain engine": bareEngine(), "Varve": s.Querier.Engine()} {
 			b.Run(fmt.Sprintf("%s each %s/%s", q.text, q.step, name), func(b *testing.B) {
 				b.ReportAllocs()
 				for b.Loop() {
-					query, err := engine.NewRangeQuery(ctx, s.recent.db, nil, q.text, time.UnixMilli(base), time.UnixMilli(base+days*24*hour), q.step)
+					query, err := engine.NewRangeQuery(ctx, s.Ingester.DB, nil, q.text, time.UnixMilli(base), time.UnixMilli(base+days*24*hour), q.step)
 					if err != nil {
 						b.Fatal(err)
 					}

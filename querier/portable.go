@@ -10,15 +10,14 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunks"
 )
 
-// portableSet turns chunks of encodings with start timestamps into the older ones.
-// Remote read has no way to ask for encodings, and a client that does not know one
-// fails or, worse, misreads it.
+// portableSet re-encodes chunks that support start timestamps in the older encodings. Remote read cannot negotiate
+// encodings, and a client may fail on an unknown one or misread it.
 type portableSet struct {
 	storage.ChunkSeriesSet
 	ctx context.Context
 }
 
-// Next ends with the context: what is below looks at it at its start only.
+// Next checks for cancellation, which the underlying set only does at the start.
 func (s *portableSet) Next() bool { return s.ctx.Err() == nil && s.ChunkSeriesSet.Next() }
 
 func (s *portableSet) At() storage.ChunkSeries { return portableSeries{s.ChunkSeriesSet.At(), s.ctx} }
@@ -26,7 +25,7 @@ func (s *portableSet) At() storage.ChunkSeries { return portableSeries{s.ChunkSe
 func (s *portableSet) Err() error {
 	err := cmp.Or(s.ChunkSeriesSet.Err(), s.ctx.Err())
 	if err != nil {
-		noteFailure(s.ctx, err)
+		reportError(s.ctx, err)
 	}
 	return asAPIError(s.ctx, err)
 }
@@ -44,12 +43,11 @@ func (s portableSeries) Iterator(it chunks.Iterator) chunks.Iterator {
 	return &portableIterator{Iterator: s.ChunkSeries.Iterator(nil), ctx: s.ctx}
 }
 
-// portableIterator passes on what every client reads and recodes the rest, one chunk
-// at a time.
+// portableIterator re-encodes one chunk at a time and passes portable chunks through.
 type portableIterator struct {
 	chunks.Iterator
 	ctx     context.Context
-	recoded chunks.Iterator // what became of the current chunk, nil if it is passed on
+	recoded chunks.Iterator // nil if the current chunk is passed through
 	samples chunkenc.Iterator
 }
 
@@ -65,7 +63,7 @@ func (it *portableIterator) Next() bool {
 	}
 	for it.ctx.Err() == nil && it.Iterator.Next() {
 		chunk := it.Iterator.At().Chunk
-		if chunk == nil || portable(chunk.Encoding()) {
+		if chunk == nil || isPortable(chunk.Encoding()) {
 			return true
 		}
 		it.recoded = it.recode(chunk)
@@ -106,12 +104,11 @@ func (it *portableIterator) recode(chunk chunkenc.Chunk) chunks.Iterator {
 	}).Iterator(nil)
 }
 
-func portable(e chunkenc.Encoding) bool {
+func isPortable(e chunkenc.Encoding) bool {
 	return e == chunkenc.EncXOR || e == chunkenc.EncHistogram || e == chunkenc.EncFloatHistogram
 }
 
-// withoutST hides start timestamps, for which an encoder would take the newer
-// encodings.
+// withoutST hides start timestamps, which would make the encoder choose the newer encodings.
 type withoutST struct{ chunkenc.Iterator }
 
 func (withoutST) AtST() int64 { return 0 }

@@ -4,62 +4,62 @@ import (
 	"slices"
 
 	"github.com/prometheus/common/model"
-
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/storage"
 
-	leaves "github.com/varvedb/varve/querier/pushdown"
+	"github.com/varvedb/varve/querier/plan"
 )
 
-// resultOf returns the result of a statement that asks for nothing but the values of a leaf, perhaps in another unit.
-// To look them up step by step would take the engine as long as to compute them, and as long again for each factor.
-func resultOf(s *parser.EvalStmt) (parser.Value, bool) {
-	selector, convert := converted(s.Expr)
-	if selector == nil || convert != nil && slices.ContainsFunc(selector.Series, needsEngine) {
+// precomputedResult returns the result of a statement that is a single pushed-down scan, optionally scaled by
+// constants. Bypassing the engine matters: its step-by-step lookup costs as much as the scan, and as much again for
+// each factor.
+func precomputedResult(s *parser.EvalStmt) (parser.Value, bool) {
+	selector, scale := unwrapScaled(s.Expr)
+	if selector == nil || scale != nil && slices.ContainsFunc(selector.Series, needsEngine) {
 		return nil, false
 	}
-	for i := 1; i < len(selector.Series); i++ { // they are sorted
+	for i := 1; i < len(selector.Series); i++ { // sorted by labels
 		if labels.Equal(selector.Series[i-1].Labels(), selector.Series[i].Labels()) {
-			return nil, false // the engine joins them, or refuses them
+			return nil, false // let the engine merge or reject duplicates
 		}
 	}
-	all := make(promql.Matrix, 0, len(selector.Series))
+	matrix := make(promql.Matrix, 0, len(selector.Series))
 	for _, series := range selector.Series {
-		of := series.(computed).values
-		of.Floats = slices.DeleteFunc(of.Floats, func(p promql.FPoint) bool { return value.IsStaleNaN(p.F) })
-		for i := 0; convert != nil && i < len(of.Floats); i++ {
-			of.Floats[i].F = convert(of.Floats[i].F)
+		result := series.(precomputedSeries).values
+		result.Floats = slices.DeleteFunc(result.Floats, func(p promql.FPoint) bool { return value.IsStaleNaN(p.F) })
+		for i := 0; scale != nil && i < len(result.Floats); i++ {
+			result.Floats[i].F = scale(result.Floats[i].F)
 		}
-		all = append(all, of)
+		matrix = append(matrix, result)
 	}
 	if s.Interval == 0 {
-		return vectorOf(all), true
+		return toVector(matrix), true
 	}
-	return all, true
+	return matrix, true
 }
 
-// converted returns the values of a leaf, if an expression only multiplies or divides them by numbers, and the function
-// that does so. The function is nil if there are no numbers.
-func converted(expr parser.Expr) (*parser.VectorSelector, func(float64) float64) {
+// unwrapScaled matches a precomputed selector multiplied or divided by constants. It returns the selector, or nil if
+// expr has another form, and the scaling function, or nil if there are no constants.
+func unwrapScaled(expr parser.Expr) (*parser.VectorSelector, func(float64) float64) {
 	switch n := expr.(type) {
 	case *parser.ParenExpr:
-		return converted(n.Expr)
+		return unwrapScaled(n.Expr)
 	case *parser.VectorSelector:
-		if isAnswered(n.LabelMatchers) {
+		if isPrecomputed(n.LabelMatchers) {
 			return n, nil
 		}
 	case *parser.BinaryExpr:
-		number, ok := leaves.NumberOf(n.RHS)
+		number, ok := plan.AsNumber(n.RHS)
 		if !ok || n.Op != parser.MUL && n.Op != parser.DIV {
 			break
 		}
-		selector, before := converted(n.LHS)
+		selector, inner := unwrapScaled(n.LHS)
 		return selector, func(v float64) float64 {
-			if before != nil {
-				v = before(v)
+			if inner != nil {
+				v = inner(v)
 			}
 			if n.Op == parser.MUL {
 				return v * number.Val
@@ -70,17 +70,18 @@ func converted(expr parser.Expr) (*parser.VectorSelector, func(float64) float64)
 	return nil, nil
 }
 
-// needsEngine tells whether arithmetic does more to a series than to change floats: it drops the metric's name.
+// needsEngine reports whether arithmetic on s involves more than scaling floats, because it has histograms or labels
+// that must be dropped.
 func needsEngine(s storage.Series) bool {
-	of := s.(computed).values
+	result := s.(precomputedSeries).values
 	dropped := []string{model.MetricNameLabel, model.MetricTypeLabel, model.MetricUnitLabel}
-	return len(of.Histograms) > 0 || slices.ContainsFunc(dropped, of.Metric.Has)
+	return len(result.Histograms) > 0 || slices.ContainsFunc(dropped, result.Metric.Has)
 }
 
-// vectorOf returns series that have one step as a vector.
-func vectorOf(all promql.Matrix) promql.Vector {
-	vector := make(promql.Vector, 0, len(all))
-	for _, s := range all {
+// toVector converts a single-step matrix to a vector.
+func toVector(matrix promql.Matrix) promql.Vector {
+	vector := make(promql.Vector, 0, len(matrix))
+	for _, s := range matrix {
 		for _, p := range s.Floats {
 			vector = append(vector, promql.Sample{Metric: s.Metric, T: p.T, F: p.F})
 		}

@@ -12,27 +12,28 @@ import (
 	"github.com/prometheus/prometheus/storage"
 
 	"github.com/varvedb/varve/blocks/retention"
-	history "github.com/varvedb/varve/blocks/store"
+	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/querier"
+	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
 // keep gives the server's queries these retention rules, some days after midnight.
 func (s *server) keep(days int64, texts ...string) {
-	s.t.Helper()
+	s.T.Helper()
 	rules, err := retention.Parse(texts)
 	if err != nil {
-		s.t.Fatal(err)
+		s.T.Fatal(err)
 	}
 	now := func() time.Time { return time.UnixMilli(midnight + days*24*hour) }
-	kept, err := history.Open(history.DefaultConfig(), history.Options{
-		Bucket: s.bucket, Columns: &s.columns, Retention: rules, Now: now,
+	kept, err := store.Open(store.DefaultConfig(), store.Options{
+		Bucket: s.Bucket, Objects: &s.Objects, Retention: rules, Now: now,
 	})
 	if err != nil {
-		s.t.Fatal(err)
+		s.T.Fatal(err)
 	}
-	s.t.Cleanup(func() { kept.Close() })
-	s.reg = prometheus.NewRegistry()
-	s.listen(func(c *querier.Config, o *querier.Options) {
+	s.T.Cleanup(func() { kept.Close() })
+	s.Registry = prometheus.NewRegistry()
+	s.Listen(func(c *querier.Config, o *querier.Options) {
 		o.Bucket, o.Now, c.ReplicaLabels = kept, now, append(c.ReplicaLabels, s.replicaLabels...)
 	})
 }
@@ -41,7 +42,7 @@ func (s *server) keep(days int64, texts ...string) {
 // windows answer are as before.
 func TestExpiredSamplesAreHidden(t *testing.T) {
 	s := serve(t, nil)
-	s.writeDay(midnight, midnight+24*hour, s.upload(func(app storage.AppenderV2) {
+	s.writeDay(midnight, midnight+24*hour, s.Upload(func(app storage.AppenderV2) {
 		for _, name := range []string{"x", "y"} {
 			for _, team := range []string{"home", "guests"} {
 				ls := labels.FromStrings("__name__", name, "team", team)
@@ -55,14 +56,14 @@ func TestExpiredSamplesAreHidden(t *testing.T) {
 	}))
 	s.writeLevels()
 	ask := func(query string, from int64, step string) (series int, expired bool, body string) {
-		a := s.get("/api/v1/query_range", url.Values{
-			"query": {query}, "start": {seconds(midnight + from)}, "end": {seconds(midnight + 20*hour)}, "step": {step},
+		a := s.Get("/api/v1/query_range", url.Values{
+			"query": {query}, "start": {queriertest.Seconds(midnight + from)}, "end": {queriertest.Seconds(midnight + 20*hour)}, "step": {step},
 		})
-		if a.code != 200 {
-			t.Fatalf("%s: %s", query, a.body)
+		if a.Code != 200 {
+			t.Fatalf("%s: %s", query, a.Body)
 		}
-		noted := strings.Contains(a.body, "have expired") || strings.Contains(a.body, "there are no samples")
-		return strings.Count(a.body, `"metric"`), noted, string(a.Data)
+		noted := strings.Contains(a.Body, "have expired") || strings.Contains(a.Body, "no longer available")
+		return strings.Count(a.Body, `"metric"`), noted, string(a.Data)
 	}
 	rules := []string{`{__name__="x"} raw 7d, 1h 1y`, `{team="guests"} raw 7d`, `{} raw 1y`}
 	const hourly = "sum by (team) (sum_over_time(x[1h]))"
@@ -102,11 +103,11 @@ func TestExpiredSamplesAreHidden(t *testing.T) {
 		}
 	}
 	s.keep(8, rules...)
-	form := url.Values{"match[]": {"y"}, "start": {seconds(midnight)}, "end": {seconds(midnight + 24*hour - 1)}}
-	if got := s.get("/api/v1/label/team/values", form).strings(t); !slices.Equal(got, []string{"home"}) {
+	form := url.Values{"match[]": {"y"}, "start": {queriertest.Seconds(midnight)}, "end": {queriertest.Seconds(midnight + 24*hour - 1)}}
+	if got := s.Get("/api/v1/label/team/values", form).Strings(t); !slices.Equal(got, []string{"home"}) {
 		t.Errorf("teams of y: %v", got)
 	}
-	if got := s.get("/api/v1/series", form); strings.Contains(got.body, "guests") {
-		t.Errorf("series of y: %s", got.body)
+	if got := s.Get("/api/v1/series", form); strings.Contains(got.Body, "guests") {
+		t.Errorf("series of y: %s", got.Body)
 	}
 }

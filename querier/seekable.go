@@ -13,17 +13,15 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// SeeksByChunk is a Store whose iterators pass over chunks that end before the time of a Seek without
-// decoding them.
-type SeeksByChunk interface{ SeeksByChunk() }
+// chunkSeeker marks a Store whose iterators skip whole chunks on Seek without decoding them.
+type chunkSeeker interface{ SeeksByChunk() }
 
-// seekable makes a Store one whose iterators seek by chunk, which those of TSDB do not: of the twins that are not
-// followed next to nothing has to be decoded then. Samples outside of the querier's range may come, too.
+// seekable wraps a Store so that Seek skips whole chunks, which TSDB's iterators do not. Deduplication then decodes
+// almost nothing from the HA replicas it is not following. Iterators may return samples outside the querier's range.
 type seekable struct{ Store }
 
-// Querier implements Store.
 func (s seekable) Querier(ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet) (storage.Querier, series.BlockSet, error) {
-	if _, ok := s.Store.(SeeksByChunk); ok {
+	if _, ok := s.Store.(chunkSeeker); ok {
 		return s.Store.Querier(ctx, tenant, mint, maxt, skip)
 	}
 	q, covered, err := s.Store.ChunkQuerier(ctx, tenant, mint, maxt, skip)
@@ -36,31 +34,31 @@ func (s seekable) Querier(ctx context.Context, tenant string, mint, maxt int64, 
 type seekableQuerier struct{ storage.ChunkQuerier }
 
 func (q seekableQuerier) Select(ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher) storage.SeriesSet {
-	whole := *hints
-	whole.DisableTrimming = true // else chunks at the ends of the range would be encoded anew
-	return &seekableSet{ChunkSeriesSet: q.ChunkQuerier.Select(ctx, sorted, &whole, matchers...)}
+	untrimmed := *hints
+	untrimmed.DisableTrimming = true // avoid re-encoding the first and last chunks
+	return &seekableSet{ChunkSeriesSet: q.ChunkQuerier.Select(ctx, sorted, &untrimmed, matchers...)}
 }
 
-// seekableSet makes series out of chunks.
+// seekableSet adapts a ChunkSeriesSet to a SeriesSet.
 type seekableSet struct {
 	storage.ChunkSeriesSet
 	it  chunks.Iterator
 	err error
-	at  *seekableSeries
+	cur *seekableSeries
 }
 
 func (s *seekableSet) Next() bool {
 	if s.err != nil || !s.ChunkSeriesSet.Next() {
 		return false
 	}
-	from := s.ChunkSeriesSet.At()
-	s.at = &seekableSeries{labels: from.Labels()}
-	s.it = from.Iterator(s.it)
-	s.err = s.at.addAll(s.it)
+	src := s.ChunkSeriesSet.At()
+	s.cur = &seekableSeries{labels: src.Labels()}
+	s.it = src.Iterator(s.it)
+	s.err = s.cur.addAll(s.it)
 	return s.err == nil
 }
 
-func (s *seekableSet) At() storage.Series { return s.at }
+func (s *seekableSet) At() storage.Series { return s.cur }
 
 func (s *seekableSet) Err() error {
 	if s.err != nil {
@@ -69,22 +67,22 @@ func (s *seekableSet) Err() error {
 	return s.ChunkSeriesSet.Err()
 }
 
-// inChunks is a series whose chunks can be had: the Ref of each says for how many copies it stands.
-type inChunks interface{ Weighted() []chunks.Meta }
+// chunkedSeries is a series that exposes its chunks. Each chunk's Ref holds the number of replicas it represents.
+type chunkedSeries interface{ Weighted() []chunks.Meta }
 
-// mergeChunks returns what makes one series of what several stores have of it in [mint, maxt], Unix ms. They have the same chunks, as a rule: in a cluster the
-// ingesters still hold what is in the bucket, too. Equal ones are decoded once.
+// mergeChunks returns a merge function that decodes identical chunks only once. Duplicates are common because ingesters
+// retain data after shipping it.
 func mergeChunks(mint, maxt int64) storage.VerticalSeriesMergeFunc {
 	return func(all ...storage.Series) storage.Series {
-		of := make([][]chunks.Meta, 0, len(all))
+		metas := make([][]chunks.Meta, 0, len(all))
 		for _, s := range all {
-			c, ok := s.(inChunks)
+			c, ok := s.(chunkedSeries)
 			if !ok {
 				return storage.ChainedSeriesMerge(all...)
 			}
-			of = append(of, c.Weighted())
+			metas = append(metas, c.Weighted())
 		}
-		merged := replicas.MergeWeighted(all[0].Labels(), of, mint, maxt)
+		merged := replicas.MergeWeighted(all[0].Labels(), metas, mint, maxt)
 		for _, s := range all {
 			if r, ok := s.(*replicas.Series); ok {
 				merged.AskLike(r)
@@ -94,10 +92,10 @@ func mergeChunks(mint, maxt int64) storage.VerticalSeriesMergeFunc {
 	}
 }
 
-// seekableSeries is a series in chunks: rows of chunks that do not overlap. One, as a rule.
+// seekableSeries holds a series as runs of non-overlapping chunks. There is usually only one run.
 type seekableSeries struct {
 	labels labels.Labels
-	rows   []dedup.Chunks
+	runs   []dedup.Chunks
 }
 
 func (s *seekableSeries) addAll(it chunks.Iterator) error {
@@ -107,42 +105,41 @@ func (s *seekableSeries) addAll(it chunks.Iterator) error {
 	return it.Err()
 }
 
-// add puts a chunk, which does not begin before those before it, behind the first row that has ended.
+// add appends c to the first run that it does not overlap. Chunks must be added in order of MinTime.
 func (s *seekableSeries) add(c chunks.Meta) {
 	c.Ref = 1
-	for i, row := range s.rows {
-		if row[len(row)-1].MaxTime < c.MinTime {
-			s.rows[i] = append(row, c)
+	for i, run := range s.runs {
+		if run[len(run)-1].MaxTime < c.MinTime {
+			s.runs[i] = append(run, c)
 			return
 		}
 	}
-	s.rows = append(s.rows, dedup.Chunks{c})
+	s.runs = append(s.runs, dedup.Chunks{c})
 }
 
 func (s *seekableSeries) Labels() labels.Labels { return s.labels }
 
-// Weighted implements inChunks.
 func (s *seekableSeries) Weighted() []chunks.Meta {
-	if len(s.rows) == 1 {
-		return s.rows[0]
+	if len(s.runs) == 1 {
+		return s.runs[0]
 	}
 	var all []chunks.Meta
-	for _, row := range s.rows {
-		all = append(all, row...)
+	for _, run := range s.runs {
+		all = append(all, run...)
 	}
 	return all
 }
 
 func (s *seekableSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
-	switch len(s.rows) {
+	switch len(s.runs) {
 	case 0:
 		return chunkenc.NewNopIterator()
 	case 1:
-		return s.rows[0].Iterator(it)
+		return s.runs[0].Iterator(it)
 	}
-	var rows []chunkenc.Iterator
-	for i := range s.rows {
-		rows = append(rows, s.rows[i].Iterator(nil))
+	var runs []chunkenc.Iterator
+	for i := range s.runs {
+		runs = append(runs, s.runs[i].Iterator(nil))
 	}
-	return storage.ChainSampleIteratorFromIterators(it, rows)
+	return storage.ChainSampleIteratorFromIterators(it, runs)
 }

@@ -32,7 +32,7 @@ func TestChunksThatTwoStoresHaveAreOne(t *testing.T) {
 		merged := mergeChunks(5, 27)(all...)
 		require.Equal(t, inBucket.labels, merged.Labels())
 		var copies []chunks.ChunkRef
-		for _, c := range merged.(inChunks).Weighted() {
+		for _, c := range merged.(chunkedSeries).Weighted() {
 			copies = append(copies, c.Ref)
 		}
 		require.Equal(t, []chunks.ChunkRef{1, 3, 2}, copies)

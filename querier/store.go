@@ -11,34 +11,30 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Store answers for the samples it holds: an ingester, or what is in the bucket.
+// Store is a source of samples: the ingesters or the bucket.
 type Store interface {
-	// Querier reads tenant's samples in [mint, maxt] (Unix ms). Another store answers for the blocks in skip: what was
-	// made of these alone is left out. covered lists the blocks that the querier answers for; they stay readable until it
-	// is closed. A tenant that the store does not know has no samples. ctx is for this call, the querier's methods get
-	// their own. Errors carry a series.Kind.
+	// Querier reads the tenant's samples in [mint, maxt] (Unix ms), omitting data derived solely from the TSDB blocks
+	// in skip. It also returns the TSDB blocks it covers, which stay readable until it is closed. An unknown tenant has
+	// no samples. ctx applies only to this call. Errors carry a series.Kind.
 	Querier(ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet) (q storage.Querier, covered series.BlockSet, err error)
-	// ChunkQuerier is Querier for chunks as they are stored.
+	// ChunkQuerier is like Querier but returns the stored chunks.
 	ChunkQuerier(ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet) (q storage.ChunkQuerier, covered series.BlockSet, err error)
 }
 
-// Recent is a Store that also has what lives in memory only: an ingester.
-type Recent interface {
+// IngesterStore is a Store that also serves the data that only ingesters hold.
+type IngesterStore interface {
 	Store
-	// ExemplarQuerier reads tenant's exemplars.
+	// ExemplarQuerier reads the tenant's exemplars.
 	ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error)
-	// Metadata returns what was said of the metric family, of all families for the
-	// empty name: each distinct (type, help, unit) once. The caller must not change it. What
-	// comes with an error is correct, but may lack something.
+	// Metadata returns the distinct metadata of a metric family, or of all families if family is empty. The caller must
+	// not modify the result. On error, the result is valid but may be incomplete.
 	Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error)
-	// HeadStats describes tenant's head: the limit largest counts of each table, the
-	// series counted by the values of label. chunks is the number of chunks in the
-	// head. Nil stats mean a tenant without a head.
+	// HeadStats returns the top limit entries of each head cardinality statistic, with series counted by the values of
+	// label, and the number of head chunks. stats is nil if the tenant has no head.
 	HeadStats(ctx context.Context, tenant, label string, limit int) (stats *tsdb.Stats, chunks int64, err error)
 }
 
-// Lossy is a Store that knows of samples which it cannot answer for: they are lost, or cannot be read yet.
-type Lossy interface {
-	// Losses returns a warning for each time between mint and maxt (Unix ms) of which samples may be missing.
+// dataLossReporter is a Store that returns a warning for each known data loss overlapping a time range.
+type dataLossReporter interface {
 	Losses(tenant string, mint, maxt int64) annotations.Annotations
 }

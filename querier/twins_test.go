@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"io"
 	"math"
-	"net/http"
 	"net/url"
 	"runtime"
 	"strings"
@@ -28,6 +27,7 @@ import (
 
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier"
+	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
 // energy is a counter that grows by 2 a second, scraped every 15 s by two twins, b 7 s after a. During
@@ -52,58 +52,31 @@ func twins(t *testing.T, change func(*querier.Config, *querier.Options)) *server
 			}
 		}
 	}
-	s.upload(scrape(0, 35))
-	fill(t, s.recent.db, scrape(30, 60))
+	s.Upload(scrape(0, 35))
+	queriertest.Fill(t, s.Ingester.DB, scrape(30, 60))
 	return s
-}
-
-const minute = int64(60_000)
-
-// vector asks and returns the values by their labels.
-func (s *server) vector(query string, at int64, more ...string) map[string]string {
-	s.t.Helper()
-	form := url.Values{"query": {query}, "time": {seconds(at)}}
-	for i := 0; i < len(more); i += 2 {
-		form.Set(more[i], more[i+1])
-	}
-	a := s.get("/api/v1/query", form)
-	require.Equal(s.t, http.StatusOK, a.code, a.body)
-	var data struct {
-		Result []struct {
-			Metric map[string]string
-			Value  [2]any
-		}
-	}
-	require.NoError(s.t, json.Unmarshal(a.Data, &data))
-	got := map[string]string{}
-	for _, r := range data.Result {
-		ls := labels.FromMap(r.Metric).String()
-		require.NotContains(s.t, got, ls)
-		got[ls] = r.Value[1].(string)
-	}
-	return got
 }
 
 func TestTwinsAreOneSeries(t *testing.T) {
 	s := twins(t, nil)
 	end := base + 59*minute
-	require.Equal(t, map[string]string{`{}`: "3"}, s.vector("count(energy)", end))
-	require.Equal(t, map[string]string{`{gpu="1"}`: "1"}, s.vector(`count by (gpu, prometheus_replicas) (energy{gpu="1"})`, end))
+	require.Equal(t, map[string]string{`{}`: "3"}, s.Vector("count(energy)", end))
+	require.Equal(t, map[string]string{`{gpu="1"}`: "1"}, s.Vector(`count by (gpu, prometheus_replicas) (energy{gpu="1"})`, end))
 
 	// As many samples as one undisturbed Prometheus has, and one more for each switch at most.
-	got := s.vector("count_over_time(energy[59m])", end)
+	got := s.Vector("count_over_time(energy[59m])", end)
 	require.Len(t, got, 3)
 	for ls, n := range got {
 		require.Contains(t, []string{"236", "237", "238"}, n, ls)
 		require.NotContains(t, ls, "prometheus_replica")
 	}
-	for _, n := range s.vector("resets(energy[59m])", end) {
+	for _, n := range s.Vector("resets(energy[59m])", end) {
 		require.Equal(t, "0", n)
 	}
-	for _, n := range s.vector("round(increase(energy[50m]))", end) {
+	for _, n := range s.Vector("round(increase(energy[50m]))", end) {
 		require.Equal(t, "6000", n)
 	}
-	for _, n := range s.vector("count_over_time(energy[10m])", base+50*minute) {
+	for _, n := range s.Vector("count_over_time(energy[10m])", base+50*minute) {
 		require.Contains(t, []string{"39", "40", "41"}, n, "a was down, b was not")
 	}
 }
@@ -112,14 +85,14 @@ func TestTwinsAreOneSeries(t *testing.T) {
 func TestTwinsAmongSeriesOfOnePrometheus(t *testing.T) {
 	stored := func(replicas ...string) map[string]string {
 		s := serve(t, nil)
-		fill(t, s.recent.db, func(app storage.AppenderV2) {
+		queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 			for i, replica := range replicas {
 				ls := labels.NewBuilder(labels.FromStrings("__name__", "x", "gpu", fmt.Sprint(i%3)))
 				_, err := app.Append(0, ls.Set("prometheus_replica", replica).Labels(), 0, base, float64(i%3), nil, nil, storage.AppendV2Options{})
 				require.NoError(t, err)
 			}
 		})
-		return s.vector("x", base)
+		return s.Vector("x", base)
 	}
 	want := map[string]string{`{__name__="x", gpu="0"}`: "0", `{__name__="x", gpu="1"}`: "1", `{__name__="x", gpu="2"}`: "2"}
 	require.Equal(t, want, stored("a", "a", "a"))
@@ -131,7 +104,7 @@ func TestTwinsAmongSeriesOfOnePrometheus(t *testing.T) {
 // A node dies, and one of its two Prometheus with it.
 func TestASeriesThatEndsAsATwinDiesIsNotShownAnyMore(t *testing.T) {
 	s := serve(t, nil)
-	fill(t, s.recent.db, func(app storage.AppenderV2) {
+	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 		for _, dead := range []string{"a", "b"} {
 			for _, twin := range []string{"a", "b"} {
 				ls, offset := labels.FromStrings("__name__", "x", "dead", dead, "prometheus_replica", twin), int64(0)
@@ -151,14 +124,14 @@ func TestASeriesThatEndsAsATwinDiesIsNotShownAnyMore(t *testing.T) {
 			}
 		}
 	})
-	require.Equal(t, map[string]string{"{}": "2"}, s.vector("count(x)", base+10*minute))
-	require.Empty(t, s.vector("count(x)", base+11*minute))
+	require.Equal(t, map[string]string{"{}": "2"}, s.Vector("count(x)", base+10*minute))
+	require.Empty(t, s.Vector("count(x)", base+11*minute))
 }
 
 // A Prometheus that has no route to its targets, but to us.
 func TestATargetIsUpIfAnyTwinCanScrapeIt(t *testing.T) {
 	s := serve(t, nil)
-	fill(t, s.recent.db, func(app storage.AppenderV2) {
+	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 		for _, name := range []string{"up", "pump_up"} {
 			for twin, offset := range map[string]int64{"a": 0, "b": 7_000} {
 				for at := base; at < base+3*hour; at += 15_000 {
@@ -173,11 +146,11 @@ func TestATargetIsUpIfAnyTwinCanScrapeIt(t *testing.T) {
 		}
 	})
 	for _, at := range []int64{base + hour + minute, base + 2*hour, base + 3*hour - 1} {
-		require.Equal(t, map[string]string{`{__name__="up"}`: "1"}, s.vector("up", at))
-		require.Equal(t, map[string]string{`{__name__="pump_up"}`: "0"}, s.vector("pump_up", at), "it is another's 0")
-		require.Equal(t, map[string]string{`{prometheus_replica="a"}`: "0"}, s.vector(`sum by (prometheus_replica) (up) == 0`, at))
+		require.Equal(t, map[string]string{`{__name__="up"}`: "1"}, s.Vector("up", at))
+		require.Equal(t, map[string]string{`{__name__="pump_up"}`: "0"}, s.Vector("pump_up", at), "it is another's 0")
+		require.Equal(t, map[string]string{`{prometheus_replica="a"}`: "0"}, s.Vector(`sum by (prometheus_replica) (up) == 0`, at))
 	}
-	require.Equal(t, map[string]string{`{}`: "1"}, s.vector("min_over_time(up[3h])", base+3*hour))
+	require.Equal(t, map[string]string{`{}`: "1"}, s.Vector("min_over_time(up[3h])", base+3*hour))
 }
 
 func TestTwinsAreShownToThoseWhoAsk(t *testing.T) {
@@ -195,7 +168,7 @@ func TestTwinsAreShownToThoseWhoAsk(t *testing.T) {
 		`energy{gpu="1",prometheus_replica=~".+"}`:           a + b,
 		`max without (prometheus_replica) (energy{gpu="1"})`: `{gpu="1", uuid="u"}`,
 	} {
-		got := s.vector(query, end)
+		got := s.Vector(query, end)
 		var all []string
 		for ls := range got {
 			all = append(all, ls)
@@ -205,7 +178,7 @@ func TestTwinsAreShownToThoseWhoAsk(t *testing.T) {
 		}
 		require.Equal(t, want, strings.Join(all, ""), query)
 	}
-	require.Equal(t, map[string]string{`{prometheus_replica="a"}`: "3", `{prometheus_replica="b"}`: "3"}, s.vector("count by (prometheus_replica) (energy)", end))
+	require.Equal(t, map[string]string{`{prometheus_replica="a"}`: "3", `{prometheus_replica="b"}`: "3"}, s.Vector("count by (prometheus_replica) (energy)", end))
 	for query, n := range map[string]string{
 		`count by (prometheus_replica) (rate(energy[5m]))`:                              "3",
 		`count by (prometheus_replica) (max_over_time(rate(energy[5m])[10m:1m]) > 0)`:   "3",
@@ -213,15 +186,15 @@ func TestTwinsAreShownToThoseWhoAsk(t *testing.T) {
 		`count by (prometheus_replica) (energy) - on () group_left count(energy)`:       "0",
 		`sum by (prometheus_replica) (energy * 0 + on (gpu) group_left energy * 0 + 2)`: "6",
 	} {
-		require.Equal(t, map[string]string{`{prometheus_replica="a"}`: n, `{prometheus_replica="b"}`: n}, s.vector(query, end), query)
+		require.Equal(t, map[string]string{`{prometheus_replica="a"}`: n, `{prometheus_replica="b"}`: n}, s.Vector(query, end), query)
 	}
-	require.Equal(t, map[string]string{`{}`: "3"}, s.vector("sum by (prometheus_replica) (count by (uuid) (rate(energy[5m])))", end), "nothing is counted twice")
-	require.Equal(t, map[string]string{`{}`: "6"}, s.vector("count(energy)", end, "dedup", "false"))
-	require.Equal(t, map[string]string{`{prometheus_replica="a"}`: "3", `{prometheus_replica="b"}`: "3"}, s.vector("count by (prometheus_replica) (energy)", end, "dedup", "false"))
-	bad := s.get("/api/v1/query", url.Values{"query": {"1"}, "dedup": {"perhaps"}})
-	require.Equal(t, 400, bad.code)
-	require.Contains(t, bad.Error, `"perhaps" is neither true nor false`)
-	for _, n := range s.vector(`count_over_time(energy{prometheus_replica="a"}[10m])`, base+50*minute-1) {
+	require.Equal(t, map[string]string{`{}`: "3"}, s.Vector("sum by (prometheus_replica) (count by (uuid) (rate(energy[5m])))", end), "nothing is counted twice")
+	require.Equal(t, map[string]string{`{}`: "6"}, s.Vector("count(energy)", end, "dedup", "false"))
+	require.Equal(t, map[string]string{`{prometheus_replica="a"}`: "3", `{prometheus_replica="b"}`: "3"}, s.Vector("count by (prometheus_replica) (energy)", end, "dedup", "false"))
+	bad := s.Get("/api/v1/query", url.Values{"query": {"1"}, "dedup": {"perhaps"}})
+	require.Equal(t, 400, bad.Code)
+	require.Contains(t, bad.Error, `must be true or false, got "perhaps"`)
+	for _, n := range s.Vector(`count_over_time(energy{prometheus_replica="a"}[10m])`, base+50*minute-1) {
 		require.Fail(t, "a was down", n)
 	}
 }
@@ -229,24 +202,24 @@ func TestTwinsAreShownToThoseWhoAsk(t *testing.T) {
 func TestTwinsInLabelsAndSeries(t *testing.T) {
 	s := twins(t, nil)
 	span := func(more ...string) url.Values {
-		v := url.Values{"start": {seconds(base)}, "end": {seconds(base + 60*minute)}}
+		v := url.Values{"start": {queriertest.Seconds(base)}, "end": {queriertest.Seconds(base + 60*minute)}}
 		for i := 0; i < len(more); i += 2 {
 			v.Add(more[i], more[i+1])
 		}
 		return v
 	}
-	require.Equal(t, []string{"__name__", "gpu", "uuid"}, s.get("/api/v1/labels", span()).strings(t))
-	require.Equal(t, []string{"__name__", "gpu", "uuid"}, s.get("/api/v1/labels", span("limit", "3")).strings(t))
-	require.Equal(t, []string{"__name__", "gpu"}, s.get("/api/v1/labels", span("limit", "2", "match[]", "energy")).strings(t))
-	require.Contains(t, s.get("/api/v1/labels", span("dedup", "false")).strings(t), "prometheus_replica")
-	require.Contains(t, s.get("/api/v1/labels", span("match[]", `{prometheus_replica="a"}`)).strings(t), "prometheus_replica")
-	require.Equal(t, []string{"a", "b"}, s.get("/api/v1/label/prometheus_replica/values", span()).strings(t))
-	require.Equal(t, []string{"a", "b"}, s.get("/api/v1/label/prometheus_replica/values", span("match[]", "energy")).strings(t))
-	require.Equal(t, []string{"0", "1", "2"}, s.get("/api/v1/label/gpu/values", span("match[]", "energy")).strings(t))
+	require.Equal(t, []string{"__name__", "gpu", "uuid"}, s.Get("/api/v1/labels", span()).Strings(t))
+	require.Equal(t, []string{"__name__", "gpu", "uuid"}, s.Get("/api/v1/labels", span("limit", "3")).Strings(t))
+	require.Equal(t, []string{"__name__", "gpu"}, s.Get("/api/v1/labels", span("limit", "2", "match[]", "energy")).Strings(t))
+	require.Contains(t, s.Get("/api/v1/labels", span("dedup", "false")).Strings(t), "prometheus_replica")
+	require.Contains(t, s.Get("/api/v1/labels", span("match[]", `{prometheus_replica="a"}`)).Strings(t), "prometheus_replica")
+	require.Equal(t, []string{"a", "b"}, s.Get("/api/v1/label/prometheus_replica/values", span()).Strings(t))
+	require.Equal(t, []string{"a", "b"}, s.Get("/api/v1/label/prometheus_replica/values", span("match[]", "energy")).Strings(t))
+	require.Equal(t, []string{"0", "1", "2"}, s.Get("/api/v1/label/gpu/values", span("match[]", "energy")).Strings(t))
 
 	series := func(v url.Values) (all []map[string]string) {
-		a := s.get("/api/v1/series", v)
-		require.Equal(t, 200, a.code, a.body)
+		a := s.Get("/api/v1/series", v)
+		require.Equal(t, 200, a.Code, a.Body)
 		require.NoError(t, json.Unmarshal(a.Data, &all))
 		return all
 	}
@@ -262,7 +235,7 @@ func TestTwinsInLabelsAndSeries(t *testing.T) {
 		SeriesLabels map[string]string
 		Exemplars    []struct{ Labels map[string]string }
 	}
-	a := s.get("/api/v1/query_exemplars", span("query", `energy{gpu="2"}`))
+	a := s.Get("/api/v1/query_exemplars", span("query", `energy{gpu="2"}`))
 	require.NoError(t, json.Unmarshal(a.Data, &found))
 	require.Len(t, found, 1)
 	require.Equal(t, map[string]string{"__name__": "energy", "gpu": "2", "uuid": "u"}, found[0].SeriesLabels)
@@ -271,20 +244,20 @@ func TestTwinsInLabelsAndSeries(t *testing.T) {
 
 func TestTwinsLimits(t *testing.T) {
 	s := twins(t, func(c *querier.Config, _ *querier.Options) { c.MaxSeries = 3 })
-	span := url.Values{"start": {seconds(base)}, "end": {seconds(base + 60*minute)}, "match[]": {"energy"}}
-	require.Equal(t, 200, s.get("/api/v1/series", span).code)
+	span := url.Values{"start": {queriertest.Seconds(base)}, "end": {queriertest.Seconds(base + 60*minute)}, "match[]": {"energy"}}
+	require.Equal(t, 200, s.Get("/api/v1/series", span).Code)
 	span.Set("dedup", "false")
-	require.Equal(t, 400+22, s.get("/api/v1/series", span).code)
+	require.Equal(t, 400+22, s.Get("/api/v1/series", span).Code)
 }
 
 func TestTenantsHaveReplicaLabelsOfTheirOwn(t *testing.T) {
 	end := base + 59*minute
 	s := twins(t, func(c *querier.Config, _ *querier.Options) { c.TenantReplicaLabels = map[string][]string{fleet: nil} })
-	require.Equal(t, map[string]string{`{}`: "6"}, s.vector("count(energy)", end))
+	require.Equal(t, map[string]string{`{}`: "6"}, s.Vector("count(energy)", end))
 	s = twins(t, func(c *querier.Config, _ *querier.Options) {
 		c.TenantReplicaLabels = map[string][]string{fleet: {"prometheus_replica", "gpu"}, "other": nil}
 	})
-	require.Equal(t, map[string]string{`{}`: "1"}, s.vector("count(energy)", end))
+	require.Equal(t, map[string]string{`{}`: "1"}, s.Vector("count(energy)", end))
 
 	for _, labels := range [][]string{{""}, {"__name__"}, {"a", "a"}} {
 		c := querier.DefaultConfig()
@@ -297,9 +270,9 @@ func TestTenantsHaveReplicaLabelsOfTheirOwn(t *testing.T) {
 
 func TestTwinsInRemoteReads(t *testing.T) {
 	s := twins(t, nil)
-	_, body := s.read(base, base+60*minute, prompb.ReadRequest_SAMPLES)
+	_, body := s.RemoteRead(base, base+60*minute, prompb.ReadRequest_SAMPLES)
 	samples := readSamples(t, body)
-	_, body = s.read(base, base+60*minute, prompb.ReadRequest_STREAMED_XOR_CHUNKS)
+	_, body = s.RemoteRead(base, base+60*minute, prompb.ReadRequest_STREAMED_XOR_CHUNKS)
 	chunks := readChunks(t, body)
 	require.Len(t, samples, 3)
 	require.Equal(t, samples, chunks, "the same samples either way")
@@ -386,8 +359,8 @@ func BenchmarkHeldTwice(b *testing.B) {
 	once, twice := serve(b, behindTheWire(b, 0, nil)), serve(b, behindTheWire(b, 0, nil))
 	fillTwin(b, once, "a", 2_000, false)
 	fillTwin(b, twice, "a", 2_000, false)
-	require.NoError(b, twice.recent.db.CompactHead(rangeHead(twice.recent.db, base, base+6*hour)))
-	twice.uploadDir(twice.recent.db.Blocks()[0].Dir())
+	require.NoError(b, twice.Ingester.DB.CompactHead(rangeHead(twice.Ingester.DB, base, base+6*hour)))
+	twice.UploadDir(twice.Ingester.DB.Blocks()[0].Dir())
 	ctx := tenant.NewContext(context.Background(), fleet)
 	var spent [2]time.Duration
 	for b.Loop() {
@@ -404,7 +377,7 @@ func BenchmarkHeldTwice(b *testing.B) {
 func rateOfAll(b *testing.B, ctx context.Context, s *server) time.Duration {
 	runtime.GC()
 	before := cpuTime(b)
-	query, err := s.q.Engine().NewRangeQuery(ctx, s.q.Queryable(), nil, "sum by (cluster) (rate(energy[5m]))", time.UnixMilli(base), time.UnixMilli(base+6*hour), 2*time.Minute)
+	query, err := s.Querier.Engine().NewRangeQuery(ctx, s.Querier.Queryable(), nil, "sum by (cluster) (rate(energy[5m]))", time.UnixMilli(base), time.UnixMilli(base+6*hour), 2*time.Minute)
 	require.NoError(b, err)
 	require.NoError(b, query.Exec(ctx).Err)
 	query.Close()
@@ -414,7 +387,7 @@ func rateOfAll(b *testing.B, ctx context.Context, s *server) time.Duration {
 // fillTwin writes six hours of what one twin has of a number of series; with gaps it fails for two minutes each one and a half hours.
 func fillTwin(b *testing.B, s *server, twin string, series int, gaps bool) {
 	for gpu := range series {
-		fill(b, s.recent.db, func(app storage.AppenderV2) {
+		queriertest.Fill(b, s.Ingester.DB, func(app storage.AppenderV2) {
 			ls := labels.FromStrings("__name__", "energy", "cluster", fmt.Sprint(gpu%10), "gpu", fmt.Sprint(gpu), "prometheus_replica", twin)
 			ref, offset := storage.SeriesRef(0), int64(gpu*7%1000)
 			if twin == "b" {

@@ -14,9 +14,10 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/thanos-io/objstore"
 
-	history "github.com/varvedb/varve/blocks/store"
-	ranges "github.com/varvedb/varve/pkg/rangecache"
+	"github.com/varvedb/varve/blocks/store"
+	"github.com/varvedb/varve/pkg/rangecache"
 	"github.com/varvedb/varve/querier"
+	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
 // unreliable is a bucket elsewhere, of which every tenth read fails in some way.
@@ -60,43 +61,43 @@ func TestColumnsInAnUnreliableBucket(t *testing.T) {
 	data := fleetData()
 	s := serve(t, nil)
 	for part := range int64(2) {
-		dir := s.upload(func(app storage.AppenderV2) { appendFleet(t, app, data, part*2*hour, (part+1)*2*hour) })
+		dir := s.Upload(func(app storage.AppenderV2) { appendFleet(t, app, data, part*2*hour, (part+1)*2*hour) })
 		s.writeDay(base+part*2*hour, base+(part+1)*2*hour, dir)
 	}
 	queries := []url.Values{}
 	for _, text := range []string{
 		"sum by (cluster) (rate(DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION[10m]))", "DCGM_FI_DEV_GPU_TEMP", `{cluster="a"}`, "timestamp(DCGM_FI_DEV_POWER_USAGE)", "rate(native_int[10m])",
 	} {
-		queries = append(queries, url.Values{"query": {text}, "start": {seconds(base)}, "end": {seconds(base + 4*hour - 1)}, "step": {"600"}})
+		queries = append(queries, url.Values{"query": {text}, "start": {queriertest.Seconds(base)}, "end": {queriertest.Seconds(base + 4*hour - 1)}, "step": {"600"}})
 	}
 	var want []string
 	for _, q := range queries {
-		want = append(want, s.get("/api/v1/query_range", q).body)
+		want = append(want, s.Get("/api/v1/query_range", q).Body)
 	}
 	for round := range 30 {
-		bkt := &unreliable{BucketReader: s.bucket.Bucket, rnd: rand.New(rand.NewPCG(seed, uint64(round)))}
-		objects, err := ranges.New(ranges.Config{Dir: t.TempDir(), Bytes: 10 << 20}, bkt, nil, nil)
+		bkt := &unreliable{BucketReader: s.Bucket.Bucket, rnd: rand.New(rand.NewPCG(seed, uint64(round)))}
+		objects, err := rangecache.New(rangecache.Config{Dir: t.TempDir(), Bytes: 10 << 20}, bkt, nil, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
-		store, err := history.Open(history.DefaultConfig(), history.Options{Bucket: s.bucket, Columns: objects})
+		store, err := store.Open(store.DefaultConfig(), store.Options{Bucket: s.Bucket, Objects: objects})
 		if err != nil {
 			t.Fatal(err)
 		}
-		s.listen(func(_ *querier.Config, o *querier.Options) { o.Bucket, o.Registerer = store, nil })
+		s.Listen(func(_ *querier.Config, o *querier.Options) { o.Bucket, o.Registerer = store, nil })
 		for i, q := range queries {
 			tries := 1
 			for ; tries <= 10; tries++ {
-				a := s.get("/api/v1/query_range", q)
-				if a.code == 200 && a.body != want[i] {
-					t.Fatalf("VARVE_SEED=%d, round %d: %s: got\n%.500s\nwant\n%.500s", seed, round, q, a.body, want[i])
+				a := s.Get("/api/v1/query_range", q)
+				if a.Code == 200 && a.Body != want[i] {
+					t.Fatalf("VARVE_SEED=%d, round %d: %s: got\n%.500s\nwant\n%.500s", seed, round, q, a.Body, want[i])
 				}
-				if a.code == 200 {
+				if a.Code == 200 {
 					break
 				}
 			}
 			if tries > 10 {
-				t.Errorf("VARVE_SEED=%d, round %d: %s is never answered, after %d faults: %s", seed, round, q, bkt.faults, fmt.Sprint(s.get("/api/v1/query_range", q)))
+				t.Errorf("VARVE_SEED=%d, round %d: %s is never answered, after %d faults: %s", seed, round, q, bkt.faults, fmt.Sprint(s.Get("/api/v1/query_range", q)))
 			}
 		}
 		if err := errors.Join(store.Close(), objects.Close()); err != nil {

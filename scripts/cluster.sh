@@ -12,8 +12,8 @@ trap 'exit 0' INT TERM
 
 # Each has a host of its own by name, as copies are kept on different machines.
 member() { # name, role, port: HTTP there, gRPC and gossip on the two after it
-  echo "exec ./bin/varve --target=$2 --node.name=$1 --node.host=$1 --http.listen=127.0.0.1:$3 --grpc.listen=127.0.0.1:$(($3 + 1)) \
-    --gossip.listen=127.0.0.1:$(($3 + 2)) --cluster.join=127.0.0.1:9502 --storage.path='$data/$1' --bucket.config-file='$data/bucket.yaml' \
+  echo "exec ./bin/varve --target=$2 --node.name=$1 --node.host=$1 --web.listen-address=127.0.0.1:$3 --grpc.listen-address=127.0.0.1:$(($3 + 1)) \
+    --gossip.listen-address=127.0.0.1:$(($3 + 2)) --cluster.join=127.0.0.1:9502 --storage.path='$data/$1' --objstore.config-file='$data/bucket.yaml' \
     --memory.limit=${MEMORY:-1GiB} --log.level=error" >"$data/$1.sh"
   sh "$data/$1.sh" &
   pids="$pids $!"
@@ -43,6 +43,6 @@ echo "Look at    http://127.0.0.1:9550/cluster"
 echo "Processes: $members"
 echo "Try kill -9 on an ingester, and sh $data/ingester-1.sh to start it again. Ctrl-C ends all."
 echo
-./bin/fleetgen load --url http://127.0.0.1:9530/api/v1/write --nodes="${NODES:-16}" --twins --from="${FROM:--1h}" &
+./bin/fleetgen load --url http://127.0.0.1:9530/api/v1/write --nodes="${NODES:-16}" --ha-pairs --from="${FROM:--1h}" &
 pids="$pids $!"
 wait

@@ -12,7 +12,7 @@ if curl -s -o /dev/null "http://$listen/"; then
   echo "Something answers at $listen already (make run?). Stop it, or try LISTEN=127.0.0.1:9533 make demo" >&2
   exit 1
 fi
-./bin/varve --http.listen="$listen" --storage.path="$data" &
+./bin/varve --web.listen-address="$listen" --storage.path="$data" &
 varve=$!
 trap 'kill -INT "$varve" ${fleet:-} 2>/dev/null || true; wait' EXIT
 until curl -fs "http://$listen/-/ready" >/dev/null 2>&1; do
@@ -28,6 +28,6 @@ else
 fi
 echo "Ctrl-C ends the demo; its data stays in $data."
 echo
-./bin/fleetgen load --url "http://$listen/api/v1/write" --nodes="${NODES:-16}" --twins --from="$from" &
+./bin/fleetgen load --url "http://$listen/api/v1/write" --nodes="${NODES:-16}" --ha-pairs --from="$from" &
 fleet=$!
 wait "$varve"

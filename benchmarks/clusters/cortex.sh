@@ -1,7 +1,7 @@
 #!/bin/sh
-# Three ingesters of Cortex, a distributor and a querier, each series three times. It ends with all of them.
-# Arguments: the binary, a folder, and 15 free ports; the first is the distributor's HTTP, the
-# second the querier's.
+# Runs three Cortex ingesters, a distributor and a querier, and stops them on exit.
+# Usage: cortex.sh BINARY DIR PORT1 ... PORT15
+# The distributor serves HTTP on PORT1 and the querier on PORT2.
 set -eu
 cortex=$1 dir=$2
 shift 2

@@ -1,7 +1,7 @@
 #!/bin/sh
-# Three vmstorage, a vminsert and a vmselect, each series three times. It ends with all of them.
-# Arguments: the folder of the three binaries, a folder for data, and 11 free ports; the first is
-# vminsert's, the second vmselect's.
+# Runs three vmstorage nodes, vminsert and vmselect, and stops them on exit.
+# Usage: victoria-metrics.sh BIN_DIR DATA_DIR PORT1 ... PORT11
+# vminsert serves HTTP on PORT1 and vmselect on PORT2.
 set -eu
 bin=$1 dir=$2
 shift 2
@@ -16,7 +16,7 @@ for n in 1 2 3; do
   until curl -sf "http://127.0.0.1:$1/health" >/dev/null; do sleep 0.1; done
   shift 3
 done
-# shellcheck disable=SC2086 # a word for each node
+# shellcheck disable=SC2086 # Split into one argument per node.
 "$bin/vminsert" $inserts -replicationFactor=3 -httpListenAddr="127.0.0.1:$insert" -loggerLevel=WARN &
 pids="$pids $!"
 until curl -sf "http://127.0.0.1:$insert/health" >/dev/null; do sleep 0.1; done

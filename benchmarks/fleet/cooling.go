@@ -2,25 +2,24 @@ package fleet
 
 import "math"
 
-// coolingSource is the coolant distribution unit of a liquid-cooled rack, seen
-// through a building-management gateway.
+// coolingSource simulates a rack's coolant distribution unit behind a building management gateway.
 type coolingSource struct {
-	f       *Fleet
-	r       *Rack
-	g       []*group
-	jobs    [][]*job // by node: one for a gang, or one by GPU
-	all     *group
-	collect int64
-	stamped bool // samples say when they were taken
-	last    int64
-	fresh   bool
+	f           *Fleet
+	r           *rack
+	g           []*group
+	jobs        [][]*job // per node: one training job, or one job per GPU
+	group       *group
+	interval    int64
+	timestamped bool // samples carry explicit timestamps
+	last        int64
+	filled      bool
 }
 
-// coolantHeat is the specific heat of the coolant in kJ per litre and kelvin.
-const coolantHeat = 4.18
+// coolantSpecificHeat is in kJ/(L·K).
+const coolantSpecificHeat = 4.18
 
-// leakCell holds at most one leak of a rack.
-const leakCell = 90 * day
+// A rack has at most one leak per leakPeriod.
+const leakPeriod = 90 * day
 
 var coolingFamilies = [...]family{
 	{name: "coolant_supply_temperature_celsius", kind: gauge, help: "Coolant temperature before the rack."},
@@ -39,8 +38,8 @@ var coolingFamilies = [...]family{
 const powerShelves = 4
 
 func newCoolingSource(f *Fleet, tg *Target, replica int) source {
-	s := &coolingSource{f: f, r: tg.rack, collect: 10 * second}
-	s.stamped = s.r.key.with(3).unit() < f.cfg.BMSTimestamps
+	s := &coolingSource{f: f, r: tg.rack, interval: 10 * second}
+	s.timestamped = s.r.key.with(3).unit() < f.cfg.BMSTimestamps
 	for _, n := range s.r.nodes {
 		units := 1
 		if n.role != roleTraining {
@@ -76,102 +75,101 @@ func newCoolingSource(f *Fleet, tg *Target, replica int) source {
 	for shelf := range powerShelves {
 		add(10, pair{"shelf", string(rune('1' + shelf))})
 	}
-	s.all = newGroup(groupSpec{page: replica < 0, target: tg.labels(replica, exporter{})}, nil, extra)
-	s.g = []*group{s.all}
+	s.group = newGroup(groupSpec{page: replica < 0, target: tg.labels(replica, exporter{})}, nil, extra)
+	s.g = []*group{s.group}
 	return s
 }
 
 func (s *coolingSource) groups() []*group       { return s.g }
-func (s *coolingSource) slowness(int64) float64 { return 1 }
+func (s *coolingSource) slowdown(int64) float64 { return 1 }
 
-// refresh implements source.
 func (s *coolingSource) refresh(t int64) bool {
-	at := s.collection(t)
-	if s.fresh && at == s.last {
+	at := s.collectionTime(t)
+	if s.filled && at == s.last {
 		return true
 	}
-	s.last, s.fresh = at, true
-	if s.stamped {
-		s.all.at = at
+	s.last, s.filled = at, true
+	if s.timestamped {
+		s.group.timestamp = at
 	}
 	heat := s.heat(at)
-	power := math.Round(heat*1.18/100) * 100 // with CPUs, fans and losses; 100 W steps
+	power := math.Round(heat*1.18/100) * 100 // includes CPUs, fans and losses; 100 W resolution
 	d := s.r.key.with(1).with(uint64(at))
-	loss, _ := s.r.coolantLoss(at)
+	loss, _ := s.r.coolantLossAt(at)
 	rated := 1.8 + 1.05*float64(len(s.r.nodes)*s.f.cfg.GPUsPerNode)
 	flow := math.Round(100*(rated*loss.flow(at)+0.3*d.with(1).norm())) / 100
 	supply := 34 + 6*s.r.key.with(2).unit() + 2*math.Sin(daily*seconds(at-epoch)) + 0.05*d.with(2).norm()
-	back := supply + s.lagged(at)/1000/(max(flow, 1)/60*coolantHeat)
+	returnTemp := supply + s.laggedHeat(at)/1000/(max(flow, 1)/60*coolantSpecificHeat)
 	clog := seconds(at-epoch) / (120 * 86400)
 	clog -= math.Floor(clog) // filters are changed every four months
 	differential := (90000 + 45000*clog) * loss.flow(at)
-	v := s.all.vals[:0]
-	v = append(v, tenth(supply), tenth(back), flow)
+	v := s.group.vals[:0]
+	v = append(v, round1(supply), round1(returnTemp), flow)
 	v = append(v, math.Round(310000+differential/2+400*d.with(3).norm()), math.Round(310000-differential/2+400*d.with(4).norm()))
 	v = append(v, math.Round(differential+300*d.with(5).norm()))
-	v = append(v, thousandth(0.3+0.5*power/1000/(1.2*float64(len(s.r.nodes)*s.f.cfg.GPUsPerNode))+0.004*d.with(6).norm()))
+	v = append(v, ratio3(0.3+0.5*power/1000/(1.2*float64(len(s.r.nodes)*s.f.cfg.GPUsPerNode))+0.004*d.with(6).norm()))
 	for pump := range 2 {
-		v = append(v, thousandth(0.62*loss.flow(at)+0.1*clog+0.003*d.with(uint64(7+pump)).norm()))
+		v = append(v, ratio3(0.62*loss.flow(at)+0.1*clog+0.003*d.with(uint64(7+pump)).norm()))
 	}
-	v = s.leaks(v, at)
+	v = s.appendLeaks(v, at)
 	v = append(v, power, float64(len(s.r.nodes)*s.f.cfg.GPUsPerNode)*950)
 	for shelf := range powerShelves {
 		share := 1.0/powerShelves + 0.004*d.with(uint64(20+shelf)).norm()
 		v = append(v, math.Round(power*share/10)*10)
 	}
-	s.all.vals = v
+	s.group.vals = v
 	return true
 }
 
-// collection returns when the values were taken that the gateway shows at t. One that
-// gives timestamps has them from a message bus, on which they are up to half a minute.
-func (s *coolingSource) collection(t int64) int64 {
-	at := floorDiv(t, s.collect) * s.collect
-	for s.stamped && at+int64(s.r.key.with(4).with(uint64(at)).unit()*float64(30*second)) > t {
-		at -= s.collect
+// collectionTime returns the measurement time of the values exposed at t. Gateways with explicit timestamps read from a
+// message bus that delays values by up to 30 seconds.
+func (s *coolingSource) collectionTime(t int64) int64 {
+	at := floorDiv(t, s.interval) * s.interval
+	for s.timestamped && at+int64(s.r.key.with(4).with(uint64(at)).unit()*float64(30*second)) > t {
+		at -= s.interval
 	}
 	return at
 }
 
-// heat is the power (W) of the rack's GPUs at t.
+// heat returns the total GPU power of the rack at t, in watts.
 func (s *coolingSource) heat(t int64) float64 {
 	return s.sum(t, func(j *job) float64 { return j.watts(t) })
 }
 
-// lagged is the heat that arrives in the coolant at t.
-func (s *coolingSource) lagged(t int64) float64 {
-	return s.sum(t, func(j *job) float64 { return heatOf(j, t).memory })
+// laggedHeat returns the heat reaching the coolant at t, in watts.
+func (s *coolingSource) laggedHeat(t int64) float64 {
+	return s.sum(t, func(j *job) float64 { return jobHeat(j, t).memory })
 }
 
-func (s *coolingSource) sum(t int64, of func(j *job) float64) float64 {
+func (s *coolingSource) sum(t int64, watts func(j *job) float64) float64 {
 	w := 0.0
 	for i, n := range s.r.nodes {
-		per := s.jobs[i]
-		for gpu := range per {
-			if j := per[gpu]; j == nil || t < j.begin || t >= j.end {
-				per[gpu] = s.f.jobWithPast(n, gpu, t)
+		jobs := s.jobs[i]
+		for gpu := range jobs {
+			if j := jobs[gpu]; j == nil || t < j.start || t >= j.end {
+				jobs[gpu] = s.f.jobWithHistory(n, gpu, t)
 			}
-			w += of(per[gpu]) * float64(s.f.cfg.GPUsPerNode) / float64(len(per))
+			w += watts(jobs[gpu]) * float64(s.f.cfg.GPUsPerNode) / float64(len(jobs))
 		}
 	}
 	return w
 }
 
-// leaks appends what the leak sensors show: one rack in twenty leaks once a quarter.
-func (s *coolingSource) leaks(v []float64, t int64) []float64 {
-	c := floorDiv(t-epoch, leakCell)
+// appendLeaks appends the leak sensor values. A rack has a 5% chance of leaking per quarter.
+func (s *coolingSource) appendLeaks(v []float64, t int64) []float64 {
+	c := floorDiv(t-epoch, leakPeriod)
 	k := s.r.key.with(42).with(uint64(c))
 	leak := false
 	if k.unit() < 0.05*s.f.cfg.Failures {
-		at := epoch + c*leakCell + int64(k.with(1).unit()*float64(leakCell-8*hour))
+		at := epoch + c*leakPeriod + int64(k.with(1).unit()*float64(leakPeriod-8*hour))
 		leak = t >= at && t < at+int64(k.with(2).between(0.3, 6)*float64(hour))
 	}
 	tray := k.with(3).pick(len(s.r.nodes))
 	for i := range s.r.nodes {
-		v = append(v, truth(leak && i == tray))
+		v = append(v, boolToFloat(leak && i == tray))
 	}
-	return append(v, truth(leak), 0)
+	return append(v, boolToFloat(leak), 0)
 }
 
-func tenth(x float64) float64      { return math.Round(x*10) / 10 }
-func thousandth(x float64) float64 { return math.Round(min(max(x, 0), 1)*1000) / 1000 }
+func round1(x float64) float64 { return math.Round(x*10) / 10 }
+func ratio3(x float64) float64 { return math.Round(min(max(x, 0), 1)*1000) / 1000 }

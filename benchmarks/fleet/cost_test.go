@@ -12,18 +12,17 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// packer appends samples to XOR chunks of 120, as Prometheus does, and counts bytes
-// by class.
-type packer struct {
-	f      *Fleet
-	wanted func(f *Fleet, name string) bool
-	open   map[string]*packed
-	costs  map[Class]*cost
-	errors int
+// chunkSizer encodes samples into 120-sample XOR chunks, as Prometheus does, and sums their sizes by class.
+type chunkSizer struct {
+	f       *Fleet
+	include func(f *Fleet, name string) bool
+	open    map[string]*openChunk
+	costs   map[valueClass]*cost
+	errors  int
 }
 
-type packed struct {
-	class Class
+type openChunk struct {
+	class valueClass
 	chunk *chunkenc.XORChunk
 	app   chunkenc.Appender
 	n     int
@@ -33,12 +32,12 @@ type cost struct{ samples, bytes int }
 
 func (c cost) perSample() float64 { return float64(c.bytes) / float64(c.samples) }
 
-func (p *packer) Sample(ls series.LabelBytes, _, t int64, v float64) {
+func (p *chunkSizer) Sample(ls series.LabelBytes, _, t int64, v float64) {
 	s := p.open[string(ls)]
 	if s == nil {
-		s = &packed{}
-		if name := string(ls.Get("__name__")); p.wanted(p.f, name) {
-			s.class = p.f.ClassOf(name)
+		s = &openChunk{}
+		if name := string(ls.Get("__name__")); p.include(p.f, name) {
+			s.class = p.f.metricClass(name)
 		}
 		p.open[string(ls)] = s
 	}
@@ -62,24 +61,24 @@ func (p *packer) Sample(ls series.LabelBytes, _, t int64, v float64) {
 	}
 }
 
-func (p *packer) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
-func (p *packer) Exemplar(series.LabelBytes, int64, float64)                      {}
+func (p *chunkSizer) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
+func (p *chunkSizer) Exemplar(series.LabelBytes, int64, float64)                      {}
 
-func measure(t *testing.T, profile Profile, collect time.Duration) (map[Class]*cost, cost) {
+func measure(t *testing.T, profile Profile, collect time.Duration) (map[valueClass]*cost, cost) {
 	return measureFleet(t, func(c *Config) { c.Profile, c.CollectInterval = profile, collect }, func(*Fleet, string) bool { return true })
 }
 
-// measureFleet measures the metrics that are wanted, of eight training nodes.
-func measureFleet(t *testing.T, change func(*Config), wanted func(f *Fleet, name string) bool) (map[Class]*cost, cost) {
+// measureFleet returns the encoded size of the included metrics on eight training nodes.
+func measureFleet(t *testing.T, configure func(*Config), include func(f *Fleet, name string) bool) (map[valueClass]*cost, cost) {
 	f := testFleet(t, func(c *Config) {
 		c.Nodes = 8
 		c.Inference, c.Video, c.MIG, c.Cooling, c.Training, c.TargetSeries = 0, 0, 0, false, false, false
-		change(c)
+		configure(c)
 	})
-	p := &packer{f: f, wanted: wanted, open: map[string]*packed{}, costs: map[Class]*cost{}}
+	p := &chunkSizer{f: f, include: include, open: map[string]*openChunk{}, costs: map[valueClass]*cost{}}
 	for i := range f.targets {
-		// Whole chunks only, spread over a week, so that all kinds of phases count.
-		from := someDay + int64(i)*17*hour
+		// Stagger the targets over a week to cover all job phases. Only full chunks count.
+		from := testTime + int64(i)*17*hour
 		for s := f.NewScraper(&f.targets[i], 0, from); s.At() < from+121*30*second; {
 			s.Scrape(p)
 		}
@@ -92,14 +91,13 @@ func measureFleet(t *testing.T, change func(*Config), wanted func(f *Fleet, name
 	return p.costs, all
 }
 
-func TestXORCostOfRowsBesideTheGPUs(t *testing.T) {
-	// The same processes as the GPUs', so the same costs; D6 are CPU times of cores, and
-	// those never rest.
-	want := map[Class][2]float64{Constant: {0.3, 0.7}, Event: {0.3, 0.6}, Small: {0.5, 1.8}, Milli: {4, 7.6}, Micro: {4, 7.6}, Monotone: {2, 7.6}, State: {0.3, 0.7}}
+func TestXORCostEntities(t *testing.T) {
+	// Sizes match those of GPU metrics in the same class. D6 is per-core CPU utilization, which always fluctuates.
+	want := map[valueClass][2]float64{classConstant: {0.3, 0.7}, classEvent: {0.3, 0.6}, classSmallInt: {0.5, 1.8}, classMilli: {4, 7.6}, classMicro: {4, 7.6}, classMonotonic: {2, 7.6}, classState: {0.3, 0.7}}
 	costs, all := measureFleet(t, func(c *Config) {
 		c.Nodes, c.CollectInterval = 3, 15*time.Second
 		c.NVLink, c.NVSwitch, c.Grace = true, true, 1
-	}, func(f *Fleet, name string) bool { return f.metrics.classAside(name) != "" })
+	}, func(f *Fleet, name string) bool { return f.metrics.entityClass(name) != "" })
 	for class, b := range want {
 		got := costs[class].perSample()
 		t.Logf("class %-2s %4.1f%% of samples, %.2f B/sample", class, 100*float64(costs[class].samples)/float64(all.samples), got)
@@ -113,15 +111,13 @@ func TestXORCostOfRowsBesideTheGPUs(t *testing.T) {
 }
 
 func TestXORCostPerClass(t *testing.T) {
-	// What the processes of fleet.md 3.3 cost, measured there on single synthetic
-	// series; ours include idle times (NVLink is then
-	// 0), failures and chunk headers.
+	// The bounds come from single synthetic series, widened for idle periods, failures and chunk headers.
 	type bounds struct{ from, to float64 }
-	want := map[Class]bounds{Constant: {0.3, 0.7}, Event: {0.3, 0.6}, Small: {0.5, 1.8}, Milli: {4, 7.6}, Micro: {4, 7.6}, Noisy: {1.8, 5.8}, Monotone: {2, 7}}
+	want := map[valueClass]bounds{classConstant: {0.3, 0.7}, classEvent: {0.3, 0.6}, classSmallInt: {0.5, 1.8}, classMilli: {4, 7.6}, classMicro: {4, 7.6}, classNoisy: {1.8, 5.8}, classMonotonic: {2, 7}}
 	for _, profile := range []Profile{Default25, H100Full} {
 		for _, collect := range []time.Duration{15 * time.Second, 30 * time.Second} {
 			costs, all := measure(t, profile, collect)
-			classes := make([]Class, 0, len(costs))
+			classes := make([]valueClass, 0, len(costs))
 			for c := range costs {
 				classes = append(classes, c)
 			}

@@ -19,14 +19,14 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// beside switches on the rows beside the GPUs', and all else off.
-func beside(c *Config) {
+// onlyEntities enables the non-GPU entities and disables all targets but dcgm-exporter.
+func onlyEntities(c *Config) {
 	c.NVLink, c.NVSwitch, c.Grace = true, true, 1
-	c.Cooling, c.Training, c.Inferring, c.TargetSeries, c.JitterOff = false, false, false, false, true
+	c.Cooling, c.Training, c.VLLM, c.TargetSeries, c.NoJitter = false, false, false, false, true
 }
 
-// pageOf returns the page of the first target of the kind that shows something.
-func pageOf(t *testing.T, f *Fleet, kind TargetKind, at int64) string {
+// firstPage returns the first non-empty page of the given kind.
+func firstPage(t *testing.T, f *Fleet, kind TargetKind, at int64) string {
 	t.Helper()
 	for i := range f.targets {
 		if f.targets[i].Kind != kind {
@@ -37,7 +37,7 @@ func pageOf(t *testing.T, f *Fleet, kind TargetKind, at int64) string {
 			return b.String()
 		}
 	}
-	t.Fatalf("no target of kind %s shows anything at %d", kind, at)
+	t.Fatalf("no %s target has series at %d", kind, at)
 	return ""
 }
 
@@ -46,8 +46,7 @@ var (
 	labelName = regexp.MustCompile(`([a-zA-Z_][a-zA-Z0-9_]*)="[^"]*"`)
 )
 
-// labelSets returns, for each metric of a page, its sets of label names in the
-// page's order.
+// labelSets returns each metric's distinct lists of label names, in exposition order.
 func labelSets(page string) map[string][]string {
 	sets := map[string][]string{}
 	for _, m := range pageLine.FindAllStringSubmatch(page, -1) {
@@ -62,10 +61,10 @@ func labelSets(page string) map[string][]string {
 	return sets
 }
 
-func TestRowsBesideTheGPUsHaveExactlyTheirLabels(t *testing.T) {
-	for version, host := range map[Version]string{V482: "Hostname", V483: "hostname", V490: "hostname"} {
-		f := testFleet(t, func(c *Config) { beside(c); c.Exporter, c.Failures = version, 0 })
-		sets := labelSets(pageOf(t, f, NodeTarget, someDay))
+func TestEntityLabels(t *testing.T) {
+	for version, host := range map[Version]string{v482: "Hostname", v483: "hostname", v490: "hostname"} {
+		f := testFleet(t, func(c *Config) { onlyEntities(c); c.Exporter, c.Failures = version, 0 })
+		sets := labelSets(firstPage(t, f, NodeTarget, testTime))
 		for name, want := range map[string][]string{
 			"DCGM_FI_DEV_NVLINK_COUNT_TX_BYTES":        {"nvlink gpu gpu_uuid pci_bus_id device model_name hostname"},
 			"DCGM_FI_DEV_NVLINK_COUNT_RX_ERRORS":       {"nvlink gpu gpu_uuid pci_bus_id device model_name hostname"},
@@ -82,9 +81,9 @@ func TestRowsBesideTheGPUsHaveExactlyTheirLabels(t *testing.T) {
 	}
 }
 
-func TestLinksCarryTheirGPUsIdentity(t *testing.T) {
-	f := testFleet(t, func(c *Config) { beside(c); c.Nodes, c.Failures = 2, 0 })
-	c := collect(f, NodeTarget, someDay, someDay+15*second)
+func TestLinkLabelsMatchGPU(t *testing.T) {
+	f := testFleet(t, func(c *Config) { onlyEntities(c); c.Nodes, c.Failures = 2, 0 })
+	c := collect(f, NodeTarget, testTime, testTime+15*second)
 	byUUID := map[string]string{}
 	c.each("DCGM_FI_DEV_GPU_TEMP", func(ls series.LabelBytes, _ []point) {
 		byUUID[string(ls.Get("UUID"))] = fmt.Sprintf("%s %s %s %s", ls.Get("gpu"), ls.Get("pci_bus_id"), ls.Get("device"), ls.Get("modelName"))
@@ -94,8 +93,8 @@ func TestLinksCarryTheirGPUsIdentity(t *testing.T) {
 		id := string(ls.Get("gpu_uuid"))
 		links[id]++
 		require.Equal(t, byUUID[id], fmt.Sprintf("%s %s %s %s", ls.Get("gpu"), ls.Get("pci_bus_id"), ls.Get("device"), ls.Get("model_name")))
-		for _, no := range []string{"UUID", "modelName", "pod", "namespace", "hpc_job", "DCGM_FI_DRIVER_VERSION", "nvswitch"} {
-			require.Nil(t, ls.Get(no), no)
+		for _, name := range []string{"UUID", "modelName", "pod", "namespace", "hpc_job", "DCGM_FI_DRIVER_VERSION", "nvswitch"} {
+			require.Nil(t, ls.Get(name), name)
 		}
 	})
 	require.Len(t, links, 16)
@@ -104,40 +103,40 @@ func TestLinksCarryTheirGPUsIdentity(t *testing.T) {
 	}
 }
 
-// seriesPerNode counts the series of the exporter of the first node.
-func seriesPerNode(t *testing.T, change func(*Config)) int {
+// seriesPerNode counts the first node's dcgm-exporter series.
+func seriesPerNode(t *testing.T, configure func(*Config)) int {
 	f := testFleet(t, func(c *Config) {
-		beside(c)
+		onlyEntities(c)
 		c.NVLink, c.NVSwitch, c.Grace, c.Failures, c.MIG = false, false, 0, 0, 0
-		change(c)
+		configure(c)
 	})
-	return len(scrapeRange(f, f.Target("/node/"+f.nodes[0].Name+"/metrics"), someDay, someDay+15*second).order)
+	return len(scrapeRange(f, f.target("/node/"+f.nodes[0].Name+"/metrics"), testTime, testTime+15*second).order)
 }
 
-func TestRowsBesideTheGPUsAreAsManyAsTheFlagsSay(t *testing.T) {
+func TestEntitySeriesCount(t *testing.T) {
 	none := seriesPerNode(t, func(*Config) {})
 	require.Equal(t, 8*25, none)
 	for name, x := range map[string]struct {
-		want   int
-		change func(*Config)
+		want      int
+		configure func(*Config)
 	}{
-		"NVLink":                   {8 * 144, func(c *Config) { c.NVLink = true }},
-		"NVSwitch":                 {1340, func(c *Config) { c.NVSwitch = true }},
-		"Grace":                    {886, func(c *Config) { c.Grace = 1 }},
-		"all of them":              {8*144 + 1340 + 886, beside},
-		"none from an old release": {8*22 - none, func(c *Config) { beside(c); c.Exporter = V17 }},
+		"NVLink":             {8 * 144, func(c *Config) { c.NVLink = true }},
+		"NVSwitch":           {1340, func(c *Config) { c.NVSwitch = true }},
+		"Grace":              {886, func(c *Config) { c.Grace = 1 }},
+		"all":                {8*144 + 1340 + 886, onlyEntities},
+		"unsupported in 1.x": {8*22 - none, func(c *Config) { onlyEntities(c); c.Exporter = v17 }},
 	} {
-		require.Equal(t, none+x.want, seriesPerNode(t, x.change), name)
+		require.Equal(t, none+x.want, seriesPerNode(t, x.configure), name)
 	}
 }
 
-func TestOptionsLeaveTheRestOfTheFleetAsItIs(t *testing.T) {
+func TestOptionsPreserveOtherSeries(t *testing.T) {
 	plain := testFleet(t, func(c *Config) { c.Nodes, c.TargetSeries = 12, false })
 	full := testFleet(t, func(c *Config) {
 		c.Nodes, c.TargetSeries = 12, false
 		c.NVLink, c.NVSwitch, c.Grace, c.NCCL, c.Triton, c.TritonSummaries, c.VLLMCreated = true, true, 1, true, true, true, true
 	})
-	without, with := collect(plain, "", someDay, someDay+minute), collect(full, "", someDay, someDay+minute)
+	without, with := collect(plain, "", testTime, testTime+minute), collect(full, "", testTime, testTime+minute)
 	require.Greater(t, len(with.order), 2*len(without.order))
 	for _, k := range without.order {
 		a, b := without.series[k], with.series[k]
@@ -150,65 +149,65 @@ func TestOptionsLeaveTheRestOfTheFleetAsItIs(t *testing.T) {
 	}
 }
 
-func TestGraceIsAShareOfNodes(t *testing.T) {
+func TestGraceFraction(t *testing.T) {
 	f := testFleet(t, func(c *Config) { c.Nodes, c.Grace = 1000, 0.3 })
 	n := 0
 	for i := range f.nodes {
-		n += int(truth(f.nodes[i].grace))
+		n += int(boolToFloat(f.nodes[i].grace))
 	}
 	require.InDelta(t, 300, n, 60)
 }
 
-// hasDecimals tells whether v has n decimals at most.
+// hasDecimals reports whether v has at most n decimal places.
 func hasDecimals(v float64, n int) bool {
 	scaled := v * math.Pow(10, float64(n))
 	return math.Abs(scaled-math.Round(scaled)) < 1e-6*max(1, math.Abs(scaled))
 }
 
-func TestRowsBesideTheGPUsKeepToTheirClasses(t *testing.T) {
+func TestEntityValueClasses(t *testing.T) {
 	f := testFleet(t, func(c *Config) {
-		beside(c)
+		onlyEntities(c)
 		c.Nodes, c.Failures, c.Rollouts, c.CollectInterval = 6, 0, 0, 15*time.Second
 	})
-	c := collect(f, NodeTarget, someDay, someDay+40*minute)
-	seen, moved := map[Class]int{}, map[Class]int{}
+	c := collect(f, NodeTarget, testTime, testTime+40*minute)
+	seen, changed := map[valueClass]int{}, map[valueClass]int{}
 	for _, k := range c.order {
 		ls := series.LabelBytes(k)
 		name := string(ls.Get("__name__"))
-		class := f.metrics.classAside(name)
+		class := f.metrics.entityClass(name)
 		if class == "" {
 			continue
 		}
-		require.Equal(t, class, f.ClassOf(name))
+		require.Equal(t, class, f.metricClass(name))
 		seen[class]++
 		ps := c.series[k]
 		for i, p := range ps {
 			before := ps[max(i-1, 0)].v
 			ok := true
 			switch class {
-			case Constant, Event, State:
+			case classConstant, classEvent, classState:
 				ok = p.v == before && hasDecimals(p.v, 0)
-			case Small:
+			case classSmallInt:
 				ok = p.v > 0 && hasDecimals(p.v, 0)
-			case Micro:
+			case classMicro:
 				ok = p.v >= 0 && p.v <= 1 && hasDecimals(p.v, 6)
-			case Milli:
-				ok = p.v > 0 && p.v <= graceLimit && hasDecimals(p.v, 3)
-			case Monotone:
+			case classMilli:
+				ok = p.v > 0 && p.v <= gracePowerLimit && hasDecimals(p.v, 3)
+			case classMonotonic:
 				ok = p.v >= before && hasDecimals(p.v, 0)
 			}
 			require.True(t, ok, "class %s: %s is %v after %v", class, ls, p.v, before)
 		}
-		moved[class] += int(truth(ps[0].v != ps[len(ps)-1].v))
+		changed[class] += int(boolToFloat(ps[0].v != ps[len(ps)-1].v))
 	}
-	for _, class := range []Class{Small, Micro, Milli, Monotone} {
-		require.Greater(t, moved[class], seen[class]/4, "class %s: too few of %d series move", class, seen[class])
+	for _, class := range []valueClass{classSmallInt, classMicro, classMilli, classMonotonic} {
+		require.Greater(t, changed[class], seen[class]/4, "class %s: too few of %d series change", class, seen[class])
 	}
-	require.Equal(t, []Class{Constant, Milli, Micro, Event, Monotone, Small, State}, slices.Sorted(maps.Keys(seen)))
+	require.Equal(t, []valueClass{classConstant, classMilli, classMicro, classEvent, classMonotonic, classSmallInt, classState}, slices.Sorted(maps.Keys(seen)))
 }
 
-// last returns the last real value of each series of the metric, by the labels named.
-func last(c *collected, name string, by ...string) map[string]float64 {
+// lastValues returns the metric's last non-stale values, keyed by the given labels.
+func lastValues(c *recorder, name string, by ...string) map[string]float64 {
 	all := map[string]float64{}
 	c.each(name, func(ls series.LabelBytes, ps []point) {
 		id := ""
@@ -224,13 +223,13 @@ func last(c *collected, name string, by ...string) map[string]float64 {
 	return all
 }
 
-func TestPortsAreTheOtherEndsOfLinks(t *testing.T) {
-	f := testFleet(t, func(c *Config) { beside(c); c.Nodes, c.Failures = 3, 0 })
-	c := collect(f, NodeTarget, someDay, someDay+15*second)
-	sent, received := last(c, "DCGM_FI_DEV_NVLINK_COUNT_TX_BYTES", "node", "gpu", "nvlink"), last(c, "DCGM_FI_DEV_NVLINK_COUNT_RX_BYTES", "node", "gpu", "nvlink")
-	ports := last(c, "DCGM_FI_DEV_NVSWITCH_LINK_THROUGHPUT_TX", "node", "nvswitch", "nvlink")
-	back := last(c, "DCGM_FI_DEV_NVSWITCH_LINK_THROUGHPUT_RX", "node", "nvswitch", "nvlink")
-	switches := last(c, "DCGM_FI_DEV_NVSWITCH_THROUGHPUT_TX", "node", "nvswitch")
+func TestPortsMirrorLinks(t *testing.T) {
+	f := testFleet(t, func(c *Config) { onlyEntities(c); c.Nodes, c.Failures = 3, 0 })
+	c := collect(f, NodeTarget, testTime, testTime+15*second)
+	sent, received := lastValues(c, "DCGM_FI_DEV_NVLINK_COUNT_TX_BYTES", "node", "gpu", "nvlink"), lastValues(c, "DCGM_FI_DEV_NVLINK_COUNT_RX_BYTES", "node", "gpu", "nvlink")
+	ports := lastValues(c, "DCGM_FI_DEV_NVSWITCH_LINK_THROUGHPUT_TX", "node", "nvswitch", "nvlink")
+	portsRX := lastValues(c, "DCGM_FI_DEV_NVSWITCH_LINK_THROUGHPUT_RX", "node", "nvswitch", "nvlink")
+	switches := lastValues(c, "DCGM_FI_DEV_NVSWITCH_THROUGHPUT_TX", "node", "nvswitch")
 	require.Len(t, ports, 3*8*nvlinkLanes)
 	require.Len(t, switches, 3*4)
 	sums := map[string]float64{}
@@ -242,7 +241,7 @@ func TestPortsAreTheOtherEndsOfLinks(t *testing.T) {
 				id := fmt.Sprintf("%s%d/%d/", node, sw, port)
 				lane := fmt.Sprintf("%s%d/%d/", node, port/w.lanes, w.first+port%w.lanes)
 				require.Equal(t, math.Floor(received[lane]/1000), ports[id])
-				require.Equal(t, math.Floor(sent[lane]/1000), back[id])
+				require.Equal(t, math.Floor(sent[lane]/1000), portsRX[id])
 				sums[fmt.Sprintf("%s%d/", node, sw)] += ports[id]
 				matched++
 			}
@@ -254,40 +253,40 @@ func TestPortsAreTheOtherEndsOfLinks(t *testing.T) {
 	}
 }
 
-func TestLinkCountersAreTheIntegralOfBandwidth(t *testing.T) {
+func TestLinkCountersMatchBandwidth(t *testing.T) {
 	f := testFleet(t, func(c *Config) {
-		beside(c)
+		onlyEntities(c)
 		c.Nodes, c.Failures, c.Rollouts, c.Inference, c.Video, c.MIG = 4, 0, 0, 0, 0, 0
 		c.NVSwitch, c.Grace = false, 0
 	})
-	c := collect(f, NodeTarget, someDay, someDay+2*hour)
+	c := collect(f, NodeTarget, testTime, testTime+2*hour)
 	counted := map[string]float64{}
-	for _, way := range []string{"TX", "RX"} {
-		c.each("DCGM_FI_DEV_NVLINK_COUNT_"+way+"_BYTES", func(ls series.LabelBytes, ps []point) {
+	for _, direction := range []string{"TX", "RX"} {
+		c.each("DCGM_FI_DEV_NVLINK_COUNT_"+direction+"_BYTES", func(ls series.LabelBytes, ps []point) {
 			counted[string(ls.Get("gpu_uuid"))] += ps[len(ps)-1].v - ps[0].v
 		})
 	}
-	shown, expected := 0.0, 0.0
+	got, expected := 0.0, 0.0
 	for id, ps := range byGPU(c, "DCGM_FI_DEV_NVLINK_BANDWIDTH_TOTAL") {
 		for i := 1; i < len(ps); i++ {
 			expected += ps[i].v * 1e6 * seconds(ps[i].t-ps[i-1].t)
 		}
-		shown += counted[id]
+		got += counted[id]
 	}
 	require.Greater(t, expected, 1e15)
-	require.InEpsilon(t, expected, shown, 0.05)
+	require.InEpsilon(t, expected, got, 0.05)
 }
 
-func TestGPUOffTheBusHasPortsAndNoLinks(t *testing.T) {
-	f := testFleet(t, func(c *Config) { beside(c); c.Nodes, c.Failures, c.MIG = 200, 10, 0 })
-	for _, x := range f.Failures(someDay, someDay+60*day) {
-		n := f.Node(x.Node)
+func TestLinksAfterBusFailure(t *testing.T) {
+	f := testFleet(t, func(c *Config) { onlyEntities(c); c.Nodes, c.Failures, c.MIG = 200, 10, 0 })
+	for _, x := range f.Failures(testTime, testTime+60*day) {
+		n := f.node(x.Node)
 		u := f.driverUpgrade(n, f.upgradesBefore(n, x.At))
 		d, _ := f.driverAt(n, x.At)
-		if x.Kind != OffTheBus || x.At-d.loaded < hour || u < x.Until || x.Until-x.At < hour {
+		if x.Kind != offTheBus || x.At-d.loaded < hour || u < x.Until || x.Until-x.At < hour {
 			continue
 		}
-		c := scrapeRange(f, f.Target("/node/"+x.Node+"/metrics"), x.At-10*minute, x.At+10*minute)
+		c := scrapeRange(f, f.target("/node/"+x.Node+"/metrics"), x.At-10*minute, x.At+10*minute)
 		gpu := strconv.Itoa(x.GPU)
 		c.each("DCGM_FI_DEV_NVLINK_COUNT_TX_BYTES", func(ls series.LabelBytes, ps []point) {
 			ended := value.IsStaleNaN(ps[len(ps)-1].v)
@@ -302,15 +301,15 @@ func TestGPUOffTheBusHasPortsAndNoLinks(t *testing.T) {
 					return
 				}
 				ports++
-				held := math.NaN()
+				frozen := math.NaN()
 				for i, p := range ps {
 					require.False(t, value.IsStaleNaN(p.v))
-					require.True(t, i == 0 || p.v >= ps[i-1].v, "%s falls from %v to %v", ls, ps[max(i-1, 0)].v, p.v)
+					require.True(t, i == 0 || p.v >= ps[i-1].v, "%s decreased from %v to %v", ls, ps[max(i-1, 0)].v, p.v)
 					if p.t < x.At+minute {
-						held = p.v
+						frozen = p.v
 					}
 				}
-				require.Equal(t, held, ps[len(ps)-1].v, "%s still counts", ls)
+				require.Equal(t, frozen, ps[len(ps)-1].v, "%s kept increasing", ls)
 			})
 		}
 		require.Equal(t, nvlinkLanes, ports)
@@ -319,17 +318,17 @@ func TestGPUOffTheBusHasPortsAndNoLinks(t *testing.T) {
 	t.Fatal("no GPU fell off the bus")
 }
 
-func TestLinkErrorShowsOnOneLaneAndItsPort(t *testing.T) {
-	f := testFleet(t, func(c *Config) { beside(c); c.Nodes, c.Failures, c.MIG = 200, 10, 0 })
-	for _, x := range f.Failures(someDay, someDay+60*day) {
-		n := f.Node(x.Node)
-		if d, _ := f.driverAt(n, x.At); x.Kind != LinkError || x.At-d.loaded < hour || x.Until-x.At < hour {
+func TestLinkErrorSingleLane(t *testing.T) {
+	f := testFleet(t, func(c *Config) { onlyEntities(c); c.Nodes, c.Failures, c.MIG = 200, 10, 0 })
+	for _, x := range f.Failures(testTime, testTime+60*day) {
+		n := f.node(x.Node)
+		if d, _ := f.driverAt(n, x.At); x.Kind != linkError || x.At-d.loaded < hour || x.Until-x.At < hour {
 			continue
 		}
-		c := scrapeRange(f, f.Target("/node/"+x.Node+"/metrics"), x.At+50*minute, x.At+51*minute)
+		c := scrapeRange(f, f.target("/node/"+x.Node+"/metrics"), x.At+50*minute, x.At+51*minute)
 		for name, by := range map[string]string{"DCGM_FI_DEV_NVLINK_COUNT_EFFECTIVE_ERRORS": "gpu", "DCGM_FI_DEV_NVSWITCH_LINK_REPLAY_ERRORS": "nvswitch"} {
 			lanes := 0
-			for id, v := range last(c, name, by, "nvlink") {
+			for id, v := range lastValues(c, name, by, "nvlink") {
 				if v > 0 {
 					lanes++
 				}
@@ -342,9 +341,9 @@ func TestLinkErrorShowsOnOneLaneAndItsPort(t *testing.T) {
 	t.Fatal("no link failed")
 }
 
-func TestCPUsAreTheMeanOfTheirCores(t *testing.T) {
-	f := testFleet(t, func(c *Config) { beside(c); c.Nodes, c.Failures = 3, 0 })
-	c := collect(f, NodeTarget, someDay, someDay+15*second)
+func TestCPUAveragesCores(t *testing.T) {
+	f := testFleet(t, func(c *Config) { onlyEntities(c); c.Nodes, c.Failures = 3, 0 })
+	c := collect(f, NodeTarget, testTime, testTime+15*second)
 	cpus, sums := map[string]float64{}, map[string]float64{}
 	c.each("DCGM_FI_DEV_CPU_UTIL_USER", func(ls series.LabelBytes, ps []point) {
 		id := string(ls.Get("node")) + "/" + string(ls.Get("cpu"))
@@ -363,7 +362,7 @@ func TestCPUsAreTheMeanOfTheirCores(t *testing.T) {
 	}
 }
 
-// The names that exporter 1.x shows by default, from its own list.
+// legacyNames returns the default metric list of exporter 1.x.
 func legacyNames() []string {
 	return expand("dcgm_{sm_clock,memory_clock,memory_temp,gpu_temp,power_usage,total_energy_consumption,"+
 		"pcie_tx_throughput,pcie_rx_throughput,pcie_replay_counter,gpu_utilization,mem_copy_utilization,enc_utilization,dec_utilization,"+
@@ -371,17 +370,17 @@ func legacyNames() []string {
 		"dcgm_fi_prof_{gr_engine_active,pipe_tensor_active,dram_active,pcie_tx_bytes,pcie_rx_bytes}")
 }
 
-func TestFirstExporterHasItsNamesAndLabels(t *testing.T) {
+func TestLegacyExporterNames(t *testing.T) {
 	f := testFleet(t, func(c *Config) {
-		c.Exporter, c.Nodes, c.Failures, c.EXP = V17, 8, 0, true
+		c.Exporter, c.Nodes, c.Failures, c.EXP = v17, 8, 0, true
 		c.NVLink, c.NVSwitch, c.Grace = true, true, 1
 	})
-	require.ElementsMatch(t, legacyNames(), f.Metrics(V17))
+	require.ElementsMatch(t, legacyNames(), f.metricNames(v17))
 	sets := map[string]bool{}
 	names := map[string]bool{}
 	for i := range f.nodes {
 		var b bytes.Buffer
-		require.NoError(t, f.NewPage(f.Target("/node/"+f.nodes[i].Name+"/metrics")).Write(&b, someDay, false))
+		require.NoError(t, f.NewPage(f.target("/node/"+f.nodes[i].Name+"/metrics")).Write(&b, testTime, false))
 		parsePage(t, b.Bytes())
 		for name, s := range labelSets(b.String()) {
 			names[name] = true
@@ -394,82 +393,82 @@ func TestFirstExporterHasItsNamesAndLabels(t *testing.T) {
 	require.ElementsMatch(t, []string{"gpu uuid", "gpu uuid pod_name pod_namespace container_name"}, slices.Collect(maps.Keys(sets)))
 }
 
-func TestFirstExporterOfTheFullProfileHasWhatItKnew(t *testing.T) {
+func TestLegacyExporterFullProfile(t *testing.T) {
 	f := testFleet(t, func(c *Config) { c.Profile = H100Full })
-	got := f.Metrics(V17)
+	got := f.metricNames(v17)
 	require.Len(t, got, len(legacy)+2)
 	require.Subset(t, got, append(legacyNames(), "dcgm_thermal_violation", "dcgm_ecc_dbe_aggregate_total", "dcgm_nvlink_replay_error_count_total"))
 }
 
-func TestFirstExporterShowsTheSameHardware(t *testing.T) {
-	at := func(v Version) *collected {
+func TestLegacyExporterValues(t *testing.T) {
+	at := func(v Version) *recorder {
 		f := testFleet(t, func(c *Config) {
-			c.Exporter, c.Nodes, c.Failures, c.MIG, c.TimeSlicing, c.Profile, c.JitterOff = v, 6, 0, 0, 0, H100Full, true
+			c.Exporter, c.Nodes, c.Failures, c.MIG, c.TimeSlicing, c.Profile, c.NoJitter = v, 6, 0, 0, 0, H100Full, true
 		})
-		return collect(f, NodeTarget, someDay, someDay+minute)
+		return collect(f, NodeTarget, testTime, testTime+minute)
 	}
-	old, today := at(V17), at(V483)
+	old, current := at(v17), at(v483)
 	for name, to := range legacy {
-		was := last(old, to.name, "uuid")
-		require.Len(t, was, 48, to.name)
-		for id, v := range last(today, "DCGM_FI_"+name, "UUID") {
-			require.Equal(t, math.Floor(v/to.div)*truth(to.div != 1)+v*truth(to.div == 1), was[id], "%s of %s", to.name, id)
+		oldValues := lastValues(old, to.name, "uuid")
+		require.Len(t, oldValues, 48, to.name)
+		for id, v := range lastValues(current, "DCGM_FI_"+name, "UUID") {
+			require.Equal(t, math.Floor(v/to.div)*boolToFloat(to.div != 1)+v*boolToFloat(to.div == 1), oldValues[id], "%s of %s", to.name, id)
 		}
 	}
 }
 
-func TestFleetIsUpgradedFromTheFirstExporter(t *testing.T) {
+func TestLegacyExporterUpgrade(t *testing.T) {
 	f := testFleet(t, func(c *Config) {
-		beside(c)
-		c.Nodes, c.Failures, c.MIG, c.Exporter, c.UpgradeAt = 4, 0, 0, V17, time.UnixMilli(someDay-day)
+		onlyEntities(c)
+		c.Nodes, c.Failures, c.MIG, c.Exporter, c.UpgradeAt = 4, 0, 0, v17, time.UnixMilli(testTime-day)
 	})
 	n := &f.nodes[0]
 	at := f.cfg.UpgradeAt.UnixMilli() + int64(n.key.with(26).unit()*float64(14*day))
-	c := scrapeRange(f, f.Target("/node/"+n.Name+"/metrics"), at-3*minute, at+3*minute)
-	before, none := valuesOf(c, "dcgm_memory_clock", 0, at)
-	none2, after := valuesOf(c, "DCGM_FI_DEV_MEMORY_CLOCK_HERTZ", 0, at)
+	c := scrapeRange(f, f.target("/node/"+n.Name+"/metrics"), at-3*minute, at+3*minute)
+	before, none := splitValues(c, "dcgm_memory_clock", 0, at)
+	newBefore, after := splitValues(c, "DCGM_FI_DEV_MEMORY_CLOCK_HERTZ", 0, at)
 	require.Empty(t, none)
-	require.Empty(t, none2)
+	require.Empty(t, newBefore)
 	require.InEpsilon(t, before[0]*1e6, after[0], 1e-9)
-	before, after = valuesOf(c, "DCGM_FI_DEV_NVLINK_COUNT_TX_BYTES", 0, at)
+	before, after = splitValues(c, "DCGM_FI_DEV_NVLINK_COUNT_TX_BYTES", 0, at)
 	require.Empty(t, before)
 	require.NotEmpty(t, after)
 }
 
-func TestFamiliesOfEveryTargetAreAnnounced(t *testing.T) {
-	f := testFleet(t, func(c *Config) { everything(c); c.Nodes, c.Failures, c.Outages = 400, 0, false })
-	announced := map[string]string{}
+func TestFamilies(t *testing.T) {
+	f := testFleet(t, func(c *Config) { withAllOptions(c); c.Nodes, c.Failures, c.Outages = 400, 0, false })
+	types := map[string]string{}
 	for _, m := range f.Families() {
-		require.NotContains(t, announced, m.Family)
-		announced[m.Family] = string(m.Type)
+		require.NotContains(t, types, m.Family)
+		types[m.Family] = string(m.Type)
 	}
 	for name, kind := range map[string]string{
 		"DCGM_FI_DEV_GPU_TEMP": "gauge", "DCGM_FI_DEV_NVLINK_COUNT_TX_BYTES": "counter", "DCGM_FI_DEV_CPU_UTIL_TOTAL": "gauge",
 		"nccl_bus_bandwidth_gbs": "gauge", "nv_inference_count": "counter", "nv_inference_request_summary_us": "summary",
 		"coolant_flow_liters_per_minute": "gauge", "vllm:num_requests_running": "gauge", "train_step_total": "counter",
 	} {
-		require.Equal(t, kind, announced[name], name)
+		require.Equal(t, kind, types[name], name)
 	}
 }
 
 func BenchmarkScrapeAll(b *testing.B) {
-	for _, kind := range []TargetKind{NodeTarget, NCCLTarget, TritonTarget} {
+	for _, kind := range []TargetKind{NodeTarget, ncclTarget, tritonTarget} {
 		b.Run(string(kind), func(b *testing.B) {
 			f := testFleet(b, func(c *Config) {
-				everything(c)
+				withAllOptions(c)
 				c.Nodes, c.Grace, c.EXP, c.Failures, c.Churn, c.Sentinels = 50, 1, false, 1, 1, 0
 			})
 			var scrapers []*Scraper
 			for i := range f.targets {
 				if f.targets[i].Kind == kind {
-					scrapers = append(scrapers, f.NewScraper(&f.targets[i], 0, someDay))
+					scrapers = append(scrapers, f.NewScraper(&f.targets[i], 0, testTime))
 				}
 			}
-			c := &counting{}
+			c := &countingAppender{}
 			for _, s := range scrapers {
 				s.Scrape(c)
 			}
-			*c = counting{}
+			*c = countingAppender{}
 			b.ReportAllocs()
 			b.ResetTimer()
 			for i := range b.N {
@@ -480,11 +479,11 @@ func BenchmarkScrapeAll(b *testing.B) {
 	}
 }
 
-// names are a series' label names but those of the target.
-func names(f *Fleet, tg *Target, ls series.LabelBytes) []string {
+// exporterLabelNames returns the label names in ls, excluding target and external labels.
+func exporterLabelNames(f *Fleet, tg *Target, ls series.LabelBytes) []string {
 	sb := labels.NewScratchBuilder(0)
 	target := map[string]bool{"__name__": true}
-	for _, l := range append(tg.Labels(someDay), f.ExternalLabels(0)...) {
+	for _, l := range append(tg.Labels(testTime), f.externalLabels(0)...) {
 		target[l.Name] = true
 	}
 	var all []string

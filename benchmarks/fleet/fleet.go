@@ -1,12 +1,10 @@
-// Package fleet simulates a GPU fleet's monitoring: what DCGM exporters, cooling
-// units, training ranks and inference engines would show, for any instant.
+// Package fleet simulates the metrics of a GPU fleet: DCGM exporters, cooling units, training ranks and inference
+// engines.
 //
-// Every value is a function of (seed, entity, time): a scrape of any age costs the
-// same as one of now, and a run that starts in the middle gives the samples that a
-// run from the beginning would have given. Two things look back, over a bounded
-// past: counters sum the jobs since the last driver reload (a quarter at most, in
-// closed form per job), and temperatures look at the last minutes. Only stale
-// markers depend on the run: they need a scrape before.
+// Every value is a pure function of the seed, entity and time, so a simulation can start at any time and produce the
+// same samples. Counters are integrated in closed form over the jobs since the last driver load (at most a quarter,
+// with rollouts enabled), and temperatures depend on the last few minutes of power draw. Only staleness tracking
+// depends on earlier scrapes.
 package fleet
 
 import (
@@ -16,10 +14,9 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Epoch is when the simulated world begins; nothing can be asked of earlier times.
 var epoch = time.Date(2024, 1, 1, 0, 0, 0, 0, time.UTC).UnixMilli()
 
-// Epoch returns when the simulated world begins.
+// Epoch returns the start of simulated time. There is no data before it.
 func Epoch() time.Time { return time.UnixMilli(epoch).UTC() }
 
 const (
@@ -30,20 +27,20 @@ const (
 	week   = 7 * day
 )
 
-// Fleet is an immutable description: nodes and targets, and the rules by which
-// their values follow. It is safe for concurrent use; what moves is in Scrapers.
+// Fleet is an immutable set of nodes and targets. It is safe for concurrent use; mutable state lives in Scraper and
+// Page.
 type Fleet struct {
 	cfg      Config
 	key      key
 	nodes    []Node
 	byName   map[string]*Node
-	racks    []Rack
+	racks    []rack
 	targets  []Target
 	byTarget map[string]*Target
 	metrics  metricSets
 }
 
-// role says what a node is used for.
+// role is a node's workload type.
 type role uint8
 
 const (
@@ -57,39 +54,39 @@ func (r role) String() string {
 	return [...]string{"training", "inference", "video", "mig"}[r]
 }
 
-// Node is one server with its GPUs.
+// Node is a GPU server.
 type Node struct {
 	Name      string
 	Cluster   string
-	Region    string // of the cluster
+	Region    string
 	Rack      string
 	Zone      string
-	Partition string // what the node is used for
-	Team      string // who owns the rack; anybody's jobs may run there
+	Partition string // workload type
+	Team      string // rack owner; jobs of any team may run on the node
 
 	f       *Fleet
 	key     key
-	index   int // in the fleet
+	index   int // index in Fleet.nodes
 	cluster int
-	local   int // in its cluster
-	rack    int // in the fleet
+	local   int // index within the cluster
+	rack    int // index in Fleet.racks
 	role    role
-	block   block // the training partition it belongs to
+	pool    nodePool
 	liquid  bool
 	slicing bool
-	grace   bool // its CPUs are Grace
+	grace   bool // has Grace CPUs
 	lemon   bool
 }
 
-// block is a run of a power of two nodes that share a job schedule.
-type block struct {
+// nodePool is a range of nodes that share a job schedule. Its size is a power of two.
+type nodePool struct {
 	key    key
 	lo, n  int   // local indices
-	offset int64 // its 32-day windows begin here
+	offset int64 // phase of the schedule windows, in milliseconds
 }
 
-// Rack is a group of nodes with one coolant loop.
-type Rack struct {
+// rack is a group of nodes that share a coolant loop.
+type rack struct {
 	Name    string
 	Cluster string
 	Region  string
@@ -102,7 +99,7 @@ type Rack struct {
 
 // New builds the fleet that cfg describes.
 func New(cfg Config) (*Fleet, error) {
-	if err := cfg.Validate(); err != nil {
+	if err := cfg.validate(); err != nil {
 		return nil, err
 	}
 	f := &Fleet{cfg: cfg, key: key(0).with(cfg.Seed), byName: map[string]*Node{}, byTarget: map[string]*Target{}}
@@ -126,23 +123,19 @@ func New(cfg Config) (*Fleet, error) {
 	return f, nil
 }
 
-// Config returns what the fleet was built from.
+// Config returns the fleet's configuration.
 func (f *Fleet) Config() Config { return f.cfg }
 
-// Nodes returns all nodes, cluster by cluster. The slice is the fleet's own.
+// Nodes returns all nodes, ordered by cluster. The caller must not modify the slice.
 func (f *Fleet) Nodes() []Node { return f.nodes }
 
-// Racks returns all racks. The slice is the fleet's own.
-func (f *Fleet) Racks() []Rack { return f.racks }
-
-// Node returns the node of that name, nil if there is none.
-func (f *Fleet) Node(name string) *Node { return f.byName[name] }
+func (f *Fleet) node(name string) *Node { return f.byName[name] }
 
 func (f *Fleet) addCluster(c, n int) {
 	region := [...]string{"eu", "us", "ap"}[c%3]
 	name := fmt.Sprintf("gpu-%s-%02d", region, c+1)
 	ck := f.key.with(1).with(uint64(c))
-	roles := f.splitRoles(n)
+	roles := f.assignRoles(n)
 	perRack := 4
 	for i := range n {
 		nk := ck.with(2).with(uint64(i))
@@ -166,8 +159,7 @@ func (f *Fleet) addCluster(c, n int) {
 	}
 	first := len(f.nodes) - n
 	for i := 0; i < n; {
-		// Runs of the same role, cut into powers of two: a gang of 4,096 GPUs is the
-		// most.
+		// Split each run of nodes with the same role into pools of at most 4,096 GPUs.
 		run := 1
 		for i+run < n && roles[i+run] == roles[i] {
 			run++
@@ -177,17 +169,16 @@ func (f *Fleet) addCluster(c, n int) {
 			size *= 2
 		}
 		k := ck.with(4).with(uint64(i))
-		b := block{key: k, lo: i, n: size, offset: int64(k.with(1).unit() * float64(window))}
+		b := nodePool{key: k, lo: i, n: size, offset: int64(k.with(1).unit() * float64(scheduleWindow))}
 		for j := range size {
-			f.nodes[first+i+j].block = b
+			f.nodes[first+i+j].pool = b
 		}
 		i += size
 	}
 }
 
-// splitRoles deals the shares out over n nodes in runs, so that gangs find
-// neighbours.
-func (f *Fleet) splitRoles(n int) []role {
+// assignRoles assigns roles to n nodes in contiguous runs, so that multi-node jobs get adjacent nodes.
+func (f *Fleet) assignRoles(n int) []role {
 	count := func(share float64) int {
 		if share == 0 {
 			return 0
@@ -218,7 +209,7 @@ func (f *Fleet) addRacks() {
 		if !ok {
 			at = len(f.racks)
 			index[n.Rack] = at
-			f.racks = append(f.racks, Rack{Name: n.Rack, Cluster: n.Cluster, Region: n.Region, Liquid: n.liquid, f: f,
+			f.racks = append(f.racks, rack{Name: n.Rack, Cluster: n.Cluster, Region: n.Region, Liquid: n.liquid, f: f,
 				key: f.key.with(5).with(uint64(at))})
 		}
 		f.racks[at].nodes = append(f.racks[at].nodes, n)
@@ -226,4 +217,4 @@ func (f *Fleet) addRacks() {
 	}
 }
 
-func (f *Fleet) rackOf(n *Node) *Rack { return &f.racks[n.rack] }
+func (f *Fleet) nodeRack(n *Node) *rack { return &f.racks[n.rack] }

@@ -13,14 +13,14 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// someDay is in the middle of the simulated world.
-var someDay = time.Date(2026, 3, 10, 9, 0, 0, 0, time.UTC).UnixMilli()
+// testTime is an arbitrary time well after the epoch.
+var testTime = time.Date(2026, 3, 10, 9, 0, 0, 0, time.UTC).UnixMilli()
 
-func testFleet(t testing.TB, change func(*Config)) *Fleet {
+func testFleet(t testing.TB, configure func(*Config)) *Fleet {
 	t.Helper()
 	cfg := DefaultConfig()
-	if change != nil {
-		change(&cfg)
+	if configure != nil {
+		configure(&cfg)
 	}
 	f, err := New(cfg)
 	if err != nil {
@@ -29,63 +29,63 @@ func testFleet(t testing.TB, change func(*Config)) *Fleet {
 	return f
 }
 
-// busy switches on everything that can happen.
-func busy(c *Config) {
+// withEvents enables failures, churn, outages and invalid values at high rates.
+func withEvents(c *Config) {
 	c.Nodes, c.Clusters = 24, 2
 	c.Profile = H100Full
-	c.EXP, c.Outages, c.HostInfra = true, true, 30
+	c.EXP, c.Outages, c.HostSeries = true, true, 30
 	c.MIG, c.TimeSlicing, c.Failures, c.Churn = 0.1, 0.5, 20, 4
 	c.Garbage, c.Sentinels = 1e-3, 1e-4
 }
 
-// everything is busy, with all that is off by default.
-func everything(c *Config) {
-	busy(c)
+// withAllOptions extends withEvents with the optional targets, entities and labels.
+func withAllOptions(c *Config) {
+	withEvents(c)
 	c.NVLink, c.NVSwitch, c.Grace = true, true, 0.5
 	c.NCCL, c.Triton, c.TritonSummaries = true, true, true
 	c.PodUID, c.DRA, c.PowerCaps, c.VLLMCreated, c.BMSTimestamps = true, true, true, true, 0.5
 }
 
-// counting counts what it is given.
-type counting struct{ samples, histograms, exemplars, stale int }
+type countingAppender struct{ samples, histograms, exemplars, stale int }
 
-func (c *counting) Sample(_ series.LabelBytes, _, _ int64, v float64) {
+func (c *countingAppender) Sample(_ series.LabelBytes, _, _ int64, v float64) {
 	c.samples++
 	if value.IsStaleNaN(v) {
 		c.stale++
 	}
 }
-func (c *counting) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) { c.histograms++ }
-func (c *counting) Exemplar(series.LabelBytes, int64, float64)                      { c.exemplars++ }
+func (c *countingAppender) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {
+	c.histograms++
+}
+func (c *countingAppender) Exemplar(series.LabelBytes, int64, float64) { c.exemplars++ }
 
-// point is one sample as it was given out.
 type point struct {
 	t int64
 	v float64
 }
 
-// collected keeps all samples by series, described like in PromQL.
-type collected struct {
-	series map[string][]point
-	native int
-	order  []string
-	traces int
+// recorder is an Appender that stores float samples by encoded label set.
+type recorder struct {
+	series    map[string][]point
+	native    int
+	order     []string
+	exemplars int
 }
 
-func newCollected() *collected { return &collected{series: map[string][]point{}} }
+func newRecorder() *recorder { return &recorder{series: map[string][]point{}} }
 
-func (c *collected) Sample(ls series.LabelBytes, _, t int64, v float64) {
+func (c *recorder) Sample(ls series.LabelBytes, _, t int64, v float64) {
 	k := string(ls)
 	if _, ok := c.series[k]; !ok {
 		c.order = append(c.order, k)
 	}
 	c.series[k] = append(c.series[k], point{t, v})
 }
-func (c *collected) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) { c.native++ }
-func (c *collected) Exemplar(series.LabelBytes, int64, float64)                      { c.traces++ }
+func (c *recorder) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) { c.native++ }
+func (c *recorder) Exemplar(series.LabelBytes, int64, float64)                      { c.exemplars++ }
 
-// each calls f for every series whose metric has the name, in order of appearance.
-func (c *collected) each(name string, f func(ls series.LabelBytes, ps []point)) {
+// each calls f for every series of the named metric, in order of appearance.
+func (c *recorder) each(name string, f func(ls series.LabelBytes, ps []point)) {
 	for _, k := range c.order {
 		ls := series.LabelBytes(k)
 		if string(ls.Get("__name__")) == name {
@@ -95,8 +95,8 @@ func (c *collected) each(name string, f func(ls series.LabelBytes, ps []point)) 
 }
 
 // collect scrapes the targets of one kind (all for "") for replica 0.
-func collect(f *Fleet, kind TargetKind, from, to int64) *collected {
-	c := newCollected()
+func collect(f *Fleet, kind TargetKind, from, to int64) *recorder {
+	c := newRecorder()
 	for i := range f.targets {
 		if kind == "" || f.targets[i].Kind == kind {
 			for s := f.NewScraper(&f.targets[i], 0, from); s.At() < to; {
@@ -107,8 +107,7 @@ func collect(f *Fleet, kind TargetKind, from, to int64) *collected {
 	return c
 }
 
-// digest hashes everything of one time range but stale markers, whatever the order
-// of series.
+// digest is an order-independent hash of the samples in [from, to), excluding stale markers.
 type digest struct {
 	from, to int64
 	sum      uint64
@@ -143,9 +142,9 @@ func (d *digest) Exemplar(ls series.LabelBytes, t int64, v float64) {
 	d.add(ls, 0, t, math.Float64bits(v))
 }
 
-func runDigest(t *testing.T, from, hashFrom, to int64, change func(*Config)) *digest {
+func runDigest(t *testing.T, from, hashFrom, to int64, configure func(*Config)) *digest {
 	t.Helper()
-	f := testFleet(t, change)
+	f := testFleet(t, configure)
 	d := &digest{from: hashFrom, to: to}
 	for i := range f.targets {
 		for r := range 2 {
@@ -157,64 +156,63 @@ func runDigest(t *testing.T, from, hashFrom, to int64, change func(*Config)) *di
 	return d
 }
 
-func TestSameSeedSameSamples(t *testing.T) {
-	for name, options := range map[string]func(*Config){"busy": busy, "everything": everything} {
-		t.Run(name, func(t *testing.T) { sameSamples(t, options) })
+func TestDeterministic(t *testing.T) {
+	for name, options := range map[string]func(*Config){"busy": withEvents, "everything": withAllOptions} {
+		t.Run(name, func(t *testing.T) { checkDeterministic(t, options) })
 	}
 }
 
-func sameSamples(t *testing.T, options func(*Config)) {
-	change := func(c *Config) { options(c); c.Nodes = 8; c.TargetSeries = false }
-	from, to := someDay, someDay+80*minute
-	late := someDay + 50*minute + 7*second
-	a := runDigest(t, from, late+minute, to, change)
+func checkDeterministic(t *testing.T, options func(*Config)) {
+	configure := func(c *Config) { options(c); c.Nodes = 8; c.TargetSeries = false }
+	from, to := testTime, testTime+80*minute
+	midpoint := testTime + 50*minute + 7*second
+	a := runDigest(t, from, midpoint+minute, to, configure)
 	if a.n < 100_000 {
 		t.Fatalf("only %d samples were compared", a.n)
 	}
-	if b := runDigest(t, from, late+minute, to, change); a.sum != b.sum || a.n != b.n {
+	if b := runDigest(t, from, midpoint+minute, to, configure); a.sum != b.sum || a.n != b.n {
 		t.Errorf("two runs differ: %d samples with digest %x, then %d with %x", a.n, a.sum, b.n, b.sum)
 	}
-	// A minute after its start a run no longer shows that exemplars of held values
-	// were given out before it began.
-	if c := runDigest(t, late, late+minute, to, change); a.sum != c.sum || a.n != c.n {
-		t.Errorf("a start in the middle differs: %d samples with digest %x, instead of %d with %x", c.n, c.sum, a.n, a.sum)
+	// Skip the first minute, in which a new run may resend exemplars that an older run already sent.
+	if c := runDigest(t, midpoint, midpoint+minute, to, configure); a.sum != c.sum || a.n != c.n {
+		t.Errorf("later start: got %d samples with digest %x, want %d with %x", c.n, c.sum, a.n, a.sum)
 	}
-	other := runDigest(t, from, late+minute, to, func(c *Config) { change(c); c.Seed = 2 })
+	other := runDigest(t, from, midpoint+minute, to, func(c *Config) { configure(c); c.Seed = 2 })
 	if other.sum == a.sum {
-		t.Error("another seed gives the same samples")
+		t.Error("different seeds produced identical samples")
 	}
 }
 
-func TestStartInTheMiddleOfEventfulTimes(t *testing.T) {
-	// Scrapers that go on for three weeks against scrapers made at each instant.
+func TestStartTimeIndependent(t *testing.T) {
+	// A long-running source must match a source created at each timestamp.
 	for name, options := range map[string]func(*Config){
-		"busy": busy, "everything": everything,
-		"everything, while 1.x is upgraded": func(c *Config) {
-			everything(c)
-			c.Exporter, c.UpgradeAt = V17, time.UnixMilli(someDay)
+		"busy": withEvents, "everything": withAllOptions,
+		"upgrade from 1.x": func(c *Config) {
+			withAllOptions(c)
+			c.Exporter, c.UpgradeAt = v17, time.UnixMilli(testTime)
 		},
 	} {
-		t.Run(name, func(t *testing.T) { startsInTheMiddle(t, options) })
+		t.Run(name, func(t *testing.T) { checkStartIndependent(t, options) })
 	}
 }
 
-func startsInTheMiddle(t *testing.T, options func(*Config)) {
-	change := func(c *Config) { options(c); c.Nodes, c.Clusters, c.Outages, c.Failures = 4, 1, false, 60 }
-	f := testFleet(t, change)
+func checkStartIndependent(t *testing.T, options func(*Config)) {
+	configure := func(c *Config) { options(c); c.Nodes, c.Clusters, c.Outages, c.Failures = 4, 1, false, 60 }
+	f := testFleet(t, configure)
 	for i := range f.targets {
 		tg := &f.targets[i]
-		if tg.Kind == HostTarget {
+		if tg.Kind == hostTarget {
 			continue
 		}
 		old := tg.newSource(0)
-		for at := someDay; at < someDay+15*day; at += 97 * minute {
+		for at := testTime; at < testTime+15*day; at += 97 * minute {
 			fresh := tg.newSource(0)
 			up := old.refresh(at)
 			if got := fresh.refresh(at); got != up {
 				t.Fatalf("%s at %d: up is %v for a fresh source, %v for an old one", tg.Path(), at, got, up)
 			}
 			if up {
-				sameGroups(t, tg, at, old.groups(), fresh.groups())
+				checkGroupsEqual(t, tg, at, old.groups(), fresh.groups())
 			}
 			if t.Failed() {
 				return
@@ -223,7 +221,7 @@ func startsInTheMiddle(t *testing.T, options func(*Config)) {
 	}
 }
 
-func sameGroups(t *testing.T, tg *Target, at int64, old, fresh []*group) {
+func checkGroupsEqual(t *testing.T, tg *Target, at int64, old, fresh []*group) {
 	t.Helper()
 	if len(old) != len(fresh) {
 		t.Errorf("%s at %d: %d groups, a fresh source has %d", tg.Path(), at, len(old), len(fresh))
@@ -244,24 +242,24 @@ func sameGroups(t *testing.T, tg *Target, at int64, old, fresh []*group) {
 }
 
 func TestLabelBytesAreCanonical(t *testing.T) {
-	for name, change := range map[string]func(*Config){
-		"plain":               busy,
-		"everything":          everything,
-		"the first names":     func(c *Config) { everything(c); c.Exporter = V17 },
-		"target labels":       func(c *Config) { busy(c); c.Kubernetes = true },
-		"after the renaming":  func(c *Config) { busy(c); c.Exporter = V490 },
-		"the older spelling":  func(c *Config) { busy(c); c.Exporter = V482 },
-		"another replica tag": func(c *Config) { busy(c); c.ReplicaLabel = "__replica__" },
+	for name, configure := range map[string]func(*Config){
+		"plain":                withEvents,
+		"everything":           withAllOptions,
+		"exporter 1.7":         func(c *Config) { withAllOptions(c); c.Exporter = v17 },
+		"target labels":        func(c *Config) { withEvents(c); c.Kubernetes = true },
+		"exporter 4.9.0":       func(c *Config) { withEvents(c); c.Exporter = v490 },
+		"exporter 4.8.2":       func(c *Config) { withEvents(c); c.Exporter = v482 },
+		"custom replica label": func(c *Config) { withEvents(c); c.ReplicaLabel = "__replica__" },
 	} {
 		t.Run(name, func(t *testing.T) {
-			f := testFleet(t, change)
-			c := collect(f, "", someDay, someDay+minute)
+			f := testFleet(t, configure)
+			c := collect(f, "", testTime, testTime+minute)
 			sb := labels.NewScratchBuilder(0)
 			for _, k := range c.order {
 				ls := series.LabelBytes(k)
 				built := ls.Labels(&sb)
-				if again := series.AppendLabels(nil, built); string(again) != k {
-					t.Fatalf("%s: bytes are not those of its labels", ls)
+				if encoded := series.AppendLabels(nil, built); string(encoded) != k {
+					t.Fatalf("%s: encoding does not round-trip", ls)
 				}
 				sb.Reset()
 				built.Range(func(l labels.Label) { sb.Add(l.Name, l.Value) })
@@ -270,7 +268,7 @@ func TestLabelBytesAreCanonical(t *testing.T) {
 					t.Fatalf("%s: labels are not sorted", ls)
 				}
 				if name, dup := built.HasDuplicateLabelNames(); dup {
-					t.Fatalf("%s: label %s stands twice", ls, name)
+					t.Fatalf("%s: duplicate label %s", ls, name)
 				}
 				for _, want := range []string{"__name__", "cluster", "job", "instance", "prometheus", f.cfg.ReplicaLabel} {
 					if ls.Get(want) == nil {
@@ -282,26 +280,26 @@ func TestLabelBytesAreCanonical(t *testing.T) {
 	}
 }
 
-func TestConfigIsChecked(t *testing.T) {
-	for name, change := range map[string]func(*Config){
-		"no nodes":                   func(c *Config) { c.Nodes = 0 },
-		"more clusters than nodes":   func(c *Config) { c.Clusters = 11 },
-		"no GPUs":                    func(c *Config) { c.GPUsPerNode = 0 },
-		"an unknown profile":         func(c *Config) { c.Profile = "a100" },
-		"an unknown exporter":        func(c *Config) { c.Exporter = "1.0" },
-		"an interval of nothing":     func(c *Config) { c.ScrapeInterval = 0 },
-		"a share above one":          func(c *Config) { c.Inference = 1.1 },
-		"more timestamps than CDUs":  func(c *Config) { c.BMSTimestamps = 2 },
-		"a share of Grace above one": func(c *Config) { c.Grace = 1.5 },
-		"a share that is no number":  func(c *Config) { c.Liquid = math.NaN() },
-		"shares above one in sum":    func(c *Config) { c.Inference, c.Video = 0.6, 0.6 },
-		"a negative rate":            func(c *Config) { c.Failures = -1 },
-		"a replica label of nothing": func(c *Config) { c.ReplicaLabel = "" },
+func TestConfigValidation(t *testing.T) {
+	for name, configure := range map[string]func(*Config){
+		"no nodes":                 func(c *Config) { c.Nodes = 0 },
+		"more clusters than nodes": func(c *Config) { c.Clusters = 11 },
+		"no GPUs":                  func(c *Config) { c.GPUsPerNode = 0 },
+		"unknown profile":          func(c *Config) { c.Profile = "a100" },
+		"unknown exporter":         func(c *Config) { c.Exporter = "1.0" },
+		"zero interval":            func(c *Config) { c.ScrapeInterval = 0 },
+		"inference above 1":        func(c *Config) { c.Inference = 1.1 },
+		"BMS timestamps above 1":   func(c *Config) { c.BMSTimestamps = 2 },
+		"Grace above 1":            func(c *Config) { c.Grace = 1.5 },
+		"NaN fraction":             func(c *Config) { c.Liquid = math.NaN() },
+		"fractions sum above 1":    func(c *Config) { c.Inference, c.Video = 0.6, 0.6 },
+		"negative rate":            func(c *Config) { c.Failures = -1 },
+		"empty replica label":      func(c *Config) { c.ReplicaLabel = "" },
 	} {
 		cfg := DefaultConfig()
-		change(&cfg)
+		configure(&cfg)
 		if _, err := New(cfg); series.KindOf(err) != series.Invalid {
-			t.Errorf("%s: got error %v, want an invalid one", name, err)
+			t.Errorf("%s: got error %v, want kind Invalid", name, err)
 		}
 	}
 }
@@ -314,14 +312,14 @@ func BenchmarkScrape(b *testing.B) {
 				var scrapers []*Scraper
 				for i := range f.targets {
 					if f.targets[i].Kind == NodeTarget {
-						scrapers = append(scrapers, f.NewScraper(&f.targets[i], 0, someDay))
+						scrapers = append(scrapers, f.NewScraper(&f.targets[i], 0, testTime))
 					}
 				}
-				c := &counting{}
+				c := &countingAppender{}
 				for _, s := range scrapers {
 					s.Scrape(c)
 				}
-				*c = counting{}
+				*c = countingAppender{}
 				b.ReportAllocs()
 				b.ResetTimer()
 				for i := range b.N {
@@ -333,11 +331,10 @@ func BenchmarkScrape(b *testing.B) {
 	}
 }
 
-// BenchmarkFirst is what it costs to begin with a target: the jobs of a quarter are
-// summed, and all labels are made.
-func BenchmarkFirst(b *testing.B) {
+// BenchmarkFirstScrape measures target startup, which builds all labels and integrates up to three months of jobs.
+func BenchmarkFirstScrape(b *testing.B) {
 	f := testFleet(b, func(c *Config) { c.Nodes = 40; c.EXP = true })
-	for _, k := range []TargetKind{NodeTarget, VLLMTarget, TrainTarget, CDUTarget} {
+	for _, k := range []TargetKind{NodeTarget, vllmTarget, trainTarget, cduTarget} {
 		b.Run(string(k), func(b *testing.B) {
 			var scrapers []*Target
 			for i := range f.targets {
@@ -345,9 +342,9 @@ func BenchmarkFirst(b *testing.B) {
 					scrapers = append(scrapers, &f.targets[i])
 				}
 			}
-			c := &counting{}
+			c := &countingAppender{}
 			for i := range b.N {
-				f.NewScraper(scrapers[i%len(scrapers)], 0, someDay).Scrape(c)
+				f.NewScraper(scrapers[i%len(scrapers)], 0, testTime).Scrape(c)
 			}
 		})
 	}

@@ -2,47 +2,46 @@ package fleet
 
 import "math"
 
-// A node with Grace CPUs has this many, with this many cores each.
+// CPUs per Grace node and cores per CPU.
 const (
 	graceCPUs  = 2
 	graceCores = 72
 )
 
-// cpuReading is what the exporter finds out about a Grace CPU or one of its cores.
+// cpuReading is the state of a Grace CPU or core at one collection.
 type cpuReading struct {
-	user, sys, irq float64 // shares of time
+	user, sys, irq float64 // fractions of time
 	clock          float64 // kHz
-	temp, watts    float64 // of CPUs only
+	temp, watts    float64 // not set for cores
 }
 
-// coreViewCount is how many of cpuViews are about cores too.
-const coreViewCount = 6
+// The first numCoreMetrics entries of cpuMetrics also apply to cores.
+const numCoreMetrics = 6
 
-func cpuViews() []view[cpuReading] {
+func cpuMetrics() []entityMetric[cpuReading] {
 	fixed := func(v float64) func(*cpuReading) float64 { return func(*cpuReading) float64 { return v } }
-	return []view[cpuReading]{
-		see(Micro, gauge, "DEV_CPU_UTIL_TOTAL", "Share of time the CPU worked.", func(r *cpuReading) float64 { return ratio(r.user + r.sys + r.irq) }),
-		see(Micro, gauge, "DEV_CPU_UTIL_USER", "Share of time in user space.", func(r *cpuReading) float64 { return r.user }),
-		seeDouble(Constant, gauge, "DEV_CPU_UTIL_NICE", "Share of time in user space at low priority.", fixed(0)),
-		see(Micro, gauge, "DEV_CPU_UTIL_SYS", "Share of time in the kernel.", func(r *cpuReading) float64 { return r.sys }),
-		see(Micro, gauge, "DEV_CPU_UTIL_IRQ", "Share of time in interrupts.", func(r *cpuReading) float64 { return r.irq }),
-		see(Small, gauge, "DEV_CPU_CLOCK_CURRENT", "Clock (kHz).", func(r *cpuReading) float64 { return r.clock }),
+	return []entityMetric[cpuReading]{
+		defineEntity(classMicro, gauge, "DEV_CPU_UTIL_TOTAL", "Share of time the CPU worked.", func(r *cpuReading) float64 { return ratio(r.user + r.sys + r.irq) }),
+		defineEntity(classMicro, gauge, "DEV_CPU_UTIL_USER", "Share of time in user space.", func(r *cpuReading) float64 { return r.user }),
+		defineEntityDouble(classConstant, gauge, "DEV_CPU_UTIL_NICE", "Share of time in user space at low priority.", fixed(0)),
+		defineEntity(classMicro, gauge, "DEV_CPU_UTIL_SYS", "Share of time in the kernel.", func(r *cpuReading) float64 { return r.sys }),
+		defineEntity(classMicro, gauge, "DEV_CPU_UTIL_IRQ", "Share of time in interrupts.", func(r *cpuReading) float64 { return r.irq }),
+		defineEntity(classSmallInt, gauge, "DEV_CPU_CLOCK_CURRENT", "Clock (kHz).", func(r *cpuReading) float64 { return r.clock }),
 
-		seeDouble(Small, gauge, "DEV_CPU_TEMP_CURRENT", "CPU temperature (C).", func(r *cpuReading) float64 { return r.temp }),
-		seeDouble(Constant, gauge, "DEV_CPU_TEMP_WARNING", "CPU temperature that is a warning (C).", fixed(90)),
-		seeDouble(Constant, gauge, "DEV_CPU_TEMP_CRITICAL", "CPU temperature that is critical (C).", fixed(100)),
-		see(Milli, gauge, "DEV_CPU_POWER_UTIL_CURRENT", "Power drawn by the CPU (W).", func(r *cpuReading) float64 { return r.watts }),
-		seeDouble(Constant, gauge, "DEV_CPU_POWER_LIMIT", "Power limit of the CPU (W).", fixed(graceLimit)),
+		defineEntityDouble(classSmallInt, gauge, "DEV_CPU_TEMP_CURRENT", "CPU temperature (C).", func(r *cpuReading) float64 { return r.temp }),
+		defineEntityDouble(classConstant, gauge, "DEV_CPU_TEMP_WARNING", "CPU temperature that is a warning (C).", fixed(90)),
+		defineEntityDouble(classConstant, gauge, "DEV_CPU_TEMP_CRITICAL", "CPU temperature that is critical (C).", fixed(100)),
+		defineEntity(classMilli, gauge, "DEV_CPU_POWER_UTIL_CURRENT", "Power drawn by the CPU (W).", func(r *cpuReading) float64 { return r.watts }),
+		defineEntityDouble(classConstant, gauge, "DEV_CPU_POWER_LIMIT", "Power limit of the CPU (W).", fixed(gracePowerLimit)),
 	}
 }
 
-const graceLimit = 250 // W
+const gracePowerLimit = 250 // W
 
-// readCore is a core's share of what the node's jobs ask for: few cores do most of
-// the work, and they stay the same.
+// readCore returns the reading of one core. Load is skewed toward a fixed subset of cores.
 func (h *hostReading) readCore(core int) cpuReading {
 	k := h.key.with(100 + uint64(core))
-	d := h.draw.with(100 + uint64(core))
+	d := h.sampleKey.with(100 + uint64(core))
 	load := min(h.demand*k.lognorm(0.8, 0.7), 0.9) * (1 + 0.12*d.norm())
 	r := cpuReading{
 		user: ratio(min(load, 0.92)),
@@ -57,16 +56,16 @@ func (r *cpuReading) add(core *cpuReading) {
 	r.user, r.sys, r.irq, r.clock = r.user+core.user, r.sys+core.sys, r.irq+core.irq, r.clock+core.clock
 }
 
-// readCPU is the mean of the CPU's cores, whose sum is given.
+// readCPU returns the reading of a CPU, given the sum of its cores' readings.
 func (h *hostReading) readCPU(number int, cores *cpuReading) cpuReading {
 	k := h.key.with(50 + uint64(number))
-	d := h.draw.with(50 + uint64(number))
+	d := h.sampleKey.with(50 + uint64(number))
 	r := cpuReading{
 		user: ratio(cores.user / graceCores), sys: ratio(cores.sys / graceCores), irq: ratio(cores.irq / graceCores),
 		clock: 1000 * math.Round(cores.clock/graceCores/1000),
 	}
-	worked := r.user + r.sys + r.irq
-	r.watts = milli(min(52+185*worked+1.2*d.norm(), graceLimit))
+	util := r.user + r.sys + r.irq
+	r.watts = round3(min(52+185*util+1.2*d.norm(), gracePowerLimit))
 	r.temp = math.Round(31 + 3*k.unit() + 0.16*r.watts + 0.4*d.with(1).norm())
 	return r
 }

@@ -12,42 +12,40 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// pair is one label.
 type pair struct{ name, value string }
 
-// absent is the value of a series that is not there at this moment.
+// absent is a NaN that marks a series as not currently exposed.
 var absent = math.Float64frombits(0x7ff8000000000abc)
 
 func isAbsent(v float64) bool { return math.Float64bits(v) == math.Float64bits(absent) }
 
 // line is one series of a group.
 type line struct {
-	family *family
-	name   []byte // label field of the name, used if own is nil
-	metric string
-	own    []byte // all label bytes, for series with labels beside the group's
-	text   string // those labels as the page shows them
-	st     bool   // cumulative, counting from the group's start
-	native *histogram.Histogram
+	family  *family
+	name    []byte // encoded __name__ label, used if encoded is nil
+	metric  string
+	encoded []byte // full label set, for series with extra labels
+	text    string // the same labels in exposition format
+	st      bool   // cumulative since the group's start time
+	native  *histogram.Histogram
 }
 
-// group is a run of series that share all labels but the name: most of a GPU's. It
-// lives as long as these labels do, and its series end with it.
+// group is a set of series with common labels. When those labels change, the group is replaced and its series end.
 type group struct {
 	// head and tail are the label bytes before and after the name.
 	head, tail []byte
-	text       string // labels as the page shows them, without braces
+	text       string // labels in exposition format, without braces
 	lines      []line // may be shared between groups
-	more       []line // after lines: those with labels of their own
+	extra      []line // series with extra labels, indexed after lines
 	vals       []float64
 	start      int64 // start time of cumulative lines, 0 if unknown
-	at         int64 // timestamp that the target itself gives, 0 for none
+	timestamp  int64 // explicit sample timestamp, or 0
 
-	exemplar *exemplarOf // of one of the lines, nil for none
-	sent     []bool      // what the last scrape gave
+	exemplar *lineExemplar // may be nil
+	sent     []bool        // lines present in the last scrape
 }
 
-type exemplarOf struct {
+type lineExemplar struct {
 	line   int
 	labels []byte
 	t      int64
@@ -55,16 +53,16 @@ type exemplarOf struct {
 	sent   bool
 }
 
-// groupSpec is what a group is made of. Target labels win over the exporter's own,
-// which become exported_*, as in Prometheus with honor_labels off.
+// groupSpec holds the parameters of newGroup. Exporter labels that collide with target labels become exported_*, as
+// with honor_labels: false.
 type groupSpec struct {
-	exporter []pair // in the order in which the page shows them
+	exporter []pair // in exposition order
 	target   []pair
 	start    int64
-	page     bool // the text is needed
+	page     bool // also render labels in exposition format
 }
 
-// extraLine is a series with labels beside the group's.
+// extraLine is a series with labels in addition to its group's.
 type extraLine struct {
 	family *family
 	name   string
@@ -83,7 +81,7 @@ func newGroup(spec groupSpec, lines []line, extra []extraLine) *group {
 	if spec.page {
 		g.text = renderLabels(spec.exporter)
 	}
-	g.more = make([]line, 0, len(extra))
+	g.extra = make([]line, 0, len(extra))
 	arena := make([]byte, 0, len(extra)*(len(g.head)+len(g.tail)+80))
 	var scratch []pair
 	for _, x := range extra {
@@ -94,44 +92,41 @@ func newGroup(spec groupSpec, lines []line, extra []extraLine) *group {
 		for _, p := range scratch {
 			arena = series.AppendLabel(arena, p.name, p.value)
 		}
-		l := line{family: x.family, metric: x.name, st: x.st, native: x.native, own: arena[from:len(arena):len(arena)]}
+		l := line{family: x.family, metric: x.name, st: x.st, native: x.native, encoded: arena[from:len(arena):len(arena)]}
 		if spec.page {
 			l.text = g.text
-			if more := renderLabels(x.labels); more != "" {
-				l.text = strings.TrimPrefix(g.text+","+more, ",")
+			if extraText := renderLabels(x.labels); extraText != "" {
+				l.text = strings.TrimPrefix(g.text+","+extraText, ",")
 			}
 		}
-		g.more = append(g.more, l)
+		g.extra = append(g.extra, l)
 	}
 	g.vals = make([]float64, g.len())
 	g.sent = make([]bool, g.len())
 	return g
 }
 
-func (g *group) len() int { return len(g.lines) + len(g.more) }
+func (g *group) len() int { return len(g.lines) + len(g.extra) }
 
-// line returns the i-th line.
 func (g *group) line(i int) *line {
 	if i < len(g.lines) {
 		return &g.lines[i]
 	}
-	return &g.more[i-len(g.lines)]
+	return &g.extra[i-len(g.lines)]
 }
 
-// labels returns the label bytes of the i-th line: its own, or built in b behind the
-// group's head, which b must begin with.
+// labels returns the encoded labels of line i, using b as scratch space. b must start with g.head.
 func (g *group) labels(b []byte, i int) (ls, buf []byte) {
 	l := g.line(i)
-	if l.own != nil {
-		return l.own, b
+	if l.encoded != nil {
+		return l.encoded, b
 	}
 	b = append(b[:len(g.head)], l.name...)
 	b = append(b, g.tail...)
 	return b, b
 }
 
-// appendScraped inserts the labels that a page shows into the sorted list, under the
-// names that a scrape gives them: a target's label wins.
+// appendScraped inserts the exporter labels into sorted, renaming any that collide with a target label.
 func appendScraped(sorted, exporter, target []pair) []pair {
 	for _, p := range exporter {
 		for _, t := range target {
@@ -145,7 +140,7 @@ func appendScraped(sorted, exporter, target []pair) []pair {
 	return sorted
 }
 
-// insert keeps the list sorted by name. Empty values are no labels.
+// insert adds p in name order, unless its value is empty.
 func insert(sorted []pair, p pair) []pair {
 	if p.value == "" {
 		return sorted
@@ -157,23 +152,23 @@ func insert(sorted []pair, p pair) []pair {
 	return sorted
 }
 
-// sameLabels tells whether o is the same group in another life of the layout.
+// sameLabels reports whether g and o have the same series and start time.
 func (g *group) sameLabels(o *group) bool {
 	if g.len() != o.len() || g.start != o.start || string(g.head) != string(o.head) || string(g.tail) != string(o.tail) {
 		return false
 	}
 	for i := range g.len() {
 		a, b := g.line(i), o.line(i)
-		if a.metric != b.metric || string(a.own) != string(b.own) {
+		if a.metric != b.metric || string(a.encoded) != string(b.encoded) {
 			return false
 		}
 	}
 	return true
 }
 
-// handOver lets the series of a group that is gone go on in those that are there now: an
-// XID changes the labels of one line only.
-func (g *group) handOver(to []*group) {
+// transferSent moves staleness tracking from a removed group to its successors, so that unchanged series get no stale
+// marker. An XID, for example, changes the labels of only one line.
+func (g *group) transferSent(to []*group) {
 	for i, sent := range g.sent {
 		for _, o := range to {
 			if k := o.find(g, i); sent && k >= 0 {
@@ -184,7 +179,7 @@ func (g *group) handOver(to []*group) {
 	}
 }
 
-// find returns the line of g that is the same series as the i-th of o, -1 for none.
+// find returns the index in g of the series at index i in o, or -1.
 func (g *group) find(o *group, i int) int {
 	if i < len(o.lines) {
 		if i < len(g.lines) && &g.lines[i] == &o.lines[i] && string(g.head) == string(o.head) && string(g.tail) == string(o.tail) {
@@ -192,9 +187,9 @@ func (g *group) find(o *group, i int) int {
 		}
 		return -1
 	}
-	own := string(o.line(i).own)
-	for k := range g.more {
-		if string(g.more[k].own) == own {
+	encoded := string(o.line(i).encoded)
+	for k := range g.extra {
+		if string(g.extra[k].encoded) == encoded {
 			return len(g.lines) + k
 		}
 	}
@@ -221,35 +216,31 @@ func renderLabels(ps []pair) string {
 		}
 		b.WriteString(p.name)
 		b.WriteByte('=')
-		// The exposition format escapes backslash, quote and newline only, and none
-		// of the fleet's values has anything else that Quote would touch.
+		// Quote escapes more than the exposition format does, but no simulated label value is affected.
 		b.WriteString(strconv.Quote(p.value))
 	}
 	return b.String()
 }
 
-// source is what stands behind a target: it knows its series and their values.
+// source generates a target's series and values.
 type source interface {
-	// refresh brings the source to time t. up is false if the target does not
-	// answer; then the groups mean nothing.
+	// refresh moves the source to time t and reports whether the target is up. If it is down, the groups are invalid.
 	refresh(t int64) (up bool)
-	// groups are the target's series now. A group that is gone from one refresh to
-	// the next has ended.
+	// groups returns the current series. A group that is no longer returned has ended.
 	groups() []*group
-	// slowness multiplies the duration of a scrape at t.
-	slowness(t int64) float64
+	// slowdown returns the scrape duration multiplier at t.
+	slowdown(t int64) float64
 }
 
-// place is a line of a page.
-type place struct {
+type lineRef struct {
 	g *group
 	i int
 }
 
-// writePage renders the source's series, family by family in the order in which
-// they first occur. OpenMetrics names counters without _total and has exemplars.
+// writePage renders groups by family, in order of first appearance. OpenMetrics output includes exemplars and strips
+// _total from counter family names.
 func writePage(b []byte, groups []*group, openMetrics bool) []byte {
-	order, places := byFamily(groups, openMetrics)
+	order, refs := byFamily(groups, openMetrics)
 	for _, f := range order {
 		name := f.name
 		if openMetrics && f.kind == counter {
@@ -264,7 +255,7 @@ func writePage(b []byte, groups []*group, openMetrics bool) []byte {
 		b = append(b, ' ')
 		b = append(b, f.kind...)
 		b = append(b, '\n')
-		for _, p := range places[f] {
+		for _, p := range refs[f] {
 			b = appendLine(b, p, openMetrics)
 		}
 	}
@@ -274,30 +265,30 @@ func writePage(b []byte, groups []*group, openMetrics bool) []byte {
 	return b
 }
 
-func byFamily(groups []*group, openMetrics bool) (order []*family, places map[*family][]place) {
-	places = map[*family][]place{}
+func byFamily(groups []*group, openMetrics bool) (order []*family, refs map[*family][]lineRef) {
+	refs = map[*family][]lineRef{}
 	for _, g := range groups {
 		for i := range g.len() {
 			f := g.line(i).family
 			if isAbsent(g.vals[i]) || g.line(i).native != nil {
 				continue
 			}
-			if openMetrics && f.of != nil {
-				f = f.of
+			if openMetrics && f.parent != nil {
+				f = f.parent
 			}
-			if places[f] == nil {
+			if refs[f] == nil {
 				order = append(order, f)
 			}
-			places[f] = append(places[f], place{g, i})
+			refs[f] = append(refs[f], lineRef{g, i})
 		}
 	}
-	return order, places
+	return order, refs
 }
 
-func appendLine(b []byte, p place, openMetrics bool) []byte {
+func appendLine(b []byte, p lineRef, openMetrics bool) []byte {
 	l := p.g.line(p.i)
 	text := p.g.text
-	if l.own != nil {
+	if l.encoded != nil {
 		text = l.text
 	}
 	b = append(b, l.metric...)
@@ -312,14 +303,14 @@ func appendLine(b []byte, p place, openMetrics bool) []byte {
 		name, id, _, _ := series.LabelBytes(x.labels).Next()
 		b = fmt.Appendf(b, " # {%s=%q} %g %.3f", name, id, x.v, seconds(x.t))
 	}
-	if p.g.at != 0 { // only in the text format: no such target knows the other
+	if p.g.timestamp != 0 { // Milliseconds are correct here: no OpenMetrics target has explicit timestamps.
 		b = append(b, ' ')
-		b = strconv.AppendInt(b, p.g.at, 10)
+		b = strconv.AppendInt(b, p.g.timestamp, 10)
 	}
 	return append(b, '\n')
 }
 
-// appendValue prints v as its exporter would: DCGM's as %d or %f, others shortest.
+// appendValue formats v as its exporter would: %d or %f for DCGM, otherwise the shortest representation.
 func appendValue(b []byte, f *family, v float64) []byte {
 	switch {
 	case !strings.HasPrefix(f.name, "DCGM_") && !strings.HasPrefix(f.name, "dcgm_"):
@@ -327,7 +318,7 @@ func appendValue(b []byte, f *family, v float64) []byte {
 	case f.decimals:
 		return strconv.AppendFloat(b, v, 'f', 6, 64)
 	case v >= math.MaxInt64:
-		return append(b, "9223372036854775794"...) // the blank that float64 cannot hold
+		return append(b, "9223372036854775794"...) // float64 cannot represent this blank value
 	default:
 		return strconv.AppendInt(b, int64(v), 10)
 	}

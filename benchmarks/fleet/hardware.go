@@ -9,35 +9,33 @@ import (
 
 const never = int64(math.MaxInt64)
 
-// span is the half-open time [from, to) for which something stays the same.
+// span is the time range [from, to) in Unix milliseconds. Lookups return one to indicate how long their result is
+// valid.
 type span struct{ from, to int64 }
 
-func (s span) has(t int64) bool { return s.from <= t && t < s.to }
+func (s span) contains(t int64) bool { return s.from <= t && t < s.to }
 
-// and shortens s to the times that are also in o.
-func (s span) and(o span) span { return span{max(s.from, o.from), min(s.to, o.to)} }
+func (s span) intersect(o span) span { return span{max(s.from, o.from), min(s.to, o.to)} }
 
 var always = span{math.MinInt64, never}
 
-// split returns the side of t's change at which t lies.
-func splitAt(change, t int64) span {
-	if t < change {
-		return span{math.MinInt64, change}
+// splitAt splits the timeline at change and returns the half that contains t.
+func splitAt(configure, t int64) span {
+	if t < configure {
+		return span{math.MinInt64, configure}
 	}
-	return span{change, never}
+	return span{configure, never}
 }
 
-// board is a GPU as a piece of hardware: it keeps its UUID and its lifetime
-// counters when it moves to another node.
+// board is a physical GPU. It keeps its UUID and lifetime counters when it moves to another node.
 type board struct {
-	key  key
-	uuid string
-	born int64
+	key         key
+	uuid        string
+	installedAt int64
 }
 
-// boardAt returns the board in slot gpu of n at t, and how long it sits there. Each
-// week one of a thousand slots swaps its board with the neighbour node's, and one
-// board of a thousand is replaced by a new one.
+// boardAt returns the board in slot gpu of n at t. Each week, 0.1% of boards are swapped with the neighboring node and
+// 0.1% are replaced.
 func (f *Fleet) boardAt(n *Node, gpu int, t int64) (board, span) {
 	if f.cfg.Rollouts == 0 {
 		return f.newBoard(n.cluster, n.local, gpu, 0, epoch), always
@@ -46,8 +44,8 @@ func (f *Fleet) boardAt(n *Node, gpu int, t int64) (board, span) {
 	valid := always
 	home := n.local
 	for w := epoch; w <= t; w += week {
-		if at, ok := weekly1000(pair.with(1), w); ok {
-			valid = valid.and(splitAt(at, t))
+		if at, ok := rareWeeklyEvent(pair.with(1), w); ok {
+			valid = valid.intersect(splitAt(at, t))
 			if at <= t {
 				home ^= 1
 			}
@@ -57,18 +55,18 @@ func (f *Fleet) boardAt(n *Node, gpu int, t int64) (board, span) {
 		home = n.local
 	}
 	slot := pair.with(2).with(uint64(home & 1))
-	generation, born := 0, epoch
+	generation, installedAt := 0, epoch
 	for w := epoch; w <= t; w += week {
-		if at, ok := weekly1000(slot, w); ok {
-			valid = valid.and(splitAt(at, t))
+		if at, ok := rareWeeklyEvent(slot, w); ok {
+			valid = valid.intersect(splitAt(at, t))
 			if at <= t {
-				generation, born = generation+1, at
+				generation, installedAt = generation+1, at
 			}
 		}
 	}
 	thisWeek := epoch + floorDiv(t-epoch, week)*week
-	valid = valid.and(span{math.MinInt64, thisWeek + week})
-	return f.newBoard(n.cluster, home, gpu, generation, born), valid
+	valid = valid.intersect(span{math.MinInt64, thisWeek + week})
+	return f.newBoard(n.cluster, home, gpu, generation, installedAt), valid
 }
 
 func (f *Fleet) hasPartner(n *Node) bool {
@@ -76,7 +74,7 @@ func (f *Fleet) hasPartner(n *Node) bool {
 	return partner >= 0 && partner < len(f.nodes) && f.nodes[partner].cluster == n.cluster
 }
 
-func weekly1000(k key, w int64) (at int64, ok bool) {
+func rareWeeklyEvent(k key, w int64) (at int64, ok bool) {
 	d := k.with(uint64(w / week))
 	if d.unit() >= 0.001 {
 		return 0, false
@@ -84,9 +82,9 @@ func weekly1000(k key, w int64) (at int64, ok bool) {
 	return w + int64(d.with(1).unit()*float64(week)), true
 }
 
-func (f *Fleet) newBoard(cluster, home, gpu, generation int, born int64) board {
+func (f *Fleet) newBoard(cluster, home, gpu, generation int, installedAt int64) board {
 	k := f.key.with(21).with(uint64(cluster)).with(uint64(home)).with(uint64(gpu)).with(uint64(generation))
-	return board{key: k, uuid: "GPU-" + uuid4(k), born: born}
+	return board{key: k, uuid: "GPU-" + uuid4(k), installedAt: installedAt}
 }
 
 func uuid4(k key) string {
@@ -106,39 +104,37 @@ var drivers = [...]string{
 	"570.86.15", "570.124.06", "575.57.08", "580.65.06", "580.95.05", "580.105.08",
 }
 
-// reboot is how long a node is away when its driver is loaded anew.
-const reboot = 6 * minute
+// rebootDuration is a node's downtime for a driver reload.
+const rebootDuration = 6 * minute
 
 // driver is a node's driver since its last load.
 type driver struct {
 	version string
-	loaded  int64 // when the node was back; counters start here
-	down    span  // the reboot before
+	loaded  int64 // end of the reboot; counters reset here
+	down    span  // the preceding reboot
 }
 
-// upgradeEvery is the time between two driver upgrades of a cluster, and between two
-// rollouts of its exporters.
-const upgradeEvery = 91 * day
+// upgradeInterval applies to both driver upgrades and exporter rollouts.
+const upgradeInterval = 91 * day
 
-// driverUpgrade returns when the u-th upgrade reboots n: 5% of nodes an hour.
+// driverUpgrade returns the time at which upgrade u reboots n. Upgrades reach 5% of nodes per hour.
 func (f *Fleet) driverUpgrade(n *Node, u int64) int64 {
-	start := epoch + u*upgradeEvery + int64(f.key.with(22).with(uint64(n.cluster)).unit()*float64(10*day))
+	start := epoch + u*upgradeInterval + int64(f.key.with(22).with(uint64(n.cluster)).unit()*float64(10*day))
 	return start + int64(n.key.with(23).with(uint64(u)).unit()*float64(20*hour))
 }
 
-// upgradesBefore returns how many driver upgrades n has behind it at t.
+// upgradesBefore returns the number of driver upgrades applied to n by t.
 func (f *Fleet) upgradesBefore(n *Node, t int64) int64 {
 	if f.cfg.Rollouts == 0 {
 		return 0
 	}
-	u := max(floorDiv(t-epoch, upgradeEvery)+1, 0)
+	u := max(floorDiv(t-epoch, upgradeInterval)+1, 0)
 	for u > 0 && f.driverUpgrade(n, u-1) > t {
 		u--
 	}
 	return u
 }
 
-// driverAt returns n's driver at t and until when nothing about it changes.
 func (f *Fleet) driverAt(n *Node, t int64) (driver, span) {
 	d := driver{loaded: epoch}
 	u := f.upgradesBefore(n, t)
@@ -149,10 +145,10 @@ func (f *Fleet) driverAt(n *Node, t int64) (driver, span) {
 	}
 	if u > 0 {
 		at := f.driverUpgrade(n, u-1)
-		valid.from, d.loaded, d.down = at, at+reboot, span{at, at + reboot}
+		valid.from, d.loaded, d.down = at, at+rebootDuration, span{at, at + rebootDuration}
 	}
 	if at, ok := f.lastRepair(n, t, valid.from); ok {
-		valid.from, d.loaded, d.down = at, at+reboot, span{at, at + reboot}
+		valid.from, d.loaded, d.down = at, at+rebootDuration, span{at, at + rebootDuration}
 	}
 	return d, valid
 }
@@ -164,24 +160,24 @@ func driverVersion(u int64) string {
 	return fmt.Sprintf("590.%d.%02d", 40+u, u%10)
 }
 
-// exporter is the monitoring pod of a node.
+// exporter is a node's dcgm-exporter pod.
 type exporter struct {
 	pod, ip string
 	version Version
-	down    span // it restarts
+	down    span // the latest restart
 }
 
 const exporterRestart = 25 * second
 
-// exporterAt returns n's exporter at t. Rollouts go through a cluster node by node.
+// exporterAt returns n's exporter at t. Rollouts proceed one node at a time.
 func (f *Fleet) exporterAt(n *Node, t int64) (exporter, span) {
 	r, valid, down := f.rollout(n, t)
 	e := exporter{version: f.cfg.Exporter, down: down}
 	if !f.cfg.UpgradeAt.IsZero() {
 		at := f.cfg.UpgradeAt.UnixMilli() + int64(n.key.with(26).unit()*float64(14*day))
-		valid = valid.and(splitAt(at, t))
+		valid = valid.intersect(splitAt(at, t))
 		if t >= at {
-			e.version, e.down, r = V490, span{at, at + exporterRestart}, r+1000
+			e.version, e.down, r = v490, span{at, at + exporterRestart}, r+1000
 		}
 	}
 	e.pod = "nvidia-dcgm-exporter-" + podSuffix(n.key.with(25).with(uint64(r)), 5)
@@ -194,10 +190,10 @@ func (f *Fleet) rollout(n *Node, t int64) (r int64, valid, down span) {
 	if f.cfg.Rollouts == 0 {
 		return 0, always, span{}
 	}
-	// Two minutes a node, but the whole cluster within a day.
+	// Two minutes per node, or less if needed to finish within a day.
 	step := min(2*minute, day/int64(f.cfg.Nodes/f.cfg.Clusters+1))
-	at := func(r int64) int64 { return epoch + 45*day + r*upgradeEvery + int64(n.local)*step }
-	r = floorDiv(t-at(0), upgradeEvery)
+	at := func(r int64) int64 { return epoch + 45*day + r*upgradeInterval + int64(n.local)*step }
+	r = floorDiv(t-at(0), upgradeInterval)
 	valid = span{at(r), at(r + 1)}
 	return r + 1, valid, span{at(r), at(r) + exporterRestart}
 }

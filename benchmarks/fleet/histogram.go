@@ -8,18 +8,17 @@ import (
 	"github.com/prometheus/prometheus/model/histogram"
 )
 
-// classic is a classic histogram among the lines of a group. Its counts follow from
-// how many observations there are and how they are distributed, so they are exact
-// and monotone at any instant.
-type classic struct {
+// classicHistogram is a classic histogram within a group. Bucket counts are computed from the observation count and
+// distribution, so they are monotonic and need no state.
+type classicHistogram struct {
 	family *family
 	bounds []float64
-	at     int // its first line in the group
+	offset int // index of the first line in the group
 }
 
-// lines appends the histogram's lines: buckets, sum, count.
-func (c *classic) lines(extra []extraLine, labels ...pair) []extraLine {
-	c.at = len(extra)
+// lines appends the bucket, sum and count lines to extra.
+func (c *classicHistogram) lines(extra []extraLine, labels ...pair) []extraLine {
+	c.offset = len(extra)
 	for _, le := range append(slices.Clone(c.bounds), math.Inf(1)) {
 		ls := append(slices.Clone(labels), pair{"le", formatBound(le)})
 		extra = append(extra, extraLine{family: c.family, name: c.family.name + "_bucket", labels: ls, st: true})
@@ -39,7 +38,7 @@ func formatBound(le float64) string {
 	return s
 }
 
-// mixture is a distribution: mostly lognormal, with a slow part.
+// mixture combines two lognormal distributions, for typical and for slow observations.
 type mixture struct {
 	median, sigma         float64
 	slowMedian, slowSigma float64
@@ -48,18 +47,18 @@ type mixture struct {
 func (m mixture) mean() float64     { return m.median * math.Exp(m.sigma*m.sigma/2) }
 func (m mixture) slowMean() float64 { return m.slowMedian * math.Exp(m.slowSigma*m.slowSigma/2) }
 
-// cdf is the share of a lognormal distribution up to x.
+// cdf is the lognormal cumulative distribution function.
 func cdf(x, median, sigma float64) float64 {
 	return 0.5 * math.Erfc(-math.Log(x/median)/(sigma*math.Sqrt2))
 }
 
-// shares are the cumulative shares of both parts at each bound.
-type shares struct{ usual, slow []float64 }
+// bucketCDF holds the CDF of each mixture component at every bucket bound.
+type bucketCDF struct{ typical, slow []float64 }
 
-func (c *classic) shares(m mixture) shares {
-	var s shares
+func (c *classicHistogram) bucketCDF(m mixture) bucketCDF {
+	var s bucketCDF
 	for _, b := range c.bounds {
-		s.usual = append(s.usual, cdf(b, m.median, m.sigma))
+		s.typical = append(s.typical, cdf(b, m.median, m.sigma))
 		if m.slowMedian > 0 {
 			s.slow = append(s.slow, cdf(b, m.slowMedian, m.slowSigma))
 		} else {
@@ -69,18 +68,18 @@ func (c *classic) shares(m mixture) shares {
 	return s
 }
 
-// fill writes n observations, of which about slow are from the slow part.
-func (c *classic) fill(vals []float64, s shares, m mixture, n, slow float64, k key) {
+// fill sets vals for n observations, of which about slow belong to the slow component.
+func (c *classicHistogram) fill(vals []float64, s bucketCDF, m mixture, n, slow float64, k key) {
 	n = math.Floor(n)
-	vals = vals[c.at:]
+	vals = vals[c.offset:]
 	u := k.unit()
-	usual := max(n-slow, 0)
+	typical := max(n-slow, 0)
 	for i := range c.bounds {
-		vals[i] = min(n, math.Floor(usual*s.usual[i]+slow*s.slow[i]+u))
+		vals[i] = min(n, math.Floor(typical*s.typical[i]+slow*s.slow[i]+u))
 	}
 	vals[len(c.bounds)] = n
-	// A third of an observation's noise keeps the sum growing with every one.
-	sum := usual*m.mean() + slow*m.slowMean()
+	// Limit the noise to a fraction of one observation to keep the sum monotonic.
+	sum := typical*m.mean() + slow*m.slowMean()
 	if n > 0 {
 		sum += 0.3 * m.mean() * k.with(uint64(n)).unit()
 	}
@@ -88,18 +87,17 @@ func (c *classic) fill(vals []float64, s shares, m mixture, n, slow float64, k k
 	vals[len(c.bounds)+2] = n
 }
 
-// nativeHistogram returns n observations of a lognormal distribution as a native
-// histogram of schema 3.
+// nativeHistogram returns a schema 3 native histogram of n lognormal observations.
 func nativeHistogram(n, median, sigma float64) *histogram.Histogram {
 	const schema, from, to = 3, -40, 60 // about 0.03 to 180
 	bound := func(i int) float64 { return math.Pow(2, float64(i)/8) }
 	h := &histogram.Histogram{Schema: schema, ZeroThreshold: 1e-128}
-	last, before := int64(0), 0.0
+	last, prev := int64(0), 0.0
 	gap := 0
 	for i := from; i <= to; i++ {
-		upTo := math.Floor(n * cdf(bound(i), median, sigma))
-		count := int64(upTo - before)
-		before = upTo
+		cumulative := math.Floor(n * cdf(bound(i), median, sigma))
+		count := int64(cumulative - prev)
+		prev = cumulative
 		if count == 0 {
 			gap++
 			continue

@@ -6,17 +6,16 @@ import (
 	"strconv"
 )
 
-// hostSource stands for node_exporter and its like: as many series as asked for, in
-// about the usual mix.
+// hostSource simulates node_exporter with a configurable number of series.
 type hostSource struct {
-	f     *Fleet
-	n     *Node
-	all   *group
-	reads []func(t int64, d key) float64
-	last  int64
-	fresh bool
-	valid span
-	drv   driver
+	f      *Fleet
+	n      *Node
+	group  *group
+	reads  []func(t int64, d key) float64
+	last   int64
+	filled bool
+	valid  span
+	drv    driver
 }
 
 func newHostSource(f *Fleet, tg *Target, replica int) source {
@@ -32,16 +31,16 @@ func newHostSource(f *Fleet, tg *Target, replica int) source {
 		extra = append(extra, extraLine{family: fam, name: name, labels: ls})
 		s.reads = append(s.reads, read)
 	}
-	for i := 0; len(extra) < f.cfg.HostInfra; i++ {
-		s.addOne(i, add)
+	for i := 0; len(extra) < f.cfg.HostSeries; i++ {
+		s.addSeries(i, add)
 	}
-	s.all = newGroup(groupSpec{page: replica < 0, target: tg.labels(replica, exporter{})}, nil, extra)
+	s.group = newGroup(groupSpec{page: replica < 0, target: tg.labels(replica, exporter{})}, nil, extra)
 	return s
 }
 
-// addOne adds the i-th series: four in ten are CPU times, then network, memory,
-// InfiniBand and a lot that never moves.
-func (s *hostSource) addOne(i int, add func(name, kind string, ls []pair, read func(t int64, d key) float64)) {
+// addSeries adds series i. The mix is 40% CPU time, 20% constant counters, and 10% each of network, InfiniBand, memory
+// and file system metrics.
+func (s *hostSource) addSeries(i int, add func(name, kind string, ls []pair, read func(t int64, d key) float64)) {
 	modes := [...]string{"idle", "user", "system", "iowait"}
 	k := s.n.key.with(300).with(uint64(i))
 	switch n := i / 10; i % 10 {
@@ -73,30 +72,29 @@ func (s *hostSource) addOne(i int, add func(name, kind string, ls []pair, read f
 	}
 }
 
-// uptime is the time since the last boot, less the noise of when a counter was read.
+// uptime returns the seconds since boot, with up to two seconds of read jitter.
 func (s *hostSource) uptime(t int64, d key) float64 {
 	return max(0, seconds(t-s.drv.loaded)-2*d.unit())
 }
 
-func (s *hostSource) groups() []*group       { return []*group{s.all} }
-func (s *hostSource) slowness(int64) float64 { return 1 }
+func (s *hostSource) groups() []*group       { return []*group{s.group} }
+func (s *hostSource) slowdown(int64) float64 { return 1 }
 
-// refresh implements source.
 func (s *hostSource) refresh(t int64) bool {
-	if !s.valid.has(t) {
+	if !s.valid.contains(t) {
 		var v span
 		s.drv, s.valid = s.f.driverAt(s.n, t)
 		_, v = s.f.failureAt(s.n, t)
-		s.valid = s.valid.and(v)
+		s.valid = s.valid.intersect(v)
 	}
-	if x, _ := s.f.failureAt(s.n, t); s.drv.down.has(t) || x.active(t) && x.Kind == NodeLost {
+	if x, _ := s.f.failureAt(s.n, t); s.drv.down.contains(t) || x.active(t) && x.Kind == nodeDown {
 		return false
 	}
-	if at := floorDiv(t, 5*second) * 5 * second; !s.fresh || at != s.last {
-		s.last, s.fresh = at, true
+	if at := floorDiv(t, 5*second) * 5 * second; !s.filled || at != s.last {
+		s.last, s.filled = at, true
 		d := s.n.key.with(301).with(uint64(at))
 		for i, read := range s.reads {
-			s.all.vals[i] = read(at, d.with(uint64(i)))
+			s.group.vals[i] = read(at, d.with(uint64(i)))
 		}
 	}
 	return true

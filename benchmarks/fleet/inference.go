@@ -15,7 +15,7 @@ var vllmModels = [...]vllmModel{
 	{"qwen-32b", "Qwen/Qwen3-32B"}, {"mixtral", "mistralai/Mixtral-8x22B-Instruct-v0.1"},
 }
 
-// vllmSource is the inference engines on one node: one per pod.
+// vllmSource simulates a node's vLLM engines, one per pod.
 type vllmSource struct {
 	f       *Fleet
 	n       *Node
@@ -25,22 +25,22 @@ type vllmSource struct {
 	engines []*engine
 	g       []*group
 	last    int64
-	fresh   bool
+	filled  bool
 }
 
 // engine is one vLLM process.
 type engine struct {
-	job        *job
-	group      *group
-	histograms []engineHistogram
-	each       int // lines per counter
+	job             *job
+	group           *group
+	histograms      []engineHistogram
+	linesPerCounter int // 2 with _created series, otherwise 1
 }
 
 type engineHistogram struct {
-	classic
-	mixture mixture
-	shares  shares
-	per     float64 // observations per request
+	classicHistogram
+	mixture    mixture
+	cdf        bucketCDF
+	perRequest float64 // observations per request
 }
 
 var (
@@ -51,8 +51,8 @@ var (
 	}
 	vllmCounters = [...]struct {
 		family
-		per  float64 // of each request
-		slow bool    // of slow requests only
+		perRequest float64
+		slow       bool // counts slow requests only
 	}{
 		{family{name: "vllm:prompt_tokens_total", kind: counter, help: "Prompt tokens."}, 900, false},
 		{family{name: "vllm:generation_tokens_total", kind: counter, help: "Tokens generated."}, 310, false},
@@ -62,18 +62,18 @@ var (
 	}
 	vllmSuccess = family{name: "vllm:request_success_total", kind: counter, help: "Requests finished, by reason."}
 	vllmReasons = [...]struct {
-		name string
-		per  float64
+		name       string
+		perRequest float64
 	}{{"stop", 0.9}, {"length", 0.085}, {"abort", 0.015}}
 
 	latencyBounds = []float64{.3, .5, .8, 1, 1.5, 2, 2.5, 5, 10, 15, 20, 30, 40, 50, 60, 120, 240, 480, 960, 1920, 7680}
 	tokenBounds   = []float64{1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 10000, 20000, 50000, 100000}
 
 	vllmHistograms = [...]struct {
-		family  family
-		bounds  []float64
-		mixture mixture
-		per     float64
+		family     family
+		bounds     []float64
+		mixture    mixture
+		perRequest float64
 	}{
 		{histogramFamily("time_to_first_token_seconds"), []float64{.001, .005, .01, .02, .04, .06, .08, .1, .25, .5, .75, 1, 2.5, 5, 7.5, 10, 20, 40, 80, 160, 640, 2560},
 			mixture{0.25, 0.5, 2.5, 0.9}, 1},
@@ -90,8 +90,7 @@ var (
 	}
 )
 
-// vllmCreated are the families in which Python's client says since when each counter
-// and histogram counts.
+// vllmCreated maps each counter and histogram family to the _created family that the Python client adds.
 func vllmCreated() map[*family]*family {
 	all := map[*family]*family{}
 	add := func(f *family) {
@@ -99,7 +98,7 @@ func vllmCreated() map[*family]*family {
 		if f.kind == counter {
 			name = strings.TrimSuffix(name, "_total")
 		}
-		all[f] = &family{name: name + "_created", kind: gauge, help: f.help, of: f}
+		all[f] = &family{name: name + "_created", kind: gauge, help: f.help, parent: f}
 	}
 	for i := range vllmCounters {
 		add(&vllmCounters[i].family)
@@ -120,35 +119,34 @@ func newVLLMSource(f *Fleet, tg *Target, replica int) source {
 }
 
 func (s *vllmSource) groups() []*group       { return s.g }
-func (s *vllmSource) slowness(int64) float64 { return 1 }
+func (s *vllmSource) slowdown(int64) float64 { return 1 }
 
-// refresh implements source.
 func (s *vllmSource) refresh(t int64) bool {
-	if x, _ := s.f.failureAt(s.n, t); x.active(t) && x.Kind == NodeLost {
+	if x, _ := s.f.failureAt(s.n, t); x.active(t) && x.Kind == nodeDown {
 		return false
 	}
-	if !s.valid.has(t) {
+	if !s.valid.contains(t) {
 		s.build(t)
 	}
 	at := floorDiv(t, second) * second
-	if s.fresh && at == s.last {
+	if s.filled && at == s.last {
 		return true
 	}
-	s.last, s.fresh = at, true
+	s.last, s.filled = at, true
 	for _, e := range s.engines {
 		e.fill(at)
 	}
 	return true
 }
 
-// serving returns the inference jobs of n that are ready at t.
-func (f *Fleet) serving(n *Node, t int64) (jobs []*job, valid span) {
+// servingJobs returns the inference jobs on n that are ready at t.
+func (f *Fleet) servingJobs(n *Node, t int64) (jobs []*job, valid span) {
 	valid = always
 	for gpu := 0; gpu < f.cfg.GPUsPerNode; {
 		j := f.jobAt(n, gpu, t)
 		gpu = j.lo + j.n
-		ready := j.alloc + j.load
-		valid = valid.and(span{j.begin, j.end}).and(splitAt(ready, t))
+		ready := j.alloc + j.loadTime
+		valid = valid.intersect(span{j.start, j.end}).intersect(splitAt(ready, t))
 		if j.kind == jobInference && t >= ready {
 			jobs = append(jobs, j)
 		}
@@ -156,23 +154,23 @@ func (f *Fleet) serving(n *Node, t int64) (jobs []*job, valid span) {
 	return jobs, valid
 }
 
-// build finds the pods that serve at t, and keeps the engines that go on.
+// build updates the engine list for t, reusing engines that are still running.
 func (s *vllmSource) build(t int64) {
 	old := s.engines
-	s.engines, s.g, s.fresh = nil, nil, false
+	s.engines, s.g, s.filled = nil, nil, false
 	var jobs []*job
-	jobs, s.valid = s.f.serving(s.n, t)
+	jobs, s.valid = s.f.servingJobs(s.n, t)
 	for _, j := range jobs {
-		e := s.keep(old, j)
+		e := s.findEngine(old, j)
 		if e == nil {
-			e = s.start(j)
+			e = s.newEngine(j)
 		}
 		s.engines = append(s.engines, e)
 		s.g = append(s.g, e.group)
 	}
 }
 
-func (s *vllmSource) keep(old []*engine, j *job) *engine {
+func (s *vllmSource) findEngine(old []*engine, j *job) *engine {
 	for _, e := range old {
 		if e.job.key == j.key {
 			return e
@@ -181,8 +179,8 @@ func (s *vllmSource) keep(old []*engine, j *job) *engine {
 	return nil
 }
 
-func (s *vllmSource) start(j *job) *engine {
-	e := &engine{job: j, each: 1}
+func (s *vllmSource) newEngine(j *job) *engine {
+	e := &engine{job: j, linesPerCounter: 1}
 	model := vllmModels[j.key.with(23).pick(len(vllmModels))]
 	ls := []pair{{"model_name", model.name}, {"engine", "0"}, {"namespace", j.namespace}, {"pod", j.pod(s.n.local)}}
 	var extra []extraLine
@@ -192,7 +190,7 @@ func (s *vllmSource) start(j *job) *engine {
 	created := func(f *family, ls ...pair) {
 		if c := s.f.metrics.created[f]; c != nil {
 			extra = append(extra, extraLine{family: c, name: c.name, labels: ls})
-			e.each = 2
+			e.linesPerCounter = 2
 		}
 	}
 	for i := range vllmCounters {
@@ -207,50 +205,49 @@ func (s *vllmSource) start(j *job) *engine {
 	}
 	for i := range vllmHistograms {
 		d := &vllmHistograms[i]
-		h := engineHistogram{classic: classic{family: &d.family, bounds: d.bounds}, mixture: d.mixture, per: d.per}
+		h := engineHistogram{classicHistogram: classicHistogram{family: &d.family, bounds: d.bounds}, mixture: d.mixture, perRequest: d.perRequest}
 		extra = h.lines(extra)
 		created(&d.family)
-		h.shares = h.classic.shares(h.mixture)
+		h.cdf = h.classicHistogram.bucketCDF(h.mixture)
 		e.histograms = append(e.histograms, h)
 	}
-	e.group = newGroup(groupSpec{page: s.replica < 0, exporter: ls, target: s.target.labels(s.replica, exporter{}), start: j.alloc + j.load}, nil, extra)
+	e.group = newGroup(groupSpec{page: s.replica < 0, exporter: ls, target: s.target.labels(s.replica, exporter{}), start: j.alloc + j.loadTime}, nil, extra)
 	for i, x := range extra {
-		if x.family.of != nil {
+		if x.family.parent != nil {
 			e.group.vals[i] = seconds(e.group.start)
 		}
 	}
 	return e
 }
 
-// requestsPerSecond is what one GPU of an engine serves at full load.
+// requestsPerSecond is the per-GPU throughput at full load.
 const requestsPerSecond = 4
 
-// served counts the requests that the job's engine served until t, and the slow ones
-// among them: those come when the day's load is high.
-func (j *job) served(t int64) (all, slow float64) {
-	from := j.alloc + j.load
+// requestsServed returns the total and slow request counts up to t. Slow requests cluster around the daily peak.
+func (j *job) requestsServed(t int64) (all, slow float64) {
+	from := j.alloc + j.loadTime
 	if t <= from {
 		return 0, 0
 	}
 	rate := requestsPerSecond * float64(j.size)
-	return rate * (j.demanded(t) - j.demanded(from)), rate * 0.02 * (j.crowded(t) - j.crowded(from))
+	return rate * (j.demandIntegral(t) - j.demandIntegral(from)), rate * 0.02 * (j.congestionIntegral(t) - j.congestionIntegral(from))
 }
 
-// crowded is the integral of (1+c)², c being the day's cosine in demand.
-func (j *job) crowded(t int64) float64 {
+// congestionIntegral returns the integral of (1+c)², where c is the daily cosine term in demand.
+func (j *job) congestionIntegral(t int64) float64 {
 	s := seconds(t - epoch)
-	a := daily*s - 2*math.Pi*15/24 - j.day0
+	a := daily*s - 2*math.Pi*15/24 - j.peakPhase
 	return 1.5*s + 2*math.Sin(a)/daily + 0.25*math.Sin(2*a)/daily
 }
 
 func (e *engine) fill(t int64) {
 	j := e.job
-	all, slow := j.served(t)
+	all, slow := j.requestsServed(t)
 	load := j.demand(t)
 	d := j.key.with(210).with(uint64(t))
 	v := e.group.vals
-	v[0] = whole(load*48*float64(j.size) + 3*d.with(1).norm())
-	v[1] = whole((load-0.7)*60*float64(j.size) + 2*d.with(2).norm())
+	v[0] = floorNonNeg(load*48*float64(j.size) + 3*d.with(1).norm())
+	v[1] = floorNonNeg((load-0.7)*60*float64(j.size) + 2*d.with(2).norm())
 	v[2] = min(1, max(0, 0.08+load*load*1.05+0.02*d.with(3).norm()))
 	at := len(vllmGauges)
 	for i := range vllmCounters {
@@ -259,36 +256,36 @@ func (e *engine) fill(t int64) {
 		if c.slow {
 			n = slow
 		}
-		v[at] = math.Floor(n * c.per)
-		at += e.each
+		v[at] = math.Floor(n * c.perRequest)
+		at += e.linesPerCounter
 	}
 	for _, r := range vllmReasons {
-		v[at] = math.Floor(all * r.per)
-		at += e.each
+		v[at] = math.Floor(all * r.perRequest)
+		at += e.linesPerCounter
 	}
 	k := j.key.with(211)
 	for i := range e.histograms {
 		h := &e.histograms[i]
-		h.fill(v, h.shares, h.mixture, all*h.per, slow*h.per, k.with(uint64(i)))
+		h.fill(v, h.cdf, h.mixture, all*h.perRequest, slow*h.perRequest, k.with(uint64(i)))
 	}
-	e.trace(t, d)
+	e.setExemplar(t, d)
 }
 
-// trace gives one request's trace id with its time to first token.
-func (e *engine) trace(t int64, d key) {
+// setExemplar attaches a trace ID to the time-to-first-token histogram.
+func (e *engine) setExemplar(t int64, d key) {
 	h := &e.histograms[0]
 	e.group.exemplar = nil
-	if e.group.vals[h.at+len(h.bounds)] == 0 {
+	if e.group.vals[h.offset+len(h.bounds)] == 0 {
 		return
 	}
 	x := d.with(5).lognorm(h.mixture.median, h.mixture.sigma)
-	line := h.at
+	line := h.offset
 	for i, b := range h.bounds {
 		if x > b {
-			line = h.at + i + 1
+			line = h.offset + i + 1
 		}
 	}
 	id := fmt.Sprintf("%016x%016x", uint64(d.with(6)), uint64(d.with(7)))
-	e.group.exemplar = &exemplarOf{line: line, t: t - int64(d.with(8).unit()*900), v: x,
+	e.group.exemplar = &lineExemplar{line: line, t: t - int64(d.with(8).unit()*900), v: x,
 		labels: series.AppendLabel(nil, "trace_id", id)}
 }

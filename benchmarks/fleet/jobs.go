@@ -5,43 +5,42 @@ import (
 	"math"
 )
 
-// A block's time is cut into windows; within one, space (nodes, or the GPUs of one
-// node) and time are halved again and again, by the block's key, until a piece is
-// one job. So the job of any place and instant is found in twenty steps, and a job
-// knows its own start, end and size.
-const window = 32 * day
+// scheduleWindow is the length of a pool's schedule. Each window is bisected recursively and pseudorandomly, in space
+// (nodes or GPUs) and in time, until each leaf is one job. Finding the job for any GPU and time therefore takes about
+// twenty steps and no state.
+const scheduleWindow = 32 * day
 
 type jobKind uint8
 
 const (
-	jobNone jobKind = iota // nobody has the GPUs
+	jobNone jobKind = iota // unallocated
 	jobTraining
 	jobInference
 	jobVideo
-	jobIdle // allocated, and doing nothing
+	jobIdle // allocated but idle
 )
 
-// job is what runs on one or more GPUs for a while. Before alloc the place is free.
+// job is a workload on one or more GPUs. The GPUs are free from start until alloc.
 type job struct {
 	key               key
 	kind              jobKind
-	begin, alloc, end int64
-	lo, n             int // units: local nodes of a gang, GPUs of a pod
+	start, alloc, end int64
+	lo, n             int // range of nodes for training jobs, otherwise of GPUs
 	size              int // GPUs
 
 	name, namespace, container string
-	hpc                        string // Slurm job id: no pod then
+	slurmID                    string // empty for Kubernetes jobs
 
-	load     int64 // duration of loading data
-	period   int64 // of checkpoints, for training
-	ckpt     int64 // duration of one
-	busyW    float64
-	ckptW    float64
-	capShare float64 // of busy time spent at the power cap
-	before   float64 // nominal W of the place when it was handed over
-	day0     float64 // where in the day its load peaks, radians
-	mem      float64 // MiB of frame buffer used
-	caps     []powerCap
+	loadTime    int64 // data loading time
+	period      int64 // checkpoint interval
+	ckpt        int64 // checkpoint duration
+	busyW       float64
+	ckptW       float64
+	capFraction float64 // fraction of busy time spent at the power cap
+	prevWatts   float64 // nominal power at the end of the previous job
+	peakPhase   float64 // offset of the daily load peak, in radians
+	mem         float64 // MiB of frame buffer used
+	caps        []powerCap
 }
 
 const (
@@ -49,22 +48,20 @@ const (
 	loadingW = 115
 )
 
-// stopShare[i] is how often a piece of about window>>i is one job: chosen so that
-// of the GPUs that start a job half get one shorter than 6 hours, with a tail to a
-// month.
-var stopShare = [...]float64{.053, .113, .127, .136, .21, .334, .5, .65, .72, .78, 1}
+// stopProbability[i] is the probability that bisection stops at a length of about scheduleWindow>>i. It is tuned for a
+// GPU-weighted median job duration of 6 hours, with a tail of up to a month.
+var stopProbability = [...]float64{.053, .113, .127, .136, .21, .334, .5, .65, .72, .78, 1}
 
-// jobAt returns the job that has unit i (a local node of a training block, or a
-// GPU) at time t.
+// jobAt returns the job on the given GPU of n at t.
 func (f *Fleet) jobAt(n *Node, gpu int, t int64) *job {
-	b, i := n.block, n.local
+	b, i := n.pool, n.local
 	if n.role != roleTraining {
-		b = block{key: n.key.with(10), n: powerOfTwo(f.cfg.GPUsPerNode), offset: int64(n.key.with(11).unit() * float64(window))}
+		b = nodePool{key: n.key.with(10), n: powerOfTwo(f.cfg.GPUsPerNode), offset: int64(n.key.with(11).unit() * float64(scheduleWindow))}
 		i = gpu
 	}
-	begin := floorDiv(t-b.offset, window)*window + b.offset
-	k := b.key.with(uint64(begin / minute))
-	lo, size, end := b.lo, b.n, begin+window
+	start := floorDiv(t-b.offset, scheduleWindow)*scheduleWindow + b.offset
+	k := b.key.with(uint64(start / minute))
+	lo, size, end := b.lo, b.n, start+scheduleWindow
 	for depth := uint64(0); ; depth++ {
 		draw := k.with(depth)
 		if size > 1 && draw.unit() < 0.38 {
@@ -77,44 +74,44 @@ func (f *Fleet) jobAt(n *Node, gpu int, t int64) *job {
 			}
 			continue
 		}
-		if f.isOneJob(draw.with(1), end-begin) {
+		if f.stopSplitting(draw.with(1), end-start) {
 			break
 		}
-		cut := begin + int64(float64(end-begin)*draw.with(2).between(0.35, 0.65))
+		cut := start + int64(float64(end-start)*draw.with(2).between(0.35, 0.65))
 		if t >= cut {
-			begin = cut
+			start = cut
 			k = k.with(1003)
 		} else {
 			end = cut
 			k = k.with(1004)
 		}
 	}
-	return f.describe(n, k.with(2000), begin, end, lo, size)
+	return f.newJob(n, k.with(2000), start, end, lo, size)
 }
 
-// jobWithPast is jobAt, with the power that the place drew when it was handed over.
-func (f *Fleet) jobWithPast(n *Node, gpu int, t int64) *job {
+// jobWithHistory is like jobAt but also sets prevWatts.
+func (f *Fleet) jobWithHistory(n *Node, gpu int, t int64) *job {
 	j := f.jobAt(n, gpu, t)
-	j.before = f.jobAt(n, gpu, j.begin-1).watts(j.begin - 1)
+	j.prevWatts = f.jobAt(n, gpu, j.start-1).watts(j.start - 1)
 	return j
 }
 
-func (f *Fleet) isOneJob(k key, length int64) bool {
+func (f *Fleet) stopSplitting(k key, length int64) bool {
 	if f.cfg.Churn == 0 {
 		return true
 	}
-	level := int(math.Round(math.Log2(float64(window) / float64(length) / f.cfg.Churn)))
+	level := int(math.Round(math.Log2(float64(scheduleWindow) / float64(length) / f.cfg.Churn)))
 	if level < 0 {
 		return false
 	}
-	return k.unit() < stopShare[min(level, len(stopShare)-1)]
+	return k.unit() < stopProbability[min(level, len(stopProbability)-1)]
 }
 
-// describe fills in what follows from the piece's key.
-func (f *Fleet) describe(n *Node, k key, begin, end int64, lo, size int) *job {
-	j := &job{key: k, begin: begin, end: end, lo: lo, n: size}
+// newJob derives a job's properties from its key.
+func (f *Fleet) newJob(n *Node, k key, start, end int64, lo, size int) *job {
+	j := &job{key: k, start: start, end: end, lo: lo, n: size}
 	gap := int64(k.with(1).between(45, 600)) * second
-	j.alloc = begin + min(gap, (end-begin)/10)
+	j.alloc = start + min(gap, (end-start)/10)
 	u := k.with(2).unit()
 	switch {
 	case n.role == roleTraining && u < 0.8:
@@ -133,14 +130,14 @@ func (f *Fleet) describe(n *Node, k key, begin, end int64, lo, size int) *job {
 		j.size = min(size, f.cfg.GPUsPerNode-lo)
 	}
 	f.nameJob(j)
-	j.caps = f.powerCaps(begin, end)
-	j.load = int64(k.with(3).between(60, 420)) * second
+	j.caps = f.powerCaps(start, end)
+	j.loadTime = int64(k.with(3).between(60, 420)) * second
 	j.period = int64(k.with(4).between(10*60, 30*60)) * second
 	j.ckpt = int64(k.with(5).between(30, 120)) * second
 	j.busyW = k.with(6).between(585, 645)
 	j.ckptW = k.with(7).between(110, 200)
-	j.capShare = max(0, k.with(8).between(-0.3, 0.8))
-	j.day0 = k.with(9).between(-0.6, 0.6)
+	j.capFraction = max(0, k.with(8).between(-0.3, 0.8))
+	j.peakPhase = k.with(9).between(-0.6, 0.6)
 	switch j.kind {
 	case jobTraining:
 		j.mem = math.Floor(k.with(10).between(52000, 78000))
@@ -155,7 +152,7 @@ func (f *Fleet) describe(n *Node, k key, begin, end int64, lo, size int) *job {
 	return j
 }
 
-// teams own racks, and have a namespace each for their jobs.
+// teams are used as rack owners and job namespaces.
 var teams = [...]string{"research-llm", "research-vision", "speech", "recsys", "robotics", "bio", "platform", "search"}
 
 func (f *Fleet) nameJob(j *job) {
@@ -171,7 +168,7 @@ func (f *Fleet) nameJob(j *job) {
 		j.name = fmt.Sprintf("%s-pretrain-%s", models[j.key.with(23).pick(len(models))], suffix)
 		j.container = "trainer"
 		if j.key.with(24).unit() < 0.5 {
-			j.hpc = fmt.Sprint(1_000_000 + id)
+			j.slurmID = fmt.Sprint(1_000_000 + id)
 		}
 	case jobInference:
 		j.name = fmt.Sprintf("vllm-%s-%s", vllmModels[j.key.with(23).pick(len(vllmModels))].short, podSuffix(j.key.with(25), 10))
@@ -184,7 +181,7 @@ func (f *Fleet) nameJob(j *job) {
 	}
 }
 
-// pod is the name of the job's pod on the node: gangs have one worker per node.
+// pod returns the name of the job's pod on a node. Training jobs have one worker per node.
 func (j *job) pod(local int) string {
 	switch j.kind {
 	case jobTraining:
@@ -195,7 +192,7 @@ func (j *job) pod(local int) string {
 }
 
 func podSuffix(k key, n int) string {
-	const alphabet = "bcdfghjklmnpqrstvwxz2456789" // what Kubernetes uses
+	const alphabet = "bcdfghjklmnpqrstvwxz2456789" // as in Kubernetes
 	b := make([]byte, n)
 	for i := range b {
 		b[i] = alphabet[k.with(uint64(i)).pick(len(alphabet))]
@@ -203,7 +200,7 @@ func podSuffix(k key, n int) string {
 	return string(b)
 }
 
-// phase is what a job is doing.
+// phase is a job's current activity.
 type phase uint8
 
 const (
@@ -215,16 +212,16 @@ const (
 	phaseVideo
 )
 
-// at returns what the job does at t, and its load: 0 to about 1.
+// at returns the job's phase and load (0 to about 1) at t.
 func (j *job) at(t int64) (phase, float64) {
 	x := t - j.alloc
 	if x < 0 || j.kind == jobNone || j.kind == jobIdle {
 		return phaseIdle, 0
 	}
-	if x < j.load {
+	if x < j.loadTime {
 		return phaseLoad, 0.1
 	}
-	x -= j.load
+	x -= j.loadTime
 	switch j.kind {
 	case jobTraining:
 		if x%j.period >= j.period-j.ckpt {
@@ -238,11 +235,10 @@ func (j *job) at(t int64) (phase, float64) {
 	}
 }
 
-// watts is the nominal power of each of the job's GPUs at t.
-func (j *job) watts(t int64) float64 { return min(j.wanted(t), j.powerCap(t).watts) }
+// watts returns the nominal power per GPU at t.
+func (j *job) watts(t int64) float64 { return min(j.uncappedWatts(t), j.powerCap(t).watts) }
 
-// wanted is what that power would be without a limit.
-func (j *job) wanted(t int64) float64 {
+func (j *job) uncappedWatts(t int64) float64 {
 	p, load := j.at(t)
 	switch p {
 	case phaseLoad:
@@ -263,9 +259,9 @@ const (
 	serveSpanW = 330
 )
 
-// joules is the integral of wanted from begin to t.
+// joules returns the integral of uncappedWatts from the job's start to t.
 func (j *job) joules(t int64) float64 {
-	x := seconds(min(t, j.alloc) - j.begin)
+	x := seconds(min(t, j.alloc) - j.start)
 	sum := idleW * x
 	if t <= j.alloc {
 		return sum
@@ -273,7 +269,7 @@ func (j *job) joules(t int64) float64 {
 	if j.kind == jobNone || j.kind == jobIdle {
 		return sum + idleW*seconds(t-j.alloc)
 	}
-	loaded := min(t, j.alloc+j.load)
+	loaded := min(t, j.alloc+j.loadTime)
 	sum += loadingW * seconds(loaded-j.alloc)
 	if t == loaded {
 		return sum
@@ -283,15 +279,15 @@ func (j *job) joules(t int64) float64 {
 		busy := j.busySeconds(t)
 		return sum + j.busyW*busy + j.ckptW*(seconds(t-loaded)-busy)
 	case jobInference:
-		return sum + serveBaseW*seconds(t-loaded) + serveSpanW*(j.demanded(t)-j.demanded(loaded))
+		return sum + serveBaseW*seconds(t-loaded) + serveSpanW*(j.demandIntegral(t)-j.demandIntegral(loaded))
 	default:
 		return sum + j.busyW*seconds(t-loaded)
 	}
 }
 
-// busySeconds is how long a training job computed until t.
+// busySeconds returns a training job's compute time up to t.
 func (j *job) busySeconds(t int64) float64 {
-	x := t - j.alloc - j.load
+	x := t - j.alloc - j.loadTime
 	if j.kind != jobTraining || x <= 0 {
 		return 0
 	}
@@ -299,9 +295,9 @@ func (j *job) busySeconds(t int64) float64 {
 	return seconds(x/j.period*work + min(x%j.period, work))
 }
 
-// checkpoints is how many checkpoints are finished at t.
+// checkpoints returns the number of checkpoints completed by t.
 func (j *job) checkpoints(t int64) int64 {
-	x := t - j.alloc - j.load
+	x := t - j.alloc - j.loadTime
 	if j.kind != jobTraining || x < 0 {
 		return 0
 	}
@@ -314,25 +310,24 @@ const (
 	burst  = 300 // seconds
 )
 
-// demand is an inference service's load at t: a day 4:1 from peak to trough, a
-// week, and bursts. Bursts are differences of a bounded noise, so that their sum
-// over any time is bounded too, and demanded is exact at any age.
+// demand returns an inference service's load at t: a daily cycle, a weekly cycle and bursts. Bursts are differences of
+// bounded noise, so their sum telescopes and demandIntegral has a closed form.
 func (j *job) demand(t int64) float64 {
 	s := seconds(t - epoch)
 	w := uint64(s / burst)
 	k := j.key.with(30)
 	b := k.with(w+1).unit() - k.with(w).unit()
-	return 0.54 + 0.27*math.Cos(daily*s-2*math.Pi*15/24-j.day0) + 0.05*math.Cos(weekly*s) + 0.12*b
+	return 0.54 + 0.27*math.Cos(daily*s-2*math.Pi*15/24-j.peakPhase) + 0.05*math.Cos(weekly*s) + 0.12*b
 }
 
-// demanded is the integral of demand from the epoch to t, in seconds of full load.
-func (j *job) demanded(t int64) float64 {
+// demandIntegral returns the integral of demand up to t, in seconds at full load.
+func (j *job) demandIntegral(t int64) float64 {
 	s := seconds(t - epoch)
 	w := math.Floor(s / burst)
 	k := j.key.with(30)
 	a, b := k.with(uint64(w)).unit(), k.with(uint64(w)+1).unit()
 	bursts := burst*a + (b-a)*(s-w*burst)
-	phase := 2*math.Pi*15/24 + j.day0
+	phase := 2*math.Pi*15/24 + j.peakPhase
 	return 0.54*s + 0.27/daily*math.Sin(daily*s-phase) + 0.05/weekly*math.Sin(weekly*s) + 0.12*bursts
 }
 

@@ -11,10 +11,10 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-func TestTargetsSayWhereTheyAreAndWhose(t *testing.T) {
+func TestTargetLabels(t *testing.T) {
 	f := testFleet(t, func(c *Config) { c.Nodes, c.Clusters, c.Failures = 60, 3, 0 })
 	regions, teams, partitions := map[string]string{}, map[string]string{}, map[string]bool{}
-	for _, k := range collect(f, "", someDay, someDay+15*second).order {
+	for _, k := range collect(f, "", testTime, testTime+15*second).order {
 		ls := series.LabelBytes(k)
 		get := func(name string) string { return string(ls.Get(name)) }
 		require.NotEmpty(t, get("region"), "%s", ls)
@@ -23,7 +23,7 @@ func TestTargetsSayWhereTheyAreAndWhose(t *testing.T) {
 		if get("job") == "bms" {
 			continue
 		}
-		n := f.Node(get("node"))
+		n := f.node(get("node"))
 		require.Equal(t, []string{n.role.String(), n.Team}, []string{get("partition"), get("team")}, "%s", ls)
 		if teams[n.Rack] == "" {
 			teams[n.Rack] = n.Team
@@ -40,18 +40,17 @@ func TestTargetsSayWhereTheyAreAndWhose(t *testing.T) {
 	require.Greater(t, len(owners), 3)
 }
 
-// podSets returns the sets of label names, from the driver's on, that the temperature
-// has on the pages of all nodes.
-func podSets(t *testing.T, change func(*Config)) map[string]string {
+// podSets maps each distinct list of label names on the GPU temperature metric to an example label set.
+func podSets(t *testing.T, configure func(*Config)) map[string]string {
 	t.Helper()
 	f := testFleet(t, func(c *Config) {
 		c.Nodes, c.Failures, c.MIG, c.Inference, c.TimeSlicing = 60, 0, 0.3, 0.3, 0.5
-		change(c)
+		configure(c)
 	})
 	sets := map[string]string{}
 	for i := range f.nodes {
 		var b bytes.Buffer
-		require.NoError(t, f.NewPage(f.Target("/node/"+f.nodes[i].Name+"/metrics")).Write(&b, someDay, false))
+		require.NoError(t, f.NewPage(f.target("/node/"+f.nodes[i].Name+"/metrics")).Write(&b, testTime, false))
 		for _, m := range pageLine.FindAllStringSubmatch(b.String(), -1) {
 			if !strings.HasPrefix(m[1], "DCGM_FI_DEV_GPU_TEMP") {
 				continue
@@ -66,7 +65,7 @@ func podSets(t *testing.T, change func(*Config)) map[string]string {
 	return sets
 }
 
-func TestPodLabelsAreThoseOfTheRelease(t *testing.T) {
+func TestPodLabelsByVersion(t *testing.T) {
 	const (
 		device = "gpu UUID pci_bus_id device modelName hostname"
 		mig    = "gpu UUID pci_bus_id device modelName GPU_I_PROFILE GPU_I_ID hostname"
@@ -75,18 +74,18 @@ func TestPodLabelsAreThoseOfTheRelease(t *testing.T) {
 		dra    = " dra_claim_name dra_claim_namespace dra_driver_name dra_pool_name dra_device_name"
 	)
 	for name, x := range map[string]struct {
-		change                        func(*Config)
+		configure                     func(*Config)
 		driver, pod, uid, dra, draMIG string
 	}{
-		"4.8":              {change: func(*Config) {}, driver: old, pod: pod + " pod_uid", uid: `pod_uid=""`},
-		"4.9":              {change: func(c *Config) { c.Exporter = V490 }, driver: " DCGM_FI_SYSTEM_DRIVER_VERSION", pod: pod},
-		"with UIDs":        {change: func(c *Config) { c.PodUID = true }, driver: old, pod: pod + " pod_uid", uid: `pod_uid="[0-9a-f-]{36}"`},
-		"by Helm":          {change: func(c *Config) { c.Kubernetes = true }, driver: "", pod: pod + " pod_uid", uid: `pod_uid=""`},
-		"by Helm, 4.9":     {change: func(c *Config) { c.Kubernetes, c.Exporter = true, V490 }, driver: " DCGM_FI_SYSTEM_DRIVER_VERSION", pod: pod},
-		"by claims, 4.8.3": {change: func(c *Config) { c.DRA = true }, driver: old, pod: pod + " pod_uid", uid: `pod_uid=""`, dra: dra, draMIG: dra + " dra_mig_profile dra_mig_device_uuid"},
+		"4.8":       {configure: func(*Config) {}, driver: old, pod: pod + " pod_uid", uid: `pod_uid=""`},
+		"4.9":       {configure: func(c *Config) { c.Exporter = v490 }, driver: " DCGM_FI_SYSTEM_DRIVER_VERSION", pod: pod},
+		"with UIDs": {configure: func(c *Config) { c.PodUID = true }, driver: old, pod: pod + " pod_uid", uid: `pod_uid="[0-9a-f-]{36}"`},
+		"Helm":      {configure: func(c *Config) { c.Kubernetes = true }, driver: "", pod: pod + " pod_uid", uid: `pod_uid=""`},
+		"Helm 4.9":  {configure: func(c *Config) { c.Kubernetes, c.Exporter = true, v490 }, driver: " DCGM_FI_SYSTEM_DRIVER_VERSION", pod: pod},
+		"DRA 4.8.3": {configure: func(c *Config) { c.DRA = true }, driver: old, pod: pod + " pod_uid", uid: `pod_uid=""`, dra: dra, draMIG: dra + " dra_mig_profile dra_mig_device_uuid"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			sets := podSets(t, x.change)
+			sets := podSets(t, x.configure)
 			got := make([]string, 0, len(sets))
 			for set, text := range sets {
 				got = append(got, set)
@@ -102,12 +101,12 @@ func TestPodLabelsAreThoseOfTheRelease(t *testing.T) {
 	}
 }
 
-func TestClaimsNameTheirDevices(t *testing.T) {
+func TestDRALabels(t *testing.T) {
 	f := testFleet(t, func(c *Config) { c.Nodes, c.Failures, c.MIG, c.Inference, c.DRA = 24, 0, 0.3, 0.3, true })
-	c := collect(f, NodeTarget, someDay, someDay+15*second)
-	whole := regexp.MustCompile(`^gpu-(\d)$`)
-	part := regexp.MustCompile(`^gpu-(\d)-mig-(1g10gb-19-[0-6]|2g20gb-14-[024]|3g40gb-9-[04]|7g80gb-0-0)$`)
-	claims, uuids, parts := map[string]string{}, map[string]bool{}, 0
+	c := collect(f, NodeTarget, testTime, testTime+15*second)
+	gpuPattern := regexp.MustCompile(`^gpu-(\d)$`)
+	migPattern := regexp.MustCompile(`^gpu-(\d)-mig-(1g10gb-19-[0-6]|2g20gb-14-[024]|3g40gb-9-[04]|7g80gb-0-0)$`)
+	claims, uuids, instances := map[string]string{}, map[string]bool{}, 0
 	c.each("DCGM_FI_DEV_GPU_TEMP", func(ls series.LabelBytes, _ []point) {
 		device := string(ls.Get("dra_device_name"))
 		if device == "" {
@@ -115,15 +114,15 @@ func TestClaimsNameTheirDevices(t *testing.T) {
 		}
 		require.Equal(t, string(ls.Get("node")), string(ls.Get("dra_pool_name")))
 		require.Equal(t, string(ls.Get("namespace")), string(ls.Get("dra_claim_namespace")))
-		shape := whole
+		pattern := gpuPattern
 		if profile := string(ls.Get("GPU_I_PROFILE")); profile != "" {
-			shape, parts = part, parts+1
+			pattern, instances = migPattern, instances+1
 			require.Equal(t, profile, string(ls.Get("dra_mig_profile")))
 			id := string(ls.Get("dra_mig_device_uuid"))
-			require.False(t, uuids[id], "two instances are %s", id)
+			require.False(t, uuids[id], "duplicate instance UUID %s", id)
 			uuids[id] = true
 		}
-		m := shape.FindStringSubmatch(device)
+		m := pattern.FindStringSubmatch(device)
 		require.NotNil(t, m, device)
 		require.Equal(t, string(ls.Get("gpu")), m[1])
 		claim, pod := string(ls.Get("dra_claim_name")), string(ls.Get("pod"))
@@ -133,5 +132,5 @@ func TestClaimsNameTheirDevices(t *testing.T) {
 		require.Equal(t, claims[claim], pod, "a claim has one pod")
 	})
 	require.Greater(t, len(claims), 20)
-	require.Greater(t, parts, 10)
+	require.Greater(t, instances, 10)
 }

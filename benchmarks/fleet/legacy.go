@@ -2,12 +2,11 @@ package fleet
 
 import "strings"
 
-// legacy are the names that exporter 1.x has for the metrics of today, and what else
-// was unlike. What is not listed it does not expose.
+// legacy maps DCGM fields to their name, unit and type in exporter 1.x, which does not expose unlisted fields.
 var legacy = map[string]struct {
 	name string
-	div  float64 // into its unit
-	kind string  // "" for today's
+	div  float64 // unit divisor
+	kind string  // empty if unchanged
 }{
 	"DEV_SM_CLOCK":                          {"dcgm_sm_clock", 1, ""},
 	"DEV_MEM_CLOCK":                         {"dcgm_memory_clock", 1, ""},
@@ -50,10 +49,9 @@ var legacy = map[string]struct {
 	"PROF_SM_OCCUPANCY":                     {"dcgm_fi_prof_sm_occupancy", 1, ""},
 }
 
-// legacyMetrics returns those of the given metrics that exporter 1.x has, under its
-// names, and its own two, which the profiling unit's replaced.
-func legacyMetrics(today []*metric) (all []*metric) {
-	for _, m := range today {
+// legacyMetrics converts metrics to their 1.x form and adds the two PCIe metrics later replaced by profiling fields.
+func legacyMetrics(metrics []*metric) (all []*metric) {
+	for _, m := range metrics {
 		if to, ok := legacy[strings.TrimPrefix(m.name, "DCGM_FI_")]; ok {
 			r := *m
 			r.name, r.div, r.xid = to.name, to.div, false
@@ -61,14 +59,14 @@ func legacyMetrics(today []*metric) (all []*metric) {
 				r.kind = to.kind
 			}
 			if to.div != 1 {
-				r.read = func(g *reading) float64 { return to.div * whole(m.read(g)/to.div) }
+				r.read = func(g *reading) float64 { return to.div * floorNonNeg(m.read(g)/to.div) }
 			}
 			all = append(all, &r)
 		}
 	}
 	for i, name := range []string{"dcgm_pcie_tx_throughput", "dcgm_pcie_rx_throughput"} {
-		m := define(Noisy, counter, "", "PCIe throughput (KB/s), called a counter.", func(g *reading) float64 {
-			return whole(g.pcieBytes(uint64(31+i)) / 1000)
+		m := define(classNoisy, counter, "", "PCIe throughput (KB/s), called a counter.", func(g *reading) float64 {
+			return floorNonNeg(g.pcieBytes(uint64(31+i)) / 1000)
 		})
 		m.name = name
 		all = append(all, m)
@@ -76,15 +74,14 @@ func legacyMetrics(today []*metric) (all []*metric) {
 	return all
 }
 
-// legacyLabels are all that exporter 1.x says of a GPU.
 func (s *dcgmSource) legacyLabels(g *reading) []pair {
-	return []pair{{"gpu", decimal(g.index)}, {"uuid", g.board.uuid}}
+	return []pair{{"gpu", itoa(g.index)}, {"uuid", g.board.uuid}}
 }
 
-// legacyPodLabels say which pod has the GPU; 1.x knows no Slurm.
+// legacyPodLabels identifies the pod using the GPU. Exporter 1.x does not support Slurm.
 func (s *dcgmSource) legacyPodLabels(g *reading) []pair {
 	j := g.job
-	if j.hpc != "" {
+	if j.slurmID != "" {
 		return nil
 	}
 	return []pair{{"pod_name", j.pod(s.n.local)}, {"pod_namespace", j.namespace}, {"container_name", j.container}}

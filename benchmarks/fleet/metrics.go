@@ -12,46 +12,43 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Class is the kind of process behind a metric; it decides what the metric costs to
-// store.
-type Class string
+// valueClass describes how a metric's values behave, which determines how well they compress.
+type valueClass string
 
-// The classes of metric.
 const (
-	Constant Class = "C"  // constant per epoch
-	Event    Class = "E"  // event counter, almost always flat
-	Small    Class = "Q"  // small-integer gauge
-	Milli    Class = "D3" // gauge with three decimals
-	Micro    Class = "D6" // gauge with six decimals
-	Noisy    Class = "N"  // large noisy integer
-	Monotone Class = "M"  // growing counter
-	State    Class = "S"  // enum or bit mask
-	Windowed Class = "W"  // count over a sliding window, called a counter
+	classConstant  valueClass = "C"  // piecewise constant
+	classEvent     valueClass = "E"  // event counter, almost always flat
+	classSmallInt  valueClass = "Q"  // small-integer gauge
+	classMilli     valueClass = "D3" // gauge with three decimals
+	classMicro     valueClass = "D6" // gauge with six decimals
+	classNoisy     valueClass = "N"  // large noisy integer
+	classMonotonic valueClass = "M"  // growing counter
+	classState     valueClass = "S"  // enum or bit mask
+	classWindowed  valueClass = "W"  // sliding window count, exposed as a counter
 )
 
-// metric is one metric of a GPU: how it is exposed, and how it is read.
+// metric defines how a GPU metric is computed and exposed.
 type metric struct {
 	family
-	class Class
+	class valueClass
 	read  func(g *reading) float64
-	// mul and div turn the reading's unit into the exposed one.
+	// mul and div convert the reading to the exposed unit.
 	mul, div float64
-	noMIG    bool // MIG instances do not have it
+	noMIG    bool // not exposed for MIG instances
 	blank    blank
-	xid      bool   // its series carry err_code and err_msg
-	label    []byte // label field of the name
+	xid      bool   // has err_code and err_msg labels
+	label    []byte // encoded __name__ label
 }
 
-// family is a metric family as a page shows it.
 type family struct {
 	name, kind, help string
 	decimals         bool // printed with %f
-	// of is the family whose _created samples these are. OpenMetrics shows them there,
-	// the text format as a gauge of its own.
-	of *family
+	// parent is set for _created families. OpenMetrics exposes their samples within the parent; the text format uses a
+	// separate gauge.
+	parent *family
 }
 
-// blank is the kind of DCGM field, which decides how a missing value reads.
+// blank is a DCGM field type, which determines the sentinel for a missing value.
 type blank uint8
 
 const (
@@ -60,8 +57,8 @@ const (
 	blankInt32
 )
 
-// value is the blank for a reason, 0 to 3: none, not found, not supported, not
-// permitted. A float64 cannot tell the reasons of int64 apart.
+// value returns the sentinel for reason 0 to 3: blank, not found, not supported or not permitted. The int64 sentinels
+// are indistinguishable as float64.
 func (b blank) value(reason int) float64 {
 	switch b {
 	case blankDouble:
@@ -73,7 +70,7 @@ func (b blank) value(reason int) float64 {
 	}
 }
 
-// value reads m, in the unit of the exporter's version.
+// value returns the metric's value in the exposed unit.
 func (m *metric) value(g *reading) float64 {
 	v := m.read(g)
 	if m.mul != 1 || m.div != 1 {
@@ -82,26 +79,25 @@ func (m *metric) value(g *reading) float64 {
 	return v
 }
 
-// metricSets are the metrics of the profile under the names of each version.
+// metricSets holds the profile's metrics for each exporter version.
 type metricSets struct {
 	perGPU  int
 	old     []*metric // up to 4.8
 	renamed []*metric // from 4.9
-	legacy  []*metric // of 1.x
+	legacy  []*metric // 1.x
 	exp     []*metric
 
-	// What is not a GPU's.
-	links    []view[linkEnd]
-	ports    []view[linkEnd]
-	switches []view[switchReading]
-	cpus     []view[cpuReading]
-	cores    []view[cpuReading] // the first of cpus
-	aside    [asideKinds][]line
-	nccl     []line
-	created  map[*family]*family // of vLLM's counters and histograms; empty if there are none
+	// Non-GPU metrics.
+	links       []entityMetric[linkEnd]
+	ports       []entityMetric[linkEnd]
+	switches    []entityMetric[switchReading]
+	cpus        []entityMetric[cpuReading]
+	cores       []entityMetric[cpuReading] // a prefix of cpus
+	entityLines [numEntityKinds][]line
+	nccl        []line
+	created     map[*family]*family // vLLM _created families by parent; nil if disabled
 
-	// The lines of a GPU and of a MIG instance, by version: all but the XID's, whose
-	// labels differ.
+	// lines holds the shared lines of a GPU or MIG instance. It excludes the XID line, which has extra labels.
 	lines map[lineKey][]line
 }
 
@@ -110,11 +106,11 @@ type lineKey struct {
 	mig     bool
 }
 
-func (s *metricSets) of(v Version) []*metric {
+func (s *metricSets) forVersion(v Version) []*metric {
 	switch v {
-	case V17:
+	case v17:
 		return s.legacy
-	case V490:
+	case v490:
 		return s.renamed
 	default:
 		return s.old
@@ -137,7 +133,7 @@ func newMetricSets(cfg Config) metricSets {
 	}
 	for _, m := range s.old {
 		r := *m
-		if to, ok := lineage[strings.TrimPrefix(m.name, "DCGM_FI_")]; ok {
+		if to, ok := renamedIn49[strings.TrimPrefix(m.name, "DCGM_FI_")]; ok {
 			r.name, r.mul, r.div = "DCGM_FI_"+to.name, to.mul, to.div
 			r.decimals = m.decimals || to.div != 1
 		}
@@ -151,7 +147,7 @@ func newMetricSets(cfg Config) metricSets {
 			m.label = series.AppendLabel(nil, "__name__", m.name)
 		}
 	}
-	s.addAsides()
+	s.addEntityMetrics()
 	for i := range ncclFamilies {
 		s.nccl = append(s.nccl, newLine(&ncclFamilies[i]))
 	}
@@ -162,7 +158,7 @@ func newMetricSets(cfg Config) metricSets {
 	for _, v := range versions {
 		for _, mig := range []bool{false, true} {
 			var lines []line
-			for _, m := range s.of(v) {
+			for _, m := range s.forVersion(v) {
 				if !m.xid && !(mig && m.noMIG) {
 					lines = append(lines, line{family: &m.family, name: m.label, metric: m.name})
 				}
@@ -173,26 +169,24 @@ func newMetricSets(cfg Config) metricSets {
 	return s
 }
 
-// newLine is the line of a family with one series to a group.
+// newLine returns the line for a family with one series per group.
 func newLine(f *family) line {
 	return line{family: f, name: series.AppendLabel(nil, "__name__", f.name), metric: f.name}
 }
 
-// metadata is what a scrape learns of the family.
 func (f *family) metadata() series.Metadata {
 	return series.Metadata{Family: f.name, Metadata: metadata.Metadata{Type: model.MetricType(f.kind), Help: f.help}}
 }
 
-// Families describes the DCGM families of the exporter's version and those of all
-// other targets of the fleet, as a Prometheus would announce them.
+// Families returns the metadata that Prometheus would send for the fleet's targets.
 func (f *Fleet) Families() []series.Metadata {
-	const enough = 60 // targets of a kind: by then each of its series was there once
+	const maxTargets = 60 // per kind; enough to encounter every family
 	seen := map[string]bool{}
-	looked := map[TargetKind]int{}
+	visited := map[TargetKind]int{}
 	var all []series.Metadata
 	for i := range f.targets {
 		tg := &f.targets[i]
-		if looked[tg.Kind]++; looked[tg.Kind] > enough {
+		if visited[tg.Kind]++; visited[tg.Kind] > maxTargets {
 			continue
 		}
 		src := tg.newSource(0)
@@ -211,17 +205,17 @@ func (f *Fleet) Families() []series.Metadata {
 	return all
 }
 
-// Metrics returns the names of the metrics that one GPU exposes under version v.
-func (f *Fleet) Metrics(v Version) []string {
+// metricNames returns the names of the GPU metrics in version v.
+func (f *Fleet) metricNames(v Version) []string {
 	var names []string
-	for _, m := range f.metrics.of(v) {
+	for _, m := range f.metrics.forVersion(v) {
 		names = append(names, m.name)
 	}
 	return names
 }
 
-// ClassOf returns the class of a DCGM metric, "" for other names.
-func (f *Fleet) ClassOf(name string) Class {
+// metricClass returns the class of a DCGM metric, or "" for any other name.
+func (f *Fleet) metricClass(name string) valueClass {
 	for _, set := range f.metrics.gpu() {
 		for _, m := range set {
 			if m.name == name {
@@ -229,20 +223,20 @@ func (f *Fleet) ClassOf(name string) Class {
 			}
 		}
 	}
-	return f.metrics.classAside(name)
+	return f.metrics.entityClass(name)
 }
 
-func define(class Class, kind, name, help string, read func(g *reading) float64) *metric {
+func define(class valueClass, kind, name, help string, read func(g *reading) float64) *metric {
 	return &metric{family: family{name: "DCGM_FI_" + name, kind: kind, help: help}, class: class, read: read, mul: 1, div: 1}
 }
 
-// double marks a metric that DCGM keeps as a double and the exporter prints with %f.
+// double marks a DCGM double field, which the exporter prints with %f.
 func (m *metric) double() *metric {
 	m.decimals, m.blank = true, blankDouble
 	return m
 }
 
-// narrow marks a metric that the driver keeps as a 32-bit integer.
+// narrow marks a 32-bit integer field.
 func (m *metric) narrow() *metric {
 	m.blank = blankInt32
 	return m
@@ -267,52 +261,52 @@ const (
 	counter = "counter"
 )
 
-// defaultMetrics are the 25 that dcgm-exporter 4.8 exposes if nobody chooses.
+// defaultMetrics returns the 25 default metrics of dcgm-exporter 4.8.
 func defaultMetrics() []*metric {
 	return []*metric{
-		define(Small, gauge, "DEV_SM_CLOCK", "SM clock (MHz).", func(g *reading) float64 { return g.smClock }).narrow(),
-		define(Constant, gauge, "DEV_MEM_CLOCK", "Memory clock (MHz).", fixed(memClock)).narrow(),
-		define(Small, gauge, "DEV_MEMORY_TEMP", "Memory temperature (C).", func(g *reading) float64 { return g.memTemp }).narrow(),
-		define(Small, gauge, "DEV_GPU_TEMP", "Die temperature (C).", func(g *reading) float64 { return g.temp }).narrow(),
-		define(Milli, gauge, "DEV_POWER_USAGE", "Power drawn by the board (W).", func(g *reading) float64 { return milli(g.watts) }).double(),
-		define(Monotone, counter, "DEV_TOTAL_ENERGY_CONSUMPTION", "Energy since the driver was loaded (mJ).", func(g *reading) float64 { return whole(g.joules * 1000) }),
-		define(Event, counter, "DEV_PCIE_REPLAY_COUNTER", "PCIe retries.", (*reading).pcieReplays),
-		define(Small, gauge, "DEV_GPU_UTIL", "Share of time with a kernel running (%).", (*reading).util).withoutMIG().narrow(),
-		define(Small, gauge, "DEV_MEM_COPY_UTIL", "Share of time with the memory in use (%).", (*reading).memCopyUtil).withoutMIG().narrow(),
-		define(Constant, gauge, "DEV_ENC_UTIL", "Encoder utilisation (%).", func(g *reading) float64 { return g.video(1) }).withoutMIG().narrow(),
-		define(Constant, gauge, "DEV_DEC_UTIL", "Decoder utilisation (%).", func(g *reading) float64 { return g.video(2) }).withoutMIG().narrow(),
-		define(State, gauge, "DEV_XID_ERRORS", "Last XID error.", func(g *reading) float64 { return float64(g.xid.code) }).withXID(),
-		define(Constant, gauge, "DEV_FB_FREE", "Frame buffer free (MiB).", func(g *reading) float64 { return fbTotal - fbReserved - g.fbUsed() }),
-		define(Constant, gauge, "DEV_FB_USED", "Frame buffer used (MiB).", (*reading).fbUsed),
-		define(Constant, gauge, "DEV_FB_RESERVED", "Frame buffer reserved (MiB).", fixed(fbReserved)),
-		define(Event, counter, "DEV_UNCORRECTABLE_REMAPPED_ROWS", "Rows remapped for uncorrectable errors.", func(g *reading) float64 { return g.remapped }),
-		define(Event, counter, "DEV_CORRECTABLE_REMAPPED_ROWS", "Rows remapped for correctable errors.", (*reading).correctableRows),
-		define(State, gauge, "DEV_ROW_REMAP_FAILURE", "Whether remapping a row failed.", func(g *reading) float64 { return truth(g.remapped >= 8) }),
-		define(Noisy, counter, "DEV_NVLINK_BANDWIDTH_TOTAL", "NVLink bandwidth, all lanes (MB/s).", (*reading).nvlinkBandwidth),
-		define(Constant, gauge, "DEV_VGPU_LICENSE_STATUS", "vGPU licence status.", zero),
-		define(Micro, gauge, "PROF_GR_ENGINE_ACTIVE", "Share of time the graphics engine was active.", (*reading).engineActive).double(),
-		define(Micro, gauge, "PROF_PIPE_TENSOR_ACTIVE", "Share of cycles the tensor pipe was active.", (*reading).tensorActive).double(),
-		define(Micro, gauge, "PROF_DRAM_ACTIVE", "Share of cycles the memory interface was active.", (*reading).dramActive).double(),
-		define(Noisy, gauge, "PROF_PCIE_TX_BYTES", "PCIe bytes sent (B/s).", func(g *reading) float64 { return g.pcieBytes(31) }),
-		define(Noisy, gauge, "PROF_PCIE_RX_BYTES", "PCIe bytes received (B/s).", func(g *reading) float64 { return g.pcieBytes(32) }),
+		define(classSmallInt, gauge, "DEV_SM_CLOCK", "SM clock (MHz).", func(g *reading) float64 { return g.smClock }).narrow(),
+		define(classConstant, gauge, "DEV_MEM_CLOCK", "Memory clock (MHz).", fixed(memClock)).narrow(),
+		define(classSmallInt, gauge, "DEV_MEMORY_TEMP", "Memory temperature (C).", func(g *reading) float64 { return g.memTemp }).narrow(),
+		define(classSmallInt, gauge, "DEV_GPU_TEMP", "Die temperature (C).", func(g *reading) float64 { return g.temp }).narrow(),
+		define(classMilli, gauge, "DEV_POWER_USAGE", "Power drawn by the board (W).", func(g *reading) float64 { return round3(g.watts) }).double(),
+		define(classMonotonic, counter, "DEV_TOTAL_ENERGY_CONSUMPTION", "Energy since the driver was loaded (mJ).", func(g *reading) float64 { return floorNonNeg(g.joules * 1000) }),
+		define(classEvent, counter, "DEV_PCIE_REPLAY_COUNTER", "PCIe retries.", (*reading).pcieReplays),
+		define(classSmallInt, gauge, "DEV_GPU_UTIL", "Share of time with a kernel running (%).", (*reading).util).withoutMIG().narrow(),
+		define(classSmallInt, gauge, "DEV_MEM_COPY_UTIL", "Share of time with the memory in use (%).", (*reading).memCopyUtil).withoutMIG().narrow(),
+		define(classConstant, gauge, "DEV_ENC_UTIL", "Encoder utilisation (%).", func(g *reading) float64 { return g.video(1) }).withoutMIG().narrow(),
+		define(classConstant, gauge, "DEV_DEC_UTIL", "Decoder utilisation (%).", func(g *reading) float64 { return g.video(2) }).withoutMIG().narrow(),
+		define(classState, gauge, "DEV_XID_ERRORS", "Last XID error.", func(g *reading) float64 { return float64(g.xid.code) }).withXID(),
+		define(classConstant, gauge, "DEV_FB_FREE", "Frame buffer free (MiB).", func(g *reading) float64 { return fbTotal - fbReserved - g.fbUsed() }),
+		define(classConstant, gauge, "DEV_FB_USED", "Frame buffer used (MiB).", (*reading).fbUsed),
+		define(classConstant, gauge, "DEV_FB_RESERVED", "Frame buffer reserved (MiB).", fixed(fbReserved)),
+		define(classEvent, counter, "DEV_UNCORRECTABLE_REMAPPED_ROWS", "Rows remapped for uncorrectable errors.", func(g *reading) float64 { return g.remapped }),
+		define(classEvent, counter, "DEV_CORRECTABLE_REMAPPED_ROWS", "Rows remapped for correctable errors.", (*reading).correctableRows),
+		define(classState, gauge, "DEV_ROW_REMAP_FAILURE", "Whether remapping a row failed.", func(g *reading) float64 { return boolToFloat(g.remapped >= 8) }),
+		define(classNoisy, counter, "DEV_NVLINK_BANDWIDTH_TOTAL", "NVLink bandwidth, all lanes (MB/s).", (*reading).nvlinkBandwidth),
+		define(classConstant, gauge, "DEV_VGPU_LICENSE_STATUS", "vGPU licence status.", zero),
+		define(classMicro, gauge, "PROF_GR_ENGINE_ACTIVE", "Share of time the graphics engine was active.", (*reading).engineActive).double(),
+		define(classMicro, gauge, "PROF_PIPE_TENSOR_ACTIVE", "Share of cycles the tensor pipe was active.", (*reading).tensorActive).double(),
+		define(classMicro, gauge, "PROF_DRAM_ACTIVE", "Share of cycles the memory interface was active.", (*reading).dramActive).double(),
+		define(classNoisy, gauge, "PROF_PCIE_TX_BYTES", "PCIe bytes sent (B/s).", func(g *reading) float64 { return g.pcieBytes(31) }),
+		define(classNoisy, gauge, "PROF_PCIE_RX_BYTES", "PCIe bytes received (B/s).", func(g *reading) float64 { return g.pcieBytes(32) }),
 	}
 }
 
-// fullMetrics are the 122 that an H100 can expose beside the defaults.
+// fullMetrics returns the 122 additional metrics available on an H100.
 func fullMetrics() []*metric {
 	var all []*metric
-	add := func(class Class, kind, name, help string, read func(g *reading) float64) *metric {
+	add := func(class valueClass, kind, name, help string, read func(g *reading) float64) *metric {
 		m := define(class, kind, name, help, read)
 		all = append(all, m)
 		return m
 	}
-	add(Small, gauge, "DEV_VIDEO_CLOCK", "Video clock (MHz).", func(g *reading) float64 { return math.Floor(g.smClock * 0.89) }).narrow()
-	add(Constant, gauge, "DEV_APP_SM_CLOCK", "SM application clock (MHz).", fixed(smClockMax)).narrow()
-	add(Constant, gauge, "DEV_APP_MEM_CLOCK", "Memory application clock (MHz).", fixed(memClock)).narrow()
-	add(Constant, gauge, "DEV_MAX_SM_CLOCK", "Highest SM clock (MHz).", fixed(smClockMax)).narrow()
-	add(Constant, gauge, "DEV_MAX_MEM_CLOCK", "Highest memory clock (MHz).", fixed(memClock)).narrow()
-	add(State, gauge, "DEV_CLOCKS_EVENT_REASONS", "Why clocks are held down (bit mask).", func(g *reading) float64 { return float64(g.throttle) })
-	add(Small, gauge, "DEV_GPU_TEMP_LIMIT", "Temperature left until slowdown (C).", func(g *reading) float64 { return 87 - g.temp }).narrow()
+	add(classSmallInt, gauge, "DEV_VIDEO_CLOCK", "Video clock (MHz).", func(g *reading) float64 { return math.Floor(g.smClock * 0.89) }).narrow()
+	add(classConstant, gauge, "DEV_APP_SM_CLOCK", "SM application clock (MHz).", fixed(smClockMax)).narrow()
+	add(classConstant, gauge, "DEV_APP_MEM_CLOCK", "Memory application clock (MHz).", fixed(memClock)).narrow()
+	add(classConstant, gauge, "DEV_MAX_SM_CLOCK", "Highest SM clock (MHz).", fixed(smClockMax)).narrow()
+	add(classConstant, gauge, "DEV_MAX_MEM_CLOCK", "Highest memory clock (MHz).", fixed(memClock)).narrow()
+	add(classState, gauge, "DEV_CLOCKS_EVENT_REASONS", "Why clocks are held down (bit mask).", func(g *reading) float64 { return float64(g.throttle) })
+	add(classSmallInt, gauge, "DEV_GPU_TEMP_LIMIT", "Temperature left until slowdown (C).", func(g *reading) float64 { return 87 - g.temp }).narrow()
 	for _, c := range []struct {
 		name, help string
 		v          float64
@@ -322,9 +316,9 @@ func fullMetrics() []*metric {
 		{"DEV_SLOWDOWN_TEMP", "Die temperature at which clocks fall (C).", 89},
 		{"DEV_SHUTDOWN_TEMP", "Die temperature at which the GPU stops (C).", 94},
 	} {
-		add(Constant, gauge, c.name, c.help, fixed(c.v)).narrow()
+		add(classConstant, gauge, c.name, c.help, fixed(c.v)).narrow()
 	}
-	add(Milli, gauge, "DEV_POWER_USAGE_INSTANT", "Power drawn at this instant (W).", func(g *reading) float64 { return milli(g.instant) }).double()
+	add(classMilli, gauge, "DEV_POWER_USAGE_INSTANT", "Power drawn at this instant (W).", func(g *reading) float64 { return round3(g.instant) }).double()
 	limit := func(g *reading) float64 { return g.cap.watts }
 	for _, c := range []struct {
 		name, help string
@@ -336,22 +330,22 @@ func fullMetrics() []*metric {
 		{"DEV_POWER_MGMT_LIMIT_DEF", "Default power limit (W).", fixed(powerLimit)},
 		{"DEV_ENFORCED_POWER_LIMIT", "Power limit in force (W).", limit},
 	} {
-		add(Constant, gauge, c.name, c.help, c.read).double()
+		add(classConstant, gauge, c.name, c.help, c.read).double()
 	}
-	add(Monotone, counter, "DEV_POWER_VIOLATION", "Time throttled by the power limit (ns).", func(g *reading) float64 { return g.capNanos })
-	add(Event, counter, "DEV_THERMAL_VIOLATION", "Time throttled by temperature (ns).", func(g *reading) float64 { return g.heatNanos })
+	add(classMonotonic, counter, "DEV_POWER_VIOLATION", "Time throttled by the power limit (ns).", func(g *reading) float64 { return g.capNanos })
+	add(classEvent, counter, "DEV_THERMAL_VIOLATION", "Time throttled by temperature (ns).", func(g *reading) float64 { return g.thermalNanos })
 	for _, v := range []string{"SYNC_BOOST", "BOARD_LIMIT", "LOW_UTIL", "RELIABILITY", "TOTAL_APP_CLOCKS", "TOTAL_BASE_CLOCKS"} {
-		add(Event, counter, "DEV_"+v+"_VIOLATION", "Time throttled for this reason (ns).", zero)
+		add(classEvent, counter, "DEV_"+v+"_VIOLATION", "Time throttled for this reason (ns).", zero)
 	}
-	add(Constant, gauge, "DEV_FB_TOTAL", "Frame buffer in all (MiB).", fixed(fbTotal))
-	add(Constant, gauge, "DEV_FB_USED_PERCENT", "Share of the frame buffer used.", func(g *reading) float64 { return ratio(g.fbUsed() / (fbTotal - fbReserved)) }).double()
-	add(Constant, gauge, "DEV_BAR1_TOTAL", "BAR1 in all (MiB).", fixed(131072))
-	add(Constant, gauge, "DEV_BAR1_USED", "BAR1 used (MiB).", func(g *reading) float64 { return g.bar1() })
-	add(Constant, gauge, "DEV_BAR1_FREE", "BAR1 free (MiB).", func(g *reading) float64 { return 131072 - g.bar1() })
+	add(classConstant, gauge, "DEV_FB_TOTAL", "Frame buffer in all (MiB).", fixed(fbTotal))
+	add(classConstant, gauge, "DEV_FB_USED_PERCENT", "Share of the frame buffer used.", func(g *reading) float64 { return ratio(g.fbUsed() / (fbTotal - fbReserved)) }).double()
+	add(classConstant, gauge, "DEV_BAR1_TOTAL", "BAR1 in all (MiB).", fixed(131072))
+	add(classConstant, gauge, "DEV_BAR1_USED", "BAR1 used (MiB).", func(g *reading) float64 { return g.bar1() })
+	add(classConstant, gauge, "DEV_BAR1_FREE", "BAR1 free (MiB).", func(g *reading) float64 { return 131072 - g.bar1() })
 	addErrors(add)
 	addPipes(add)
-	add(Noisy, gauge, "PROF_NVLINK_TX_BYTES", "NVLink bytes sent (B/s).", func(g *reading) float64 { return g.nvlinkBytes(33) })
-	add(Noisy, gauge, "PROF_NVLINK_RX_BYTES", "NVLink bytes received (B/s).", func(g *reading) float64 { return g.nvlinkBytes(34) })
+	add(classNoisy, gauge, "PROF_NVLINK_TX_BYTES", "NVLink bytes sent (B/s).", func(g *reading) float64 { return g.nvlinkBytes(33) })
+	add(classNoisy, gauge, "PROF_NVLINK_RX_BYTES", "NVLink bytes received (B/s).", func(g *reading) float64 { return g.nvlinkBytes(34) })
 	addLinks(add)
 	for _, c := range []struct {
 		name string
@@ -359,100 +353,100 @@ func fullMetrics() []*metric {
 	}{{"PSTATE", 0}, {"MIG_MODE", -1}, {"FABRIC_MANAGER_STATUS", 3}, {"PERSISTENCE_MODE", 1}, {"COMPUTE_MODE", 0}, {"CC_MODE", 0}, {"VIRTUAL_MODE", 0}} {
 		read := fixed(c.v)
 		if c.name == "MIG_MODE" {
-			read = func(g *reading) float64 { return truth(g.node.role == roleMIG) }
+			read = func(g *reading) float64 { return boolToFloat(g.node.role == roleMIG) }
 		}
-		add(Constant, gauge, "DEV_"+c.name, "Mode or state of the device.", read)
+		add(classConstant, gauge, "DEV_"+c.name, "Mode or state of the device.", read)
 	}
 	return all
 }
 
-type adder func(class Class, kind, name, help string, read func(g *reading) float64) *metric
+type adder func(class valueClass, kind, name, help string, read func(g *reading) float64) *metric
 
-// addPipes adds the ratios of the profiling unit: means by phase.
+// addPipes adds the profiling ratios, given as means per job phase.
 func addPipes(add adder) {
 	for i, p := range []struct {
-		name                  string
-		busy, serve, checkpnt float64
+		name                    string
+		busy, serve, checkpoint float64
 	}{
 		{"SM_ACTIVE", 0.90, 0.6, 0.02}, {"SM_OCCUPANCY", 0.25, 0.18, 0.01},
 		{"PIPE_FP64_ACTIVE", 0, 0, 0}, {"PIPE_FP32_ACTIVE", 0.10, 0.08, 0.004}, {"PIPE_FP16_ACTIVE", 0.05, 0.06, 0.001},
 		{"PIPE_INT_ACTIVE", 0.10, 0.07, 0.002}, {"PIPE_TENSOR_IMMA_ACTIVE", 0, 0, 0},
 		{"PIPE_TENSOR_HMMA_ACTIVE", 0.60, 0.25, 0.001}, {"PIPE_TENSOR_DFMA_ACTIVE", 0, 0, 0},
 	} {
-		class := Micro
+		class := classMicro
 		if p.busy == 0 {
-			class = Constant
+			class = classConstant
 		}
 		stream := uint64(120 + i)
-		add(class, gauge, "PROF_"+p.name, "Share of cycles or warps active.", func(g *reading) float64 { return g.profile(stream, p.busy, p.serve, p.checkpnt) }).double()
+		add(class, gauge, "PROF_"+p.name, "Share of cycles or warps active.", func(g *reading) float64 { return g.profile(stream, p.busy, p.serve, p.checkpoint) }).double()
 	}
 }
 
 // addErrors adds the ECC, retired-page and remapping metrics.
 func addErrors(add adder) {
 	for _, bits := range []string{"SBE", "DBE"} {
-		for _, life := range []string{"VOL", "AGG"} {
-			for _, place := range []string{"TOTAL", "DEV", "L2", "REG", "SRM"} {
-				single, since := bits == "SBE", life == "VOL"
-				add(Event, counter, "DEV_ECC_"+bits+"_"+life+"_"+place, "ECC errors.", func(g *reading) float64 {
-					return g.ecc(single, since, place)
+		for _, scope := range []string{"VOL", "AGG"} {
+			for _, location := range []string{"TOTAL", "DEV", "L2", "REG", "SRM"} {
+				single, volatile := bits == "SBE", scope == "VOL"
+				add(classEvent, counter, "DEV_ECC_"+bits+"_"+scope+"_"+location, "ECC errors.", func(g *reading) float64 {
+					return g.ecc(single, volatile, location)
 				})
 			}
 		}
 	}
-	add(Constant, gauge, "DEV_ECC_CURRENT", "Whether ECC is on.", fixed(1))
-	add(Event, counter, "DEV_RETIRED_SBE", "Pages retired for single-bit errors.", zero)
-	add(Event, counter, "DEV_RETIRED_DBE", "Pages retired for double-bit errors.", zero)
-	add(Event, counter, "DEV_RETIRED_PENDING", "Pages waiting to be retired.", zero)
-	add(State, gauge, "DEV_ROW_REMAP_PENDING", "Whether a row waits for a reset to be remapped.", func(g *reading) float64 {
-		return truth(g.failure.active(g.t) && g.failure.Kind == MemoryError)
+	add(classConstant, gauge, "DEV_ECC_CURRENT", "Whether ECC is on.", fixed(1))
+	add(classEvent, counter, "DEV_RETIRED_SBE", "Pages retired for single-bit errors.", zero)
+	add(classEvent, counter, "DEV_RETIRED_DBE", "Pages retired for double-bit errors.", zero)
+	add(classEvent, counter, "DEV_RETIRED_PENDING", "Pages waiting to be retired.", zero)
+	add(classState, gauge, "DEV_ROW_REMAP_PENDING", "Whether a row waits for a reset to be remapped.", func(g *reading) float64 {
+		return boolToFloat(g.failure.active(g.t) && g.failure.Kind == memoryError)
 	})
 	for i, level := range []string{"MAX", "HIGH", "PARTIAL", "LOW", "NONE"} {
-		add(Event, gauge, "DEV_BANKS_REMAP_ROWS_AVAIL_"+level, "Banks with this many spare rows.", func(g *reading) float64 { return g.banks(i) })
+		add(classEvent, gauge, "DEV_BANKS_REMAP_ROWS_AVAIL_"+level, "Banks with this many spare rows.", func(g *reading) float64 { return g.banks(i) })
 	}
 }
 
 // addLinks adds the PCIe link and NVLink metrics.
 func addLinks(add adder) {
-	add(Constant, gauge, "DEV_PCIE_LINK_GEN", "PCIe generation in use.", fixed(5)).narrow()
-	add(Constant, gauge, "DEV_PCIE_LINK_WIDTH", "PCIe lanes in use.", func(g *reading) float64 {
-		if g.failure.active(g.t) && g.failure.Kind == NarrowLink {
+	add(classConstant, gauge, "DEV_PCIE_LINK_GEN", "PCIe generation in use.", fixed(5)).narrow()
+	add(classConstant, gauge, "DEV_PCIE_LINK_WIDTH", "PCIe lanes in use.", func(g *reading) float64 {
+		if g.failure.active(g.t) && g.failure.Kind == narrowLink {
 			return 8
 		}
 		return 16
 	}).narrow()
-	add(Constant, gauge, "DEV_PCIE_MAX_LINK_GEN", "Highest PCIe generation.", fixed(5)).narrow()
-	add(Constant, gauge, "DEV_PCIE_MAX_LINK_WIDTH", "Most PCIe lanes.", fixed(16)).narrow()
+	add(classConstant, gauge, "DEV_PCIE_MAX_LINK_GEN", "Highest PCIe generation.", fixed(5)).narrow()
+	add(classConstant, gauge, "DEV_PCIE_MAX_LINK_WIDTH", "Most PCIe lanes.", fixed(16)).narrow()
 	for i, kind := range []string{"CRC_FLIT", "CRC_DATA", "REPLAY", "RECOVERY"} {
-		add(Event, counter, "DEV_NVLINK_"+kind+"_ERROR_COUNT_TOTAL", "NVLink errors, all lanes.", func(g *reading) float64 { return g.linkErrors(i, -1) })
+		add(classEvent, counter, "DEV_NVLINK_"+kind+"_ERROR_COUNT_TOTAL", "NVLink errors, all lanes.", func(g *reading) float64 { return g.linkErrors(i, -1) })
 	}
 	for lane := range 18 {
-		add(Noisy, counter, fmt.Sprintf("DEV_NVLINK_BANDWIDTH_L%d", lane), "NVLink bandwidth of the lane (MB/s).", func(g *reading) float64 {
-			return whole(g.nvlinkBandwidth() / 18 * (1 + 0.03*g.draw.with(100+uint64(lane)).norm()))
+		add(classNoisy, counter, fmt.Sprintf("DEV_NVLINK_BANDWIDTH_L%d", lane), "NVLink bandwidth of the lane (MB/s).", func(g *reading) float64 {
+			return floorNonNeg(g.nvlinkBandwidth() / 18 * (1 + 0.03*g.sampleKey.with(100+uint64(lane)).norm()))
 		})
 	}
 	for lane := range 18 {
-		add(Event, counter, fmt.Sprintf("DEV_NVLINK_REPLAY_ERROR_COUNT_L%d", lane), "NVLink replays of the lane.", func(g *reading) float64 { return g.linkErrors(2, lane) })
+		add(classEvent, counter, fmt.Sprintf("DEV_NVLINK_REPLAY_ERROR_COUNT_L%d", lane), "NVLink replays of the lane.", func(g *reading) float64 { return g.linkErrors(2, lane) })
 	}
 }
 
-func truth(b bool) float64 {
+func boolToFloat(b bool) float64 {
 	if b {
 		return 1
 	}
 	return 0
 }
 
-func milli(x float64) float64 { return math.Round(x*1000) / 1000 }
+func round3(x float64) float64 { return math.Round(x*1000) / 1000 }
 
-// pcieReplays come from half a percent of boards, at very unlike rates.
+// pcieReplays is nonzero for 0.5% of boards, at widely varying rates.
 func (g *reading) pcieReplays() float64 {
 	k := g.board.key.with(10)
 	if k.unit() >= 0.005 {
 		return 0
 	}
 	rate := math.Pow(10, k.with(1).between(-1, 2)) // per hour
-	return k.with(2).happened(seconds(g.t-g.driver.loaded), 3600/rate)
+	return k.with(2).eventCount(seconds(g.t-g.driver.loaded), 3600/rate)
 }
 
 func (g *reading) correctableRows() float64 {
@@ -460,7 +454,7 @@ func (g *reading) correctableRows() float64 {
 	if k.unit() >= 0.02 {
 		return 0
 	}
-	return min(16, k.with(2).happened(seconds(g.t-g.board.born), k.with(1).lognorm(90, 1)*86400))
+	return min(16, k.with(2).eventCount(seconds(g.t-g.board.installedAt), k.with(1).lognorm(90, 1)*86400))
 }
 
 func (g *reading) memCopyUtil() float64 {
@@ -483,12 +477,12 @@ func (g *reading) video(stream uint64) float64 {
 	return percent(min(60, max(10, g.normal(20+stream, 35, 8))))
 }
 
-// fbUsed grows when the job allocates, right after its start, and then stays.
+// fbUsed returns the frame buffer usage in MiB, which rises shortly after the job starts and then stays constant.
 func (g *reading) fbUsed() float64 {
 	if g.job.kind == jobNone || g.t < g.job.alloc {
 		return 0
 	}
-	if g.t < g.job.alloc+g.job.load/3 {
+	if g.t < g.job.alloc+g.job.loadTime/3 {
 		return math.Floor(g.job.mem * 0.07)
 	}
 	return g.job.mem
@@ -501,9 +495,9 @@ func (g *reading) bar1() float64 {
 	return 1
 }
 
-// linkFactor is what a failure leaves of the NVLink bandwidth.
+// linkFactor returns the fraction of NVLink bandwidth available.
 func (g *reading) linkFactor() float64 {
-	if g.failure.active(g.t) && g.failure.Kind == LinkError {
+	if g.failure.active(g.t) && g.failure.Kind == linkError {
 		return 0.5
 	}
 	return 1
@@ -512,9 +506,9 @@ func (g *reading) linkFactor() float64 {
 func (g *reading) nvlinkBandwidth() float64 {
 	switch {
 	case g.phase == phaseBusy && g.job.size > 1:
-		return whole(g.normal(12, 150000, 40000) * g.linkFactor())
+		return floorNonNeg(g.normal(12, 150000, 40000) * g.linkFactor())
 	case g.phase == phaseServe && g.job.size > 1:
-		return whole(20000 * g.load * g.draw.with(12).unit() * g.linkFactor())
+		return floorNonNeg(20000 * g.load * g.sampleKey.with(12).unit() * g.linkFactor())
 	default:
 		return 0
 	}
@@ -523,27 +517,27 @@ func (g *reading) nvlinkBandwidth() float64 {
 func (g *reading) nvlinkBytes(stream uint64) float64 {
 	switch {
 	case g.phase == phaseBusy && g.comm:
-		return whole(g.normal(stream, 3.6e11, 3e10) * g.linkFactor())
+		return floorNonNeg(g.normal(stream, 3.6e11, 3e10) * g.linkFactor())
 	case g.phase == phaseBusy:
-		return whole(g.normal(stream, 1.1e11, 4e10) * g.linkFactor())
+		return floorNonNeg(g.normal(stream, 1.1e11, 4e10) * g.linkFactor())
 	case g.phase == phaseServe && g.job.size > 1:
-		return whole(4e10 * g.load * g.draw.with(stream).unit() * g.linkFactor())
+		return floorNonNeg(4e10 * g.load * g.sampleKey.with(stream).unit() * g.linkFactor())
 	default:
 		return 0
 	}
 }
 
 func (g *reading) pcieBytes(stream uint64) float64 {
-	k := g.draw.with(stream)
+	k := g.sampleKey.with(stream)
 	switch g.phase {
 	case phaseBusy:
-		return whole(k.lognorm(2e9, 0.6))
+		return floorNonNeg(k.lognorm(2e9, 0.6))
 	case phaseServe:
-		return whole(k.lognorm(2e8, 0.7))
+		return floorNonNeg(k.lognorm(2e8, 0.7))
 	case phaseLoad, phaseCheckpoint:
-		return whole(k.lognorm(8e9, 0.3))
+		return floorNonNeg(k.lognorm(8e9, 0.3))
 	default:
-		return whole(k.lognorm(7e5, 0.6))
+		return floorNonNeg(k.lognorm(7e5, 0.6))
 	}
 }
 
@@ -562,11 +556,11 @@ func (g *reading) engineActive() float64 {
 	}
 }
 
-// tensorActive is an instant's value: the gang computes, or it communicates.
+// tensorActive is bimodal, because a training job is either computing or communicating when sampled.
 func (g *reading) tensorActive() float64 {
 	switch {
 	case g.phase == phaseBusy && g.comm:
-		return ratio(0.2 * g.draw.with(14).unit())
+		return ratio(0.2 * g.sampleKey.with(14).unit())
 	case g.phase == phaseBusy:
 		return ratio(g.normal(14, 0.62, 0.04))
 	case g.phase == phaseServe:
@@ -585,13 +579,13 @@ func (g *reading) dramActive() float64 {
 	case phaseServe:
 		return ratio(0.3 + g.load*g.normal(15, 0.45, 0.05))
 	case phaseIdle:
-		return ratio(0.0002 * g.draw.with(15).unit())
+		return ratio(0.0002 * g.sampleKey.with(15).unit())
 	default:
 		return ratio(g.normal(15, 0.06, 0.02))
 	}
 }
 
-// profile is a ratio of the profiling unit: the means by phase, give or take 5%.
+// profile returns a noisy profiling ratio around the mean for the current phase.
 func (g *reading) profile(stream uint64, busy, serve, other float64) float64 {
 	switch g.phase {
 	case phaseBusy:
@@ -605,44 +599,43 @@ func (g *reading) profile(stream uint64, busy, serve, other float64) float64 {
 	}
 }
 
-// ecc counts errors since the driver was loaded or since the board was made. The
-// total is the sum of its places.
-func (g *reading) ecc(single, sinceLoad bool, place string) float64 {
-	switch place {
+// ecc counts ECC errors since the driver was loaded or over the board's lifetime. TOTAL sums all locations.
+func (g *reading) ecc(single, sinceLoad bool, location string) float64 {
+	switch location {
 	case "TOTAL":
 		return g.ecc(single, sinceLoad, "DEV") + g.ecc(single, sinceLoad, "SRM")
 	case "L2", "REG":
 		return 0
 	}
 	if !single {
-		return g.doubleBit(sinceLoad, place)
+		return g.doubleBit(sinceLoad, location)
 	}
-	k := g.board.key.with(12).with(uint64(len(place) + int(place[0])))
+	k := g.board.key.with(12).with(uint64(len(location) + int(location[0])))
 	if k.unit() >= 0.015 {
 		return 0
 	}
-	every := 3600 / math.Pow(10, k.with(1).between(-1.5, 0.5))
-	n := k.with(2).happened(seconds(g.t-g.board.born), every)
+	interval := 3600 / math.Pow(10, k.with(1).between(-1.5, 0.5))
+	n := k.with(2).eventCount(seconds(g.t-g.board.installedAt), interval)
 	if sinceLoad {
-		n -= k.with(2).happened(seconds(max(g.driver.loaded, g.board.born)-g.board.born), every)
+		n -= k.with(2).eventCount(seconds(max(g.driver.loaded, g.board.installedAt)-g.board.installedAt), interval)
 	}
 	return n
 }
 
-func (g *reading) doubleBit(sinceLoad bool, place string) float64 {
-	if place != "DEV" {
+func (g *reading) doubleBit(sinceLoad bool, location string) float64 {
+	if location != "DEV" {
 		return 0
 	}
 	if !sinceLoad {
 		return g.remapped
 	}
-	return truth(g.failure.active(g.t) && g.failure.Kind == MemoryError)
+	return boolToFloat(g.failure.active(g.t) && g.failure.Kind == memoryError)
 }
 
-// banks counts memory banks by spare rows: almost all have all of them.
+// banks returns the number of memory banks at the given spare row level.
 func (g *reading) banks(level int) float64 {
 	used := g.remapped + g.correctableRows()
-	low := truth(used >= 8)
+	low := boolToFloat(used >= 8)
 	high := min(used, 4)
 	switch level {
 	case 0:
@@ -656,12 +649,12 @@ func (g *reading) banks(level int) float64 {
 	}
 }
 
-// linkErrors counts NVLink errors since the driver was loaded: on bad links, and
-// many more while a link fails. lane -1 is the sum over lanes.
+// linkErrors counts NVLink errors since the driver was loaded. They occur on a few faulty boards and during link
+// failures. Lane -1 sums all lanes.
 func (g *reading) linkErrors(kind, lane int) float64 {
 	k := g.board.key.with(13)
 	bad := k.unit() < 0.004
-	failing := g.failure.active(g.t) && g.failure.Kind == LinkError
+	failing := g.failure.active(g.t) && g.failure.Kind == linkError
 	if !bad && !failing {
 		return 0
 	}
@@ -675,16 +668,16 @@ func (g *reading) linkErrors(kind, lane int) float64 {
 	n := 0.0
 	if bad {
 		rate := math.Pow(10, k.with(2).between(0, 3))
-		n = k.with(3).happened(seconds(g.t-g.driver.loaded), 3600/rate)
+		n = k.with(3).eventCount(seconds(g.t-g.driver.loaded), 3600/rate)
 	}
 	if failing {
-		n += g.failure.hardware.with(uint64(50+kind)).happened(seconds(g.t-g.failure.At), 3600/400.0)
+		n += g.failure.key.with(uint64(50+kind)).eventCount(seconds(g.t-g.failure.At), 3600/400.0)
 	}
 	return n
 }
 
-// lineage are the names of dcgm-exporter 4.9 and the change of unit.
-var lineage = map[string]struct {
+// renamedIn49 maps DCGM fields to their name and unit conversion in dcgm-exporter 4.9.
+var renamedIn49 = map[string]struct {
 	name     string
 	mul, div float64
 }{
@@ -696,13 +689,13 @@ var lineage = map[string]struct {
 	"DEV_TOTAL_ENERGY_CONSUMPTION":    {"DEV_GPU_ENERGY_JOULES_TOTAL", 1, 1000},
 	"DEV_PCIE_REPLAY_COUNTER":         {"DEV_PCIE_REPLAY_TOTAL", 1, 1},
 	"DEV_GPU_UTIL":                    {"DEV_GPU_UTIL_RATIO", 1, 100},
-	"DEV_MEM_COPY_UTIL":               {"DEV_MEMORY_COPY_UTIL_RATIO", 1, 100},
+	"DEV_MEM_COPY_UTIL":               {"DEV_MEMORY_UTIL_RATIO", 1, 100},
 	"DEV_ENC_UTIL":                    {"DEV_ENC_UTIL_RATIO", 1, 100},
 	"DEV_DEC_UTIL":                    {"DEV_DEC_UTIL_RATIO", 1, 100},
 	"DEV_XID_ERRORS":                  {"DEV_XID_ERROR", 1, 1},
-	"DEV_FB_USED":                     {"DEV_FB_MEM_USED_BYTES", 1048576, 1},
-	"DEV_FB_FREE":                     {"DEV_FB_MEM_FREE_BYTES", 1048576, 1},
-	"DEV_FB_RESERVED":                 {"DEV_FB_MEM_RESERVED_BYTES", 1048576, 1},
+	"DEV_FB_USED":                     {"DEV_FB_USED_BYTES", 1048576, 1},
+	"DEV_FB_FREE":                     {"DEV_FB_FREE_BYTES", 1048576, 1},
+	"DEV_FB_RESERVED":                 {"DEV_FB_RESERVED_BYTES", 1048576, 1},
 	"DEV_NVLINK_BANDWIDTH_TOTAL":      {"DEV_NVLINK_THROUGHPUT_TOTAL", 1, 1},
 	"DEV_UNCORRECTABLE_REMAPPED_ROWS": {"DEV_ROW_REMAP_UNCORRECTABLE_TOTAL", 1, 1},
 	"DEV_CORRECTABLE_REMAPPED_ROWS":   {"DEV_ROW_REMAP_CORRECTABLE_TOTAL", 1, 1},
@@ -713,12 +706,12 @@ var lineage = map[string]struct {
 	"PROF_SM_ACTIVE":                  {"PROF_SM_UTIL_RATIO", 1, 1},
 }
 
-// Reasons for which clocks are held down, as bits of DEV_CLOCKS_EVENT_REASONS.
+// Throttle reason bits of DEV_CLOCKS_EVENT_REASONS.
 const (
 	reasonIdle uint64 = 1 << iota
 	reasonClocksSetting
 	reasonPowerCap
-	reasonSlowdown // by the hardware, for whatever reason
+	reasonSlowdown // any hardware slowdown
 	reasonSyncBoost
 	reasonSoftThermal
 	reasonHardThermal
@@ -726,8 +719,8 @@ const (
 	reasonDisplay
 )
 
-// clockEvents are the reasons that DCGM_EXP_CLOCK_EVENTS_COUNT tells apart. Nobody in
-// this fleet sets application clocks, joins a boost group or has a display.
+// clockEvents lists the clock_event values of DCGM_EXP_CLOCK_EVENTS_COUNT. The simulation never triggers
+// clocks_setting, sync_boost or display_clocks.
 var clockEvents = [...]struct {
 	name string
 	bits uint64
@@ -737,12 +730,11 @@ var clockEvents = [...]struct {
 	{"hw_thermal", reasonHardThermal}, {"hw_power_brake", reasonPowerBrake}, {"display_clocks", reasonDisplay},
 }
 
-// peerStates are the values of DCGM_EXP_P2P_STATUS and its label link_status.
+// peerStates maps DCGM_EXP_P2P_STATUS values to the link_status label.
 var peerStates = [...]string{"OK", "ChipsetNotSupported", "TopologyNotSupported", "DisabledByRegKey", "NotSupported"}
 
 const (
-	peerOK      = 0
-	peerMissing = 4 // no link, or none that works
+	peerMissing = 4 // link absent or down
 )
 
 // healthWatches are the subsystems of DCGM_EXP_GPU_HEALTH_STATUS.
@@ -751,11 +743,11 @@ var healthWatches = [...]string{"PCIE", "NVLINK", "PMU", "MCU", "MEM", "SM", "IN
 func expMetrics() []*metric {
 	var all []*metric
 	for _, name := range []string{"DCGM_EXP_XID_ERRORS_COUNT", "DCGM_EXP_CLOCK_EVENTS_COUNT", "DCGM_EXP_GPU_HEALTH_STATUS"} {
-		class, help := Windowed, "Events in the last five minutes."
+		class, help := classWindowed, "Events in the last five minutes."
 		if name == "DCGM_EXP_GPU_HEALTH_STATUS" {
-			class, help = State, "Health of a subsystem: 0, 10 or 20."
+			class, help = classState, "Health of a subsystem: 0, 10 or 20."
 		}
 		all = append(all, &metric{family: family{name: name, kind: counter, help: help}, class: class, mul: 1, div: 1})
 	}
-	return append(all, &metric{family: family{name: "DCGM_EXP_P2P_STATUS", kind: gauge, help: "NVLink between two GPUs: 0 is well."}, class: State, mul: 1, div: 1})
+	return append(all, &metric{family: family{name: "DCGM_EXP_P2P_STATUS", kind: gauge, help: "NVLink between two GPUs: 0 is well."}, class: classState, mul: 1, div: 1})
 }

@@ -19,7 +19,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// expand spells out {a,b} groups in a template, and L0..L17.
+// expand performs shell-style brace expansion.
 func expand(templates ...string) []string {
 	var out []string
 	for _, t := range templates {
@@ -36,7 +36,7 @@ func expand(templates ...string) []string {
 	return out
 }
 
-// The 147 names of the H100 profile, from the list of fields that DCGM has.
+// h100Names returns the expected metric names, taken from the DCGM field list.
 func h100Names() (defaults, all []string) {
 	defaults = expand("DCGM_FI_DEV_{SM_CLOCK,MEM_CLOCK,MEMORY_TEMP,GPU_TEMP,POWER_USAGE,TOTAL_ENERGY_CONSUMPTION,PCIE_REPLAY_COUNTER,"+
 		"GPU_UTIL,MEM_COPY_UTIL,ENC_UTIL,DEC_UTIL,XID_ERRORS,FB_FREE,FB_USED,FB_RESERVED,UNCORRECTABLE_REMAPPED_ROWS,"+
@@ -65,27 +65,27 @@ func h100Names() (defaults, all []string) {
 	return defaults, all
 }
 
-func TestSomeMetricsOfAProfile(t *testing.T) {
-	some := []string{"DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_THERMAL_VIOLATION"}
-	f := testFleet(t, func(c *Config) { c.Profile, c.Metrics = H100Full, some })
-	if got := f.Metrics(V483); !slices.Equal(got, some) {
-		t.Errorf("got %q, want %q", got, some)
+func TestProfileSubset(t *testing.T) {
+	subset := []string{"DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_THERMAL_VIOLATION"}
+	f := testFleet(t, func(c *Config) { c.Profile, c.Metrics = H100Full, subset })
+	if got := f.metricNames(v483); !slices.Equal(got, subset) {
+		t.Errorf("got %q, want %q", got, subset)
 	}
 	c := DefaultConfig()
-	c.Metrics = some
+	c.Metrics = subset
 	if _, err := New(c); err == nil || !strings.Contains(err.Error(), "has 1 of the 2 metrics") {
-		t.Errorf("a metric that the profile lacks: %v", err)
+		t.Errorf("metric outside the profile: got error %v", err)
 	}
 }
 
-func TestProfilesHaveExactlyTheirNames(t *testing.T) {
+func TestProfileMetricNames(t *testing.T) {
 	defaults, all := h100Names()
 	if len(defaults) != 25 || len(all) != 147 {
 		t.Fatalf("the expected lists have %d and %d names", len(defaults), len(all))
 	}
 	for p, want := range map[Profile][]string{Default25: defaults, H100Full: all} {
 		f := testFleet(t, func(c *Config) { c.Profile = p })
-		got := f.Metrics(V483)
+		got := f.metricNames(v483)
 		slices.Sort(got)
 		slices.Sort(want)
 		if !slices.Equal(got, want) {
@@ -93,7 +93,7 @@ func TestProfilesHaveExactlyTheirNames(t *testing.T) {
 		}
 		// Every GPU of a plain node exposes each name once.
 		perGPU := map[string]int{}
-		c := collect(f, NodeTarget, someDay, someDay+15*second)
+		c := collect(f, NodeTarget, testTime, testTime+15*second)
 		for _, k := range c.order {
 			ls := series.LabelBytes(k)
 			if name := string(ls.Get("__name__")); strings.HasPrefix(name, "DCGM_") && string(ls.Get("node")) == f.nodes[0].Name {
@@ -111,7 +111,7 @@ func TestProfilesHaveExactlyTheirNames(t *testing.T) {
 	}
 }
 
-// parsePage reads a page as Prometheus does, and refuses what a scrape would.
+// parsePage parses a page with the Prometheus parser and fails the test on duplicates.
 func parsePage(t *testing.T, page []byte) map[string]float64 {
 	t.Helper()
 	p, err := textparse.New(page, "text/plain; version=0.0.4; charset=utf-8", labels.NewSymbolTable(), textparse.ParserOptions{})
@@ -132,16 +132,16 @@ func parsePage(t *testing.T, page []byte) map[string]float64 {
 		case textparse.EntryType:
 			name, _ := p.Type()
 			if types[string(name)] {
-				t.Errorf("TYPE of %s stands twice", name)
+				t.Errorf("duplicate TYPE for %s", name)
 			}
 			types[string(name)] = true
 		case textparse.EntrySeries:
 			_, _, v := p.Series()
 			var ls labels.Labels
 			p.Labels(&ls)
-			ls = ls.WithoutEmpty() // an empty label is none
+			ls = ls.WithoutEmpty()
 			if _, dup := got[ls.String()]; dup {
-				t.Errorf("series %s stands twice", ls)
+				t.Errorf("duplicate series %s", ls)
 			}
 			if name, dup := ls.HasDuplicateLabelNames(); dup {
 				t.Errorf("series %s has label %s twice", ls, name)
@@ -151,20 +151,20 @@ func parsePage(t *testing.T, page []byte) map[string]float64 {
 	}
 }
 
-func TestPagesSayWhatRemoteWriteSends(t *testing.T) {
-	for name, change := range map[string]func(*Config){
-		"busy": busy, "everything": everything,
-		"everything of 1.x": func(c *Config) { everything(c); c.Exporter = V17 },
+func TestPagesMatchScrapes(t *testing.T) {
+	for name, configure := range map[string]func(*Config){
+		"busy": withEvents, "everything": withAllOptions,
+		"exporter 1.7": func(c *Config) { withAllOptions(c); c.Exporter = v17 },
 	} {
-		t.Run(name, func(t *testing.T) { pagesSayWhatRemoteWriteSends(t, testFleet(t, change)) })
+		t.Run(name, func(t *testing.T) { checkPagesMatchScrapes(t, testFleet(t, configure)) })
 	}
 }
 
-func pagesSayWhatRemoteWriteSends(t *testing.T, f *Fleet) {
+func checkPagesMatchScrapes(t *testing.T, f *Fleet) {
 	compared := 0
 	for i := range f.targets {
 		tg := &f.targets[i]
-		s := f.NewScraper(tg, 0, someDay)
+		s := f.NewScraper(tg, 0, testTime)
 		at := s.At()
 		var b bytes.Buffer
 		if err := f.NewPage(tg).Write(&b, at, false); err != nil {
@@ -174,10 +174,10 @@ func pagesSayWhatRemoteWriteSends(t *testing.T, f *Fleet) {
 			continue
 		}
 		page := parsePage(t, b.Bytes())
-		c := newCollected()
+		c := newRecorder()
 		s.Scrape(c)
 		target := map[string]bool{}
-		for _, l := range append(tg.Labels(at), f.ExternalLabels(0)...) {
+		for _, l := range append(tg.Labels(at), f.externalLabels(0)...) {
 			target[l.Name] = true
 		}
 		sb := labels.NewScratchBuilder(0)
@@ -212,9 +212,9 @@ func pagesSayWhatRemoteWriteSends(t *testing.T, f *Fleet) {
 	}
 }
 
-func TestTimeSlicesRepeatTheirDevice(t *testing.T) {
+func TestTimeSlicesMatchDevice(t *testing.T) {
 	f := testFleet(t, func(c *Config) { c.Nodes, c.Inference, c.TimeSlicing, c.MIG, c.Failures = 8, 0.9, 1, 0, 0 })
-	c := collect(f, NodeTarget, someDay, someDay+15*second)
+	c := collect(f, NodeTarget, testTime, testTime+15*second)
 	device, slices := map[string]float64{}, map[string][]float64{}
 	c.each("DCGM_FI_DEV_FB_USED", func(ls series.LabelBytes, ps []point) {
 		id := string(ls.Get("UUID"))
@@ -240,9 +240,9 @@ func TestTimeSlicesRepeatTheirDevice(t *testing.T) {
 	}
 }
 
-func TestFrameBufferAddsUp(t *testing.T) {
-	f := testFleet(t, func(c *Config) { busy(c); c.Sentinels = 0 })
-	c := collect(f, NodeTarget, someDay, someDay+3*minute)
+func TestFrameBufferTotal(t *testing.T) {
+	f := testFleet(t, func(c *Config) { withEvents(c); c.Sentinels = 0 })
+	c := collect(f, NodeTarget, testTime, testTime+3*minute)
 	sums := map[string]float64{}
 	for _, part := range []string{"FREE", "USED", "RESERVED"} {
 		c.each("DCGM_FI_DEV_FB_"+part, func(ls series.LabelBytes, ps []point) {
@@ -264,8 +264,8 @@ func TestFrameBufferAddsUp(t *testing.T) {
 	}
 }
 
-// byGPU collects a metric per GPU of plain nodes, over changes of pod labels.
-func byGPU(c *collected, name string) map[string][]point {
+// byGPU merges a metric's samples by GPU across pod label changes, skipping MIG instances and time slices.
+func byGPU(c *recorder, name string) map[string][]point {
 	out := map[string][]point{}
 	c.each(name, func(ls series.LabelBytes, ps []point) {
 		if ls.Get("GPU_I_ID") != nil || ls.Get("vgpu") != nil {
@@ -284,14 +284,13 @@ func byGPU(c *collected, name string) map[string][]point {
 	return out
 }
 
-func TestEnergyIsTheIntegralOfPower(t *testing.T) {
-	// The profile of everything, over failures, jobs that begin and end, and an hour
-	// at least between reloads of the driver.
+func TestEnergyMatchesPower(t *testing.T) {
+	// The range includes failures, job changes and driver reloads.
 	f := testFleet(t, func(c *Config) {
-		c.Nodes, c.CollectInterval, c.Failures, c.JitterOff = 10, 15*time.Second, 20, true
-		c.MIG, c.Cooling, c.Training, c.Inferring, c.TargetSeries = 0, false, false, false, false
+		c.Nodes, c.CollectInterval, c.Failures, c.NoJitter = 10, 15*time.Second, 20, true
+		c.MIG, c.Cooling, c.Training, c.VLLM, c.TargetSeries = 0, false, false, false, false
 	})
-	c := collect(f, NodeTarget, someDay, someDay+21*hour)
+	c := collect(f, NodeTarget, testTime, testTime+21*hour)
 	power, energy := byGPU(c, "DCGM_FI_DEV_POWER_USAGE"), byGPU(c, "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION")
 	resets, checked := 0, 0
 	for id, es := range energy {
@@ -305,7 +304,7 @@ func TestEnergyIsTheIntegralOfPower(t *testing.T) {
 			if es[i].v < es[i-1].v || es[i].t-es[i-1].t > 5*minute {
 				resets++
 				if es[i].v < es[i-1].v && es[i].v > 2e9 {
-					t.Errorf("%s: energy falls from %v to %v: not to about 0", id, es[i-1].v, es[i].v)
+					t.Errorf("%s: energy reset from %v to %v, want about 0", id, es[i-1].v, es[i].v)
 				}
 				from, integral = i, 0
 				continue
@@ -314,7 +313,7 @@ func TestEnergyIsTheIntegralOfPower(t *testing.T) {
 			if i-from == 240*4 { // four hours
 				got := (es[i].v - es[from].v) / 1000
 				if math.Abs(got-integral) > 0.02*integral {
-					t.Errorf("%s from %d to %d: energy grew by %.0f J, power makes %.0f J (%.1f%%)", id, es[from].t, es[i].t, got, integral, 100*(got/integral-1))
+					t.Errorf("%s from %d to %d: energy grew by %.0f J, want %.0f J (%.1f%%)", id, es[from].t, es[i].t, got, integral, 100*(got/integral-1))
 				}
 				checked++
 				from, integral = i, 0
@@ -322,52 +321,52 @@ func TestEnergyIsTheIntegralOfPower(t *testing.T) {
 		}
 	}
 	if checked < 250 {
-		t.Errorf("only %d stretches of four hours were checked", checked)
+		t.Errorf("only %d four-hour ranges were checked", checked)
 	}
 	if resets > len(energy)*3 {
 		t.Errorf("%d resets of %d GPUs in 21 hours", resets, len(energy))
 	}
 }
 
-func TestCountersOnlyFallWhenTheDriverIsLoaded(t *testing.T) {
+func TestCounterResets(t *testing.T) {
 	f := testFleet(t, func(c *Config) {
-		busy(c)
+		withEvents(c)
 		c.Nodes, c.Clusters, c.MIG, c.Sentinels, c.Failures, c.Outages = 100, 1, 0, 0, 10, false
 		c.ScrapeInterval = 2 * time.Minute
 	})
-	// Around one failure of each kind and its repair, and around a driver upgrade.
+	// Cover one failure and repair of each kind, and a driver upgrade.
 	seen := map[FailureKind]bool{}
-	falls := 0
-	for _, x := range f.Failures(someDay, someDay+60*day) {
+	resets := 0
+	for _, x := range f.Failures(testTime, testTime+60*day) {
 		if seen[x.Kind] || x.Until-x.At > 13*hour {
 			continue
 		}
 		seen[x.Kind] = true
-		falls += checkFalls(t, f, f.Node(x.Node), x.At-hour, x.Until+2*hour)
+		resets += checkResets(t, f, f.node(x.Node), x.At-hour, x.Until+2*hour)
 	}
 	if len(seen) < 7 {
-		t.Errorf("failures of %d kinds were seen, want 7 at least", len(seen))
+		t.Errorf("got %d failure kinds, want at least 7", len(seen))
 	}
 	n := &f.nodes[0]
-	upgrade := f.driverUpgrade(n, f.upgradesBefore(n, someDay))
-	falls += checkFalls(t, f, n, upgrade-hour, upgrade+hour)
-	if falls < 50 {
-		t.Errorf("%d counters were ever reset: the test saw too few driver loads", falls)
+	upgrade := f.driverUpgrade(n, f.upgradesBefore(n, testTime))
+	resets += checkResets(t, f, n, upgrade-hour, upgrade+hour)
+	if resets < 50 {
+		t.Errorf("got %d counter resets, want at least 50", resets)
 	}
 }
 
-// checkFalls scrapes n and counts the falls of counters. They must fall together
-// with a driver load, and those that belong to the board not even then.
-func checkFalls(t *testing.T, f *Fleet, n *Node, from, to int64) (falls int) {
+// checkResets scrapes n and returns the number of counter resets. Each must coincide with a driver load, and lifetime
+// counters must never reset.
+func checkResets(t *testing.T, f *Fleet, n *Node, from, to int64) (resets int) {
 	t.Helper()
-	c := scrapeRange(f, f.Target("/node/"+n.Name+"/metrics"), from, to)
+	c := scrapeRange(f, f.target("/node/"+n.Name+"/metrics"), from, to)
 	loads := map[int64]bool{}
 	for at := from; at < to; at += minute {
 		d, _ := f.driverAt(n, at)
 		loads[d.loaded] = true
 	}
 	for _, m := range f.metrics.old {
-		if m.kind != counter || m.class == Noisy {
+		if m.kind != counter || m.class == classNoisy {
 			continue
 		}
 		persistent := strings.Contains(m.name, "_AGG_") || strings.Contains(m.name, "REMAPPED") || strings.Contains(m.name, "RETIRED")
@@ -376,25 +375,25 @@ func checkFalls(t *testing.T, f *Fleet, n *Node, from, to int64) (falls int) {
 				if ps[i].v >= ps[i-1].v {
 					continue
 				}
-				falls++
+				resets++
 				reloaded := false
 				for at := range loads {
 					reloaded = reloaded || at > ps[i-1].t && at <= ps[i].t
 				}
 				if persistent || !reloaded {
-					t.Errorf("%s of %s on %s falls from %v to %v between %d and %d; the driver was loaded at %v", m.name, id, n.Name, ps[i-1].v, ps[i].v, ps[i-1].t, ps[i].t, loads)
+					t.Errorf("%s of %s on %s reset from %v to %v between %d and %d; driver loads: %v", m.name, id, n.Name, ps[i-1].v, ps[i].v, ps[i-1].t, ps[i].t, loads)
 				}
 			}
 		}
 	}
-	return falls
+	return resets
 }
 
-func TestValuesAreHeldBetweenCollections(t *testing.T) {
+func TestCollectInterval(t *testing.T) {
 	f := testFleet(t, func(c *Config) {
-		c.ScrapeInterval, c.CollectInterval, c.JitterOff, c.Failures = 5*time.Second, 30*time.Second, true, 0
+		c.ScrapeInterval, c.CollectInterval, c.NoJitter, c.Failures = 5*time.Second, 30*time.Second, true, 0
 	})
-	c := collect(f, NodeTarget, someDay, someDay+30*minute)
+	c := collect(f, NodeTarget, testTime, testTime+30*minute)
 	changes, pairs := 0, 0
 	for _, ps := range byGPU(c, "DCGM_FI_DEV_POWER_USAGE") {
 		for i := 1; i < len(ps); i++ {
@@ -409,12 +408,12 @@ func TestValuesAreHeldBetweenCollections(t *testing.T) {
 	}
 }
 
-func TestGarbageAndBlanksComeAtTheirRates(t *testing.T) {
+func TestInvalidValueRates(t *testing.T) {
 	f := testFleet(t, func(c *Config) {
 		c.Garbage, c.Sentinels, c.CollectInterval, c.Failures = 0.01, 0.001, 15*time.Second, 0
 		c.MIG, c.TargetSeries = 0, false
 	})
-	c := collect(f, NodeTarget, someDay, someDay+2*hour)
+	c := collect(f, NodeTarget, testTime, testTime+2*hour)
 	n, garbage, all, blanks := 0, 0, 0, 0
 	for _, k := range c.order {
 		name := string(series.LabelBytes(k).Get("__name__"))
@@ -435,18 +434,18 @@ func TestGarbageAndBlanksComeAtTheirRates(t *testing.T) {
 		}
 	}
 	if got := float64(garbage) / float64(n); math.Abs(got-0.01) > 0.002 {
-		t.Errorf("%d of %d GPU_UTIL samples are nonsense, want 1%%", garbage, n)
+		t.Errorf("%d of %d GPU_UTIL samples are out of range, want 1%%", garbage, n)
 	}
 	if got := float64(blanks) / float64(all); math.Abs(got-0.001) > 0.0002 {
 		t.Errorf("%d of %d samples are blank, want 0.1%%", blanks, all)
 	}
 }
 
-func TestJobsChurnAsPublished(t *testing.T) {
+func TestJobChurn(t *testing.T) {
 	f := testFleet(t, func(c *Config) { c.Nodes, c.Failures, c.Rollouts, c.MIG = 600, 0, 0, 0 })
 	const days = 20
 	changes, gpuDays := 0, 0.0
-	var starts, hours []float64 // per job, weighted by GPUs below
+	var weights, hours []float64 // per job, weighted by GPUs below
 	sizes := map[int]bool{}
 	for i := range f.nodes {
 		n := &f.nodes[i]
@@ -456,14 +455,14 @@ func TestJobsChurnAsPublished(t *testing.T) {
 		}
 		for u := range units {
 			gpuDays += gpus * days
-			for at := someDay; at < someDay+days*day; {
+			for at := testTime; at < testTime+days*day; {
 				j := f.jobAt(n, u, at)
-				if !(j.begin <= at && at < j.end && j.begin <= j.alloc && j.alloc < j.end) {
-					t.Fatalf("job %d..%d..%d at %d", j.begin, j.alloc, j.end, at)
+				if !(j.start <= at && at < j.end && j.start <= j.alloc && j.alloc < j.end) {
+					t.Fatalf("job %d..%d..%d at %d", j.start, j.alloc, j.end, at)
 				}
 				if j.kind != jobNone {
-					changes += 2 * int(gpus) // labels come, labels go
-					starts = append(starts, gpus)
+					changes += 2 * int(gpus) // once at allocation and once at release
+					weights = append(weights, gpus)
 					hours = append(hours, float64(j.end-j.alloc)/float64(hour))
 					if n.role == roleTraining {
 						sizes[j.size] = true
@@ -476,19 +475,19 @@ func TestJobsChurnAsPublished(t *testing.T) {
 	if got := float64(changes) / gpuDays; got < 2.2 || got > 4.2 {
 		t.Errorf("%.2f label changes per GPU-day, want about 3", got)
 	}
-	if m := weightedMedian(hours, starts); m < 3.5 || m > 9 {
+	if m := weightedMedian(hours, weights); m < 3.5 || m > 9 {
 		t.Errorf("GPU-weighted median of job durations is %.1f h, want about 6", m)
 	}
 	if longest := slices.Max(hours); longest < 10*24 {
-		t.Errorf("the longest job takes %.0f h, want a tail to a month", longest)
+		t.Errorf("longest job ran %.0f h, want at least 240", longest)
 	}
 	for s := range sizes {
 		if s < 8 || s > 4096 || s&(s-1) != 0 {
-			t.Errorf("a gang has %d GPUs, want a power of two from 8 to 4096", s)
+			t.Errorf("job has %d GPUs, want a power of two from 8 to 4096", s)
 		}
 	}
 	if len(sizes) < 4 {
-		t.Errorf("gangs have only %d sizes", len(sizes))
+		t.Errorf("only %d distinct job sizes", len(sizes))
 	}
 }
 
@@ -514,26 +513,26 @@ func weightedMedian(xs, ws []float64) float64 {
 	return 0
 }
 
-func TestAGangSharesItsPhases(t *testing.T) {
+func TestMultiNodeJob(t *testing.T) {
 	f := testFleet(t, func(c *Config) { c.Nodes, c.Failures, c.Rollouts, c.Inference, c.Video, c.MIG = 16, 0, 0, 0, 0, 0 })
-	for at := someDay; at < someDay+30*day; at += 6 * hour {
+	for at := testTime; at < testTime+30*day; at += 6 * hour {
 		for i := range f.nodes {
 			j := f.jobAt(&f.nodes[i], 0, at)
 			for local := j.lo; local < j.lo+j.n; local++ {
 				if o := f.jobAt(&f.nodes[local], 0, at); o.key != j.key || o.name != j.name || o.end != j.end {
-					t.Fatalf("nodes %d and %d of one gang have jobs %s and %s", i, local, j.name, o.name)
+					t.Fatalf("nodes %d and %d should share a job, got %s and %s", i, local, j.name, o.name)
 				}
 			}
 		}
 	}
 }
 
-func TestSeriesThatEndAreMarked(t *testing.T) {
+func TestStaleMarkers(t *testing.T) {
 	f := testFleet(t, func(c *Config) {
-		everything(c)
+		withAllOptions(c)
 		c.Nodes, c.Clusters, c.Outages, c.Churn, c.BMSTimestamps = 5, 1, false, 20, 0
 	})
-	c := collect(f, "", someDay, someDay+80*minute)
+	c := collect(f, "", testTime, testTime+80*minute)
 	stale, gaps := 0, 0
 	for _, k := range c.order {
 		ps := c.series[k]
@@ -544,7 +543,7 @@ func TestSeriesThatEndAreMarked(t *testing.T) {
 			if value.IsStaleNaN(p.v) {
 				stale++
 				if i == 0 || value.IsStaleNaN(ps[i-1].v) {
-					t.Errorf("%s: a stale marker at %d without a sample before", series.LabelBytes(k), p.t)
+					t.Errorf("%s: stale marker at %d has no preceding sample", series.LabelBytes(k), p.t)
 				}
 				continue
 			}
@@ -553,7 +552,7 @@ func TestSeriesThatEndAreMarked(t *testing.T) {
 				t.Errorf("%s: a gap from %d to %d without a marker", series.LabelBytes(k), ps[i-1].t, p.t)
 			}
 		}
-		if last := ps[len(ps)-1]; last.t < someDay+80*minute-20*second && !value.IsStaleNaN(last.v) {
+		if last := ps[len(ps)-1]; last.t < testTime+80*minute-20*second && !value.IsStaleNaN(last.v) {
 			t.Errorf("%s ends at %d without a marker", series.LabelBytes(k), last.t)
 		}
 		if t.Failed() {
@@ -565,11 +564,11 @@ func TestSeriesThatEndAreMarked(t *testing.T) {
 	}
 }
 
-func TestMIGInstancesReuseIdsForOtherProfiles(t *testing.T) {
+func TestMIGInstanceIDReuse(t *testing.T) {
 	f := testFleet(t, func(c *Config) { c.Nodes, c.MIG, c.Inference, c.Video, c.Failures = 2, 1, 0, 0, 0 })
 	profiles := map[string]map[string]bool{} // by GPU and instance id
 	counts := map[string]int{"1g.10gb": 7, "2g.20gb": 3, "3g.40gb": 2, "7g.80gb": 1}
-	for at := someDay; at < someDay+10*day; at += 3 * hour {
+	for at := testTime; at < testTime+10*day; at += 3 * hour {
 		src := f.targets[0].newSource(0)
 		if !src.refresh(at) {
 			continue
@@ -604,7 +603,7 @@ func TestMIGInstancesReuseIdsForOtherProfiles(t *testing.T) {
 		}
 		for gpu, values := range power {
 			if len(values) != 1 {
-				t.Errorf("instances of GPU %s show %d powers, want the device's on each", gpu, len(values))
+				t.Errorf("instances of GPU %s report %d distinct power values, want 1", gpu, len(values))
 			}
 		}
 	}
@@ -615,26 +614,25 @@ func TestMIGInstancesReuseIdsForOtherProfiles(t *testing.T) {
 		}
 	}
 	if reused == 0 {
-		t.Error("no instance id ever meant two profiles")
+		t.Error("no instance ID was reused for another profile")
 	}
 }
 
-// failureOf looks for a failure of the kind and hands its node's fleet and itself to
-// check.
-func failureOf(t *testing.T, kind FailureKind, check func(t *testing.T, f *Fleet, tg *Target, x Failure)) {
+// withFailure runs check in a subtest, on the first suitable failure of the given kind.
+func withFailure(t *testing.T, kind FailureKind, check func(t *testing.T, f *Fleet, tg *Target, x Failure)) {
 	t.Run(kind.String(), func(t *testing.T) {
 		f := testFleet(t, func(c *Config) {
 			c.Nodes, c.Profile, c.EXP, c.Failures, c.MIG = 200, H100Full, true, 10, 0
-			c.Cooling, c.Training, c.Inferring = false, false, false
+			c.Cooling, c.Training, c.VLLM = false, false, false
 		})
-		for _, x := range f.Failures(someDay, someDay+60*day) {
+		for _, x := range f.Failures(testTime, testTime+60*day) {
 			if x.Kind != kind {
 				continue
 			}
-			n := f.Node(x.Node)
+			n := f.node(x.Node)
 			j := f.jobAt(n, max(x.GPU, 0), x.At)
 			if j.kind != jobTraining || x.At-j.alloc < hour || j.end-x.At < 3*hour || x.Until-x.At < 40*minute {
-				continue // a busy GPU shows it best
+				continue // Signatures are clearest on a busy GPU.
 			}
 			if d, _ := f.driverAt(n, x.At); x.At-d.loaded < hour {
 				continue
@@ -642,23 +640,23 @@ func failureOf(t *testing.T, kind FailureKind, check func(t *testing.T, f *Fleet
 			if u := f.driverUpgrade(n, f.upgradesBefore(n, x.At)); u < x.Until+hour {
 				continue
 			}
-			check(t, f, f.Target("/node/"+x.Node+"/metrics"), x)
+			check(t, f, f.target("/node/"+x.Node+"/metrics"), x)
 			return
 		}
-		t.Fatal("no such failure within 60 days of 200 nodes")
+		t.Fatal("no suitable failure found")
 	})
 }
 
-func scrapeRange(f *Fleet, tg *Target, from, to int64) *collected {
-	c := newCollected()
+func scrapeRange(f *Fleet, tg *Target, from, to int64) *recorder {
+	c := newRecorder()
 	for s := f.NewScraper(tg, 0, from); s.At() < to; {
 		s.Scrape(c)
 	}
 	return c
 }
 
-// valuesOf returns the metric's samples of one GPU, before and after a time.
-func valuesOf(c *collected, name string, gpu int, at int64) (before, after []float64) {
+// splitValues returns one GPU's values for the metric, split at the given time.
+func splitValues(c *recorder, name string, gpu int, at int64) (before, after []float64) {
 	var all []point
 	c.each(name, func(ls series.LabelBytes, ps []point) {
 		if string(ls.Get("gpu")) == strconv.Itoa(gpu) {
@@ -686,8 +684,8 @@ func mean(xs []float64) float64 {
 	return sum / float64(len(xs))
 }
 
-func TestFailuresShowTheirSignatures(t *testing.T) {
-	up := func(c *collected) (ups []float64) {
+func TestFailureSignatures(t *testing.T) {
+	up := func(c *recorder) (ups []float64) {
 		c.each("up", func(_ series.LabelBytes, ps []point) {
 			for _, p := range ps {
 				ups = append(ups, p.v)
@@ -695,13 +693,13 @@ func TestFailuresShowTheirSignatures(t *testing.T) {
 		})
 		return ups
 	}
-	failureOf(t, OffTheBus, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
+	withFailure(t, offTheBus, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
 		c := scrapeRange(f, tg, x.At-30*minute, x.At+20*minute)
-		if before, after := valuesOf(c, "DCGM_FI_DEV_GPU_TEMP", x.GPU, x.At+minute); len(before) == 0 || len(after) != 0 {
+		if before, after := splitValues(c, "DCGM_FI_DEV_GPU_TEMP", x.GPU, x.At+minute); len(before) == 0 || len(after) != 0 {
 			t.Errorf("the GPU has %d samples before and %d after", len(before), len(after))
 		}
-		if _, after := valuesOf(c, "DCGM_FI_DEV_GPU_TEMP", (x.GPU+1)%8, x.At+minute); len(after) < 70 {
-			t.Errorf("its neighbour has %d samples after", len(after))
+		if _, after := splitValues(c, "DCGM_FI_DEV_GPU_TEMP", (x.GPU+1)%8, x.At+minute); len(after) < 70 {
+			t.Errorf("neighboring GPU has only %d samples after the failure", len(after))
 		}
 		if slices.Contains(up(c), 0) {
 			t.Error("up is 0")
@@ -717,12 +715,12 @@ func TestFailuresShowTheirSignatures(t *testing.T) {
 			}
 		})
 		if mean(late) < 4*mean(early) {
-			t.Errorf("scrapes take %v s early and %v s just before: they should slow down", mean(early), mean(late))
+			t.Errorf("scrape duration went from %v s to %v s, want a 4x slowdown", mean(early), mean(late))
 		}
 	})
-	failureOf(t, MemoryError, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
+	withFailure(t, memoryError, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
 		c := scrapeRange(f, tg, x.At-20*minute, x.Until+20*minute)
-		before, after := valuesOf(c, "DCGM_FI_DEV_UNCORRECTABLE_REMAPPED_ROWS", x.GPU, x.At+minute)
+		before, after := splitValues(c, "DCGM_FI_DEV_UNCORRECTABLE_REMAPPED_ROWS", x.GPU, x.At+minute)
 		if after[len(after)-1] != before[0]+1 {
 			t.Errorf("remapped rows go from %v to %v, want one more", before[0], after[len(after)-1])
 		}
@@ -735,7 +733,7 @@ func TestFailuresShowTheirSignatures(t *testing.T) {
 		if code == 0 {
 			t.Errorf("no XID_ERRORS series with err_code %d", x.XID)
 		}
-		_, after = valuesOf(c, "DCGM_FI_DEV_XID_ERRORS", x.GPU, x.Until+reboot+minute)
+		_, after = splitValues(c, "DCGM_FI_DEV_XID_ERRORS", x.GPU, x.Until+rebootDuration+minute)
 		if len(after) == 0 || slices.Max(after) != 0 {
 			t.Errorf("after the repair XID_ERRORS is %v, want 0", after)
 		}
@@ -751,92 +749,92 @@ func TestFailuresShowTheirSignatures(t *testing.T) {
 			t.Error("no DCGM_EXP_XID_ERRORS_COUNT series with a label xid")
 		}
 	})
-	failureOf(t, Thermal, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
+	withFailure(t, overheating, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
 		c := scrapeRange(f, tg, x.At-20*minute, min(x.Until, x.At+50*minute))
-		before, after := valuesOf(c, "DCGM_FI_DEV_MEMORY_TEMP", x.GPU, x.At)
+		before, after := splitValues(c, "DCGM_FI_DEV_MEMORY_TEMP", x.GPU, x.At)
 		if hot := slices.Max(after); hot < 95 || hot <= slices.Max(before) {
 			t.Errorf("memory temperature goes from %v to %v", slices.Max(before), hot)
 		}
-		_, after = valuesOf(c, "DCGM_FI_DEV_THERMAL_VIOLATION", x.GPU, x.At)
+		_, after = splitValues(c, "DCGM_FI_DEV_THERMAL_VIOLATION", x.GPU, x.At)
 		if after[len(after)-1] <= after[0] {
-			t.Error("the thermal violation counter stands still")
+			t.Error("thermal violation counter did not increase")
 		}
 		events := map[string]bool{}
 		c.each("DCGM_EXP_CLOCK_EVENTS_COUNT", func(ls series.LabelBytes, _ []point) {
 			events[string(ls.Get("clock_event"))] = true
 		})
 		if !events["sw_thermal"] || !events["hw_thermal"] || !events["hw_slowdown"] {
-			t.Errorf("the clock events are %v", events)
+			t.Errorf("missing thermal clock events, got %v", events)
 		}
-		if _, codes := valuesOf(c, "DCGM_FI_DEV_XID_ERRORS", x.GPU, x.At); slices.Max(codes) > 43 {
-			t.Errorf("there is an XID: %v", slices.Max(codes))
+		if _, codes := splitValues(c, "DCGM_FI_DEV_XID_ERRORS", x.GPU, x.At); slices.Max(codes) > 43 {
+			t.Errorf("unexpected XID %v", slices.Max(codes))
 		}
 	})
-	failureOf(t, LinkError, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
+	withFailure(t, linkError, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
 		c := scrapeRange(f, tg, x.At-30*minute, min(x.Until, x.At+30*minute))
-		before, after := valuesOf(c, "DCGM_FI_DEV_NVLINK_BANDWIDTH_TOTAL", x.GPU, x.At+minute)
+		before, after := splitValues(c, "DCGM_FI_DEV_NVLINK_BANDWIDTH_TOTAL", x.GPU, x.At+minute)
 		if r := mean(after) / mean(before); r > 0.75 {
 			t.Errorf("bandwidth falls to %.2f of before, want about half", r)
 		}
-		_, after = valuesOf(c, "DCGM_FI_DEV_NVLINK_REPLAY_ERROR_COUNT_TOTAL", x.GPU, x.At+minute)
+		_, after = splitValues(c, "DCGM_FI_DEV_NVLINK_REPLAY_ERROR_COUNT_TOTAL", x.GPU, x.At+minute)
 		if after[len(after)-1] == 0 {
 			t.Error("no replays are counted")
 		}
 	})
-	failureOf(t, Firmware, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
+	withFailure(t, firmwareHang, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
 		c := scrapeRange(f, tg, x.At-20*minute, x.At+30*minute)
-		_, after := valuesOf(c, "DCGM_FI_DEV_POWER_USAGE", x.GPU, x.At+minute)
+		_, after := splitValues(c, "DCGM_FI_DEV_POWER_USAGE", x.GPU, x.At+minute)
 		if len(after) < 100 || slices.Max(after) != slices.Min(after) {
-			t.Errorf("power still moves from %v to %v", slices.Min(after), slices.Max(after))
+			t.Errorf("power ranges from %v to %v, want constant", slices.Min(after), slices.Max(after))
 		}
-		if _, other := valuesOf(c, "DCGM_FI_DEV_POWER_USAGE", (x.GPU+1)%8, x.At+minute); slices.Max(other) == slices.Min(other) {
-			t.Error("the neighbour's power does not move either")
+		if _, other := splitValues(c, "DCGM_FI_DEV_POWER_USAGE", (x.GPU+1)%8, x.At+minute); slices.Max(other) == slices.Min(other) {
+			t.Error("neighboring GPU is also frozen")
 		}
 	})
-	failureOf(t, NodeLost, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
+	withFailure(t, nodeDown, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
 		c := scrapeRange(f, tg, x.At-5*minute, x.At+5*minute)
 		ups := up(c)
 		if ups[0] != 1 || ups[len(ups)-1] != 0 {
 			t.Errorf("up goes from %v to %v", ups[0], ups[len(ups)-1])
 		}
-		if _, after := valuesOf(c, "DCGM_FI_DEV_GPU_TEMP", 0, x.At+minute); len(after) != 0 {
+		if _, after := splitValues(c, "DCGM_FI_DEV_GPU_TEMP", 0, x.At+minute); len(after) != 0 {
 			t.Errorf("%d samples after", len(after))
 		}
 	})
-	failureOf(t, Hang, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
+	withFailure(t, hostEngineHang, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
 		c := scrapeRange(f, tg, x.At-5*minute, x.At+20*minute)
 		if slices.Contains(up(c), 0) {
 			t.Error("up is 0")
 		}
 		for gpu := range 8 {
-			if _, after := valuesOf(c, "DCGM_FI_DEV_POWER_USAGE", gpu, x.At+minute); len(after) < 70 || slices.Max(after) != slices.Min(after) {
-				t.Errorf("GPU %d: power of %d samples still moves", gpu, len(after))
+			if _, after := splitValues(c, "DCGM_FI_DEV_POWER_USAGE", gpu, x.At+minute); len(after) < 70 || slices.Max(after) != slices.Min(after) {
+				t.Errorf("GPU %d: want at least 70 constant power samples, got %d samples", gpu, len(after))
 			}
 		}
 	})
-	failureOf(t, NarrowLink, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
+	withFailure(t, narrowLink, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
 		c := scrapeRange(f, tg, x.At-30*minute, x.At+30*minute)
-		before, after := valuesOf(c, "DCGM_FI_DEV_PCIE_LINK_WIDTH", x.GPU, x.At+minute)
+		before, after := splitValues(c, "DCGM_FI_DEV_PCIE_LINK_WIDTH", x.GPU, x.At+minute)
 		if before[0] != 16 || after[0] != 8 {
 			t.Errorf("the link's width goes from %v to %v", before[0], after[0])
 		}
 	})
 }
 
-func TestCoolantLossHeatsARackTogether(t *testing.T) {
+func TestCoolantLoss(t *testing.T) {
 	f := testFleet(t, func(c *Config) {
 		c.Nodes, c.Liquid, c.Failures, c.Inference, c.Video, c.MIG = 40, 1, 1, 0, 0, 0
 		c.Failures = 5
 	})
 	for i := range f.racks {
 		r := &f.racks[i]
-		for cell := floorDiv(someDay-epoch, coolantCell); cell < floorDiv(someDay-epoch, coolantCell)+4; cell++ {
-			x := r.lossIn(cell)
+		for cell := floorDiv(testTime-epoch, coolantPeriod); cell < floorDiv(testTime-epoch, coolantPeriod)+4; cell++ {
+			x := r.coolantLossIn(cell)
 			if x == nil {
 				continue
 			}
 			at := x.At + 7*minute
-			tg := f.Target("/cdu/" + r.Name + "/metrics")
+			tg := f.target("/cdu/" + r.Name + "/metrics")
 			c := scrapeRange(f, tg, x.At-3*minute, at+minute)
 			c.each("coolant_flow_liters_per_minute", func(_ series.LabelBytes, ps []point) {
 				if first, last := ps[0].v, ps[len(ps)-1].v; last > 0.6*first {
@@ -845,9 +843,9 @@ func TestCoolantLossHeatsARackTogether(t *testing.T) {
 			})
 			hotter := 0
 			for _, n := range r.nodes {
-				c := scrapeRange(f, f.Target("/node/"+n.Name+"/metrics"), x.At-3*minute, at+minute)
+				c := scrapeRange(f, f.target("/node/"+n.Name+"/metrics"), x.At-3*minute, at+minute)
 				for gpu := range 8 {
-					before, after := valuesOf(c, "DCGM_FI_DEV_GPU_TEMP", gpu, at)
+					before, after := splitValues(c, "DCGM_FI_DEV_GPU_TEMP", gpu, at)
 					if len(before) > 0 && len(after) > 0 && after[len(after)-1] > before[0]+8 {
 						hotter++
 					}
@@ -862,15 +860,15 @@ func TestCoolantLossHeatsARackTogether(t *testing.T) {
 	t.Fatal("no loss of coolant was found")
 }
 
-func TestFailureRateIsThePublishedOne(t *testing.T) {
+func TestFailureRate(t *testing.T) {
 	f := testFleet(t, func(c *Config) { c.Nodes = 2000 })
 	const days = 90
-	n := len(f.Failures(someDay, someDay+days*day))
+	n := len(f.Failures(testTime, testTime+days*day))
 	if rate := 1000 * float64(n) / (2000 * days); rate < 3 || rate > 5 {
 		t.Errorf("%.2f failures per 1,000 node-days, want about 4", rate)
 	}
 	byNode := map[string]int{}
-	for _, x := range f.Failures(someDay, someDay+days*day) {
+	for _, x := range f.Failures(testTime, testTime+days*day) {
 		byNode[x.Node]++
 	}
 	lemons := 0
@@ -884,21 +882,21 @@ func TestFailureRateIsThePublishedOne(t *testing.T) {
 	}
 }
 
-func TestTwinsDifferByOffsetAndReplicaOnly(t *testing.T) {
-	f := testFleet(t, func(c *Config) { c.Nodes, c.JitterOff, c.Failures, c.Rollouts = 3, true, 0, 0 })
+func TestHAPairSeries(t *testing.T) {
+	f := testFleet(t, func(c *Config) { c.Nodes, c.NoJitter, c.Failures, c.Rollouts = 3, true, 0, 0 })
 	for i := range f.targets {
 		tg := &f.targets[i]
-		a, b := f.NewScraper(tg, 0, someDay), f.NewScraper(tg, 1, someDay)
-		ca, cb := newCollected(), newCollected()
+		a, b := f.NewScraper(tg, 0, testTime), f.NewScraper(tg, 1, testTime)
+		ca, cb := newRecorder(), newRecorder()
 		first := [2]int64{a.At() % 15000, b.At() % 15000}
 		for range 40 {
 			if a.At()%15000 != first[0] || b.At()%15000 != first[1] {
-				t.Fatalf("%s: the offset moves", tg.Path())
+				t.Fatalf("%s: scrape offset changed", tg.Path())
 			}
 			a.Scrape(ca)
 			b.Scrape(cb)
 		}
-		strip := func(c *collected) map[string]bool {
+		strip := func(c *recorder) map[string]bool {
 			names := map[string]bool{}
 			sb := labels.NewScratchBuilder(0)
 			for _, k := range c.order {
@@ -909,19 +907,19 @@ func TestTwinsDifferByOffsetAndReplicaOnly(t *testing.T) {
 		sa, sb := strip(ca), strip(cb)
 		for k := range sa {
 			if !sb[k] && tg.Kind == NodeTarget && !strings.Contains(k, "pod=") && !strings.Contains(k, "hpc_job=") {
-				t.Errorf("twin b has no %s", k)
+				t.Errorf("HA replica 1 is missing %s", k)
 			}
 		}
 	}
 }
 
-func TestOutagesOfTwins(t *testing.T) {
-	f := testFleet(t, func(c *Config) { c.Nodes, c.Outages, c.JitterOff, c.Failures = 2, true, true, 0 })
+func TestHAPairOutages(t *testing.T) {
+	f := testFleet(t, func(c *Config) { c.Nodes, c.Outages, c.NoJitter, c.Failures = 2, true, true, 0 })
 	tg := &f.targets[0]
 	down, late, offsets := 0, int64(0), map[int64]bool{}
-	s := f.NewScraper(tg, 0, someDay)
+	s := f.NewScraper(tg, 0, testTime)
 	last := s.At()
-	for s.At() < someDay+60*day {
+	for s.At() < testTime+60*day {
 		at := s.At()
 		switch gap := at - last; {
 		case gap > 9*minute && gap < 12*minute:
@@ -935,7 +933,7 @@ func TestOutagesOfTwins(t *testing.T) {
 		if s.SentAt() < at {
 			t.Fatalf("the scrape at %d is sent at %d", at, s.SentAt())
 		}
-		s.advance() // what it scrapes does not matter here
+		s.advance() // Only the schedule matters here.
 	}
 	if down < 3 || down > 6 {
 		t.Errorf("%d outages of ten minutes in 60 days, want one in two weeks", down)
@@ -948,23 +946,23 @@ func TestOutagesOfTwins(t *testing.T) {
 	}
 }
 
-func TestExporterRenamingKeepsTheMeaning(t *testing.T) {
-	f := testFleet(t, func(c *Config) { c.Nodes, c.Failures, c.UpgradeAt, c.MIG = 4, 0, time.UnixMilli(someDay-day), 0 })
+func TestExporterUpgradeUnits(t *testing.T) {
+	f := testFleet(t, func(c *Config) { c.Nodes, c.Failures, c.UpgradeAt, c.MIG = 4, 0, time.UnixMilli(testTime-day), 0 })
 	n := &f.nodes[0]
 	at := f.cfg.UpgradeAt.UnixMilli() + int64(n.key.with(26).unit()*float64(14*day))
-	c := scrapeRange(f, f.Target("/node/"+n.Name+"/metrics"), at-3*minute, at+3*minute)
+	c := scrapeRange(f, f.target("/node/"+n.Name+"/metrics"), at-3*minute, at+3*minute)
 	for _, x := range []struct {
 		old, renamed string
 		factor       float64
 	}{
 		{"DCGM_FI_DEV_MEM_CLOCK", "DCGM_FI_DEV_MEMORY_CLOCK_HERTZ", 1e6},
-		{"DCGM_FI_DEV_FB_RESERVED", "DCGM_FI_DEV_FB_MEM_RESERVED_BYTES", 1048576},
+		{"DCGM_FI_DEV_FB_RESERVED", "DCGM_FI_DEV_FB_RESERVED_BYTES", 1048576},
 		{"DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", "DCGM_FI_DEV_GPU_ENERGY_JOULES_TOTAL", 1e-3},
 	} {
-		before, none := valuesOf(c, x.old, 0, at)
-		none2, after := valuesOf(c, x.renamed, 0, at)
-		if len(none) != 0 || len(none2) != 0 || len(before) == 0 || len(after) == 0 {
-			t.Fatalf("%s has %d samples before and %d after, %s has %d and %d", x.old, len(before), len(none), x.renamed, len(none2), len(after))
+		before, none := splitValues(c, x.old, 0, at)
+		newBefore, after := splitValues(c, x.renamed, 0, at)
+		if len(none) != 0 || len(newBefore) != 0 || len(before) == 0 || len(after) == 0 {
+			t.Fatalf("%s has %d samples before and %d after, %s has %d and %d", x.old, len(before), len(none), x.renamed, len(newBefore), len(after))
 		}
 		if r := after[0] / before[len(before)-1] / x.factor; r < 0.99 || r > 1.01 {
 			t.Errorf("%s ends at %v, %s begins at %v: want a factor of %v", x.old, before[len(before)-1], x.renamed, after[0], x.factor)
@@ -979,12 +977,12 @@ func TestExporterRenamingKeepsTheMeaning(t *testing.T) {
 
 func TestHistogramsAreCumulative(t *testing.T) {
 	f := testFleet(t, func(c *Config) { c.Nodes, c.Failures = 12, 0 })
-	c := collect(f, VLLMTarget, someDay, someDay+10*minute)
-	for _, k := range collect(f, TrainTarget, someDay, someDay+10*minute).order {
+	c := collect(f, vllmTarget, testTime, testTime+10*minute)
+	for _, k := range collect(f, trainTarget, testTime, testTime+10*minute).order {
 		c.order = append(c.order, k)
 		c.series[k] = []point{}
 	}
-	train := collect(f, TrainTarget, someDay, someDay+10*minute)
+	train := collect(f, trainTarget, testTime, testTime+10*minute)
 	for k, ps := range train.series {
 		c.series[k] = ps
 	}
@@ -1027,7 +1025,7 @@ func TestHistogramsAreCumulative(t *testing.T) {
 					t.Fatalf("%s: bucket %v has %v, the one below %v", id, set[i].le, p.v, set[i-1].ps[j].v)
 				}
 				if j > 0 && p.v < set[i].ps[j-1].v {
-					t.Fatalf("%s: bucket %v falls", id, set[i].le)
+					t.Fatalf("%s: bucket %v decreased", id, set[i].le)
 				}
 			}
 		}
@@ -1052,7 +1050,7 @@ func TestHistogramsAreCumulative(t *testing.T) {
 			t.Errorf("engine %s has %d series, want about 300", pod, n)
 		}
 	}
-	if c.traces == 0 {
+	if c.exemplars == 0 {
 		t.Error("no exemplars")
 	}
 	if train.native == 0 {

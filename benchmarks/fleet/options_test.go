@@ -20,43 +20,43 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-func TestEveryClockEventHasItsSeries(t *testing.T) {
+func TestClockEventSeries(t *testing.T) {
 	f := testFleet(t, func(c *Config) { c.Nodes, c.Failures, c.EXP = 1, 0, true })
 	src := newDCGMSource(f, &f.targets[0], -1)
-	require.True(t, src.refresh(someDay))
+	require.True(t, src.refresh(testTime))
 	g, row := &src.gpus[0], src.rows[0][len(src.rows[0])-1]
-	shown := func(reasons uint64) (events []string) {
+	exposed := func(reasons uint64) (events []string) {
 		g.throttle = reasons
 		src.fillEXP(g, row)
 		for i := range row.len() {
 			if l := row.line(i); l.metric == "DCGM_EXP_CLOCK_EVENTS_COUNT" && !isAbsent(row.vals[i]) {
-				events = append(events, string(series.LabelBytes(l.own).Get("clock_event")))
+				events = append(events, string(series.LabelBytes(l.encoded).Get("clock_event")))
 			}
 		}
 		return events
 	}
-	require.Equal(t, []string{""}, shown(0))
+	require.Equal(t, []string{""}, exposed(0))
 	var all []string
 	for bit := range 9 {
-		events := shown(1 << bit)
+		events := exposed(1 << bit)
 		require.Len(t, events, 1)
 		all = append(all, events...)
 	}
 	require.Equal(t, []string{"gpu_idle", "clocks_setting", "power_cap", "hw_slowdown", "sync_boost", "sw_thermal", "hw_thermal", "hw_power_brake", "display_clocks"}, all)
-	require.Equal(t, all, shown(1<<9-1))
+	require.Equal(t, all, exposed(1<<9-1))
 }
 
-func TestEventFamiliesHaveExactlyTheirLabels(t *testing.T) {
+func TestEventFamilyLabels(t *testing.T) {
 	f := testFleet(t, func(c *Config) { c.Nodes, c.Failures, c.EXP = 4, 0, true })
 	const device = "gpu UUID pci_bus_id device modelName hostname DCGM_FI_DRIVER_VERSION "
-	sets := labelSets(pageOf(t, f, NodeTarget, someDay))
+	sets := labelSets(firstPage(t, f, NodeTarget, testTime))
 	require.Equal(t, []string{device + "window_size_in_ms"}, sets["DCGM_EXP_XID_ERRORS_COUNT"])
 	require.Equal(t, []string{device + "health_watch health_error_code"}, sets["DCGM_EXP_GPU_HEALTH_STATUS"])
 	require.Equal(t, []string{device + "peer_gpu link_status"}, sets["DCGM_EXP_P2P_STATUS"])
 }
 
-// peers returns the states of the links between GPUs in a minute, by both ends.
-func peers(c *collected) map[[2]int]string {
+// peers returns the P2P status of each GPU pair.
+func peers(c *recorder) map[[2]int]string {
 	states := map[[2]int]string{}
 	c.each("DCGM_EXP_P2P_STATUS", func(ls series.LabelBytes, ps []point) {
 		gpu, _ := strconv.Atoi(string(ls.Get("gpu")))
@@ -66,7 +66,7 @@ func peers(c *collected) map[[2]int]string {
 	return states
 }
 
-func TestGPUsSeeTheirPeers(t *testing.T) {
+func TestP2PStatus(t *testing.T) {
 	f := testFleet(t, func(c *Config) { c.Nodes, c.Failures, c.EXP, c.MIG = 8, 0, true, 0.2 })
 	for i := range f.nodes {
 		n := &f.nodes[i]
@@ -74,14 +74,14 @@ func TestGPUsSeeTheirPeers(t *testing.T) {
 		if n.role == roleMIG {
 			want = "NotSupported 4"
 		}
-		states := peers(scrapeRange(f, f.Target("/node/"+n.Name+"/metrics"), someDay, someDay+15*second))
+		states := peers(scrapeRange(f, f.target("/node/"+n.Name+"/metrics"), testTime, testTime+15*second))
 		require.Len(t, states, 8*7)
 		for ends, state := range states {
 			require.NotEqual(t, ends[0], ends[1])
 			require.Equal(t, want, state)
 		}
 	}
-	failureOf(t, LinkError, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
+	withFailure(t, linkError, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
 		before, after := peers(scrapeRange(f, tg, x.At-2*minute, x.At-minute)), peers(scrapeRange(f, tg, x.At+minute, x.At+2*minute))
 		require.Len(t, after, 8*7)
 		for ends, state := range after {
@@ -95,16 +95,16 @@ func TestGPUsSeeTheirPeers(t *testing.T) {
 	})
 }
 
-// capped is a training fleet whose power limit is lowered at times.
-func capped(c *Config) {
-	c.Nodes, c.CollectInterval, c.Failures, c.Rollouts, c.JitterOff = 6, 15*time.Second, 0, 0, true
+// withPowerCaps configures a training-only fleet with power caps.
+func withPowerCaps(c *Config) {
+	c.Nodes, c.CollectInterval, c.Failures, c.Rollouts, c.NoJitter = 6, 15*time.Second, 0, 0, true
 	c.Inference, c.Video, c.MIG, c.Training, c.TargetSeries = 0, 0, 0, false, false
 	c.Profile, c.EXP, c.PowerCaps = H100Full, true, true
 }
 
-func TestPowerLimitIsLoweredEverywhereAtOnce(t *testing.T) {
-	f := testFleet(t, capped)
-	limit := f.powerCapIn((someDay - epoch) / week)
+func TestPowerCapFleetWide(t *testing.T) {
+	f := testFleet(t, withPowerCaps)
+	limit := f.powerCapIn((testTime - epoch) / week)
 	require.Less(t, limit.watts, 585.0)
 	c := collect(f, "", limit.from-10*minute, limit.from+20*minute)
 	for _, name := range []string{"DCGM_FI_DEV_POWER_MGMT_LIMIT", "DCGM_FI_DEV_ENFORCED_POWER_LIMIT"} {
@@ -124,7 +124,7 @@ func TestPowerLimitIsLoweredEverywhereAtOnce(t *testing.T) {
 	for _, ps := range byGPU(c, "DCGM_FI_DEV_POWER_MGMT_LIMIT_DEF") {
 		require.Equal(t, 700.0, ps[len(ps)-1].v)
 	}
-	most := func(name string, from, to int64) (v float64) {
+	maxValue := func(name string, from, to int64) (v float64) {
 		for _, ps := range byGPU(c, name) {
 			for _, p := range ps {
 				if p.t >= from && p.t < to {
@@ -134,9 +134,9 @@ func TestPowerLimitIsLoweredEverywhereAtOnce(t *testing.T) {
 		}
 		return v
 	}
-	require.Greater(t, most("DCGM_FI_DEV_POWER_USAGE", limit.from-10*minute, limit.from), 600.0)
-	require.InDelta(t, limit.watts, most("DCGM_FI_DEV_POWER_USAGE", limit.from+15*second, never), 1)
-	// First the supply pulls the brake, then the limit does it.
+	require.Greater(t, maxValue("DCGM_FI_DEV_POWER_USAGE", limit.from-10*minute, limit.from), 600.0)
+	require.InDelta(t, limit.watts, maxValue("DCGM_FI_DEV_POWER_USAGE", limit.from+15*second, never), 1)
+	// The hardware power brake engages briefly; the software cap remains.
 	events := map[string]int64{}
 	c.each("DCGM_EXP_CLOCK_EVENTS_COUNT", func(ls series.LabelBytes, ps []point) {
 		event := string(ls.Get("clock_event"))
@@ -147,13 +147,13 @@ func TestPowerLimitIsLoweredEverywhereAtOnce(t *testing.T) {
 	require.Greater(t, events["power_cap"], limit.from+19*minute)
 }
 
-func TestEnergyFollowsTheLoweredPowerLimit(t *testing.T) {
-	f := testFleet(t, capped)
-	limit := f.powerCapIn((someDay - epoch) / week)
+func TestPowerCapEnergy(t *testing.T) {
+	f := testFleet(t, withPowerCaps)
+	limit := f.powerCapIn((testTime - epoch) / week)
 	from, to := limit.from-30*minute, limit.from+90*minute
 	c := collect(f, NodeTarget, from, to)
 	energy, violation := byGPU(c, "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION"), byGPU(c, "DCGM_FI_DEV_POWER_VIOLATION")
-	held := 0
+	throttled := 0
 	for id, ps := range byGPU(c, "DCGM_FI_DEV_POWER_USAGE") {
 		integral, atLimit := 0.0, 0.0
 		for i := 1; i < len(ps); i++ {
@@ -165,23 +165,23 @@ func TestEnergyFollowsTheLoweredPowerLimit(t *testing.T) {
 		es, vs := energy[id], violation[id]
 		require.InEpsilon(t, integral, (es[len(es)-1].v-es[0].v)/1000, 0.02, id)
 		if atLimit > 3600 {
-			held++
+			throttled++
 			require.Greater(t, (vs[len(vs)-1].v-vs[0].v)/1e9, 0.95*atLimit, id)
 		}
 	}
-	require.Greater(t, held, 10)
-	// A rack draws less, too.
+	require.Greater(t, throttled, 10)
+	// Rack power also drops.
 	c.each("rack_power_watts", func(_ series.LabelBytes, ps []point) {
 		require.Less(t, ps[len(ps)-1].v, ps[0].v)
 	})
 }
 
-func TestBlanksAreThoseOfTheirFields(t *testing.T) {
+func TestBlankValuesByFieldType(t *testing.T) {
 	f := testFleet(t, func(c *Config) {
 		c.Profile, c.Sentinels, c.Garbage, c.Failures, c.CollectInterval = H100Full, 0.002, 0, 0, 15*time.Second
-		c.MIG, c.Cooling, c.Training, c.Inferring, c.TargetSeries = 0, false, false, false, false
+		c.MIG, c.Cooling, c.Training, c.VLLM, c.TargetSeries = 0, false, false, false, false
 	})
-	c := collect(f, NodeTarget, someDay, someDay+hour)
+	c := collect(f, NodeTarget, testTime, testTime+hour)
 	blanks := func(name string) []float64 {
 		seen := map[float64]bool{}
 		for _, ps := range byGPU(c, name) {
@@ -199,26 +199,26 @@ func TestBlanksAreThoseOfTheirFields(t *testing.T) {
 	require.Equal(t, []float64{math.MaxInt64}, blanks("DCGM_FI_DEV_FB_USED"))
 }
 
-func TestBuildingManagementGivesItsOwnTimestamps(t *testing.T) {
+func TestBMSTimestamps(t *testing.T) {
 	f := testFleet(t, func(c *Config) {
-		c.Nodes, c.Liquid, c.JitterOff, c.TargetSeries, c.BMSTimestamps = 80, 1, true, false, 0.5
+		c.Nodes, c.Liquid, c.NoJitter, c.TargetSeries, c.BMSTimestamps = 80, 1, true, false, 0.5
 	})
-	own, latest, repeated := 0, int64(0), 0
+	numTimestamped, maxLag, repeated := 0, int64(0), 0
 	for i := range f.racks {
-		tg := f.Target("/cdu/" + f.racks[i].Name + "/metrics")
-		seen := map[int64]float64{} // of both twins
-		stamped := false
+		tg := f.target("/cdu/" + f.racks[i].Name + "/metrics")
+		seen := map[int64]float64{} // across both HA replicas
+		timestamped := false
 		for replica := range 2 {
-			s := f.NewScraper(tg, replica, someDay)
+			s := f.NewScraper(tg, replica, testTime)
 			for range 40 {
 				at := s.At()
-				c := newCollected()
+				c := newRecorder()
 				s.Scrape(c)
 				c.each("coolant_flow_liters_per_minute", func(_ series.LabelBytes, ps []point) {
-					stamped = stamped || ps[0].t != at
-					late := at - ps[0].t
-					require.True(t, late >= 0 && late < 40*second, "%d ms late", late)
-					latest = max(latest, late)
+					timestamped = timestamped || ps[0].t != at
+					lag := at - ps[0].t
+					require.True(t, lag >= 0 && lag < 40*second, "%d ms late", lag)
+					maxLag = max(maxLag, lag)
 					if v, ok := seen[ps[0].t]; ok {
 						repeated++
 						require.Equal(t, v, ps[0].v, "two values at %d", ps[0].t)
@@ -227,9 +227,9 @@ func TestBuildingManagementGivesItsOwnTimestamps(t *testing.T) {
 				})
 			}
 		}
-		own += int(truth(stamped))
+		numTimestamped += int(boolToFloat(timestamped))
 		var b bytes.Buffer
-		require.NoError(t, f.NewPage(tg).Write(&b, someDay, false))
+		require.NoError(t, f.NewPage(tg).Write(&b, testTime, false))
 		p, err := textparse.New(b.Bytes(), "text/plain; version=0.0.4", labels.NewSymbolTable(), textparse.ParserOptions{})
 		require.NoError(t, err)
 		for {
@@ -240,33 +240,33 @@ func TestBuildingManagementGivesItsOwnTimestamps(t *testing.T) {
 			require.NoError(t, err)
 			if entry == textparse.EntrySeries {
 				_, at, _ := p.Series()
-				require.Equal(t, stamped, at != nil)
-				require.True(t, at == nil || *at <= someDay && *at > someDay-40*second)
+				require.Equal(t, timestamped, at != nil)
+				require.True(t, at == nil || *at <= testTime && *at > testTime-40*second)
 			}
 		}
 	}
-	require.InDelta(t, len(f.racks)/2, own, 6)
-	require.Greater(t, latest, 25*second)
+	require.InDelta(t, len(f.racks)/2, numTimestamped, 6)
+	require.Greater(t, maxLag, 25*second)
 	require.Greater(t, repeated, 100)
 }
 
-func TestVLLMSaysSinceWhenItCounts(t *testing.T) {
-	change := func(c *Config) { c.Inference, c.Failures, c.VLLMCreated = 0.9, 0, true }
-	f := testFleet(t, change)
+func TestVLLMCreated(t *testing.T) {
+	configure := func(c *Config) { c.Inference, c.Failures, c.VLLMCreated = 0.9, 0, true }
+	f := testFleet(t, configure)
 	var tg *Target
 	for i := range f.targets {
-		if f.targets[i].Kind == VLLMTarget {
+		if f.targets[i].Kind == vllmTarget {
 			tg = &f.targets[i]
 			break
 		}
 	}
-	jobs, _ := f.serving(tg.node, someDay)
+	jobs, _ := f.servingJobs(tg.node, testTime)
 	started := map[string]float64{}
 	for _, j := range jobs {
-		started[j.pod(tg.node.local)] = seconds(j.alloc + j.load)
+		started[j.pod(tg.node.local)] = seconds(j.alloc + j.loadTime)
 	}
 	count := 0
-	c := scrapeRange(f, tg, someDay, someDay+15*second)
+	c := scrapeRange(f, tg, testTime, testTime+15*second)
 	for _, k := range c.order {
 		if ls := series.LabelBytes(k); strings.HasSuffix(string(ls.Get("__name__")), "_created") {
 			count++
@@ -275,13 +275,13 @@ func TestVLLMSaysSinceWhenItCounts(t *testing.T) {
 	}
 	require.Equal(t, len(jobs)*(len(vllmCounters)+len(vllmReasons)+len(vllmHistograms)), count)
 
-	// In the text format they are gauges; in OpenMetrics they belong to their series.
+	// _created series are separate gauges in the text format and start timestamps in OpenMetrics.
 	var b bytes.Buffer
-	require.NoError(t, f.NewPage(tg).Write(&b, someDay, false))
+	require.NoError(t, f.NewPage(tg).Write(&b, testTime, false))
 	require.Contains(t, b.String(), "# TYPE vllm:request_success_created gauge\n")
 	require.Contains(t, b.String(), "# TYPE vllm:time_to_first_token_seconds_created gauge\n")
 	b.Reset()
-	require.NoError(t, f.NewPage(tg).Write(&b, someDay, true))
+	require.NoError(t, f.NewPage(tg).Write(&b, testTime, true))
 	p := textparse.NewOpenMetricsParser(b.Bytes(), labels.NewSymbolTable(), textparse.WithOMParserSTSeriesSkipped())
 	counters := 0
 	for {
@@ -305,12 +305,12 @@ func TestVLLMSaysSinceWhenItCounts(t *testing.T) {
 	require.Greater(t, counters, 100*len(jobs))
 }
 
-func TestAnErrorEndsNoSeriesButItsOwn(t *testing.T) {
+func TestXIDPreservesUnrelatedSeries(t *testing.T) {
 	for kind, mayEnd := range map[FailureKind][]string{
-		MemoryError: {"DCGM_FI_DEV_XID_ERRORS", "DCGM_EXP_XID_ERRORS_COUNT", "DCGM_EXP_CLOCK_EVENTS_COUNT", "DCGM_EXP_GPU_HEALTH_STATUS"},
-		LinkError:   {"DCGM_FI_DEV_XID_ERRORS", "DCGM_EXP_XID_ERRORS_COUNT", "DCGM_EXP_CLOCK_EVENTS_COUNT", "DCGM_EXP_GPU_HEALTH_STATUS", "DCGM_EXP_P2P_STATUS"},
+		memoryError: {"DCGM_FI_DEV_XID_ERRORS", "DCGM_EXP_XID_ERRORS_COUNT", "DCGM_EXP_CLOCK_EVENTS_COUNT", "DCGM_EXP_GPU_HEALTH_STATUS"},
+		linkError:   {"DCGM_FI_DEV_XID_ERRORS", "DCGM_EXP_XID_ERRORS_COUNT", "DCGM_EXP_CLOCK_EVENTS_COUNT", "DCGM_EXP_GPU_HEALTH_STATUS", "DCGM_EXP_P2P_STATUS"},
 	} {
-		failureOf(t, kind, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
+		withFailure(t, kind, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
 			c := scrapeRange(f, tg, x.At-3*minute, x.At+10*minute)
 			ended := 0
 			for _, k := range c.order {

@@ -1,21 +1,17 @@
 package fleet
 
-// powerCap is a time in which all GPUs of the fleet have a lower power limit than
-// usual: the grid, or the cooling, has no more to give.
+// powerCap is a temporary fleet-wide power limit, as imposed by grid or cooling constraints.
 type powerCap struct {
 	span
 	watts float64
 }
 
-// usualCap is the limit that is always there.
-var usualCap = powerCap{watts: powerLimit}
+var defaultCap = powerCap{watts: powerLimit}
 
-// powerBrake is how long the supply holds the GPUs down itself, until their limit is
-// lowered.
+// powerBrake is how long the hardware power brake is engaged at the start of a cap.
 const powerBrake = minute
 
-// powerCapIn returns the fleet's lowered limit in the w-th week of the simulated world.
-// It holds a training GPU down at all times, and no other.
+// powerCapIn returns the cap in week w since the epoch. It is low enough to throttle training GPUs only.
 func (f *Fleet) powerCapIn(w int64) powerCap {
 	k := f.key.with(7).with(uint64(w))
 	from := epoch + w*week + int64(k.unit()*float64(week-12*hour))
@@ -25,18 +21,17 @@ func (f *Fleet) powerCapIn(w int64) powerCap {
 	}
 }
 
-// powerCapAt returns the limit at t, and the time for which it stays.
 func (f *Fleet) powerCapAt(t int64) (powerCap, span) {
 	w := floorDiv(t-epoch, week)
 	c := f.powerCapIn(w)
-	if c.has(t) {
+	if c.contains(t) {
 		return c, c.span
 	}
 	thisWeek := span{epoch + w*week, epoch + (w+1)*week}
-	return usualCap, thisWeek.and(splitAt(c.from, t)).and(splitAt(c.to, t))
+	return defaultCap, thisWeek.intersect(splitAt(c.from, t)).intersect(splitAt(c.to, t))
 }
 
-// powerCaps returns the lowered limits that touch the given time.
+// powerCaps returns the caps that overlap [from, to).
 func (f *Fleet) powerCaps(from, to int64) (all []powerCap) {
 	if !f.cfg.PowerCaps {
 		return nil
@@ -49,12 +44,11 @@ func (f *Fleet) powerCaps(from, to int64) (all []powerCap) {
 	return all
 }
 
-// powerCap returns the limit that the job's GPUs have at t.
 func (j *job) powerCap(t int64) powerCap {
 	for _, c := range j.caps {
-		if c.has(t) {
+		if c.contains(t) {
 			return c
 		}
 	}
-	return usualCap
+	return defaultCap
 }

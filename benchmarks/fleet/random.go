@@ -2,12 +2,11 @@ package fleet
 
 import "math"
 
-// key is a point in a tree of random streams. Everything random in the fleet is
-// drawn from the key of its entity and moment, never from a running generator:
-// that is what makes any instant reproducible without simulating the ones before.
+// key is a node in a tree of random streams. All randomness is derived from entity and time keys rather than a stateful
+// generator, so any timestamp can be simulated independently.
 type key uint64
 
-// with derives the key of a part, an event or a moment of k.
+// with derives child key n using SplitMix64.
 func (k key) with(n uint64) key {
 	x := uint64(k) + (n+1)*0x9e3779b97f4a7c15
 	x = (x ^ (x >> 30)) * 0xbf58476d1ce4e5b9
@@ -24,22 +23,19 @@ func (k key) between(a, b float64) float64 { return a + (b-a)*k.unit() }
 // pick returns a number in [0, n).
 func (k key) pick(n int) int { return int(k.unit() * float64(n)) }
 
-// norm returns a number of mean 0 and standard deviation 1: the sum of four
-// uniform numbers, so it is nearly normal and never beyond 3.47.
+// norm returns an approximately standard normal value, bounded by ±3.47, by summing four uniform values.
 func (k key) norm() float64 {
 	sum := uint32(k)&0xffff + uint32(k>>16)&0xffff + uint32(k>>32)&0xffff + uint32(k>>48)
 	return (float64(sum) - 2*65535) * (1.7320508 / 65535)
 }
 
-// lognorm returns a number whose logarithm is normal around that of the median.
 func (k key) lognorm(median, sigma float64) float64 {
 	return median * math.Exp(sigma*k.norm())
 }
 
-// happened counts the events of a stream in [0, age]: each interval of the given
-// length holds exactly one, at a random place. Irregular, monotone, and countable
-// at any age without looking at what came before.
-func (k key) happened(age, interval float64) float64 {
+// eventCount returns the number of events in [0, age], given one event at a random offset in each interval. The count
+// is irregular but monotonic, and takes constant time to compute.
+func (k key) eventCount(age, interval float64) float64 {
 	if age <= 0 || interval <= 0 {
 		return 0
 	}

@@ -10,73 +10,66 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Appender takes what scrapes yield. Label bytes and histograms are lent for the
-// call only. Times are Unix milliseconds.
+// Appender receives scraped data. Labels and histograms are valid only during the call. Times are Unix milliseconds.
 type Appender interface {
-	// Sample takes a float. st is when a cumulative value began, 0 if unknown.
+	// Sample appends a float sample. st is its start timestamp, or 0 if unknown.
 	Sample(ls series.LabelBytes, st, t int64, v float64)
-	// Histogram takes a native histogram.
+	// Histogram appends a native histogram sample.
 	Histogram(ls series.LabelBytes, st, t int64, h *histogram.Histogram)
-	// Exemplar takes an exemplar of the series of the call before.
+	// Exemplar appends an exemplar to the most recently appended series.
 	Exemplar(ls series.LabelBytes, t int64, v float64)
 }
 
-// MetadataAppender is an Appender that also wants the family of every sample, right
-// after the sample.
+// MetadataAppender is an Appender that also receives each sample's metadata, immediately after the sample.
 type MetadataAppender interface {
 	Appender
 	Metadata(m series.Metadata)
 }
 
-// Scraper is one Prometheus' scrape loop for one target: it knows when to scrape,
-// what the scrape before gave, and so which series have ended. It is not safe for
-// concurrent use.
+// Scraper simulates the Prometheus scrape loop for one target, including scheduling and staleness tracking. It is not
+// safe for concurrent use.
 type Scraper struct {
 	f       *Fleet
 	target  *Target
 	replica int
 	src     source
-	self    *group // up and its like
-	valid   span   // of self's labels
+	report  *group // up and scrape_* series
+	valid   span   // validity of the report labels
 
-	slot  int64 // grid time of the next scrape
-	next  int64 // its timestamp
+	slot  int64 // scheduled time of the next scrape
+	next  int64 // slot plus jitter
 	prev  []*group
 	buf   []byte
 	total int
 
-	describe MetadataAppender // the receiver of this scrape, if it wants metadata
+	metaApp MetadataAppender // the current appender, if it accepts metadata
 }
 
-// NewScraper returns the scrape loop of replica (0 or 1 for twins) for tg. Its first
-// scrape is the first at or after the time given.
+// NewScraper returns the scrape loop of an HA replica (0 or 1) for tg. Scraping starts at from, in Unix milliseconds,
+// but no earlier than a day after Epoch.
 func (f *Fleet) NewScraper(tg *Target, replica int, from int64) *Scraper {
 	s := &Scraper{f: f, target: tg, replica: replica, src: tg.newSource(replica)}
 	s.seek(max(from, epoch+day))
 	return s
 }
 
-// Target returns what is scraped.
-func (s *Scraper) Target() *Target { return s.target }
-
 // At returns the timestamp of the next scrape.
 func (s *Scraper) At() int64 { return s.next }
 
-// SentAt returns when the samples of the next scrape leave the Prometheus: at once,
-// or after an outage of its network.
+// SentAt returns the time at which the next scrape is sent. It is later than At during a network outage.
 func (s *Scraper) SentAt() int64 {
 	if !s.f.cfg.Outages {
 		return s.next
 	}
-	if o := s.f.outageAt(s.replica, s.next); o.kind == networkOut && o.has(s.next) {
+	if o := s.f.outageAt(s.replica, s.next); o.kind == networkDown && o.contains(s.next) {
 		return o.to
 	}
 	return s.next
 }
 
-// Scrape makes the next scrape and returns the number of samples.
-func (s *Scraper) Scrape(to Appender) int {
-	n := s.scrapeAt(s.next, to)
+// Scrape performs the next scrape and returns the number of samples appended.
+func (s *Scraper) Scrape(app Appender) int {
+	n := s.scrapeAt(s.next, app)
 	s.advance()
 	return n
 }
@@ -94,44 +87,42 @@ func (s *Scraper) advance() {
 	s.skipOutage()
 }
 
-// skipOutage moves the next scrape out of times at which this Prometheus is down.
-// Its restart means a new offset and a loop that knows of no earlier series.
+// skipOutage postpones the next scrape while Prometheus is down. A restart changes the scrape offset and resets
+// staleness tracking.
 func (s *Scraper) skipOutage() {
 	interval := s.f.cfg.ScrapeInterval.Milliseconds()
 	for s.f.cfg.Outages {
 		o := s.f.outageAt(s.replica, s.slot)
-		if o.kind != processDown || !o.has(s.slot) {
+		if o.kind != processDown || !o.contains(s.slot) {
 			break
 		}
 		offset := s.offset(o.to)
 		s.slot = floorDiv(o.to-offset+interval-1, interval)*interval + offset
-		s.forget()
+		s.resetStaleness()
 	}
 	s.next = s.slot + s.jitter()
 }
 
-func (s *Scraper) forget() {
+func (s *Scraper) resetStaleness() {
 	for _, g := range s.prev {
 		clear(g.sent)
 	}
 	s.prev = nil
 }
 
-// offset is where in the interval the target's scrapes lie: fixed for one life of
-// the Prometheus.
+// offset returns the target's offset within the scrape interval, which is constant between restarts.
 func (s *Scraper) offset(t int64) int64 {
 	k := s.target.key.with(1).with(uint64(s.replica))
 	if s.f.cfg.Outages {
-		k = k.with(uint64(s.f.lives(s.replica, t)))
+		k = k.with(uint64(s.f.generation(s.replica, t)))
 	}
 	return int64(k.unit() * float64(s.f.cfg.ScrapeInterval.Milliseconds()))
 }
 
-// jitter is how far the timestamp is off the grid: Prometheus hides small delays, a
-// hundredth is off by 3 to 50 ms.
+// jitter shifts 1% of timestamps by 3 to 50 ms. Prometheus aligns timestamps that deviate less.
 func (s *Scraper) jitter() int64 {
 	k := s.target.key.with(2).with(uint64(s.replica)).with(uint64(s.slot))
-	if s.f.cfg.JitterOff || k.unit() >= 0.01 {
+	if s.f.cfg.NoJitter || k.unit() >= 0.01 {
 		return 0
 	}
 	j := int64(k.with(1).between(3, 51))
@@ -141,7 +132,7 @@ func (s *Scraper) jitter() int64 {
 	return j
 }
 
-// outage is a time at which a Prometheus is down or cut off.
+// outage is a period during which Prometheus is down or disconnected.
 type outage struct {
 	span
 	kind outageKind
@@ -152,12 +143,12 @@ type outageKind uint8
 const (
 	noOutage outageKind = iota
 	processDown
-	networkOut
+	networkDown
 )
 
-// outageAt returns the outage of the replica nearest before or at t: in one week ten
-// minutes down, in the next up to two hours without a network; and both replicas
-// together are down for half a minute a month.
+// outageAt returns the HA replica's outage for the week of t, which need not contain t. Weeks alternate between a
+// ten-minute restart and a network outage of up to two hours. A monthly 30-second outage of both HA replicas takes
+// precedence while it lasts.
 func (f *Fleet) outageAt(replica int, t int64) outage {
 	const month = 30 * day
 	mk := f.key.with(110).with(uint64(t / month))
@@ -171,12 +162,11 @@ func (f *Fleet) outageAt(replica int, t int64) outage {
 	if (w+int64(replica))%2 == 0 {
 		return outage{span{at, at + 10*minute}, processDown}
 	}
-	return outage{span{at, at + int64(k.with(1).between(10, 120)*float64(minute))}, networkOut}
+	return outage{span{at, at + int64(k.with(1).between(10, 120)*float64(minute))}, networkDown}
 }
 
-// lives counts the restarts of a replica's Prometheus up to t, give or take a
-// constant.
-func (f *Fleet) lives(replica int, t int64) int64 {
+// generation returns a number that changes whenever the HA replica restarts.
+func (f *Fleet) generation(replica int, t int64) int64 {
 	const month = 30 * day
 	w := floorDiv(t, week)
 	n := (w + int64(replica) + 1) / 2
@@ -191,96 +181,93 @@ func (f *Fleet) lives(replica int, t int64) int64 {
 	return n*1000 + m
 }
 
-// scrapeAt makes the scrape with timestamp t.
-func (s *Scraper) scrapeAt(t int64, to Appender) int {
+func (s *Scraper) scrapeAt(t int64, app Appender) int {
 	s.total = 0
-	s.describe, _ = to.(MetadataAppender)
+	s.metaApp, _ = app.(MetadataAppender)
 	up := s.src.refresh(t)
 	scraped, added := 0, 0
-	var now []*group
+	var current []*group
 	if up {
-		now = s.src.groups()
+		current = s.src.groups()
 	}
-	if !slices.Equal(s.prev, now) {
+	if !slices.Equal(s.prev, current) {
 		for _, g := range s.prev {
-			if !slices.Contains(now, g) {
-				g.handOver(now)
-				s.end(g, t, to)
+			if !slices.Contains(current, g) {
+				g.transferSent(current)
+				s.markStale(g, t, app)
 			}
 		}
 	}
-	for _, g := range now {
-		n, fresh := s.emit(g, t, to)
-		scraped, added = scraped+n, added+fresh
+	for _, g := range current {
+		n, newSeries := s.emit(g, t, app)
+		scraped, added = scraped+n, added+newSeries
 	}
-	s.prev = append(s.prev[:0], now...)
+	s.prev = append(s.prev[:0], current...)
 	if s.f.cfg.TargetSeries {
-		s.emitSelf(t, up, scraped, added, to)
+		s.emitReport(t, up, scraped, added, app)
 	}
 	return s.total
 }
 
 var staleNaN = math.Float64frombits(value.StaleNaN)
 
-// staleHistogram marks the end of a native histogram's series.
 var staleHistogram = &histogram.Histogram{Sum: staleNaN}
 
-// emit gives out the group's series, and marks for those that are gone.
-func (s *Scraper) emit(g *group, t int64, to Appender) (scraped, fresh int) {
+// emit appends the group's samples, and stale markers for series that have disappeared.
+func (s *Scraper) emit(g *group, t int64, app Appender) (scraped, added int) {
 	b := append(s.buf[:0], g.head...)
 	var ls []byte
 	for i, v := range g.vals {
-		gone := isAbsent(v)
-		if gone && !g.sent[i] {
+		missing := isAbsent(v)
+		if missing && !g.sent[i] {
 			continue
 		}
 		l := g.line(i)
 		ls, b = g.labels(b, i)
 		s.total++
-		if gone {
+		if missing {
 			g.sent[i] = false
-			s.stale(l, ls, t, to)
+			s.appendStale(l, ls, t, app)
 			continue
 		}
 		scraped++
 		if !g.sent[i] {
-			fresh++
+			added++
 			g.sent[i] = true
 		}
-		s.give(g, i, ls, t, v, to)
+		s.appendSample(g, i, ls, t, v, app)
 	}
 	s.buf = b
-	return scraped, fresh
+	return scraped, added
 }
 
-// give hands on one sample and what belongs to it.
-func (s *Scraper) give(g *group, i int, ls []byte, t int64, v float64, to Appender) {
+// appendSample appends one sample with its metadata and exemplar.
+func (s *Scraper) appendSample(g *group, i int, ls []byte, t int64, v float64, app Appender) {
 	l := g.line(i)
-	if g.at != 0 {
-		t = g.at
+	if g.timestamp != 0 {
+		t = g.timestamp
 	}
 	st := int64(0)
 	if l.st {
 		st = g.start
 	}
 	if l.native != nil {
-		to.Histogram(ls, st, t, l.native)
+		app.Histogram(ls, st, t, l.native)
 	} else {
-		to.Sample(ls, st, t, v)
+		app.Sample(ls, st, t, v)
 	}
-	if s.describe != nil && l.family.kind != "" {
-		s.describe.Metadata(l.family.metadata())
+	if s.metaApp != nil && l.family.kind != "" {
+		s.metaApp.Metadata(l.family.metadata())
 	}
 	if x := g.exemplar; x != nil && x.line == i && !x.sent {
-		x.sent = true // Prometheus passes each exemplar on once
-		to.Exemplar(x.labels, x.t, x.v)
+		x.sent = true // Prometheus forwards each exemplar only once.
+		app.Exemplar(x.labels, x.t, x.v)
 	}
 }
 
-// end marks the end of all of a group's series. Prometheus leaves series with
-// timestamps of their own unmarked.
-func (s *Scraper) end(g *group, t int64, to Appender) {
-	if g.at != 0 {
+// markStale appends stale markers for the group's series. Like Prometheus, it skips series with explicit timestamps.
+func (s *Scraper) markStale(g *group, t int64, app Appender) {
+	if g.timestamp != 0 {
 		clear(g.sent)
 		return
 	}
@@ -293,58 +280,58 @@ func (s *Scraper) end(g *group, t int64, to Appender) {
 		g.sent[i] = false
 		ls, b = g.labels(b, i)
 		s.total++
-		s.stale(g.line(i), ls, t, to)
+		s.appendStale(g.line(i), ls, t, app)
 	}
 	s.buf = b
 }
 
-func (s *Scraper) stale(l *line, ls series.LabelBytes, t int64, to Appender) {
+func (s *Scraper) appendStale(l *line, ls series.LabelBytes, t int64, app Appender) {
 	if l.native != nil {
-		to.Histogram(ls, 0, t, staleHistogram)
+		app.Histogram(ls, 0, t, staleHistogram)
 		return
 	}
-	to.Sample(ls, 0, t, staleNaN)
+	app.Sample(ls, 0, t, staleNaN)
 }
 
-var selfFamilies = [...]family{
+var reportFamilies = [...]family{
 	{name: "up"}, {name: "scrape_duration_seconds"}, {name: "scrape_samples_scraped"},
 	{name: "scrape_samples_post_metric_relabeling"}, {name: "scrape_series_added"},
 }
 
-// emitSelf gives out what Prometheus itself records of a scrape.
-func (s *Scraper) emitSelf(t int64, up bool, scraped, added int, to Appender) {
-	if !s.valid.has(t) {
-		s.relabel(t, to)
+// emitReport appends the up and scrape_* series.
+func (s *Scraper) emitReport(t int64, up bool, scraped, added int, app Appender) {
+	if !s.valid.contains(t) {
+		s.relabel(t, app)
 	}
 	k := s.target.key.with(3).with(uint64(t))
-	took := 0.004 + 0.00001*float64(scraped)*k.lognorm(1, 0.3)
+	duration := 0.004 + 0.00001*float64(scraped)*k.lognorm(1, 0.3)
 	if up {
-		took *= s.src.slowness(t)
+		duration *= s.src.slowdown(t)
 	} else {
-		took = 10.0001
+		duration = 10.0001
 	}
-	s.self.vals[0], s.self.vals[1] = truth(up), math.Round(took*1e9)/1e9
-	s.self.vals[2], s.self.vals[3], s.self.vals[4] = float64(scraped), float64(scraped), float64(added)
-	s.emit(s.self, t, to)
+	s.report.vals[0], s.report.vals[1] = boolToFloat(up), math.Round(duration*1e9)/1e9
+	s.report.vals[2], s.report.vals[3], s.report.vals[4] = float64(scraped), float64(scraped), float64(added)
+	s.emit(s.report, t, app)
 }
 
-// relabel follows a change of the target's address.
-func (s *Scraper) relabel(t int64, to Appender) {
+// relabel rebuilds the report series if the target labels have changed.
+func (s *Scraper) relabel(t int64, app Appender) {
 	var e exporter
 	s.valid = always
 	if s.target.node != nil {
 		e, s.valid = s.f.exporterAt(s.target.node, t)
 	}
 	var extra []extraLine
-	for i := range selfFamilies {
-		extra = append(extra, extraLine{family: &selfFamilies[i], name: selfFamilies[i].name})
+	for i := range reportFamilies {
+		extra = append(extra, extraLine{family: &reportFamilies[i], name: reportFamilies[i].name})
 	}
 	g := newGroup(groupSpec{target: s.target.labels(s.replica, e)}, nil, extra)
-	if s.self != nil && s.self.sameLabels(g) {
+	if s.report != nil && s.report.sameLabels(g) {
 		return
 	}
-	if s.self != nil {
-		s.end(s.self, t, to)
+	if s.report != nil {
+		s.markStale(s.report, t, app)
 	}
-	s.self = g
+	s.report = g
 }

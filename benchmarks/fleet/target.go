@@ -2,44 +2,41 @@ package fleet
 
 import "fmt"
 
-// TargetKind says what a target's page shows.
+// TargetKind identifies the exporter behind a target.
 type TargetKind string
 
-// The kinds of target. The name is also the first part of the page's path.
+// Target kinds. The value is also the first segment of the target's path.
 const (
 	NodeTarget  TargetKind = "node"  // dcgm-exporter
-	CDUTarget   TargetKind = "cdu"   // coolant distribution unit of a rack
-	TrainTarget TargetKind = "train" // training ranks of a node
-	VLLMTarget  TargetKind = "vllm"  // inference engines of a node
-	HostTarget  TargetKind = "host"  // node_exporter-like
+	cduTarget   TargetKind = "cdu"   // coolant distribution unit of a rack
+	trainTarget TargetKind = "train" // training ranks of a node
+	vllmTarget  TargetKind = "vllm"  // inference engines of a node
+	hostTarget  TargetKind = "host"  // node_exporter-like
 
-	NCCLTarget   TargetKind = "nccl"   // NCCL Inspector's dumps of a node's ranks
-	TritonTarget TargetKind = "triton" // Triton servers of a node
+	ncclTarget   TargetKind = "nccl"   // NCCL Inspector's dumps of a node's ranks
+	tritonTarget TargetKind = "triton" // Triton servers of a node
 )
 
-// Target is something that Prometheus scrapes.
+// Target is a scrape target.
 type Target struct {
 	Kind TargetKind
-	// Name is the node's or rack's, unique within the kind.
+	// Name is the node or rack name. It is unique within the kind.
 	Name string
-	// Job is the scrape job.
-	Job string
+	Job  string
 
 	f    *Fleet
 	key  key
 	node *Node
-	rack *Rack
+	rack *rack
 }
 
-// Path is where `fleetgen serve` offers the target's page.
+// Path returns the URL path at which `fleetgen serve` exposes the target.
 func (tg *Target) Path() string { return "/" + string(tg.Kind) + "/" + tg.Name + "/metrics" }
 
-// Label is a label of a target.
+// Label is a target label.
 type Label struct{ Name, Value string }
 
-// Labels returns the labels that service discovery gives the target at t (Unix
-// milliseconds): cluster, node or rack, instance and so on, without external
-// labels.
+// Labels returns the target's service discovery labels at t (Unix milliseconds), excluding external labels.
 func (tg *Target) Labels(t int64) []Label {
 	var e exporter
 	if tg.node != nil {
@@ -52,11 +49,10 @@ func (tg *Target) Labels(t int64) []Label {
 	return ls
 }
 
-var ports = map[TargetKind]int{NodeTarget: 9400, CDUTarget: 9500, TrainTarget: 9600, VLLMTarget: 8000, HostTarget: 9100,
-	NCCLTarget: 9101, TritonTarget: 8002}
+var ports = map[TargetKind]int{NodeTarget: 9400, cduTarget: 9500, trainTarget: 9600, vllmTarget: 8000, hostTarget: 9100,
+	ncclTarget: 9101, tritonTarget: 8002}
 
-// labels returns the target's labels, with the external ones of the replica's
-// Prometheus if replica is not negative.
+// labels returns the target labels, plus the HA replica's external labels unless replica is negative.
 func (tg *Target) labels(replica int, e exporter) []pair {
 	cfg := &tg.f.cfg
 	ls := []pair{{"job", tg.Job}}
@@ -79,28 +75,26 @@ func (tg *Target) labels(replica int, e exporter) []pair {
 	if replica < 0 {
 		return ls
 	}
-	for _, l := range tg.f.ExternalLabels(replica) {
+	for _, l := range tg.f.externalLabels(replica) {
 		ls = append(ls, pair{l.Name, l.Value})
 	}
 	return ls
 }
 
-// ExternalLabels are what the Prometheus with this number (0 or 1 for twins) adds to
-// everything that it sends.
-func (f *Fleet) ExternalLabels(replica int) []Label {
+func (f *Fleet) externalLabels(replica int) []Label {
 	return []Label{
 		{"prometheus", "monitoring/k8s"},
 		{f.cfg.ReplicaLabel, fmt.Sprintf("%s%d", f.cfg.ReplicaPrefix, replica)},
 	}
 }
 
-// address is the node's own, which stays.
+// address returns the node's static IP address.
 func (n *Node) address() string {
 	return fmt.Sprintf("10.%d.%d.%d", 120+n.cluster%100, n.local>>8&255, n.local&255)
 }
 
 func (f *Fleet) addTargets() {
-	add := func(kind TargetKind, name, job string, n *Node, r *Rack) {
+	add := func(kind TargetKind, name, job string, n *Node, r *rack) {
 		k := f.key.with(100).with(uint64(len(f.targets)))
 		f.targets = append(f.targets, Target{Kind: kind, Name: name, Job: job, f: f, key: k, node: n, rack: r})
 	}
@@ -108,29 +102,28 @@ func (f *Fleet) addTargets() {
 		n := &f.nodes[i]
 		add(NodeTarget, n.Name, "dcgm-exporter", n, nil)
 		if f.cfg.Training && n.role == roleTraining {
-			add(TrainTarget, n.Name, "training", n, nil)
+			add(trainTarget, n.Name, "training", n, nil)
 		}
-		if f.cfg.Inferring && n.role == roleInference {
-			add(VLLMTarget, n.Name, "vllm", n, nil)
+		if f.cfg.VLLM && n.role == roleInference {
+			add(vllmTarget, n.Name, "vllm", n, nil)
 		}
-		if f.cfg.HostInfra > 0 {
-			add(HostTarget, n.Name, "node-exporter", n, nil)
+		if f.cfg.HostSeries > 0 {
+			add(hostTarget, n.Name, "node-exporter", n, nil)
 		}
 	}
 	for i := range f.racks {
 		if r := &f.racks[i]; f.cfg.Cooling && r.Liquid {
-			add(CDUTarget, r.Name, "bms", nil, r)
+			add(cduTarget, r.Name, "bms", nil, r)
 		}
 	}
-	// The targets that are off by default come last: with them, a fleet's others stay
-	// what they are without.
+	// Keys depend on the target index, so add these optional targets last to leave the others unchanged.
 	for i := range f.nodes {
 		n := &f.nodes[i]
 		if f.cfg.NCCL && n.role == roleTraining {
-			add(NCCLTarget, n.Name, "nccl-inspector", n, nil)
+			add(ncclTarget, n.Name, "nccl-inspector", n, nil)
 		}
 		if f.cfg.Triton && n.role == roleInference {
-			add(TritonTarget, n.Name, "triton", n, nil)
+			add(tritonTarget, n.Name, "triton", n, nil)
 		}
 	}
 	for i := range f.targets {
@@ -139,27 +132,25 @@ func (f *Fleet) addTargets() {
 	}
 }
 
-// Targets returns everything that can be scraped. The slice is the fleet's own.
+// Targets returns all scrape targets. The caller must not modify the slice.
 func (f *Fleet) Targets() []Target { return f.targets }
 
-// Target returns the target with that Path, nil if there is none.
-func (f *Fleet) Target(path string) *Target { return f.byTarget[path] }
+func (f *Fleet) target(path string) *Target { return f.byTarget[path] }
 
-// newSource makes the target's source, with the labels of the replica's Prometheus,
-// or for pages if replica is negative.
+// newSource returns the target's source for an HA replica, or for a Page if replica is negative.
 func (tg *Target) newSource(replica int) source {
 	switch tg.Kind {
 	case NodeTarget:
 		return newDCGMSource(tg.f, tg, replica)
-	case CDUTarget:
+	case cduTarget:
 		return newCoolingSource(tg.f, tg, replica)
-	case TrainTarget:
+	case trainTarget:
 		return newTrainingSource(tg.f, tg, replica)
-	case VLLMTarget:
+	case vllmTarget:
 		return newVLLMSource(tg.f, tg, replica)
-	case NCCLTarget:
+	case ncclTarget:
 		return newNCCLSource(tg.f, tg, replica)
-	case TritonTarget:
+	case tritonTarget:
 		return newTritonSource(tg.f, tg, replica)
 	default:
 		return newHostSource(tg.f, tg, replica)

@@ -5,8 +5,7 @@ import (
 	"strconv"
 )
 
-// trainingSource is what the ranks of a training job on one node export. Without a
-// job the page is empty.
+// trainingSource simulates the training ranks on one node. It has no series while no job is running.
 type trainingSource struct {
 	f       *Fleet
 	n       *Node
@@ -16,26 +15,26 @@ type trainingSource struct {
 	valid   span
 	g       []*group
 	ranks   []rank
-	leader  *leader // on the node of rank 0
+	leader  *leader // nil unless the node hosts rank 0
 	last    int64
-	fresh   bool
+	filled  bool
 }
 
 // rank is one training process, on one GPU.
 type rank struct {
 	group     *group
 	number    int
-	allreduce classic
-	ckpt      classic
-	spread    mixture // of its all-reduce times
-	shares    shares
+	allreduce classicHistogram
+	ckpt      classicHistogram
+	latency   mixture // all-reduce latency distribution
+	cdf       bucketCDF
 	native    int // line of the native histogram, -1 for none
 }
 
-// leader is rank 0, which logs for all.
+// leader holds the job-wide metrics exported by rank 0.
 type leader struct {
 	group *group
-	step  classic
+	step  classicHistogram
 }
 
 var (
@@ -66,29 +65,28 @@ func newTrainingSource(f *Fleet, tg *Target, replica int) source {
 }
 
 func (s *trainingSource) groups() []*group       { return s.g }
-func (s *trainingSource) slowness(int64) float64 { return 1 }
+func (s *trainingSource) slowdown(int64) float64 { return 1 }
 
-// refresh implements source.
 func (s *trainingSource) refresh(t int64) bool {
-	if x, _ := s.f.failureAt(s.n, t); x.active(t) && x.Kind == NodeLost {
+	if x, _ := s.f.failureAt(s.n, t); x.active(t) && x.Kind == nodeDown {
 		return false
 	}
-	if s.job == nil || !s.valid.has(t) {
+	if s.job == nil || !s.valid.contains(t) {
 		s.job = s.f.jobAt(s.n, 0, t)
-		s.valid = span{s.job.begin, s.job.end}.and(splitAt(s.job.alloc, t))
+		s.valid = span{s.job.start, s.job.end}.intersect(splitAt(s.job.alloc, t))
 		s.build(t)
 	}
 	at := floorDiv(t, 5*second) * 5 * second
-	if len(s.g) == 0 || s.fresh && at == s.last {
+	if len(s.g) == 0 || s.filled && at == s.last {
 		return true
 	}
-	s.last, s.fresh = at, true
+	s.last, s.filled = at, true
 	s.fill(at)
 	return true
 }
 
 func (s *trainingSource) build(t int64) {
-	s.g, s.ranks, s.leader, s.fresh = nil, nil, nil, false
+	s.g, s.ranks, s.leader, s.filled = nil, nil, nil, false
 	j := s.job
 	if j.kind != jobTraining || t < j.alloc {
 		return
@@ -97,8 +95,8 @@ func (s *trainingSource) build(t int64) {
 	target := s.target.labels(s.replica, exporter{})
 	for i := range gpus {
 		r := rank{number: (s.n.local-j.lo)*gpus + i, native: -1}
-		r.allreduce = classic{family: &trainAllreduce, bounds: []float64{.005, .01, .02, .03, .05, .075, .1, .15, .25, .5, 1, 2.5}}
-		r.ckpt = classic{family: &trainCheckpoint, bounds: []float64{20, 30, 45, 60, 90, 120, 180, 300}}
+		r.allreduce = classicHistogram{family: &trainAllreduce, bounds: []float64{.005, .01, .02, .03, .05, .075, .1, .15, .25, .5, 1, 2.5}}
+		r.ckpt = classicHistogram{family: &trainCheckpoint, bounds: []float64{20, 30, 45, 60, 90, 120, 180, 300}}
 		tp := min(gpus, 8)
 		pp := min(j.n, 4)
 		ls := []pair{
@@ -119,8 +117,8 @@ func (s *trainingSource) build(t int64) {
 			extra = append(extra, extraLine{family: &trainStep, name: trainStep.name, st: true, native: nativeHistogram(0, 1, 1)})
 		}
 		r.group = newGroup(groupSpec{page: s.replica < 0, exporter: ls, target: target, start: j.alloc}, nil, extra)
-		r.spread = mixture{median: 0.045 * (1 + 0.1*j.key.with(200).with(uint64(r.number)).norm()), sigma: 0.35}
-		r.shares = r.allreduce.shares(r.spread)
+		r.latency = mixture{median: 0.045 * (1 + 0.1*j.key.with(200).with(uint64(r.number)).norm()), sigma: 0.35}
+		r.cdf = r.allreduce.bucketCDF(r.latency)
 		s.ranks = append(s.ranks, r)
 		s.g = append(s.g, r.group)
 	}
@@ -130,7 +128,7 @@ func (s *trainingSource) build(t int64) {
 }
 
 func (s *trainingSource) buildLeader(target []pair) {
-	l := &leader{step: classic{family: &megatronStep, bounds: []float64{500, 1000, 2000, 3000, 4000, 5000, 7500, 10000, 15000, 30000}}}
+	l := &leader{step: classicHistogram{family: &megatronStep, bounds: []float64{500, 1000, 2000, 3000, 4000, 5000, 7500, 10000, 15000, 30000}}}
 	extra := l.step.lines(nil)
 	for i := range megatronFamilies {
 		f := &megatronFamilies[i]
@@ -141,7 +139,6 @@ func (s *trainingSource) buildLeader(target []pair) {
 	s.g = append(s.g, l.group)
 }
 
-// stepSeconds is how long the job's steps take.
 func (j *job) stepSeconds() float64 { return j.key.with(201).between(1.5, 9) }
 
 func (s *trainingSource) fill(t int64) {
@@ -154,18 +151,18 @@ func (s *trainingSource) fill(t int64) {
 		k := j.key.with(202).with(uint64(r.number))
 		d := k.with(uint64(t))
 		v := r.group.vals
-		r.allreduce.fill(v, r.shares, r.spread, steps*4, 0, k)
+		r.allreduce.fill(v, r.cdf, r.latency, steps*4, 0, k)
 		s.fillCheckpoints(v, r, t, k)
-		at := r.ckpt.at + len(r.ckpt.bounds) + 3
+		at := r.ckpt.offset + len(r.ckpt.bounds) + 3
 		v[at] = min(max(0.12+0.02*d.norm(), 0), 1)
 		v[at+1] = busy*0.021 + 0.01*steps*k.unit()
 		v[at+2] = steps
 		v[at+3] = busy * 0.97
-		v[at+4] = seconds(max(0, t-j.alloc-j.load)) - busy
+		v[at+4] = seconds(max(0, t-j.alloc-j.loadTime)) - busy
 		v[at+5] = busy * 0.03
-		v[at+6] = seconds(min(max(t-j.alloc, 0), j.load))
+		v[at+6] = seconds(min(max(t-j.alloc, 0), j.loadTime))
 		if r.native >= 0 {
-			r.group.more[r.native].native = nativeHistogram(steps, step, 0.08)
+			r.group.extra[r.native].native = nativeHistogram(steps, step, 0.08)
 		}
 	}
 	if s.leader != nil {
@@ -173,20 +170,19 @@ func (s *trainingSource) fill(t int64) {
 	}
 }
 
-// fillCheckpoints: all checkpoints of a job take about as long as it is configured,
-// so they fall into one bucket.
+// fillCheckpoints sets the checkpoint histogram. A rank's checkpoints have equal durations and share one bucket.
 func (s *trainingSource) fillCheckpoints(v []float64, r *rank, t int64, k key) {
 	n := float64(s.job.checkpoints(t))
-	took := seconds(s.job.ckpt) * (0.95 + 0.05*k.unit())
-	v = v[r.ckpt.at:]
+	duration := seconds(s.job.ckpt) * (0.95 + 0.05*k.unit())
+	v = v[r.ckpt.offset:]
 	for i, b := range r.ckpt.bounds {
-		v[i] = n * truth(took <= b)
+		v[i] = n * boolToFloat(duration <= b)
 	}
 	e := len(r.ckpt.bounds)
-	v[e], v[e+1], v[e+2] = n, n*took, n
+	v[e], v[e+1], v[e+2] = n, n*duration, n
 }
 
-// fillLeader sets what rank 0 logs every ten steps: doubles with all their digits.
+// fillLeader sets the full-precision values that rank 0 logs every ten steps.
 func (s *trainingSource) fillLeader(l *leader, steps, step float64) {
 	j := s.job
 	logged := math.Floor(steps/10) * 10
@@ -194,8 +190,8 @@ func (s *trainingSource) fillLeader(l *leader, steps, step float64) {
 	d := k.with(uint64(logged))
 	v := l.group.vals
 	m := mixture{median: step * 1000, sigma: 0.08}
-	l.step.fill(v, l.step.shares(m), m, steps, 0, k)
-	v = v[l.step.at+len(l.step.bounds)+3:]
+	l.step.fill(v, l.step.bucketCDF(m), m, steps, 0, k)
+	v = v[l.step.offset+len(l.step.bounds)+3:]
 	v[0] = j.loss(logged)
 	v[1] = 420 + 60*k.unit() + 6*d.with(1).norm()
 	v[2] = float64(j.size) * 2200 * (1 + 0.01*d.with(2).norm()) * 9 / (step + 1)
@@ -205,8 +201,7 @@ func (s *trainingSource) fillLeader(l *leader, steps, step float64) {
 	v[6] = j.mem / 1024
 }
 
-// loss falls with a power of the step; one run in thirty loses its mind for a while,
-// and then the loss is not a number.
+// loss returns the training loss, which decays as a power law. One run in thirty temporarily diverges to NaN.
 func (j *job) loss(step float64) float64 {
 	k := j.key.with(204)
 	if k.unit() < 1.0/30 {

@@ -2,7 +2,7 @@ package fleet
 
 import "math"
 
-// tritonSource is the Triton servers on one node: one per pod that serves.
+// tritonSource simulates a node's Triton servers, one per serving pod.
 type tritonSource struct {
 	f       *Fleet
 	n       *Node
@@ -12,22 +12,22 @@ type tritonSource struct {
 	servers []*tritonServer
 	g       []*group
 	last    int64
-	fresh   bool
+	filled  bool
 }
 
 // tritonServer is one Triton process with its models and GPUs.
 type tritonServer struct {
 	job    *job
-	models []*group // as tritonModels
+	models []*group // parallel to tritonModels
 	gpus   []*group
 }
 
-// tritonModel is a model of the server: what a request costs in it, in microseconds.
+// tritonModel holds a model's per-request latencies in microseconds.
 type tritonModel struct {
 	name                        string
 	queue, input, infer, output float64
-	batch                       float64 // requests to an execution
-	spread                      float64 // of a request's time around its median
+	batch                       float64 // requests per execution
+	sigma                       float64 // lognormal sigma of the latency
 }
 
 var (
@@ -57,8 +57,7 @@ var (
 		{name: "nv_inference_compute_infer_summary_us", kind: "summary", help: "Time a request spent in the model."},
 		{name: "nv_inference_compute_output_summary_us", kind: "summary", help: "Time spent on a request's output."},
 	}
-	// tritonQuantiles are what summaries show, and how many deviations from the
-	// median that is.
+	// tritonQuantiles lists the summary quantiles and their z-scores.
 	tritonQuantiles = [...]struct {
 		text   string
 		sigmas float64
@@ -79,49 +78,48 @@ func newTritonSource(f *Fleet, tg *Target, replica int) source {
 }
 
 func (s *tritonSource) groups() []*group       { return s.g }
-func (s *tritonSource) slowness(int64) float64 { return 1 }
+func (s *tritonSource) slowdown(int64) float64 { return 1 }
 
-// refresh implements source.
 func (s *tritonSource) refresh(t int64) bool {
-	if x, _ := s.f.failureAt(s.n, t); x.active(t) && x.Kind == NodeLost {
+	if x, _ := s.f.failureAt(s.n, t); x.active(t) && x.Kind == nodeDown {
 		return false
 	}
-	if !s.valid.has(t) {
+	if !s.valid.contains(t) {
 		s.build(t)
 	}
 	at := floorDiv(t, second) * second
-	if s.fresh && at == s.last {
+	if s.filled && at == s.last {
 		return true
 	}
-	s.last, s.fresh = at, true
+	s.last, s.filled = at, true
 	for _, v := range s.servers {
 		v.fill(at, s.f.cfg.TritonSummaries)
 	}
 	return true
 }
 
-// build finds the pods that serve at t and keeps the groups that go on.
+// build updates the server list for t, reusing groups with unchanged labels.
 func (s *tritonSource) build(t int64) {
 	old := s.g
-	s.servers, s.g, s.fresh = nil, nil, false
+	s.servers, s.g, s.filled = nil, nil, false
 	var jobs []*job
-	jobs, s.valid = s.f.serving(s.n, t)
+	jobs, s.valid = s.f.servingJobs(s.n, t)
 	for _, j := range jobs {
 		v := &tritonServer{job: j}
 		for i := range tritonModels {
-			v.models = append(v.models, s.keep(old, s.modelGroup(j, &tritonModels[i])))
+			v.models = append(v.models, s.reuse(old, s.modelGroup(j, &tritonModels[i])))
 		}
 		for gpu := j.lo; gpu < j.lo+j.size; gpu++ {
 			b, valid := s.f.boardAt(s.n, gpu, t)
-			s.valid = s.valid.and(valid)
-			v.gpus = append(v.gpus, s.keep(old, s.gpuGroup(j, b.uuid)))
+			s.valid = s.valid.intersect(valid)
+			v.gpus = append(v.gpus, s.reuse(old, s.gpuGroup(j, b.uuid)))
 		}
 		s.servers = append(s.servers, v)
 		s.g = append(append(s.g, v.models...), v.gpus...)
 	}
 }
 
-func (s *tritonSource) keep(old []*group, g *group) *group {
+func (s *tritonSource) reuse(old []*group, g *group) *group {
 	for _, o := range old {
 		if o.sameLabels(g) {
 			return o
@@ -132,7 +130,7 @@ func (s *tritonSource) keep(old []*group, g *group) *group {
 
 func (s *tritonSource) group(j *job, ls []pair, extra []extraLine) *group {
 	ls = append(ls, pair{"namespace", j.namespace}, pair{"pod", j.pod(s.n.local)})
-	return newGroup(groupSpec{page: s.replica < 0, exporter: ls, target: s.target.labels(s.replica, exporter{}), start: j.alloc + j.load}, nil, extra)
+	return newGroup(groupSpec{page: s.replica < 0, exporter: ls, target: s.target.labels(s.replica, exporter{}), start: j.alloc + j.loadTime}, nil, extra)
 }
 
 // modelGroup lists the lines in the order in which fillModel sets them.
@@ -184,10 +182,9 @@ func (v *tritonServer) fill(t int64, summaries bool) {
 	}
 }
 
-// fillModel sets a model's values. Each request goes through all models; the slow
-// ones wait five times as long.
+// fillModel sets a model's values. Every request passes through all models, and slow requests take five times as long.
 func (j *job) fillModel(vals []float64, m *tritonModel, t int64, d key, summaries bool) {
-	all, slow := j.served(t)
+	all, slow := j.requestsServed(t)
 	load := j.demand(t)
 	ok := math.Floor(all * 0.998)
 	vals[0] = ok
@@ -195,20 +192,20 @@ func (j *job) fillModel(vals []float64, m *tritonModel, t int64, d key, summarie
 		vals[1+i] = math.Floor(all * share)
 	}
 	vals[5], vals[6] = ok, math.Floor(ok/m.batch)
-	vals[7] = whole((load-0.7)*m.queue/1000*float64(j.size) + d.norm())
-	parts := [...]float64{0, m.queue, m.input, m.infer, m.output}
-	parts[0] = m.queue + m.input + m.infer + m.output + 35
-	for i, part := range parts {
-		vals[8+i] = math.Floor(part * (all + 4*slow))
+	vals[7] = floorNonNeg((load-0.7)*m.queue/1000*float64(j.size) + d.norm())
+	stages := [...]float64{0, m.queue, m.input, m.infer, m.output}
+	stages[0] = m.queue + m.input + m.infer + m.output + 35
+	for i, latency := range stages {
+		vals[8+i] = math.Floor(latency * (all + 4*slow))
 	}
 	if summaries {
-		fillSummaries(vals[13:], vals[8:13], parts[:], m.spread, ok, load, d)
+		fillSummaries(vals[13:], vals[8:13], stages[:], m.sigma, ok, load, d)
 	}
 }
 
-// fillSummaries sets quantiles of the last minute, which are not numbers as long as
-// nothing was served, and the sums and counts since the start.
-func fillSummaries(vals, sums, medians []float64, spread, count, load float64, d key) {
+// fillSummaries sets the sliding window quantiles, which are NaN before the first request, and the cumulative sums and
+// counts.
+func fillSummaries(vals, sums, medians []float64, sigma, count, load float64, d key) {
 	width := len(tritonQuantiles) + 2
 	for i, median := range medians {
 		v := vals[i*width:]
@@ -216,7 +213,7 @@ func fillSummaries(vals, sums, medians []float64, spread, count, load float64, d
 		for q := range tritonQuantiles {
 			v[q] = math.NaN()
 			if count > 0 {
-				v[q] = math.Round(now * math.Exp(spread*tritonQuantiles[q].sigmas))
+				v[q] = math.Round(now * math.Exp(sigma*tritonQuantiles[q].sigmas))
 			}
 		}
 		v[width-2], v[width-1] = sums[i], count
@@ -226,8 +223,8 @@ func fillSummaries(vals, sums, medians []float64, spread, count, load float64, d
 func (j *job) fillTritonGPU(vals []float64, t int64, d key) {
 	load := j.demand(t)
 	vals[0] = math.Round(100*min(max(load*1.15+0.12*d.norm(), 0), 1)) / 100
-	vals[1] = milli(j.watts(t) + (10+25*load)*d.with(1).norm())
+	vals[1] = round3(j.watts(t) + (10+25*load)*d.with(1).norm())
 	vals[2] = j.powerCap(t).watts
-	vals[3] = milli(j.joules(t) - j.joules(j.alloc+j.load))
+	vals[3] = round3(j.joules(t) - j.joules(j.alloc+j.loadTime))
 	vals[4], vals[5] = j.mem*(1<<20), fbTotal*(1<<20)
 }

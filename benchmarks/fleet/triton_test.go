@@ -15,13 +15,13 @@ import (
 
 func onlyTriton(c *Config) {
 	c.Triton, c.Failures, c.Inference, c.Video, c.MIG, c.Nodes = true, 0, 1, 0, 0, 4
-	c.Cooling, c.Training, c.Inferring, c.TargetSeries = false, false, false, false
+	c.Cooling, c.Training, c.VLLM, c.TargetSeries = false, false, false, false
 }
 
-func TestTritonHasExactlyItsSeries(t *testing.T) {
+func TestTritonSeries(t *testing.T) {
 	for name, summaries := range map[string]bool{"counters": false, "counters and summaries": true} {
 		f := testFleet(t, func(c *Config) { onlyTriton(c); c.TritonSummaries = summaries })
-		page := pageOf(t, f, TritonTarget, someDay)
+		page := firstPage(t, f, tritonTarget, testTime)
 		sets := labelSets(page)
 		model, gpu := []string{"model version namespace pod"}, []string{"gpu_uuid namespace pod"}
 		want := map[string][]string{
@@ -31,24 +31,24 @@ func TestTritonHasExactlyItsSeries(t *testing.T) {
 			"nv_gpu_utilization":                 gpu, "nv_gpu_power_usage": gpu, "nv_gpu_power_limit": gpu,
 			"nv_energy_consumption": gpu, "nv_gpu_memory_used_bytes": gpu, "nv_gpu_memory_total_bytes": gpu,
 		}
-		for _, part := range []string{"request", "queue", "compute_input", "compute_infer", "compute_output"} {
-			want["nv_inference_"+part+"_duration_us"] = model
+		for _, stage := range []string{"request", "queue", "compute_input", "compute_infer", "compute_output"} {
+			want["nv_inference_"+stage+"_duration_us"] = model
 			if summaries {
-				want["nv_inference_"+part+"_summary_us"] = []string{"model version namespace pod quantile"}
-				want["nv_inference_"+part+"_summary_us_sum"] = model
-				want["nv_inference_"+part+"_summary_us_count"] = model
+				want["nv_inference_"+stage+"_summary_us"] = []string{"model version namespace pod quantile"}
+				want["nv_inference_"+stage+"_summary_us_sum"] = model
+				want["nv_inference_"+stage+"_summary_us_count"] = model
 			}
 		}
 		require.Equal(t, want, sets, name)
 		require.Equal(t, summaries, strings.Contains(page, "# TYPE nv_inference_request_summary_us summary\n"))
 		tg, servers := &f.targets[0], 0
 		for i := range f.targets {
-			if f.targets[i].Kind == TritonTarget {
+			if f.targets[i].Kind == tritonTarget {
 				tg = &f.targets[i]
 				break
 			}
 		}
-		jobs, _ := f.serving(tg.node, someDay)
+		jobs, _ := f.servingJobs(tg.node, testTime)
 		gpus := 0
 		for _, j := range jobs {
 			servers, gpus = servers+1, gpus+j.size
@@ -57,14 +57,14 @@ func TestTritonHasExactlyItsSeries(t *testing.T) {
 		if summaries {
 			perModel += 5 * 7
 		}
-		require.Len(t, scrapeRange(f, tg, someDay, someDay+15*second).order, servers*len(tritonModels)*perModel+gpus*len(tritonGPU), name)
+		require.Len(t, scrapeRange(f, tg, testTime, testTime+15*second).order, servers*len(tritonModels)*perModel+gpus*len(tritonGPU), name)
 	}
 }
 
-func TestTritonCountersNeverFall(t *testing.T) {
+func TestTritonCountersMonotonic(t *testing.T) {
 	f := testFleet(t, func(c *Config) { onlyTriton(c); c.TritonSummaries = true })
-	c := collect(f, TritonTarget, someDay, someDay+2*hour)
-	grown := 0
+	c := collect(f, tritonTarget, testTime, testTime+2*hour)
+	increased := 0
 	for _, k := range c.order {
 		ls := series.LabelBytes(k)
 		name := string(ls.Get("__name__"))
@@ -73,32 +73,32 @@ func TestTritonCountersNeverFall(t *testing.T) {
 		}
 		ps := c.series[k]
 		for i := 1; i < len(ps); i++ {
-			require.True(t, ps[i].v >= ps[i-1].v || value.IsStaleNaN(ps[i].v), "%s falls from %v to %v", ls, ps[i-1].v, ps[i].v)
+			require.True(t, ps[i].v >= ps[i-1].v || value.IsStaleNaN(ps[i].v), "%s decreased from %v to %v", ls, ps[i-1].v, ps[i].v)
 		}
 		if ps[len(ps)-1].v > ps[0].v {
-			grown++
+			increased++
 		}
 	}
-	require.Greater(t, grown, len(c.order)/4)
+	require.Greater(t, increased, len(c.order)/4)
 }
 
-func TestTritonAddsUp(t *testing.T) {
+func TestTritonConsistency(t *testing.T) {
 	f := testFleet(t, func(c *Config) { onlyTriton(c); c.TritonSummaries = true })
-	c := collect(f, TritonTarget, someDay, someDay+15*second)
-	of := func(name string) map[string]float64 { return last(c, name, "pod", "model") }
-	done, batches := of("nv_inference_count"), of("nv_inference_exec_count")
-	whole, parts := of("nv_inference_request_duration_us"), map[string]float64{}
-	for _, part := range []string{"queue", "compute_input", "compute_infer", "compute_output"} {
-		for id, v := range of("nv_inference_" + part + "_duration_us") {
-			parts[id] += v
+	c := collect(f, tritonTarget, testTime, testTime+15*second)
+	byModel := func(name string) map[string]float64 { return lastValues(c, name, "pod", "model") }
+	done, batches := byModel("nv_inference_count"), byModel("nv_inference_exec_count")
+	total, stageSums := byModel("nv_inference_request_duration_us"), map[string]float64{}
+	for _, stage := range []string{"queue", "compute_input", "compute_infer", "compute_output"} {
+		for id, v := range byModel("nv_inference_" + stage + "_duration_us") {
+			stageSums[id] += v
 		}
 	}
 	require.NotEmpty(t, done)
 	for id, n := range done {
 		require.LessOrEqual(t, batches[id], n, id)
-		require.GreaterOrEqual(t, whole[id], parts[id], id)
-		require.Equal(t, n, of("nv_inference_request_summary_us_count")[id], id)
-		require.Equal(t, whole[id], of("nv_inference_request_summary_us_sum")[id], id)
+		require.GreaterOrEqual(t, total[id], stageSums[id], id)
+		require.Equal(t, n, byModel("nv_inference_request_summary_us_count")[id], id)
+		require.Equal(t, total[id], byModel("nv_inference_request_summary_us_sum")[id], id)
 	}
 	quantiles := map[string][][2]float64{}
 	c.each("nv_inference_request_summary_us", func(ls series.LabelBytes, ps []point) {
@@ -114,16 +114,16 @@ func TestTritonAddsUp(t *testing.T) {
 			require.True(t, qs[i][1] > qs[i-1][1] || math.IsNaN(qs[i][1]), "%s: %v", id, qs)
 		}
 	}
-	for id, v := range last(c, "nv_gpu_utilization", "gpu_uuid") {
+	for id, v := range lastValues(c, "nv_gpu_utilization", "gpu_uuid") {
 		require.True(t, v >= 0 && v <= 1 && hasDecimals(v, 2), "%s: %v", id, v)
 	}
 }
 
-func TestTritonSeesTheGPUsOfTheExporter(t *testing.T) {
+func TestTritonUUIDsMatchDCGM(t *testing.T) {
 	f := testFleet(t, onlyTriton)
-	c := collect(f, "", someDay, someDay+15*second)
-	known := last(c, "DCGM_FI_DEV_GPU_TEMP", "UUID")
-	seen := last(c, "nv_energy_consumption", "gpu_uuid")
+	c := collect(f, "", testTime, testTime+15*second)
+	known := lastValues(c, "DCGM_FI_DEV_GPU_TEMP", "UUID")
+	seen := lastValues(c, "nv_energy_consumption", "gpu_uuid")
 	require.NotEmpty(t, seen)
 	for id := range seen {
 		require.Contains(t, known, id)

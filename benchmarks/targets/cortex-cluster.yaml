@@ -1,5 +1,4 @@
-# Three ingesters of Cortex with each series three times, a distributor and a querier, on one machine. Put the
-# binary into .tools/cortex, built from a release.
+# A local Cortex cluster with replication factor 3. Build a release and install it as .tools/cortex.
 name: cortex-cluster
 binary: benchmarks/clusters/cortex.sh
 versionCommand: [.tools/cortex, -version]

@@ -1,4 +1,4 @@
-# A current Prometheus: export PROMETHEUS3=/path/to/it, or make tools.
+# Prometheus 3.x. Run `make tools` or set PROMETHEUS3 to the binary.
 name: prometheus-3
 binary: .tools/prometheus-3
 binaryEnv: PROMETHEUS3

@@ -1,5 +1,4 @@
-# Debian's Prometheus, or any other up to 2.x: export PROMETHEUS=/path/to/it, or
-# make tools, which leaves it at .tools/prometheus-2.
+# Prometheus 2.x, from PATH or $PROMETHEUS. `make tools` installs it as .tools/prometheus-2.
 name: prometheus
 binary: prometheus
 binaryEnv: PROMETHEUS

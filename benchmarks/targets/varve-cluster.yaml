@@ -1,4 +1,4 @@
-# Three ingesters with each slot three times, a distributor and a querier, on one machine.
+# A local Varve cluster with replication factor 3.
 name: varve-cluster
 binary: benchmarks/clusters/varve.sh
 versionCommand: [bin/varve, --version]

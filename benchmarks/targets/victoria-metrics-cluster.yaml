@@ -1,5 +1,5 @@
-# Three vmstorage with each series three times, vminsert and vmselect, on one machine. Put the three
-# binaries into .tools/victoria-metrics-cluster, built from a release tag that ends in -cluster.
+# A local VictoriaMetrics cluster with replication factor 3. Build vmstorage, vminsert and vmselect from a -cluster
+# release tag and install them in .tools/victoria-metrics-cluster.
 name: victoria-metrics-cluster
 binary: benchmarks/clusters/victoria-metrics.sh
 versionCommand: [sh, -c, ".tools/victoria-metrics-cluster/vminsert -version"]

@@ -1,7 +1,5 @@
-# Debian's victoria-metrics, single node. It keeps no write-ahead log: what it
-# acknowledged in the last seconds is lost with the process. It shows samples only
-# after 30 s unless told otherwise, and its cache of results is switched off, as
-# repetitions would be answered from it.
+# Debian's single-node VictoriaMetrics. It has no WAL, so a crash loses recently acknowledged samples.
+# The default 30 s query latency offset and the result cache are disabled.
 name: victoria-metrics
 binary: victoria-metrics
 binaryEnv: VICTORIA_METRICS

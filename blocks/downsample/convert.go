@@ -1,53 +1,53 @@
-package levels
+package downsample
 
 import (
 	"math"
 
-	columns "github.com/varvedb/varve/blocks/encoding"
-	lineage "github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/pkg/alias"
 )
 
-// Convert multiplies numbers of a scale, given by column, by a factor, as where a unit has changed. It returns their
-// scale then. They stay decimals where the factor is a power of ten, or a whole number.
-func Convert(of [][]int64, scale int, factor float64) int {
+// Convert multiplies all values in place by a unit conversion factor and returns their new scale. Decimals are
+// converted to floats only if no scale can represent the products.
+func Convert(columns [][]int64, scale int, factor float64) int {
 	if factor == 1 {
 		return scale
 	}
-	if scale != columns.Floats {
-		for to := range columns.MaxScale + 1 {
-			by := factor * math.Pow10(to-scale)
-			whole := int64(math.Round(by))
-			if whole < 1 || math.Abs(by-float64(whole)) > 1e-9*by || !fit(of, whole) {
+	if scale != encoding.FloatScale {
+		for newScale := range encoding.MaxScale + 1 {
+			multiplier := factor * math.Pow10(newScale-scale)
+			integer := int64(math.Round(multiplier))
+			if integer < 1 || math.Abs(multiplier-float64(integer)) > 1e-9*multiplier || !canMultiply(columns, integer) {
 				continue
 			}
-			multiplyAll(of, whole)
-			return to
+			multiplyAll(columns, integer)
+			return newScale
 		}
 	}
-	toFloats(of, scale)
-	for _, all := range of {
-		for i, bits := range all {
-			all[i] = int64(math.Float64bits(lineage.Multiply(columns.Float(bits, columns.Floats), factor)))
+	toFloats(columns, scale)
+	for _, values := range columns {
+		for i, bits := range values {
+			values[i] = int64(math.Float64bits(alias.Multiply(encoding.Float(bits, encoding.FloatScale), factor)))
 		}
 	}
-	return columns.Floats
+	return encoding.FloatScale
 }
 
-func multiplyAll(of [][]int64, by int64) {
-	for _, all := range of {
-		for i, v := range all {
-			if v != Marker {
-				all[i] = v * by
+func multiplyAll(columns [][]int64, multiplier int64) {
+	for _, values := range columns {
+		for i, v := range values {
+			if v != StaleMarker {
+				values[i] = v * multiplier
 			}
 		}
 	}
 }
 
-// fit tells whether all numbers can be multiplied.
-func fit(of [][]int64, by int64) bool {
-	for _, all := range of {
-		for _, v := range all {
-			if v != Marker && (v > math.MaxInt64/by || v < -math.MaxInt64/by) {
+// canMultiply reports whether every value can be multiplied without overflow.
+func canMultiply(columns [][]int64, multiplier int64) bool {
+	for _, values := range columns {
+		for _, v := range values {
+			if v != StaleMarker && (v > math.MaxInt64/multiplier || v < -math.MaxInt64/multiplier) {
 				return false
 			}
 		}

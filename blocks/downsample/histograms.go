@@ -1,4 +1,4 @@
-package levels
+package downsample
 
 import (
 	"fmt"
@@ -12,69 +12,68 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 )
 
-// Of native histograms a level keeps some of the samples as they are: the first and the last one of each window, those
-// of its edge, and those on both sides of a reset. Of the others it keeps the number and the sum. So Prometheus' own
-// functions can deal with resets and with changes of the buckets.
-
-// Point is a sample of a metric that has native histograms, and those that were left out after it.
+// Point is a retained sample of a native histogram metric, with a summary of the samples dropped after it.
 type Point struct {
-	T int64                     // Unix ms
-	H *histogram.FloatHistogram // nil: it is a float, or a stale marker
+	T int64                     // Unix milliseconds.
+	H *histogram.FloatHistogram // Nil for a float or a stale marker.
 	F float64
 
 	Skipped int
-	Sum     *histogram.FloatHistogram // of those that were skipped
+	Sum     *histogram.FloatHistogram // Sum of the skipped histograms.
 }
 
-// Points appends the samples of an iterator between mint and maxt (Unix ms).
-func Points(to []Point, it chunkenc.Iterator, mint, maxt int64) ([]Point, error) {
+// AppendPoints appends the iterator's samples in [mint, maxt] to dst.
+func AppendPoints(dst []Point, it chunkenc.Iterator, mint, maxt int64) ([]Point, error) {
 	for kind := it.Seek(mint); kind != chunkenc.ValNone && it.AtT() <= maxt; kind = it.Next() {
 		var p Point
 		if kind == chunkenc.ValFloat {
 			p.T, p.F = it.At()
 		} else if p.T, p.H = it.AtFloatHistogram(&histogram.FloatHistogram{}); value.IsStaleNaN(p.H.Sum) {
 			p.F, p.H = p.H.Sum, nil
-		} else if p.H.CounterResetHint != histogram.GaugeType { // the sample before it may be another one later
+			// The preceding sample may change, invalidating the hint.
+		} else if p.H.CounterResetHint != histogram.GaugeType {
 			p.H.CounterResetHint = histogram.UnknownCounterReset
 		}
-		to = append(to, p)
+		dst = append(dst, p)
 	}
-	return to, it.Err()
+	return dst, it.Err()
 }
 
-// Thin returns what the level keeps of the samples of a series.
-func (l Level) Thin(all []Point) (kept []Point, err error) {
-	follows := false // this sample goes on from the one before
-	for i, p := range all {
-		followed := i+1 < len(all) && l.goesOn(p, all[i+1])
-		skip := follows && followed && EndOf(p.T, l.Width)-p.T >= l.Edge
-		if follows = followed; !skip {
+// DownsampleHistograms keeps the first, last and boundary samples of each interval, and those on either side of a
+// counter reset or bucket layout change, so that Prometheus's own functions can handle these events. All other samples
+// are reduced to a count and a sum.
+func (r Resolution) DownsampleHistograms(points []Point) (kept []Point, err error) {
+	continuesPrev := false
+	for i, p := range points {
+		nextContinues := i+1 < len(points) && r.continues(p, points[i+1])
+		skip := continuesPrev && nextContinues && IntervalEnd(p.T, r.Width)-p.T >= r.BoundaryWidth
+		if continuesPrev = nextContinues; !skip {
 			kept = append(kept, p)
 			continue
 		}
-		before := &kept[len(kept)-1]
-		if before.Skipped++; before.Sum == nil {
-			before.Sum = p.H.Copy()
-		} else if _, _, _, err := before.Sum.Add(p.H); err != nil {
-			return nil, fmt.Errorf("add the histogram at %d: %w", p.T, err)
+		prev := &kept[len(kept)-1]
+		if prev.Skipped++; prev.Sum == nil {
+			prev.Sum = p.H.Copy()
+		} else if _, _, _, err := prev.Sum.Add(p.H); err != nil {
+			return nil, fmt.Errorf("add histogram at %d: %w", p.T, err)
 		}
 	}
 	return kept, nil
 }
 
-// goesOn tells whether two histograms lie in one window, have the same kind of buckets, and no reset between them.
-func (l Level) goesOn(a, b Point) bool {
-	return a.H != nil && b.H != nil && EndOf(a.T, l.Width) == EndOf(b.T, l.Width) &&
+// continues reports whether b is in the same interval as a, has the same bucket layout, and is not a counter reset.
+func (r Resolution) continues(a, b Point) bool {
+	return a.H != nil && b.H != nil && IntervalEnd(a.T, r.Width) == IntervalEnd(b.T, r.Width) &&
 		a.H.Schema == b.H.Schema && a.H.ZeroThreshold == b.H.ZeroThreshold &&
 		slices.Equal(a.H.CustomValues, b.H.CustomValues) &&
 		a.H.CounterResetHint == b.H.CounterResetHint && !b.H.DetectReset(a.H)
 }
 
-// EncodePoints returns points as a TimeSeries of remote write 1.0. Each point is a sample: a float, or else how many
-// histograms were skipped. A histogram with the same time is the point's own, and a second one the sum of the skipped.
-func EncodePoints(all []Point) ([]byte, error) {
+// EncodePoints serializes points as a remote write 1.0 TimeSeries. Each point becomes a sample whose value is F, or
+// Skipped for a histogram. H and Sum, if present, are stored in that order as histograms with the same timestamp.
+func EncodePoints(points []Point) ([]byte, error) {
 	var s prompb.TimeSeries
-	for _, p := range all {
+	for _, p := range points {
 		if p.H != nil {
 			p.F = float64(p.Skipped)
 			s.Histograms = append(s.Histograms, prompb.FromFloatHistogram(p.T, p.H))
@@ -87,11 +86,11 @@ func EncodePoints(all []Point) ([]byte, error) {
 	return s.Marshal()
 }
 
-// DecodePoints appends what EncodePoints was given.
-func DecodePoints(to []Point, b []byte) ([]Point, error) {
+// DecodePoints decodes the output of EncodePoints and appends it to dst.
+func DecodePoints(dst []Point, b []byte) ([]Point, error) {
 	var s prompb.TimeSeries
 	if err := s.Unmarshal(b); err != nil {
-		return to, fmt.Errorf("decode %d bytes of histograms: %w", len(b), err)
+		return dst, fmt.Errorf("decode %d bytes of histograms: %w", len(b), err)
 	}
 	next := func(t int64) (h *histogram.FloatHistogram) {
 		if len(s.Histograms) > 0 && s.Histograms[0].Timestamp == t {
@@ -104,37 +103,38 @@ func DecodePoints(to []Point, b []byte) ([]Point, error) {
 		if p.H = next(p.T); p.H != nil {
 			p.F, p.Skipped, p.Sum = 0, int(sample.Value), next(p.T)
 		}
-		to = append(to, p)
+		dst = append(dst, p)
 	}
-	return to, nil
+	return dst, nil
 }
 
-// Fullest makes one series of two. Of each window of a width (ms), the one with more samples counts, or else the first.
-func Fullest(a, b []Point, width int64) (kept []Point) {
-	next := func(all []Point) int64 {
-		if len(all) == 0 {
+// MergePoints merges two versions of a series. For each interval of width milliseconds, it keeps the version that
+// represents more samples, preferring a on ties.
+func MergePoints(a, b []Point, width int64) (kept []Point) {
+	next := func(points []Point) int64 {
+		if len(points) == 0 {
 			return math.MaxInt64
 		}
-		return EndOf(all[0].T, width)
+		return IntervalEnd(points[0].T, width)
 	}
-	samples := func(all []Point) (n int) {
-		for _, p := range all {
+	samples := func(points []Point) (n int) {
+		for _, p := range points {
 			n += 1 + p.Skipped
 		}
 		return n
 	}
 	for len(a)+len(b) > 0 {
 		end := min(next(a), next(b))
-		one, other := a[:UpTo(a, end)], b[:UpTo(b, end)]
-		if a, b = a[len(one):], b[len(other):]; samples(other) > samples(one) {
-			one = other
+		best, other := a[:CountUpTo(a, end)], b[:CountUpTo(b, end)]
+		if a, b = a[len(best):], b[len(other):]; samples(other) > samples(best) {
+			best = other
 		}
-		kept = append(kept, one...)
+		kept = append(kept, best...)
 	}
 	return kept
 }
 
-// UpTo returns how many points there are up to a time (Unix ms).
-func UpTo(all []Point, t int64) int {
-	return sort.Search(len(all), func(i int) bool { return all[i].T > t })
+// CountUpTo returns the number of points at or before t.
+func CountUpTo(points []Point, t int64) int {
+	return sort.Search(len(points), func(i int) bool { return points[i].T > t })
 }

@@ -1,4 +1,4 @@
-package levels
+package downsample
 
 import (
 	"math"
@@ -6,88 +6,90 @@ import (
 
 	"github.com/prometheus/prometheus/model/value"
 
-	columns "github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/encoding"
 )
 
-// Samples are those of one series, by time. Their values stay decimals as long as these have one scale: they are
-// integers, which are exact and fast to add up and to compare.
+// Samples holds the time-ordered float samples of one series. Values remain decimals as long as they share a scale,
+// because integer arithmetic is exact and fast.
 type Samples struct {
-	Times  []int64 // Unix ms; none if nobody looks at them
-	Values []int64 // see columns.Float; stale markers are Marker among decimals
+	Times  []int64 // Unix milliseconds. May be empty if timestamps are not needed.
+	Values []int64 // Encoded in Scale; see encoding.Float and StaleMarker.
 	Scale  int
 }
 
-// Marker is a stale marker among decimals.
-const Marker = math.MinInt64
+// StaleMarker represents a stale marker among decimal values.
+const StaleMarker = math.MinInt64
 
-// At returns a value.
-func (s *Samples) At(i int) float64 { return columns.Float(s.Values[i], s.Scale) }
+// At returns value i as a float.
+func (s *Samples) At(i int) float64 { return encoding.Float(s.Values[i], s.Scale) }
 
 func (s *Samples) add(t, v int64) { s.Times, s.Values = append(s.Times, t), append(s.Values, v) }
 
-// Join makes samples from begin on, which were appended with values of a scale, like those before.
-func (s *Samples) Join(begin, scale int) {
-	if begin == len(s.Values) {
+// MergeTail merges the samples from index start on, which were appended in the given scale, with the earlier ones.
+// Afterward all samples share s.Scale and are sorted by time.
+func (s *Samples) MergeTail(start, scale int) {
+	if start == len(s.Values) {
 		return
 	}
-	if begin == 0 {
+	if start == 0 {
 		s.Scale = scale
 		return
 	}
-	switch { // a few may not have been in a column of decimals
-	case scale == columns.Floats && s.Scale != scale && toDecimals(s.Values[begin:], s.Scale):
+	switch { // Values from a float file, such as stale markers, may still fit the decimal scale.
+	case scale == encoding.FloatScale && s.Scale != scale && toDecimals(s.Values[start:], s.Scale):
 		scale = s.Scale
-	case s.Scale == columns.Floats && s.Scale != scale && toDecimals(s.Values[:begin], scale):
+	case s.Scale == encoding.FloatScale && s.Scale != scale && toDecimals(s.Values[:start], scale):
 		s.Scale = scale
 	}
 	if scale != s.Scale {
-		ToFloats(s.Values[begin:], scale)
-		ToFloats(s.Values[:begin], s.Scale)
-		s.Scale = columns.Floats
+		ToFloats(s.Values[start:], scale)
+		ToFloats(s.Values[:start], s.Scale)
+		s.Scale = encoding.FloatScale
 	}
-	if len(s.Times) == 0 || s.Times[begin-1] < s.Times[begin] {
+	if len(s.Times) == 0 || s.Times[start-1] < s.Times[start] {
 		return
 	}
-	// Two files have a part each.
-	first, _ := slices.BinarySearch(s.Times[:begin], s.Times[begin])
+	// The two runs overlap in time.
+	first, _ := slices.BinarySearch(s.Times[:start], s.Times[start])
 	times, values := slices.Clone(s.Times[first:]), slices.Clone(s.Values[first:])
-	old, more := 0, begin-first
+	head, tail := 0, start-first
 	for i := first; i < len(s.Times); i++ {
-		from := &old
-		if old == begin-first || more < len(times) && times[more] < times[old] {
-			from = &more
+		next := &head
+		if head == start-first || tail < len(times) && times[tail] < times[head] {
+			next = &tail
 		}
-		s.Times[i], s.Values[i] = times[*from], values[*from]
-		*from++
+		s.Times[i], s.Values[i] = times[*next], values[*next]
+		*next++
 	}
 }
 
-// IsMarker tells whether a value of a scale is a stale marker.
-func IsMarker(v int64, scale int) bool {
-	if scale == columns.Floats {
+// IsStale reports whether v, encoded in the given scale, is a stale marker.
+func IsStale(v int64, scale int) bool {
+	if scale == encoding.FloatScale {
 		return uint64(v) == value.StaleNaN
 	}
-	return v == Marker
+	return v == StaleMarker
 }
 
-// ToFloats makes values of a scale bits of floats.
+// ToFloats converts values in place from the given scale to float64 bits.
 func ToFloats(values []int64, scale int) {
-	if scale == columns.Floats {
+	if scale == encoding.FloatScale {
 		return
 	}
 	for i, d := range values {
-		if values[i] = int64(math.Float64bits(columns.FromDecimal(d, scale))); d == Marker {
+		if values[i] = int64(math.Float64bits(encoding.FromDecimal(d, scale))); d == StaleMarker {
 			values[i] = int64(value.StaleNaN)
 		}
 	}
 }
 
-// toDecimals makes bits of floats decimals of a scale. It returns false, and leaves them as they are, if one is none.
+// toDecimals converts float64 bits to decimals in place. If any value does not fit, it leaves the slice unchanged and
+// returns false.
 func toDecimals(values []int64, scale int) bool {
 	for i, v := range values {
-		d, ok := columns.ToDecimal(columns.Float(v, columns.Floats), scale)
+		d, ok := encoding.ToDecimal(encoding.Float(v, encoding.FloatScale), scale)
 		if uint64(v) == value.StaleNaN {
-			d, ok = Marker, true
+			d, ok = StaleMarker, true
 		}
 		if !ok {
 			ToFloats(values[:i], scale)
@@ -98,21 +100,21 @@ func toDecimals(values []int64, scale int) bool {
 	return true
 }
 
-// Decimals tells whether the values are decimals, after it has tried to make them so.
-func (s *Samples) Decimals() bool {
-	for scale := 0; s.Scale == columns.Floats && scale <= columns.MaxScale; scale++ {
+// TryDecimals converts the values to decimals if that is lossless, and reports whether they are now decimals.
+func (s *Samples) TryDecimals() bool {
+	for scale := 0; s.Scale == encoding.FloatScale && scale <= encoding.MaxScale; scale++ {
 		if toDecimals(s.Values, scale) {
 			s.Scale = scale
 		}
 	}
-	return s.Scale != columns.Floats
+	return s.Scale != encoding.FloatScale
 }
 
-// DropMarkers drops the stale markers among samples from begin on, whose values have a scale.
-func (s *Samples) DropMarkers(begin, scale int) {
-	n := begin
-	for i := begin; i < len(s.Values); i++ {
-		if IsMarker(s.Values[i], scale) {
+// DropStale removes stale markers from the samples from index start on, which are encoded in the given scale.
+func (s *Samples) DropStale(start, scale int) {
+	n := start
+	for i := start; i < len(s.Values); i++ {
+		if IsStale(s.Values[i], scale) {
 			continue
 		}
 		if s.Values[n] = s.Values[i]; len(s.Times) > 0 {

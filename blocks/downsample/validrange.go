@@ -1,4 +1,4 @@
-package levels
+package downsample
 
 import (
 	"cmp"
@@ -8,79 +8,80 @@ import (
 	"strconv"
 	"strings"
 
-	columns "github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/encoding"
 )
 
-// Limits are what readings of a metric can be. What is beyond is no reading: exporters send the numbers by which
-// NVIDIA's libraries say that there is none, and now and then nonsense, of which one sample spoils an average for ever.
-type Limits struct {
-	Least, Most float64
-	// Blanks tells that the numbers which mean "no reading" are none.
-	Blanks bool
+// ValidRange holds inclusive bounds on a metric's plausible values. Exporters emit NVIDIA's "no data" sentinels and
+// occasional garbage, and one such sample would permanently distort an aggregate.
+type ValidRange struct {
+	Min, Max float64
+	// RejectBlanks also excludes DCGM's blank (sentinel) values.
+	RejectBlanks bool
 }
 
-// NoLimits allow everything.
-var NoLimits = Limits{Least: math.Inf(-1), Most: math.Inf(1)}
+// Unbounded accepts every value.
+var Unbounded = ValidRange{Min: math.Inf(-1), Max: math.Inf(1)}
 
-// Wide returns limits that only keep out the numbers which mean "no reading", if these did.
-func (l Limits) Wide() Limits { return Limits{NoLimits.Least, NoLimits.Most, l.Blanks} }
+// WithoutBounds returns a range with infinite bounds and the same RejectBlanks setting.
+func (r ValidRange) WithoutBounds() ValidRange {
+	return ValidRange{Unbounded.Min, Unbounded.Max, r.RejectBlanks}
+}
 
-// Allow tells whether a value can be a reading. NaN and infinities are no matter of limits.
-func (l Limits) Allow(v float64) bool {
+// contains reports whether v is valid. NaN and infinities always are.
+func (r ValidRange) contains(v float64) bool {
 	if math.IsNaN(v) || math.IsInf(v, 0) {
 		return true
 	}
-	return v >= l.Least && v <= l.Most && !(l.Blanks && isBlank(v))
+	return v >= r.Min && v <= r.Max && !(r.RejectBlanks && isBlank(v))
 }
 
-// isBlank tells whether a value is one of DCGM's blanks for integers of 32 and 64 bits and for floats: see
-// dcgm_structs.h.
+// isBlank reports whether v is one of the int32, int64 or float64 blank values defined in dcgm_structs.h.
 func isBlank(v float64) bool {
 	return v >= 2147483632 && v <= 2147483635 || v >= 140737488355328 && v <= 140737488355331 || v == 1<<63
 }
 
-// In returns what tells whether values of a scale are allowed.
-func (l Limits) In(scale int) func(v int64) bool {
-	least, most := l.decimals(scale)
-	return func(v int64) bool { return v >= least && v <= most || l.Allow(columns.Float(v, scale)) }
+// Predicate returns a function that reports whether a value encoded in the given scale is valid.
+func (r ValidRange) Predicate(scale int) func(v int64) bool {
+	lo, hi := r.decimalBounds(scale)
+	return func(v int64) bool { return v >= lo && v <= hi || r.contains(encoding.Float(v, scale)) }
 }
 
-// decimals returns bounds between which each decimal of a scale is allowed. Others have to be looked at.
-func (l Limits) decimals(scale int) (least, most int64) {
-	if scale == columns.Floats {
+// decimalBounds returns conservative bounds for the integer fast path. Decimals outside them need the full check.
+func (r ValidRange) decimalBounds(scale int) (lo, hi int64) {
+	if scale == encoding.FloatScale {
 		return 1, 0
 	}
-	top := l.Most
-	if l.Blanks {
+	top := r.Max
+	if r.RejectBlanks {
 		top = min(top, 2147483631)
 	}
 	shift := math.Pow10(scale)
-	return int64(min(max(l.Least*shift+1, math.MinInt64), 1<<62+1<<61)), int64(max(min(top*shift-1, 1<<62), math.MinInt64))
+	return int64(min(max(r.Min*shift+1, math.MinInt64), 1<<62+1<<61)), int64(max(min(top*shift-1, 1<<62), math.MinInt64))
 }
 
-// Table says what the readings of metrics can be. The first entry that is about a metric counts.
-type Table []Entry
+// ValidRanges maps metric names to valid ranges. The first matching rule applies.
+type ValidRanges []RangeRule
 
-// Entry is a line of a Table. Its text is "dcgm", for the limits of DCGM's metrics, or NAME=LEAST..MOST. In NAME a *
-// stands for any text. LEAST and MOST may be empty.
-type Entry struct {
+// RangeRule is an element of ValidRanges. Its text form is "dcgm", for the built-in DCGM ranges, or NAME=MIN..MAX. NAME
+// may contain * wildcards, and either bound may be omitted.
+type RangeRule struct {
 	text   string
 	ranges []namedRange
 }
 
 type namedRange struct {
-	pattern     string // see path.Match
-	least, most float64
+	pattern string // In path.Match syntax.
+	lo, hi  float64
 }
 
-// DefaultTable has the limits of DCGM's metrics.
-func DefaultTable() Table { return Table{{"dcgm", dcgm}} }
+// DefaultValidRanges returns the built-in ranges for DCGM metrics.
+func DefaultValidRanges() ValidRanges { return ValidRanges{{"dcgm", dcgmRanges}} }
 
-// dcgm are the limits of DCGM's metrics. They are wide: cards to come must not be cut off.
-var dcgm = []namedRange{
+// dcgmRanges are deliberately wide to accommodate future GPUs.
+var dcgmRanges = []namedRange{
 	{"DCGM_FI_*_RATIO", 0, 1.05}, {"DCGM_FI_PROF_*_ACTIVE", 0, 1.05}, {"DCGM_FI_PROF_*_OCCUPANCY", 0, 1.05},
 	{"DCGM_FI_*_TOTAL*", 0, math.Inf(1)},
-	{"DCGM_FI_PROF_*X_BYTES", 0, 2e12}, // a second
+	{"DCGM_FI_PROF_*X_BYTES", 0, 2e12}, // Bytes per second.
 	{"DCGM_FI_*_BYTES*", 0, 1 << 62},
 	{"DCGM_FI_*_HERTZ", 0, 5e10},
 	{"DCGM_FI_DEV_*_UTIL", 0, 100},
@@ -91,9 +92,9 @@ var dcgm = []namedRange{
 	{"DCGM_FI_*", math.Inf(-1), math.Inf(1)},
 }
 
-// ParseTable returns the table with these entries.
-func ParseTable(texts []string) (Table, error) {
-	t := make(Table, len(texts))
+// ParseValidRanges parses rules in the text form of RangeRule.
+func ParseValidRanges(texts []string) (ValidRanges, error) {
+	t := make(ValidRanges, len(texts))
 	for i, text := range texts {
 		if err := t[i].UnmarshalText([]byte(text)); err != nil {
 			return nil, err
@@ -103,36 +104,36 @@ func ParseTable(texts []string) (Table, error) {
 }
 
 // MarshalText implements encoding.TextMarshaler.
-func (e Entry) MarshalText() ([]byte, error) { return []byte(e.text), nil }
+func (e RangeRule) MarshalText() ([]byte, error) { return []byte(e.text), nil }
 
 // UnmarshalText implements encoding.TextUnmarshaler.
-func (e *Entry) UnmarshalText(text []byte) error {
+func (e *RangeRule) UnmarshalText(text []byte) error {
 	if e.text = string(text); e.text == "dcgm" {
-		e.ranges = dcgm
+		e.ranges = dcgmRanges
 		return nil
 	}
 	pattern, bounds, _ := strings.Cut(e.text, "=")
 	from, to, ok := strings.Cut(bounds, "..")
 	if _, err := path.Match(pattern, ""); err != nil || !ok || pattern == "" {
-		return fmt.Errorf("%q is neither dcgm nor NAME=LEAST..MOST, such as coolant_*_celsius=0..90", text)
+		return fmt.Errorf("invalid range %q: must be dcgm or NAME=MIN..MAX, such as coolant_*_celsius=0..90", text)
 	}
-	least, err := strconv.ParseFloat(cmp.Or(from, "-Inf"), 64)
-	most, err2 := strconv.ParseFloat(cmp.Or(to, "+Inf"), 64)
-	if err != nil || err2 != nil || !(least <= most) {
-		return fmt.Errorf("in %q, %q and %q must be numbers, the smaller one first", text, from, to)
+	lo, err := strconv.ParseFloat(cmp.Or(from, "-Inf"), 64)
+	hi, err2 := strconv.ParseFloat(cmp.Or(to, "+Inf"), 64)
+	if err != nil || err2 != nil || !(lo <= hi) {
+		return fmt.Errorf("invalid range %q: bounds %q and %q must be numbers in ascending order", text, from, to)
 	}
-	e.ranges = []namedRange{{pattern, least, most}}
+	e.ranges = []namedRange{{pattern, lo, hi}}
 	return nil
 }
 
-// Of returns the limits of a metric.
-func (t Table) Of(metric string) Limits {
+// ForMetric returns the valid range of a metric, or Unbounded if no rule matches.
+func (t ValidRanges) ForMetric(metric string) ValidRange {
 	for _, e := range t {
 		for _, r := range e.ranges {
 			if ok, _ := path.Match(r.pattern, metric); ok {
-				return Limits{r.least, r.most, strings.HasPrefix(metric, "DCGM_FI_")}
+				return ValidRange{r.lo, r.hi, strings.HasPrefix(metric, "DCGM_FI_")}
 			}
 		}
 	}
-	return NoLimits
+	return Unbounded
 }

@@ -1,4 +1,4 @@
-package levels
+package downsample
 
 import (
 	"testing"
@@ -6,12 +6,12 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestTable(t *testing.T) {
-	table, err := ParseTable([]string{"DCGM_FI_DEV_POWER_USAGE=0..5000", "dcgm", "coolant_*_celsius=..90.5"})
+func TestValidRanges(t *testing.T) {
+	ranges, err := ParseValidRanges([]string{"DCGM_FI_DEV_POWER_USAGE=0..5000", "dcgm", "coolant_*_celsius=..90.5"})
 	require.NoError(t, err)
 	for _, c := range []struct {
-		metric               string
-		possible, impossible int64
+		metric         string
+		valid, invalid int64
 	}{
 		{"DCGM_FI_DEV_POWER_USAGE", 5000, 5001},
 		{"DCGM_FI_DEV_BOARD_POWER_WATTS", 3000, 3001},
@@ -23,13 +23,13 @@ func TestTable(t *testing.T) {
 		{"DCGM_FI_DEV_XID_ERRORS", 79, 2147483634},
 		{"coolant_supply_celsius", -300, 91},
 	} {
-		allowed := table.Of(c.metric).In(3)
-		require.True(t, allowed(c.possible*1000), c)
-		require.False(t, allowed(c.impossible*1000), c)
+		isValid := ranges.ForMetric(c.metric).Predicate(3)
+		require.True(t, isValid(c.valid*1000), c)
+		require.False(t, isValid(c.invalid*1000), c)
 	}
-	require.Equal(t, NoLimits, table.Of("node_load1"))
+	require.Equal(t, Unbounded, ranges.ForMetric("node_load1"))
 	for _, text := range []string{"x", "x=1", "=1..2", "x=2..1", "x=a..", "x=NaN..1", "[=1..2"} {
-		_, err := ParseTable([]string{text})
+		_, err := ParseValidRanges([]string{text})
 		require.ErrorContains(t, err, text)
 	}
 }

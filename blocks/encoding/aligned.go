@@ -1,4 +1,4 @@
-package columns
+package encoding
 
 import (
 	"encoding/binary"
@@ -8,53 +8,54 @@ import (
 	"github.com/parquet-go/parquet-go/encoding/delta"
 )
 
-// aligned writes Parquet's DELTA_BINARY_PACKED (parquet.apache.org/docs/file-format/data-pages/encodings), and any
-// reader reads it. It packs differences into whole bytes, and leaves the rest to zstd, which finds repetitions only in
-// whole bytes. Series of a level are short, and the jump from one to the next makes the tightest packing a poor one:
-// with this the level of hours is a quarter smaller.
-type aligned struct{ delta.BinaryPackedEncoding }
+// alignedDelta is a standard-conforming DELTA_BINARY_PACKED encoder that rounds bit widths up to whole bytes, because
+// zstd finds only byte-aligned repetitions. Downsampled series are short, and the large deltas between series make
+// tight packing ineffective. Alignment makes 1h blocks 25% smaller.
+//
+// See https://parquet.apache.org/docs/file-format/data-pages/encodings.
+type alignedDelta struct{ delta.BinaryPackedEncoding }
 
 // EncodeInt64 implements encoding.Encoding.
-func (a *aligned) EncodeInt64(to []byte, all []int64) ([]byte, error) {
-	if len(all) == 0 {
-		return a.BinaryPackedEncoding.EncodeInt64(to, all)
+func (a *alignedDelta) EncodeInt64(dst []byte, src []int64) ([]byte, error) {
+	if len(src) == 0 {
+		return a.BinaryPackedEncoding.EncodeInt64(dst, src)
 	}
-	to = binary.AppendUvarint(binary.AppendUvarint(to[:0], numbersOfBlock), partsOfBlock)
-	to = binary.AppendVarint(binary.AppendUvarint(to, uint64(len(all))), all[0])
-	last := all[0]
-	for block := range slices.Chunk(all[1:], numbersOfBlock) {
-		var steps [numbersOfBlock]int64
+	dst = binary.AppendUvarint(binary.AppendUvarint(dst[:0], deltaBlockSize), miniblocks)
+	dst = binary.AppendVarint(binary.AppendUvarint(dst, uint64(len(src))), src[0])
+	last := src[0]
+	for block := range slices.Chunk(src[1:], deltaBlockSize) {
+		var deltas [deltaBlockSize]int64
 		for i, v := range block {
-			steps[i], last = v-last, v
+			deltas[i], last = v-last, v
 		}
-		least := baseOf(steps[:len(block)])
-		to = binary.AppendVarint(to, least)
-		widths := len(to)
-		to = append(to, make([]byte, partsOfBlock)...)
-		for part := 0; part*numbersOfPart < len(block); part++ {
-			some, high := steps[part*numbersOfPart:][:numbersOfPart], uint64(0)
-			for i := range min(numbersOfPart, len(block)-part*numbersOfPart) {
-				some[i] -= least
-				high |= uint64(some[i])
+		base := deltaBase(deltas[:len(block)])
+		dst = binary.AppendVarint(dst, base)
+		widths := len(dst)
+		dst = append(dst, make([]byte, miniblocks)...)
+		for m := 0; m*miniblockSize < len(block); m++ {
+			mini, usedBits := deltas[m*miniblockSize:][:miniblockSize], uint64(0)
+			for i := range min(miniblockSize, len(block)-m*miniblockSize) {
+				mini[i] -= base
+				usedBits |= uint64(mini[i])
 			}
-			size := (bits.Len64(high) + 7) / 8
-			to[widths+part] = byte(8 * size)
-			for _, step := range some {
-				to = binary.LittleEndian.AppendUint64(to, uint64(step))[:len(to)+size]
+			size := (bits.Len64(usedBits) + 7) / 8
+			dst[widths+m] = byte(8 * size)
+			for _, d := range mini {
+				dst = binary.LittleEndian.AppendUint64(dst, uint64(d))[:len(dst)+size]
 			}
 		}
 	}
-	return to, nil
+	return dst, nil
 }
 
-// baseOf returns what is subtracted from the differences of a block. It is a round number, so that a difference has the
-// same low bytes in all blocks.
-func baseOf(steps []int64) int64 {
-	switch least := slices.Min(steps); {
-	case least == slices.Max(steps) || least < -1<<54:
-		return least
-	case least < 0:
-		return -1 << (bits.Len64(uint64(-least)) | 7)
+// deltaBase returns the value to subtract from a block's deltas. It is rounded so that equal deltas have the same low
+// bytes in every block.
+func deltaBase(deltas []int64) int64 {
+	switch lo := slices.Min(deltas); {
+	case lo == slices.Max(deltas) || lo < -1<<54:
+		return lo
+	case lo < 0:
+		return -1 << (bits.Len64(uint64(-lo)) | 7)
 	}
 	return 0
 }

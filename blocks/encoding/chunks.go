@@ -1,4 +1,4 @@
-package columns
+package encoding
 
 import (
 	"errors"
@@ -8,23 +8,23 @@ import (
 	"github.com/parquet-go/parquet-go"
 )
 
-// EachChunk calls f with the chunks of rows [first, first+n) of a file of chunks, as WriteChunk was given them. f may
-// keep them. r is a reader of the bytes that the file was opened with.
-func (f *File) EachChunk(r io.ReaderAt, first, n int64, each func(chunk []byte) error) (err error) {
-	defer func() { err = malformed("chunks", recover(), err) }()
-	if f.places.chunk < 0 {
-		return errors.New("the file has no chunks")
+// EachChunk calls fn for each chunk in rows [first, first+n). fn may retain the chunk. r must read the same bytes that
+// the file was opened with.
+func (f *File) EachChunk(r io.ReaderAt, first, n int64, fn func(chunk []byte) error) (err error) {
+	defer func() { err = wrapReadError("chunks", recover(), err) }()
+	if f.indexes.chunk < 0 {
+		return errors.New("file has no chunk column")
 	}
 	if first < 0 || n < 0 || first+n > f.groups[len(f.groups)-1] {
-		return fmt.Errorf("rows %d to %d of %d", first, first+n, f.groups[len(f.groups)-1])
+		return fmt.Errorf("rows [%d, %d) out of range: file has %d rows", first, first+n, f.groups[len(f.groups)-1])
 	}
 	for group := 0; n > 0; group++ {
-		begin, end := f.groups[group], f.groups[group+1]
+		start, end := f.groups[group], f.groups[group+1]
 		if first >= end {
 			continue
 		}
 		rows := min(n, end-first)
-		if err := f.chunksOf(r, group, first-begin, rows, each); err != nil {
+		if err := f.eachChunkInGroup(r, group, first-start, rows, fn); err != nil {
 			return err
 		}
 		first, n = first+rows, n-rows
@@ -32,13 +32,12 @@ func (f *File) EachChunk(r io.ReaderAt, first, n int64, each func(chunk []byte) 
 	return nil
 }
 
-// chunksOf does so for rows of one row group.
-func (f *File) chunksOf(r io.ReaderAt, group int, first, n int64, each func([]byte) error) error {
-	column := f.file.RowGroups()[group].ColumnChunks()[f.places.chunk].(*parquet.FileColumnChunk)
+func (f *File) eachChunkInGroup(r io.ReaderAt, group int, first, n int64, fn func([]byte) error) error {
+	column := f.file.RowGroups()[group].ColumnChunks()[f.indexes.chunk].(*parquet.FileColumnChunk)
 	pages := column.PagesFrom(r)
-	defer pages.Close() // which frees memory only
+	defer pages.Close() // Only releases memory.
 	if first > 0 {
-		if _, err := column.OffsetIndexFrom(r); err != nil { // without it, all pages before would be read
+		if _, err := column.OffsetIndexFrom(r); err != nil { // Without the index, seeking reads all earlier pages.
 			return err
 		}
 		if err := pages.SeekToRow(first); err != nil {
@@ -56,15 +55,15 @@ func (f *File) chunksOf(r io.ReaderAt, group int, first, n int64, each func([]by
 		}
 		reader := page.Values()
 		for err = nil; n > 0 && err == nil; {
-			var some int
-			some, err = reader.ReadValues(values[:min(n, int64(len(values)))])
-			for _, v := range values[:some] {
-				if err := each(append([]byte(nil), v.ByteArray()...)); err != nil {
+			var count int
+			count, err = reader.ReadValues(values[:min(n, int64(len(values)))])
+			for _, v := range values[:count] {
+				if err := fn(append([]byte(nil), v.ByteArray()...)); err != nil {
 					parquet.Release(page)
 					return err
 				}
 			}
-			n -= int64(some)
+			n -= int64(count)
 		}
 		parquet.Release(page)
 		if err != nil && !errors.Is(err, io.EOF) {
@@ -74,10 +73,9 @@ func (f *File) chunksOf(r io.ReaderAt, group int, first, n int64, each func([]by
 	return nil
 }
 
-// verifyChunks is Verify for a file of chunks.
 func (f *File) verifyChunks(r io.ReaderAt) error {
-	for _, metric := range f.Metrics() {
-		p, err := f.Part(metric)
+	for _, metric := range f.metrics() {
+		p, err := f.Section(metric)
 		if err != nil {
 			return err
 		}
@@ -91,7 +89,7 @@ func (f *File) verifyChunks(r io.ReaderAt) error {
 			return nil
 		})
 		if err == nil && sum != p.sum {
-			err = fmt.Errorf("the samples of %s have another checksum than when they were written", metric)
+			err = fmt.Errorf("checksum mismatch for metric %s", metric)
 		}
 		if err != nil {
 			return err

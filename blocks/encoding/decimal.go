@@ -1,19 +1,19 @@
-package columns
+package encoding
 
 import "math"
 
-// Floats is the scale of values that are kept as floats.
-const Floats = -1
+// FloatScale is the pseudo-scale of values stored as float64 bits instead of decimals.
+const FloatScale = -1
 
-// MaxScale is the largest scale of decimals: readings with more places are results of a division.
+// MaxScale is the maximum number of decimal places. Values with more are usually the result of a division.
 const MaxScale = 9
 
 var powers = [MaxScale + 1]float64{1, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9}
 
-// maxDecimal is what 18 digits can hold, the most in a Parquet decimal of 64 bits.
+// maxDecimal is the exclusive bound of a 64-bit Parquet decimal, which has 18 digits.
 const maxDecimal = 1e18
 
-// ToDecimal returns the integer d for which FromDecimal(d, scale) has the very bits of v, and false if there is none.
+// ToDecimal returns the integer d for which FromDecimal(d, scale) is bit-identical to v, or false if there is none.
 func ToDecimal(v float64, scale int) (d int64, ok bool) {
 	shifted := v * powers[scale]
 	if !(math.Abs(shifted) < maxDecimal) {
@@ -23,7 +23,7 @@ func ToDecimal(v float64, scale int) (d int64, ok bool) {
 	return d, math.Float64bits(FromDecimal(d, scale)) == math.Float64bits(v)
 }
 
-// FromDecimal returns d divided by 10 to the power of scale.
+// FromDecimal returns d / 10^scale.
 func FromDecimal(d int64, scale int) float64 {
 	if scale == 0 {
 		return float64(d)
@@ -31,40 +31,39 @@ func FromDecimal(d int64, scale int) float64 {
 	return float64(d) / powers[scale]
 }
 
-// Float returns the value that stands in a file of a scale as v: a decimal, or the bits of a float.
+// Float decodes a stored value: float64 bits if scale is FloatScale, otherwise a decimal.
 func Float(v int64, scale int) float64 {
-	if scale == Floats {
+	if scale == FloatScale {
 		return math.Float64frombits(uint64(v))
 	}
 	return FromDecimal(v, scale)
 }
 
-// exceptions is the part of a metric's values, one in so many, that may fit no decimal of the metric's scale. They are
-// kept as floats.
-const exceptions = 100
+// Up to one in outlierRatio values of a metric may not fit its scale. These are stored as floats.
+const outlierRatio = 100
 
-// ScaleOf returns the smallest scale that fits nearly all of these values, or Floats. Values that no metric of decimals
-// can have, as NaN and infinities, have no say.
-func ScaleOf(values []float64) int {
-	least := [MaxScale + 1]int{} // how many values need at least this scale
+// DetectScale returns the smallest scale that represents 99% of the values exactly, or FloatScale if there is none. NaN
+// and infinities are ignored.
+func DetectScale(values []float64) int {
+	counts := [MaxScale + 1]int{} // Number of values by the smallest scale that fits them.
 	n := 0
 	for _, v := range values {
 		if math.IsNaN(v) || math.IsInf(v, 0) {
 			continue
 		}
 		n++
-		for scale := range least {
+		for scale := range counts {
 			if _, ok := ToDecimal(v, scale); ok {
-				least[scale]++
+				counts[scale]++
 				break
 			}
 		}
 	}
 	fit := 0
-	for scale, more := range least {
-		if fit += more; fit >= n-n/exceptions {
+	for scale, count := range counts {
+		if fit += count; fit >= n-n/outlierRatio {
 			return scale
 		}
 	}
-	return Floats
+	return FloatScale
 }

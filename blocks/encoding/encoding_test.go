@@ -1,4 +1,4 @@
-package columns
+package encoding
 
 import (
 	"bytes"
@@ -16,12 +16,12 @@ import (
 	"github.com/prometheus/prometheus/model/value"
 )
 
-func TestDecimalsKeepEveryBit(t *testing.T) {
-	random := rand.New(rand.NewPCG(1, 2))
+func TestDecimalRoundTrip(t *testing.T) {
+	rng := rand.New(rand.NewPCG(1, 2))
 	check := func(v float64) {
 		for scale := 0; scale <= MaxScale; scale++ {
 			if d, ok := ToDecimal(v, scale); ok && math.Float64bits(FromDecimal(d, scale)) != math.Float64bits(v) {
-				t.Fatalf("%v became %v with scale %d", v, FromDecimal(d, scale), scale)
+				t.Fatalf("%v round-tripped to %v at scale %d", v, FromDecimal(d, scale), scale)
 			}
 		}
 	}
@@ -29,18 +29,18 @@ func TestDecimalsKeepEveryBit(t *testing.T) {
 		check(v)
 	}
 	for range 100_000 {
-		check(math.Float64frombits(random.Uint64()))
-		check(float64(random.Int64N(1e12)) / 1000)
+		check(math.Float64frombits(rng.Uint64()))
+		check(float64(rng.Int64N(1e12)) / 1000)
 	}
 	if d, ok := ToDecimal(123.456, 3); !ok || d != 123456 {
-		t.Errorf("123.456 is %d, %t", d, ok)
+		t.Errorf("ToDecimal(123.456, 3) = %d, %t", d, ok)
 	}
 	if _, ok := ToDecimal(math.Copysign(0, -1), 0); ok {
-		t.Error("a negative zero lost its sign")
+		t.Error("negative zero must not convert to a decimal")
 	}
 }
 
-func TestScaleOf(t *testing.T) {
+func TestDetectScale(t *testing.T) {
 	many := func(v float64, other ...float64) []float64 {
 		return append(slices.Repeat([]float64{v}, 1000), other...)
 	}
@@ -52,53 +52,53 @@ func TestScaleOf(t *testing.T) {
 		{many(71), 0},
 		{many(71.5), 1},
 		{many(71, 0.125, math.NaN(), math.Inf(1), 1<<63), 0},
-		{many(0.30000000000000004, 1), Floats},
-		{many(math.Pi), Floats},
+		{many(0.30000000000000004, 1), FloatScale},
+		{many(math.Pi), FloatScale},
 		{many(1e17), 0},
-		{many(1e19), Floats},
+		{many(1e19), FloatScale},
 	} {
-		if got := ScaleOf(c.values); got != c.want {
-			t.Errorf("the scale of %v... is %d, want %d", c.values[max(0, len(c.values)-5):], got, c.want)
+		if got := DetectScale(c.values); got != c.want {
+			t.Errorf("DetectScale(...%v) = %d, want %d", c.values[max(0, len(c.values)-5):], got, c.want)
 		}
 	}
 }
 
-func TestIDs(t *testing.T) {
+func TestHasherID(t *testing.T) {
 	h := Hasher{Without: []string{"replica"}}
-	of := func(pairs ...string) ID { return h.ID(labels.FromStrings(pairs...)) }
-	a := of("__name__", "a", "cluster", "c1", "node", "n1", "UUID", "GPU-1", "pod", "p1")
-	if b := of("__name__", "b", "cluster", "c1", "node", "n1", "UUID", "GPU-1", "pod", "p1", "replica", "x"); a != b {
-		t.Errorf("the name or the replica label counts: %x and %x", a, b)
+	hash := func(pairs ...string) ID { return h.ID(labels.FromStrings(pairs...)) }
+	a := hash("__name__", "a", "cluster", "c1", "node", "n1", "UUID", "GPU-1", "pod", "p1")
+	if b := hash("__name__", "b", "cluster", "c1", "node", "n1", "UUID", "GPU-1", "pod", "p1", "replica", "x"); a != b {
+		t.Errorf("metric name or replica label changed the ID: %x != %x", a, b)
 	}
-	if b := of("cluster", "c1", "node", "n1", "UUID", "GPU-1", "pod", "p2"); a.Place != b.Place || a == b {
-		t.Errorf("pods of a GPU have the IDs %x and %x", a, b)
+	if b := hash("cluster", "c1", "node", "n1", "UUID", "GPU-1", "pod", "p2"); a.Locality != b.Locality || a == b {
+		t.Errorf("pods on one GPU must differ only in Hash: %x, %x", a, b)
 	}
-	if b := of("cluster", "c1", "node", "n1", "UUID", "GPU-2", "pod", "p1"); a.Place>>24 != b.Place>>24 || a.Place == b.Place {
-		t.Errorf("GPUs of a node have the IDs %x and %x", a, b)
+	if b := hash("cluster", "c1", "node", "n1", "UUID", "GPU-2", "pod", "p1"); a.Locality>>24 != b.Locality>>24 || a.Locality == b.Locality {
+		t.Errorf("GPUs on one node must share only the node prefix: %x, %x", a, b)
 	}
-	if b := of("cluster", "c2", "node", "n1"); a.Place>>48 == b.Place>>48 {
-		t.Errorf("clusters have the IDs %x and %x", a, b)
+	if b := hash("cluster", "c2", "node", "n1"); a.Locality>>48 == b.Locality>>48 {
+		t.Errorf("clusters must have different prefixes: %x, %x", a, b)
 	}
-	// Part of the format: other IDs would make other series of those in older files.
+	// IDs are part of the storage format and must never change.
 	if want := (ID{0xb4e51ce9f772c0f, 0x731f536ef097ad07}); a != want {
-		t.Errorf("the ID is %x", a)
+		t.Errorf("unexpected ID %x", a)
 	}
 }
 
-func TestTable(t *testing.T) {
+func TestSeriesTableRoundTrip(t *testing.T) {
 	var ids []ID
-	var all []labels.Labels
+	var labelSets []labels.Labels
 	for i := range 10_000 {
 		ids = append(ids, ID{uint64(i / 7), uint64(i)})
 		ls := labels.FromStrings("__name__", "x", "node", fmt.Sprint("n", i/100), "pod", fmt.Sprint("p", i))
 		if i%3 == 0 {
 			ls = labels.NewBuilder(ls).Set("k8s.gpu/type", "H100").Del("pod").Labels()
 		}
-		all = append(all, ls)
+		labelSets = append(labelSets, ls)
 	}
 	var file bytes.Buffer
 	names := []string{"pod", "node", "k8s.gpu/type"}
-	if err := WriteTable(&file, ids, names, func(row int) (labels.Labels, error) { return all[row], nil }); err != nil {
+	if err := WriteTable(&file, ids, names, func(row int) (labels.Labels, error) { return labelSets[row], nil }); err != nil {
 		t.Fatal(err)
 	}
 	r := bytes.NewReader(file.Bytes())
@@ -107,24 +107,24 @@ func TestTable(t *testing.T) {
 		t.Fatal(err)
 	}
 	if !slices.Equal(table.IDs, ids) {
-		t.Error("the IDs are other ones")
+		t.Error("IDs did not round-trip")
 	}
 	if got := fmt.Sprint(table.Names()); got != "[k8s.gpu/type node pod]" {
-		t.Errorf("labels %s", got)
+		t.Errorf("unexpected label names %s", got)
 	}
 	for _, name := range names {
-		column, err := table.Labels(r, name)
+		column, err := table.ReadLabel(r, name)
 		if err != nil {
 			t.Fatal(err)
 		}
-		for row, ls := range all {
-			if got, want := column.Values[column.Of[row]], ls.Get(name); got != want {
+		for row, ls := range labelSets {
+			if got, want := column.Values[column.Indexes[row]], ls.Get(name); got != want {
 				t.Fatalf("label %s of row %d is %q, want %q", name, row, got, want)
 			}
 		}
 	}
-	if column, err := table.Labels(r, "other"); column != nil || err != nil {
-		t.Errorf("a label that nobody has: %v, %v", column, err)
+	if column, err := table.ReadLabel(r, "other"); column != nil || err != nil {
+		t.Errorf("unknown label: got %v, %v, want nil", column, err)
 	}
 }
 
@@ -140,36 +140,35 @@ func TestTableWithoutLabels(t *testing.T) {
 	}
 }
 
-// samples are some of one series.
 type samples struct {
 	row          uint32
 	times, value []int64
 }
 
-func randomSamples(random *rand.Rand, row uint32, n int) samples {
+func randomSamples(rng *rand.Rand, row uint32, n int) samples {
 	s := samples{row: row}
-	at := 1_750_000_000_000 + random.Int64N(100_000)
+	ts := 1_750_000_000_000 + rng.Int64N(100_000)
 	for range n {
-		at += 1 + random.Int64N(60_000)
-		s.times, s.value = append(s.times, at), append(s.value, random.Int64N(1000))
+		ts += 1 + rng.Int64N(60_000)
+		s.times, s.value = append(s.times, ts), append(s.value, rng.Int64N(1000))
 	}
 	return s
 }
 
-func TestSamples(t *testing.T) {
-	random := rand.New(rand.NewPCG(3, 4))
-	for _, scale := range []int{Floats, 0, 3} {
+func TestSamplesRoundTrip(t *testing.T) {
+	rng := rand.New(rand.NewPCG(3, 4))
+	for _, scale := range []int{FloatScale, 0, 3} {
 		metrics := map[string][]samples{}
 		var file bytes.Buffer
-		w := NewWriter(&file, Kind{Scale: scale, Starts: scale == 3})
+		w := NewWriter(&file, Kind{Scale: scale, HasStarts: scale == 3})
 		for m := range 5 {
 			name := fmt.Sprint("metric_", m)
 			if err := w.Begin(name); err != nil {
 				t.Fatal(err)
 			}
 			for row := range 40 {
-				s := randomSamples(random, uint32(row*row), random.IntN(20_000)*(m%2)+random.IntN(5))
-				if scale == Floats {
+				s := randomSamples(rng, uint32(row*row), rng.IntN(20_000)*(m%2)+rng.IntN(5))
+				if scale == FloatScale {
 					for i := range s.value {
 						s.value[i] = int64(math.Float64bits([]float64{math.Pi, math.Float64frombits(value.StaleNaN), math.Inf(1), -0.1}[i%4]))
 					}
@@ -183,7 +182,7 @@ func TestSamples(t *testing.T) {
 		err := w.Close()
 		size := int64(file.Len())
 		if err != nil || w.Size() != size {
-			t.Fatalf("%d bytes of %d, %v", w.Size(), size, err)
+			t.Fatalf("Size() = %d, want %d; err: %v", w.Size(), size, err)
 		}
 		r := bytes.NewReader(file.Bytes())
 		f, err := Open(r, size)
@@ -192,16 +191,16 @@ func TestSamples(t *testing.T) {
 		}
 		cursor := f.Cursor(r)
 		for _, name := range []string{"metric_3", "metric_0", "metric_1", "metric_4", "metric_2"} {
-			part, err := f.Part(name)
+			sec, err := f.Section(name)
 			if err != nil {
 				t.Fatal(err)
 			}
-			first, i := part.First, 0
+			first, i := sec.First, 0
 			for _, want := range metrics[name] {
 				if len(want.times) == 0 {
-					continue // has no run
+					continue // Empty series have no run.
 				}
-				run := part.Series[i]
+				run := sec.Series[i]
 				i++
 				if run.Row != want.row || int(run.N) != len(want.times) {
 					t.Fatalf("%s has %v, want row %d with %d samples", name, run, want.row, len(want.times))
@@ -215,7 +214,7 @@ func TestSamples(t *testing.T) {
 						t.Fatalf("start timestamps of %s, row %d: %v", name, run.Row, err)
 					}
 				}
-				if random.IntN(3) == 0 { // some are passed over
+				if rng.IntN(3) == 0 { // Skip some series to exercise seeking.
 					first += int64(run.N)
 					continue
 				}
@@ -230,84 +229,84 @@ func TestSamples(t *testing.T) {
 				first += int64(run.N)
 			}
 		}
-		if part, err := f.Part("other"); part != nil || err != nil {
-			t.Errorf("a metric that was not written: %v, %v", part, err)
+		if sec, err := f.Section("other"); sec != nil || err != nil {
+			t.Errorf("unknown metric: got %v, %v, want nil", sec, err)
 		}
 		if err := f.Verify(r); err != nil {
 			t.Error(err)
 		}
-		sums := 0
+		corrupted := 0
 		for i := range f.file.Metadata().KeyValueMetadata {
 			pair := &f.file.Metadata().KeyValueMetadata[i]
-			part, err := f.Part(strings.TrimPrefix(pair.Key, partKey))
+			sec, err := f.Section(strings.TrimPrefix(pair.Key, sectionKeyPrefix))
 			if err != nil {
 				t.Fatal(err)
 			}
-			part.sum++
-			pair.Value = base64.RawStdEncoding.EncodeToString(part.pack())
-			sums++
+			sec.sum++
+			pair.Value = base64.RawStdEncoding.EncodeToString(sec.encode())
+			corrupted++
 		}
-		if err := f.Verify(r); err == nil || sums == 0 {
-			t.Errorf("another checksum is not noticed in %d parts: %v", sums, err)
+		if err := f.Verify(r); err == nil || corrupted == 0 {
+			t.Errorf("Verify missed wrong checksums in %d sections: %v", corrupted, err)
 		}
 	}
 }
 
-// Numbers of all widths are those that parquet-go has encoded.
-func TestNumbers(t *testing.T) {
-	random := rand.New(rand.NewPCG(9, 10))
+// The decoder must agree with parquet-go at every bit width.
+func TestPageDecoder(t *testing.T) {
+	rng := rand.New(rand.NewPCG(9, 10))
 	for i := range 2 * 65 {
-		width, own := i/2, i%2 == 1
+		width, aligned := i/2, i%2 == 1
 		for _, n := range []int{1, 2, 32, 128, 129, 130, 1000} {
 			want := make([]int64, n)
 			for i := 1; i < n; i++ {
-				want[i] = want[i-1] + int64(random.Uint64()>>(64-width)) - int64(width)
+				want[i] = want[i-1] + int64(rng.Uint64()>>(64-width)) - int64(width)
 			}
 			page, err := new(delta.BinaryPackedEncoding).EncodeInt64(nil, want)
 			if err != nil {
 				t.Fatal(err)
 			}
-			if own { // the library must read what levels are written with
-				page, _ = new(aligned).EncodeInt64(nil, want)
+			if aligned { // parquet-go must be able to decode the aligned encoding.
+				page, _ = new(alignedDelta).EncodeInt64(nil, want)
 				if got, err := new(delta.BinaryPackedEncoding).DecodeInt64(nil, page); err != nil || !slices.Equal(got, want) {
-					t.Errorf("%d aligned numbers with %d bits: %v", n, width, err)
+					t.Errorf("%d aligned values of %d bits: %v", n, width, err)
 				}
 			}
 			page = slices.Grow(page, bitpack.PaddingInt64)
-			var d numbers
-			err = d.begin(page, int64(n))
-			got := slices.Clone(d.now)
+			var d pageDecoder
+			err = d.reset(page, int64(n))
+			got := slices.Clone(d.values)
 			for err == nil && len(got) < n {
 				err = d.next()
-				got = append(got, d.now...)
+				got = append(got, d.values...)
 			}
 			if err != nil || !slices.Equal(got, want) {
-				t.Errorf("%d numbers with %d bits: %v", n, width, err)
+				t.Errorf("%d values of %d bits: %v", n, width, err)
 			}
-			if err := d.begin(page, int64(n)+1); err == nil {
-				t.Errorf("a page of %d numbers had %d", n, n+1)
+			if err := d.reset(page, int64(n)+1); err == nil {
+				t.Errorf("page with %d values accepted for %d rows", n, n+1)
 			}
 		}
 	}
 }
 
-func TestChunks(t *testing.T) {
-	random := rand.New(rand.NewPCG(9, 10))
+func TestChunksRoundTrip(t *testing.T) {
+	rng := rand.New(rand.NewPCG(9, 10))
 	var file bytes.Buffer
-	w := NewWriter(&file, Kind{Scale: Chunks})
+	w := NewWriter(&file, Kind{Scale: ChunkScale})
 	want := map[string][][]byte{}
 	for _, metric := range []string{"a", "b"} {
 		if err := w.Begin(metric); err != nil {
 			t.Fatal(err)
 		}
 		for row := range uint32(300) {
-			for part := range int64(1 + row%4) {
-				chunk := make([]byte, 1+random.IntN(2000))
+			for n := range int64(1 + row%4) {
+				chunk := make([]byte, 1+rng.IntN(2000))
 				for i := range chunk {
-					chunk[i] = byte(random.Uint32())
+					chunk[i] = byte(rng.Uint32())
 				}
 				want[metric] = append(want[metric], chunk)
-				if err := w.WriteChunk(ID{uint64(row), 1}, row, part*1000, part*1000+999, chunk); err != nil {
+				if err := w.WriteChunk(ID{uint64(row), 1}, row, n*1000, n*1000+999, chunk); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -318,22 +317,22 @@ func TestChunks(t *testing.T) {
 	}
 	r := bytes.NewReader(file.Bytes())
 	f, err := Open(r, int64(file.Len()))
-	if err != nil || f.Scale != Chunks {
+	if err != nil || f.Scale != ChunkScale {
 		t.Fatalf("scale %d, %v", f.Scale, err)
 	}
 	for _, metric := range []string{"b", "a"} {
-		part, err := f.Part(metric)
-		if err != nil || len(part.Series) != 300 {
-			t.Fatalf("%d series, %v", len(part.Series), err)
+		sec, err := f.Section(metric)
+		if err != nil || len(sec.Series) != 300 {
+			t.Fatalf("%d series, %v", len(sec.Series), err)
 		}
-		first, at := part.First, 0
-		for _, run := range part.Series {
+		first, offset := sec.First, 0
+		for _, run := range sec.Series {
 			var got [][]byte
 			err := f.EachChunk(r, first, int64(run.N), func(chunk []byte) error { got = append(got, chunk); return nil })
-			if err != nil || !slices.EqualFunc(got, want[metric][at:at+int(run.N)], bytes.Equal) {
+			if err != nil || !slices.EqualFunc(got, want[metric][offset:offset+int(run.N)], bytes.Equal) {
 				t.Fatalf("chunks of %s, row %d: %v", metric, run.Row, err)
 			}
-			first, at = first+int64(run.N), at+int(run.N)
+			first, offset = first+int64(run.N), offset+int(run.N)
 		}
 	}
 	if err := f.Verify(r); err != nil {
@@ -341,7 +340,7 @@ func TestChunks(t *testing.T) {
 	}
 }
 
-// FuzzOpen checks that no file makes the reader panic or take memory without bound.
+// FuzzOpen checks that no input causes a panic or an unbounded allocation.
 func FuzzOpen(f *testing.F) {
 	var file bytes.Buffer
 	w := NewWriter(&file, Kind{})
@@ -356,23 +355,23 @@ func FuzzOpen(f *testing.F) {
 		f.Fatal(err)
 	}
 	f.Add(file.Bytes())
-	f.Fuzz(func(_ *testing.T, document []byte) {
-		r := bytes.NewReader(document)
-		if _, err := OpenTable(r, int64(len(document))); err == nil {
+	f.Fuzz(func(_ *testing.T, data []byte) {
+		r := bytes.NewReader(data)
+		if _, err := OpenTable(r, int64(len(data))); err == nil {
 			return
 		}
-		file, err := Open(r, int64(len(document)))
+		file, err := Open(r, int64(len(data)))
 		if err != nil {
 			return
 		}
-		part, err := file.Part("m")
-		if err != nil || part == nil {
+		sec, err := file.Section("m")
+		if err != nil || sec == nil {
 			return
 		}
 		cursor := file.Cursor(r)
-		for _, run := range part.Series {
-			_, _ = cursor.Read(Time, nil, part.First, min(int64(run.N), 1000))
-			_, _ = cursor.Read(Value, nil, part.First, min(int64(run.N), 1000))
+		for _, run := range sec.Series {
+			_, _ = cursor.Read(Time, nil, sec.First, min(int64(run.N), 1000))
+			_, _ = cursor.Read(Value, nil, sec.First, min(int64(run.N), 1000))
 		}
 	})
 }
@@ -396,10 +395,10 @@ func BenchmarkWrite(b *testing.B) {
 	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(n)/1440, "ns/sample")
 }
 
-// gpus writes a day of 1,500 GPUs, a sample a minute: how busy they are, or with scale 3 their power, which follows it.
-// The 8 GPUs of a node have the same times. One scrape in 50 is late.
-func gpus(b *testing.B, scale int) []byte {
-	random := rand.New(rand.NewPCG(7, 8))
+// writeGPUDay returns a file with one day of 1,500 GPUs scraped every minute: utilization, or correlated power draw if
+// scale is 3. The 8 GPUs of a node share timestamps, and one scrape in 50 is delayed.
+func writeGPUDay(b *testing.B, scale int) []byte {
+	rng := rand.New(rand.NewPCG(7, 8))
 	var file bytes.Buffer
 	w := NewWriter(&file, Kind{Scale: scale})
 	if err := w.Begin("m"); err != nil {
@@ -408,22 +407,22 @@ func gpus(b *testing.B, scale int) []byte {
 	times, values := make([]int64, 1440), make([]int64, 1440)
 	for gpu := range 1500 {
 		if gpu%8 == 0 {
-			begin := 1_750_000_000_000 + random.Int64N(60_000)
+			start := 1_750_000_000_000 + rng.Int64N(60_000)
 			for i := range times {
-				times[i] = begin + int64(i)*60_000
-				if random.IntN(50) == 0 {
-					times[i] += random.Int64N(100)
+				times[i] = start + int64(i)*60_000
+				if rng.IntN(50) == 0 {
+					times[i] += rng.Int64N(100)
 				}
 			}
 		}
 		busy := 0
 		for i := range values {
-			if random.IntN(30) == 0 { // another phase of a job, or none
-				busy = max(0, random.IntN(160)-60)
+			if rng.IntN(30) == 0 { // Switch to another job phase, or to idle.
+				busy = max(0, rng.IntN(160)-60)
 			}
-			util := min(100, busy+random.IntN(3)*min(busy, 1))
+			util := min(100, busy+rng.IntN(3)*min(busy, 1))
 			if values[i] = int64(util); scale == 3 {
-				values[i] = 70_000 + int64(util)*6_000 + random.Int64N(5_000)
+				values[i] = 70_000 + int64(util)*6_000 + rng.Int64N(5_000)
 			}
 		}
 		if err := w.Write(ID{uint64(gpu), 1}, uint32(gpu), times, values, nil); err != nil {
@@ -437,11 +436,11 @@ func gpus(b *testing.B, scale int) []byte {
 }
 
 func BenchmarkRead(b *testing.B) {
-	for name, scale := range map[string]int{"utilisation": 0, "power": 3} {
+	for name, scale := range map[string]int{"utilization": 0, "power": 3} {
 		b.Run(name, func(b *testing.B) {
-			document := gpus(b, scale)
-			r := bytes.NewReader(document)
-			f, err := Open(r, int64(len(document)))
+			data := writeGPUDay(b, scale)
+			r := bytes.NewReader(data)
+			f, err := Open(r, int64(len(data)))
 			if err != nil {
 				b.Fatal(err)
 			}
@@ -460,7 +459,7 @@ func BenchmarkRead(b *testing.B) {
 				}
 			}
 			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(n), "ns/sample")
-			b.ReportMetric(float64(len(document))/1440/1500, "B/sample")
+			b.ReportMetric(float64(len(data))/1440/1500, "B/sample")
 		})
 	}
 }

@@ -1,4 +1,4 @@
-package columns
+package encoding
 
 import (
 	"cmp"
@@ -9,28 +9,28 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 )
 
-// ID names a label set without the name of the metric: the same on all days and for all metrics of a GPU. Files are
-// sorted by it. Place keeps the series of a cluster together, in it those of a node, and in it those of a GPU, so that
-// who reads one of these reads few pages. All is a hash of all labels, which makes the ID unique.
-type ID struct{ Place, All uint64 }
+// ID identifies a label set, excluding the metric name, and is stable across blocks. Files are sorted by ID. Locality
+// groups series by cluster, node and GPU, so that selecting one of these reads few pages. Hash covers all labels and
+// makes the ID unique.
+type ID struct{ Locality, Hash uint64 }
 
-// Compare orders IDs.
+// Compare orders IDs by Locality, then by Hash.
 func (i ID) Compare(o ID) int {
-	return cmp.Or(cmp.Compare(i.Place, o.Place), cmp.Compare(i.All, o.All))
+	return cmp.Or(cmp.Compare(i.Locality, o.Locality), cmp.Compare(i.Hash, o.Hash))
 }
 
-// Bytes returns the ID as it stands in files, in the same order.
+// Bytes returns the stored form of the ID, which sorts in the same order as Compare.
 func (i ID) Bytes() (b [16]byte) {
-	binary.BigEndian.PutUint64(b[:8], i.Place)
-	binary.BigEndian.PutUint64(b[8:], i.All)
+	binary.BigEndian.PutUint64(b[:8], i.Locality)
+	binary.BigEndian.PutUint64(b[8:], i.Hash)
 	return b
 }
 
-func idOf(b []byte) ID { return ID{binary.BigEndian.Uint64(b), binary.BigEndian.Uint64(b[8:])} }
+func decodeID(b []byte) ID { return ID{binary.BigEndian.Uint64(b), binary.BigEndian.Uint64(b[8:])} }
 
-// places are the labels that say where a series is, and the bits of Place that each takes. Of each, the first label
-// that a series has counts. They are part of the format: another list would give the same series other IDs.
-var places = [...]struct {
+// localityFields defines the bit fields of ID.Locality. Each field hashes the first of its labels that the series has.
+// The list is part of the storage format: changing it changes series IDs.
+var localityFields = [...]struct {
 	labels []string
 	bits   uint
 }{
@@ -39,15 +39,14 @@ var places = [...]struct {
 	{[]string{"UUID", "gpu"}, 24},
 }
 
-// Hasher makes IDs. Its buffer is used again, so one belongs to one goroutine.
+// Hasher computes series IDs. It is not safe for concurrent use.
 type Hasher struct {
-	// Without are labels that count as absent: those that tell HA twins apart.
+	// Without lists labels to ignore, normally the HA replica labels.
 	Without []string
 	buf     []byte
 }
 
-// ID returns the ID of a label set: xxhash64 of its names and values, each followed by a byte 0xff, in the order of the
-// names, and likewise of the values that say where it is.
+// ID returns the ID of a label set. Its Hash is the xxhash64 of the sorted names and values, each followed by 0xff.
 func (h *Hasher) ID(ls labels.Labels) ID {
 	h.buf = h.buf[:0]
 	ls.Range(func(l labels.Label) {
@@ -56,12 +55,12 @@ func (h *Hasher) ID(ls labels.Labels) ID {
 		}
 		h.buf = append(append(append(append(h.buf, l.Name...), 0xff), l.Value...), 0xff)
 	})
-	id := ID{All: xxhash.Sum64(h.buf)}
-	for _, p := range places {
-		id.Place <<= p.bits
-		for _, name := range p.labels {
+	id := ID{Hash: xxhash.Sum64(h.buf)}
+	for _, field := range localityFields {
+		id.Locality <<= field.bits
+		for _, name := range field.labels {
 			if value := ls.Get(name); value != "" && !slices.Contains(h.Without, name) {
-				id.Place |= xxhash.Sum64String(value) >> (64 - p.bits)
+				id.Locality |= xxhash.Sum64String(value) >> (64 - field.bits)
 				break
 			}
 		}

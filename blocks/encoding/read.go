@@ -1,4 +1,4 @@
-package columns
+package encoding
 
 import (
 	"encoding/base64"
@@ -13,64 +13,63 @@ import (
 	"github.com/parquet-go/parquet-go/format"
 )
 
-// File is a file of samples. It has read its metadata only, and may be used by several at one time.
+// File is an open data file. It holds only metadata and is safe for concurrent use.
 type File struct {
 	Kind
-	places columnPlaces
-	file   *parquet.File
-	groups []int64                                   // the first row of each row group, and the end
-	pages  [][]atomic.Pointer[[]format.PageLocation] // by row group and column: see pagesOf
+	indexes columnIndexes
+	file    *parquet.File
+	groups  []int64                                   // First row of each row group, then the row count.
+	pages   [][]atomic.Pointer[[]format.PageLocation] // Cached offset indexes by row group and column.
 }
 
-// Open opens the file in r, which has size bytes.
+// Open reads the metadata of the data file in r.
 func Open(r io.ReaderAt, size int64) (f *File, err error) {
-	defer func() { err = malformed("file of samples", recover(), err) }()
-	f = &File{Kind: Kind{Scale: Floats}, groups: []int64{0}}
+	defer func() { err = wrapReadError("data file", recover(), err) }()
+	f = &File{Kind: Kind{Scale: FloatScale}, groups: []int64{0}}
 	if f.file, err = open(r, size); err != nil {
 		return nil, err
 	}
-	f.places = placesOf(f.file.Schema())
-	f.Starts, f.Rows = f.places.of[Start] >= 0, rowsOf(&f.places)
-	f.Rising = f.Rows == Windows && f.places.of[Lost] < 0
+	f.indexes = indexColumns(f.file.Schema())
+	f.HasStarts, f.RowType = f.indexes.numeric[Start] >= 0, detectRowType(&f.indexes)
+	f.Monotonic = f.RowType == AggregateRows && f.indexes.numeric[ResetCorrection] < 0
 	for _, g := range f.file.RowGroups() {
 		f.groups = append(f.groups, f.groups[len(f.groups)-1]+g.NumRows())
 		f.pages = append(f.pages, make([]atomic.Pointer[[]format.PageLocation], len(f.file.Schema().Columns())))
 	}
-	if f.places.chunk >= 0 {
-		f.Scale = Chunks
+	if f.indexes.chunk >= 0 {
+		f.Scale = ChunkScale
 		return f, nil
 	}
 	for _, c := range f.Columns() {
-		if f.places.of[c] < 0 {
-			return nil, fmt.Errorf("it has no column %s, but %v", columnTypes[c].name, f.file.Schema().Columns())
+		if f.indexes.numeric[c] < 0 {
+			return nil, fmt.Errorf("missing column %s in schema %v", columnTypes[c].name, f.file.Schema().Columns())
 		}
 	}
-	value := f.places.of[Value]
-	if f.Rows == Windows {
-		value = f.places.of[Sum]
+	value := f.indexes.numeric[Value]
+	if f.RowType == AggregateRows {
+		value = f.indexes.numeric[Sum]
 	}
 	if logical := f.file.Schema().Fields()[value].Type().LogicalType(); logical != nil {
 		decimal, ok := logical.Value.(*format.DecimalType)
 		if !ok || decimal.Scale < 0 || decimal.Scale > MaxScale {
-			return nil, fmt.Errorf("its values are %v", logical)
+			return nil, fmt.Errorf("unsupported value type %v", logical)
 		}
 		f.Scale = int(decimal.Scale)
 	}
 	return f, nil
 }
 
-// Metrics returns the metrics of which the file has samples.
-func (f *File) Metrics() (names []string) {
+func (f *File) metrics() (names []string) {
 	for _, pair := range f.file.Metadata().KeyValueMetadata {
-		if name, ok := strings.CutPrefix(pair.Key, partKey); ok {
+		if name, ok := strings.CutPrefix(pair.Key, sectionKeyPrefix); ok {
 			names = append(names, name)
 		}
 	}
 	return names
 }
 
-// Memory returns how many bytes the file takes in memory, roughly.
-func (f *File) Memory() int64 {
+// MemorySize estimates the memory held by f, in bytes.
+func (f *File) MemorySize() int64 {
 	sum := int64(4<<10) * int64(len(f.groups))
 	for _, pair := range f.file.Metadata().KeyValueMetadata {
 		sum += int64(len(pair.Value))
@@ -78,33 +77,33 @@ func (f *File) Memory() int64 {
 	return sum
 }
 
-// Part returns what the file has of a metric, nil if that is nothing.
-func (f *File) Part(metric string) (*Part, error) {
-	document, ok := f.file.Lookup(partKey + metric)
+// Section returns the section of a metric, or nil if the file does not contain the metric.
+func (f *File) Section(metric string) (*Section, error) {
+	encoded, ok := f.file.Lookup(sectionKeyPrefix + metric)
 	if !ok {
 		return nil, nil
 	}
-	p, err := unpack(document, f.groups[len(f.groups)-1])
+	sec, err := decodeSection(encoded, f.groups[len(f.groups)-1])
 	if err != nil {
-		return nil, fmt.Errorf("read the list of series of %s: %w", metric, err)
+		return nil, fmt.Errorf("decode section index of %s: %w", metric, err)
 	}
-	p.Metric = metric
-	return p, nil
+	sec.Metric = metric
+	return sec, nil
 }
 
-// unpack reads what pack writes, for a file of so many rows.
-func unpack(document string, rows int64) (*Part, error) {
-	document, small := strings.CutPrefix(document, compressed)
-	b, err := base64.RawStdEncoding.DecodeString(document)
-	if err == nil && small {
+// decodeSection parses a section index from the file metadata and validates it against the file's row count.
+func decodeSection(encoded string, rows int64) (*Section, error) {
+	encoded, isCompressed := strings.CutPrefix(encoded, zstdPrefix)
+	b, err := base64.RawStdEncoding.DecodeString(encoded)
+	if err == nil && isCompressed {
 		b, err = parquet.Zstd.Decode(nil, b)
 	}
 	if err != nil {
 		return nil, err
 	}
-	short := false
-	octet := func() (n int64) {
-		if short = short || len(b) == 0; !short {
+	truncated := false
+	nextByte := func() (n int64) {
+		if truncated = truncated || len(b) == 0; !truncated {
 			n, b = int64(b[0]), b[1:]
 		}
 		return n
@@ -112,47 +111,47 @@ func unpack(document string, rows int64) (*Part, error) {
 	next := func() uint64 {
 		n, size := binary.Uvarint(b)
 		if size <= 0 {
-			short = true
+			truncated = true
 			return 0
 		}
 		b = b[size:]
 		return n
 	}
-	p := &Part{First: int64(next()), sum: checksum(next())}
+	sec := &Section{First: int64(next()), sum: checksum(next())}
 	n := next()
-	if n > uint64(len(b)) || short {
-		return nil, fmt.Errorf("%d bytes are left for %d series", len(b), n)
+	if n > uint64(len(b)) || truncated {
+		return nil, fmt.Errorf("truncated index: %d bytes for %d series", len(b), n)
 	}
 	from, size := binary.Varint(b)
-	b, short = b[max(0, size):], short || size <= 0
+	b, truncated = b[max(0, size):], truncated || size <= 0
 	width := int64(next())
-	p.Series = make([]Run, n)
-	row, end := uint32(0), p.First
-	for i := range p.Series {
+	sec.Series = make([]Run, n)
+	row, end := uint32(0), sec.First
+	for i := range sec.Series {
 		row += uint32(next())
-		p.Series[i] = Run{Row: row, N: uint32(next())}
-		p.Series[i].From, p.Series[i].To = from+octet()*width/255, from+(octet()*width+254)/255
-		end += int64(p.Series[i].N)
+		sec.Series[i] = Run{Row: row, N: uint32(next())}
+		sec.Series[i].From, sec.Series[i].To = from+nextByte()*width/255, from+(nextByte()*width+254)/255
+		end += int64(sec.Series[i].N)
 	}
-	if short || len(b) > 0 || p.First < 0 || end < p.First || end > rows {
-		return nil, fmt.Errorf("rows %d to %d of %d, and %d bytes are left", p.First, end, rows, len(b))
+	if truncated || len(b) > 0 || sec.First < 0 || end < sec.First || end > rows {
+		return nil, fmt.Errorf("invalid index: rows [%d, %d) of %d, %d trailing bytes", sec.First, end, rows, len(b))
 	}
-	return p, nil
+	return sec, nil
 }
 
-// Places returns where in the file these columns of a part are: pairs of the first byte and the one after the last.
-// None means all of them.
-func (f *File) Places(p *Part, of ...Column) (places [][2]int64) {
-	end := p.First
-	for _, run := range p.Series {
+// ByteRanges returns the half-open byte ranges that hold the given columns of a section, coalescing nearby ranges. If
+// no columns are given, it covers all except metric and series.
+func (f *File) ByteRanges(sec *Section, cols ...Column) (ranges [][2]int64) {
+	end := sec.First
+	for _, run := range sec.Series {
 		end += int64(run.N)
 	}
 	wanted := func(column int) bool {
-		return column != f.places.metric && column != f.places.series &&
-			(len(of) == 0 || slices.ContainsFunc(of, func(c Column) bool { return f.places.of[c] == column }))
+		return column != f.indexes.metric && column != f.indexes.series &&
+			(len(cols) == 0 || slices.ContainsFunc(cols, func(c Column) bool { return f.indexes.numeric[c] == column }))
 	}
 	for i, group := range f.file.Metadata().RowGroups {
-		if f.groups[i] >= end || f.groups[i+1] <= p.First {
+		if f.groups[i] >= end || f.groups[i+1] <= sec.First {
 			continue
 		}
 		for column := range group.Columns {
@@ -160,21 +159,22 @@ func (f *File) Places(p *Part, of ...Column) (places [][2]int64) {
 				continue
 			}
 			data := &group.Columns[column].MetaData
-			from := data.DataPageOffset // these columns have no dictionary
-			if n := len(places); n > 0 && from-places[n-1][1] <= nearBytes {
-				from, places = places[n-1][0], places[:n-1]
+			from := data.DataPageOffset // These columns have no dictionary page.
+			if n := len(ranges); n > 0 && from-ranges[n-1][1] <= maxCoalesceGap {
+				from, ranges = ranges[n-1][0], ranges[:n-1]
 			}
-			places = append(places, [2]int64{from, data.DataPageOffset + data.TotalCompressedSize})
+			ranges = append(ranges, [2]int64{from, data.DataPageOffset + data.TotalCompressedSize})
 		}
 	}
-	return places
+	return ranges
 }
 
-// nearBytes is up to which gap two places are one: an object store sends that much in the time that a request takes.
-const nearBytes = 1 << 20
+// maxCoalesceGap is the largest gap between coalesced ranges. An object store transfers about this many bytes within
+// the latency of one request.
+const maxCoalesceGap = 1 << 20
 
-// Footer returns how many bytes at the end of the file a reader needs to find its pages.
-func (f *File) Footer() int64 {
+// FooterSize returns the combined size in bytes of the offset indexes and metadata at the end of the file.
+func (f *File) FooterSize() int64 {
 	from := f.file.Size()
 	for _, group := range f.file.Metadata().RowGroups {
 		for _, c := range group.Columns {
@@ -184,88 +184,87 @@ func (f *File) Footer() int64 {
 	return f.file.Size() - from
 }
 
-// Size returns how many bytes rows [first, first+n) take, roughly: each row of a row group counts the same.
+// Size estimates the compressed size in bytes of rows [first, first+n), assuming equal-sized rows within a row group.
 func (f *File) Size(first, n int64) (bytes int64) {
 	for i, group := range f.file.Metadata().RowGroups {
 		rows := min(first+n, f.groups[i+1]) - max(first, f.groups[i])
 		if rows <= 0 {
 			continue
 		}
-		all := int64(0)
+		total := int64(0)
 		for _, column := range group.Columns {
-			all += column.MetaData.TotalCompressedSize
+			total += column.MetaData.TotalCompressedSize
 		}
-		bytes += int64(float64(all) * float64(rows) / float64(f.groups[i+1]-f.groups[i]))
+		bytes += int64(float64(total) * float64(rows) / float64(f.groups[i+1]-f.groups[i]))
 	}
 	return bytes
 }
 
-// Verify reads all samples from r and compares their checksums.
+// Verify reads all rows from r and checks them against the section checksums.
 func (f *File) Verify(r io.ReaderAt) error {
-	if f.Scale == Chunks {
+	if f.Scale == ChunkScale {
 		return f.verifyChunks(r)
 	}
 	cursor := f.Cursor(r)
 	columns := f.Columns()
-	numbers := make([][]int64, len(columns))
-	for _, metric := range f.Metrics() {
-		p, err := f.Part(metric)
+	values := make([][]int64, len(columns))
+	for _, metric := range f.metrics() {
+		sec, err := f.Section(metric)
 		if err != nil {
 			return err
 		}
-		sum, first := checksum(0), p.First
-		for _, run := range p.Series {
+		sum, first := checksum(0), sec.First
+		for _, run := range sec.Series {
 			for i, c := range columns {
-				if numbers[i], err = cursor.Read(c, numbers[i][:0], first, int64(run.N)); err != nil {
+				if values[i], err = cursor.Read(c, values[i][:0], first, int64(run.N)); err != nil {
 					return err
 				}
 			}
-			sum.addColumns(numbers)
+			sum.addColumns(values)
 			first += int64(run.N)
 		}
-		if sum != p.sum {
-			return fmt.Errorf("the samples of %s have another checksum than when they were written", metric)
+		if sum != sec.sum {
+			return fmt.Errorf("checksum mismatch for metric %s", metric)
 		}
 	}
 	return nil
 }
 
-// Cursor reads the columns of a file. It belongs to one goroutine. It is fast where rows are read in their order.
+// Cursor reads the numeric columns of a file and is fastest when rows are read in order. It is not safe for concurrent
+// use.
 type Cursor struct {
 	file    *File
 	r       io.ReaderAt
-	streams [ColumnCount]*stream // those that were used
+	readers [ColumnCount]*columnReader // Created on first use.
 }
 
-// Cursor returns a cursor that reads from r, which may be another reader of the same bytes than the file was opened
-// with.
+// Cursor returns a cursor over r, which must read the same bytes that the file was opened with.
 func (f *File) Cursor(r io.ReaderAt) *Cursor {
 	c := &Cursor{}
 	c.Reset(f, r)
 	return c
 }
 
-// Reset makes a new cursor out of one that nobody needs. It keeps its memory, some hundred kilobytes.
+// Reset points the cursor at another file, reusing its buffers (a few hundred kilobytes).
 func (c *Cursor) Reset(f *File, r io.ReaderAt) {
 	c.file, c.r = f, r
-	for of, s := range c.streams {
+	for col, s := range c.readers {
 		if s != nil {
-			c.reset(s, Column(of))
+			c.reset(s, Column(col))
 		}
 	}
 }
 
-func (c *Cursor) reset(s *stream, of Column) {
-	s.reset(c.file, c.r, "column "+columnTypes[of].name, c.file.places.of[of])
-	s.numbers.floats = c.file.Scale == Floats && columnTypes[of].meaning == amount
+func (c *Cursor) reset(s *columnReader, col Column) {
+	s.reset(c.file, c.r, "column "+columnTypes[col].name, c.file.indexes.numeric[col])
+	s.decoder.floats = c.file.Scale == FloatScale && columnTypes[col].valueType == scaledType
 }
 
-// Read appends the numbers that a column has in rows [first, first+n), as Writer takes them: times in Unix ms, decimals
-// of the file's scale, or the bits of floats.
-func (c *Cursor) Read(of Column, to []int64, first, n int64) ([]int64, error) {
-	if c.streams[of] == nil {
-		c.streams[of] = &stream{}
-		c.reset(c.streams[of], of)
+// Read appends the values of col in rows [first, first+n) to dst, in the representation that Writer.Write accepts.
+func (c *Cursor) Read(col Column, dst []int64, first, n int64) ([]int64, error) {
+	if c.readers[col] == nil {
+		c.readers[col] = &columnReader{}
+		c.reset(c.readers[col], col)
 	}
-	return c.streams[of].append(to, first, n)
+	return c.readers[col].append(dst, first, n)
 }

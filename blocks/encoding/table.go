@@ -1,4 +1,4 @@
-package columns
+package encoding
 
 import (
 	"encoding/binary"
@@ -12,16 +12,15 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 )
 
-// rowsAtOnce is how many values of a column are handed to the Parquet writer at one time.
-const rowsAtOnce = 4096
+// writeBatchRows is the number of rows passed to the Parquet writer per call.
+const writeBatchRows = 4096
 
-// rowsOfGroup bounds the rows of a row group, which a writer holds in memory, compressed.
-const rowsOfGroup = 1 << 20
+// defaultRowGroupRows limits the size of a row group, which the writer buffers in compressed form.
+const defaultRowGroupRows = 1 << 20
 
-// WriteTable writes the table of label sets of a day: the IDs, which are sorted, and a column for each label name. An
-// absent label is an empty string, as in Prometheus. names are all label names but __name__; labelsOf returns the
-// labels of a row, in which others are ignored.
-func WriteTable(w io.Writer, ids []ID, names []string, labelsOf func(row int) (labels.Labels, error)) error {
+// WriteTable writes a series table with one row per ID and one column per label name. ids must be sorted, and names
+// must not include __name__. Labels not in names are ignored; absent labels are stored as empty strings.
+func WriteTable(w io.Writer, ids []ID, names []string, rowLabels func(row int) (labels.Labels, error)) error {
 	names = slices.Compact(slices.Sorted(slices.Values(names)))
 	group, root := parquet.Group{}, parquet.Group{"series": parquet.UUID()}
 	for _, name := range names {
@@ -31,13 +30,13 @@ func WriteTable(w io.Writer, ids []ID, names []string, labelsOf func(row int) (l
 		root["labels"] = group
 	}
 	out := parquet.NewGenericWriter[any](w, parquet.NewSchema("series", root), parquet.Compression(&parquet.Zstd))
-	values := make([][]parquet.Value, len(names)+1) // by column, which Parquet sorts by name: the ID comes last
-	for from := 0; from < len(ids); from += rowsAtOnce {
-		to := min(from+rowsAtOnce, len(ids))
+	values := make([][]parquet.Value, len(names)+1) // Columns are sorted by name, so the ID is last.
+	for from := 0; from < len(ids); from += writeBatchRows {
+		to := min(from+writeBatchRows, len(ids))
 		for row := from; row < to; row++ {
-			ls, err := labelsOf(row)
+			ls, err := rowLabels(row)
 			if err != nil {
-				return fmt.Errorf("read the labels of series %d of %d: %w", row, len(ids), err)
+				return fmt.Errorf("read labels of series %d of %d: %w", row, len(ids), err)
 			}
 			for i, name := range names {
 				values[i] = append(values[i], parquet.ByteArrayValue([]byte(ls.Get(name))).Level(0, 0, i))
@@ -48,7 +47,7 @@ func WriteTable(w io.Writer, ids []ID, names []string, labelsOf func(row int) (l
 		if err := writeRows(out, values); err != nil {
 			return err
 		}
-		if to%rowsOfGroup == 0 {
+		if to%defaultRowGroupRows == 0 {
 			if err := out.Flush(); err != nil {
 				return err
 			}
@@ -57,7 +56,7 @@ func WriteTable(w io.Writer, ids []ID, names []string, labelsOf func(row int) (l
 	return out.Close()
 }
 
-// writeRows appends rows, given by column, and empties the columns.
+// writeRows writes the buffered columns and truncates them.
 func writeRows(out *parquet.GenericWriter[any], values [][]parquet.Value) error {
 	for i, column := range out.ColumnWriters() {
 		if _, err := column.WriteRowValues(values[i]); err != nil {
@@ -68,25 +67,25 @@ func writeRows(out *parquet.GenericWriter[any], values [][]parquet.Value) error 
 	return nil
 }
 
-// Table is the table of label sets of a day.
-type Table struct {
-	// IDs are those of its rows, sorted.
+// SeriesTable holds the label sets of a block, without metric names.
+type SeriesTable struct {
+	// IDs holds the ID of each row, in ascending order.
 	IDs     []ID
 	file    *parquet.File
-	names   []string       // of the labels, sorted
-	columns map[string]int // by label
+	names   []string       // Sorted label names.
+	columns map[string]int // Column index by label name.
 }
 
-// Labels is the column of one label: the value of a row is Values[Of[row]]. A value may stand there twice.
-type Labels struct {
-	Values []string
-	Of     []uint32
+// LabelColumn is a dictionary-encoded label: the value of a row is Values[Indexes[row]]. Values may contain duplicates.
+type LabelColumn struct {
+	Values  []string
+	Indexes []uint32
 }
 
-// OpenTable opens the table in r, which has size bytes, and reads its IDs.
-func OpenTable(r io.ReaderAt, size int64) (t *Table, err error) {
-	defer func() { err = malformed("table of label sets", recover(), err) }()
-	t = &Table{columns: map[string]int{}}
+// OpenTable opens the series table in r and loads its IDs.
+func OpenTable(r io.ReaderAt, size int64) (t *SeriesTable, err error) {
+	defer func() { err = wrapReadError("series table", recover(), err) }()
+	t = &SeriesTable{columns: map[string]int{}}
 	if t.file, err = open(r, size); err != nil {
 		return nil, err
 	}
@@ -101,49 +100,49 @@ func OpenTable(r io.ReaderAt, size int64) (t *Table, err error) {
 	}
 	slices.Sort(t.names)
 	if ids < 0 {
-		return nil, errors.New("it has no column series")
+		return nil, errors.New("missing series column")
 	}
 	t.IDs = make([]ID, 0, t.file.NumRows())
 	err = eachPage(t.file, r, ids, func(p parquet.Page) error {
 		data := p.Data()
 		bytes, width := data.FixedLenByteArray()
 		if width != 16 {
-			return fmt.Errorf("an ID has %d bytes", width)
+			return fmt.Errorf("invalid series ID length %d", width)
 		}
 		for ; len(bytes) >= width; bytes = bytes[width:] {
-			t.IDs = append(t.IDs, idOf(bytes))
+			t.IDs = append(t.IDs, decodeID(bytes))
 		}
 		return nil
 	})
 	if err == nil && int64(len(t.IDs)) != t.file.NumRows() {
-		err = fmt.Errorf("it has %d rows and %d IDs", t.file.NumRows(), len(t.IDs))
+		err = fmt.Errorf("table has %d rows but %d IDs", t.file.NumRows(), len(t.IDs))
 	}
 	return t, err
 }
 
-// Names returns the labels that any series has, sorted. They must not be changed.
-func (t *Table) Names() []string { return t.names }
+// Names returns the sorted label names. The caller must not modify the result.
+func (t *SeriesTable) Names() []string { return t.names }
 
-// Has tells whether any series has the label.
-func (t *Table) Has(label string) bool {
+// Has reports whether any series has the label.
+func (t *SeriesTable) Has(label string) bool {
 	_, ok := t.columns[label]
 	return ok
 }
 
-// Labels reads the column of a label from r. Where no series has the label it returns nil.
-func (t *Table) Labels(r io.ReaderAt, name string) (ls *Labels, err error) {
-	defer func() { err = malformed("column of label "+name, recover(), err) }()
+// ReadLabel reads a label's column from r. It returns nil if no series has the label.
+func (t *SeriesTable) ReadLabel(r io.ReaderAt, name string) (ls *LabelColumn, err error) {
+	defer func() { err = wrapReadError("label column "+name, recover(), err) }()
 	column, ok := t.columns[name]
 	if !ok {
 		return nil, nil
 	}
-	ls = &Labels{Of: make([]uint32, 0, len(t.IDs))}
-	var last parquet.Dictionary // each row group has one
-	first := uint32(0)          // where its values begin
+	ls = &LabelColumn{Indexes: make([]uint32, 0, len(t.IDs))}
+	var last parquet.Dictionary // Each row group has its own dictionary.
+	first := uint32(0)          // Offset of that dictionary in ls.Values.
 	err = eachPage(t.file, r, column, func(p parquet.Page) error {
 		dictionary := p.Dictionary()
 		if dictionary == nil {
-			return errors.New("it has a page without a dictionary")
+			return errors.New("page has no dictionary")
 		}
 		if dictionary != last {
 			last, first = dictionary, uint32(len(ls.Values))
@@ -154,45 +153,44 @@ func (t *Table) Labels(r io.ReaderAt, name string) (ls *Labels, err error) {
 		data := p.Data()
 		for _, i := range data.Int32() {
 			if int(i) < 0 || int(i) >= dictionary.Len() {
-				return fmt.Errorf("value %d of %d", i, dictionary.Len())
+				return fmt.Errorf("index %d out of range: dictionary has %d values", i, dictionary.Len())
 			}
-			ls.Of = append(ls.Of, first+uint32(i))
+			ls.Indexes = append(ls.Indexes, first+uint32(i))
 		}
 		return nil
 	})
-	if err == nil && len(ls.Of) != len(t.IDs) {
-		err = fmt.Errorf("it has %d values for %d rows", len(ls.Of), len(t.IDs))
+	if err == nil && len(ls.Indexes) != len(t.IDs) {
+		err = fmt.Errorf("got %d values for %d rows", len(ls.Indexes), len(t.IDs))
 	}
 	return ls, err
 }
 
-// open opens a Parquet file without its page indexes, which are read where they are needed. Its first bytes would cost
-// a request and tell nothing.
+// open opens a Parquet file. Page indexes are loaded on demand, and the leading magic bytes are skipped to save a
+// request.
 func open(r io.ReaderAt, size int64) (*parquet.File, error) {
 	return parquet.OpenFile(r, size, parquet.SkipPageIndex(true), parquet.SkipBloomFilters(true),
 		parquet.SkipMagicBytes(true), parquet.ReadBufferSize(64<<10))
 }
 
-// MetadataSum returns a checksum of the metadata at the end of a file, by which all else is found. Pages have checksums
-// of their own, which every reader compares.
-func MetadataSum(r io.ReaderAt, size int64) (uint32, error) {
-	const end = 8 // the length of what is before, and a magic number
-	last := make([]byte, end)
-	if n, err := r.ReadAt(last, size-end); n < end {
-		return 0, fmt.Errorf("read the last %d of %d bytes: %w", end, size, err)
+// MetadataChecksum returns the CRC-32C of a file's trailing metadata. Parquet itself checksums only pages.
+func MetadataChecksum(r io.ReaderAt, size int64) (uint32, error) {
+	const trailerSize = 8 // Metadata length and magic bytes.
+	trailer := make([]byte, trailerSize)
+	if n, err := r.ReadAt(trailer, size-trailerSize); n < trailerSize {
+		return 0, fmt.Errorf("read last %d of %d bytes: %w", trailerSize, size, err)
 	}
-	length := int64(binary.LittleEndian.Uint32(last)) + end
+	length := int64(binary.LittleEndian.Uint32(trailer)) + trailerSize
 	if length > size {
-		return 0, fmt.Errorf("its metadata have %d bytes, and all of it %d", length, size)
+		return 0, fmt.Errorf("metadata length %d exceeds file size %d", length, size)
 	}
 	metadata := make([]byte, length)
 	if n, err := r.ReadAt(metadata, size-length); int64(n) < length {
-		return 0, fmt.Errorf("read the last %d of %d bytes: %w", length, size, err)
+		return 0, fmt.Errorf("read last %d of %d bytes: %w", length, size, err)
 	}
 	return crc32.Checksum(metadata, crc32.MakeTable(crc32.Castagnoli)), nil
 }
 
-// eachPage reads a column of all row groups.
+// eachPage calls read for each page of a column, across all row groups.
 func eachPage(f *parquet.File, r io.ReaderAt, column int, read func(parquet.Page) error) error {
 	for _, group := range f.RowGroups() {
 		pages := group.ColumnChunks()[column].(*parquet.FileColumnChunk).PagesFrom(r)
@@ -217,14 +215,14 @@ func eachPage(f *parquet.File, r io.ReaderAt, column int, read func(parquet.Page
 	return nil
 }
 
-// malformed is err, or what the Parquet reader panicked with, as an error about this part of a file. It has no kind:
-// bucket.Judge tells whether the file is damaged.
-func malformed(what string, panicked any, err error) error {
+// wrapReadError adds context to err, or to a panic recovered from the Parquet reader. It leaves classification to
+// bucket.Classify.
+func wrapReadError(subject string, panicked any, err error) error {
 	if panicked != nil {
 		err = fmt.Errorf("%v", panicked)
 	}
 	if err == nil {
 		return nil
 	}
-	return fmt.Errorf("read %s: %w", what, err)
+	return fmt.Errorf("read %s: %w", subject, err)
 }

@@ -1,4 +1,4 @@
-package columns
+package encoding
 
 import (
 	"encoding/base64"
@@ -10,37 +10,37 @@ import (
 	"github.com/parquet-go/parquet-go"
 )
 
-// Writer writes the samples of metrics into one file, all of one kind.
+// Writer writes a data file of one Kind, one metric at a time.
 type Writer struct {
-	// GroupRows bounds the rows of a row group, which the writer holds in memory, compressed. A reader needs one
-	// request for each row group.
-	GroupRows int64
+	// MaxRowGroupRows limits the size of a row group. Larger groups need more memory to write but fewer requests to
+	// read.
+	MaxRowGroupRows int64
 
-	kind   Kind
-	short  bool // the lists of series are a large part of the file, and are compressed
-	places columnPlaces
-	to     counting
-	out    *parquet.GenericWriter[any]
-	rows   int64 // of the file
-	group  int64 // rows of the row group
-	parts  []Part
-	values [][]parquet.Value // buffered rows, by column
-	// The bytes of the metric's name and of IDs, to which buffered values point.
-	metric []byte
-	ids    []byte
-	series parquet.Value // of the run
-	chunks int           // bytes of the buffered chunks
+	kind          Kind
+	compressIndex bool
+	indexes       columnIndexes
+	dst           countingWriter
+	out           *parquet.GenericWriter[any]
+	rows          int64 // Rows in the file.
+	groupRows     int64 // Rows flushed to the current row group.
+	sections      []Section
+	values        [][]parquet.Value // Buffered rows, by column.
+	// Backing storage for the metric name and IDs that buffered values reference.
+	metric     []byte
+	ids        []byte
+	series     parquet.Value // ID of the current run.
+	chunkBytes int           // Total size of the buffered chunks.
 }
 
-// Part is what a file has of one metric.
-type Part struct {
+// Section describes the contiguous rows of one metric in a file.
+type Section struct {
 	Metric string
-	First  int64 // its first row in the file
-	Series []Run // by ID
+	First  int64 // First row in the file.
+	Series []Run // Sorted by ID.
 	sum    checksum
 }
 
-// checksum is one of times and values in their order.
+// checksum is an order-dependent hash of a section's rows.
 type checksum uint64
 
 func (c *checksum) add(times, values []int64) {
@@ -52,11 +52,11 @@ func (c *checksum) add(times, values []int64) {
 	*c = checksum(sum)
 }
 
-// addColumns adds rows of numbers, given by column: the first two are times and values.
-func (c *checksum) addColumns(numbers [][]int64) {
-	c.add(numbers[0], numbers[1])
-	for _, more := range numbers[2:] {
-		c.add(more, more)
+// addColumns hashes rows given in column-major order. There must be at least two columns.
+func (c *checksum) addColumns(data [][]int64) {
+	c.add(data[0], data[1])
+	for _, column := range data[2:] {
+		c.add(column, column)
 	}
 }
 
@@ -64,99 +64,102 @@ func (c *checksum) addChunk(chunk []byte) {
 	c.add([]int64{int64(len(chunk))}, []int64{int64(xxhash.Sum64(chunk))})
 }
 
-// Run is the samples of one series, in the order of time. Runs lie one after the other.
+// Run describes the time-ordered rows of one series. The runs of a section are contiguous.
 type Run struct {
-	Row uint32 // of the series in the table of label sets
-	N   uint32 // rows
-	// From and To (Unix ms) enclose its samples. Read back, they are up to a hundredth of the part's time further apart.
+	Row uint32 // Row in the series table.
+	N   uint32 // Number of rows.
+	// From and To are inclusive bounds on the timestamps, in Unix milliseconds. Encoding rounds each outward by up to
+	// 1/255 of the section's time range.
 	From, To int64
 }
 
-type counting struct {
+type countingWriter struct {
 	io.Writer
 	n int64
 }
 
-func (c *counting) Write(p []byte) (int, error) {
+func (c *countingWriter) Write(p []byte) (int, error) {
 	n, err := c.Writer.Write(p)
 	c.n += int64(n)
 	return n, err
 }
 
-// pageBytes is the size of a page of decoded numbers: what has to be read to get at one series. With half of it, files
-// of utilisation are 9 % larger. With twice as much they are 6 % smaller, and one series takes at least twice as long.
+// pageBytes is the decoded size of a page, the minimum read for one series. Halving it makes GPU utilization files 9%
+// larger; doubling it makes them 6% smaller but at least doubles the time to read one series.
 const pageBytes = 128 << 10
 
-// partKey is, before the name of a metric, where a file's metadata say which rows are whose.
-const partKey = "varve.part/"
+// sectionKeyPrefix, followed by a metric name, is the metadata key of that metric's section index.
+const sectionKeyPrefix = "varve.section/"
 
-// compressed stands before such a list if zstd has compressed it.
-const compressed = "zstd:"
+// zstdPrefix marks a compressed section index.
+const zstdPrefix = "zstd:"
 
-// NewWriter begins a file.
+// NewWriter returns a Writer for a file of a raw block.
 func NewWriter(w io.Writer, kind Kind) *Writer {
 	return newWriter(w, kind, kind.schema(&parquet.DeltaBinaryPacked))
 }
 
-// NewShortWriter begins a file whose series have few rows each, as those of levels.
-func NewShortWriter(w io.Writer, kind Kind) *Writer {
-	out := newWriter(w, kind, kind.schema(&aligned{}))
-	out.short = true
+// NewDownsampledWriter returns a Writer tuned for few rows per series. It byte-aligns deltas and compresses the section
+// indexes, which make up much of such a file.
+func NewDownsampledWriter(w io.Writer, kind Kind) *Writer {
+	out := newWriter(w, kind, kind.schema(&alignedDelta{}))
+	out.compressIndex = true
 	return out
 }
 
 func newWriter(w io.Writer, kind Kind, schema *parquet.Schema) *Writer {
 	out := &Writer{
-		GroupRows: rowsOfGroup, kind: kind, places: placesOf(schema), to: counting{Writer: w},
+		MaxRowGroupRows: defaultRowGroupRows, kind: kind, indexes: indexColumns(schema), dst: countingWriter{Writer: w},
 		values: make([][]parquet.Value, len(schema.Columns())),
 	}
-	out.out = parquet.NewGenericWriter[any](&out.to, schema, parquet.Compression(&parquet.Zstd),
+	out.out = parquet.NewGenericWriter[any](&out.dst, schema, parquet.Compression(&parquet.Zstd),
 		parquet.PageBufferSize(pageBytes),
-		parquet.SkipPageBounds("chunk"), parquet.SkipPageStatistics("chunk")) // these would be copies of whole chunks
+		parquet.SkipPageBounds("chunk"), parquet.SkipPageStatistics("chunk")) // Statistics would copy entire chunks.
 	return out
 }
 
-// leastOfGroup is from how many rows on a row group ends where a metric does: who reads a metric should fetch little of
-// others.
-const leastOfGroup = 1 << 16
+// minRowGroupRows is the size at which a row group is cut at the next metric boundary, so that reading one metric
+// fetches little data from others.
+const minRowGroupRows = 1 << 16
 
-// Begin begins the part of a metric. Each metric has one part.
+// Begin starts the section of a metric. It must be called at most once per metric.
 func (w *Writer) Begin(metric string) error {
 	if err := w.End(); err != nil {
 		return err
 	}
-	w.parts = append(w.parts, Part{Metric: metric, First: w.rows})
+	w.sections = append(w.sections, Section{Metric: metric, First: w.rows})
 	w.metric = []byte(metric)
 	return nil
 }
 
-// End ends the part of a metric, so that Size counts it, unless it is small. Begin and Close do that, too.
+// End finishes the current section and, unless the row group is still small, flushes it so that Size includes it.
+// Calling End before Begin or Close is optional.
 func (w *Writer) End() error {
-	if w.group+int64(len(w.values[0])) < leastOfGroup {
+	if w.groupRows+int64(len(w.values[0])) < minRowGroupRows {
 		return nil
 	}
 	return w.endGroup()
 }
 
-// Write appends rows of the metric's next series, in the order of IDs. Their numbers are given by column, in the order
-// of the kind: times in Unix ms; values as decimals of the file's scale, or as the bits of floats; and, if the file has
-// them, start timestamps, 0 for none. See Kind.Columns.
-func (w *Writer) Write(id ID, row uint32, numbers ...[]int64) error {
-	times := numbers[0]
+// Write appends one series to the current section. Series must be written in ID order. data has one slice for each of
+// Kind.Columns. Timestamps are Unix milliseconds, with 0 for a missing start timestamp; values are decimals in the
+// file's scale, or float64 bits.
+func (w *Writer) Write(id ID, row uint32, data ...[]int64) error {
+	times := data[0]
 	if len(times) == 0 {
 		return nil
 	}
-	part := w.begin(id, Run{row, uint32(len(times)), times[0], times[len(times)-1]})
+	sec := w.beginRun(id, Run{row, uint32(len(times)), times[0], times[len(times)-1]})
 	columns := w.kind.Columns()
-	part.sum.addColumns(numbers[:len(columns)])
-	for i := range times { // required columns need no levels
+	sec.sum.addColumns(data[:len(columns)])
+	for i := range times { // Required columns need no definition levels.
 		for k, c := range columns {
-			value := parquet.Int64Value(numbers[k][i])
-			if w.kind.Scale == Floats && columnTypes[c].meaning == amount {
-				value = parquet.DoubleValue(math.Float64frombits(uint64(numbers[k][i])))
+			value := parquet.Int64Value(data[k][i])
+			if w.kind.Scale == FloatScale && columnTypes[c].valueType == scaledType {
+				value = parquet.DoubleValue(math.Float64frombits(uint64(data[k][i])))
 			}
-			at := w.places.of[c]
-			w.values[at] = append(w.values[at], value)
+			idx := w.indexes.numeric[c]
+			w.values[idx] = append(w.values[idx], value)
 		}
 		if err := w.endRow(); err != nil {
 			return err
@@ -165,53 +168,52 @@ func (w *Writer) Write(id ID, row uint32, numbers ...[]int64) error {
 	return nil
 }
 
-// WriteChunk appends a chunk of samples to a file of chunks. It has samples from one time to another (Unix ms), and its
-// first byte is TSDB's number of its encoding. The chunks of a series come one after the other.
+// WriteChunk appends a chunk that covers [from, to], in Unix milliseconds, to a file with ChunkScale. The chunks of a
+// series must be written consecutively.
 func (w *Writer) WriteChunk(id ID, row uint32, from, to int64, chunk []byte) error {
-	part := &w.parts[len(w.parts)-1]
-	if n := len(part.Series); n > 0 && part.Series[n-1].Row == row {
-		part.Series[n-1].N++
-		part.Series[n-1].To = to
+	sec := &w.sections[len(w.sections)-1]
+	if n := len(sec.Series); n > 0 && sec.Series[n-1].Row == row {
+		sec.Series[n-1].N++
+		sec.Series[n-1].To = to
 		w.rows++
 	} else {
-		part = w.begin(id, Run{row, 1, from, to})
+		sec = w.beginRun(id, Run{row, 1, from, to})
 	}
-	part.sum.addChunk(chunk)
-	w.chunks += len(chunk)
-	at := w.places
-	w.values[at.of[Time]] = append(w.values[at.of[Time]], parquet.Int64Value(from))
-	w.values[at.chunk] = append(w.values[at.chunk], parquet.ByteArrayValue(chunk))
+	sec.sum.addChunk(chunk)
+	w.chunkBytes += len(chunk)
+	idx := w.indexes
+	w.values[idx.numeric[Time]] = append(w.values[idx.numeric[Time]], parquet.Int64Value(from))
+	w.values[idx.chunk] = append(w.values[idx.chunk], parquet.ByteArrayValue(chunk))
 	return w.endRow()
 }
 
-// begin begins the run of a series.
-func (w *Writer) begin(id ID, run Run) *Part {
-	part := &w.parts[len(w.parts)-1]
-	part.Series = append(part.Series, run)
+func (w *Writer) beginRun(id ID, run Run) *Section {
+	sec := &w.sections[len(w.sections)-1]
+	sec.Series = append(sec.Series, run)
 	w.rows += int64(run.N)
-	if len(w.ids)+16 > cap(w.ids) { // buffered values keep the old one
-		w.ids = make([]byte, 0, 16*rowsAtOnce)
+	if len(w.ids)+16 > cap(w.ids) { // Buffered values still reference the old array.
+		w.ids = make([]byte, 0, 16*writeBatchRows)
 	}
 	bytes := id.Bytes()
 	w.ids = append(w.ids, bytes[:]...)
 	w.series = parquet.FixedLenByteArrayValue(w.ids[len(w.ids)-16:])
-	return part
+	return sec
 }
 
-// endRow adds what is the same in all rows of a run.
+// endRow fills in the metric and series columns and flushes the buffer if it is full.
 func (w *Writer) endRow() error {
-	at := w.places
-	w.values[at.metric] = append(w.values[at.metric], parquet.ByteArrayValue(w.metric))
-	w.values[at.series] = append(w.values[at.series], w.series)
-	if len(w.values[0]) < rowsAtOnce && w.chunks < pageBytes {
+	idx := w.indexes
+	w.values[idx.metric] = append(w.values[idx.metric], parquet.ByteArrayValue(w.metric))
+	w.values[idx.series] = append(w.values[idx.series], w.series)
+	if len(w.values[0]) < writeBatchRows && w.chunkBytes < pageBytes {
 		return nil
 	}
 	return w.flush()
 }
 
 func (w *Writer) flush() error {
-	w.group, w.chunks = w.group+int64(len(w.values[0])), 0
-	if err := writeRows(w.out, w.values); err != nil || w.group < w.GroupRows {
+	w.groupRows, w.chunkBytes = w.groupRows+int64(len(w.values[0])), 0
+	if err := writeRows(w.out, w.values); err != nil || w.groupRows < w.MaxRowGroupRows {
 		return err
 	}
 	return w.endGroup()
@@ -221,47 +223,46 @@ func (w *Writer) endGroup() error {
 	if err := writeRows(w.out, w.values); err != nil {
 		return err
 	}
-	w.group = 0
+	w.groupRows = 0
 	return w.out.Flush()
 }
 
-// Size returns how many bytes were written so far, without the row group that is open.
-func (w *Writer) Size() int64 { return w.to.n }
+// Size returns the number of bytes written, excluding the current row group.
+func (w *Writer) Size() int64 { return w.dst.n }
 
-// Close ends the file.
+// Close flushes buffered rows and writes the file metadata.
 func (w *Writer) Close() error {
 	if err := w.flush(); err != nil {
 		return err
 	}
-	for _, p := range w.parts {
-		list, prefix, err := p.pack(), "", error(nil)
-		if w.short {
-			prefix = compressed
-			if list, err = parquet.Zstd.Encode(nil, list); err != nil {
+	for _, sec := range w.sections {
+		index, prefix, err := sec.encode(), "", error(nil)
+		if w.compressIndex {
+			prefix = zstdPrefix
+			if index, err = parquet.Zstd.Encode(nil, index); err != nil {
 				return err
 			}
 		}
-		w.out.SetKeyValueMetadata(partKey+p.Metric, prefix+base64.RawStdEncoding.EncodeToString(list)) // metadata are text
+		// Metadata values must be text.
+		w.out.SetKeyValueMetadata(sectionKeyPrefix+sec.Metric, prefix+base64.RawStdEncoding.EncodeToString(index))
 	}
 	return w.out.Close()
 }
 
-// pack writes the part's first row, its checksum, the number of its series, the part's first time and how far the last
-// one is from it, and for each series how far its row in the table is from the one before, its number of rows, and
-// where in the part's time it begins and ends; all as varints, the last two as a byte each.
-func (p *Part) pack() []byte {
-	b := make([]byte, 0, 48+5*len(p.Series))
-	b = binary.AppendUvarint(b, uint64(p.First))
-	b = binary.AppendUvarint(b, uint64(p.sum))
-	b = binary.AppendUvarint(b, uint64(len(p.Series)))
+// encode serializes the section index as specified in docs/reference/storage-format.md.
+func (sec *Section) encode() []byte {
+	b := make([]byte, 0, 48+5*len(sec.Series))
+	b = binary.AppendUvarint(b, uint64(sec.First))
+	b = binary.AppendUvarint(b, uint64(sec.sum))
+	b = binary.AppendUvarint(b, uint64(len(sec.Series)))
 	from, to := int64(math.MaxInt64), int64(math.MinInt64)
-	for _, r := range p.Series {
+	for _, r := range sec.Series {
 		from, to = min(from, r.From), max(to, r.To)
 	}
 	width := max(1, to-from)
 	b = binary.AppendUvarint(binary.AppendVarint(b, from), uint64(width))
 	last := uint32(0)
-	for _, r := range p.Series {
+	for _, r := range sec.Series {
 		b = binary.AppendUvarint(binary.AppendUvarint(b, uint64(r.Row-last)), uint64(r.N))
 		b = append(b, byte((r.From-from)*255/width), byte(((r.To-from)*255+width-1)/width))
 		last = r.Row

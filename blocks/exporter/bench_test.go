@@ -10,38 +10,37 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 
-	"github.com/varvedb/varve/blocks/days/daystest"
+	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
-// A day of 20 metrics of 500 GPUs, with a sample a minute, as blocks and as text.
 func BenchmarkExport(b *testing.B) {
 	const metrics, gpus, minutes = 20, 500, 24 * 60
 	bkt, err := bucket.OpenDir(b.TempDir())
 	if err != nil {
 		b.Fatal(err)
 	}
-	daystest.Ship(b, bkt, acme, blocktest.Write(b, func(app storage.AppenderV2) {
+	buildtest.Ship(b, bkt, testTenant, blocktest.Write(b, func(app storage.AppenderV2) {
 		for i := range metrics * gpus {
 			ls := labels.FromStrings("__name__", fmt.Sprint("DCGM_", i%metrics), "UUID", fmt.Sprintf("GPU-%x", i/metrics*7919))
 			for n := range int64(minutes) {
 				v := float64(n * int64(i) / 64 % 100)
-				if _, err := app.Append(0, ls, 0, day.UnixMilli()+n*minute, v, nil, nil, storage.AppendV2Options{}); err != nil {
+				if _, err := app.Append(0, ls, 0, testDay.UnixMilli()+n*minute, v, nil, nil, storage.AppendV2Options{}); err != nil {
 					b.Fatal(err)
 				}
 			}
 		}
 	}))
 	for name, target := range map[string]func() Target{
-		"blocks": func() Target { return Blocks(b.TempDir()) },
-		"runs":   func() Target { return &blocks{dir: b.TempDir(), mostOfRun: 1 << 20} },
-		"text":   func() Target { return Text(io.Discard) },
+		"blocks": func() Target { return NewTSDBTarget(b.TempDir()) },
+		"runs":   func() Target { return &tsdbTarget{dir: b.TempDir(), maxRunBytes: 1 << 20} },
+		"text":   func() Target { return NewOpenMetricsTarget(io.Discard) },
 	} {
 		b.Run(name, func(b *testing.B) {
 			for b.Loop() {
 				err := Run(b.Context(), Config{
-					Bucket: bkt, Tenant: acme, From: math.MinInt64, To: math.MaxInt64, Dir: b.TempDir(), Now: time.Now,
+					Bucket: bkt, Tenant: testTenant, From: math.MinInt64, To: math.MaxInt64, Dir: b.TempDir(), Now: time.Now,
 					Out: io.Discard, Progress: io.Discard,
 				}, target())
 				if err != nil {

@@ -1,8 +1,7 @@
-// Package exporter writes what a tenant has in the bucket for other stores: as TSDB blocks, which Prometheus, Thanos
-// and Mimir take, or as OpenMetrics text.
+// Package exporter converts a tenant's raw Parquet blocks to TSDB blocks or OpenMetrics text.
 //
-// It goes day by day. Mostly one manifest has all of a day, with HA twins as they are wanted, and is read as it is.
-// Else the day is written as one first, in a folder of this machine, as compactors do it.
+// It works one day at a time and never modifies the bucket. A day that is already compacted and deduplicated as
+// requested is read directly. Any other day is first merged into a temporary local block.
 package exporter
 
 import (
@@ -20,148 +19,149 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/inventory"
+	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/bucket"
-	tell "github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/disk"
-	ranges "github.com/varvedb/varve/pkg/rangecache"
+	"github.com/varvedb/varve/pkg/rangecache"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// Config is what to export.
+// Config configures an export.
 type Config struct {
-	Bucket   *bucket.Opened
+	Bucket   *bucket.Client
 	Tenant   string
-	From, To int64               // Unix ms: a sample at From belongs to it, one at To does not
-	Match    [][]*labels.Matcher // series that match all of one of these; none: all series
-	// ReplicaLabels tell HA twins apart, which become one series without these labels. None: all series are as they
-	// were sent.
+	From, To int64               // half-open, in Unix milliseconds
+	Match    [][]*labels.Matcher // union of selectors; empty selects all series
+	// ReplicaLabels are used to deduplicate HA replicas and are dropped from the output. If empty, no deduplication is
+	// done.
 	ReplicaLabels []string
 	Dir           string // for temporary files
 	Now           func() time.Time
-	Out           io.Writer // what was done
-	Progress      io.Writer // what is being done
+	Out           io.Writer // receives the final report
+	Progress      io.Writer // receives progress updates
 }
 
-// Target is where samples go: see Blocks and Text.
+// Target is an export destination. See NewTSDBTarget and NewOpenMetricsTarget.
 type Target interface {
-	// begin begins a day, or a part of one. It is nil if the target has one of this identity already.
-	begin(ctx context.Context, of days.Span, identity [sha256.Size]byte) (writer, error)
-	// atOnce is how many days may be written at one time. If that is one, they come in their order.
-	atOnce() int
-	// rest tells what of the samples it could not take.
-	rest() []string
+	// newWriter starts a range of at most one day. It returns nil if data with this fingerprint was already exported.
+	newWriter(ctx context.Context, timeRange block.TimeRange, fingerprint [sha256.Size]byte) (writer, error)
+	// concurrency returns how many days may be written in parallel. If it is 1, days arrive in order.
+	concurrency() int
+	// skipped describes the samples that the format could not represent.
+	skipped() []string
 }
 
-// writer takes the samples of a day, series by series, in no order.
+// writer receives one day's series in arbitrary order.
 type writer interface {
-	add(s sampled) (samples int64, err error)
-	// end makes them visible, all at once where that is possible.
-	end() error
-	// close drops what has not come to its end. It may be called after end.
+	add(s outputSeries) (samples int64, err error)
+	// commit publishes the series, atomically if the target supports it.
+	commit() error
+	// close discards uncommitted data. It is safe to call after commit.
 	close() error
 }
 
-// Run exports. Where something is damaged, it returns an error in the end.
-func Run(ctx context.Context, cfg Config, to Target) (err error) {
-	if err := check(cfg); err != nil {
+// Run exports the selected series to target. It skips corrupt days and returns a series.Corrupt error for them after
+// exporting the rest.
+func Run(ctx context.Context, cfg Config, target Target) (err error) {
+	if err := validate(cfg); err != nil {
 		return err
 	}
 	if len(cfg.Match) == 0 {
 		cfg.Match = [][]*labels.Matcher{nil}
 	}
-	e := &exporting{Config: cfg, to: to}
-	if e.stock, err = inventory.Look(ctx, cfg.Bucket, cfg.Tenant, nil); err != nil {
+	e := &exporter{Config: cfg, target: target}
+	if e.inventory, err = inventory.Load(ctx, cfg.Bucket, cfg.Tenant, nil); err != nil {
 		return err
 	}
-	choice := e.stock.Choose(inventory.Raw)
-	todo := daysOf(choice.Needed, cfg.From, cfg.To)
-	e.lost = within(choice.Lost, cfg.From, cfg.To)
-	if len(todo) == 0 && len(e.lost) == 0 {
-		return series.Errorf(series.Invalid, "tenant %s has no samples %s in the bucket%s", cfg.Tenant, e.time(),
-			has(choice.Needed))
+	set := e.inventory.LiveSet(inventory.Raw)
+	days := splitDays(set.Live, cfg.From, cfg.To)
+	e.unreadable = overlapping(set.Unreadable, cfg.From, cfg.To)
+	if len(days) == 0 && len(e.unreadable) == 0 {
+		return series.Errorf(series.Invalid, "tenant %s has no samples %s in the bucket%s", cfg.Tenant, e.formatRange(),
+			availableRangeHint(set.Live))
 	}
-	work, free, err := disk.Scratch(filepath.Join(cfg.Dir, cfg.Tenant))
+	workDir, cleanup, err := disk.Scratch(filepath.Join(cfg.Dir, cfg.Tenant))
 	if err != nil {
-		return fmt.Errorf("%w; is another export of tenant %s at work?", err, cfg.Tenant)
+		return fmt.Errorf("%w; is another export of tenant %s running?", err, cfg.Tenant)
 	}
-	defer func() { err = errors.Join(err, free()) }()
-	objects, err := ranges.New(ranges.Config{Dir: filepath.Join(work, "cache"), Bytes: cacheBytes}, cfg.Bucket, nil, nil)
+	defer func() { err = errors.Join(err, cleanup()) }()
+	objects, err := rangecache.New(rangecache.Config{Dir: filepath.Join(workDir, "cache"), Bytes: rangeCacheBytes}, cfg.Bucket, nil, nil)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, objects.Close()) }()
-	e.dir, e.reader, e.all = work, days.NewReader(objects, tableBytes, nil), len(todo)
-	e.progress = tell.NewProgress(cfg.Progress, cfg.Now)
-	err = e.days(ctx, todo)
+	e.workDir, e.reader, e.totalDays = workDir, scan.NewReader(objects, tableCacheBytes, nil), len(days)
+	e.progress = cliutil.NewProgress(cfg.Progress, cfg.Now)
+	err = e.exportDays(ctx, days)
 	e.progress.End()
 	if err != nil {
 		if ctx.Err() != nil {
-			err = errors.New("stopped before the end")
+			err = errors.New("export interrupted")
 		}
-		return fmt.Errorf("after %s: %w", tell.Many(e.done, "day"), err)
+		return fmt.Errorf("stopped after %s: %w", cliutil.Many(e.done, "day"), err)
 	}
-	return e.tell()
+	return e.report()
 }
 
 const (
-	cacheBytes = 4 << 30   // of what is read from a bucket that is no folder
-	tableBytes = 256 << 20 // of label sets that stay in memory
+	rangeCacheBytes = 4 << 30   // disk cache for remote buckets
+	tableCacheBytes = 256 << 20 // memory cache for series tables
 )
 
-// check returns an error if this cannot be exported.
-func check(cfg Config) error {
+func validate(cfg Config) error {
 	if err := tenant.Validate(cfg.Tenant); err != nil {
 		return err
 	}
 	if cfg.From >= cfg.To {
-		return series.Errorf(series.Invalid, "nothing lies from %s to %s", tell.Time(cfg.From), tell.Time(cfg.To))
+		return series.Errorf(series.Invalid, "invalid time range %s to %s: start must be before end", cliutil.Time(cfg.From), cliutil.Time(cfg.To))
 	}
 	for _, m := range slices.Concat(cfg.Match...) {
 		if slices.Contains(cfg.ReplicaLabels, m.Name) && !m.Matches("") {
-			return series.Errorf(series.Invalid, "%s asks for a label that tells HA twins apart, which become one series "+
-				"without it; --no-dedup exports them as they were sent", m)
+			return series.Errorf(series.Invalid, "matcher %s uses an HA replica label, which deduplication removes; "+
+				"use --no-dedup to export individual HA replicas", m)
 		}
 	}
 	return nil
 }
 
-type exporting struct {
+type exporter struct {
 	Config
-	to       Target
-	dir      string // of this export
-	reader   *days.Reader
-	progress *tell.Progress
-	lost     []*days.Manifest // that cannot be read
-	all      int              // days
+	target     Target
+	workDir    string
+	reader     *scan.Reader
+	progress   *cliutil.Progress
+	unreadable []*block.Manifest
+	totalDays  int
 
-	mu      sync.Mutex // guards all below while days are written
-	stock   *inventory.Stock
-	done    int
-	there   int // days that the target had before
-	samples int64
-	merged  []string // days whose twins are one series, though they are wanted as they were sent
-	failed  []error  // of days that could not be read
+	mu        sync.Mutex // guards the fields below while days are exported
+	inventory *inventory.Inventory
+	done      int
+	existing  int // days that were already exported
+	samples   int64
+	dedupOnly []string // days whose HA replicas were requested but no longer exist
+	failed    []error  // one per unreadable day
 }
 
-// days writes all days.
-func (e *exporting) days(ctx context.Context, todo []days.Span) error {
+func (e *exporter) exportDays(ctx context.Context, days []block.TimeRange) error {
 	group, groupCtx := errgroup.WithContext(ctx)
-	group.SetLimit(e.to.atOnce())
-	for _, of := range todo {
+	group.SetLimit(e.target.concurrency())
+	for _, timeRange := range days {
 		group.Go(func() error {
 			if groupCtx.Err() != nil {
 				return groupCtx.Err()
 			}
-			e.show("writes " + tell.Day(of.From))
-			samples, err := e.day(groupCtx, of)
+			e.showProgress("exporting " + cliutil.Day(timeRange.From))
+			samples, err := e.exportDay(groupCtx, timeRange)
 			e.mu.Lock()
 			defer e.mu.Unlock()
 			e.samples += samples
 			if series.KindOf(err) == series.Corrupt {
-				e.failed, err = append(e.failed, fmt.Errorf("%s: %w", tell.Day(of.From), err)), nil
+				e.failed, err = append(e.failed, fmt.Errorf("%s: %w", cliutil.Day(timeRange.From), err)), nil
 			}
 			if err == nil {
 				e.done++
@@ -172,63 +172,60 @@ func (e *exporting) days(ctx context.Context, todo []days.Span) error {
 	return group.Wait()
 }
 
-// show says what is being done.
-func (e *exporting) show(what string) {
+func (e *exporter) showProgress(status string) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	e.progress.Show(fmt.Sprintf("%d of %d days, %s samples%s; %s", e.done, e.all, tell.Count(e.samples),
-		e.progress.Left(int64(e.done), int64(e.all)), what))
+	e.progress.Show(fmt.Sprintf("%d of %d days, %s samples%s; %s", e.done, e.totalDays, cliutil.Count(e.samples),
+		e.progress.Left(int64(e.done), int64(e.totalDays)), status))
 }
 
-// piece looks at what there is of a day. That may be something else than at the begin of a long export: compactors
-// delete what they have merged.
-func (e *exporting) piece(ctx context.Context, of days.Span) (p piece, err error) {
+// reloadAndPlan plans a day from a fresh listing, because compactors may delete blocks during a long export.
+func (e *exporter) reloadAndPlan(ctx context.Context, timeRange block.TimeRange) (p dayPlan, err error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	next, err := inventory.Look(ctx, e.Bucket, e.Tenant, e.stock)
+	next, err := inventory.Load(ctx, e.Bucket, e.Tenant, e.inventory)
 	if err != nil {
 		return p, err
 	}
-	e.stock = next
-	p = pieceOf(next.Choose(inventory.Raw), of, e.ReplicaLabels, e.Now().UnixMilli())
-	if p.alone != nil && len(p.alone.ReplicaLabels) > 0 && len(e.ReplicaLabels) == 0 {
-		e.merged = append(e.merged, tell.Day(of.From))
+	e.inventory = next
+	p = planDay(next.LiveSet(inventory.Raw), timeRange, e.ReplicaLabels, e.Now().UnixMilli())
+	if p.direct != nil && len(p.direct.ReplicaLabels) > 0 && len(e.ReplicaLabels) == 0 {
+		e.dedupOnly = append(e.dedupOnly, cliutil.Day(timeRange.From))
 	}
 	return p, nil
 }
 
-// day writes what there is of a day.
-func (e *exporting) day(ctx context.Context, of days.Span) (samples int64, err error) {
-	p, err := e.piece(ctx, of)
-	if err != nil || p.alone == nil && len(p.parts) == 0 {
+func (e *exporter) exportDay(ctx context.Context, timeRange block.TimeRange) (samples int64, err error) {
+	p, err := e.reloadAndPlan(ctx, timeRange)
+	if err != nil || p.direct == nil && len(p.inputs) == 0 {
 		return 0, err
 	}
-	w, err := e.to.begin(ctx, p.Span, e.identity(p))
+	w, err := e.target.newWriter(ctx, p.TimeRange, e.fingerprint(p))
 	if err != nil {
 		return 0, err
 	}
 	if w == nil {
 		e.mu.Lock()
 		defer e.mu.Unlock()
-		e.there++
+		e.existing++
 		return 0, nil
 	}
 	defer func() { err = errors.Join(err, w.close()) }()
-	m, r := p.alone, e.reader
+	m, r := p.direct, e.reader
 	if m == nil {
-		dir, err := os.MkdirTemp(e.dir, "day-*")
+		dir, err := os.MkdirTemp(e.workDir, "day-*")
 		if err != nil {
 			return 0, err
 		}
-		defer os.RemoveAll(dir) // it is below one that is deleted in any case
-		if m, err = e.write(ctx, dir, p); err != nil {
+		defer os.RemoveAll(dir) // Run removes the parent directory if this fails
+		if m, err = e.mergeInputs(ctx, dir, p); err != nil {
 			return 0, err
 		}
-		r = days.NewReader(days.Folder(dir), tableBytes, nil)
+		r = scan.NewReader(scan.Dir(dir), tableCacheBytes, nil)
 	}
-	samples, err = e.read(ctx, r, m, p.Span, w)
+	samples, err = e.copyBlock(ctx, r, m, p.TimeRange, w)
 	if err == nil {
-		err = w.end()
+		err = w.commit()
 	}
 	if err != nil {
 		return 0, err
@@ -236,25 +233,25 @@ func (e *exporting) day(ctx context.Context, of days.Span) (samples int64, err e
 	return samples, nil
 }
 
-// identity tells what is exported of a day from anything else.
-func (e *exporting) identity(p piece) [sha256.Size]byte {
+// fingerprint hashes the export options and the inputs of p.
+func (e *exporter) fingerprint(p dayPlan) [sha256.Size]byte {
 	hash := sha256.New()
 	fmt.Fprintf(hash, "%q %d %d %q %q", e.Tenant, p.From, p.To, e.ReplicaLabels, e.Match)
-	if p.alone != nil {
-		p.parts = []*days.Manifest{p.alone}
+	if p.direct != nil {
+		p.inputs = []*block.Manifest{p.direct}
 	}
-	for _, m := range p.parts {
+	for _, m := range p.inputs {
 		fmt.Fprintf(hash, " %d %d %q %q", m.From, m.To, m.Sources, m.ReplicaLabels)
 	}
 	return [sha256.Size]byte(hash.Sum(nil))
 }
 
-// write writes a day from parts.
-func (e *exporting) write(ctx context.Context, dir string, p piece) (*days.Manifest, error) {
-	in := days.Input{From: p.From, To: p.To, ReplicaLabels: e.ReplicaLabels, Now: e.Now().UnixMilli()}
-	for _, m := range p.parts {
-		in.Days = append(in.Days, days.Day{Manifest: m, Reader: e.reader, Tenant: e.Tenant})
+// mergeInputs merges and deduplicates p.inputs into a temporary block in dir.
+func (e *exporter) mergeInputs(ctx context.Context, dir string, p dayPlan) (*block.Manifest, error) {
+	in := build.Input{From: p.From, To: p.To, ReplicaLabels: e.ReplicaLabels, Now: e.Now().UnixMilli()}
+	for _, m := range p.inputs {
+		in.Blocks = append(in.Blocks, build.Block{Manifest: m, Reader: e.reader, Tenant: e.Tenant})
 		in.Sources = append(in.Sources, m.Sources...)
 	}
-	return days.Write(ctx, dir, in)
+	return build.Write(ctx, dir, in)
 }

@@ -23,8 +23,9 @@ import (
 	"github.com/prometheus/prometheus/tsdb/tsdbutil"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/days"
-	"github.com/varvedb/varve/blocks/days/daystest"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build/buildtest"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
@@ -34,15 +35,15 @@ import (
 
 func TestMain(m *testing.M) { leaks.Main(m) }
 
-var day = time.Date(2026, 3, 1, 0, 0, 0, 0, time.UTC)
+var testDay = time.Date(2026, 3, 1, 0, 0, 0, 0, time.UTC)
 
 const (
-	minute = int64(60_000)
-	hour   = 60 * minute
-	acme   = "acme" // the tenant
+	minute     = int64(60_000)
+	hour       = 60 * minute
+	testTenant = "acme"
 )
 
-// samples are those of each series, each as "time value".
+// samples maps each series to its samples, formatted as "timestamp value".
 type samples map[string][]string
 
 func (s samples) add(ls labels.Labels, t int64, v any) {
@@ -51,40 +52,39 @@ func (s samples) add(ls labels.Labels, t int64, v any) {
 
 func bits(v float64) string { return fmt.Sprintf("%016x", math.Float64bits(v)) }
 
-// fleet is a tenant with HA twins, of which an ingester has put the first six hours of a day into a bucket, and two of
-// the next one. Another ingester has the first two, too.
-type fleet struct {
+// fixture is a tenant with an HA pair and data for hours 0-6 and 24-26. Two ingesters have uploaded hours 0-2.
+type fixture struct {
 	*testing.T
-	bucket *bucket.Opened
+	bucket *bucket.Client
 	sent   samples
 	config Config
 	out    bytes.Buffer
 }
 
-func newFleet(t *testing.T) *fleet {
-	folder, err := bucket.OpenDir(t.TempDir())
+func newFixture(t *testing.T) *fixture {
+	bkt, err := bucket.OpenDir(t.TempDir())
 	require.NoError(t, err)
-	return newFleetIn(t, folder)
+	return newFixtureWithBucket(t, bkt)
 }
 
-func newFleetIn(t *testing.T, bkt *bucket.Opened) *fleet {
-	f := &fleet{T: t, bucket: bkt, sent: samples{}}
-	for _, part := range []int64{0, 1, 2, 12} {
-		block := blocktest.Write(t, func(app storage.AppenderV2) { f.fill(app, day.UnixMilli()+part*2*hour) })
-		daystest.Ship(t, f.bucket, acme, block, "replica")
-		if part == 0 {
-			daystest.Ship(t, f.bucket, acme, blocktest.Twin(t, block), "replica")
+func newFixtureWithBucket(t *testing.T, bkt *bucket.Client) *fixture {
+	f := &fixture{T: t, bucket: bkt, sent: samples{}}
+	for _, rangeIdx := range []int64{0, 1, 2, 12} {
+		block := blocktest.Write(t, func(app storage.AppenderV2) { f.fill(app, testDay.UnixMilli()+rangeIdx*2*hour) })
+		buildtest.Ship(t, f.bucket, testTenant, block, "replica")
+		if rangeIdx == 0 {
+			buildtest.Ship(t, f.bucket, testTenant, blocktest.Clone(t, block), "replica")
 		}
 	}
 	f.config = Config{
-		Bucket: f.bucket, Tenant: acme, From: math.MinInt64, To: math.MaxInt64, Dir: t.TempDir(), Now: time.Now,
+		Bucket: f.bucket, Tenant: testTenant, From: math.MinInt64, To: math.MaxInt64, Dir: t.TempDir(), Now: time.Now,
 		Out: &f.out, Progress: io.Discard,
 	}
 	return f
 }
 
-// fill appends two hours. Twin a misses some minutes of the sixth hour.
-func (f *fleet) fill(app storage.AppenderV2, from int64) {
+// fill appends two hours of samples. HA replica "a" has a gap from 05:10 to 05:20.
+func (f *fixture) fill(app storage.AppenderV2, from int64) {
 	f.Helper()
 	add := func(ls labels.Labels, start, t int64, v float64, h *histogram.Histogram) {
 		_, err := app.Append(0, ls, start, t, v, h, nil, storage.AppendV2Options{})
@@ -95,15 +95,15 @@ func (f *fleet) fill(app storage.AppenderV2, from int64) {
 			f.sent.add(ls, t, bits(v))
 		}
 	}
-	for i, twin := range []string{"a", "b"} {
+	for i, replica := range []string{"a", "b"} {
 		for _, gpu := range []string{"GPU-1", "GPU-2"} {
-			util := labels.FromStrings("__name__", "util", "UUID", gpu, "replica", twin)
-			energy := labels.FromStrings("__name__", "energy", "UUID", gpu, "replica", twin)
+			util := labels.FromStrings("__name__", "util", "UUID", gpu, "replica", replica)
+			energy := labels.FromStrings("__name__", "energy", "UUID", gpu, "replica", replica)
 			for t := from; t < from+2*hour; t += minute {
-				n := (t - day.UnixMilli()) / minute
-				if at := t + int64(i)*7_000; twin == "b" || n <= 5*60+10 || n >= 5*60+20 {
+				n := (t - testDay.UnixMilli()) / minute
+				if at := t + int64(i)*7_000; replica == "b" || n <= 5*60+10 || n >= 5*60+20 {
 					add(util, 0, at, float64(n%100), nil)
-					add(energy, day.UnixMilli(), at, float64(n)/3, nil)
+					add(energy, testDay.UnixMilli(), at, float64(n)/3, nil)
 				}
 			}
 		}
@@ -111,7 +111,7 @@ func (f *fleet) fill(app storage.AppenderV2, from int64) {
 	odd, latency := labels.FromStrings("__name__", "pod.odd", "k8s.node", "a \"b\"\n\\"), labels.FromStrings("__name__", "latency")
 	values := []float64{math.Inf(1), math.NaN(), math.Float64frombits(value.StaleNaN), -0.5, 1e300}
 	for t := from; t < from+2*hour; t += minute {
-		n := (t - day.UnixMilli()) / minute
+		n := (t - testDay.UnixMilli()) / minute
 		add(odd, 0, t, values[n%5], nil)
 		if n%10 == 0 {
 			add(latency, 0, t, 0, tsdbutil.GenerateTestHistogram(n))
@@ -119,32 +119,32 @@ func (f *fleet) fill(app storage.AppenderV2, from int64) {
 	}
 }
 
-// export exports into a new folder, and returns what is there.
-func (f *fleet) export(change func(*Config)) samples {
+// export exports TSDB blocks to a new directory and returns their samples.
+func (f *fixture) export(configure func(*Config)) samples {
 	f.Helper()
 	dir := f.TempDir()
-	require.NoError(f, f.run(Blocks(dir), change))
+	require.NoError(f, f.run(NewTSDBTarget(dir), configure))
 	return readBlocks(f, dir)
 }
 
-func (f *fleet) run(to Target, change func(*Config)) error {
+func (f *fixture) run(target Target, configure func(*Config)) error {
 	f.Helper()
 	cfg := f.config
-	if change != nil {
-		change(&cfg)
+	if configure != nil {
+		configure(&cfg)
 	}
 	f.out.Reset()
-	return Run(f.Context(), cfg, to)
+	return Run(f.Context(), cfg, target)
 }
 
-// readBlocks reads all blocks of a folder as Prometheus does, and compares them with what they say of themselves.
+// readBlocks reads the TSDB blocks in dir with Prometheus and checks them against their metadata.
 func readBlocks(t testing.TB, dir string) samples {
 	t.Helper()
-	found := samples{}
+	got := samples{}
 	db, err := tsdb.OpenDBReadOnly(dir, t.TempDir(), nil)
 	require.NoError(t, err)
 	defer db.Close()
-	all, err := db.Blocks() // by time
+	all, err := db.Blocks() // sorted by time
 	require.NoError(t, err)
 	last := int64(0)
 	for _, r := range all {
@@ -152,7 +152,7 @@ func readBlocks(t testing.TB, dir string) samples {
 		require.Equal(t, filepath.Join(dir, meta.ULID.String()), b.Dir())
 		require.Equal(t, []ulid.ULID{meta.ULID}, meta.Compaction.Sources)
 		require.LessOrEqual(t, last, meta.MinTime, "blocks do not overlap")
-		require.NoError(t, bucket.Verify(t.Context(), b))
+		require.NoError(t, bucket.VerifyTSDBBlock(t.Context(), b))
 		last = meta.MaxTime
 		q, err := tsdb.NewBlockQuerier(b, math.MinInt64, math.MaxInt64)
 		require.NoError(t, err)
@@ -166,11 +166,11 @@ func readBlocks(t testing.TB, dir string) samples {
 				require.Less(t, it.AtT(), meta.MaxTime)
 				if kind == chunkenc.ValHistogram {
 					at, h := it.AtHistogram(nil)
-					found.add(set.At().Labels(), at, h)
+					got.add(set.At().Labels(), at, h)
 					continue
 				}
 				at, v := it.At()
-				found.add(set.At().Labels(), at, bits(v))
+				got.add(set.At().Labels(), at, bits(v))
 			}
 			require.NoError(t, it.Err())
 		}
@@ -179,11 +179,10 @@ func readBlocks(t testing.TB, dir string) samples {
 		require.Equal(t, n, meta.Stats.NumFloatSamples+meta.Stats.NumHistogramSamples)
 		require.NoError(t, q.Close())
 	}
-	return found
+	return got
 }
 
-// compact lets a compactor make days of parts, with twins merged besides.
-func (f *fleet) compact() {
+func (f *fixture) compact() {
 	f.Helper()
 	cfg := compactor.DefaultConfig(2 * time.Hour)
 	cfg.Dir = f.TempDir()
@@ -192,47 +191,47 @@ func (f *fleet) compact() {
 		ReplicaLabels: func(string) []string { return []string{"replica"} },
 	})
 	require.NoError(f, err)
-	for c.Round(f.Context()) {
+	for c.RunOnce(f.Context()) {
 	}
 }
 
-func asOne(c *Config) { c.ReplicaLabels = []string{"replica"} }
+func withDedup(c *Config) { c.ReplicaLabels = []string{"replica"} }
 
-// What is exported is what was sent, sample by sample, whether compactors have made days of it or not.
-func TestBlocksHaveAllSamples(t *testing.T) {
-	f := newFleet(t)
+// The export matches the ingested samples both before and after compaction.
+func TestExportTSDB(t *testing.T) {
+	f := newFixture(t)
 	require.Equal(t, f.sent, f.export(nil))
-	merged := f.export(asOne)
+	deduplicated := f.export(withDedup)
 	for _, gpu := range []string{"GPU-1", "GPU-2"} {
-		util := merged[labels.FromStrings("__name__", "util", "UUID", gpu).String()]
+		util := deduplicated[labels.FromStrings("__name__", "util", "UUID", gpu).String()]
 		require.Len(t, util, 8*60)
-		twinA := f.sent[labels.FromStrings("__name__", "util", "UUID", gpu, "replica", "a").String()]
-		require.Equal(t, twinA[:5*60], util[:5*60], "twin a misses nothing in these hours")
-		require.Equal(t, twinA[len(twinA)-2*60:], util[6*60:])
+		replicaA := f.sent[labels.FromStrings("__name__", "util", "UUID", gpu, "replica", "a").String()]
+		require.Equal(t, replicaA[:5*60], util[:5*60], "HA replica a has no gaps in this range")
+		require.Equal(t, replicaA[len(replicaA)-2*60:], util[6*60:])
 	}
-	require.Len(t, merged, 6)
+	require.Len(t, deduplicated, 6)
 
 	f.compact()
 	require.Equal(t, f.sent, f.export(nil))
-	require.Equal(t, merged, f.export(asOne))
+	require.Equal(t, deduplicated, f.export(withDedup))
 
 	dir := t.TempDir()
-	require.NoError(t, f.run(&blocks{dir: dir, mostOfRun: 10_000}, asOne))
-	require.Equal(t, merged, readBlocks(t, dir), "what does not fit into memory at once")
+	require.NoError(t, f.run(&tsdbTarget{dir: dir, maxRunBytes: 10_000}, withDedup))
+	require.Equal(t, deduplicated, readBlocks(t, dir), "multiple sorted runs")
 }
 
-func TestBlocksOutOfS3(t *testing.T) {
-	f := newFleetIn(t, blocktest.NewS3(t).Opened)
+func TestExportFromS3(t *testing.T) {
+	f := newFixtureWithBucket(t, blocktest.NewS3(t).Client)
 	require.Equal(t, f.sent, f.export(nil))
 }
 
-func TestBlocksOfATimeAndSelectors(t *testing.T) {
-	f := newFleet(t)
-	from, to := day.Add(3*time.Hour).UnixMilli(), day.Add(25*time.Hour).UnixMilli()
-	is := func(name, value string) *labels.Matcher { return labels.MustNewMatcher(labels.MatchEqual, name, value) }
-	found := f.export(func(c *Config) {
+func TestExportTimeRangeAndSelectors(t *testing.T) {
+	f := newFixture(t)
+	from, to := testDay.Add(3*time.Hour).UnixMilli(), testDay.Add(25*time.Hour).UnixMilli()
+	eq := func(name, value string) *labels.Matcher { return labels.MustNewMatcher(labels.MatchEqual, name, value) }
+	got := f.export(func(c *Config) {
 		c.From, c.To = from, to
-		c.Match = [][]*labels.Matcher{{is("UUID", "GPU-2"), is("replica", "b")}, {is("__name__", "util"), is("replica", "b")}}
+		c.Match = [][]*labels.Matcher{{eq("UUID", "GPU-2"), eq("replica", "b")}, {eq("__name__", "util"), eq("replica", "b")}}
 	})
 	want := samples{}
 	for _, name := range []string{
@@ -241,95 +240,95 @@ func TestBlocksOfATimeAndSelectors(t *testing.T) {
 	} {
 		want[name] = f.sent[name][3*60 : 7*60]
 	}
-	require.Equal(t, want, found)
+	require.Equal(t, want, got)
 
-	err := f.run(Blocks(t.TempDir()), func(c *Config) { asOne(c); c.Match = [][]*labels.Matcher{{is("replica", "b")}} })
-	require.ErrorContains(t, err, `replica="b" asks for a label that tells HA twins apart`)
-	err = f.run(Blocks(t.TempDir()), func(c *Config) { c.From = day.AddDate(0, 1, 0).UnixMilli() })
-	require.ErrorContains(t, err, "has no samples from 2026-04-01 00:00:00 in the bucket; it has those from 2026-03-01")
-	err = f.run(Blocks(t.TempDir()), func(c *Config) { c.Tenant = "other" })
+	err := f.run(NewTSDBTarget(t.TempDir()), func(c *Config) { withDedup(c); c.Match = [][]*labels.Matcher{{eq("replica", "b")}} })
+	require.ErrorContains(t, err, `replica="b" uses an HA replica label`)
+	err = f.run(NewTSDBTarget(t.TempDir()), func(c *Config) { c.From = testDay.AddDate(0, 1, 0).UnixMilli() })
+	require.ErrorContains(t, err, "has no samples from 2026-04-01 00:00:00 in the bucket; data is available from 2026-03-01")
+	err = f.run(NewTSDBTarget(t.TempDir()), func(c *Config) { c.Tenant = "other" })
 	require.ErrorContains(t, err, "tenant other has no samples at any time in the bucket")
 }
 
-// An export that is stopped leaves whole blocks only, and the next one makes the rest.
-func TestBlocksAfterAStop(t *testing.T) {
-	f := newFleet(t)
+// An interrupted export leaves no partial blocks, and a rerun writes only the missing ones.
+func TestExportResume(t *testing.T) {
+	f := newFixture(t)
 	dir := t.TempDir()
 	ctx, stop := context.WithCancel(t.Context())
-	err := Run(ctx, f.config, stopped{Blocks(dir), stop})
-	require.ErrorContains(t, err, "stopped before the end")
-	left, err := os.ReadDir(dir)
+	err := Run(ctx, f.config, interruptingTarget{NewTSDBTarget(dir), stop})
+	require.ErrorContains(t, err, "export interrupted")
+	leftovers, err := os.ReadDir(dir)
 	require.NoError(t, err)
-	require.Empty(t, left)
+	require.Empty(t, leftovers)
 
-	require.NoError(t, f.run(Blocks(dir), nil))
-	require.Contains(t, f.out.String(), "2 days of tenant acme")
-	made, err := os.ReadDir(dir)
+	require.NoError(t, f.run(NewTSDBTarget(dir), nil))
+	require.Contains(t, f.out.String(), "exported 2 days from tenant acme")
+	exported, err := os.ReadDir(dir)
 	require.NoError(t, err)
-	require.Len(t, made, 2)
-	// As if it had been killed while it wrote the second one.
-	second := filepath.Join(dir, made[1].Name())
-	require.NoError(t, os.Rename(second, second+unfinished))
-	require.NoError(t, f.run(Blocks(dir), nil))
-	require.Contains(t, f.out.String(), "there already: 1 day")
+	require.Len(t, exported, 2)
+	// Simulate a crash while writing the second block.
+	second := filepath.Join(dir, exported[1].Name())
+	require.NoError(t, os.Rename(second, second+tmpSuffix))
+	require.NoError(t, f.run(NewTSDBTarget(dir), nil))
+	require.Contains(t, f.out.String(), "already exported: 1 day")
 	require.Equal(t, f.sent, readBlocks(t, dir))
 }
 
-// stopped is a target whose export is stopped when a day is about to end.
-type stopped struct {
+// interruptingTarget cancels the export just before a commit.
+type interruptingTarget struct {
 	Target
 	stop func()
 }
 
-func (s stopped) begin(ctx context.Context, of days.Span, identity [32]byte) (writer, error) {
-	w, err := s.Target.begin(ctx, of, identity)
-	return stoppedWriter{w, s.stop}, err
+func (s interruptingTarget) newWriter(ctx context.Context, tr block.TimeRange, fingerprint [32]byte) (writer, error) {
+	w, err := s.Target.newWriter(ctx, tr, fingerprint)
+	return interruptingWriter{w, s.stop}, err
 }
 
-type stoppedWriter struct {
+type interruptingWriter struct {
 	writer
 	stop func()
 }
 
-func (w stoppedWriter) end() error {
+func (w interruptingWriter) commit() error {
 	w.stop()
-	return w.writer.end()
+	return w.writer.commit()
 }
 
-// A day that cannot be read does not keep the others back, and is not passed over in silence.
-func TestDamagedDay(t *testing.T) {
-	f := newFleet(t)
+// A corrupt day is reported and does not prevent the export of other days.
+func TestExportCorruptBlock(t *testing.T) {
+	f := newFixture(t)
 	f.compact()
-	all, err := days.List(t.Context(), f.bucket, acme, nil)
+	all, err := catalog.List(t.Context(), f.bucket, testTenant, nil)
 	require.NoError(t, err)
 	for _, m := range all {
-		if m.From == day.UnixMilli() && m.To == day.AddDate(0, 0, 1).UnixMilli() {
-			name := filepath.Join(f.bucket.LocalDir, days.FolderOf(acme), m.Data[0].Name)
+		if m.From == testDay.UnixMilli() && m.To == testDay.AddDate(0, 0, 1).UnixMilli() {
+			name := filepath.Join(f.bucket.LocalDir, block.TenantPrefix(testTenant), m.Data[0].Name)
 			require.NoError(t, os.Truncate(name, 100))
 		}
 	}
 	dir := t.TempDir()
-	err = f.run(Blocks(dir), nil)
+	err = f.run(NewTSDBTarget(dir), nil)
 	require.Equal(t, series.Corrupt, series.KindOf(err))
-	require.Contains(t, f.out.String(), "left out: 2026-03-01")
-	found := readBlocks(t, dir)
-	require.Len(t, found, len(f.sent))
+	require.Contains(t, f.out.String(), "skipped: 2026-03-01")
+	got := readBlocks(t, dir)
+	require.Len(t, got, len(f.sent))
 	for name, sent := range f.sent {
-		require.Equal(t, sent[len(sent)-len(found[name]):], found[name])
+		require.Equal(t, sent[len(sent)-len(got[name]):], got[name])
 	}
 }
 
-// The text has all but what it has no form for, and Prometheus' parser reads the same samples.
-func TestText(t *testing.T) {
-	f := newFleet(t)
+// Float samples round-trip through the Prometheus parser, and unsupported samples are reported.
+func TestExportOpenMetrics(t *testing.T) {
+	f := newFixture(t)
 	var out bytes.Buffer
-	text := Text(&out)
+	text := NewOpenMetricsTarget(&out)
 	require.NoError(t, f.run(text, nil))
 	require.NoError(t, text.Close())
-	require.Contains(t, f.out.String(), "left out: 96 stale markers")
-	require.Contains(t, f.out.String(), "left out: 48 samples of native histograms")
+	require.Contains(t, f.out.String(), "skipped: 96 stale markers")
+	require.Contains(t, f.out.String(), "skipped: 48 native histogram samples")
 
-	found := samples{}
+	got := samples{}
 	p := textparse.NewOpenMetricsParser(out.Bytes(), labels.NewSymbolTable())
 	for {
 		entry, err := p.Next()
@@ -341,7 +340,7 @@ func TestText(t *testing.T) {
 			_, at, v := p.Series()
 			var ls labels.Labels
 			p.Labels(&ls)
-			found.add(ls, *at, bits(v))
+			got.add(ls, *at, bits(v))
 		}
 	}
 	want := samples{}
@@ -353,5 +352,5 @@ func TestText(t *testing.T) {
 			want[name] = append(want[name], s)
 		}
 	}
-	require.Equal(t, want, found)
+	require.Equal(t, want, got)
 }

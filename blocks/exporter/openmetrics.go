@@ -14,59 +14,61 @@ import (
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/block"
 )
 
-// Text returns a target that writes OpenMetrics text, day by day. Close ends it: what has no end is no whole text.
-func Text(w io.Writer) *OpenMetrics { return &OpenMetrics{out: bufio.NewWriterSize(w, 1<<20)} }
-
-// OpenMetrics is a target: see Text.
-type OpenMetrics struct {
-	out        *bufio.Writer
-	line       []byte
-	markers    int64 // stale markers that are left out
-	histograms int64
+// NewOpenMetricsTarget returns a Target that writes to w. The output is incomplete until Close is called.
+func NewOpenMetricsTarget(w io.Writer) *OpenMetricsTarget {
+	return &OpenMetricsTarget{out: bufio.NewWriterSize(w, 1<<20)}
 }
 
-// Close writes the end.
-func (o *OpenMetrics) Close() error {
+// OpenMetricsTarget writes float samples in the OpenMetrics text format.
+type OpenMetricsTarget struct {
+	out               *bufio.Writer
+	line              []byte
+	skippedStale      int64
+	skippedHistograms int64
+}
+
+// Close writes the EOF marker and flushes the output.
+func (o *OpenMetricsTarget) Close() error {
 	_, _ = o.out.WriteString("# EOF\n") // Flush returns the error
 	return o.out.Flush()
 }
 
-func (*OpenMetrics) atOnce() int { return 1 }
+func (*OpenMetricsTarget) concurrency() int { return 1 }
 
-func (o *OpenMetrics) rest() (left []string) {
-	if o.markers > 0 {
-		left = append(left, fmt.Sprintf("%d stale markers, for which the text has no sign", o.markers))
+func (o *OpenMetricsTarget) skipped() (descs []string) {
+	if o.skippedStale > 0 {
+		descs = append(descs, fmt.Sprintf("%d stale markers (not supported by OpenMetrics)", o.skippedStale))
 	}
-	if o.histograms > 0 {
-		left = append(left, fmt.Sprintf("%d samples of native histograms, for which the text has no form", o.histograms))
+	if o.skippedHistograms > 0 {
+		descs = append(descs, fmt.Sprintf("%d native histogram samples (not supported by OpenMetrics)", o.skippedHistograms))
 	}
-	return left
+	return descs
 }
 
-func (o *OpenMetrics) begin(context.Context, days.Span, [sha256.Size]byte) (writer, error) {
+func (o *OpenMetricsTarget) newWriter(context.Context, block.TimeRange, [sha256.Size]byte) (writer, error) {
 	return o, nil
 }
-func (o *OpenMetrics) end() error   { return nil }
-func (o *OpenMetrics) close() error { return nil }
+func (o *OpenMetricsTarget) commit() error { return nil }
+func (o *OpenMetricsTarget) close() error  { return nil }
 
-func (o *OpenMetrics) add(s sampled) (samples int64, err error) {
+func (o *OpenMetricsTarget) add(s outputSeries) (samples int64, err error) {
 	o.line = appendSeries(o.line[:0], s.labels)
-	begin := len(o.line)
+	prefixLen := len(o.line)
 	it := s.Iterator(nil)
 	for kind := it.Next(); kind != chunkenc.ValNone; kind = it.Next() {
 		if kind != chunkenc.ValFloat {
-			o.histograms++
+			o.skippedHistograms++
 			continue
 		}
 		t, v := it.At()
 		if value.IsStaleNaN(v) {
-			o.markers++
+			o.skippedStale++
 			continue
 		}
-		o.line = strconv.AppendFloat(append(o.line[:begin], ' '), v, 'g', -1, 64)
+		o.line = strconv.AppendFloat(append(o.line[:prefixLen], ' '), v, 'g', -1, 64)
 		o.line = append(strconv.AppendFloat(append(o.line, ' '), float64(t)/1000, 'f', -1, 64), '\n')
 		if _, err := o.out.Write(o.line); err != nil {
 			return samples, err
@@ -76,15 +78,15 @@ func (o *OpenMetrics) add(s sampled) (samples int64, err error) {
 	return samples, it.Err()
 }
 
-// appendSeries appends the name and the labels of a series.
+// appendSeries appends ls in OpenMetrics syntax, quoting names that are not valid legacy names.
 func appendSeries(b []byte, ls labels.Labels) []byte {
 	name := ls.Get(labels.MetricName)
-	plain := model.LegacyValidation.IsValidMetricName(name)
-	if plain {
+	legacy := model.LegacyValidation.IsValidMetricName(name)
+	if legacy {
 		b = append(b, name...)
 	}
 	b = append(b, '{')
-	if !plain {
+	if !legacy {
 		b = append(appendQuoted(b, name), ',')
 	}
 	ls.Range(func(l labels.Label) {
@@ -104,8 +106,8 @@ func appendSeries(b []byte, ls labels.Labels) []byte {
 	return append(b, '}')
 }
 
-var escapes = strings.NewReplacer(`\`, `\\`, `"`, `\"`, "\n", `\n`)
+var escaper = strings.NewReplacer(`\`, `\\`, `"`, `\"`, "\n", `\n`)
 
 func appendQuoted(b []byte, text string) []byte {
-	return append(append(append(b, '"'), escapes.Replace(text)...), '"')
+	return append(append(append(b, '"'), escaper.Replace(text)...), '"')
 }

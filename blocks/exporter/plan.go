@@ -5,65 +5,66 @@ import (
 	"slices"
 	"time"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/dedup"
 )
 
-const dayWidth = int64(24 * time.Hour / time.Millisecond)
+const dayMillis = int64(24 * time.Hour / time.Millisecond)
 
-// daysOf returns the days in UTC of which something of [from, to), in Unix ms, is there, as far as it is asked for.
-func daysOf(all []*days.Manifest, from, to int64) (spans []days.Span) {
-	for _, m := range all {
+// splitDays returns the UTC days that the blocks overlap, clipped to [from, to) in Unix milliseconds.
+func splitDays(blocks []*block.Manifest, from, to int64) (days []block.TimeRange) {
+	for _, m := range blocks {
 		first, end := max(m.From, from), min(m.To, to)
-		for day := first - (first%dayWidth+dayWidth)%dayWidth; day < end; day += dayWidth {
-			spans = append(spans, days.Span{From: max(day, from), To: min(day+dayWidth, to)})
+		for day := first - (first%dayMillis+dayMillis)%dayMillis; day < end; day += dayMillis {
+			days = append(days, block.TimeRange{From: max(day, from), To: min(day+dayMillis, to)})
 		}
 	}
-	slices.SortFunc(spans, func(a, b days.Span) int { return cmp.Compare(a.From, b.From) })
-	return slices.Compact(spans)
+	slices.SortFunc(days, func(a, b block.TimeRange) int { return cmp.Compare(a.From, b.From) })
+	return slices.Compact(days)
 }
 
-// piece is a day, or a part of one, and what it is read from.
-type piece struct {
-	days.Span // no longer than there are samples: a Prometheus takes no others of the time of its blocks
-	// alone has everything, with HA twins as they are wanted. If there is no such manifest, one is written from parts.
-	alone *days.Manifest
-	parts []*days.Manifest
+// dayPlan describes how to read at most one day.
+type dayPlan struct {
+	block.TimeRange // clipped to the data, since Prometheus rejects writes that overlap a block
+	// direct is a block that can be exported as is. If it is nil, inputs must be merged first.
+	direct *block.Manifest
+	inputs []*block.Manifest
 }
 
-// pieceOf finds out how to read a time that is within a day. These labels tell HA twins apart, which become one series;
-// without any, all series stay as they were sent. now is in Unix ms.
-func pieceOf(c days.Choice, of days.Span, replicaLabels []string, now int64) piece {
-	needed := within(c.Needed, of.From, of.To)
-	if len(needed) == 0 {
-		return piece{Span: of}
+// planDay selects the blocks for tr, which must lie within one day, deduplicating by replicaLabels if any are given.
+// now is in Unix milliseconds.
+func planDay(set catalog.LiveSet, tr block.TimeRange, replicaLabels []string, now int64) dayPlan {
+	live := overlapping(set.Live, tr.From, tr.To)
+	if len(live) == 0 {
+		return dayPlan{TimeRange: tr}
 	}
-	p := piece{Span: days.Span{From: max(of.From, needed[0].From)}}
-	for _, m := range needed {
-		p.To = max(p.To, min(of.To, m.To))
+	p := dayPlan{TimeRange: block.TimeRange{From: max(tr.From, live[0].From)}}
+	for _, m := range live {
+		p.To = max(p.To, min(tr.To, m.To))
 	}
-	forms := needed
+	candidates := live
 	if len(replicaLabels) > 0 {
-		forms = within(days.Complete(c.Sound, c.Needed, replicaLabels), of.From, of.To)
+		candidates = overlapping(catalog.FullyCompacted(set.Intact, set.Live, replicaLabels), tr.From, tr.To)
 	}
-	if len(forms) == 1 && forms[0].From <= p.From && forms[0].To >= p.To {
-		p.alone = forms[0]
+	if len(candidates) == 1 && candidates[0].From <= p.From && candidates[0].To >= p.To {
+		p.direct = candidates[0]
 		return p
 	}
 	from, to := p.From, p.To-1
 	if len(replicaLabels) > 0 {
 		from, to = dedup.Around(from, to, now)
 	}
-	p.parts = within(c.Needed, from, to+1)
+	p.inputs = overlapping(set.Live, from, to+1)
 	return p
 }
 
-// within returns the manifests that have something of [from, to).
-func within(all []*days.Manifest, from, to int64) (of []*days.Manifest) {
-	for _, m := range all {
+// overlapping returns the blocks that overlap [from, to).
+func overlapping(blocks []*block.Manifest, from, to int64) (result []*block.Manifest) {
+	for _, m := range blocks {
 		if m.From < to && m.To > from {
-			of = append(of, m)
+			result = append(result, m)
 		}
 	}
-	return of
+	return result
 }

@@ -6,53 +6,53 @@ import (
 	"github.com/oklog/ulid/v2"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 )
 
-// manifest is one of some hours, counted from the first day, with the samples of some blocks.
-func manifest(from, to int64, sources string) *days.Manifest {
-	m := &days.Manifest{From: day.UnixMilli() + from*hour, To: day.UnixMilli() + to*hour, Labels: []string{"replica"}}
+// manifest returns a block covering [from, to) in hours since testDay, with one source per byte of sources.
+func manifest(from, to int64, sources string) *block.Manifest {
+	m := &block.Manifest{From: testDay.UnixMilli() + from*hour, To: testDay.UnixMilli() + to*hour, Labels: []string{"replica"}}
 	for _, s := range []byte(sources) {
 		m.Sources = append(m.Sources, ulid.ULID{s})
 	}
 	return m
 }
 
-func TestDaysOf(t *testing.T) {
-	span := func(from, to int64) days.Span {
-		return days.Span{From: day.UnixMilli() + from*hour, To: day.UnixMilli() + to*hour}
+func TestSplitDays(t *testing.T) {
+	span := func(from, to int64) block.TimeRange {
+		return block.TimeRange{From: testDay.UnixMilli() + from*hour, To: testDay.UnixMilli() + to*hour}
 	}
-	all := []*days.Manifest{manifest(0, 24, "a"), manifest(2, 4, "b"), manifest(72, 74, "c")}
-	require.Equal(t, []days.Span{span(0, 24), span(72, 96)}, daysOf(all, span(-100, 0).From, span(0, 100).To))
-	require.Equal(t, []days.Span{span(3, 5)}, daysOf(all, span(3, 0).From, span(0, 5).To))
-	require.Empty(t, daysOf(all, span(30, 0).From, span(0, 70).To))
+	blocks := []*block.Manifest{manifest(0, 24, "a"), manifest(2, 4, "b"), manifest(72, 74, "c")}
+	require.Equal(t, []block.TimeRange{span(0, 24), span(72, 96)}, splitDays(blocks, span(-100, 0).From, span(0, 100).To))
+	require.Equal(t, []block.TimeRange{span(3, 5)}, splitDays(blocks, span(3, 0).From, span(0, 5).To))
+	require.Empty(t, splitDays(blocks, span(30, 0).From, span(0, 70).To))
 }
 
-// A day is read as it lies there if one manifest has all of it in the form that is wanted.
-func TestPieceOf(t *testing.T) {
-	sent, merged, late := manifest(0, 24, "ab"), manifest(0, 24, "ab"), manifest(4, 6, "c")
-	merged.Labels, merged.ReplicaLabels = nil, []string{"replica"}
+func TestPlanDay(t *testing.T) {
+	original, deduplicated, backfill := manifest(0, 24, "ab"), manifest(0, 24, "ab"), manifest(4, 6, "c")
+	deduplicated.Labels, deduplicated.ReplicaLabels = nil, []string{"replica"}
 	next := manifest(24, 26, "d")
-	of := days.Span{From: day.UnixMilli(), To: day.UnixMilli() + 24*hour}
-	now := of.To + 100*hour
+	tr := block.TimeRange{From: testDay.UnixMilli(), To: testDay.UnixMilli() + 24*hour}
+	now := tr.To + 100*hour
 	for _, c := range []struct {
-		name    string
-		all     []*days.Manifest
-		replica []string
-		alone   *days.Manifest
-		parts   []*days.Manifest
+		name          string
+		blocks        []*block.Manifest
+		replicaLabels []string
+		direct        *block.Manifest
+		inputs        []*block.Manifest
 	}{
-		{"as sent", []*days.Manifest{sent, merged, next}, nil, sent, nil},
-		{"as one series", []*days.Manifest{sent, merged, next}, []string{"replica"}, merged, nil},
-		{"not merged yet: the hour after it counts, too", []*days.Manifest{sent, next}, []string{"replica"}, nil, []*days.Manifest{sent, next}},
-		{"late samples", []*days.Manifest{sent, merged, late, next}, nil, nil, []*days.Manifest{sent, late}},
+		{"without deduplication", []*block.Manifest{original, deduplicated, next}, nil, original, nil},
+		{"already deduplicated", []*block.Manifest{original, deduplicated, next}, []string{"replica"}, deduplicated, nil},
+		{"deduplication needs the adjacent block", []*block.Manifest{original, next}, []string{"replica"}, nil, []*block.Manifest{original, next}},
+		{"unmerged backfill", []*block.Manifest{original, deduplicated, backfill, next}, nil, nil, []*block.Manifest{original, backfill}},
 	} {
-		choice := days.Choose(c.all, nil, func(*days.Manifest) bool { return false })
-		p := pieceOf(choice, of, c.replica, now)
-		require.Equal(t, of, p.Span, c.name)
-		require.Same(t, c.alone, p.alone, c.name)
-		require.Equal(t, c.parts, p.parts, c.name)
+		set := catalog.NewLiveSet(c.blocks, func(*block.Manifest) bool { return false })
+		p := planDay(set, tr, c.replicaLabels, now)
+		require.Equal(t, tr, p.TimeRange, c.name)
+		require.Same(t, c.direct, p.direct, c.name)
+		require.Equal(t, c.inputs, p.inputs, c.name)
 	}
-	p := pieceOf(days.Choose([]*days.Manifest{late}, nil, func(*days.Manifest) bool { return false }), of, nil, now)
-	require.Equal(t, days.Span{From: late.From, To: late.To}, p.Span, "a block is no longer than there are samples")
+	p := planDay(catalog.NewLiveSet([]*block.Manifest{backfill}, func(*block.Manifest) bool { return false }), tr, nil, now)
+	require.Equal(t, block.TimeRange{From: backfill.From, To: backfill.To}, p.TimeRange, "range must be clipped to the data")
 }

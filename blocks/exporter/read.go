@@ -10,32 +10,34 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/replicas"
 )
 
-// sampled is a series without start timestamps: chunks of the encoding that every tool reads have no place for them.
-type sampled struct {
+// outputSeries overrides the labels of a series and drops its start timestamps, which the widely supported XOR chunk
+// encoding cannot store.
+type outputSeries struct {
 	storage.Series
 	labels labels.Labels
 }
 
-func (s sampled) Labels() labels.Labels { return s.labels }
+func (s outputSeries) Labels() labels.Labels { return s.labels }
 
-func (s sampled) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
-	if last, ok := it.(startless); ok {
+func (s outputSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
+	if last, ok := it.(noSTIterator); ok {
 		it = last.Iterator
 	}
-	return startless{s.Series.Iterator(it)}
+	return noSTIterator{s.Series.Iterator(it)}
 }
 
-type startless struct{ chunkenc.Iterator }
+type noSTIterator struct{ chunkenc.Iterator }
 
-func (startless) AtST() int64 { return 0 }
+func (noSTIterator) AtST() int64 { return 0 }
 
-// read reads a day metric by metric, as it lies there.
-func (e *exporting) read(
-	ctx context.Context, r *days.Reader, m *days.Manifest, of days.Span, w writer,
+// copyBlock writes the selected series of m to w, one metric at a time to match the storage order.
+func (e *exporter) copyBlock(
+	ctx context.Context, r *scan.Reader, m *block.Manifest, tr block.TimeRange, w writer,
 ) (samples int64, err error) {
 	var metrics []string
 	for _, o := range m.Data {
@@ -43,12 +45,12 @@ func (e *exporting) read(
 	}
 	slices.Sort(metrics)
 	for _, name := range slices.Compact(metrics) {
-		is := labels.MustNewMatcher(labels.MatchEqual, labels.MetricName, name)
+		nameMatcher := labels.MustNewMatcher(labels.MatchEqual, labels.MetricName, name)
 		for i, match := range e.Match {
-			q := r.Querier(e.Tenant, []*days.Manifest{m}, of.From, of.To-1)
-			// Unsorted, series come in the order in which they lie there.
-			set := q.Chunks().Select(ctx, false, nil, append([]*labels.Matcher{is}, match...)...)
-			n, err := e.add(set, e.Match[:i], of, w)
+			q := r.Querier(e.Tenant, []*block.Manifest{m}, tr.From, tr.To-1)
+			// Unsorted selection reads the file sequentially.
+			set := q.Chunks().Select(ctx, false, nil, append([]*labels.Matcher{nameMatcher}, match...)...)
+			n, err := e.copySeries(set, e.Match[:i], tr, w)
 			samples += n
 			if err = errors.Join(err, q.Close()); err != nil {
 				return samples, err
@@ -58,16 +60,16 @@ func (e *exporting) read(
 	return samples, nil
 }
 
-// add writes the series of a set, but for those that were written as they match another selector.
-func (e *exporting) add(
-	set storage.ChunkSeriesSet, before [][]*labels.Matcher, of days.Span, w writer,
+// copySeries writes set to w, omitting series that an earlier selector has already matched.
+func (e *exporter) copySeries(
+	set storage.ChunkSeriesSet, earlier [][]*labels.Matcher, tr block.TimeRange, w writer,
 ) (samples int64, err error) {
 	builder := labels.NewBuilder(labels.EmptyLabels())
 	var iterator chunks.Iterator
 	for set.Next() {
 		s := set.At()
 		ls := s.Labels()
-		if slices.ContainsFunc(before, func(all []*labels.Matcher) bool { return matches(ls, all) }) {
+		if slices.ContainsFunc(earlier, func(matchers []*labels.Matcher) bool { return matches(ls, matchers) }) {
 			continue
 		}
 		iterator = s.Iterator(iterator)
@@ -76,8 +78,8 @@ func (e *exporting) add(
 			return samples, err
 		}
 		builder.Reset(ls)
-		n, err := w.add(sampled{
-			replicas.MergeWeighted(ls, [][]chunks.Meta{metas}, of.From, of.To-1),
+		n, err := w.add(outputSeries{
+			replicas.MergeWeighted(ls, [][]chunks.Meta{metas}, tr.From, tr.To-1),
 			builder.Del(e.ReplicaLabels...).Labels(),
 		})
 		samples += n
@@ -88,6 +90,6 @@ func (e *exporting) add(
 	return samples, set.Err()
 }
 
-func matches(ls labels.Labels, all []*labels.Matcher) bool {
-	return !slices.ContainsFunc(all, func(m *labels.Matcher) bool { return !m.Matches(ls.Get(m.Name)) })
+func matches(ls labels.Labels, matchers []*labels.Matcher) bool {
+	return !slices.ContainsFunc(matchers, func(m *labels.Matcher) bool { return !m.Matches(ls.Get(m.Name)) })
 }

@@ -25,124 +25,122 @@ import (
 	"github.com/prometheus/prometheus/tsdb/fileutil"
 	"github.com/prometheus/prometheus/tsdb/index"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/pkg/bucket"
 )
 
-// Blocks returns a target that makes a TSDB block of each day in a folder. The end of a block's name says what is in
-// it, so that a second export of the same makes only those that are missing.
-func Blocks(dir string) Target { return &blocks{dir: dir, mostOfRun: 64 << 20} }
+// NewTSDBTarget returns a Target that writes one TSDB block per day to dir. The entropy of each ULID is a fingerprint
+// of the block's contents, so repeating an export writes only the missing blocks.
+func NewTSDBTarget(dir string) Target { return &tsdbTarget{dir: dir, maxRunBytes: 64 << 20} }
 
-type blocks struct {
-	dir       string
-	mostOfRun int // bytes
+type tsdbTarget struct {
+	dir         string
+	maxRunBytes int
 }
 
-func (b *blocks) atOnce() int  { return runtime.GOMAXPROCS(0) }
-func (*blocks) rest() []string { return nil }
+func (b *tsdbTarget) concurrency() int { return runtime.GOMAXPROCS(0) }
+func (*tsdbTarget) skipped() []string  { return nil }
 
-// unfinished is how Prometheus names blocks that are being written: it does not read them, and deletes them when it
-// starts.
-const unfinished = ".tmp-for-creation"
+// tmpSuffix marks incomplete blocks. Prometheus ignores them and deletes them on startup.
+const tmpSuffix = ".tmp-for-creation"
 
-func (b *blocks) begin(ctx context.Context, of days.Span, identity [sha256.Size]byte) (writer, error) {
+func (b *tsdbTarget) newWriter(ctx context.Context, timeRange block.TimeRange, fingerprint [sha256.Size]byte) (writer, error) {
 	if err := os.MkdirAll(b.dir, 0o777); err != nil {
 		return nil, err
 	}
-	there, err := os.ReadDir(b.dir)
+	entries, err := os.ReadDir(b.dir)
 	if err != nil {
 		return nil, err
 	}
-	made := &block{ctx: ctx, of: of, mostOfRun: b.mostOfRun}
-	if err := errors.Join(made.id.SetTime(ulid.Now()), made.id.SetEntropy(identity[:10])); err != nil {
+	w := &tsdbWriter{ctx: ctx, timeRange: timeRange, maxRunBytes: b.maxRunBytes}
+	if err := errors.Join(w.id.SetTime(ulid.Now()), w.id.SetEntropy(fingerprint[:10])); err != nil {
 		return nil, err
 	}
-	for _, f := range there {
-		name, left := strings.CutSuffix(f.Name(), unfinished)
+	for _, f := range entries {
+		name, isTmp := strings.CutSuffix(f.Name(), tmpSuffix)
 		id, err := ulid.ParseStrict(name)
 		switch {
-		case err != nil || !bytes.Equal(id.Entropy(), made.id.Entropy()):
-		case !left:
+		case err != nil || !bytes.Equal(id.Entropy(), w.id.Entropy()):
+		case !isTmp:
 			return nil, nil
-		default: // of an export that was killed
+		default: // left over from an interrupted export
 			if err := os.RemoveAll(filepath.Join(b.dir, f.Name())); err != nil {
 				return nil, err
 			}
 		}
 	}
-	made.to = filepath.Join(b.dir, made.id.String())
-	made.dir = made.to + unfinished
-	return made, os.Mkdir(made.dir, 0o777)
+	w.finalDir = filepath.Join(b.dir, w.id.String())
+	w.tmpDir = w.finalDir + tmpSuffix
+	return w, os.Mkdir(w.tmpDir, 0o777)
 }
 
-// block is a TSDB block that is being written. Samples come metric by metric, and a block has them in the order of
-// labels, in which UUID goes before __name__. So they are first written in runs, each a sorted block of what fits into
-// memory, which TSDB then merges.
-type block struct {
-	ctx       context.Context
-	id        ulid.ULID
-	of        days.Span
-	to        string // its folder when it is whole
-	dir       string // until then
-	mostOfRun int    // bytes
+// tsdbWriter writes one TSDB block using an external merge sort. Series arrive by metric name, but TSDB orders them by
+// all labels, and names such as UUID sort before __name__. Each sorted run is written as a temporary block, and the
+// TSDB compactor merges the runs.
+type tsdbWriter struct {
+	ctx         context.Context
+	id          ulid.ULID
+	timeRange   block.TimeRange
+	finalDir    string
+	tmpDir      string
+	maxRunBytes int
 
-	run   []encoded
-	bytes int
-	runs  []string // folders
+	run      []encodedSeries
+	runBytes int
+	runs     []string // directories of flushed runs
 }
 
-// encoded is a series as it is written.
-type encoded struct {
+type encodedSeries struct {
 	labels labels.Labels
 	chunks []chunks.Meta
 }
 
-func (b *block) close() error { return os.RemoveAll(b.dir) }
+func (b *tsdbWriter) close() error { return os.RemoveAll(b.tmpDir) }
 
-func (b *block) add(s sampled) (samples int64, err error) {
-	const overhead = 512 // of a series
-	all, err := storage.ExpandChunks(storage.NewSeriesToChunkEncoder(s).Iterator(nil))
-	if err != nil || len(all) == 0 {
+func (b *tsdbWriter) add(s outputSeries) (samples int64, err error) {
+	const overhead = 512 // estimated bytes per series
+	metas, err := storage.ExpandChunks(storage.NewSeriesToChunkEncoder(s).Iterator(nil))
+	if err != nil || len(metas) == 0 {
 		return 0, err
 	}
-	b.run = append(b.run, encoded{s.labels, all})
-	b.bytes += overhead
-	for _, c := range all {
+	b.run = append(b.run, encodedSeries{s.labels, metas})
+	b.runBytes += overhead
+	for _, c := range metas {
 		samples += int64(c.Chunk.NumSamples())
-		b.bytes += len(c.Chunk.Bytes())
+		b.runBytes += len(c.Chunk.Bytes())
 	}
-	if b.bytes >= b.mostOfRun {
-		err = b.endRun()
+	if b.runBytes >= b.maxRunBytes {
+		err = b.flushRun()
 	}
 	return samples, err
 }
 
-// endRun writes the series in memory as a block.
-func (b *block) endRun() error {
-	dir := filepath.Join(b.dir, fmt.Sprintf("run-%d", len(b.runs)))
-	slices.SortFunc(b.run, func(x, y encoded) int { return labels.Compare(x.labels, y.labels) })
-	meta := tsdb.BlockMeta{ULID: ulid.MustNew(ulid.Now(), ulid.DefaultEntropy()), MinTime: b.of.From, MaxTime: b.of.To}
+// flushRun writes the buffered series as a temporary TSDB block.
+func (b *tsdbWriter) flushRun() error {
+	dir := filepath.Join(b.tmpDir, fmt.Sprintf("run-%d", len(b.runs)))
+	slices.SortFunc(b.run, func(x, y encodedSeries) int { return labels.Compare(x.labels, y.labels) })
+	meta := tsdb.BlockMeta{ULID: ulid.MustNew(ulid.Now(), ulid.DefaultEntropy()), MinTime: b.timeRange.From, MaxTime: b.timeRange.To}
 	if err := writeRun(b.ctx, dir, b.run, &meta.Stats); err != nil {
 		return err
 	}
-	b.runs, b.run, b.bytes = append(b.runs, dir), nil, 0
+	b.runs, b.run, b.runBytes = append(b.runs, dir), nil, 0
 	return writeMeta(dir, meta)
 }
 
-// writeRun writes chunks and index of series that are sorted.
-func writeRun(ctx context.Context, dir string, all []encoded, stats *tsdb.BlockStats) (err error) {
-	data, err := chunks.NewWriter(filepath.Join(dir, bucket.ChunksDir))
+// writeRun writes the chunks and index for run, which must be sorted by labels.
+func writeRun(ctx context.Context, dir string, run []encodedSeries, stats *tsdb.BlockStats) (err error) {
+	chunkWriter, err := chunks.NewWriter(filepath.Join(dir, bucket.ChunksDir))
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, data.Close()) }()
+	defer func() { err = errors.Join(err, chunkWriter.Close()) }()
 	ix, err := index.NewWriter(ctx, filepath.Join(dir, bucket.IndexFile))
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, ix.Close()) }()
 	symbols := map[string]struct{}{}
-	for _, s := range all {
+	for _, s := range run {
 		s.labels.Range(func(l labels.Label) { symbols[l.Name], symbols[l.Value] = struct{}{}, struct{}{} })
 	}
 	for _, symbol := range slices.Sorted(maps.Keys(symbols)) {
@@ -150,23 +148,22 @@ func writeRun(ctx context.Context, dir string, all []encoded, stats *tsdb.BlockS
 			return err
 		}
 	}
-	for i, s := range all {
-		if err := data.WriteChunks(s.chunks...); err != nil {
+	for i, s := range run {
+		if err := chunkWriter.WriteChunks(s.chunks...); err != nil {
 			return err
 		}
 		if err := ix.AddSeries(storage.SeriesRef(i), s.labels, s.chunks...); err != nil {
 			return err
 		}
-		count(stats, s.chunks)
+		addSeriesStats(stats, s.chunks)
 	}
 	return ctx.Err()
 }
 
-// count adds a series to the numbers in a block's meta.json.
-func count(stats *tsdb.BlockStats, all []chunks.Meta) {
+func addSeriesStats(stats *tsdb.BlockStats, metas []chunks.Meta) {
 	stats.NumSeries++
-	stats.NumChunks += uint64(len(all))
-	for _, c := range all {
+	stats.NumChunks += uint64(len(metas))
+	for _, c := range metas {
 		n := uint64(c.Chunk.NumSamples())
 		stats.NumSamples += n
 		if c.Chunk.Encoding() == chunkenc.EncXOR {
@@ -180,7 +177,7 @@ func count(stats *tsdb.BlockStats, all []chunks.Meta) {
 func writeMeta(dir string, meta tsdb.BlockMeta) error {
 	meta.Version = 1
 	meta.Compaction = tsdb.BlockMetaCompaction{Level: 1, Sources: []ulid.ULID{meta.ULID}}
-	document, err := json.MarshalIndent(meta, "", "\t")
+	buf, err := json.MarshalIndent(meta, "", "\t")
 	if err != nil {
 		return err
 	}
@@ -188,43 +185,43 @@ func writeMeta(dir string, meta tsdb.BlockMeta) error {
 	if err != nil {
 		return err
 	}
-	_, err = f.Write(document)
+	_, err = f.Write(buf)
 	return errors.Join(err, f.Sync(), f.Close())
 }
 
-func (b *block) end() error {
+func (b *tsdbWriter) commit() error {
 	if len(b.run) > 0 {
-		if err := b.endRun(); err != nil {
+		if err := b.flushRun(); err != nil {
 			return err
 		}
 	}
 	if len(b.runs) == 0 {
 		return nil
 	}
-	made := b.runs[0]
+	result := b.runs[0]
 	if len(b.runs) > 1 {
 		log := slog.New(slog.DiscardHandler)
 		compactor, err := tsdb.NewLeveledCompactor(b.ctx, nil, log, []int64{24 * time.Hour.Milliseconds()}, nil, nil)
 		if err != nil {
 			return err
 		}
-		ids, err := compactor.Compact(b.dir, b.runs, nil)
+		ids, err := compactor.Compact(b.tmpDir, b.runs, nil)
 		if err != nil {
 			return err
 		}
-		made = filepath.Join(b.dir, ids[0].String())
+		result = filepath.Join(b.tmpDir, ids[0].String())
 	}
-	document, err := os.ReadFile(filepath.Join(made, bucket.MetaFile))
+	buf, err := os.ReadFile(filepath.Join(result, bucket.MetaFile))
 	if err != nil {
 		return err
 	}
-	meta, err := bucket.ParseMeta(document)
+	meta, err := bucket.ParseMeta(buf)
 	if err != nil {
 		return err
 	}
 	meta.ULID = b.id
-	if err := writeMeta(made, meta.BlockMeta); err != nil {
+	if err := writeMeta(result, meta.BlockMeta); err != nil {
 		return err
 	}
-	return fileutil.Rename(made, b.to)
+	return fileutil.Rename(result, b.finalDir)
 }

@@ -13,31 +13,31 @@ import (
 	"github.com/prometheus/prometheus/storage"
 )
 
-// Two weeks of 400 series with a sample a minute, in one block, as Thanos makes them, and in a block for each day.
+// BenchmarkImport imports 14 days of 400 series, from a single TSDB block and from daily ones.
 func BenchmarkImport(b *testing.B) {
-	const weeks = 14
-	for _, width := range []int{weeks, 1} {
+	const numDays = 14
+	for _, width := range []int{numDays, 1} {
 		b.Run(fmt.Sprintf("days=%d", width), func(b *testing.B) {
 			source, samples := b.TempDir(), 0
-			for from := 0; from < weeks; from += width {
+			for from := 0; from < numDays; from += width {
 				var all []storage.Series
-				random := rand.New(rand.NewPCG(1, uint64(from)))
+				rng := rand.New(rand.NewPCG(1, uint64(from)))
 				for i := range 400 {
 					s := promql.Series{Metric: labels.FromStrings(
 						"__name__", fmt.Sprint("DCGM_", i%4), "node", fmt.Sprint(i/32), "UUID", fmt.Sprint(i/4))}
-					begin := first.AddDate(0, 0, from)
+					start := baseTime.AddDate(0, 0, from)
 					for minute := range width * 24 * 60 {
-						at := begin.Add(time.Duration(minute) * time.Minute)
-						s.Floats = append(s.Floats, promql.FPoint{T: at.UnixMilli(), F: float64(random.IntN(100))})
+						at := start.Add(time.Duration(minute) * time.Minute)
+						s.Floats = append(s.Floats, promql.FPoint{T: at.UnixMilli(), F: float64(rng.IntN(100))})
 					}
 					samples += len(s.Floats)
 					all = append(all, promql.NewStorageSeries(s))
 				}
-				write(b, source, map[string]string{"cluster": "eu", "replica": "a"}, all...)
+				writeBlock(b, source, map[string]string{"cluster": "eu", "replica": "a"}, all...)
 			}
 			for b.Loop() {
-				s := newTest(b)
-				s.AtOnce = runtime.GOMAXPROCS(0)
+				s := newTestEnv(b)
+				s.Concurrency = runtime.GOMAXPROCS(0)
 				err := s.run(source, "")
 				if err != nil || !strings.Contains(s.out.String(), fmt.Sprint(samples, " samples")) {
 					b.Fatal(err, s.out.String())

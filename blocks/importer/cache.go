@@ -14,149 +14,149 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 
 	"github.com/varvedb/varve/pkg/bucket"
-	tell "github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// shelf has the blocks that are open, for several days at one time. Those of a folder are read in place, others are
-// copied to this machine.
-type shelf struct {
-	source *bucket.Opened
-	dir    string // for copies; it is there
+// blockCache shares open TSDB blocks between the days that need them. Local blocks are read in place and remote ones
+// are downloaded.
+type blockCache struct {
+	source *bucket.Client
+	dir    string // existing directory for temporary copies
 	labels map[string]string
-	show   func(what string)
+	show   func(status string)
 
-	mu     sync.Mutex // guards blocks, and days of each
-	blocks map[ulid.ULID]*place
+	mu     sync.Mutex // guards blocks and each entry's refs
+	blocks map[ulid.ULID]*cacheEntry
 }
 
-// place is that of a block.
-type place struct {
-	days int // that still need it
+type cacheEntry struct {
+	refs int // days that still need the block
 
-	mu     sync.Mutex // held while the block is opened
-	opened *opened    // nil: not yet
+	mu     sync.Mutex // held while opening the block
+	opened *openBlock // nil until first use
 }
 
-type opened struct {
-	part
-	block *tsdb.Block // nil: it has nothing
-	dir   string      // of a copy; empty if there is none
+type openBlock struct {
+	blockView
+	block *tsdb.Block // nil if tombstones cover all of its data
+	dir   string      // temporary copy, if any
 }
 
-// expect makes room for the blocks of some days, none of which is at work, and closes all others.
-func (s *shelf) expect(all []day) (err error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, p := range s.blocks {
-		p.days = 0
+// reset sets the reference counts for days and closes unreferenced blocks. No day may be in progress.
+func (c *blockCache) reset(days []dayPlan) (err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, entry := range c.blocks {
+		entry.refs = 0
 	}
-	for _, d := range all {
+	for _, d := range days {
 		for _, b := range d.blocks {
-			if s.blocks[b.ULID] == nil {
-				s.blocks[b.ULID] = &place{}
+			if c.blocks[b.ULID] == nil {
+				c.blocks[b.ULID] = &cacheEntry{}
 			}
-			s.blocks[b.ULID].days++
+			c.blocks[b.ULID].refs++
 		}
 	}
-	for id, p := range s.blocks {
-		if p.days == 0 {
-			err = errors.Join(err, p.opened.close())
-			delete(s.blocks, id)
+	for id, entry := range c.blocks {
+		if entry.refs == 0 {
+			err = errors.Join(err, entry.opened.close())
+			delete(c.blocks, id)
 		}
 	}
 	return err
 }
 
-// done closes the blocks that nobody needs after this day.
-func (s *shelf) done(d day) (err error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
+// release drops the references held by d and closes unreferenced blocks.
+func (c *blockCache) release(d dayPlan) (err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
 	for _, b := range d.blocks {
-		p := s.blocks[b.ULID]
-		if p.days--; p.days == 0 {
-			err = errors.Join(err, p.opened.close())
-			delete(s.blocks, b.ULID)
+		entry := c.blocks[b.ULID]
+		if entry.refs--; entry.refs == 0 {
+			err = errors.Join(err, entry.opened.close())
+			delete(c.blocks, b.ULID)
 		}
 	}
 	return err
 }
 
-// errGone says that a block was deleted since it was listed.
-var errGone = errors.New("the block is gone")
+// errBlockUnavailable means that a planned TSDB block can no longer be used.
+var errBlockUnavailable = errors.New("source block is no longer available")
 
-// take opens a block. Of a damaged one the error is corrupt: it was read to its end twice.
-func (s *shelf) take(ctx context.Context, b *block) (*opened, error) {
-	s.mu.Lock()
-	p := s.blocks[b.ULID]
-	s.mu.Unlock()
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	for attempt := 1; p.opened == nil; attempt++ {
-		o, err := s.open(ctx, b)
+// get opens and verifies b on first use. It returns errBlockUnavailable if b was deleted, and a series.Corrupt error if
+// verification fails twice.
+func (c *blockCache) get(ctx context.Context, b *sourceBlock) (*openBlock, error) {
+	c.mu.Lock()
+	entry := c.blocks[b.ULID]
+	c.mu.Unlock()
+	entry.mu.Lock()
+	defer entry.mu.Unlock()
+	for attempt := 1; entry.opened == nil; attempt++ {
+		o, err := c.open(ctx, b)
 		if err == nil {
-			p.opened = o
+			entry.opened = o
 			break
 		}
-		there, existsErr := s.source.Exists(ctx, path.Join(b.ULID.String(), bucket.MetaFile))
+		exists, existsErr := c.source.Exists(ctx, path.Join(b.ULID.String(), bucket.MetaFile))
 		switch {
-		case existsErr == nil && !there:
-			return nil, errGone
-		case bucket.Judge(err) == bucket.Passing:
+		case existsErr == nil && !exists:
+			return nil, errBlockUnavailable
+		case bucket.Classify(err) == bucket.Transient:
 			return nil, fmt.Errorf("read block %s: %w", b.ULID, err)
 		case attempt == 2:
 			return nil, series.Errorf(series.Corrupt, "%w", err)
 		}
 	}
-	return p.opened, nil
+	return entry.opened, nil
 }
 
-func (s *shelf) open(ctx context.Context, b *block) (o *opened, err error) {
-	o = &opened{}
+func (c *blockCache) open(ctx context.Context, b *sourceBlock) (o *openBlock, err error) {
+	o = &openBlock{}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, o.close())
 		}
 	}()
-	defer func() { // readers of the index are not written for malice
-		if p := recover(); p != nil {
-			err = series.Errorf(series.Corrupt, "open block: %v", p)
+	defer func() { // the index reader can panic on malformed input
+		if entry := recover(); entry != nil {
+			err = series.Errorf(series.Corrupt, "open block: %v", entry)
 		}
 	}()
-	from := filepath.Join(s.source.LocalDir, b.ULID.String())
-	if s.source.LocalDir == "" {
-		s.show(fmt.Sprintf("fetches block %s (%s)", b.ULID, tell.Bytes(b.bytes)))
-		if o.dir, err = s.fetch(ctx, b); err != nil {
+	dir := filepath.Join(c.source.LocalDir, b.ULID.String())
+	if c.source.LocalDir == "" {
+		c.show(fmt.Sprintf("downloading block %s (%s)", b.ULID, cliutil.Bytes(b.bytes)))
+		if o.dir, err = c.download(ctx, b); err != nil {
 			return o, err
 		}
-		from = o.dir
+		dir = o.dir
 	}
-	if o.block, err = tsdb.OpenBlock(nil, from, nil, nil); err != nil {
+	if o.block, err = tsdb.OpenBlock(nil, dir, nil, nil); err != nil {
 		return o, err
 	}
-	s.show(fmt.Sprintf("checks block %s (%s)", b.ULID, tell.Bytes(b.bytes)))
-	if err = bucket.Verify(ctx, o.block); err != nil {
+	c.show(fmt.Sprintf("verifying block %s (%s)", b.ULID, cliutil.Bytes(b.bytes)))
+	if err = bucket.VerifyTSDBBlock(ctx, o.block); err != nil {
 		return o, err
 	}
-	if err = s.withoutDeleted(ctx, o); err != nil || o.block == nil {
+	if err = c.applyTombstones(ctx, o); err != nil || o.block == nil {
 		return o, err
 	}
-	o.part, err = partOf(ctx, o.block, labelsOf(b.Meta, s.labels))
+	o.blockView, err = newBlockView(ctx, o.block, externalLabels(b.Meta, c.labels))
 	return o, err
 }
 
-func (s *shelf) fetch(ctx context.Context, b *block) (dir string, err error) {
-	ctx, cancel := context.WithTimeout(ctx, bucket.TimeFor(b.bytes))
+func (c *blockCache) download(ctx context.Context, b *sourceBlock) (dir string, err error) {
+	ctx, cancel := context.WithTimeout(ctx, bucket.TransferTimeout(b.bytes))
 	defer cancel()
-	if dir, err = os.MkdirTemp(s.dir, "block-*"); err != nil {
+	if dir, err = os.MkdirTemp(c.dir, "block-*"); err != nil {
 		return "", err
 	}
-	return dir, bucket.Fetch(ctx, s.source, "", b.Meta, dir)
+	return dir, bucket.DownloadTSDBBlock(ctx, c.source, b.Meta, dir)
 }
 
-// withoutDeleted puts a copy in the place of a block of Prometheus of which series were deleted: their samples are
-// still there, and a file says that they do not count. Nothing is in the place of a block of which all was deleted.
-func (s *shelf) withoutDeleted(ctx context.Context, o *opened) error {
+// applyTombstones replaces o.block with a copy that omits the samples covered by its TSDB tombstones, or with nil if no
+// samples remain.
+func (c *blockCache) applyTombstones(ctx context.Context, o *openBlock) error {
 	if o.block.Meta().Stats.NumTombstones == 0 {
 		return nil
 	}
@@ -164,7 +164,7 @@ func (s *shelf) withoutDeleted(ctx context.Context, o *opened) error {
 	if err != nil {
 		return err
 	}
-	dir, err := os.MkdirTemp(s.dir, "rest-*")
+	dir, err := os.MkdirTemp(c.dir, "cleaned-*")
 	if err != nil {
 		return err
 	}
@@ -180,7 +180,7 @@ func (s *shelf) withoutDeleted(ctx context.Context, o *opened) error {
 	return err
 }
 
-func (o *opened) close() (err error) {
+func (o *openBlock) close() (err error) {
 	if o == nil {
 		return nil
 	}

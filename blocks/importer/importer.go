@@ -1,8 +1,8 @@
-// Package importer makes history of other stores history of a tenant: the TSDB blocks of Prometheus, Thanos, Mimir and
-// Cortex become days as columns (see package days), which join what the tenant has already.
+// Package importer converts TSDB blocks from Prometheus, Thanos, Mimir and Cortex into daily Parquet blocks and adds
+// them to a tenant.
 //
-// planOf decides, a pure function, which blocks become which days. Run does that, day by day. Wherever it is stopped,
-// a day is there as a whole or not at all, and the next run goes on with those that are missing.
+// Each day is published atomically, so an interrupted import can be run again and skips the days it has completed. The
+// source is never modified.
 package importer
 
 import (
@@ -20,282 +20,281 @@ import (
 	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
-	tell "github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// Config is what to import, and where to.
+// Config configures an import.
 type Config struct {
-	Source *bucket.Opened // see OpenSource
-	Bucket *bucket.Opened // Varve's
-	Tenant string         // in it
-	// Labels are added to series that have none of that name.
-	Labels   map[string]string
-	Dir      string // for temporary files
-	AtOnce   int    // how many days are written at one time
-	DryRun   bool
-	Now      func() time.Time
-	Out      io.Writer // what was done
-	Progress io.Writer // what is being done
+	Source *bucket.Client // see OpenSource
+	Bucket *bucket.Client // destination bucket
+	Tenant string         // destination tenant
+	// Labels are added to every series that does not already have them.
+	Labels      map[string]string
+	Dir         string // for temporary files
+	Concurrency int    // number of days converted in parallel
+	DryRun      bool
+	Now         func() time.Time
+	Out         io.Writer // receives the final report
+	Progress    io.Writer // receives progress updates
 }
 
-// Run imports all days that the tenant has not yet. Where something is damaged, it returns an error in the end.
+// Run imports the days that the tenant does not have yet. It skips corrupt TSDB blocks and returns a series.Corrupt
+// error for them after importing the rest.
 func Run(ctx context.Context, cfg Config) (err error) {
 	if err := tenant.Validate(cfg.Tenant); err != nil {
 		return err
 	}
-	im := &importing{Config: cfg, known: map[ulid.ULID]*block{}, past: map[int64]bool{}}
-	if err := im.plan(ctx); err != nil {
+	im := &importer{Config: cfg, known: map[ulid.ULID]*sourceBlock{}, finished: map[int64]bool{}}
+	if err := im.replan(ctx); err != nil {
 		return err
 	}
-	im.there = im.todo.there
+	im.existing = im.plan.existing
 	if cfg.DryRun {
-		im.tellPlan()
-		im.tellRest()
-		return im.faults()
+		im.printPlan()
+		im.printSkipped()
+		return im.corruptionError()
 	}
-	work, free, err := disk.Scratch(filepath.Join(im.Dir, im.Tenant))
+	workDir, cleanup, err := disk.Scratch(filepath.Join(im.Dir, im.Tenant))
 	if err != nil {
-		return fmt.Errorf("%w; is another import to tenant %s at work?", err, im.Tenant)
+		return fmt.Errorf("%w; is another import into tenant %s running?", err, im.Tenant)
 	}
-	defer func() { err = errors.Join(err, free()) }()
-	im.dir = work
-	for { // fewer days at one time need less room
-		err := checkRoom(im.dir, im.todo.room(cfg.Source.LocalDir == "", im.AtOnce))
+	defer func() { err = errors.Join(err, cleanup()) }()
+	im.workDir = workDir
+	for { // reduce concurrency until the import fits on disk
+		err := checkDiskSpace(im.workDir, im.plan.peakDiskUsage(cfg.Source.LocalDir == "", im.Concurrency))
 		if err == nil {
 			break
 		}
-		if im.AtOnce--; im.AtOnce == 0 {
+		if im.Concurrency--; im.Concurrency == 0 {
 			return err
 		}
 	}
-	im.progress = newProgress(cfg.Progress, cfg.Now, im.todo)
-	err = im.all(ctx)
+	im.progress = newProgress(cfg.Progress, cfg.Now, im.plan)
+	err = im.importAll(ctx)
 	if err == nil {
-		err = im.checkMade(ctx)
+		err = im.verifyUploads(ctx)
 	}
 	im.progress.end()
-	im.tellDone()
+	im.printSummary()
 	if err != nil {
 		if ctx.Err() != nil {
-			err = errors.New("stopped before the end")
+			err = errors.New("import interrupted")
 		}
-		return fmt.Errorf("%w; the same command goes on from here", err)
+		return fmt.Errorf("%w; run the same command again to resume", err)
 	}
-	im.tellRest()
-	return im.faults()
+	im.printSkipped()
+	return im.corruptionError()
 }
 
-type importing struct {
+type importer struct {
 	Config
-	dir    string // of this import
-	known  map[ulid.ULID]*block
-	unread error // about manifests that are damaged
-	// deletions were made before this import. They do not hide what it brings.
-	deletions []*days.Deletion
-	todo      plan
-	progress  *progress
+	workDir     string
+	known       map[ulid.ULID]*sourceBlock
+	manifestErr error // corrupt manifests in the destination
+	// tombstones predate this import and must not mask its data.
+	tombstones []*block.Tombstone
+	plan       plan
+	progress   *progress
 
-	mu     sync.Mutex       // guards all below while days are written
-	past   map[int64]bool   // days that this import is through with, by their begin
-	made   []*days.Manifest // the new ones
-	failed []error          // of days that could not be written
-	there  int              // days that the tenant had before
+	mu       sync.Mutex     // guards the fields below while days are imported
+	finished map[int64]bool // by start of day
+	uploaded []*block.Manifest
+	failed   []error // one per failed day
+	existing int     // days that were already imported
 }
 
-// plan looks at the source and at the tenant's days.
-func (im *importing) plan(ctx context.Context) error {
-	blocks, err := find(ctx, im.Source, im.known)
+// replan lists the source and the destination and updates im.plan.
+func (im *importer) replan(ctx context.Context) error {
+	blocks, err := listBlocks(ctx, im.Source, im.known)
 	if err != nil {
 		return err
 	}
 	for _, b := range blocks {
 		im.known[b.ULID] = b
 	}
-	written, err := days.List(ctx, im.Bucket, im.Tenant, nil)
+	existing, err := catalog.List(ctx, im.Bucket, im.Tenant, nil)
 	if err != nil && series.KindOf(err) != series.Corrupt {
 		return err
 	}
-	im.unread = err
-	if written, err = im.whole(ctx, written); err != nil {
+	im.manifestErr = err
+	if existing, err = im.filterComplete(ctx, existing); err != nil {
 		return err
 	}
-	if im.deletions, err = days.Deletions(ctx, im.Bucket, im.Tenant); err != nil {
+	if im.tombstones, err = catalog.ListTombstones(ctx, im.Bucket, im.Tenant); err != nil {
 		return err
 	}
-	im.todo = planOf(blocks, written, im.Now())
-	im.todo.days = slices.DeleteFunc(im.todo.days, func(d day) bool { return im.past[d.from] })
+	im.plan = newPlan(blocks, existing, im.Now())
+	im.plan.days = slices.DeleteFunc(im.plan.days, func(d dayPlan) bool { return im.finished[d.from] })
 	return nil
 }
 
-// whole returns the days of which the bucket has all files. Compactors delete files that no manifest names for some time.
-// An import that was stopped leaves such, and the next one may upload them again just then.
-func (im *importing) whole(ctx context.Context, all []*days.Manifest) ([]*days.Manifest, error) {
-	found, folder := map[string]bool{}, days.FolderOf(im.Tenant)+"/"
-	err := im.Bucket.Iter(ctx, folder, func(name string) error {
+// filterComplete returns the blocks whose files all exist. Files can be missing if a compactor deleted the orphans of
+// an interrupted import just as a later run uploaded them again.
+func (im *importer) filterComplete(ctx context.Context, blocks []*block.Manifest) ([]*block.Manifest, error) {
+	found, prefix := map[string]bool{}, block.TenantPrefix(im.Tenant)+"/"
+	err := im.Bucket.Iter(ctx, prefix, func(name string) error {
 		found[name] = true
 		return nil
 	}, objstore.WithRecursiveIter())
 	if err != nil {
-		return nil, fmt.Errorf("list %s: %w", folder, err)
+		return nil, fmt.Errorf("list %s: %w", prefix, err)
 	}
-	return slices.DeleteFunc(slices.Clone(all), func(m *days.Manifest) bool {
+	return slices.DeleteFunc(slices.Clone(blocks), func(m *block.Manifest) bool {
 		return slices.ContainsFunc(m.Objects(im.Tenant), func(name string) bool { return !found[name] })
 	}), nil
 }
 
-// checkMade returns an error if files of this import are gone.
-func (im *importing) checkMade(ctx context.Context) error {
-	whole, err := im.whole(ctx, im.made)
-	if lost := len(im.made) - len(whole); err == nil && lost > 0 {
-		err = fmt.Errorf("files of %s were deleted since they were uploaded", tell.Many(lost, "day"))
+// verifyUploads returns an error if any file uploaded by this run has since been deleted.
+func (im *importer) verifyUploads(ctx context.Context) error {
+	complete, err := im.filterComplete(ctx, im.uploaded)
+	if missing := len(im.uploaded) - len(complete); err == nil && missing > 0 {
+		err = fmt.Errorf("files of %s were deleted after upload", cliutil.Many(missing, "day"))
 	}
 	return err
 }
 
-// reserve is disk space that is left to others.
-const reserve = 1 << 30
+const reservedDiskBytes = 1 << 30
 
-// checkRoom returns an error if a folder's disk has not so many bytes.
-func checkRoom(dir string, need int64) error {
+func checkDiskSpace(dir string, need int64) error {
 	free, err := disk.Free(dir)
-	if err == nil && free < need+reserve {
-		err = fmt.Errorf("the disk of %s has %s free; %s are needed there, and %s are left to others", dir,
-			tell.Bytes(free), tell.Bytes(need), tell.Bytes(reserve))
+	if err == nil && free < need+reservedDiskBytes {
+		err = fmt.Errorf("insufficient disk space in %s: %s free, need %s plus %s reserve", dir,
+			cliutil.Bytes(free), cliutil.Bytes(need), cliutil.Bytes(reservedDiskBytes))
 	}
 	return err
 }
 
-// all writes all days. If a block turns out to be damaged, or is gone, it plans anew: blocks that it had replaced, or
-// one that has replaced it meanwhile, take its place.
-func (im *importing) all(ctx context.Context) (err error) {
-	s := &shelf{
-		source: im.Source, dir: im.dir, labels: im.Labels, show: im.progress.show, blocks: map[ulid.ULID]*place{},
+// importAll executes the plan. If a TSDB block turns out to be corrupt or deleted, it replans so that the block's
+// compaction inputs or its successor can be used instead.
+func (im *importer) importAll(ctx context.Context) (err error) {
+	cache := &blockCache{
+		source: im.Source, dir: im.workDir, labels: im.Labels, show: im.progress.show, blocks: map[ulid.ULID]*cacheEntry{},
 	}
-	defer func() { err = errors.Join(err, s.expect(nil)) }()
+	defer func() { err = errors.Join(err, cache.reset(nil)) }()
 	for {
-		if err := s.expect(im.todo.days); err != nil {
+		if err := cache.reset(im.plan.days); err != nil {
 			return err
 		}
-		err := im.days(ctx, s)
-		if !errors.Is(err, errGone) {
+		err := im.importDays(ctx, cache)
+		if !errors.Is(err, errBlockUnavailable) {
 			return err
 		}
-		if err := im.plan(ctx); err != nil {
+		if err := im.replan(ctx); err != nil {
 			return err
 		}
-		im.progress.replan(im.todo)
+		im.progress.replan(im.plan)
 	}
 }
 
-// days writes the days of the plan. The error is errGone if a block of it cannot be had.
-func (im *importing) days(ctx context.Context, s *shelf) error {
+// importDays imports the planned days concurrently. It returns errBlockUnavailable if the plan is out of date.
+func (im *importer) importDays(ctx context.Context, cache *blockCache) error {
 	group, groupCtx := errgroup.WithContext(ctx)
-	group.SetLimit(im.AtOnce)
-	for _, d := range im.todo.days {
+	group.SetLimit(im.Concurrency)
+	for _, d := range im.plan.days {
 		group.Go(func() error {
 			if groupCtx.Err() != nil {
 				return groupCtx.Err()
 			}
-			if err := im.day(groupCtx, s, d); err != nil {
+			if err := im.importDay(groupCtx, cache, d); err != nil {
 				return err
 			}
-			return s.done(d)
+			return cache.release(d)
 		})
 	}
 	return group.Wait()
 }
 
-// day writes and uploads a day.
-func (im *importing) day(ctx context.Context, s *shelf, d day) (err error) {
-	dir := filepath.Join(im.dir, tell.Day(d.from))
+func (im *importer) importDay(ctx context.Context, cache *blockCache, d dayPlan) (err error) {
+	dir := filepath.Join(im.workDir, cliutil.Day(d.from))
 	if err := os.Mkdir(dir, 0o777); err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	m, err := im.write(ctx, s, d, dir)
+	m, err := im.buildDay(ctx, cache, d, dir)
 	if series.KindOf(err) == series.Corrupt {
-		im.through(d, &days.Manifest{}, fmt.Errorf("write %s: %w", tell.Day(d.from), err))
+		im.finishDay(d, &block.Manifest{}, fmt.Errorf("write %s: %w", cliutil.Day(d.from), err))
 		return nil
 	}
 	if err == nil && m.Samples > 0 {
 		err = im.upload(ctx, dir, m)
 	}
 	if err == nil {
-		im.through(d, m, nil)
+		im.finishDay(d, m, nil)
 	}
 	return err
 }
 
-// through notes what has become of a day.
-func (im *importing) through(d day, m *days.Manifest, fault error) {
+func (im *importer) finishDay(d dayPlan, m *block.Manifest, err error) {
 	im.mu.Lock()
 	defer im.mu.Unlock()
-	im.past[d.from] = true
-	if fault != nil {
-		im.failed = append(im.failed, fault)
+	im.finished[d.from] = true
+	if err != nil {
+		im.failed = append(im.failed, err)
 	}
 	if m.Samples > 0 {
-		im.made = append(im.made, m)
+		im.uploaded = append(im.uploaded, m)
 	}
-	im.progress.done(d, m)
+	im.progress.finishDay(d, m)
 }
 
-func (im *importing) upload(ctx context.Context, dir string, m *days.Manifest) error {
+func (im *importer) upload(ctx context.Context, dir string, m *block.Manifest) error {
 	if im.Bucket.LocalDir != "" {
-		if err := checkRoom(im.Bucket.LocalDir, m.Bytes()); err != nil {
+		if err := checkDiskSpace(im.Bucket.LocalDir, m.Bytes()); err != nil {
 			return err
 		}
 	}
-	im.progress.show(fmt.Sprintf("uploads %s, %s", tell.Day(m.From), tell.Bytes(m.Bytes())))
-	ctx, cancel := context.WithTimeout(ctx, min(bucket.TimeFor(m.Bytes()), days.LongestUpload))
+	im.progress.show(fmt.Sprintf("uploading %s (%s)", cliutil.Day(m.From), cliutil.Bytes(m.Bytes())))
+	ctx, cancel := context.WithTimeout(ctx, min(bucket.TransferTimeout(m.Bytes()), catalog.MaxUploadDuration))
 	defer cancel()
-	return days.Upload(ctx, im.Bucket, im.Tenant, dir, m)
+	return catalog.Upload(ctx, im.Bucket, im.Tenant, dir, m)
 }
 
-// write writes the files of a day into dir. Series stay as they are: compactors merge HA twins. The error is corrupt if
-// the blocks cannot be read, though they looked whole.
-func (im *importing) write(ctx context.Context, s *shelf, d day, dir string) (m *days.Manifest, err error) {
-	in := days.Input{From: d.from, To: d.to, Sources: slices.Clone(d.sources), Now: im.Now().UnixMilli()}
-	for _, deletion := range im.deletions {
-		if deletion.From < d.to && deletion.To > d.from {
-			in.Sources = append(in.Sources, deletion.ID)
+// buildDay writes the Parquet block for d into dir, leaving HA deduplication to the compactor. It returns a
+// series.Corrupt error if an input is unreadable despite having passed verification.
+func (im *importer) buildDay(ctx context.Context, cache *blockCache, d dayPlan, dir string) (m *block.Manifest, err error) {
+	in := build.Input{From: d.from, To: d.to, Sources: slices.Clone(d.sources), Now: im.Now().UnixMilli()}
+	for _, tomb := range im.tombstones {
+		if tomb.From < d.to && tomb.To > d.from {
+			in.Sources = append(in.Sources, tomb.ID)
 		}
 	}
 	for _, b := range d.blocks {
-		o, err := s.take(ctx, b)
-		if errors.Is(err, errGone) || series.KindOf(err) == series.Corrupt {
-			im.leave(b, err)
-			return nil, errGone
+		o, err := cache.get(ctx, b)
+		if errors.Is(err, errBlockUnavailable) || series.KindOf(err) == series.Corrupt {
+			im.excludeBlock(b, err)
+			return nil, errBlockUnavailable
 		}
 		if err != nil {
 			return nil, err
 		}
 		if o.block != nil {
-			p := o.part
-			p.from, p.to = d.from, d.to
-			in.Blocks = append(in.Blocks, p)
+			view := o.blockView
+			view.from, view.to = d.from, d.to
+			in.TSDBBlocks = append(in.TSDBBlocks, view)
 		}
 	}
-	im.progress.show(fmt.Sprintf("writes %s, of %s", tell.Day(d.from), tell.Many(len(in.Blocks), "block")))
-	m, err = days.Write(ctx, dir, in)
-	if bucket.Judge(err) != bucket.Passing {
+	im.progress.show(fmt.Sprintf("converting %s (%s)", cliutil.Day(d.from), cliutil.Many(len(in.TSDBBlocks), "block")))
+	m, err = build.Write(ctx, dir, in)
+	if bucket.Classify(err) != bucket.Transient {
 		return nil, series.Errorf(series.Corrupt, "%w", err)
 	}
 	return m, err
 }
 
-// leave notes that a block cannot be had.
-func (im *importing) leave(b *block, err error) {
+// excludeBlock keeps a deleted or corrupt TSDB block out of the next plan.
+func (im *importer) excludeBlock(b *sourceBlock, err error) {
 	im.mu.Lock()
 	defer im.mu.Unlock()
-	if errors.Is(err, errGone) {
+	if errors.Is(err, errBlockUnavailable) {
 		delete(im.known, b.ULID)
 	} else {
-		b.damaged(err)
+		b.markCorrupt(err)
 	}
 }

@@ -7,77 +7,77 @@ import (
 
 	"github.com/oklog/ulid/v2"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/pkg/bucket"
 )
 
-// block is one of the source, as it was found there.
-type block struct {
+// sourceBlock is a TSDB block in the source.
+type sourceBlock struct {
 	*bucket.Meta
-	bytes   int64  // of its files
-	without reason // why it cannot be read; empty: it can
-	fault   error  // of a damaged one
+	bytes int64      // total file size
+	skip  skipReason // empty if the block is usable
+	err   error      // set if the block is corrupt
 }
 
-// reason is why a block is left out, as the summary says it.
-type reason string
+// skipReason explains in the report why a TSDB block was not imported.
+type skipReason string
 
 const (
-	incomplete  reason = "without meta.json: their upload has not ended"
-	marked      reason = "marked for deletion"
-	downsampled reason = "downsampled: they have aggregates instead of samples"
-	replaced    reason = "replaced by a larger one that was made of them"
-	damaged     reason = "damaged"
+	skipIncomplete  skipReason = "incomplete upload, no meta.json"
+	skipMarked      skipReason = "marked for deletion"
+	skipDownsampled skipReason = "downsampled"
+	skipSuperseded  skipReason = "superseded"
+	skipCorrupt     skipReason = "corrupt"
 )
 
-// day is one that is to be written.
-type day struct {
-	from, to int64 // Unix ms: see days.Manifest
-	blocks   []*block
+// dayPlan lists the inputs of one daily block.
+type dayPlan struct {
+	from, to int64 // half-open, in Unix milliseconds
+	blocks   []*sourceBlock
 	sources  []ulid.ULID
-	bytes    int64 // of the blocks, as far as they are about this day
+	bytes    int64 // input size, prorated by overlap with the day
 }
 
-// plan is what an import has to do.
+// plan describes the work of an import. Days are ordered newest first.
 type plan struct {
-	days    []day   // the newest first
-	there   int     // days that the tenant has already
-	open    []int64 // days that are not over, or just so
-	coarse  []int64 // days of which there are only downsampled blocks; the newest first, as all
-	leftOut map[reason][]*block
+	days            []dayPlan
+	existing        int     // number of days already imported
+	tooRecent       []int64 // start times of days that may still receive blocks
+	downsampledOnly []int64 // start times of days without raw data
+	skipped         map[skipReason][]*sourceBlock
 }
 
-const dayWidth = int64(24 * time.Hour / time.Millisecond)
+const dayMillis = int64(24 * time.Hour / time.Millisecond)
 
-// settled is how long after its end all blocks of a day are there: Prometheus writes one an hour after its end, and
-// Thanos uploads it then.
-const settled = 3 * time.Hour
+// minDayAge is how long after the end of a day its TSDB blocks are assumed to be complete. Prometheus cuts a block an
+// hour after its range ends, and Thanos then has to upload it.
+const minDayAge = 3 * time.Hour
 
-// planOf decides which blocks become which days. written are the days that the tenant has.
-func planOf(blocks []*block, written []*days.Manifest, now time.Time) plan {
-	p := plan{leftOut: map[reason][]*block{}}
-	var all []*block
+// newPlan assigns TSDB blocks to days, omitting the days that the tenant's existing blocks cover. It does no I/O.
+func newPlan(blocks []*sourceBlock, existing []*block.Manifest, now time.Time) plan {
+	p := plan{skipped: map[skipReason][]*sourceBlock{}}
+	var usable []*sourceBlock
 	for _, b := range blocks {
-		if why := leaveOut(b, blocks); why != "" {
-			p.leftOut[why] = append(p.leftOut[why], b)
+		if reason := reasonToSkip(b, blocks); reason != "" {
+			p.skipped[reason] = append(p.skipped[reason], b)
 		} else {
-			all = append(all, b)
+			usable = append(usable, b)
 		}
 	}
-	slices.SortFunc(all, func(a, b *block) int {
+	slices.SortFunc(usable, func(a, b *sourceBlock) int {
 		return cmp.Or(cmp.Compare(a.MinTime, b.MinTime), a.ULID.Compare(b.ULID))
 	})
-	fine := daysOf(all)
-	p.coarse = slices.DeleteFunc(daysOf(p.leftOut[downsampled]), func(from int64) bool {
-		return slices.Contains(fine, from)
+	rawDays := dayStarts(usable)
+	p.downsampledOnly = slices.DeleteFunc(dayStarts(p.skipped[skipDownsampled]), func(from int64) bool {
+		return slices.Contains(rawDays, from)
 	})
-	for _, from := range fine {
-		d := dayOf(all, from)
+	for _, from := range rawDays {
+		d := planDay(usable, from)
 		switch {
-		case now.Sub(time.UnixMilli(d.to)) < settled:
-			p.open = append(p.open, from)
-		case slices.ContainsFunc(written, func(m *days.Manifest) bool { return has(m, d) }):
-			p.there++
+		case now.Sub(time.UnixMilli(d.to)) < minDayAge:
+			p.tooRecent = append(p.tooRecent, from)
+		case slices.ContainsFunc(existing, func(m *block.Manifest) bool { return coversDay(m, d) }):
+			p.existing++
 		default:
 			p.days = append(p.days, d)
 		}
@@ -85,23 +85,24 @@ func planOf(blocks []*block, written []*days.Manifest, now time.Time) plan {
 	return p
 }
 
-// leaveOut tells why a block is not read; empty if it is.
-func leaveOut(b *block, all []*block) reason {
+// reasonToSkip returns why b should not be imported, or "" if it should.
+func reasonToSkip(b *sourceBlock, all []*sourceBlock) skipReason {
 	switch {
-	case b.without != "":
-		return b.without
+	case b.skip != "":
+		return b.skip
 	case b.Thanos.Downsample.Resolution != 0:
-		return downsampled
-	case slices.ContainsFunc(all, func(by *block) bool { return by.without == "" && replaces(by, b) }):
-		return replaced
+		return skipDownsampled
+	case slices.ContainsFunc(all, func(other *sourceBlock) bool { return other.skip == "" && supersedes(other, b) }):
+		return skipSuperseded
 	}
 	return ""
 }
 
-// replaces tells whether a was made of all that b was made of, and is larger or older.
-func replaces(a, b *block) bool {
-	more, same := len(a.Compaction.Sources), len(b.Compaction.Sources)
-	if more < same || more == same && a.ULID.Compare(b.ULID) >= 0 ||
+// supersedes reports whether a has all the sources and the time range of b. If their sources are equal, the older block
+// wins.
+func supersedes(a, b *sourceBlock) bool {
+	numA, numB := len(a.Compaction.Sources), len(b.Compaction.Sources)
+	if numA < numB || numA == numB && a.ULID.Compare(b.ULID) >= 0 ||
 		a.MinTime > b.MinTime || a.MaxTime < b.MaxTime ||
 		a.Thanos.Downsample != b.Thanos.Downsample {
 		return false
@@ -109,42 +110,42 @@ func replaces(a, b *block) bool {
 	return containsAll(a.Compaction.Sources, b.Compaction.Sources)
 }
 
-func containsAll(all, some []ulid.ULID) bool {
-	there := make(map[ulid.ULID]bool, len(all))
+func containsAll(all, subset []ulid.ULID) bool {
+	set := make(map[ulid.ULID]bool, len(all))
 	for _, id := range all {
-		there[id] = true
+		set[id] = true
 	}
-	return !slices.ContainsFunc(some, func(id ulid.ULID) bool { return !there[id] })
+	return !slices.ContainsFunc(subset, func(id ulid.ULID) bool { return !set[id] })
 }
 
-// daysOf returns the begin of each day that the blocks reach into, the newest first.
-func daysOf(blocks []*block) []int64 {
-	begins := map[int64]bool{}
+// dayStarts returns the start of each day that the blocks overlap, newest first.
+func dayStarts(blocks []*sourceBlock) []int64 {
+	starts := map[int64]bool{}
 	for _, b := range blocks {
-		for from := midnight(b.MinTime); from == midnight(b.MinTime) || from < b.MaxTime; from += dayWidth {
-			begins[from] = true
+		for from := midnight(b.MinTime); from == midnight(b.MinTime) || from < b.MaxTime; from += dayMillis {
+			starts[from] = true
 		}
 	}
-	sorted := make([]int64, 0, len(begins))
-	for from := range begins {
+	sorted := make([]int64, 0, len(starts))
+	for from := range starts {
 		sorted = append(sorted, from)
 	}
 	slices.SortFunc(sorted, func(a, b int64) int { return cmp.Compare(b, a) })
 	return sorted
 }
 
-// midnight returns the begin of the day in UTC.
-func midnight(t int64) int64 { return t - ((t%dayWidth)+dayWidth)%dayWidth }
+// midnight rounds t down to the start of its UTC day.
+func midnight(t int64) int64 { return t - ((t%dayMillis)+dayMillis)%dayMillis }
 
-func dayOf(blocks []*block, from int64) day {
-	d := day{from: from, to: from + dayWidth}
+func planDay(blocks []*sourceBlock, from int64) dayPlan {
+	d := dayPlan{from: from, to: from + dayMillis}
 	for _, b := range blocks {
-		end := max(b.MaxTime, b.MinTime+1) // which is not in the block any more
+		end := max(b.MaxTime, b.MinTime+1) // exclusive
 		if b.MinTime < d.to && end > d.from {
 			d.blocks = append(d.blocks, b)
 			d.sources = append(d.sources, b.Compaction.Sources...)
-			part := float64(min(end, d.to)-max(b.MinTime, d.from)) / float64(end-b.MinTime)
-			d.bytes += int64(part * float64(b.bytes))
+			fraction := float64(min(end, d.to)-max(b.MinTime, d.from)) / float64(end-b.MinTime)
+			d.bytes += int64(fraction * float64(b.bytes))
 		}
 	}
 	slices.SortFunc(d.sources, ulid.ULID.Compare)
@@ -152,16 +153,15 @@ func dayOf(blocks []*block, from int64) day {
 	return d
 }
 
-// has tells whether a manifest has all samples of a day.
-func has(m *days.Manifest, d day) bool {
+// coversDay reports whether m already contains all sources of d.
+func coversDay(m *block.Manifest, d dayPlan) bool {
 	return m.From == d.from && m.To == d.to && containsAll(m.Sources, d.sources)
 }
 
-// room returns the most bytes that the work folder has at a time: the files of the days that are written at one time
-// and, if the source is no folder of this machine, copies of their blocks.
-func (p *plan) room(copies bool, atOnce int) (most int64) {
-	type use struct{ first, last int } // of the days
-	uses := map[*block]use{}
+// peakDiskUsage estimates the scratch space in bytes for the days in progress and, if download is set, their inputs.
+func (p *plan) peakDiskUsage(download bool, concurrency int) (peak int64) {
+	type use struct{ first, last int } // indexes into p.days
+	uses := map[*sourceBlock]use{}
 	for i, d := range p.days {
 		for _, b := range d.blocks {
 			u, ok := uses[b]
@@ -172,17 +172,17 @@ func (p *plan) room(copies bool, atOnce int) (most int64) {
 		}
 	}
 	for i := range p.days {
-		end := min(i+atOnce, len(p.days))
+		end := min(i+concurrency, len(p.days))
 		need := int64(0)
 		for _, d := range p.days[i:end] {
-			need += d.bytes // columns are smaller
+			need += d.bytes // upper bound: Parquet output is smaller
 		}
 		for b, u := range uses {
-			if copies && u.first < end && u.last >= i {
+			if download && u.first < end && u.last >= i {
 				need += b.bytes
 			}
 		}
-		most = max(most, need)
+		peak = max(peak, need)
 	}
-	return most
+	return peak
 }

@@ -11,26 +11,25 @@ import (
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/tsdb"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/pkg/bucket"
-	tell "github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/cliutil"
 )
 
-// first is the midnight before all blocks of these tests.
-var first = time.Date(2025, 6, 15, 0, 0, 0, 0, time.UTC)
+var baseTime = time.Date(2025, 6, 15, 0, 0, 0, 0, time.UTC)
 
-func idOf(n int) ulid.ULID { return ulid.ULID{6: byte(n)} }
+func testULID(n int) ulid.ULID { return ulid.ULID{6: byte(n)} }
 
-// a returns block number n, of some hours after first, that was made of others.
-func a(n, from, to int, sources ...int) *block {
-	b := &block{Meta: &bucket.Meta{BlockMeta: tsdb.BlockMeta{
-		ULID:    idOf(n),
+// testBlock returns TSDB block n, covering [from, to) in hours since baseTime.
+func testBlock(n, from, to int, sources ...int) *sourceBlock {
+	b := &sourceBlock{Meta: &bucket.Meta{BlockMeta: tsdb.BlockMeta{
+		ULID:    testULID(n),
 		Version: 1,
-		MinTime: first.Add(time.Duration(from) * time.Hour).UnixMilli(),
-		MaxTime: first.Add(time.Duration(to) * time.Hour).UnixMilli(),
+		MinTime: baseTime.Add(time.Duration(from) * time.Hour).UnixMilli(),
+		MaxTime: baseTime.Add(time.Duration(to) * time.Hour).UnixMilli(),
 	}}, bytes: 1000}
 	for _, s := range sources {
-		b.Compaction.Sources = append(b.Compaction.Sources, idOf(s))
+		b.Compaction.Sources = append(b.Compaction.Sources, testULID(s))
 	}
 	if len(sources) == 0 {
 		b.Compaction.Sources = []ulid.ULID{b.ULID}
@@ -38,17 +37,17 @@ func a(n, from, to int, sources ...int) *block {
 	return b
 }
 
-func (b *block) with(change func(*block)) *block {
-	change(b)
+func (b *sourceBlock) with(modify func(*sourceBlock)) *sourceBlock {
+	modify(b)
 	return b
 }
 
-func shard(name string) func(*block) {
-	return func(b *block) {
+func shard(name string) func(*sourceBlock) {
+	return func(b *sourceBlock) {
 		b.Thanos.Labels = map[string]string{bucket.ShardLabel: name, "__org_id__": "x"}
-		document, err := json.Marshal(b.Meta)
+		data, err := json.Marshal(b.Meta)
 		if err == nil {
-			b.Meta, err = bucket.ParseMeta(document)
+			b.Meta, err = bucket.ParseMeta(data)
 		}
 		if err != nil {
 			panic(err)
@@ -56,11 +55,11 @@ func shard(name string) func(*block) {
 	}
 }
 
-func coarse(b *block) { b.Thanos.Downsample.Resolution = 300_000 }
+func markDownsampled(b *sourceBlock) { b.Thanos.Downsample.Resolution = 300_000 }
 
-// text draws a plan: each day with its blocks, and the number of its sources.
-func (p *plan) text() string {
-	numbers := func(blocks []*block) string {
+// format renders each day as "DAY: BLOCKS of NUM_SOURCES", followed by the skipped days and blocks.
+func (p *plan) format() string {
+	numbers := func(blocks []*sourceBlock) string {
 		var all []string
 		for _, b := range blocks {
 			all = append(all, fmt.Sprint(b.ULID[6]))
@@ -70,114 +69,113 @@ func (p *plan) text() string {
 	}
 	var lines []string
 	for _, d := range p.days {
-		line := fmt.Sprintf("%s: %s", tell.Day(d.from)[8:], numbers(d.blocks))
+		line := fmt.Sprintf("%s: %s", cliutil.Day(d.from)[8:], numbers(d.blocks))
 		lines = append(lines, fmt.Sprintf("%s of %d", line, len(d.sources)))
 	}
-	for _, from := range p.open {
-		lines = append(lines, tell.Day(from)[8:]+": open")
+	for _, from := range p.tooRecent {
+		lines = append(lines, cliutil.Day(from)[8:]+": too recent")
 	}
-	for _, from := range p.coarse {
-		lines = append(lines, tell.Day(from)[8:]+": coarse")
+	for _, from := range p.downsampledOnly {
+		lines = append(lines, cliutil.Day(from)[8:]+": no raw data")
 	}
-	if p.there > 0 {
-		lines = append(lines, fmt.Sprintf("there: %d", p.there))
+	if p.existing > 0 {
+		lines = append(lines, fmt.Sprintf("existing: %d", p.existing))
 	}
-	for why, blocks := range p.leftOut {
-		lines = append(lines, fmt.Sprintf("%.7s: %s", why, numbers(blocks)))
+	for reason, blocks := range p.skipped {
+		lines = append(lines, fmt.Sprintf("%s: %s", reason, numbers(blocks)))
 	}
 	slices.Sort(lines[len(p.days):])
 	return strings.Join(lines, "; ")
 }
 
 func TestPlan(t *testing.T) {
-	written := func(day int, sources ...int) *days.Manifest {
-		from := first.AddDate(0, 0, day)
-		m := &days.Manifest{From: from.UnixMilli(), To: from.UnixMilli() + dayWidth}
+	existing := func(day int, sources ...int) *block.Manifest {
+		from := baseTime.AddDate(0, 0, day)
+		m := &block.Manifest{From: from.UnixMilli(), To: from.UnixMilli() + dayMillis}
 		for _, s := range sources {
-			m.Sources = append(m.Sources, idOf(s))
+			m.Sources = append(m.Sources, testULID(s))
 		}
 		return m
 	}
 	for name, c := range map[string]struct {
-		blocks  []*block
-		written []*days.Manifest
-		hours   int // after first; 0: much later
-		want    string
+		blocks   []*sourceBlock
+		existing []*block.Manifest
+		hours    int // current time since baseTime; 0 means a year later
+		want     string
 	}{
-		"blocks of a day": {blocks: []*block{a(1, 0, 2), a(2, 2, 4)}, want: "15: 1 2 of 2"},
-		"a block of several days": {
-			blocks: []*block{a(1, 12, 60, 5, 6, 7)},
+		"single day": {blocks: []*sourceBlock{testBlock(1, 0, 2), testBlock(2, 2, 4)}, want: "15: 1 2 of 2"},
+		"multi-day block": {
+			blocks: []*sourceBlock{testBlock(1, 12, 60, 5, 6, 7)},
 			want:   "17: 1 of 3; 16: 1 of 3; 15: 1 of 3",
 		},
-		"a block that ends at midnight": {blocks: []*block{a(1, 0, 24)}, want: "15: 1 of 1"},
-		"a block of one moment":         {blocks: []*block{a(1, 24, 24)}, want: "16: 1 of 1"},
-		"blocks that overlap": {
-			blocks: []*block{a(1, 0, 30), a(2, 20, 48)},
+		"block ends at midnight": {blocks: []*sourceBlock{testBlock(1, 0, 24)}, want: "15: 1 of 1"},
+		"zero-length block":      {blocks: []*sourceBlock{testBlock(1, 24, 24)}, want: "16: 1 of 1"},
+		"overlapping blocks": {
+			blocks: []*sourceBlock{testBlock(1, 0, 30), testBlock(2, 20, 48)},
 			want:   "16: 1 2 of 2; 15: 1 2 of 2",
 		},
-		"before 1970": {blocks: []*block{a(1, -24*30000, -24*30000+2)}, want: "27: 1 of 1"},
-		"a day that is not over": {
-			blocks: []*block{a(1, 0, 48)}, hours: 26,
-			want: "15: open; 16: open",
+		"before 1970": {blocks: []*sourceBlock{testBlock(1, -24*30000, -24*30000+2)}, want: "27: 1 of 1"},
+		"day too recent": {
+			blocks: []*sourceBlock{testBlock(1, 0, 48)}, hours: 26,
+			want: "15: too recent; 16: too recent",
 		},
-		"a day that has settled": {
-			blocks: []*block{a(1, 0, 48)}, hours: 27,
-			want: "15: 1 of 1; 16: open",
+		"day just old enough": {
+			blocks: []*sourceBlock{testBlock(1, 0, 48)}, hours: 27,
+			want: "15: 1 of 1; 16: too recent",
 		},
-		"what a larger one replaced": {
-			blocks: []*block{a(1, 0, 2), a(2, 2, 4), a(3, 0, 4, 1, 2)},
-			want:   "15: 3 of 2; replace: 1 2",
+		"superseded blocks": {
+			blocks: []*sourceBlock{testBlock(1, 0, 2), testBlock(2, 2, 4), testBlock(3, 0, 4, 1, 2)},
+			want:   "15: 3 of 2; superseded: 1 2",
 		},
-		"the same was merged twice": {
-			blocks: []*block{a(3, 0, 4, 1, 2), a(4, 0, 4, 1, 2)},
-			want:   "15: 3 of 2; replace: 4",
+		"duplicate compaction": {
+			blocks: []*sourceBlock{testBlock(3, 0, 4, 1, 2), testBlock(4, 0, 4, 1, 2)},
+			want:   "15: 3 of 2; superseded: 4",
 		},
-		"the larger one is damaged": {
-			blocks: []*block{a(1, 0, 2), a(2, 2, 4), a(3, 0, 4, 1, 2).with(func(b *block) { b.without = damaged })},
-			want:   "15: 1 2 of 2; damaged: 3",
+		"compacted block is corrupt": {
+			blocks: []*sourceBlock{testBlock(1, 0, 2), testBlock(2, 2, 4), testBlock(3, 0, 4, 1, 2).with(func(b *sourceBlock) { b.skip = skipCorrupt })},
+			want:   "15: 1 2 of 2; corrupt: 3",
 		},
-		"the larger one is downsampled": {
-			blocks: []*block{a(1, 0, 2), a(3, 0, 4, 1, 2).with(coarse)},
-			want:   "15: 1 of 1; downsam: 3",
+		"compacted block is downsampled": {
+			blocks: []*sourceBlock{testBlock(1, 0, 2), testBlock(3, 0, 4, 1, 2).with(markDownsampled)},
+			want:   "15: 1 of 1; downsampled: 3",
 		},
-		"samples of the past are gone": {
-			blocks: []*block{a(1, 24, 26), a(3, 0, 48).with(coarse)},
-			want:   "16: 1 of 1; 15: coarse; downsam: 3",
+		"raw data expired": {
+			blocks: []*sourceBlock{testBlock(1, 24, 26), testBlock(3, 0, 48).with(markDownsampled)},
+			want:   "16: 1 of 1; 15: no raw data; downsampled: 3",
 		},
 		"shards have the same sources": {
-			blocks: []*block{a(3, 0, 4, 1, 2).with(shard("1_of_2")), a(4, 0, 4, 1, 2).with(shard("2_of_2"))},
+			blocks: []*sourceBlock{testBlock(3, 0, 4, 1, 2).with(shard("1_of_2")), testBlock(4, 0, 4, 1, 2).with(shard("2_of_2"))},
 			want:   "15: 3 4 of 4",
 		},
-		"a day that is there": {
-			blocks:  []*block{a(1, 0, 2), a(2, 24, 26)},
-			written: []*days.Manifest{written(0, 1, 9)},
-			want:    "16: 2 of 1; there: 1",
+		"already imported": {
+			blocks:   []*sourceBlock{testBlock(1, 0, 2), testBlock(2, 24, 26)},
+			existing: []*block.Manifest{existing(0, 1, 9)},
+			want:     "16: 2 of 1; existing: 1",
 		},
-		"a day that lacks a block": {
-			blocks:  []*block{a(1, 0, 2), a(2, 2, 4)},
-			written: []*days.Manifest{written(0, 1)},
-			want:    "15: 1 2 of 2",
+		"imported day is missing a source": {
+			blocks:   []*sourceBlock{testBlock(1, 0, 2), testBlock(2, 2, 4)},
+			existing: []*block.Manifest{existing(0, 1)},
+			want:     "15: 1 2 of 2",
 		},
 	} {
-		now := first.AddDate(1, 0, 0)
+		now := baseTime.AddDate(1, 0, 0)
 		if c.hours > 0 {
-			now = first.Add(time.Duration(c.hours) * time.Hour)
+			now = baseTime.Add(time.Duration(c.hours) * time.Hour)
 		}
-		p := planOf(c.blocks, c.written, now)
-		if got := p.text(); got != c.want {
+		p := newPlan(c.blocks, c.existing, now)
+		if got := p.format(); got != c.want {
 			t.Errorf("%s: got %q, want %q", name, got, c.want)
 		}
 	}
 }
 
-// The work folder has copies of the blocks that this day or a later one needs, and the files of the day.
-func TestRoom(t *testing.T) {
-	p := planOf([]*block{a(1, 0, 48), a(2, 0, 24), a(3, 24, 48), a(4, 72, 96)}, nil, first.AddDate(1, 0, 0))
+func TestPeakDiskUsage(t *testing.T) {
+	p := newPlan([]*sourceBlock{testBlock(1, 0, 48), testBlock(2, 0, 24), testBlock(3, 24, 48), testBlock(4, 72, 96)}, nil, baseTime.AddDate(1, 0, 0))
 	for _, c := range []struct {
-		copies       bool
-		atOnce, want int
+		download          bool
+		concurrency, want int
 	}{{true, 1, 2000 + 1500}, {true, 2, 3000 + 3000}, {false, 1, 1500}, {false, 2, 3000}, {false, 9, 4000}} {
-		if got := p.room(c.copies, c.atOnce); got != int64(c.want) {
+		if got := p.peakDiskUsage(c.download, c.concurrency); got != int64(c.want) {
 			t.Errorf("%+v: got %d", c, got)
 		}
 	}

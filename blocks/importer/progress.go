@@ -6,54 +6,51 @@ import (
 	"sync"
 	"time"
 
-	"github.com/varvedb/varve/blocks/days"
-	tell "github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/cliutil"
 )
 
-// progress says how far an import is.
+// progress tracks and prints the progress of an import.
 type progress struct {
-	shown *tell.Progress
+	printer *cliutil.Progress
 
-	mu             sync.Mutex // guards all below
-	days, allDays  int
-	bytes, all     int64 // of blocks
-	samples, wrote int64
+	mu                    sync.Mutex // guards the fields below
+	days, totalDays       int
+	bytes, totalBytes     int64 // input size
+	samples, writtenBytes int64
 }
 
 func newProgress(out io.Writer, now func() time.Time, p plan) *progress {
-	shown := &progress{shown: tell.NewProgress(out, now)}
-	shown.replan(p)
-	return shown
+	prog := &progress{printer: cliutil.NewProgress(out, now)}
+	prog.replan(p)
+	return prog
 }
 
-// replan sets what there is to do, beside what is done.
-func (p *progress) replan(todo plan) {
+// replan sets the totals to the completed work plus the remaining plan.
+func (p *progress) replan(remaining plan) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.allDays, p.all = p.days+len(todo.days), p.bytes
-	for _, d := range todo.days {
-		p.all += d.bytes
+	p.totalDays, p.totalBytes = p.days+len(remaining.days), p.bytes
+	for _, d := range remaining.days {
+		p.totalBytes += d.bytes
 	}
 }
 
-// done counts a day.
-func (p *progress) done(d day, m *days.Manifest) {
+func (p *progress) finishDay(d dayPlan, m *block.Manifest) {
 	p.mu.Lock()
 	p.days++
 	p.bytes += d.bytes
 	p.samples += m.Samples
-	p.wrote += m.Bytes()
+	p.writtenBytes += m.Bytes()
 	p.mu.Unlock()
-	p.show("finished " + tell.Day(d.from))
+	p.show("finished " + cliutil.Day(d.from))
 }
 
-// show says what is being done.
-func (p *progress) show(what string) {
+func (p *progress) show(status string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.shown.Show(fmt.Sprintf("%d of %d days, %s samples, %s%s; %s", p.days, p.allDays, tell.Count(p.samples),
-		tell.Bytes(p.wrote), p.shown.Left(p.bytes, p.all), what))
+	p.printer.Show(fmt.Sprintf("%d of %d days, %s samples, %s%s; %s", p.days, p.totalDays, cliutil.Count(p.samples),
+		cliutil.Bytes(p.writtenBytes), p.printer.Left(p.bytes, p.totalBytes), status))
 }
 
-// end leaves the terminal's line to others.
-func (p *progress) end() { p.shown.End() }
+func (p *progress) end() { p.printer.End() }

@@ -17,29 +17,29 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// OpenSource opens a folder, or the bucket that a YAML file describes. With a tenant, as Mimir and Cortex have them,
-// its blocks are in a folder of that name there, and else at the root.
-func OpenSource(ctx context.Context, place, tenant string) (*bucket.Opened, error) {
-	info, err := os.Stat(place)
+// OpenSource opens src, which is either a directory or an objstore configuration file. TSDB blocks are expected at the
+// root or, if tenant is set, under that prefix as in Mimir and Cortex.
+func OpenSource(ctx context.Context, src, tenant string) (*bucket.Client, error) {
+	info, err := os.Stat(src)
 	if err != nil {
-		return nil, fmt.Errorf("open the source: %w", err)
+		return nil, fmt.Errorf("open source: %w", err)
 	}
-	var source *bucket.Opened
+	var source *bucket.Client
 	if info.IsDir() {
-		source, err = bucket.OpenDir(place)
+		source, err = bucket.OpenDir(src)
 	} else {
-		var document []byte
-		if document, err = os.ReadFile(place); err == nil {
-			source, err = bucket.Open(ctx, document)
+		var config []byte
+		if config, err = os.ReadFile(src); err == nil {
+			source, err = bucket.Open(ctx, config)
 		}
 	}
 	if err != nil {
-		return nil, fmt.Errorf("open the source %s: %w", place, err)
+		return nil, fmt.Errorf("open source %s: %w", src, err)
 	}
 	if tenant != "" {
 		source.Bucket = objstore.NewPrefixedBucket(source.Bucket, tenant)
-		if source.Place != "" {
-			source.Place += "/" + tenant
+		if source.Location != "" {
+			source.Location += "/" + tenant
 		}
 		if source.LocalDir != "" {
 			source.LocalDir = filepath.Join(source.LocalDir, tenant)
@@ -48,14 +48,13 @@ func OpenSource(ctx context.Context, place, tenant string) (*bucket.Opened, erro
 	return source, nil
 }
 
-// lookups is the number of blocks that are looked at at one time.
-const lookups = 16
+const inspectConcurrency = 16
 
-// find lists the blocks of the source. Those in known are not looked at again.
-func find(ctx context.Context, source *bucket.Opened, known map[ulid.ULID]*block) ([]*block, error) {
-	names, err := folders(ctx, source)
+// listBlocks returns the TSDB blocks in source, reusing the entries in known.
+func listBlocks(ctx context.Context, source *bucket.Client, known map[ulid.ULID]*sourceBlock) ([]*sourceBlock, error) {
+	names, err := listDirs(ctx, source)
 	if err != nil {
-		return nil, fmt.Errorf("list %s: %w", placeOf(source), err)
+		return nil, fmt.Errorf("list %s: %w", location(source), err)
 	}
 	var ids []ulid.ULID
 	for _, name := range names {
@@ -64,26 +63,26 @@ func find(ctx context.Context, source *bucket.Opened, known map[ulid.ULID]*block
 		}
 	}
 	if len(ids) == 0 {
-		return nil, series.Errorf(series.Invalid, "%s has no blocks%s", placeOf(source), whereElse(names))
+		return nil, series.Errorf(series.Invalid, "no TSDB blocks in %s%s", location(source), noBlocksHint(names))
 	}
-	found := make([]*block, len(ids))
+	found := make([]*sourceBlock, len(ids))
 	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(lookups)
+	group.SetLimit(inspectConcurrency)
 	for i, id := range ids {
 		if found[i] = known[id]; found[i] != nil {
 			continue
 		}
 		group.Go(func() (err error) {
-			found[i], err = look(ctx, source, id)
+			found[i], err = inspectBlock(ctx, source, id)
 			return err
 		})
 	}
 	return found, group.Wait()
 }
 
-// folders returns the names of those at the root. The provider for local folders looks into each, which it may not be
-// allowed to: lost+found.
-func folders(ctx context.Context, source *bucket.Opened) (names []string, err error) {
+// listDirs returns the top-level directories of source. It bypasses the filesystem provider, which opens every
+// subdirectory and fails on unreadable ones such as lost+found.
+func listDirs(ctx context.Context, source *bucket.Client) (names []string, err error) {
 	if source.LocalDir != "" {
 		entries, err := os.ReadDir(source.LocalDir)
 		for _, e := range entries {
@@ -94,87 +93,86 @@ func folders(ctx context.Context, source *bucket.Opened) (names []string, err er
 		return names, err
 	}
 	err = source.Iter(ctx, "", func(name string) error {
-		if folder, ok := strings.CutSuffix(name, "/"); ok {
-			names = append(names, path.Base(folder))
+		if dir, ok := strings.CutSuffix(name, "/"); ok {
+			names = append(names, path.Base(dir))
 		}
 		return nil
 	})
 	return names, err
 }
 
-// whereElse helps who has given a place without blocks.
-func whereElse(folders []string) string {
-	const most = 10
+// noBlocksHint suggests a fix for a source that contains dirs but no TSDB blocks.
+func noBlocksHint(dirs []string) string {
+	const maxListed = 10
 	switch {
-	case len(folders) == 0:
+	case len(dirs) == 0:
 		return ""
-	case slices.Contains(folders, "chunks"):
-		return ": it looks like a block itself; name the folder that it is in"
-	case len(folders) > most:
-		folders = append(slices.Clone(folders[:most]), "...")
+	case slices.Contains(dirs, "chunks"):
+		return ": the path looks like a block; specify its parent directory"
+	case len(dirs) > maxListed:
+		dirs = append(slices.Clone(dirs[:maxListed]), "...")
 	}
-	return fmt.Sprintf(", but the folders %s: if these are tenants of Mimir or Cortex, name one with --from-tenant",
-		strings.Join(folders, ", "))
+	return fmt.Sprintf(": found directories %s; use --from-tenant to select a Mimir or Cortex tenant",
+		strings.Join(dirs, ", "))
 }
 
-// look reads what a block says about itself, and compares the sizes of its files with that.
-func look(ctx context.Context, source *bucket.Opened, id ulid.ULID) (*block, error) {
-	b := &block{Meta: &bucket.Meta{}}
+// inspectBlock reads a TSDB block's meta.json and checks its deletion mark and file sizes.
+func inspectBlock(ctx context.Context, source *bucket.Client, id ulid.ULID) (*sourceBlock, error) {
+	b := &sourceBlock{Meta: &bucket.Meta{}}
 	b.ULID = id
-	meta, err := bucket.ReadMeta(ctx, source, "", id)
+	meta, err := bucket.ReadMeta(ctx, source, id)
 	switch {
 	case source.IsObjNotFoundErr(err):
-		b.without = incomplete
+		b.skip = skipIncomplete
 		return b, nil
 	case series.KindOf(err) == series.Corrupt:
-		return b.damaged(err), nil
+		return b.markCorrupt(err), nil
 	case err != nil:
 		return nil, err
 	}
 	b.Meta = meta
 	deleted, err := source.Exists(ctx, path.Join(id.String(), bucket.DeletionMarkFile))
 	if err != nil {
-		return nil, fmt.Errorf("look for a mark for deletion of block %s: %w", id, err)
+		return nil, fmt.Errorf("check deletion mark of block %s: %w", id, err)
 	}
 	if deleted {
-		b.without = marked
+		b.skip = skipMarked
 		return b, nil
 	}
-	if err := bucket.Check(ctx, source, "", meta); err != nil {
+	if err := bucket.CheckTSDBFiles(ctx, source, meta); err != nil {
 		if series.KindOf(err) == series.Corrupt {
-			return b.damaged(err), nil
+			return b.markCorrupt(err), nil
 		}
 		return nil, err
 	}
-	return b, b.measure(ctx, source)
+	return b, b.sumFileSizes(ctx, source)
 }
 
-// measure adds up the sizes of the block's files.
-func (b *block) measure(ctx context.Context, source *bucket.Opened) error {
-	files, err := bucket.Files(ctx, source, "", b.Meta)
+func (b *sourceBlock) sumFileSizes(ctx context.Context, source *bucket.Client) error {
+	files, err := bucket.ListTSDBFiles(ctx, source, b.Meta)
 	for _, f := range files {
 		if f.SizeBytes == 0 {
-			attributes, err := source.Attributes(ctx, path.Join(b.ULID.String(), f.RelPath))
+			attrs, err := source.Attributes(ctx, path.Join(b.ULID.String(), f.RelPath))
 			if err != nil {
-				return fmt.Errorf("measure %s of block %s: %w", f.RelPath, b.ULID, err)
+				return fmt.Errorf("stat %s of block %s: %w", f.RelPath, b.ULID, err)
 			}
-			f.SizeBytes = attributes.Size
+			f.SizeBytes = attrs.Size
 		}
 		b.bytes += f.SizeBytes
 	}
 	return err
 }
 
-func (b *block) damaged(err error) *block {
-	b.without, b.fault = damaged, err
+func (b *sourceBlock) markCorrupt(err error) *sourceBlock {
+	b.skip, b.err = skipCorrupt, err
 	return b
 }
 
-// hasLog tells whether the source is a data folder of Prometheus, whose newest samples are in no block yet.
-func hasLog(source *bucket.Opened) bool {
+// hasWAL reports whether source is a Prometheus data directory with a non-empty WAL.
+func hasWAL(source *bucket.Client) bool {
 	if source.LocalDir == "" {
 		return false
 	}
-	files, _ := os.ReadDir(filepath.Join(source.LocalDir, "wal")) // others have none
+	files, _ := os.ReadDir(filepath.Join(source.LocalDir, "wal")) // an error means no WAL
 	return len(files) > 0
 }

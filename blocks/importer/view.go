@@ -13,88 +13,85 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 )
 
-// Labels in a block's meta.json that are no labels of its series: Cortex, Mimir and Varve keep their own notes there.
-var notes = []string{bucket.ShardLabel, "__org_id__", "__ingester_id__", "__shard_id__", "__out_of_order__"}
+// internalLabels are external labels that Cortex and Mimir use for bookkeeping. They are not added to series.
+var internalLabels = []string{bucket.ShardLabel, "__org_id__", "__ingester_id__", "__shard_id__", "__out_of_order__"}
 
-// labelsOf returns the labels that the series of a block have beside those in the block. more are added to all.
-func labelsOf(m *bucket.Meta, more map[string]string) (all []labels.Label) {
-	for name, value := range more {
-		if _, twice := m.Thanos.Labels[name]; !twice {
-			all = append(all, labels.Label{Name: name, Value: value})
+// externalLabels returns the labels to add to a TSDB block's series. Labels in meta.json take precedence over extra.
+func externalLabels(m *bucket.Meta, extra map[string]string) (lbls []labels.Label) {
+	for name, value := range extra {
+		if _, ok := m.Thanos.Labels[name]; !ok {
+			lbls = append(lbls, labels.Label{Name: name, Value: value})
 		}
 	}
 	for name, value := range m.Thanos.Labels {
-		if value != "" && !slices.Contains(notes, name) && !(m.Ours() && name == bucket.TenantLabel) {
-			all = append(all, labels.Label{Name: name, Value: value})
+		if value != "" && !slices.Contains(internalLabels, name) {
+			lbls = append(lbls, labels.Label{Name: name, Value: value})
 		}
 	}
-	return all
+	return lbls
 }
 
-// part is what a block has of some time, with labels that do not stand in it.
-type part struct {
+// blockView restricts a TSDB block to a time range and adds external labels to its series.
+type blockView struct {
 	tsdb.BlockReader
-	from, to int64 // Unix ms: see days.Manifest
+	from, to int64 // half-open, in Unix milliseconds
 	labels   []labels.Label
-	// mixed tells whether some series have one of these labels by themselves. That one stays, as where Prometheus adds
-	// external labels to what it sends.
-	mixed bool
+	// conflicts is true if some series already have one of the labels. As in Prometheus, the series' own value wins.
+	conflicts bool
 }
 
-// partOf returns a part that has all time.
-func partOf(ctx context.Context, b tsdb.BlockReader, add []labels.Label) (part, error) {
-	p := part{BlockReader: b, labels: add}
+// newBlockView returns a view of b. The caller must set its time range.
+func newBlockView(ctx context.Context, b tsdb.BlockReader, external []labels.Label) (blockView, error) {
+	v := blockView{BlockReader: b, labels: external}
 	ix, err := b.Index()
 	if err != nil {
-		return p, err
+		return v, err
 	}
 	names, err := ix.LabelNames(ctx)
-	p.mixed = slices.ContainsFunc(add, func(l labels.Label) bool { return slices.Contains(names, l.Name) })
-	return p, errors.Join(err, ix.Close())
+	v.conflicts = slices.ContainsFunc(external, func(l labels.Label) bool { return slices.Contains(names, l.Name) })
+	return v, errors.Join(err, ix.Close())
 }
 
-// Index implements tsdb.BlockReader.
-func (p part) Index() (tsdb.IndexReader, error) {
-	ix, err := p.BlockReader.Index()
-	return partIndex{ix, p}, err
+func (v blockView) Index() (tsdb.IndexReader, error) {
+	ix, err := v.BlockReader.Index()
+	return viewIndex{ix, v}, err
 }
 
-// partIndex has the labels in all that writing a day asks for: Series and LabelNames.
-type partIndex struct {
+// viewIndex overrides only the methods that package build uses to read labels.
+type viewIndex struct {
 	tsdb.IndexReader
-	part part
+	view blockView
 }
 
-// LabelNames implements tsdb.IndexReader.
-func (ix partIndex) LabelNames(ctx context.Context, matchers ...*labels.Matcher) ([]string, error) {
+func (ix viewIndex) LabelNames(ctx context.Context, matchers ...*labels.Matcher) ([]string, error) {
 	names, err := ix.IndexReader.LabelNames(ctx, matchers...)
-	for _, l := range ix.part.labels {
+	for _, l := range ix.view.labels {
 		names = append(names, l.Name)
 	}
 	slices.Sort(names)
 	return slices.Compact(names), err
 }
 
-// Series implements tsdb.IndexReader. Of a block of weeks it has the chunks of the day only, as those are read.
-func (ix partIndex) Series(ref storage.SeriesRef, b *labels.ScratchBuilder, metas *[]chunks.Meta) error {
+// Series adds the external labels and drops chunks outside the view, since a TSDB block may span weeks.
+func (ix viewIndex) Series(ref storage.SeriesRef, b *labels.ScratchBuilder, metas *[]chunks.Meta) error {
 	if err := ix.IndexReader.Series(ref, b, metas); err != nil {
 		return err
 	}
 	if metas != nil {
 		*metas = slices.DeleteFunc(*metas, func(m chunks.Meta) bool {
-			return m.MinTime >= ix.part.to || m.MaxTime < ix.part.from
+			return m.MinTime >= ix.view.to || m.MaxTime < ix.view.from
 		})
 	}
-	if len(ix.part.labels) == 0 {
+	if len(ix.view.labels) == 0 {
 		return nil
 	}
 	own := labels.EmptyLabels()
-	if ix.part.mixed {
+	if ix.view.conflicts {
 		own = b.Labels()
-		b.Reset() // nothing can be added any more
+		b.Reset() // Add is not allowed after Labels
 		own.Range(func(l labels.Label) { b.Add(l.Name, l.Value) })
 	}
-	for _, l := range ix.part.labels {
+	for _, l := range ix.view.labels {
 		if !own.Has(l.Name) {
 			b.Add(l.Name, l.Value)
 		}

@@ -6,94 +6,95 @@ import (
 	"slices"
 	"time"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/retention"
-	tell "github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/pkg/cliutil"
 )
 
-// ExpiryHeads are those of a list of Expiry.
-var ExpiryHeads = []string{"TENANT", "RULE", "LEVEL", "FROM", "TO", "FIRST DELETION", "LAST DELETION", "BYTES"}
+// ExpiryHeaders are the table headers for Expiry rows.
+var ExpiryHeaders = []string{"TENANT", "RULE", "RESOLUTION", "FROM", "TO", "FIRST DELETION", "LAST DELETION", "BYTES"}
 
-// Expiry is what a rule no longer keeps of a level.
+// Expiry describes the data that has expired under one retention rule at one resolution.
 type Expiry struct {
-	Tenant string    `json:"tenant"`
-	Rule   string    `json:"rule"`
-	Level  string    `json:"level"`
-	From   time.Time `json:"from"`
-	To     time.Time `json:"to"`
-	First  time.Time `json:"deleted_from"` // when the first of it is deleted, and the last
-	Last   time.Time `json:"deleted_to"`
-	Bytes  int64     `json:"bytes"` // roughly
+	Tenant        string    `json:"tenant"`
+	Rule          string    `json:"rule"`
+	Resolution    string    `json:"resolution"`
+	From          time.Time `json:"from"`
+	To            time.Time `json:"to"`
+	FirstDeletion time.Time `json:"first_deletion"`
+	LastDeletion  time.Time `json:"last_deletion"`
+	Bytes         int64     `json:"bytes"` // estimated
 }
 
-// Cells returns the row for people.
+// Cells formats the row for table output.
 func (e Expiry) Cells() []string {
 	return []string{
-		e.Tenant, e.Rule, e.Level, timeCell(e.From), timeCell(e.To), timeCell(e.First), timeCell(e.Last), tell.Bytes(e.Bytes),
+		e.Tenant, e.Rule, e.Resolution, timeCell(e.From), timeCell(e.To), timeCell(e.FirstDeletion), timeCell(e.LastDeletion), cliutil.Bytes(e.Bytes),
 	}
 }
 
-func (e *Expiry) add(m *days.Manifest, goes time.Time, bytes int64) {
+func (e *Expiry) add(m *block.Manifest, deleteAt time.Time, bytes int64) {
 	if e.Bytes == 0 {
-		e.From, e.To, e.First, e.Last = timeOf(m.From), timeOf(m.To), goes.UTC(), goes.UTC()
+		e.From, e.To, e.FirstDeletion, e.LastDeletion = utcTime(m.From), utcTime(m.To), deleteAt.UTC(), deleteAt.UTC()
 	}
-	if to := timeOf(m.To); to.After(e.To) {
+	if to := utcTime(m.To); to.After(e.To) {
 		e.To = to
 	}
-	if goes.After(e.Last) {
-		e.Last = goes.UTC()
+	if deleteAt.After(e.LastDeletion) {
+		e.LastDeletion = deleteAt.UTC()
 	}
 	e.Bytes += bytes
 }
 
-// Expired returns what a tenant's rules, which have been the same since a time, do not keep any more. It reads metadata
-// of files.
-func (s *Stock) Expired(
-	ctx context.Context, r *days.Reader, rules retention.Rules, replicaLabels []string, since, now time.Time,
+// Expired returns the data that has expired under rules, which last changed at since. It reads block metadata from the
+// bucket.
+func (inv *Inventory) Expired(
+	ctx context.Context, r *scan.Reader, rules retention.Rules, replicaLabels []string, since, now time.Time,
 ) (rows []Expiry, err error) {
-	states := s.states(replicaLabels)
-	summed := slices.DeleteFunc(s.eachDay(), func(m *days.Manifest) bool { return m.Window <= 0 })
-	levels := map[string][]Expiry{}
-	known := map[string]int64{}
-	for _, m := range s.eachDay() {
-		if states[m.Stored()] != Needed {
+	states := inv.states(replicaLabels)
+	downsampled := slices.DeleteFunc(inv.splitDays(), func(m *block.Manifest) bool { return m.Resolution <= 0 })
+	byResolution := map[string][]Expiry{}
+	cache := map[string]int64{}
+	for _, m := range inv.splitDays() {
+		if states[m.Stored()] != stateLive {
 			continue
 		}
-		level := levelOf(m)
-		if levels[level] == nil {
-			levels[level] = make([]Expiry, len(rules))
+		resolution := resolutionName(m)
+		if byResolution[resolution] == nil {
+			byResolution[resolution] = make([]Expiry, len(rules))
 		}
-		for i, hidden := range rules.ByRule(m, summed, now) {
-			bytes, err := s.freed(ctx, r, m, hidden, known)
+		for i, filter := range rules.ExpiredByRule(m, downsampled, now) {
+			bytes, err := inv.reclaimableBytes(ctx, r, m, filter, cache)
 			if err != nil {
 				return nil, err
 			}
 			if bytes > 0 {
-				levels[level][i].add(m, rules[i].Goes(m, since), bytes)
+				byResolution[resolution][i].add(m, rules[i].DeletionTime(m, since), bytes)
 			}
 		}
 	}
 	for i, rule := range rules {
-		for _, level := range []string{Raw, "5m", "1h"} {
-			if of := levels[level]; of != nil && of[i].Bytes > 0 {
-				of[i].Tenant, of[i].Rule, of[i].Level = s.Tenant, rule.Text, level
-				rows = append(rows, of[i])
+		for _, resolution := range []string{Raw, "5m", "1h"} {
+			if byRule := byResolution[resolution]; byRule != nil && byRule[i].Bytes > 0 {
+				byRule[i].Tenant, byRule[i].Rule, byRule[i].Resolution = inv.Tenant, rule.Text, resolution
+				rows = append(rows, byRule[i])
 			}
 		}
 	}
 	return rows, nil
 }
 
-// freed returns how many bytes of a day a filter hides. All days of a month count as equally large. known has what was
-// found out before.
-func (s *Stock) freed(
-	ctx context.Context, r *days.Reader, m *days.Manifest, hidden days.Filter, known map[string]int64,
+// reclaimableBytes estimates the size of the data in m that filter masks, memoizing results in cache. It assumes that
+// all days of a monthly block have the same size.
+func (inv *Inventory) reclaimableBytes(
+	ctx context.Context, r *scan.Reader, m *block.Manifest, filter block.Filter, cache map[string]int64,
 ) (bytes int64, err error) {
-	key, all := fmt.Sprint(m.Name(), m.Expired, hidden), *m.Stored()
-	if _, ok := known[key]; !ok {
-		all.Expired = m.Expired
-		known[key], err = r.Freed(ctx, s.Tenant, &all, hidden)
+	key, stored := fmt.Sprint(m.Name(), m.Expired, filter), *m.Stored()
+	if _, ok := cache[key]; !ok {
+		stored.Expired = m.Expired
+		cache[key], err = r.ReclaimableBytes(ctx, inv.Tenant, &stored, filter)
 	}
-	n := int64(max(1, len(all.Days)))
-	return (known[key] + n - 1) / n, err
+	n := int64(max(1, len(stored.Days)))
+	return (cache[key] + n - 1) / n, err
 }

@@ -8,31 +8,28 @@ import (
 
 	"github.com/thanos-io/objstore"
 
-	"github.com/varvedb/varve/blocks/days"
-	tell "github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/pkg/cliutil"
 )
 
-// Rows are what is listed, for people and for programs. Each has its cells in the order of the heads.
+// TenantHeaders are the table headers for Tenant rows.
+var TenantHeaders = []string{"TENANT", "FROM", "TO", "BLOCKS", "SAMPLES", "BYTES"}
 
-// TenantHeads are those of a list of Tenant.
-var TenantHeads = []string{"TENANT", "FROM", "TO", "MANIFESTS", "SAMPLES", "BYTES", "WAITING BLOCKS"}
-
-// Tenant is what a tenant has.
+// Tenant summarizes a tenant's blocks.
 type Tenant struct {
-	Name      string    `json:"tenant"`
-	From      time.Time `json:"from,omitzero"`
-	To        time.Time `json:"to,omitzero"`
-	Manifests int       `json:"manifests"`
-	Samples   int64     `json:"samples"` // that queries read; until copies are merged, each counts
-	Bytes     int64     `json:"bytes"`   // of all manifests, those that were replaced included
-	Waiting   int       `json:"waiting_blocks"`
+	Name    string    `json:"tenant"`
+	From    time.Time `json:"from,omitzero"`
+	To      time.Time `json:"to,omitzero"`
+	Blocks  int       `json:"blocks"`
+	Samples int64     `json:"samples"` // in live raw blocks, counting each unmerged replica
+	Bytes   int64     `json:"bytes"`   // includes superseded blocks
 }
 
-// Cells returns the row for people.
+// Cells formats the row for table output.
 func (t Tenant) Cells() []string {
 	return []string{
-		t.Name, timeCell(t.From), timeCell(t.To), fmt.Sprint(t.Manifests), tell.Count(t.Samples), tell.Bytes(t.Bytes),
-		fmt.Sprint(t.Waiting),
+		t.Name, timeCell(t.From), timeCell(t.To), fmt.Sprint(t.Blocks), cliutil.Count(t.Samples), cliutil.Bytes(t.Bytes),
 	}
 }
 
@@ -43,87 +40,86 @@ func timeCell(t time.Time) string {
 	return t.Format("2006-01-02 15:04")
 }
 
-func timeOf(ms int64) time.Time { return time.UnixMilli(ms).UTC() }
+func utcTime(ms int64) time.Time { return time.UnixMilli(ms).UTC() }
 
-// Summary returns the row of a tenant.
-func (s *Stock) Summary() Tenant {
-	t := Tenant{Name: s.Tenant, Manifests: len(s.Written), Waiting: len(s.Waiting()) + len(s.Unreadable)}
+func (inv *Inventory) summary() Tenant {
+	t := Tenant{Name: inv.Tenant, Blocks: len(inv.Manifests)}
 	last := int64(0)
-	for i, m := range s.Written {
+	for i, m := range inv.Manifests {
 		if i == 0 {
-			t.From = timeOf(m.From)
+			t.From = utcTime(m.From)
 		}
 		last = max(last, m.To)
-		t.To = timeOf(last)
+		t.To = utcTime(last)
 		t.Bytes += m.Bytes()
 	}
-	for _, m := range s.Choose(Raw).Needed {
+	for _, m := range inv.LiveSet(Raw).Live {
 		t.Samples += m.Samples
 	}
 	return t
 }
 
-// Summaries returns the rows of all tenants.
-func Summaries(ctx context.Context, bkt objstore.BucketReader, progress *tell.Progress) ([]Tenant, error) {
-	names, err := Tenants(ctx, bkt)
+// Summaries returns a summary of every tenant in the bucket.
+func Summaries(ctx context.Context, bkt objstore.BucketReader, progress *cliutil.Progress) ([]Tenant, error) {
+	names, err := catalog.Tenants(ctx, bkt)
 	if err != nil {
 		return nil, err
 	}
 	rows := make([]Tenant, 0, len(names))
 	for i, name := range names {
-		progress.Show(fmt.Sprintf("%d of %d tenants%s; lists %s", i, len(names),
+		progress.Show(fmt.Sprintf("%d of %d tenants%s; listing %s", i, len(names),
 			progress.Left(int64(i), int64(len(names))), name))
-		s, err := Look(ctx, bkt, name, nil)
+		inv, err := Load(ctx, bkt, name, nil)
 		if err != nil {
 			return nil, err
 		}
-		rows = append(rows, s.Summary())
+		rows = append(rows, inv.summary())
 	}
 	return rows, nil
 }
 
-// ManifestHeads are those of a list of Manifest.
-var ManifestHeads = []string{"FROM", "TO", "LEVEL", "SERIES", "SAMPLES", "BYTES", "B/SAMPLE", "TWINS", "STATE"}
+// BlockHeaders are the table headers for Block rows.
+var BlockHeaders = []string{"FROM", "TO", "RESOLUTION", "SERIES", "SAMPLES", "BYTES", "B/SAMPLE", "HA REPLICAS", "STATE"}
 
-// Manifest is a day, or a part of one.
-type Manifest struct {
-	Name           string    `json:"name"` // of the object
+// Block describes a block in the bucket.
+type Block struct {
+	Name           string    `json:"name"` // manifest object name
 	From           time.Time `json:"from"`
 	To             time.Time `json:"to"`
-	Level          string    `json:"level"`
-	Series         int       `json:"series"` // label sets without the name of the metric
+	Resolution     string    `json:"resolution"`
+	Series         int       `json:"series"` // distinct label sets, ignoring the metric name
 	Samples        int64     `json:"samples"`
 	Bytes          int64     `json:"bytes"`
 	BytesPerSample float64   `json:"bytes_per_sample"`
-	Twins          string    `json:"twins"`
+	HAReplicas     string    `json:"ha_replicas"`
 	State          string    `json:"state"`
 }
 
-// What may stand in Manifest.Twins: there are no HA twins, or each has its series, or each pair has one.
+// Values of Block.HAReplicas.
 const (
-	NoTwins     = "none"
-	TwinsAsSent = "as sent"
-	TwinsMerged = "merged"
+	haNone         = "none"
+	haSeparate     = "separate"
+	haDeduplicated = "deduplicated"
 )
 
-// Cells returns the row for people.
-func (m Manifest) Cells() []string {
+// Cells formats the row for table output.
+func (m Block) Cells() []string {
 	return []string{
-		timeCell(m.From), timeCell(m.To), m.Level, fmt.Sprint(m.Series), tell.Count(m.Samples), tell.Bytes(m.Bytes),
-		fmt.Sprintf("%.2f", m.BytesPerSample), m.Twins, m.State,
+		timeCell(m.From), timeCell(m.To), m.Resolution, fmt.Sprint(m.Series), cliutil.Count(m.Samples), cliutil.Bytes(m.Bytes),
+		fmt.Sprintf("%.2f", m.BytesPerSample), m.HAReplicas, m.State,
 	}
 }
 
-// Manifests returns the rows of all manifests, by time. These labels tell HA twins apart.
-func (s *Stock) Manifests(replicaLabels []string) []Manifest {
-	rows := make([]Manifest, 0, len(s.Written))
-	states := s.states(replicaLabels)
-	for _, m := range s.Written {
-		rows = append(rows, Manifest{
-			Name: m.Name(), From: timeOf(m.From), To: timeOf(m.To), Level: levelOf(m),
+// Blocks returns a row for each block, sorted by start time. replicaLabels are the tenant's HA replica labels.
+func (inv *Inventory) Blocks(replicaLabels []string) []Block {
+	rows := make([]Block, 0, len(inv.Manifests))
+	states := inv.states(replicaLabels)
+	for _, m := range inv.Manifests {
+		rows = append(rows, Block{
+			Name: m.Name(), From: utcTime(m.From), To: utcTime(m.To), Resolution: resolutionName(m),
 			Series: m.Series, Samples: m.Samples, Bytes: m.Bytes(),
 			BytesPerSample: perSample(m.Bytes(), m.Samples),
-			Twins:          twinsOf(m, replicaLabels), State: states[m],
+			HAReplicas:     haStatus(m, replicaLabels), State: states[m],
 		})
 	}
 	return rows
@@ -131,15 +127,17 @@ func (s *Stock) Manifests(replicaLabels []string) []Manifest {
 
 func perSample(bytes, samples int64) float64 { return float64(bytes) / float64(max(1, samples)) }
 
-func twinsOf(m *days.Manifest, replicaLabels []string) string {
-	apart := func(name string) bool { return slices.Contains(m.Labels, name) && !slices.Contains(m.Unpaired, name) }
+func haStatus(m *block.Manifest, replicaLabels []string) string {
+	hasReplicas := func(name string) bool {
+		return slices.Contains(m.Labels, name) && !slices.Contains(m.SingleReplicaLabels, name)
+	}
 	switch {
-	case m.Table.Name == "": // it cannot be read
+	case m.SeriesTable.Name == "": // corrupt manifest
 		return "-"
 	case len(m.ReplicaLabels) > 0:
-		return TwinsMerged
-	case slices.ContainsFunc(replicaLabels, apart):
-		return TwinsAsSent
+		return haDeduplicated
+	case slices.ContainsFunc(replicaLabels, hasReplicas):
+		return haSeparate
 	}
-	return NoTwins
+	return haNone
 }

@@ -10,76 +10,77 @@ import (
 
 	"github.com/prometheus/prometheus/model/labels"
 
-	"github.com/varvedb/varve/blocks/days"
-	levels "github.com/varvedb/varve/blocks/downsample"
-	columns "github.com/varvedb/varve/blocks/encoding"
-	tell "github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/pkg/cliutil"
 )
 
-// UsageHeads are those of a list of Usage.
-var UsageHeads = []string{"DAY", "METRIC", "SERIES", "SAMPLES", "BYTES", "B/SAMPLE"}
+// UsageHeaders are the table headers for Usage rows.
+var UsageHeaders = []string{"DAY", "METRIC", "SERIES", "SAMPLES", "BYTES", "B/SAMPLE"}
 
-// Usage is what a metric takes on a day, as its samples were sent: HA twins that are merged besides are not counted
-// again. Where copies of several ingesters are not merged yet, each counts.
-// In a level each window counts as a sample, and the day may be a month.
+// Usage is the storage used by a metric in one day, or in one month for monthly blocks. It counts each unmerged
+// ingester replica but not the additional deduplicated version of a block. In downsampled blocks, each aggregate counts
+// as one sample.
 type Usage struct {
 	Day            string  `json:"day"`
 	Metric         string  `json:"metric"`
 	Series         int     `json:"series"`
 	Samples        int64   `json:"samples"`
-	Bytes          int64   `json:"bytes"` // of its samples, roughly; the table of label sets belongs to all metrics
+	Bytes          int64   `json:"bytes"` // estimated; excludes the shared series table
 	BytesPerSample float64 `json:"bytes_per_sample"`
 }
 
-// Cells returns the row for people.
+// Cells formats the row for table output.
 func (u Usage) Cells() []string {
 	return []string{
-		u.Day, u.Metric, fmt.Sprint(u.Series), tell.Count(u.Samples), tell.Bytes(u.Bytes),
+		u.Day, u.Metric, fmt.Sprint(u.Series), cliutil.Count(u.Samples), cliutil.Bytes(u.Bytes),
 		fmt.Sprintf("%.2f", u.BytesPerSample),
 	}
 }
 
-// periodOf returns the day of a manifest, or its month if that has one set of files: 2026-12-20, or 2026-12.
-func periodOf(m *days.Manifest) string {
+// formatPeriod returns a block's day ("2026-12-20"), or its month ("2026-12") if it is monthly.
+func formatPeriod(m *block.Manifest) string {
 	if m.InMonth() {
-		return timeOf(m.From).Format("2006-01")
+		return utcTime(m.From).Format("2006-01")
 	}
-	return tell.Day(m.From)
+	return cliutil.Day(m.From)
 }
 
-// Periods returns the days and months of which the tenant has something at a level, by time.
-func (s *Stock) Periods(level string) (all []string) {
-	for _, m := range s.Choose(level).Needed {
+// Periods returns the sorted days and months that have data at the named resolution.
+func (inv *Inventory) Periods(resolution string) (periods []string) {
+	for _, m := range inv.LiveSet(resolution).Live {
 		if len(m.Data) > 0 {
-			all = append(all, periodOf(m))
+			periods = append(periods, formatPeriod(m))
 		}
 	}
-	slices.Sort(all)
-	return slices.Compact(all)
+	slices.Sort(periods)
+	return slices.Compact(periods)
 }
 
-// Usage returns what metrics take at a level in one of Periods, the largest first. An empty metric stands for all. It
-// reads metadata of files, and native histograms, which it has to count.
-func (s *Stock) Usage(ctx context.Context, r *days.Reader, level, period, metric string) (rows []Usage, err error) {
-	var of []*days.Manifest
+// Usage returns per-metric usage for one of Periods, largest first. If metric is empty, it covers all metrics. It reads
+// block metadata, and native histogram chunks to count their samples.
+func (inv *Inventory) Usage(ctx context.Context, r *scan.Reader, resolution, period, metric string) (rows []Usage, err error) {
+	var blocks []*block.Manifest
 	names := map[string]bool{}
-	for _, m := range s.Choose(level).Needed {
-		if periodOf(m) != period || slices.Contains(of, m.Stored()) {
+	for _, m := range inv.LiveSet(resolution).Live {
+		if formatPeriod(m) != period || slices.Contains(blocks, m.Stored()) {
 			continue
 		}
-		of = append(of, m.Stored())
+		blocks = append(blocks, m.Stored())
 		for _, o := range m.Data {
 			for _, name := range o.Metrics {
 				names[name] = true
 			}
 		}
 	}
-	for name := range names { // one by one: the series of all metrics of a month would not fit into memory
+	for name := range names { // one metric at a time, to bound memory
 		if metric != "" && name != metric {
 			continue
 		}
 		u := Usage{Day: period, Metric: name}
-		if err := s.count(ctx, r, of, &u); err != nil {
+		if err := inv.measure(ctx, r, blocks, &u); err != nil {
 			return nil, err
 		}
 		rows = append(rows, u)
@@ -90,44 +91,44 @@ func (s *Stock) Usage(ctx context.Context, r *days.Reader, level, period, metric
 	return rows, nil
 }
 
-// count fills in what some manifests have of a metric.
-func (s *Stock) count(ctx context.Context, r *days.Reader, of []*days.Manifest, u *Usage) error {
+// measure fills in the totals for u.Metric across blocks.
+func (inv *Inventory) measure(ctx context.Context, r *scan.Reader, blocks []*block.Manifest, u *Usage) error {
 	matchers := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, labels.MetricName, u.Metric)}
-	sources, err := r.Sources(ctx, s.Tenant, matchers, days.Wholes(of), math.MinInt64, math.MaxInt64-1, false)
+	sources, err := r.Sources(ctx, inv.Tenant, matchers, scan.FullRanges(blocks), math.MinInt64, math.MaxInt64-1, false)
 	if err != nil {
 		return err
 	}
-	seen := map[columns.ID]bool{}
-	for _, from := range sources {
+	seen := map[encoding.ID]bool{}
+	for _, src := range sources {
 		rows := int64(0)
-		for _, p := range from.Found {
-			n, err := samplesOf(ctx, from, p)
+		for _, rr := range src.Series {
+			n, err := countSamples(ctx, src, rr)
 			if err != nil {
 				return err
 			}
-			seen[p.ID], u.Samples, rows = true, u.Samples+n, rows+int64(p.N)
+			seen[rr.ID], u.Samples, rows = true, u.Samples+n, rows+int64(rr.N)
 		}
-		u.Bytes += from.Size(from.Found[0].First, rows)
+		u.Bytes += src.Size(src.Series[0].First, rows)
 	}
 	u.Series, u.BytesPerSample = len(seen), perSample(u.Bytes, u.Samples)
 	return nil
 }
 
-// samplesOf returns how many samples a series has in a file, or how many windows.
-func samplesOf(ctx context.Context, from *days.Source, p days.Stretch) (int64, error) {
+// countSamples returns the number of samples or aggregates in a series' row range.
+func countSamples(ctx context.Context, src *scan.Source, rr scan.RowRange) (int64, error) {
 	switch {
-	case from.Window() == 0:
-		return from.Samples(ctx, p)
-	case from.Rows == columns.Windows:
-		return int64(p.N), nil
-	case from.Scale != columns.Chunks: // edges, or values of days
+	case src.Resolution() == 0:
+		return src.CountSamples(ctx, rr)
+	case src.RowType == encoding.AggregateRows:
+		return int64(rr.N), nil
+	case src.Scale != encoding.ChunkScale: // boundary samples or value distributions
 		return 0, nil
 	}
-	cursor := from.Cursor(ctx)
+	cursor := src.Cursor(ctx)
 	defer cursor.Close()
-	all, err := cursor.Histograms(p, nil)
-	all = slices.CompactFunc(all, func(a, b levels.Point) bool {
-		return levels.EndOf(a.T, from.Window()) == levels.EndOf(b.T, from.Window())
+	points, err := cursor.Histograms(rr, nil)
+	points = slices.CompactFunc(points, func(a, b downsample.Point) bool {
+		return downsample.IntervalEnd(a.T, src.Resolution()) == downsample.IntervalEnd(b.T, src.Resolution())
 	})
-	return int64(len(all)), err
+	return int64(len(points)), err
 }

@@ -2,121 +2,83 @@ package inventory
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"os"
-	"path"
-	"path/filepath"
 
-	"github.com/prometheus/prometheus/tsdb"
 	"github.com/thanos-io/objstore"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
-	tell "github.com/varvedb/varve/pkg/cliutil"
-	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/cliutil"
 )
 
-// DamageHeads are those of a list of Damage.
-var DamageHeads = []string{"TENANT", "FROM", "OBJECT", "DAMAGE"}
+// CorruptionHeaders are the table headers for Corruption rows.
+var CorruptionHeaders = []string{"TENANT", "FROM", "OBJECT", "ERROR"}
 
-// Damage is a manifest or a TSDB block that cannot be read.
-type Damage struct {
+// Corruption describes a block that failed verification.
+type Corruption struct {
 	Tenant string `json:"tenant"`
 	From   string `json:"from,omitempty"`
 	Object string `json:"object"`
-	Fault  string `json:"damage"`
+	Error  string `json:"error"`
 }
 
-// Cells returns the row for people.
-func (d Damage) Cells() []string { return []string{d.Tenant, d.From, d.Object, d.Fault} }
+// Cells formats the row for table output.
+func (d Corruption) Cells() []string { return []string{d.Tenant, d.From, d.Object, d.Error} }
 
-// Verifier reads back what queries need.
+// Verifier checks block files against the hashes in their manifests.
 type Verifier struct {
 	Bucket        objstore.BucketReader
-	ReplicaLabels func(tenant string) []string // that tell HA twins apart
-	Dir           string                       // for copies of TSDB blocks; it is there
-	Progress      *tell.Progress
+	ReplicaLabels func(tenant string) []string
+	Progress      *cliutil.Progress
 
-	Manifests, Blocks int   // that were read
-	Bytes             int64 // of manifests that were read
+	Blocks int   // blocks read so far
+	Bytes  int64 // bytes read so far
 }
 
-// Tenant reads all files that queries of a tenant need, and the TSDB blocks that wait to be written as columns. It
-// returns those that are not as they were written. The error is one of reading.
-func (v *Verifier) Tenant(ctx context.Context, tenant string) (damage []Damage, err error) {
-	s, err := Look(ctx, v.Bucket, tenant, nil)
+// Verify reads all of a tenant's blocks that are not superseded and returns the corrupt ones. A non-nil error means
+// that verification could not be completed.
+func (v *Verifier) Verify(ctx context.Context, tenant string) (corrupt []Corruption, err error) {
+	inv, err := Load(ctx, v.Bucket, tenant, nil)
 	if err != nil {
 		return nil, err
 	}
-	for id, fault := range s.Unreadable {
-		damage = append(damage, damageOf(tenant, int64(id.Time()), bucket.BlockDir(tenant, id), fault))
-	}
-	states := s.states(v.ReplicaLabels(tenant))
-	for i, m := range s.Written {
-		v.Progress.Show(fmt.Sprintf("%s: %d of %d manifests, %s; reads %s", tenant, i, len(s.Written),
-			tell.Bytes(v.Bytes), tell.Day(m.From)))
-		if states[m] == Replaced {
+	states := inv.states(v.ReplicaLabels(tenant))
+	for i, m := range inv.Manifests {
+		v.Progress.Show(fmt.Sprintf("%s: %d of %d blocks, %s; reading %s", tenant, i, len(inv.Manifests),
+			cliutil.Bytes(v.Bytes), cliutil.Day(m.From)))
+		if states[m] == stateSuperseded {
 			continue
 		}
-		fault, err := v.check(ctx, m.Name(), func() error { return days.Fetch(ctx, v.Bucket, tenant, "", m) })
+		corruptErr, err := v.check(ctx, m.Name(), func() error { return catalog.Fetch(ctx, v.Bucket, tenant, "", m) })
 		if err != nil {
-			return damage, err
+			return corrupt, err
 		}
-		if fault != nil {
-			damage = append(damage, damageOf(tenant, m.From, m.Name(), fault))
-		}
-		v.Manifests++
-		v.Bytes += m.Bytes()
-	}
-	for _, b := range s.Waiting() {
-		v.Progress.Show(fmt.Sprintf("%s: reads block %s", tenant, b.ULID))
-		name := path.Join(bucket.BlockDir(tenant, b.ULID), bucket.MetaFile)
-		fault, err := v.check(ctx, name, func() error { return v.block(ctx, tenant, b) })
-		if err != nil {
-			return damage, err
-		}
-		if fault != nil {
-			damage = append(damage, damageOf(tenant, b.MinTime, bucket.BlockDir(tenant, b.ULID), fault))
+		if corruptErr != nil {
+			corrupt = append(corrupt, newCorruption(tenant, m.From, m.Name(), corruptErr))
 		}
 		v.Blocks++
+		v.Bytes += m.Bytes()
 	}
-	return damage, nil
+	return corrupt, nil
 }
 
-func damageOf(tenant string, from int64, object string, fault error) Damage {
-	return Damage{Tenant: tenant, From: tell.Time(from), Object: object, Fault: fault.Error()}
+func newCorruption(tenant string, from int64, object string, corruptErr error) Corruption {
+	return Corruption{Tenant: tenant, From: cliutil.Time(from), Object: object, Error: corruptErr.Error()}
 }
 
-// check reads what an object names, and once more if that looks damaged: the network may have flipped a bit. It tells
-// damage from an error of reading. If the object is gone a compactor has replaced it, and has read back what it wrote.
-func (v *Verifier) check(ctx context.Context, object string, read func() error) (fault, err error) {
-	if err = read(); bucket.Judge(err) != bucket.Passing {
+// check calls read and separates corruption from transient errors. It confirms corruption with a second read, in case
+// it happened in transit. If the manifest object no longer exists, a compactor has superseded the block and the failure
+// is ignored.
+func (v *Verifier) check(ctx context.Context, object string, read func() error) (corruptErr, err error) {
+	if err = read(); bucket.Classify(err) != bucket.Transient {
 		err = read()
 	}
-	if bucket.Judge(err) == bucket.Passing {
+	if bucket.Classify(err) == bucket.Transient {
 		return nil, err
 	}
-	there, existsErr := v.Bucket.Exists(ctx, object)
-	if existsErr != nil || !there {
+	exists, existsErr := v.Bucket.Exists(ctx, object)
+	if existsErr != nil || !exists {
 		return nil, existsErr
 	}
 	return err, nil
-}
-
-// block reads a copy of a TSDB block to its end.
-func (v *Verifier) block(ctx context.Context, tenant string, m *bucket.Meta) (err error) {
-	dir := filepath.Join(v.Dir, m.ULID.String())
-	if err := os.Mkdir(dir, 0o777); err != nil {
-		return series.Errorf(series.Unavailable, "%w", err)
-	}
-	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	if err := bucket.Fetch(ctx, v.Bucket, tenant, m, dir); err != nil {
-		return err
-	}
-	b, err := tsdb.OpenBlock(nil, dir, nil, nil)
-	if err != nil {
-		return err
-	}
-	return errors.Join(bucket.Verify(ctx, b), b.Close())
 }

@@ -5,92 +5,95 @@ import (
 	"slices"
 	"time"
 
-	"github.com/varvedb/varve/blocks/days"
-	levels "github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/downsample"
 )
 
-// age returns how long the windows of a width are kept, 0 if they are not. The coarsest level stays as long as any
-// other. It is small, and so one level has all series of a day, whichever rules these have, and however rules change.
-func (r *Rule) age(width int64) time.Duration {
-	if width != levels.Coarsest().Width {
-		return r.Keep[width]
+// period returns the retention period for a resolution, or 0 if it is not retained. The coarsest resolution is cheap
+// and is kept as long as any other, so that one block contains all of a day's series however the rules differ or
+// change.
+func (r *Rule) period(resolution int64) time.Duration {
+	if resolution != downsample.Coarsest().Width {
+		return r.Periods[resolution]
 	}
-	return slices.Max(slices.Collect(maps.Values(r.Keep)))
+	return slices.Max(slices.Collect(maps.Values(r.Periods)))
 }
 
-// over tells whether the windows of a width, up to a time (Unix ms), are no longer kept.
-func (r *Rule) over(width, to int64, now time.Time) bool {
-	age := r.age(width)
-	return age != Forever && !now.Before(time.UnixMilli(to).Add(age))
+// pastRetention reports whether data of a resolution that ends at to (Unix ms) is older than its retention period.
+func (r *Rule) pastRetention(resolution, to int64, now time.Time) bool {
+	period := r.period(resolution)
+	return period != forever && !now.Before(time.UnixMilli(to).Add(period))
 }
 
-// Expired returns what is no longer kept of a day, or of a part of one, which expires as a whole. What a coarser level
-// is to keep has expired only if that level is there: summed are the levels that there are.
-func (rules Rules) Expired(m *days.Manifest, summed []*days.Manifest, now time.Time) days.Filter {
-	if m.Window < 0 {
-		return nil // it is damaged, and nobody knows its level
+// expired returns a filter that masks the expired series of m, or nil if there are none. A series expires only once
+// every coarser resolution that its rule still retains is present in downsampled.
+func (rules Rules) expired(m *block.Manifest, downsampled []*block.Manifest, now time.Time) block.Filter {
+	if m.Resolution < 0 {
+		return nil // corrupt manifest with unknown resolution
 	}
-	f := rules.decide(m, summed, now)
-	if !slices.ContainsFunc(f, func(c days.Clause) bool { return c.Hidden }) {
+	f := rules.filter(m, downsampled, now)
+	if !slices.ContainsFunc(f, func(c block.Clause) bool { return c.Hidden }) {
 		return nil
 	}
 	return f
 }
 
-// ByRule returns what Expired returns, for each rule what it does not keep.
-func (rules Rules) ByRule(m *days.Manifest, summed []*days.Manifest, now time.Time) []days.Filter {
-	f := rules.decide(m, summed, now)
-	all := make([]days.Filter, len(rules))
+// ExpiredByRule returns one filter per rule, masking the series of m that have expired under that rule.
+func (rules Rules) ExpiredByRule(m *block.Manifest, downsampled []*block.Manifest, now time.Time) []block.Filter {
+	f := rules.filter(m, downsampled, now)
+	filters := make([]block.Filter, len(rules))
 	for i := range rules {
-		all[i] = slices.Clone(f)
+		filters[i] = slices.Clone(f)
 		for k := range f {
-			all[i][k].Hidden = f[k].Hidden && k == i
+			filters[i][k].Hidden = f[k].Hidden && k == i
 		}
 	}
-	return all
+	return filters
 }
 
-// decide returns a filter with a clause for each rule.
-func (rules Rules) decide(m *days.Manifest, summed []*days.Manifest, now time.Time) (f days.Filter) {
+// filter returns a filter with one clause per rule.
+func (rules Rules) filter(m *block.Manifest, downsampled []*block.Manifest, now time.Time) (f block.Filter) {
 	for _, r := range rules {
-		hidden := r.over(m.Window, m.To, now) && r.summedUp(m, summed, f, now)
-		f = append(f, days.Clause{Series: r.Matchers, Hidden: hidden})
+		hidden := r.pastRetention(m.Resolution, m.To, now) && r.isDownsampled(m, downsampled, f, now)
+		f = append(f, block.Clause{Series: r.Matchers, Hidden: hidden})
 	}
 	return f
 }
 
-// Goes returns when that may be deleted which a rule does not keep of a manifest. since is when the rules were changed.
-func (r *Rule) Goes(m *days.Manifest, since time.Time) time.Time {
-	over := time.UnixMilli(m.Stored().To).Add(r.age(m.Window))
-	if since.After(over) {
-		over = since
+// DeletionTime returns the earliest time at which the series of m that r expires may be deleted, given that the rules
+// last changed at since.
+func (r *Rule) DeletionTime(m *block.Manifest, since time.Time) time.Time {
+	expiry := time.UnixMilli(m.Stored().To).Add(r.period(m.Resolution))
+	if since.After(expiry) {
+		expiry = since
 	}
-	return over.Add(Grace)
+	return expiry.Add(GracePeriod)
 }
 
-// summedUp tells whether the coarser levels that a rule still keeps have all of a manifest. before has a clause for
-// each rule before this one.
-func (r *Rule) summedUp(m *days.Manifest, summed []*days.Manifest, before days.Filter, now time.Time) bool {
-	for _, l := range levels.All {
-		has := func(o *days.Manifest) bool {
-			return o.Window == l.Width && o.Replaces(m) && (!r.wasLeftOut(o, before) || o.Covers(m, r.Matchers))
+// isDownsampled reports whether every coarser resolution that r still retains covers m. preceding has one clause for
+// each rule ahead of r.
+func (r *Rule) isDownsampled(m *block.Manifest, downsampled []*block.Manifest, preceding block.Filter, now time.Time) bool {
+	for _, res := range downsample.Resolutions {
+		covers := func(o *block.Manifest) bool {
+			return o.Resolution == res.Width && o.Supersedes(m) && (!r.mayHaveExpired(o, preceding) || o.Covers(m, r.Matchers))
 		}
-		if l.Width > m.Window && !r.over(l.Width, m.To, now) && !slices.ContainsFunc(summed, has) {
+		if res.Width > m.Resolution && !r.pastRetention(res.Width, m.To, now) && !slices.ContainsFunc(downsampled, covers) {
 			return false
 		}
 	}
 	return true
 }
 
-// wasLeftOut tells whether other rules, which were there earlier, may have taken series of this rule out of a level.
-func (r *Rule) wasLeftOut(level *days.Manifest, before days.Filter) bool {
-	for _, f := range level.Expired {
+// mayHaveExpired reports whether a previous set of rules may have removed series matching r from the downsampled block
+// m.
+func (r *Rule) mayHaveExpired(m *block.Manifest, preceding block.Filter) bool {
+	for _, f := range m.Expired {
 		for _, c := range f {
-			same := func(o days.Clause) bool { return o.Series.String() == c.Series.String() }
-			if !slices.ContainsFunc(before, same) && len(days.Filter{c}.Of(r.Matchers)) > 0 {
+			sameSelector := func(o block.Clause) bool { return o.Series.String() == c.Series.String() }
+			if !slices.ContainsFunc(preceding, sameSelector) && len(block.Filter{c}.Restrict(r.Matchers)) > 0 {
 				return true
 			}
-			if same(days.Clause{Series: r.Matchers}) {
+			if sameSelector(block.Clause{Series: r.Matchers}) {
 				break
 			}
 		}
@@ -98,14 +101,14 @@ func (r *Rule) wasLeftOut(level *days.Manifest, before days.Filter) bool {
 	return false
 }
 
-// View returns manifests as readers see them at a time.
-func (rules Rules) View(all, summed []*days.Manifest, now time.Time) []*days.Manifest {
+// Apply returns blocks with the series that have expired by now masked. It does not modify its arguments.
+func (rules Rules) Apply(blocks, downsampled []*block.Manifest, now time.Time) []*block.Manifest {
 	if len(rules) == 0 {
-		return all
+		return blocks
 	}
-	seen := make([]*days.Manifest, 0, len(all))
-	for _, m := range all {
-		seen = append(seen, m.Without(rules.Expired(m, summed, now)))
+	masked := make([]*block.Manifest, 0, len(blocks))
+	for _, m := range blocks {
+		masked = append(masked, m.Without(rules.expired(m, downsampled, now)))
 	}
-	return seen
+	return masked
 }

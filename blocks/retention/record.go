@@ -13,28 +13,29 @@ import (
 
 	"github.com/thanos-io/objstore"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/pkg/bucket"
 )
 
-// Grace is how long something stays in the bucket after it has expired, and after the rules have changed: a wrong rule
-// can be taken back.
-const Grace = 7 * 24 * time.Hour
+// GracePeriod is how long data stays in the bucket after it expires or after the rules change, so that an operator can
+// revert a mistaken rule.
+const GracePeriod = 7 * 24 * time.Hour
 
-// notice says since when a tenant has some rules. Its name is that time, so that it need not be overwritten.
-type notice struct {
+// ruleRecord stores a tenant's rules. Its object name is the time they took effect, so it is never overwritten.
+type ruleRecord struct {
 	Rules []string `json:"rules"`
 }
 
-// FolderOf is where a tenant's notices are in the bucket.
-func FolderOf(tenant string) string { return path.Join(days.FolderOf(tenant), "retention") }
+// RecordPrefix returns the bucket prefix of a tenant's rule records.
+func RecordPrefix(tenant string) string { return path.Join(block.TenantPrefix(tenant), "retention") }
 
-// Since returns since when the rules of a tenant have been these. It is false if they are new.
-func Since(
+// ActiveSince returns the time at which rules took effect for a tenant. ok is false if there is no valid record or the
+// latest one holds different rules.
+func ActiveSince(
 	ctx context.Context, bkt objstore.BucketReader, tenant string, rules Rules,
 ) (since time.Time, ok bool, err error) {
 	latest := ""
-	err = bkt.Iter(ctx, FolderOf(tenant)+"/", func(name string) error {
+	err = bkt.Iter(ctx, RecordPrefix(tenant)+"/", func(name string) error {
 		latest = max(latest, name)
 		return nil
 	})
@@ -46,37 +47,37 @@ func Since(
 		return since, false, fmt.Errorf("read %s: %w", latest, err)
 	}
 	defer r.Close()
-	document, err := bucket.ReadBounded(r, bucket.MostDocument)
+	data, err := bucket.ReadAllLimited(r, bucket.MaxMetadataBytes)
 	if err != nil {
 		return since, false, fmt.Errorf("read %s: %w", latest, err)
 	}
-	var n notice
-	ms, numberErr := strconv.ParseInt(strings.TrimSuffix(path.Base(latest), ".json"), 10, 64)
-	if json.Unmarshal(document, &n) != nil || numberErr != nil {
-		return since, false, nil // it is written anew, and the time begins anew
+	var record ruleRecord
+	ms, parseErr := strconv.ParseInt(strings.TrimSuffix(path.Base(latest), ".json"), 10, 64)
+	if json.Unmarshal(data, &record) != nil || parseErr != nil {
+		return since, false, nil // treat as new rules, which restarts the grace period
 	}
-	return time.UnixMilli(ms), slices.Equal(n.Rules, rules.Texts()), nil
+	return time.UnixMilli(ms), slices.Equal(record.Rules, rules.Strings()), nil
 }
 
-// Announce writes that the rules of a tenant are these from now on, and deletes what was said of others.
-func Announce(ctx context.Context, bkt objstore.Bucket, tenant string, rules Rules, now time.Time) error {
-	var before []string
-	err := bkt.Iter(ctx, FolderOf(tenant)+"/", func(name string) error {
-		before = append(before, name)
+// Record stores rules as the tenant's rules as of now and deletes earlier records.
+func Record(ctx context.Context, bkt objstore.Bucket, tenant string, rules Rules, now time.Time) error {
+	var previous []string
+	err := bkt.Iter(ctx, RecordPrefix(tenant)+"/", func(name string) error {
+		previous = append(previous, name)
 		return nil
 	})
 	if err != nil {
 		return err
 	}
-	document, err := json.Marshal(notice{rules.Texts()})
+	data, err := json.Marshal(ruleRecord{rules.Strings()})
 	if err != nil {
 		return err
 	}
-	name := path.Join(FolderOf(tenant), fmt.Sprintf("%020d.json", now.UnixMilli()))
-	if err := bkt.Upload(ctx, name, bytes.NewReader(document)); err != nil {
+	name := path.Join(RecordPrefix(tenant), fmt.Sprintf("%020d.json", now.UnixMilli()))
+	if err := bkt.Upload(ctx, name, bytes.NewReader(data)); err != nil {
 		return fmt.Errorf("upload %s: %w", name, err)
 	}
-	for _, old := range before {
+	for _, old := range previous {
 		if old != name {
 			if err := bkt.Delete(ctx, old); err != nil && !bkt.IsObjNotFoundErr(err) {
 				return fmt.Errorf("delete %s: %w", old, err)
@@ -86,11 +87,11 @@ func Announce(ctx context.Context, bkt objstore.Bucket, tenant string, rules Rul
 	return nil
 }
 
-// Gone returns what of a manifest may be deleted at a time, if a tenant has had these rules since another one. The days
-// of a month go together, as all its files are written anew for that.
-func (rules Rules) Gone(m *days.Manifest, summed []*days.Manifest, since, now time.Time) days.Filter {
-	if now.Sub(since) < Grace {
+// Deletable returns a filter for the expired series of m whose grace period has elapsed, given that the rules last
+// changed at since. The days of a monthly block become deletable together because deletion rewrites all of its files.
+func (rules Rules) Deletable(m *block.Manifest, downsampled []*block.Manifest, since, now time.Time) block.Filter {
+	if now.Sub(since) < GracePeriod {
 		return nil
 	}
-	return rules.Expired(m.Stored(), summed, now.Add(-Grace))
+	return rules.expired(m.Stored(), downsampled, now.Add(-GracePeriod))
 }

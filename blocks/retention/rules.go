@@ -1,4 +1,8 @@
-// Package retention decides how long series are kept, at which level. It does no I/O and reads no clock.
+// Package retention parses retention rules, decides which series have expired at each resolution, and records rule
+// changes in the bucket.
+//
+// Data does not expire before the coarser resolutions that should outlive it exist. Expired data is masked immediately
+// but becomes deletable only after GracePeriod. Callers supply the current time.
 package retention
 
 import (
@@ -12,78 +16,76 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql/parser"
 
-	levels "github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// Rule says how long series are kept.
+// Rule sets the retention periods of the series that match a selector.
 type Rule struct {
 	Text     string
-	Tenant   string // empty: all
+	Tenant   string // empty for all tenants
 	Matchers []*labels.Matcher
-	// Keep is how long, by the width of a level's windows (ms), 0 for samples. See age.
-	Keep map[int64]time.Duration
+	// Periods maps a resolution in milliseconds (0 for raw) to its configured retention period.
+	Periods map[int64]time.Duration
 }
 
-// Forever is the age of what is always kept.
-const Forever = time.Duration(math.MaxInt64)
+const forever = time.Duration(math.MaxInt64)
 
-// Raw is the name of the level that has all samples.
-const Raw = "raw"
+const rawResolution = "raw"
 
-// least is the least age: a day expires as a whole.
-const least = 24 * time.Hour
+// minPeriod is one day because daily blocks expire as a unit.
+const minPeriod = 24 * time.Hour
 
-// Rules are those of a tenant, or of all. The first one that matches a series counts. One that none matches is kept.
+// Rules is an ordered list in which the first matching rule applies. Series that match no rule are kept indefinitely.
 type Rules []Rule
 
-// Parse reads rules such as {job="a"} raw 7d, 1h 1y. Before the selector there may be the name of a tenant. An error
-// names the rule, and the place in it.
+// Parse parses rules such as `{job="a"} raw 7d, 1h 1y`, optionally prefixed with a tenant name. Errors identify the
+// rule and the position within it.
 func Parse(texts []string) (rules Rules, err error) {
 	for i, text := range texts {
-		r, at, err := parse(text)
+		r, pos, err := parse(text)
 		if err != nil {
-			return nil, series.Errorf(series.Invalid, "rule %d, %s: at %q: %w", i+1, text, text[at:], err)
+			return nil, series.Errorf(series.Invalid, "rule %d, %s: at %q: %w", i+1, text, text[pos:], err)
 		}
 		rules = append(rules, r)
 	}
 	return rules, nil
 }
 
-// parse reads a rule. at is where an error was found.
-func parse(text string) (r Rule, at int, err error) {
-	r = Rule{Text: text, Keep: map[int64]time.Duration{}}
-	begin := strings.IndexByte(text, '{')
-	if begin < 0 {
-		return r, 0, fmt.Errorf("want a selector in braces, such as {__name__=~\"vllm:.+\"}, or {} for all series")
+// parse parses a single rule. On error, pos is the byte offset of the problem.
+func parse(text string) (r Rule, pos int, err error) {
+	r = Rule{Text: text, Periods: map[int64]time.Duration{}}
+	start := strings.IndexByte(text, '{')
+	if start < 0 {
+		return r, 0, fmt.Errorf("expected a selector in braces, such as {__name__=~\"vllm:.+\"}, or {} for all series")
 	}
-	if r.Tenant = strings.TrimSpace(text[:begin]); r.Tenant != "" {
+	if r.Tenant = strings.TrimSpace(text[:start]); r.Tenant != "" {
 		if err := tenant.Validate(r.Tenant); err != nil {
 			return r, 0, err
 		}
 	}
-	end := endOfSelector(text, begin)
-	if r.Matchers, err = parser.NewParser(parser.Options{}).ParseMetricSelector(text[begin:end]); err != nil {
-		return r, begin, err
+	end := selectorEnd(text, start)
+	if r.Matchers, err = parser.NewParser(parser.Options{}).ParseMetricSelector(text[start:end]); err != nil {
+		return r, start, err
 	}
-	at = end
+	pos = end
 	for part := range strings.SplitSeq(text[end:], ",") {
-		if err := r.keep(strings.Fields(part)); err != nil {
-			return r, at, err
+		if err := r.parsePeriod(strings.Fields(part)); err != nil {
+			return r, pos, err
 		}
-		at += len(part) + 1
+		pos += len(part) + 1
 	}
-	if _, ok := r.Keep[0]; !ok {
-		return r, end, fmt.Errorf("want how long samples are kept, such as raw 30d: there are no windows of the last hours")
+	if _, ok := r.Periods[0]; !ok {
+		return r, end, fmt.Errorf("missing raw retention period, such as raw 30d: recent data is not downsampled")
 	}
-	return r, at, nil
+	return r, pos, nil
 }
 
-// endOfSelector returns where the selector ends that begins at a brace: behind the one that closes it, not in a text.
-func endOfSelector(text string, begin int) int {
+// selectorEnd returns the offset just past the first unquoted closing brace after start, or len(text) if there is none.
+func selectorEnd(text string, start int) int {
 	quote := byte(0)
-	for i := begin; i < len(text); i++ {
+	for i := start; i < len(text); i++ {
 		switch c := text[i]; {
 		case quote != 0 && c == '\\' && quote != '`':
 			i++
@@ -100,49 +102,49 @@ func endOfSelector(text string, begin int) int {
 	return len(text)
 }
 
-// keep reads a level and its age.
-func (r *Rule) keep(words []string) error {
-	if len(words) != 2 {
-		return fmt.Errorf("want a level and an age, such as 1h 2y")
+// parsePeriod adds a pair such as "1h 2y" to r.Periods.
+func (r *Rule) parsePeriod(fields []string) error {
+	if len(fields) != 2 {
+		return fmt.Errorf("expected a resolution and a period, such as 1h 2y")
 	}
 	width := int64(0)
-	if words[0] != Raw {
-		i := slices.IndexFunc(levels.All, func(l levels.Level) bool { return l.Name == words[0] })
+	if fields[0] != rawResolution {
+		i := slices.IndexFunc(downsample.Resolutions, func(l downsample.Resolution) bool { return l.Name == fields[0] })
 		if i < 0 {
-			return fmt.Errorf("%q is no level: there are raw, 5m and 1h", words[0])
+			return fmt.Errorf("invalid resolution %q: must be raw, 5m or 1h", fields[0])
 		}
-		width = levels.All[i].Width
+		width = downsample.Resolutions[i].Width
 	}
-	if _, twice := r.Keep[width]; twice {
-		return fmt.Errorf("level %s stands there twice", words[0])
+	if _, dup := r.Periods[width]; dup {
+		return fmt.Errorf("duplicate resolution %s", fields[0])
 	}
-	if words[1] == "forever" {
-		r.Keep[width] = Forever
+	if fields[1] == "forever" {
+		r.Periods[width] = forever
 		return nil
 	}
-	age, err := model.ParseDuration(words[1])
+	period, err := model.ParseDuration(fields[1])
 	if err != nil {
-		return fmt.Errorf("%q is no age such as 7d, 2y or forever", words[1])
+		return fmt.Errorf("invalid period %q: must be a duration such as 7d or 2y, or forever", fields[1])
 	}
-	if time.Duration(age) < least {
-		return fmt.Errorf("%s is too short: days expire as a whole, so at least 1d is needed", words[1])
+	if time.Duration(period) < minPeriod {
+		return fmt.Errorf("invalid period %q: must be at least 1d", fields[1])
 	}
-	r.Keep[width] = time.Duration(age)
+	r.Periods[width] = time.Duration(period)
 	return nil
 }
 
-// Of returns the rules of a tenant.
-func (rules Rules) Of(tenant string) (of Rules) {
+// ForTenant returns the rules that apply to tenant.
+func (rules Rules) ForTenant(tenant string) (matched Rules) {
 	for _, r := range rules {
 		if r.Tenant == "" || r.Tenant == tenant {
-			of = append(of, r)
+			matched = append(matched, r)
 		}
 	}
-	return of
+	return matched
 }
 
-// Texts returns the rules as they were written.
-func (rules Rules) Texts() []string {
+// Strings returns the source text of each rule.
+func (rules Rules) Strings() []string {
 	texts := make([]string, 0, len(rules))
 	for _, r := range rules {
 		texts = append(texts, r.Text)

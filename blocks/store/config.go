@@ -1,4 +1,4 @@
-package history
+package store
 
 import (
 	"time"
@@ -8,41 +8,41 @@ import (
 
 // Config configures a Store. Start from DefaultConfig.
 type Config struct {
-	// RefreshInterval is how often a tenant's list is read anew.
-	RefreshInterval time.Duration
-	// RefreshTimeout bounds one reading of the list. What it has read when it is over is the next one's start.
-	RefreshTimeout time.Duration
-	// MaxListAge is how old a list may be and still be used, when the bucket cannot be listed. It must be shorter than
-	// ingesters keep blocks after their upload: else samples could be in neither place.
-	MaxListAge time.Duration
-	// MaxTenants bounds the tenants whose lists are kept.
+	// SyncInterval is how often a tenant's catalog snapshot is synced.
+	SyncInterval time.Duration
+	// SyncTimeout limits a single sync. The next sync reuses the manifests that were read before the timeout.
+	SyncTimeout time.Duration
+	// MaxSnapshotAge is how long a snapshot remains usable while syncs fail. It must be shorter than the time ingesters
+	// keep uploaded blocks, or queries could miss samples.
+	MaxSnapshotAge time.Duration
+	// MaxTenants limits the number of cached snapshots.
 	MaxTenants int
 }
 
-// DefaultConfig returns the defaults.
+// DefaultConfig returns the default configuration.
 func DefaultConfig() Config {
 	return Config{
-		RefreshInterval: time.Minute,
-		RefreshTimeout:  time.Minute,
-		MaxListAge:      10 * time.Minute,
-		MaxTenants:      10_000,
+		SyncInterval:   time.Minute,
+		SyncTimeout:    time.Minute,
+		MaxSnapshotAge: 10 * time.Minute,
+		MaxTenants:     10_000,
 	}
 }
 
-// Validate names the first setting that cannot work.
+// Validate returns an error for the first invalid setting.
 func (c Config) Validate() error {
 	for _, f := range []struct {
 		name  string
 		value int64
-		least int64
+		min   int64
 	}{
-		{"refresh interval", int64(c.RefreshInterval), int64(time.Millisecond)},
-		{"refresh timeout", int64(c.RefreshTimeout), 1},
-		{"max list age", int64(c.MaxListAge), int64(c.RefreshInterval)},
+		{"sync interval", int64(c.SyncInterval), int64(time.Millisecond)},
+		{"sync timeout", int64(c.SyncTimeout), 1},
+		{"max snapshot age", int64(c.MaxSnapshotAge), int64(c.SyncInterval)},
 		{"max tenants", int64(c.MaxTenants), 1},
 	} {
-		if f.value < f.least {
-			return series.Errorf(series.Invalid, "history: %s is %d, at least %d is needed", f.name, f.value, f.least)
+		if f.value < f.min {
+			return series.Errorf(series.Invalid, "bucket store: invalid %s %d: must be at least %d", f.name, f.value, f.min)
 		}
 	}
 	return nil

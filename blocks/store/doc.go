@@ -1,4 +1,6 @@
-// Package history answers queries from what a tenant has in the bucket: days, and parts of days, as columns (see
-// package days). It keeps a list of these up to date, and says so when something cannot be read, or is in no column
-// yet.
-package history
+// Package store serves queries from the blocks in the bucket. It keeps a periodically synced catalog snapshot for each
+// tenant, applies retention rules, and quarantines corrupt blocks.
+//
+// The store does not silently omit data. A query fails if its snapshot is older than Config.MaxSnapshotAge or if it
+// needs an unreadable block that no other block covers.
+package store

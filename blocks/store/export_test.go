@@ -1,13 +1,13 @@
-package history
+package store
 
 import "context"
 
-// RefreshAll does what the store does every RefreshInterval.
-func RefreshAll(s *Store) { s.lister.refreshAll(context.Background()) }
+// SyncAll runs one iteration of the background sync.
+func SyncAll(s *Store) { s.syncer.syncAll(context.Background()) }
 
-// Tenants counts the tenants that the store keeps lists of.
-func Tenants(s *Store) int {
-	s.lister.mu.Lock()
-	defer s.lister.mu.Unlock()
-	return len(s.lister.tenants)
+// NumTenants returns the number of cached tenants.
+func NumTenants(s *Store) int {
+	s.syncer.mu.Lock()
+	defer s.syncer.mu.Unlock()
+	return len(s.syncer.tenants)
 }

@@ -1,10 +1,10 @@
-package history
+package store
 
 import "github.com/prometheus/client_golang/prometheus"
 
 type counters struct {
-	listFailures prometheus.Counter
-	damage       prometheus.Counter
+	syncFailures prometheus.Counter
+	corruptions  prometheus.Counter
 }
 
 func newCounters(reg prometheus.Registerer) *counters {
@@ -16,46 +16,45 @@ func newCounters(reg prometheus.Registerer) *counters {
 		return c
 	}
 	return &counters{
-		listFailures: counter("varve_history_list_failures_total", "Readings of a tenant's list of days that failed."),
-		damage:       counter("varve_history_damage_total", "Days in which a query found damage."),
+		syncFailures: counter("varve_bucket_store_sync_failures_total", "Total number of failed block list syncs."),
+		corruptions:  counter("varve_bucket_store_corruptions_total", "Total number of blocks quarantined after a query found corruption."),
 	}
 }
 
-// collector measures lists when asked.
+// collector computes gauges from the current snapshots at scrape time.
 type collector struct{ s *Store }
 
 var (
-	descDays = describe("varve_history_days",
-		"Days, and parts of days, that queries read, of the tenants with a current list.")
-	descLost   = describe("varve_history_days_lost", "Of these, those that cannot be read; queries that need them fail.")
-	descBlocks = describe("varve_history_blocks_lacking",
-		"TSDB blocks in the bucket that are not written as columns yet; answers lack their samples, and say so.")
-	descOldest = describe("varve_history_list_age_seconds", "Age of the oldest list of days that is kept up to date.")
+	loadedDesc = newDesc("varve_bucket_store_blocks_loaded",
+		"Number of queryable raw blocks across all synced tenants.")
+	unreadableDesc = newDesc("varve_bucket_store_blocks_unreadable", "Number of unreadable blocks that no other block covers.")
+	syncAgeDesc    = newDesc("varve_bucket_store_sync_age_seconds", "Time since the last successful sync, for the stalest tenant.")
 )
 
-func describe(name, help string) *prometheus.Desc { return prometheus.NewDesc(name, help, nil, nil) }
+func newDesc(name, help string) *prometheus.Desc { return prometheus.NewDesc(name, help, nil, nil) }
 
 func (c *collector) Describe(ch chan<- *prometheus.Desc) {
-	for _, d := range []*prometheus.Desc{descDays, descLost, descBlocks, descOldest} {
+	for _, d := range []*prometheus.Desc{loadedDesc, unreadableDesc, syncAgeDesc} {
 		ch <- d
 	}
 }
 
 func (c *collector) Collect(ch chan<- prometheus.Metric) {
-	l := c.s.lister
-	now := l.now()
-	var read, lost, lacking int
+	s := c.s.syncer
+	now := s.now()
+	var loaded, unreadable int
 	var age float64
-	l.mu.Lock()
-	for _, t := range l.tenants {
-		if current := t.current.Load(); current != nil && !current.empty() { // empty ones are read when they are asked for
-			age = max(age, now.Sub(current.at).Seconds())
-			read, lost, lacking = read+len(current.days), lost+current.lost, lacking+len(current.lacking)
+	s.mu.Lock()
+	for _, t := range s.tenants {
+		// empty snapshots are only synced on demand
+		if current := t.current.Load(); current != nil && !current.empty() {
+			age = max(age, now.Sub(current.syncedAt).Seconds())
+			loaded, unreadable = loaded+len(current.queryableRaw), unreadable+current.numUnreadable
 		}
 	}
-	l.mu.Unlock()
+	s.mu.Unlock()
 	for d, v := range map[*prometheus.Desc]float64{
-		descDays: float64(read), descLost: float64(lost), descBlocks: float64(lacking), descOldest: age,
+		loadedDesc: float64(loaded), unreadableDesc: float64(unreadable), syncAgeDesc: age,
 	} {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, v)
 	}

@@ -1,9 +1,8 @@
-package history
+package store
 
 import (
 	"context"
 	"crypto/sha256"
-	"fmt"
 	"log/slog"
 	"math/rand/v2"
 	"slices"
@@ -14,42 +13,42 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
-	"github.com/prometheus/prometheus/util/annotations"
 	"github.com/thanos-io/objstore"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/retention"
+	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Options are what a Store needs of its surroundings.
+// Options holds the dependencies of a Store.
 type Options struct {
 	Bucket objstore.BucketReader
-	// Columns reads the files in it.
-	Columns days.Objects
-	// Retention says what queries are not to see any more.
+	// Objects reads byte ranges of block files, usually through a cache.
+	Objects scan.ObjectReader
+	// Retention determines which series are masked as expired.
 	Retention  retention.Rules
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
-	// Now is the clock. Nil means time.Now.
+	// Now defaults to time.Now.
 	Now func() time.Time
 }
 
-// Store reads what is in a bucket. It is safe for concurrent use.
+// Store is a queryable view of the bucket. It is safe for concurrent use.
 type Store struct {
-	cfg     Config
-	lister  *lister
-	columns *days.Reader
+	cfg    Config
+	syncer *syncer
+	reader *scan.Reader
 
 	stop context.CancelFunc
-	done sync.WaitGroup
+	wg   sync.WaitGroup
 }
 
-// columnTables is how many bytes of label sets, and of what is known of files, stay in memory.
-const columnTables = 256 << 20
+// metadataCacheBytes limits the memory used to cache series tables and Parquet metadata.
+const metadataCacheBytes = 256 << 20
 
-// Open makes a store and starts to keep its lists up to date. A list is read when its
-// tenant is first asked for.
+// Open returns a Store and starts its background sync. Tenants are loaded on their first query.
 func Open(cfg Config, opts Options) (*Store, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -60,47 +59,46 @@ func Open(cfg Config, opts Options) (*Store, error) {
 	if opts.Logger == nil {
 		opts.Logger = slog.New(slog.DiscardHandler)
 	}
-	s := &Store{cfg: cfg, lister: newLister(cfg, opts, newCounters(opts.Registerer))}
-	s.columns = days.NewReader(opts.Columns, columnTables, s.lister.setAside)
+	s := &Store{cfg: cfg, syncer: newSyncer(cfg, opts, newCounters(opts.Registerer))}
+	s.reader = scan.NewReader(opts.Objects, metadataCacheBytes, s.syncer.quarantine)
 	if opts.Registerer != nil {
 		opts.Registerer.MustRegister(&collector{s})
 	}
-	loop, stop := context.WithCancel(context.Background())
+	ctx, stop := context.WithCancel(context.Background())
 	s.stop = stop
-	s.done.Go(func() { s.keepUpToDate(loop) })
+	s.wg.Go(func() { s.syncLoop(ctx) })
 	return s, nil
 }
 
-// keepUpToDate refreshes the lists now and then, jittered by a tenth so that queriers
-// of one cluster drift apart.
-func (s *Store) keepUpToDate(ctx context.Context) {
+// syncLoop syncs all tenants periodically, with 10% jitter to spread the load from multiple queriers.
+func (s *Store) syncLoop(ctx context.Context) {
 	for {
-		pause := s.cfg.RefreshInterval + time.Duration(rand.Int64N(int64(s.cfg.RefreshInterval)/10+1))
-		timer := time.NewTimer(pause)
+		delay := s.cfg.SyncInterval + time.Duration(rand.Int64N(int64(s.cfg.SyncInterval)/10+1))
+		timer := time.NewTimer(delay)
 		select {
 		case <-ctx.Done():
 			timer.Stop()
 			return
 		case <-timer.C:
 		}
-		s.lister.refreshAll(ctx)
+		s.syncer.syncAll(ctx)
 	}
 }
 
-// Refresh reads the tenant's list anew.
-func (s *Store) Refresh(ctx context.Context, tenant string) error {
-	return s.lister.refresh(ctx, s.lister.tenant(tenant), true)
+// Sync updates the tenant's snapshot immediately.
+func (s *Store) Sync(ctx context.Context, tenant string) error {
+	return s.syncer.sync(ctx, s.syncer.tenant(tenant), true)
 }
 
-// Blocks describes the tenant's days, and parts of days, as Prometheus describes its blocks, by their start.
+// Blocks describes the tenant's queryable raw blocks as TSDB block metadata, sorted by start time.
 func (s *Store) Blocks(ctx context.Context, tenant string) ([]tsdb.BlockMeta, error) {
-	l, err := s.lister.get(ctx, tenant)
+	snap, err := s.syncer.get(ctx, tenant)
 	if err != nil {
 		return nil, err
 	}
 	metas := []tsdb.BlockMeta{}
-	for _, m := range l.days {
-		b := tsdb.BlockMeta{ULID: nameOf(m), MinTime: m.From, MaxTime: m.To, Version: m.Version}
+	for _, m := range snap.queryableRaw {
+		b := tsdb.BlockMeta{ULID: syntheticULID(m), MinTime: m.From, MaxTime: m.To, Version: m.Version}
 		b.Stats.NumSamples, b.Stats.NumSeries = uint64(m.Samples), uint64(m.Series)
 		b.Compaction = tsdb.BlockMetaCompaction{Level: len(m.Sources), Sources: m.Sources}
 		metas = append(metas, b)
@@ -108,77 +106,51 @@ func (s *Store) Blocks(ctx context.Context, tenant string) ([]tsdb.BlockMeta, er
 	return metas, nil
 }
 
-// nameOf returns an ULID for a manifest, which has none: always the same.
-func nameOf(m *days.Manifest) (id ulid.ULID) {
+// syntheticULID derives a stable ULID for a Parquet block, which has none of its own.
+func syntheticULID(m *block.Manifest) (id ulid.ULID) {
 	hash := sha256.Sum256([]byte(m.Name()))
 	copy(id[:], hash[:])
-	_ = id.SetTime(uint64(max(0, m.Newest()))) // a time of another ULID fits
+	_ = id.SetTime(uint64(max(0, m.NewestSourceTime()))) // cannot overflow: taken from another ULID
 	return id
 }
 
-// Days returns what the tenant has of which one manifest alone has everything, with the HA twins made one series that
-// these labels, which are sorted, tell apart.
-func (s *Store) Days(ctx context.Context, tenant string, replicaLabels []string) (days.Finished, error) {
-	l, err := s.lister.get(ctx, tenant)
+// Compacted returns the tenant's fully compacted blocks that are deduplicated by replicaLabels, which must be sorted.
+func (s *Store) Compacted(ctx context.Context, tenant string, replicaLabels []string) (catalog.Compacted, error) {
+	snap, err := s.syncer.get(ctx, tenant)
 	if err != nil {
-		return days.Finished{}, err
+		return catalog.Compacted{}, err
 	}
-	return l.finish(replicaLabels), nil
+	return snap.compacted(replicaLabels), nil
 }
 
-// Deletions returns those of a tenant that hide samples between mint and maxt (Unix ms), as the last list has them.
-func (s *Store) Deletions(tenant string, mint, maxt int64) (of []*days.Deletion) {
-	l := s.lister.tenant(tenant).current.Load()
-	if l == nil {
+// Tombstones returns the tenant's tombstones that overlap [mint, maxt], in Unix milliseconds. It uses the current
+// snapshot without syncing.
+func (s *Store) Tombstones(tenant string, mint, maxt int64) (tombstones []*block.Tombstone) {
+	snap := s.syncer.tenant(tenant).current.Load()
+	if snap == nil {
 		return nil
 	}
-	for _, d := range l.deletions {
-		if d.From <= maxt && d.To > mint {
-			of = append(of, d)
+	for _, tomb := range snap.tombstones {
+		if tomb.From <= maxt && tomb.To > mint {
+			tombstones = append(tombstones, tomb)
 		}
 	}
-	return of
+	return tombstones
 }
 
-// Columns returns what reads days.
-func (s *Store) Columns() *days.Reader { return s.columns }
+// Reader returns the store's shared block reader.
+func (s *Store) Reader() *scan.Reader { return s.reader }
 
-// Losses returns a warning if there are TSDB blocks between mint and maxt (Unix ms) that are not written as columns
-// yet: answers lack what only they have.
-func (s *Store) Losses(tenant string, mint, maxt int64) (warnings annotations.Annotations) {
-	l := s.lister.tenant(tenant).current.Load()
-	if l == nil {
-		return nil
-	}
-	n, first, last := 0, int64(0), int64(0)
-	for _, b := range l.lacking {
-		if b.From > maxt || b.To <= mint {
-			continue
-		}
-		if n++; n == 1 || b.From < first {
-			first = b.From
-		}
-		last = max(last, b.To)
-	}
-	if n == 0 {
-		return nil
-	}
-	return warnings.Add(fmt.Errorf(
-		"samples from %s to %s may be missing: %d TSDB blocks of that time are not written as columns yet",
-		timeOf(first), timeOf(last), n))
-}
-
-func timeOf(ms int64) string { return time.UnixMilli(ms).UTC().Format(time.RFC3339) }
-
-// Close stops the refreshing.
+// Close stops all syncs and waits for them to return.
 func (s *Store) Close() error {
 	s.stop()
-	s.done.Wait()
-	s.lister.close()
+	s.wg.Wait()
+	s.syncer.close()
 	return nil
 }
 
-// Querier reads tenant's samples in [mint, maxt] from the days that are not made of the blocks in skip alone.
+// Querier returns a querier over the tenant's samples in [mint, maxt]. It omits blocks whose sources are all in skip,
+// the set of TSDB blocks that ingesters serve. The returned BlockSet is always nil.
 func (s *Store) Querier(
 	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
 ) (storage.Querier, series.BlockSet, error) {
@@ -189,7 +161,7 @@ func (s *Store) Querier(
 	return q, nil, nil
 }
 
-// ChunkQuerier is Querier for chunks.
+// ChunkQuerier is like Querier but returns chunks.
 func (s *Store) ChunkQuerier(
 	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
 ) (storage.ChunkQuerier, series.BlockSet, error) {
@@ -200,25 +172,25 @@ func (s *Store) ChunkQuerier(
 	return q.Chunks(), nil, nil
 }
 
-// querier returns what reads the range, nil if the bucket has nothing of it.
+// querier returns nil if no block needs to be read.
 func (s *Store) querier(
 	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
-) (*days.Querier, error) {
-	l, err := s.lister.get(ctx, tenant)
+) (*scan.Querier, error) {
+	snap, err := s.syncer.get(ctx, tenant)
 	if err != nil {
 		return nil, err
 	}
-	var read []*days.Manifest
-	within := func(m *days.Manifest) bool { return m.From <= maxt && m.To > mint }
-	for _, m := range l.days {
+	var blocks []*block.Manifest
+	overlaps := func(m *block.Manifest) bool { return m.From <= maxt && m.To > mint }
+	for _, m := range snap.queryableRaw {
 		skipped := len(m.Sources) > 0 && !slices.ContainsFunc(m.Sources, func(id ulid.ULID) bool { return !skip.Has(id) })
-		// Of what came after a deletion the other store hides samples that it cannot tell from those before.
-		if within(m) && (!skipped || m.Survived()) {
-			read = append(read, m)
+		// Never skip a block written after a tombstone: the tombstone masks the ingester's copy of its samples.
+		if overlaps(m) && (!skipped || m.PostdatesTombstone()) {
+			blocks = append(blocks, m)
 		}
 	}
-	if len(read) == 0 && !slices.ContainsFunc(l.alone, within) {
+	if len(blocks) == 0 && !slices.ContainsFunc(snap.downsampledOnly, overlaps) {
 		return nil, nil
 	}
-	return s.columns.Querier(tenant, read, mint, maxt).WithLevels(l.alone), nil
+	return s.reader.Querier(tenant, blocks, mint, maxt).WithDownsampled(snap.downsampledOnly), nil
 }

@@ -1,4 +1,4 @@
-package history_test
+package store_test
 
 import (
 	"bytes"
@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"path"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -21,33 +20,34 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
-	"github.com/varvedb/varve/blocks/days"
-	"github.com/varvedb/varve/blocks/days/daystest"
-	history "github.com/varvedb/varve/blocks/store"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build/buildtest"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 	"github.com/varvedb/varve/pkg/leaks"
-	ranges "github.com/varvedb/varve/pkg/rangecache"
+	"github.com/varvedb/varve/pkg/rangecache"
 	"github.com/varvedb/varve/pkg/series"
 )
 
 func TestMain(m *testing.M) { leaks.Main(m) }
 
 const (
-	fleet = "fleet" // the tenant
-	hour  = int64(3_600_000)
-	part  = 2 * hour
-	step  = int64(30_000)
-	each  = 2 * int(part/step) // samples of a part
+	testTenant      = "fleet"
+	hour            = int64(3_600_000)
+	blockRange      = 2 * hour
+	step            = int64(30_000)
+	samplesPerBlock = 2 * int(blockRange/step)
 )
 
-// fill fills two hours of two series, a sample each 30 s, values the time in steps.
+// fill appends one block range of two series. Each value is its timestamp divided by step.
 func fill(from int64) func(storage.AppenderV2) {
 	return func(app storage.AppenderV2) {
 		for _, gpu := range []string{"0", "1"} {
-			ls := labels.FromStrings("__name__", "power", "gpu", gpu, "part", fmt.Sprint(from/part))
-			for at := from; at < from+part; at += step {
+			ls := labels.FromStrings("__name__", "power", "gpu", gpu, "block", fmt.Sprint(from/blockRange))
+			for at := from; at < from+blockRange; at += step {
 				if _, err := app.Append(0, ls, 0, at, float64(at/step), nil, nil, storage.AppendV2Options{}); err != nil {
 					panic(err)
 				}
@@ -56,51 +56,49 @@ func fill(from int64) func(storage.AppenderV2) {
 	}
 }
 
-// world is a bucket with a store over it.
-type world struct {
+type testEnv struct {
 	t     *testing.T
 	bkt   objstore.Bucket
-	store *history.Store
+	store *store.Store
 	reg   *prometheus.Registry
 	now   atomic.Int64 // Unix ms, the store's clock
-	cfg   history.Config
+	cfg   store.Config
 }
 
-func (w *world) clock() time.Time { return time.UnixMilli(w.now.Load()) }
+func (env *testEnv) clock() time.Time { return time.UnixMilli(env.now.Load()) }
 
-func (w *world) advance(d time.Duration) { w.now.Add(d.Milliseconds()) }
+func (env *testEnv) advance(d time.Duration) { env.now.Add(d.Milliseconds()) }
 
-func newWorld(t *testing.T, bkt objstore.Bucket, change func(*history.Config)) *world {
+func newTestEnv(t *testing.T, bkt objstore.Bucket, configure func(*store.Config)) *testEnv {
 	t.Helper()
-	w := &world{t: t, bkt: bkt, cfg: history.DefaultConfig(), reg: prometheus.NewRegistry()}
-	w.now.Store(1000 * hour)
-	if change != nil {
-		change(&w.cfg)
+	env := &testEnv{t: t, bkt: bkt, cfg: store.DefaultConfig(), reg: prometheus.NewRegistry()}
+	env.now.Store(1000 * hour)
+	if configure != nil {
+		configure(&env.cfg)
 	}
-	columns, err := ranges.New(ranges.Config{}, bkt, nil, nil)
+	cache, err := rangecache.New(rangecache.Config{}, bkt, nil, nil)
 	require.NoError(t, err)
-	w.store, err = history.Open(w.cfg, history.Options{Bucket: bkt, Columns: columns, Now: w.clock, Registerer: w.reg})
+	env.store, err = store.Open(env.cfg, store.Options{Bucket: bkt, Objects: cache, Now: env.clock, Registerer: env.reg})
 	require.NoError(t, err)
 	t.Cleanup(func() {
-		require.NoError(t, w.store.Close())
-		require.NoError(t, columns.Close())
+		require.NoError(t, env.store.Close())
+		require.NoError(t, cache.Close())
 	})
-	return w
+	return env
 }
 
-// ship puts two hours into the bucket, as an ingester does.
-func (w *world) ship(tenant string, from int64) ulid.ULID {
-	return daystest.Ship(w.t, w.bkt, tenant, blocktest.Write(w.t, fill(from)))
+func (env *testEnv) ship(tenant string, from int64) ulid.ULID {
+	return buildtest.Ship(env.t, env.bkt, tenant, blocktest.Write(env.t, fill(from)))
 }
 
-func (w *world) refresh() {
-	w.t.Helper()
-	require.NoError(w.t, w.store.Refresh(w.t.Context(), fleet))
+func (env *testEnv) sync() {
+	env.t.Helper()
+	require.NoError(env.t, env.store.Sync(env.t.Context(), testTenant))
 }
 
-// samples counts what a query of the range finds, and checks each value.
-func (w *world) samples(ctx context.Context, mint, maxt int64, skip series.BlockSet) (n int, err error) {
-	q, _, err := w.store.Querier(ctx, fleet, mint, maxt, skip)
+// countSamples queries a range, validates each value and returns the number of samples.
+func (env *testEnv) countSamples(ctx context.Context, mint, maxt int64, skip series.BlockSet) (n int, err error) {
+	q, _, err := env.store.Querier(ctx, testTenant, mint, maxt, skip)
 	if err != nil {
 		return 0, err
 	}
@@ -121,18 +119,17 @@ func (w *world) samples(ctx context.Context, mint, maxt int64, skip series.Block
 	return n, set.Err()
 }
 
-func (w *world) want(mint, maxt int64, want int) {
-	w.t.Helper()
-	got, err := w.samples(w.t.Context(), mint, maxt, nil)
-	require.NoError(w.t, err)
-	require.Equal(w.t, want, got)
-	require.Empty(w.t, w.store.Losses(fleet, mint, maxt))
+func (env *testEnv) requireSamples(mint, maxt int64, want int) {
+	env.t.Helper()
+	got, err := env.countSamples(env.t.Context(), mint, maxt, nil)
+	require.NoError(env.t, err)
+	require.Equal(env.t, want, got)
 }
 
-func (w *world) metric(name string) float64 {
-	w.t.Helper()
-	families, err := w.reg.Gather()
-	require.NoError(w.t, err)
+func (env *testEnv) metric(name string) float64 {
+	env.t.Helper()
+	families, err := env.reg.Gather()
+	require.NoError(env.t, err)
 	for _, f := range families {
 		if f.GetName() == name {
 			if c := f.Metric[0].Counter; c != nil {
@@ -141,140 +138,80 @@ func (w *world) metric(name string) float64 {
 			return f.Metric[0].GetGauge().GetValue()
 		}
 	}
-	w.t.Fatalf("no metric %s", name)
+	env.t.Fatalf("no metric %s", name)
 	return 0
 }
 
-// What ingesters have put into the bucket answers, but for what they say that they answer for themselves.
-func TestHistoryAnswers(t *testing.T) {
-	w := newWorld(t, objstore.NewInMemBucket(), nil)
+func TestQuerier(t *testing.T) {
+	env := newTestEnv(t, objstore.NewInMemBucket(), nil)
 	var ids []ulid.ULID
 	for i := range int64(3) {
-		ids = append(ids, w.ship(fleet, i*part))
+		ids = append(ids, env.ship(testTenant, i*blockRange))
 	}
-	w.ship("another", 0)
-	w.want(0, 3*part, 3*each)
-	w.want(part, 2*part-1, each)
-	w.want(part-step, part, 2*2)
-	w.want(5*part, 6*part, 0)
-	got, err := w.samples(t.Context(), 0, 3*part, series.BlockSet{ids[1]: {}})
+	env.ship("another", 0)
+	env.requireSamples(0, 3*blockRange, 3*samplesPerBlock)
+	env.requireSamples(blockRange, 2*blockRange-1, samplesPerBlock)
+	env.requireSamples(blockRange-step, blockRange, 2*2)
+	env.requireSamples(5*blockRange, 6*blockRange, 0)
+	got, err := env.countSamples(t.Context(), 0, 3*blockRange, series.BlockSet{ids[1]: {}})
 	require.NoError(t, err)
-	require.Equal(t, 2*each, got)
+	require.Equal(t, 2*samplesPerBlock, got)
 
-	metas, err := w.store.Blocks(t.Context(), fleet)
+	metas, err := env.store.Blocks(t.Context(), testTenant)
 	require.NoError(t, err)
 	require.Len(t, metas, 3)
 	for i, m := range metas {
 		require.Equal(t, []ulid.ULID{ids[i]}, m.Compaction.Sources)
-		require.EqualValues(t, each, m.Stats.NumSamples)
+		require.EqualValues(t, samplesPerBlock, m.Stats.NumSamples)
 	}
-	require.EqualValues(t, 3, w.metric("varve_history_days"))
+	require.EqualValues(t, 3, env.metric("varve_bucket_store_blocks_loaded"))
 }
 
-// TSDB blocks that somebody puts into the bucket are read once a compactor has written them as columns. Until then
-// answers say what they may lack.
-func TestBlocksThatAreNoColumnsYet(t *testing.T) {
-	opened := &bucket.Opened{Bucket: objstore.NewInMemBucket()}
-	w := newWorld(t, opened, nil)
-	w.ship(fleet, 0)
-	dir := blocktest.Write(t, fill(part))
-	blocktest.Upload(t, w.bkt, fleet, dir)
-	w.refresh()
-	require.Len(t, w.store.Losses(fleet, 0, 2*part), 1)
-	require.Contains(t, w.store.Losses(fleet, 0, 2*part).AsErrors()[0].Error(), "from 1970-01-01T02:00:00Z to 1970-01-01T03:59:30Z may be missing: 1 TSDB")
-	require.EqualValues(t, 1, w.metric("varve_history_blocks_lacking"))
-	w.want(0, part-1, each)
-
-	cfg := compactor.DefaultConfig(2 * time.Hour)
-	cfg.Dir, cfg.MinFreeDisk, cfg.KeepBlocks = t.TempDir(), 1, 1e6*time.Hour
-	c, err := compactor.New(cfg, compactor.Options{Bucket: opened})
-	require.NoError(t, err)
-	for c.Round(t.Context()) {
-	}
-	w.refresh()
-	w.want(0, 2*part, 2*each)
-	require.Zero(t, w.metric("varve_history_blocks_lacking"))
-
-	daystest.Ship(t, w.bkt, "both", dir) // for tools that read blocks
-	blocktest.Upload(t, w.bkt, "both", dir)
-	require.NoError(t, w.store.Refresh(t.Context(), "both"))
-	require.Empty(t, w.store.Losses("both", 0, 2*part))
-}
-
-// A block whose meta.json cannot be read may have anything that is older than itself. One that has no samples, or that
-// somebody wants deleted, is not missed.
-func TestWhichBlocksAreMissed(t *testing.T) {
-	w := newWorld(t, objstore.NewInMemBucket(), nil)
-	put := func(id ulid.ULID, object, content string) {
-		require.NoError(t, w.bkt.Upload(t.Context(), path.Join(fleet, id.String(), object), strings.NewReader(content)))
-	}
-	uploading, marked := ulid.MustNew(uint64(hour), nil), ulid.MustNew(uint64(2*hour), nil)
-	put(uploading, "index", "half of it")
-	blocktest.Upload(t, w.bkt, fleet, blocktest.Write(t, fill(0)))
-	put(marked, "meta.json", fmt.Sprintf(`{"ulid":%q,"version":1,"maxTime":%d}`, marked, part))
-	put(marked, "deletion-mark.json", fmt.Sprintf(`{"id":%q,"deletion_time":1,"version":1,"details":"an operator thinks so"}`, marked))
-	coarse := ulid.MustNew(uint64(3*hour), nil)
-	put(coarse, "meta.json", fmt.Sprintf(`{"ulid":%q,"version":1,"maxTime":%d,"thanos":{"downsample":{"resolution":300000}}}`, coarse, part))
-	w.refresh()
-	require.EqualValues(t, 1, w.metric("varve_history_blocks_lacking"))
-
-	damaged := ulid.MustNew(uint64(10*hour), nil)
-	put(damaged, "meta.json", "{")
-	w.refresh()
-	require.EqualValues(t, 2, w.metric("varve_history_blocks_lacking"))
-	require.Len(t, w.store.Losses(fleet, 8*hour, 9*hour), 1)
-	require.Empty(t, w.store.Losses(fleet, 11*hour, 12*hour))
-	put(damaged, "meta.json", fmt.Sprintf(`{"ulid":%q,"version":1,"minTime":%d,"maxTime":%d}`, damaged, 4*hour, 5*hour))
-	w.refresh()
-	require.Empty(t, w.store.Losses(fleet, 8*hour, 9*hour))
-	require.Len(t, w.store.Losses(fleet, 4*hour, 9*hour), 1)
-}
-
-// A day that lacks a file replaces nothing: queries read the parts that it was made of, as long as these are there.
-func TestPartsAnswerForADamagedDay(t *testing.T) {
-	opened := &bucket.Opened{Bucket: objstore.NewInMemBucket()}
-	w := newWorld(t, opened, nil)
+// Queries fall back to the inputs of a corrupt daily block while they still exist.
+func TestQuarantineFallsBackToInputs(t *testing.T) {
+	bkt := &bucket.Client{Bucket: objstore.NewInMemBucket()}
+	env := newTestEnv(t, bkt, nil)
 	for i := range int64(3) {
-		w.ship(fleet, i*part)
+		env.ship(testTenant, i*blockRange)
 	}
 	cfg := compactor.DefaultConfig(2 * time.Hour)
 	cfg.Dir, cfg.MinFreeDisk = t.TempDir(), 1
-	c, err := compactor.New(cfg, compactor.Options{Bucket: opened, Now: func() time.Time { return time.Now().Add(time.Hour) }})
+	c, err := compactor.New(cfg, compactor.Options{Bucket: bkt, Now: func() time.Time { return time.Now().Add(time.Hour) }})
 	require.NoError(t, err)
-	for c.Round(t.Context()) {
+	for c.RunOnce(t.Context()) {
 	}
-	w.refresh()
-	w.want(0, 3*part, 3*each)
-	found, err := w.store.Days(t.Context(), fleet, nil)
+	env.sync()
+	env.requireSamples(0, 3*blockRange, 3*samplesPerBlock)
+	found, err := env.store.Compacted(t.Context(), testTenant, nil)
 	require.NoError(t, err)
-	require.Len(t, found.Samples, 1)
-	require.NoError(t, w.bkt.Delete(t.Context(), found.Samples[0].Objects(fleet)[1]))
-	w = newWorld(t, opened, nil) // which has read nothing yet
-	_, err = w.samples(t.Context(), 0, 3*part, nil)
+	require.Len(t, found.Raw, 1)
+	require.NoError(t, env.bkt.Delete(t.Context(), found.Raw[0].Objects(testTenant)[1]))
+	env = newTestEnv(t, bkt, nil) // start with cold caches
+	_, err = env.countSamples(t.Context(), 0, 3*blockRange, nil)
 	require.Equal(t, series.Corrupt, series.KindOf(err))
-	w.want(0, 3*part, 3*each)
-	require.EqualValues(t, 1, w.metric("varve_history_damage_total"))
+	env.requireSamples(0, 3*blockRange, 3*samplesPerBlock)
+	require.EqualValues(t, 1, env.metric("varve_bucket_store_corruptions_total"))
 }
 
-// faulty fails or delays what a test tells it to.
-type faulty struct {
+// faultyBucket injects errors and stalls, and counts listings.
+type faultyBucket struct {
 	objstore.Bucket
 	fail atomic.Bool
-	// manifests, if set, is how many more can be read; those beyond it wait for their context's end.
+	// manifests, if set, is the number of manifest reads allowed before reads start to hang.
 	manifests *atomic.Int64
 	mu        sync.Mutex
-	lists     map[string]int // listings of folders
+	lists     map[string]int // calls by prefix
 }
 
-func (f *faulty) listings(tenant string) int {
+func (f *faultyBucket) listings(tenant string) int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.lists[tenant+"/"]
+	return f.lists[block.TenantPrefix(tenant)+"/manifests/"]
 }
 
-var errDown = errors.New("the bucket is down")
+var errDown = errors.New("bucket unavailable")
 
-func (f *faulty) Iter(ctx context.Context, dir string, each func(string) error, opts ...objstore.IterOption) error {
+func (f *faultyBucket) Iter(ctx context.Context, dir string, fn func(string) error, opts ...objstore.IterOption) error {
 	if f.fail.Load() {
 		return errDown
 	}
@@ -284,10 +221,10 @@ func (f *faulty) Iter(ctx context.Context, dir string, each func(string) error, 
 	}
 	f.lists[dir]++
 	f.mu.Unlock()
-	return f.Bucket.Iter(ctx, dir, each, opts...)
+	return f.Bucket.Iter(ctx, dir, fn, opts...)
 }
 
-func (f *faulty) Get(ctx context.Context, name string) (io.ReadCloser, error) {
+func (f *faultyBucket) Get(ctx context.Context, name string) (io.ReadCloser, error) {
 	if f.fail.Load() {
 		return nil, errDown
 	}
@@ -298,161 +235,160 @@ func (f *faulty) Get(ctx context.Context, name string) (io.ReadCloser, error) {
 	return f.Bucket.Get(ctx, name)
 }
 
-func TestListServesWhileTheBucketIsDownUpToItsBound(t *testing.T) {
-	bkt := &faulty{Bucket: objstore.NewInMemBucket()}
-	w := newWorld(t, bkt, nil)
-	w.ship(fleet, 0)
-	w.want(0, part, each)
+func TestMaxSnapshotAge(t *testing.T) {
+	bkt := &faultyBucket{Bucket: objstore.NewInMemBucket()}
+	env := newTestEnv(t, bkt, nil)
+	env.ship(testTenant, 0)
+	env.requireSamples(0, blockRange, samplesPerBlock)
 	bkt.fail.Store(true)
-	w.advance(w.cfg.MaxListAge)
-	w.want(0, part, each)
-	w.advance(time.Second)
-	_, err := w.samples(t.Context(), 0, part, nil)
+	env.advance(env.cfg.MaxSnapshotAge)
+	env.requireSamples(0, blockRange, samplesPerBlock)
+	env.advance(time.Second)
+	_, err := env.countSamples(t.Context(), 0, blockRange, nil)
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 	require.ErrorIs(t, err, errDown)
-	require.Positive(t, w.metric("varve_history_list_failures_total"))
+	require.Positive(t, env.metric("varve_bucket_store_sync_failures_total"))
 	bkt.fail.Store(false)
-	w.advance(time.Minute)
-	w.want(0, part, each)
+	env.advance(time.Minute)
+	env.requireSamples(0, blockRange, samplesPerBlock)
 }
 
-// A first list that takes longer than one reading may is complete after some.
-func TestListContinuesWhereAFailedReadingEnded(t *testing.T) {
-	bkt := &faulty{Bucket: objstore.NewInMemBucket(), manifests: &atomic.Int64{}}
-	w := newWorld(t, bkt, func(c *history.Config) { c.RefreshTimeout = 100 * time.Millisecond })
+// An initial sync that exceeds SyncTimeout makes progress across attempts.
+func TestSyncResumesAfterTimeout(t *testing.T) {
+	bkt := &faultyBucket{Bucket: objstore.NewInMemBucket(), manifests: &atomic.Int64{}}
+	env := newTestEnv(t, bkt, func(c *store.Config) { c.SyncTimeout = 100 * time.Millisecond })
 	for i := range int64(5) {
-		w.ship(fleet, i*part)
+		env.ship(testTenant, i*blockRange)
 	}
-	readings := 0
-	for ; ; readings++ {
+	attempts := 0
+	for ; ; attempts++ {
 		bkt.manifests.Store(2)
-		n, err := w.samples(t.Context(), 0, 5*part, nil)
+		n, err := env.countSamples(t.Context(), 0, 5*blockRange, nil)
 		if err == nil {
-			require.Equal(t, 5*each, n)
+			require.Equal(t, 5*samplesPerBlock, n)
 			break
 		}
 		require.Equal(t, series.Unavailable, series.KindOf(err))
 		require.ErrorIs(t, err, context.DeadlineExceeded)
-		require.Less(t, readings, 50)
-		w.advance(time.Minute)
+		require.Less(t, attempts, 50)
+		env.advance(time.Minute)
 	}
-	require.GreaterOrEqual(t, readings, 2)
+	require.GreaterOrEqual(t, attempts, 2)
 }
 
-// blockedLists lists nothing until it is opened.
-type blockedLists struct {
+// gatedBucket blocks listings until open is closed.
+type gatedBucket struct {
 	objstore.Bucket
 	entered, open chan struct{}
 }
 
-func (b *blockedLists) Iter(
-	ctx context.Context, dir string, each func(string) error, opts ...objstore.IterOption,
+func (b *gatedBucket) Iter(
+	ctx context.Context, dir string, fn func(string) error, opts ...objstore.IterOption,
 ) error {
 	for {
 		select {
 		case b.entered <- struct{}{}:
 		case <-b.open:
-			return b.Bucket.Iter(ctx, dir, each, opts...)
+			return b.Bucket.Iter(ctx, dir, fn, opts...)
 		case <-ctx.Done():
 			return ctx.Err()
 		}
 	}
 }
 
-func TestListIsReadOnWhenItsQueryEnds(t *testing.T) {
-	bkt := &faulty{Bucket: objstore.NewInMemBucket()}
-	blocked := &blockedLists{Bucket: bkt, entered: make(chan struct{}), open: make(chan struct{})}
-	w := newWorld(t, blocked, nil)
-	daystest.Ship(t, bkt, fleet, blocktest.Write(t, fill(0)))
+func TestSyncOutlivesCanceledQuery(t *testing.T) {
+	bkt := &faultyBucket{Bucket: objstore.NewInMemBucket()}
+	blocked := &gatedBucket{Bucket: bkt, entered: make(chan struct{}), open: make(chan struct{})}
+	env := newTestEnv(t, blocked, nil)
+	buildtest.Ship(t, bkt, testTenant, blocktest.Write(t, fill(0)))
 	ctx, cancel := context.WithCancel(t.Context())
-	gone := make(chan error, 1)
+	errc := make(chan error, 1)
 	go func() {
-		_, err := w.samples(ctx, 0, part, nil)
-		gone <- err
+		_, err := env.countSamples(ctx, 0, blockRange, nil)
+		errc <- err
 	}()
 	<-blocked.entered
 	cancel()
-	require.ErrorIs(t, <-gone, context.Canceled)
+	require.ErrorIs(t, <-errc, context.Canceled)
 	close(blocked.open)
-	w.want(0, part, each)
-	require.Equal(t, 1, bkt.listings(fleet))
-	require.Zero(t, w.metric("varve_history_list_failures_total"))
+	env.requireSamples(0, blockRange, samplesPerBlock)
+	require.Equal(t, 1, bkt.listings(testTenant))
+	require.Zero(t, env.metric("varve_bucket_store_sync_failures_total"))
 }
 
-func TestCloseEndsAReadingOfTheList(t *testing.T) {
-	blocked := &blockedLists{Bucket: objstore.NewInMemBucket(), entered: make(chan struct{}), open: make(chan struct{})}
-	w := newWorld(t, blocked, nil)
-	gone := make(chan error, 1)
+func TestCloseCancelsSync(t *testing.T) {
+	blocked := &gatedBucket{Bucket: objstore.NewInMemBucket(), entered: make(chan struct{}), open: make(chan struct{})}
+	env := newTestEnv(t, blocked, nil)
+	errc := make(chan error, 1)
 	go func() {
-		_, err := w.samples(t.Context(), 0, part, nil)
-		gone <- err
+		_, err := env.countSamples(t.Context(), 0, blockRange, nil)
+		errc <- err
 	}()
 	<-blocked.entered
-	require.NoError(t, w.store.Close())
-	require.Equal(t, series.Unavailable, series.KindOf(<-gone))
+	require.NoError(t, env.store.Close())
+	require.Equal(t, series.Unavailable, series.KindOf(<-errc))
 }
 
-// Whoever asks for tenants that do not exist causes one listing for each, and no more.
-func TestNamesThatSomebodyMadeUpCostNothingFurther(t *testing.T) {
-	bkt := &faulty{Bucket: objstore.NewInMemBucket()}
-	w := newWorld(t, bkt, func(c *history.Config) { c.MaxTenants = 10 })
-	w.ship(fleet, 0)
-	w.want(0, part, each)
-	ask := func(name string) {
+func TestBackgroundSyncSkipsEmptyTenants(t *testing.T) {
+	bkt := &faultyBucket{Bucket: objstore.NewInMemBucket()}
+	env := newTestEnv(t, bkt, func(c *store.Config) { c.MaxTenants = 10 })
+	env.ship(testTenant, 0)
+	env.requireSamples(0, blockRange, samplesPerBlock)
+	query := func(name string) {
 		t.Helper()
-		found, err := w.store.Blocks(t.Context(), name)
+		found, err := env.store.Blocks(t.Context(), name)
 		require.NoError(t, err)
 		require.Empty(t, found)
 	}
 	for i := range 1000 {
-		ask(fmt.Sprint("nobody-", i))
+		query(fmt.Sprint("unknown-", i))
 	}
-	ask("nobody-999")
-	history.RefreshAll(w.store)
-	require.LessOrEqual(t, history.Tenants(w.store), 10)
-	require.Equal(t, 1, bkt.listings("nobody-999"))
-	require.Equal(t, 2, bkt.listings(fleet), "by its query, and to keep it up to date")
-	w.advance(time.Minute + time.Second)
-	ask("nobody-999")
-	require.Equal(t, 2, bkt.listings("nobody-999"), "its list was overdue")
-	w.advance(w.cfg.MaxListAge + time.Second)
-	history.RefreshAll(w.store)
-	require.Equal(t, 1, history.Tenants(w.store), "only one has something there")
+	query("unknown-999")
+	store.SyncAll(env.store)
+	require.LessOrEqual(t, store.NumTenants(env.store), 10)
+	require.Equal(t, 1, bkt.listings("unknown-999"))
+	require.Equal(t, 2, bkt.listings(testTenant), "one query and one background sync")
+	env.advance(time.Minute + time.Second)
+	query("unknown-999")
+	require.Equal(t, 2, bkt.listings("unknown-999"), "stale snapshot must be synced")
+	env.advance(env.cfg.MaxSnapshotAge + time.Second)
+	store.SyncAll(env.store)
+	require.Equal(t, 1, store.NumTenants(env.store), "empty tenants must be evicted")
 }
 
-func TestTenantsWithHistoryAreBoundedToo(t *testing.T) {
-	w := newWorld(t, objstore.NewInMemBucket(), func(c *history.Config) { c.MaxTenants = 2 })
+func TestMaxTenants(t *testing.T) {
+	env := newTestEnv(t, objstore.NewInMemBucket(), func(c *store.Config) { c.MaxTenants = 2 })
 	for i := range 4 {
 		name := fmt.Sprint("t", i)
-		w.ship(name, 0)
-		w.advance(time.Second)
-		found, err := w.store.Blocks(t.Context(), name)
+		env.ship(name, 0)
+		env.advance(time.Second)
+		found, err := env.store.Blocks(t.Context(), name)
 		require.NoError(t, err)
 		require.Len(t, found, 1)
 	}
-	require.Equal(t, 2, history.Tenants(w.store))
+	require.Equal(t, 2, store.NumTenants(env.store))
 }
 
-func TestWithoutAnyListQueriesAreUnavailable(t *testing.T) {
-	bkt := &faulty{Bucket: objstore.NewInMemBucket()}
+func TestInitialSyncFailure(t *testing.T) {
+	bkt := &faultyBucket{Bucket: objstore.NewInMemBucket()}
 	bkt.fail.Store(true)
-	w := newWorld(t, bkt, nil)
-	_, err := w.samples(t.Context(), 0, part, nil)
+	env := newTestEnv(t, bkt, nil)
+	_, err := env.countSamples(t.Context(), 0, blockRange, nil)
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 	require.ErrorIs(t, err, errDown)
 }
 
-// A manifest that cannot be read fails the queries of its day, and no others.
-func TestADamagedManifest(t *testing.T) {
-	w := newWorld(t, objstore.NewInMemBucket(), nil)
-	w.ship(fleet, 0)
-	w.ship(fleet, 24*hour)
-	all, err := days.List(t.Context(), w.bkt, fleet, nil)
+// A corrupt manifest fails only the queries that overlap its day.
+func TestCorruptManifest(t *testing.T) {
+	env := newTestEnv(t, objstore.NewInMemBucket(), nil)
+	env.ship(testTenant, 0)
+	env.ship(testTenant, 24*hour)
+	all, err := catalog.List(t.Context(), env.bkt, testTenant, nil)
 	require.NoError(t, err)
-	require.NoError(t, w.bkt.Upload(t.Context(), all[0].Name(), bytes.NewReader([]byte("{"))))
-	w.refresh()
-	_, err = w.samples(t.Context(), 0, part, nil)
+	require.NoError(t, env.bkt.Upload(t.Context(), all[0].Name(), bytes.NewReader([]byte("{"))))
+	env.sync()
+	_, err = env.countSamples(t.Context(), 0, blockRange, nil)
 	require.Equal(t, series.Corrupt, series.KindOf(err))
-	w.want(24*hour, 26*hour, each)
-	require.EqualValues(t, 1, w.metric("varve_history_days_lost"))
+	env.requireSamples(24*hour, 26*hour, samplesPerBlock)
+	require.EqualValues(t, 1, env.metric("varve_bucket_store_blocks_unreadable"))
 }

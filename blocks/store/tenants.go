@@ -1,62 +1,61 @@
-package history
+package store
 
 import (
 	"context"
 	"time"
 )
 
-// tenant returns what is kept of the tenant, new if that is nothing.
-func (l *lister) tenant(name string) *tenantList {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	t := l.tenants[name]
+// tenant returns the tenant's state, creating it if necessary, and marks it as used.
+func (s *syncer) tenant(name string) *tenantState {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	t := s.tenants[name]
 	if t == nil {
-		if len(l.tenants) >= l.cfg.MaxTenants {
-			l.makeRoom()
+		if len(s.tenants) >= s.cfg.MaxTenants {
+			s.evictLocked()
 		}
-		t = &tenantList{name: name, turn: make(chan struct{}, 1)}
-		l.tenants[name] = t
+		t = &tenantState{name: name, syncLock: make(chan struct{}, 1)}
+		s.tenants[name] = t
 	}
-	t.lastUse.Store(l.now().UnixMilli())
+	t.lastUse.Store(s.now().UnixMilli())
 	return t
 }
 
-// makeRoom forgets all tenants with nothing in the bucket, or, where there are none, the one that
-// was not asked for the longest. Who uses them is not harmed. The caller holds mu.
-func (l *lister) makeRoom() {
-	var oldest *tenantList
-	before := len(l.tenants)
-	for name, t := range l.tenants {
+// evictLocked drops all empty tenants or, if there are none, the least recently used one. Running queries are
+// unaffected. The caller must hold s.mu.
+func (s *syncer) evictLocked() {
+	var oldest *tenantState
+	before := len(s.tenants)
+	for name, t := range s.tenants {
 		switch {
 		case t.empty():
-			delete(l.tenants, name)
+			delete(s.tenants, name)
 		case oldest == nil || t.lastUse.Load() < oldest.lastUse.Load():
 			oldest = t
 		}
 	}
-	if len(l.tenants) == before && oldest != nil {
-		delete(l.tenants, oldest.name)
+	if len(s.tenants) == before && oldest != nil {
+		delete(s.tenants, oldest.name)
 	}
 }
 
-// idleAfter is how long after a tenant's last query its list is kept up to date, unless it is empty.
-const idleAfter = time.Hour
+// idleTimeout is how long a tenant keeps being synced after its last query.
+const idleTimeout = time.Hour
 
-// due forgets the tenants that are out of use and returns those whose lists are to be kept up to date: those of tenants
-// that have something there. An empty list is read when it is asked for, so that names that somebody made up cost
-// nothing further.
-func (l *lister) due() []*tenantList {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	var due []*tenantList
-	for name, t := range l.tenants {
-		empty, idle := t.empty(), idleAfter
+// tenantsToSync evicts idle tenants and returns the remaining non-empty ones. Empty tenants are only synced on demand,
+// so queries for nonexistent tenants cause no ongoing bucket traffic.
+func (s *syncer) tenantsToSync() []*tenantState {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	var due []*tenantState
+	for name, t := range s.tenants {
+		empty, idle := t.empty(), idleTimeout
 		if empty {
-			idle = min(idle, l.cfg.MaxListAge)
+			idle = min(idle, s.cfg.MaxSnapshotAge)
 		}
 		switch {
-		case l.now().Sub(time.UnixMilli(t.lastUse.Load())) > idle:
-			delete(l.tenants, name)
+		case s.now().Sub(time.UnixMilli(t.lastUse.Load())) > idle:
+			delete(s.tenants, name)
 		case !empty:
 			due = append(due, t)
 		}
@@ -64,14 +63,13 @@ func (l *lister) due() []*tenantList {
 	return due
 }
 
-// refreshAll brings the lists that are in use up to date, and forgets the others.
-func (l *lister) refreshAll(ctx context.Context) {
-	for _, t := range l.due() {
+func (s *syncer) syncAll(ctx context.Context) {
+	for _, t := range s.tenantsToSync() {
 		if ctx.Err() != nil {
 			return
 		}
-		if err := l.refresh(ctx, t, true); err != nil && ctx.Err() == nil {
-			l.log.Warn("list of days cannot be read anew", "tenant", t.name, "err", err)
+		if err := s.sync(ctx, t, true); err != nil && ctx.Err() == nil {
+			s.log.Warn("failed to sync block list", "tenant", t.name, "err", err)
 		}
 	}
 }

@@ -10,15 +10,14 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// Members ask each other now and then whether they live. An answer has the time of who gives it, so each learns whether it is its own clock that is wrong.
-
-// clocks is by how much the clocks of others are ahead of this one, by their names in memberlist.
-type clocks struct {
+// clockOffsets records how far each peer's clock is ahead of the local one, keyed by memberlist node name. Offsets come
+// from timestamps in probe acks.
+type clockOffsets struct {
 	mu    sync.Mutex
 	ahead map[string]time.Duration
 }
 
-func (c *clocks) note(name string, ahead time.Duration) {
+func (c *clockOffsets) record(name string, ahead time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.ahead == nil {
@@ -27,19 +26,19 @@ func (c *clocks) note(name string, ahead time.Duration) {
 	c.ahead[name] = ahead
 }
 
-func (c *clocks) forget(name string) {
+func (c *clockOffsets) forget(name string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	delete(c.ahead, name)
 }
 
-// median is that of all clocks, this one's included: of two that are in the middle the one that is closer to it. While it knows but one of several others it
-// goes by that one.
-func (c *clocks) median(others int) time.Duration {
+// median returns the median offset, counting the local clock as zero and breaking ties toward zero. If only one of
+// several peers has been measured, it returns that peer's offset.
+func (c *clockOffsets) median(peers int) time.Duration {
 	c.mu.Lock()
 	all := slices.Sorted(maps.Values(c.ahead))
 	c.mu.Unlock()
-	if len(all) == 1 && others > 1 {
+	if len(all) == 1 && peers > 1 {
 		return all[0]
 	}
 	at, _ := slices.BinarySearch(all, 0)
@@ -51,15 +50,16 @@ func (c *clocks) median(others int) time.Duration {
 	return high
 }
 
-// Behind returns how far this clock is behind those of most members; less than 0: ahead. It takes three members to tell whose is wrong.
-func (g *Gossip) Behind() time.Duration {
-	others := -1
+// ClockLag returns how far the local clock is behind the cluster median, or a negative duration if it is ahead.
+// Detecting skew requires at least three members.
+func (g *Gossip) ClockLag() time.Duration {
+	peers := -1
 	for _, m := range g.Snapshot().Members {
 		if m.Alive {
-			others++
+			peers++
 		}
 	}
-	return g.clocks.median(others)
+	return g.clocks.median(peers)
 }
 
 // AckPayload implements memberlist.PingDelegate.
@@ -68,9 +68,9 @@ func (d delegate) AckPayload() []byte {
 }
 
 // NotifyPingComplete implements memberlist.PingDelegate.
-func (d delegate) NotifyPingComplete(n *memberlist.Node, took time.Duration, answer []byte) {
-	if len(answer) == 8 { // older versions say nothing
-		there := time.UnixMilli(int64(binary.BigEndian.Uint64(answer)))
-		d.g.clocks.note(n.Name, there.Add(took/2).Sub(d.g.now()))
+func (d delegate) NotifyPingComplete(n *memberlist.Node, rtt time.Duration, payload []byte) {
+	if len(payload) == 8 {
+		peerTime := time.UnixMilli(int64(binary.BigEndian.Uint64(payload)))
+		d.g.clocks.record(n.Name, peerTime.Add(rtt/2).Sub(d.g.now()))
 	}
 }

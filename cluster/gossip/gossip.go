@@ -1,6 +1,8 @@
-// Package gossip knows who is in the cluster: names, roles, addresses, zones, states and held
-// slots of all members, by hashicorp/memberlist, which no other package imports. What it
-// knows is advice: late by seconds, and different on each member for a while.
+// Package gossip tracks cluster membership: each member's name, roles, addresses, state and held slots. It is the only
+// package that imports hashicorp/memberlist.
+//
+// Membership is eventually consistent, so a Snapshot may be stale and differ between members. A member that stops
+// responding stays listed as unreachable, whereas a process that left gracefully is removed and cannot rejoin.
 package gossip
 
 import (
@@ -23,54 +25,51 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// Config says how a member gossips.
+// Config configures gossip.
 type Config struct {
-	Self Self // Process, Generation and Started are filled in where they are zero
-	// Cluster is a name that all members have in common; others are not listened to.
+	Self Meta // Process, Generation and Started are filled in if zero.
+	// Cluster is the memberlist label. Messages with a different label are dropped.
 	Cluster string
-	// Listen is the address for UDP and TCP, host:port.
+	// Listen is the host:port to bind for UDP and TCP.
 	Listen string
-	// Advertise is the IP address, and port, at which others reach Listen. Empty: a private
-	// address of this machine if Listen is on all of them, that of its way out before others.
+	// Advertise is the IP:port at which peers reach this member. It defaults to Listen or, if that is a wildcard
+	// address, to a detected local address.
 	Advertise string
-	// Join are host:port addresses of members, names in DNS too, looked up again and again. The
-	// member's own may be among them.
+	// Join lists the host:port of seed members and may include this member. DNS names are resolved periodically.
 	Join []string
-	// Keys are AES keys of 16, 24 or 32 bytes, which encrypt all gossip: with the first, and
-	// all are understood, so that a key can be changed member by member. None: no encryption.
+	// Keys are AES keys of 16, 24 or 32 bytes. The first encrypts and all decrypt, which allows rolling key rotation.
+	// If there are none, gossip is not encrypted.
 	Keys [][]byte
-	// RejoinInterval is how often members are tried that do not answer, and the addresses of Join: so
-	// that parts of a cluster that were cut off find each other again.
+	// RejoinInterval is how often seeds and unreachable members are contacted to heal partitions.
 	RejoinInterval time.Duration
-	// ForgetAfter is how long a member is in the list that does not answer.
+	// ForgetAfter is how long an unreachable member stays listed.
 	ForgetAfter time.Duration
-	// Fast makes failure detection quicker and traffic greater, for tests on one machine.
+	// Fast speeds up failure detection at the cost of more traffic. It is meant for tests.
 	Fast bool
 }
 
-// DefaultConfig returns the defaults. Self and Listen remain to be set.
+// DefaultConfig returns the default configuration. The caller must set Self and Listen.
 func DefaultConfig() Config {
 	return Config{Cluster: "varve", RejoinInterval: 15 * time.Second, ForgetAfter: 7 * 24 * time.Hour}
 }
 
-// Validate returns what is wrong with c.
-func (c *Config) Validate() error {
-	if err := c.Self.Validate(); err != nil {
+func (c *Config) validate() error {
+	if err := c.Self.validate(); err != nil {
 		return fmt.Errorf("gossip: %w", err)
 	}
 	for _, a := range []string{c.Listen, c.Advertise} {
 		if _, _, err := splitAddress(a); err != nil && (a != "" || a == c.Listen) {
-			return fmt.Errorf("gossip: address %q: %w", a, err)
+			return fmt.Errorf("gossip: invalid address %q: %w", a, err)
 		}
 	}
 	for _, a := range c.Join {
 		if _, _, err := net.SplitHostPort(a); err != nil {
-			return fmt.Errorf("gossip: address to join %q: %w", a, err)
+			return fmt.Errorf("gossip: invalid join address %q: %w", a, err)
 		}
 	}
 	for _, k := range c.Keys {
 		if err := memberlist.ValidateKey(k); err != nil {
-			return fmt.Errorf("gossip: a key of %d bytes: %w", len(k), err)
+			return fmt.Errorf("gossip: invalid key of %d bytes: %w", len(k), err)
 		}
 	}
 	if c.RejoinInterval <= 0 || c.ForgetAfter <= 0 {
@@ -86,52 +85,52 @@ func splitAddress(a string) (host string, port int, err error) {
 	}
 	n, err := strconv.ParseUint(text, 10, 16)
 	if err != nil {
-		return "", 0, fmt.Errorf("port %q is no port", text)
+		return "", 0, fmt.Errorf("invalid port %q", text)
 	}
 	return host, int(n), nil
 }
 
-// Gossip is this process' membership.
+// Gossip is the local member of the gossip cluster. It is safe for concurrent use.
 type Gossip struct {
-	cfg     Config
-	log     *slog.Logger
-	now     func() time.Time
-	list    *memberlist.Memberlist
-	address string // of list; memberlist writes its own copy again and again
-	current atomic.Pointer[Snapshot]
-	bad     prometheus.Counter
-	said    *sayings
+	cfg             Config
+	log             *slog.Logger
+	now             func() time.Time
+	list            *memberlist.Memberlist
+	address         string // Cached because memberlist mutates its copy concurrently.
+	current         atomic.Pointer[Snapshot]
+	invalidMessages prometheus.Counter
+	logLimiter      *logLimiter
 
-	strangers atomic.Bool // somebody answers who does not understand this member
+	sawIncompatible atomic.Bool
 
-	life context.Context
-	stop context.CancelFunc
-	done sync.WaitGroup
+	ctx    context.Context
+	cancel context.CancelFunc
+	wg     sync.WaitGroup
 
-	telling sync.WaitGroup // of tell
-	clocks  clocks
+	broadcastWG sync.WaitGroup // Tracks broadcastLoop.
+	clocks      clockOffsets
 
-	mu      sync.Mutex // guards what follows; memberlist may call while it holds locks of its own
-	self    Self
-	members *members
-	changed chan struct{} // self changed and the others do not know
-	dirty   chan struct{} // members changed and current does not show it
-	gaveWay bool          // to a younger process under this one's name
+	mu         sync.Mutex // Guards the fields below. Memberlist callbacks acquire it under memberlist's locks.
+	self       Meta
+	members    *members
+	changed    chan struct{} // Signals that self needs broadcasting.
+	dirty      chan struct{} // Signals that current is out of date.
+	hasYielded bool          // Set by Yield.
 
-	younger chan Self // holds a process that this one has to give way to
-	older   chan Self // holds one that gave way to this one
+	newer   chan Meta
+	yielded chan Meta
 }
 
-// Start begins to listen and to look for the others. It does not wait for them.
+// Start opens the listener and joins the cluster in the background. reg may be nil.
 func Start(cfg Config, log *slog.Logger, reg prometheus.Registerer, now func() time.Time) (*Gossip, error) {
-	if err := cfg.Validate(); err != nil {
+	if err := cfg.validate(); err != nil {
 		return nil, err
 	}
-	g := &Gossip{cfg: cfg, log: log, now: now, self: cfg.Self, members: newMembers(), said: newSayings(), changed: make(chan struct{}, 1), dirty: make(chan struct{}, 1), younger: make(chan Self, 1), older: make(chan Self, 1)}
-	g.begin()
+	g := &Gossip{cfg: cfg, log: log, now: now, self: cfg.Self, members: newMembers(), logLimiter: newLogLimiter(), changed: make(chan struct{}, 1), dirty: make(chan struct{}, 1), newer: make(chan Meta, 1), yielded: make(chan Meta, 1)}
+	g.initIdentity()
 	g.current.Store(g.members.snapshot())
-	g.register(reg)
-	config, err := g.config()
+	g.registerMetrics(reg)
+	config, err := g.memberlistConfig()
 	if err != nil {
 		return nil, err
 	}
@@ -139,15 +138,14 @@ func Start(cfg Config, log *slog.Logger, reg prometheus.Registerer, now func() t
 		return nil, fmt.Errorf("gossip: listen on %s: %w", cfg.Listen, err)
 	}
 	g.address = g.list.LocalNode().Address()
-	g.life, g.stop = context.WithCancel(context.Background())
-	g.done.Go(func() { g.publishing(g.life) })
-	g.telling.Go(func() { g.tell(g.life) })
-	g.done.Go(func() { g.rejoin(g.life) })
+	g.ctx, g.cancel = context.WithCancel(context.Background())
+	g.wg.Go(func() { g.publishLoop(g.ctx) })
+	g.broadcastWG.Go(func() { g.broadcastLoop(g.ctx) })
+	g.wg.Go(func() { g.rejoinLoop(g.ctx) })
 	return g, nil
 }
 
-// begin fills in what makes this process one of its own.
-func (g *Gossip) begin() {
+func (g *Gossip) initIdentity() {
 	s := &g.self
 	if s.Process == 0 {
 		s.Process = rand.Uint64()
@@ -161,7 +159,7 @@ func (g *Gossip) begin() {
 	}
 }
 
-func (g *Gossip) config() (*memberlist.Config, error) {
+func (g *Gossip) memberlistConfig() (*memberlist.Config, error) {
 	c := memberlist.DefaultLANConfig()
 	c.Name = fmt.Sprintf("%s/%016x", g.self.Name, g.self.Process)
 	c.Label = g.cfg.Cluster
@@ -170,16 +168,17 @@ func (g *Gossip) config() (*memberlist.Config, error) {
 	if g.cfg.Advertise != "" {
 		c.AdvertiseAddr, c.AdvertisePort, _ = splitAddress(g.cfg.Advertise)
 	} else if ip, err := netip.ParseAddr(c.BindAddr); c.BindAddr == "" || err == nil && ip.IsUnspecified() {
-		c.AdvertiseAddr = ownAddress().String()
+		c.AdvertiseAddr = detectAddress().String()
 	}
-	// What a member says of itself is mostly bits without a pattern: to compress them was a fifth of all CPU. Two of these fit into a packet, and after
-	// a power cut all members have news at a time, which memberlist's own 15 packets a second take minutes to spread. Without news none is sent.
+	// Metadata is mostly an incompressible bitmap, and compressing it took 20% of the CPU time. Only two updates fit in
+	// a packet, so at the default 15 packets/s a full cluster restart takes minutes to converge. The shorter interval
+	// adds no traffic when idle.
 	c.EnableCompression = false
 	c.GossipInterval = 100 * time.Millisecond
 	if len(g.cfg.Keys) > 0 {
 		keys, err := memberlist.NewKeyring(g.cfg.Keys, g.cfg.Keys[0])
 		if err != nil {
-			return nil, fmt.Errorf("gossip: keys: %w", err)
+			return nil, fmt.Errorf("gossip: create keyring: %w", err)
 		}
 		c.Keyring = keys
 	}
@@ -190,59 +189,59 @@ func (g *Gossip) config() (*memberlist.Config, error) {
 		c.GossipToTheDeadTime = 2 * time.Second
 	}
 	c.Delegate, c.Events, c.Alive, c.Ping = delegate{g}, delegate{g}, delegate{g}, delegate{g}
-	c.Logger = memberlistLogger(g.log, g.said, g.now)
+	c.Logger = memberlistLogger(g.log, g.logLimiter, g.now)
 	return c, nil
 }
 
-// Address returns where this member gossips.
+// Address returns the advertised gossip address.
 func (g *Gossip) Address() string { return g.address }
 
-// Snapshot returns what is known now.
+// Snapshot returns the current membership.
 func (g *Gossip) Snapshot() *Snapshot { return g.current.Load() }
 
-// Update changes what this member says about itself. Its name and its process stay.
-func (g *Gossip) Update(change func(*Self)) error {
+// Update applies change to the local metadata and broadcasts the result asynchronously. Changes to Name, Process,
+// Started and ConflictsWith are ignored.
+func (g *Gossip) Update(change func(*Meta)) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	s := g.self
 	change(&s)
-	s.Name, s.Process, s.Started, s.Rival = g.self.Name, g.self.Process, g.self.Started, g.self.Rival
+	s.Name, s.Process, s.Started, s.ConflictsWith = g.self.Name, g.self.Process, g.self.Started, g.self.ConflictsWith
 	if s == g.self {
 		return nil
 	}
-	if err := s.Validate(); err != nil {
+	if err := s.validate(); err != nil {
 		return err
 	}
 	g.self = s
-	g.wake()
+	g.notifyChanged()
 	return nil
 }
 
-// Younger receives a process that lives beside this one under its name, and began after it: this one has to end.
-func (g *Gossip) Younger() <-chan Self { return g.younger }
+// NewerProcess delivers a newer live process with this member's name. The receiver must shut this process down.
+func (g *Gossip) NewerProcess() <-chan Meta { return g.newer }
 
-// Older receives a process that lived beside this one under its name, and has called GiveWay: what it took in the meantime this one does not have.
-func (g *Gossip) Older() <-chan Self { return g.older }
+// YieldedProcess delivers an older process that ran concurrently under this member's name and has called Yield. Samples
+// accepted by that process are missing locally.
+func (g *Gossip) YieldedProcess() <-chan Meta { return g.yielded }
 
-// GiveWay says that this process does nothing any more under its name, which is that of a younger one.
-func (g *Gossip) GiveWay(to Self) {
+// Yield announces that this process has given up its name to a newer one.
+func (g *Gossip) Yield(to Meta) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.gaveWay = true
-	g.self.Rival, g.self.Generation = to.Process, 0 // so that nobody takes this one for the other
-	g.wake()
+	g.hasYielded = true
+	g.self.ConflictsWith, g.self.Generation = to.Process, 0 // Generation 0 makes peers prefer the newer process.
+	g.notifyChanged()
 }
 
-// wake lets tell know that self changed.
-func (g *Gossip) wake() {
+func (g *Gossip) notifyChanged() {
 	select {
 	case g.changed <- struct{}{}:
 	default:
 	}
 }
 
-// tell broadcasts changes of self.
-func (g *Gossip) tell(ctx context.Context) {
+func (g *Gossip) broadcastLoop(ctx context.Context) {
 	for {
 		select {
 		case <-ctx.Done():
@@ -250,46 +249,45 @@ func (g *Gossip) tell(ctx context.Context) {
 		case <-g.changed:
 		}
 		if err := g.list.UpdateNode(time.Second); err != nil {
-			g.log.Warn("what this member says about itself has not reached others yet", "err", err)
+			g.log.Warn("failed to broadcast member metadata", "err", err)
 		}
 	}
 }
 
-// Leave says good-bye, so that others do not wait for this member, and ends. ctx bounds how
-// long it tries.
+// Leave announces a graceful departure, so that peers do not expect this member back, and closes g. The deadline of ctx
+// limits the wait for each broadcast.
 func (g *Gossip) Leave(ctx context.Context) error {
 	timeout := 5 * time.Second
 	if deadline, ok := ctx.Deadline(); ok {
 		timeout = min(timeout, max(time.Until(deadline), time.Millisecond))
 	}
-	g.stop()
-	g.telling.Wait() // a good-bye is said once: a second one is refused, and who waits until others have it does so in vain
-	if err := g.Update(func(s *Self) { s.State = Left }); err != nil {
+	g.cancel()
+	g.broadcastWG.Wait() // A second broadcast of the Left state would be rejected and time out.
+	if err := g.Update(func(s *Meta) { s.State = Left }); err != nil {
 		return errors.Join(err, g.Close())
 	}
 	if err := errors.Join(g.list.UpdateNode(timeout), g.list.Leave(timeout)); err != nil {
-		g.log.Warn("not all members may have heard the good-bye of this one; those will find it gone", "err", err)
+		g.log.Warn("failed to broadcast leave message", "err", err)
 	}
 	return g.Close()
 }
 
-// Close ends without a word: the others find out, and wait for this member to come back.
+// Close stops gossiping without notifying peers, which will mark this member unreachable.
 func (g *Gossip) Close() error {
-	g.stop()
+	g.cancel()
 	err := g.list.Shutdown()
-	g.telling.Wait()
-	g.done.Wait()
+	g.broadcastWG.Wait()
+	g.wg.Wait()
 	return err
 }
 
-// rejoin tries now and then to reach members that do not answer, and the addresses of Join.
-func (g *Gossip) rejoin(ctx context.Context) {
+func (g *Gossip) rejoinLoop(ctx context.Context) {
 	for {
 		g.joinMissing(ctx)
-		g.forget()
+		g.expire()
 		pause := g.cfg.RejoinInterval/2 + rand.N(g.cfg.RejoinInterval)
 		if len(g.list.Members()) == 1 {
-			pause = min(pause, time.Second) // alone: the others may be starting, too
+			pause = min(pause, time.Second) // Retry quickly, since peers may still be starting.
 		}
 		select {
 		case <-ctx.Done():
@@ -299,11 +297,10 @@ func (g *Gossip) rejoin(ctx context.Context) {
 	}
 }
 
-// joinsAtOnce bounds how many members are dialled at one time: one whose machine is gone takes ten seconds, and must not hold up
-// those that are there.
-const joinsAtOnce = 16
+// maxConcurrentJoins limits parallel dials. Dialing a dead host takes 10 s and must not delay the other joins.
+const maxConcurrentJoins = 16
 
-// joinMissing tries members that do not answer, and the addresses of Join, side by side.
+// joinMissing contacts unreachable members and seeds that are not yet members.
 func (g *Gossip) joinMissing(ctx context.Context) {
 	var missing []string
 	for _, m := range g.Snapshot().Members {
@@ -311,92 +308,89 @@ func (g *Gossip) joinMissing(ctx context.Context) {
 			missing = append(missing, m.Address)
 		}
 	}
-	missing = append(missing, g.resolveAll(ctx)...)
+	missing = append(missing, g.resolveSeeds(ctx)...)
 	slices.Sort(missing)
-	var all errgroup.Group
-	all.SetLimit(joinsAtOnce)
+	var group errgroup.Group
+	group.SetLimit(maxConcurrentJoins)
 	for _, address := range slices.Compact(missing) {
-		all.Go(func() error {
-			if ctx.Err() != nil || address == g.Address() || g.Snapshot().answers(address) {
+		group.Go(func() error {
+			if ctx.Err() != nil || address == g.Address() || g.Snapshot().aliveAt(address) {
 				return nil
 			}
 			if _, err := g.list.Join([]string{address}); err != nil {
-				g.complain(address, err)
+				g.handleJoinError(address, err)
 			}
 			return nil
 		})
 	}
-	_ = all.Wait() // there are no errors
+	_ = group.Wait() // Always nil.
 }
 
-// resolveAll returns the addresses that the names of Join stand for now.
-func (g *Gossip) resolveAll(ctx context.Context) []string {
+func (g *Gossip) resolveSeeds(ctx context.Context) []string {
 	found := make([][]string, len(g.cfg.Join))
-	var all sync.WaitGroup
+	var wg sync.WaitGroup
 	for i, name := range g.cfg.Join {
-		all.Go(func() { found[i] = resolve(ctx, name, g.log) })
+		wg.Go(func() { found[i] = resolve(ctx, name, g.log) })
 	}
-	all.Wait()
+	wg.Wait()
 	return slices.Concat(found...)
 }
 
-// complain says why a member cannot be reached: loudly where one answers and the two do not
-// understand each other, which a key or the cluster's name may be the reason for.
-func (g *Gossip) complain(address string, err error) {
-	text := err.Error() // memberlist keeps no more
+// handleJoinError logs a failed join. It warns only if the peer responded, which suggests a mismatched key or cluster
+// name.
+func (g *Gossip) handleJoinError(address string, err error) {
+	text := err.Error() // Memberlist does not wrap the cause.
 	switch {
 	case strings.Contains(text, "dial tcp") || strings.Contains(text, "i/o timeout"):
-		g.log.Debug("member does not answer", "address", address, "err", err)
+		g.log.Debug("member unreachable", "address", address, "err", err)
 		return
-	case g.said.again(address, g.now()):
-		g.log.Warn("cannot join: a member answers, but not as one of this cluster; its keys of gossip, or its cluster's name, may be others", "address", address, "err", err)
+	case g.logLimiter.allow(address, g.now()):
+		g.log.Warn("cannot join incompatible peer, check gossip keys and cluster name", "address", address, "err", err)
 	}
-	g.strangers.Store(true)
+	g.sawIncompatible.Store(true)
 }
 
-// Strangers tells whether somebody has answered who does not understand this member: then there may be others of its
-// cluster that it cannot find.
-func (g *Gossip) Strangers() bool { return g.strangers.Load() }
+// SawIncompatiblePeer reports whether a join has ever failed even though the peer responded. If so, this member may be
+// misconfigured and unable to see its cluster.
+func (g *Gossip) SawIncompatiblePeer() bool { return g.sawIncompatible.Load() }
 
-// Introduce returns once all members that answer have heard what this one says of itself now, from itself: but for
-// those processes that are in told, where it adds them. It tells whether there were any. One that hangs is waited for
-// some ten seconds.
-func (g *Gossip) Introduce(told map[uint64]bool) (news bool) {
-	var to []Member
+// SyncNewPeers pushes the local metadata directly to every live peer whose process ID is not in synced, adds those IDs
+// to synced, and reports whether there were any. An unresponsive peer blocks it for about 10 s.
+func (g *Gossip) SyncNewPeers(synced map[uint64]bool) (found bool) {
+	var peers []Member
 	for _, m := range g.Snapshot().Members {
-		if m.Alive && m.Address != g.Address() && !told[m.Process] {
-			told[m.Process] = true
-			to = append(to, m)
+		if m.Alive && m.Address != g.Address() && !synced[m.Process] {
+			synced[m.Process] = true
+			peers = append(peers, m)
 		}
 	}
-	if len(to) == 0 {
+	if len(peers) == 0 {
 		return false
 	}
 	if err := g.list.UpdateNode(time.Second); err != nil {
-		g.log.Debug("what this member says about itself has not spread yet", "err", err)
+		g.log.Debug("failed to broadcast member metadata", "err", err)
 	}
-	var all errgroup.Group
-	all.SetLimit(joinsAtOnce)
-	for _, m := range to {
-		all.Go(func() error {
+	var group errgroup.Group
+	group.SetLimit(maxConcurrentJoins)
+	for _, m := range peers {
+		group.Go(func() error {
 			if _, err := g.list.Join([]string{m.Address}); err != nil {
-				g.log.Debug("a member may not know yet what this one says about itself", "member", m.Name, "err", err)
+				g.log.Debug("failed to sync with member", "member", m.Name, "err", err)
 			}
 			return nil
 		})
 	}
-	_ = all.Wait() // there are no errors
+	_ = group.Wait() // Always nil.
 	return true
 }
 
-// resolve returns the addresses that a name in DNS stands for now.
 func resolve(ctx context.Context, hostPort string, log *slog.Logger) []string {
 	host, port, _ := net.SplitHostPort(hostPort)
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
 	ips, err := net.DefaultResolver.LookupHost(ctx, host)
 	if err != nil {
-		log.Warn("address of a member to join cannot be looked up", "address", hostPort, "err", err)
+		log.Warn("failed to resolve join address", "address", hostPort, "err", err)
 	}
 	for i := range ips {
 		ips[i] = net.JoinHostPort(ips[i], port)
@@ -404,20 +398,20 @@ func resolve(ctx context.Context, hostPort string, log *slog.Logger) []string {
 	return ips
 }
 
-// sayingsKept is how long a good-bye is remembered, so that nobody who was cut off
-// meanwhile brings the member back.
-const sayingsKept = 7 * 24 * time.Hour
+// leaveRecordRetention is how long a departure is remembered, so that stale gossip from a partitioned peer cannot
+// resurrect the process.
+const leaveRecordRetention = 7 * 24 * time.Hour
 
-func (g *Gossip) forget() {
+func (g *Gossip) expire() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	now := g.now()
-	if g.members.forget(now.Add(-g.cfg.ForgetAfter), now.Add(-sayingsKept)) > 0 {
+	if g.members.expire(now.Add(-g.cfg.ForgetAfter), now.Add(-leaveRecordRetention)) > 0 {
 		g.publish()
 	}
 }
 
-// publish has the list that all see made anew. The caller holds mu.
+// publish schedules a new snapshot. The caller must hold mu.
 func (g *Gossip) publish() {
 	select {
 	case g.dirty <- struct{}{}:
@@ -425,9 +419,8 @@ func (g *Gossip) publish() {
 	}
 }
 
-// publishing makes the list that all see, not for each event: hundreds come at once when a
-// member joins a large cluster, and a list takes longer to make than an event to come.
-func (g *Gossip) publishing(ctx context.Context) {
+// publishLoop builds snapshots. It coalesces events, because joining a large cluster produces hundreds at once.
+func (g *Gossip) publishLoop(ctx context.Context) {
 	for {
 		select {
 		case <-ctx.Done():
@@ -446,143 +439,143 @@ func (g *Gossip) publishing(ctx context.Context) {
 	}
 }
 
-// delegate is what memberlist calls. It never calls back into memberlist, which may hold a lock.
+// delegate implements the memberlist callbacks. They may run under memberlist's locks and must not call back into it.
 type delegate struct{ g *Gossip }
 
-// NodeMeta returns what this member says about itself.
+// NodeMeta implements memberlist.Delegate.
 func (d delegate) NodeMeta(int) []byte {
 	d.g.mu.Lock()
 	defer d.g.mu.Unlock()
 	return d.g.self.encode(nil)
 }
 
-// NotifyAlive refuses processes that are gone for good, and members that cannot be understood.
+// NotifyAlive rejects processes that have left or have invalid metadata.
 func (d delegate) NotifyAlive(n *memberlist.Node) error {
-	s, err := d.g.read(n)
+	s, err := d.g.decodeNode(n)
 	if err != nil {
 		return err
 	}
 	d.g.mu.Lock()
 	defer d.g.mu.Unlock()
 	if d.g.members.hasLeft(&s) {
-		return errors.New("it has left")
+		return errors.New("member has left")
 	}
 	return nil
 }
 
 // NotifyJoin implements memberlist.EventDelegate.
-func (d delegate) NotifyJoin(n *memberlist.Node) { d.alive(n) }
+func (d delegate) NotifyJoin(n *memberlist.Node) { d.handleAlive(n) }
 
 // NotifyUpdate implements memberlist.EventDelegate.
-func (d delegate) NotifyUpdate(n *memberlist.Node) { d.alive(n) }
+func (d delegate) NotifyUpdate(n *memberlist.Node) { d.handleAlive(n) }
 
-func (d delegate) alive(n *memberlist.Node) {
-	s, err := d.g.read(n)
+func (d delegate) handleAlive(n *memberlist.Node) {
+	s, err := d.g.decodeNode(n)
 	if err != nil {
 		return
 	}
 	g := d.g
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.defend(&s)
+	g.resolveNameConflict(&s)
 	if s.State == Left {
-		g.members.gone(&s, true, g.now())
+		g.members.markGone(&s, true, g.now())
 	} else {
-		g.members.alive(s, n.Address(), g.now())
+		g.members.markAlive(s, n.Address(), g.now())
 	}
-	g.contest()
+	g.advertiseConflict()
 	g.publish()
 }
 
 // NotifyLeave implements memberlist.EventDelegate.
 func (d delegate) NotifyLeave(n *memberlist.Node) {
 	d.g.clocks.forget(n.Name)
-	s, err := d.g.read(n)
+	s, err := d.g.decodeNode(n)
 	if err != nil {
 		return
 	}
 	g := d.g
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.members.gone(&s, s.State == Left, g.now())
-	g.contest()
+	g.members.markGone(&s, s.State == Left, g.now())
+	g.advertiseConflict()
 	g.publish()
 }
 
-// newProcess is how long a process is new: then one that has its name is the one before it,
-// whose end has not been noticed yet.
-const newProcess = time.Minute
+// nameClaimPeriod is how long after startup another process with the same name is assumed to be a dead predecessor.
+const nameClaimPeriod = time.Minute
 
-// defend keeps this process' name from another one that has it. The other may be gone, and others still tell of it: then this one's clock may be
-// behind, and it takes a greater generation. But if the other knows of this one both live, and the younger one stays.
-func (g *Gossip) defend(s *Self) {
-	if s.Name != g.self.Name || s.Process == g.self.Process || g.gaveWay {
+// resolveNameConflict handles gossip about another process with the local name. If that process refers to this one,
+// both are alive and the newer one wins. It may also be a dead predecessor whose clock was ahead, so a recently started
+// process raises its generation above the other's. The caller must hold mu.
+func (g *Gossip) resolveNameConflict(s *Meta) {
+	if s.Name != g.self.Name || s.Process == g.self.Process || g.hasYielded {
 		return
 	}
-	if s.Rival == g.self.Process {
-		heard := g.older
-		if s.youngerThan(&g.self) {
-			heard = g.younger
+	if s.ConflictsWith == g.self.Process {
+		ch := g.yielded
+		if s.newerThan(&g.self) {
+			ch = g.newer
 		}
 		select {
-		case heard <- *s:
-		default: // who receives has one to act on
+		case ch <- *s:
+		default: // A notification is already pending.
 		}
 	}
-	if s.Generation >= g.self.Generation && g.now().Sub(g.self.Started) <= newProcess {
+	if s.Generation >= g.self.Generation && g.now().Sub(g.self.Started) <= nameClaimPeriod {
 		g.self.Generation = s.Generation + 1
-		g.wake()
+		g.notifyChanged()
 	}
 }
 
-// contest tells an older process under this one's name that this one lives, one after the other if there are several.
-func (g *Gossip) contest() {
-	if rival := g.members.older(&g.self); rival != g.self.Rival && !g.gaveWay {
-		g.self.Rival = rival
-		g.wake()
+// advertiseConflict points ConflictsWith at the oldest live process with the local name, which makes that process shut
+// down. The caller must hold mu.
+func (g *Gossip) advertiseConflict() {
+	if oldest := g.members.oldestConflict(&g.self); oldest != g.self.ConflictsWith && !g.hasYielded {
+		g.self.ConflictsWith = oldest
+		g.notifyChanged()
 	}
 }
 
-// read returns what a member says about itself.
-func (g *Gossip) read(n *memberlist.Node) (Self, error) {
+func (g *Gossip) decodeNode(n *memberlist.Node) (Meta, error) {
 	s, err := decode(n.Meta)
 	if err == nil {
 		if name, _, _ := strings.Cut(n.Name, "/"); name != s.Name {
-			err = fmt.Errorf("it is called %q and says %q", name, s.Name)
+			err = fmt.Errorf("node name %q does not match metadata name %q", name, s.Name)
 		}
 	}
 	if err != nil {
-		g.bad.Inc()
+		g.invalidMessages.Inc()
 		return s, fmt.Errorf("member %s at %s: %w", n.Name, n.Address(), err)
 	}
 	return s, nil
 }
 
-// LocalState is what is told to a member with which this one compares what they know, beside what memberlist itself tells.
+// LocalState adds recent leave records to a push/pull sync.
 func (d delegate) LocalState(bool) []byte {
 	d.g.mu.Lock()
 	defer d.g.mu.Unlock()
-	return encodeFarewells(d.g.members.left, d.g.now())
+	return encodeLeaveRecords(d.g.members.left, d.g.now())
 }
 
-// MergeRemoteState takes what another member's LocalState told.
-func (d delegate) MergeRemoteState(told []byte, _ bool) {
+// MergeRemoteState applies the leave records from a peer's LocalState.
+func (d delegate) MergeRemoteState(buf []byte, _ bool) {
 	g := d.g
-	left, err := decodeFarewells(told, g.now())
+	left, err := decodeLeaveRecords(buf, g.now())
 	if err != nil {
-		g.bad.Inc()
+		g.invalidMessages.Inc()
 		return
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	for process, f := range left {
-		if process != g.self.Process && !g.members.hasLeft(&Self{Process: process}) {
-			g.members.gone(&Self{Name: f.name, Process: process}, true, f.at)
+	for process, rec := range left {
+		if process != g.self.Process && !g.members.hasLeft(&Meta{Process: process}) {
+			g.members.markGone(&Meta{Name: rec.name, Process: process}, true, rec.at)
 			g.publish()
 		}
 	}
 }
 
-// NotifyMsg and GetBroadcasts are for messages of one's own; there are none.
+// NotifyMsg and GetBroadcasts are no-ops because Varve sends no user messages.
 func (delegate) NotifyMsg([]byte)                {}
 func (delegate) GetBroadcasts(int, int) [][]byte { return nil }

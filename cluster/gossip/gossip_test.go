@@ -22,66 +22,65 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// A probe that memberlist has begun outlives its Shutdown by a timeout of ten seconds.
+// An in-flight memberlist probe can outlive Shutdown by up to 10 s.
 func TestMain(m *testing.M) {
 	leaks.Main(m, goleak.IgnoreAnyFunction("github.com/hashicorp/memberlist.(*Memberlist).probeNode"))
 }
 
-// world starts members on loopback that know each other by seed.
-type world struct {
+// testCluster starts members on loopback, using the first as the seed.
+type testCluster struct {
 	t    *testing.T
 	seed string
 	mu   sync.Mutex
 	all  []*Gossip
 }
 
-func (w *world) start(name string, change func(*Config)) *Gossip {
-	w.t.Helper()
-	return w.startWith(name, slog.New(slog.DiscardHandler), change)
+func (tc *testCluster) start(name string, change func(*Config)) *Gossip {
+	tc.t.Helper()
+	return tc.startWith(name, slog.New(slog.DiscardHandler), change)
 }
 
-func (w *world) startWith(name string, log *slog.Logger, change func(*Config)) *Gossip {
-	w.t.Helper()
+func (tc *testCluster) startWith(name string, log *slog.Logger, change func(*Config)) *Gossip {
+	tc.t.Helper()
 	c := DefaultConfig()
-	c.Self = Self{Name: name, Roles: Ingester, State: Active, Host: name, GRPC: "127.0.0.1:1"}
+	c.Self = Meta{Name: name, Roles: Ingester, State: Active, Host: name, GRPC: "127.0.0.1:1"}
 	c.Listen, c.Fast, c.RejoinInterval = "127.0.0.1:0", true, 300*time.Millisecond
-	if w.seed != "" {
-		c.Join = []string{w.seed}
+	if tc.seed != "" {
+		c.Join = []string{tc.seed}
 	}
 	if change != nil {
 		change(&c)
 	}
 	g, err := Start(c, log, nil, time.Now)
-	require.NoError(w.t, err)
-	if w.seed == "" {
-		w.seed = g.Address()
+	require.NoError(tc.t, err)
+	if tc.seed == "" {
+		tc.seed = g.Address()
 	}
-	w.mu.Lock()
-	w.all = append(w.all, g)
-	w.mu.Unlock()
-	w.t.Cleanup(func() { g.Close() })
+	tc.mu.Lock()
+	tc.all = append(tc.all, g)
+	tc.mu.Unlock()
+	tc.t.Cleanup(func() { g.Close() })
 	return g
 }
 
-// see waits until g's list satisfies is.
-func (w *world) see(g *Gossip, what string, is func(*Snapshot) bool) {
-	w.t.Helper()
-	deadline := time.After(3 * time.Minute) // a message that is lost is made good by a sync every half minute
+// waitFor blocks until g's snapshot satisfies cond.
+func (tc *testCluster) waitFor(g *Gossip, desc string, cond func(*Snapshot) bool) {
+	tc.t.Helper()
+	deadline := time.After(3 * time.Minute) // A dropped message is only repaired by the next sync, every 30 s.
 	for {
 		s := g.Snapshot()
-		if is(s) {
+		if cond(s) {
 			return
 		}
 		select {
 		case <-s.Superseded():
 		case <-deadline:
-			w.t.Fatalf("%s does not see %s: %d members, %s", g.self.Name, what, len(s.Members), brief(s))
+			tc.t.Fatalf("%s timed out waiting for %s: %d members, %s", g.self.Name, desc, len(s.Members), summarize(s))
 		}
 	}
 }
 
-// brief names the first members of a list.
-func brief(s *Snapshot) (text string) {
+func summarize(s *Snapshot) (text string) {
 	for _, m := range s.Members[:min(10, len(s.Members))] {
 		text += fmt.Sprintf("%s (%s, alive %v, generation %d, held %d) ", m.Name, m.State, m.Alive, m.Generation, m.Held.Len())
 	}
@@ -105,13 +104,13 @@ func alive(names ...string) func(*Snapshot) bool {
 	}
 }
 
-func TestMembersFindEachOther(t *testing.T) {
-	w := &world{t: t}
-	a := w.start("a", nil)
-	b := w.start("b", func(c *Config) { c.Self.Zone, c.Self.Roles = "z2", Querier|Distributor })
-	c := w.start("c", nil)
+func TestJoinAndUpdate(t *testing.T) {
+	tc := &testCluster{t: t}
+	a := tc.start("a", nil)
+	b := tc.start("b", func(c *Config) { c.Self.Zone, c.Self.Roles = "z2", Querier|Distributor })
+	c := tc.start("c", nil)
 	for _, g := range []*Gossip{a, b, c} {
-		w.see(g, "all", alive("a", "b", "c"))
+		tc.waitFor(g, "all members", alive("a", "b", "c"))
 	}
 	m := a.Snapshot().Get("b")
 	require.Equal(t, "z2", m.Zone)
@@ -119,194 +118,190 @@ func TestMembersFindEachOther(t *testing.T) {
 	require.Nil(t, a.Snapshot().Get("d"))
 
 	held := slots.Of(3, 1023)
-	require.NoError(t, b.Update(func(s *Self) { s.Held, s.State, s.Name = held, Leaving, "other" }))
+	require.NoError(t, b.Update(func(s *Meta) { s.Held, s.State, s.Name = held, Leaving, "other" }))
 	for _, g := range []*Gossip{a, c} {
-		w.see(g, "b's slots", func(s *Snapshot) bool { m := s.Get("b"); return m != nil && m.Held == held && m.State == Leaving })
+		tc.waitFor(g, "b's slots", func(s *Snapshot) bool { m := s.Get("b"); return m != nil && m.Held == held && m.State == Leaving })
 	}
-	require.ErrorContains(t, b.Update(func(s *Self) { s.Zone = strings.Repeat("z", 300) }), "255 are allowed")
+	require.ErrorContains(t, b.Update(func(s *Meta) { s.Zone = strings.Repeat("z", 300) }), "limit 255")
 }
 
-// One that vanishes stays in the list; one that says good-bye does not, and nobody brings
-// it back.
-func TestVanishedAndLeft(t *testing.T) {
-	w := &world{t: t}
-	a, b, c := w.start("a", nil), w.start("b", nil), w.start("c", nil)
-	w.see(a, "all", alive("a", "b", "c"))
-	w.see(b, "all", alive("a", "b", "c"))
+// An unreachable member stays listed. A member that left is removed, and stale gossip cannot resurrect it.
+func TestUnreachableAndLeft(t *testing.T) {
+	tc := &testCluster{t: t}
+	a, b, c := tc.start("a", nil), tc.start("b", nil), tc.start("c", nil)
+	tc.waitFor(a, "all members", alive("a", "b", "c"))
+	tc.waitFor(b, "all members", alive("a", "b", "c"))
 	require.NoError(t, c.Close())
 	for _, g := range []*Gossip{a, b} {
-		w.see(g, "that c is lost", func(s *Snapshot) bool { m := s.Get("c"); return m != nil && !m.Alive })
+		tc.waitFor(g, "c to become unreachable", func(s *Snapshot) bool { m := s.Get("c"); return m != nil && !m.Alive })
 	}
 	require.NoError(t, b.Leave(context.Background()))
-	w.see(a, "that b left", func(s *Snapshot) bool { return s.Get("b") == nil })
+	tc.waitFor(a, "b to leave", func(s *Snapshot) bool { return s.Get("b") == nil })
 
-	// What others may still tell of b.
-	ghost := b.self
-	ghost.State = Active
-	require.ErrorContains(t, delegate{a}.NotifyAlive(node(&ghost)), "it has left")
-	back := w.start("b", nil)
-	w.see(a, "b again", alive("a", "b"))
-	w.see(back, "c, which is lost, only from those who were there", func(s *Snapshot) bool { return s.Get("a") != nil })
+	// Replay stale gossip about b.
+	stale := b.self
+	stale.State = Active
+	require.ErrorContains(t, delegate{a}.NotifyAlive(node(&stale)), "member has left")
+	restarted := tc.start("b", nil)
+	tc.waitFor(a, "b again", alive("a", "b"))
+	tc.waitFor(restarted, "a", func(s *Snapshot) bool { return s.Get("a") != nil })
 }
 
-// A member that leaves does not wait for what it has said already.
-func TestAGoodByeIsSaidOnce(t *testing.T) {
-	w := &world{t: t}
-	a := w.start("a", nil)
+func TestLeaveBroadcastsOnce(t *testing.T) {
+	tc := &testCluster{t: t}
+	a := tc.start("a", nil)
 	for range 3 {
-		var log written
-		b := w.startWith("b", slog.New(slog.NewTextHandler(&log, nil)), nil)
-		w.see(a, "b", alive("a", "b"))
-		w.see(b, "a", alive("a", "b"))
+		var log syncBuffer
+		b := tc.startWith("b", slog.New(slog.NewTextHandler(&log, nil)), nil)
+		tc.waitFor(a, "b", alive("a", "b"))
+		tc.waitFor(b, "a", alive("a", "b"))
 		require.NoError(t, b.Leave(context.Background()))
-		w.see(a, "that b left", func(s *Snapshot) bool { return s.Get("b") == nil })
-		require.NotContains(t, log.String(), "has not reached others yet")
-		require.NotContains(t, log.String(), "may have heard the good-bye")
+		tc.waitFor(a, "b to leave", func(s *Snapshot) bool { return s.Get("b") == nil })
+		require.NotContains(t, log.String(), "failed to broadcast member metadata")
+		require.NotContains(t, log.String(), "failed to broadcast leave message")
 	}
 }
 
-// Who misses a good-bye is told of it later.
-func TestAGoodByeThatWasMissed(t *testing.T) {
-	w := &world{t: t}
-	a, b, c := w.start("a", nil), w.start("b", nil), w.start("c", nil)
-	w.see(a, "all", alive("a", "b", "c"))
-	w.see(c, "all", alive("a", "b", "c"))
+func TestSyncRepairsMissedLeave(t *testing.T) {
+	tc := &testCluster{t: t}
+	a, b, c := tc.start("a", nil), tc.start("b", nil), tc.start("c", nil)
+	tc.waitFor(a, "all members", alive("a", "b", "c"))
+	tc.waitFor(c, "all members", alive("a", "b", "c"))
 	require.NoError(t, b.Leave(context.Background()))
-	w.see(a, "that b left", func(s *Snapshot) bool { return s.Get("b") == nil })
-	w.see(c, "that b left", func(s *Snapshot) bool { return s.Get("b") == nil })
+	tc.waitFor(a, "b to leave", func(s *Snapshot) bool { return s.Get("b") == nil })
+	tc.waitFor(c, "b to leave", func(s *Snapshot) bool { return s.Get("b") == nil })
 
 	c.mu.Lock()
 	before := c.Snapshot()
 	delete(c.members.left, b.self.Process)
-	c.members.known[b.self.Process] = Member{Self: b.self, Since: time.Now()}
+	c.members.known[b.self.Process] = Member{Meta: b.self, Since: time.Now()}
 	c.publish()
 	c.mu.Unlock()
-	w.see(c, "b again, as lost, be it for a moment", func(s *Snapshot) bool { return s != before })
-	w.see(c, "that b left", func(s *Snapshot) bool { return s.Get("b") == nil && !s.Left["b"].IsZero() })
+	tc.waitFor(c, "the injected snapshot", func(s *Snapshot) bool { return s != before })
+	tc.waitFor(c, "b to leave", func(s *Snapshot) bool { return s.Get("b") == nil && !s.Left["b"].IsZero() })
 }
 
-// A process that comes back has its place at once, at another address, and with a clock that
-// went back, whatever others believe of the one before.
-func TestRestartTakesThePlace(t *testing.T) {
-	w := &world{t: t}
-	a, b := w.start("a", nil), w.start("b", nil)
-	w.see(a, "both", alive("a", "b"))
+// A restarted process replaces its predecessor immediately, even with a new address and a lower generation.
+func TestRestartReplacesPredecessor(t *testing.T) {
+	tc := &testCluster{t: t}
+	a, b := tc.start("a", nil), tc.start("b", nil)
+	tc.waitFor(a, "both", alive("a", "b"))
 	require.NoError(t, b.Close())
-	again := w.start("b", func(c *Config) {
+	restarted := tc.start("b", func(c *Config) {
 		c.Self.GRPC, c.Self.Generation = "127.0.0.1:2", 5
 	})
 	isNew := func(s *Snapshot) bool { m := s.Get("b"); return m != nil && m.Alive && m.GRPC == "127.0.0.1:2" }
-	w.see(a, "the new b", isNew)
-	w.see(again, "itself", isNew)
-	// The old one is declared dead meanwhile: it must not take the new one along.
+	tc.waitFor(a, "the new b", isNew)
+	tc.waitFor(restarted, "itself", isNew)
+	// Declaring the old process dead must not affect the new one.
 	time.Sleep(5 * time.Second)
-	w.see(a, "the new b", isNew)
+	tc.waitFor(a, "the new b", isNew)
 	require.Len(t, a.Snapshot().Members, 2)
 }
 
-// Parts that were cut off from each other find together again.
+// Two partitions merge through a member that can reach both.
 func TestRejoin(t *testing.T) {
-	w := &world{t: t}
-	a := w.start("a", nil)
-	seed := w.seed
-	w.seed = ""
-	b := w.start("b", func(c *Config) { c.Join = nil })
-	w.see(b, "itself alone", alive("b"))
-	w.see(a, "itself alone", alive("a"))
-	c := w.start("c", func(c *Config) { c.Join = []string{seed, b.Address(), "does-not-exist.invalid:1"} })
+	tc := &testCluster{t: t}
+	a := tc.start("a", nil)
+	seed := tc.seed
+	tc.seed = ""
+	b := tc.start("b", func(c *Config) { c.Join = nil })
+	tc.waitFor(b, "itself alone", alive("b"))
+	tc.waitFor(a, "itself alone", alive("a"))
+	c := tc.start("c", func(c *Config) { c.Join = []string{seed, b.Address(), "does-not-exist.invalid:1"} })
 	for _, g := range []*Gossip{a, b, c} {
-		w.see(g, "all", alive("a", "b", "c"))
+		tc.waitFor(g, "all members", alive("a", "b", "c"))
 	}
 }
 
-// Who accepts a connection and never says a word holds up nobody: all of them are waited for at one time.
-func TestMembersAreJoinedSideBySide(t *testing.T) {
-	const mutes = 3
-	calls, over, everybody := make(chan int), make(chan struct{}), sync.WaitGroup{}
-	mute := func() string {
+// A seed that accepts connections but never responds must not delay joining the other seeds.
+func TestJoinConcurrently(t *testing.T) {
+	const numSeeds = 3
+	calls, done, wg := make(chan int), make(chan struct{}), sync.WaitGroup{}
+	hangingSeed := func() string {
 		l, err := net.Listen("tcp", "127.0.0.1:0")
 		require.NoError(t, err)
-		everybody.Go(func() { <-over; l.Close() })
-		everybody.Go(func() {
+		wg.Go(func() { <-done; l.Close() })
+		wg.Go(func() {
 			for {
 				conn, err := l.Accept()
 				if err != nil {
 					return
 				}
-				everybody.Go(func() { <-over; conn.Close() })
-				tell := func(change int) {
+				wg.Go(func() { <-done; conn.Close() })
+				report := func(change int) {
 					select {
 					case calls <- change:
-					case <-over:
+					case <-done:
 					}
 				}
-				tell(1)
-				_, _ = io.Copy(io.Discard, conn) // until the other side gives up
-				tell(-1)
+				report(1)
+				_, _ = io.Copy(io.Discard, conn) // Blocks until the client disconnects.
+				report(-1)
 			}
 		})
 		return l.Addr().String()
 	}
-	join := []string{mute(), mute(), mute()}
-	w := &world{t: t}
-	w.start("a", func(c *Config) { c.Join = join })
+	join := []string{hangingSeed(), hangingSeed(), hangingSeed()}
+	tc := &testCluster{t: t}
+	tc.start("a", func(c *Config) { c.Join = join })
 	deadline := time.After(3 * time.Minute)
-	for open := 0; open < mutes; {
+	for open := 0; open < numSeeds; {
 		select {
 		case change := <-calls:
 			open += change
 		case <-deadline:
-			t.Fatal("one after the other")
+			t.Fatal("seeds were not dialed concurrently")
 		}
 	}
-	close(over)
-	everybody.Wait()
+	close(done)
+	wg.Wait()
 }
 
-func TestStrangersAreNotHeard(t *testing.T) {
+func TestIncompatiblePeersIgnored(t *testing.T) {
 	key, other := bytes.Repeat([]byte{1}, 32), bytes.Repeat([]byte{2}, 32)
-	w := &world{t: t}
-	a := w.start("a", func(c *Config) { c.Keys = [][]byte{key} })
+	tc := &testCluster{t: t}
+	a := tc.start("a", func(c *Config) { c.Keys = [][]byte{key} })
 	for name, change := range map[string]func(*Config){
 		"plain":   nil,
 		"another": func(c *Config) { c.Keys = [][]byte{other} },
 		"cluster": func(c *Config) { c.Keys, c.Cluster = [][]byte{key}, "another" },
 	} {
-		w.start(name, change)
+		tc.start(name, change)
 	}
-	// A key is being changed: who knows both hears all, whichever it speaks.
-	b := w.start("b", func(c *Config) { c.Keys = [][]byte{key, other} })
-	w.see(b, "a", func(s *Snapshot) bool { return s.Get("a") != nil })
-	c := w.start("c", func(c *Config) { c.Keys, c.Join = [][]byte{other, key}, []string{b.Address()} })
-	w.see(c, "b", func(s *Snapshot) bool { return s.Get("b") != nil })
-	w.see(b, "c", func(s *Snapshot) bool { return s.Get("c") != nil })
+	// During key rotation, members with both keys interoperate regardless of the key order.
+	b := tc.start("b", func(c *Config) { c.Keys = [][]byte{key, other} })
+	tc.waitFor(b, "a", func(s *Snapshot) bool { return s.Get("a") != nil })
+	c := tc.start("c", func(c *Config) { c.Keys, c.Join = [][]byte{other, key}, []string{b.Address()} })
+	tc.waitFor(c, "b", func(s *Snapshot) bool { return s.Get("b") != nil })
+	tc.waitFor(b, "c", func(s *Snapshot) bool { return s.Get("c") != nil })
 	time.Sleep(time.Second)
 	for _, name := range []string{"plain", "another", "cluster"} {
 		require.Nil(t, a.Snapshot().Get(name), name)
 	}
 }
 
-func TestConfigIsChecked(t *testing.T) {
+func TestConfigValidate(t *testing.T) {
 	good := func() Config {
 		c := DefaultConfig()
 		c.Self.Name, c.Listen = "a", "127.0.0.1:0"
 		return c
 	}
 	c := good()
-	require.NoError(t, c.Validate())
-	for fault, change := range map[string]func(*Config){
-		"has no name":      func(c *Config) { c.Self.Name = "" },
-		"contains a slash": func(c *Config) { c.Self.Name = "a/b" },
-		"are allowed":      func(c *Config) { c.Self.Name, c.Self.Zone = strings.Repeat("n", 200), strings.Repeat("z", 200) },
-		`address ""`:       func(c *Config) { c.Listen = "" },
-		"is no port":       func(c *Config) { c.Listen = "127.0.0.1:http" },
-		"to join":          func(c *Config) { c.Join = []string{"host"} },
-		"key of 5 bytes":   func(c *Config) { c.Keys = [][]byte{[]byte("12345")} },
-		"positive":         func(c *Config) { c.ForgetAfter = 0 },
+	require.NoError(t, c.validate())
+	for wantErr, change := range map[string]func(*Config){
+		"name is empty":        func(c *Config) { c.Self.Name = "" },
+		"contains a slash":     func(c *Config) { c.Self.Name = "a/b" },
+		"too long":             func(c *Config) { c.Self.Name, c.Self.Zone = strings.Repeat("n", 200), strings.Repeat("z", 200) },
+		`address ""`:           func(c *Config) { c.Listen = "" },
+		"invalid port":         func(c *Config) { c.Listen = "127.0.0.1:http" },
+		"invalid join address": func(c *Config) { c.Join = []string{"host"} },
+		"key of 5 bytes":       func(c *Config) { c.Keys = [][]byte{[]byte("12345")} },
+		"positive":             func(c *Config) { c.ForgetAfter = 0 },
 	} {
 		c := good()
 		change(&c)
-		require.ErrorContains(t, c.Validate(), fault)
+		require.ErrorContains(t, c.validate(), wantErr)
 	}
 	_, err := ParseRole("ingester, cook")
 	require.ErrorContains(t, err, `role " cook"`)
@@ -315,158 +310,156 @@ func TestConfigIsChecked(t *testing.T) {
 	require.Equal(t, Ingester|Compactor, r)
 }
 
-// Who knocks each second with another key fills no log, and is told why it is not let in.
-func TestFaultsAreSaidOnce(t *testing.T) {
-	s, at := newSayings(), time.Unix(1000, 0)
-	require.True(t, s.again("a", at))
-	require.True(t, s.again("b", at))
-	require.False(t, s.again("a", at.Add(59*time.Second)))
-	require.True(t, s.again("a", at.Add(time.Minute)))
-	for i := range 3 * mostSayings {
-		s.again(fmt.Sprint(i), at)
+// Repeated joins with the wrong key are logged once on each side.
+func TestLogRateLimit(t *testing.T) {
+	s, at := newLogLimiter(), time.Unix(1000, 0)
+	require.True(t, s.allow("a", at))
+	require.True(t, s.allow("b", at))
+	require.False(t, s.allow("a", at.Add(59*time.Second)))
+	require.True(t, s.allow("a", at.Add(time.Minute)))
+	for i := range 3 * maxLogKeys {
+		s.allow(fmt.Sprint(i), at)
 	}
-	require.LessOrEqual(t, len(s.last), mostSayings)
+	require.LessOrEqual(t, len(s.last), maxLogKeys)
 	require.Equal(t, "failed to receive: no key from=10.0.0.1", withoutPort("failed to receive: no key from=10.0.0.1:4711"))
 	require.Equal(t, "suspect: 5", withoutPort("suspect: 5"))
 
-	var theirs, ours written
-	logTo := func(b *written) *slog.Logger { return slog.New(slog.NewTextHandler(b, nil)) }
-	w := &world{t: t}
-	a := w.startWith("a", logTo(&theirs), func(c *Config) { c.Keys = [][]byte{bytes.Repeat([]byte{1}, 32)} })
-	b := w.startWith("b", logTo(&ours), func(c *Config) { c.Keys = [][]byte{bytes.Repeat([]byte{2}, 32)} })
-	const undecipherable = "no installed keys could decrypt the message"
+	var seedLog, joinerLog syncBuffer
+	logTo := func(b *syncBuffer) *slog.Logger { return slog.New(slog.NewTextHandler(b, nil)) }
+	tc := &testCluster{t: t}
+	a := tc.startWith("a", logTo(&seedLog), func(c *Config) { c.Keys = [][]byte{bytes.Repeat([]byte{1}, 32)} })
+	b := tc.startWith("b", logTo(&joinerLog), func(c *Config) { c.Keys = [][]byte{bytes.Repeat([]byte{2}, 32)} })
+	const decryptErr = "no installed keys could decrypt the message"
 	require.Eventually(t, func() bool {
-		return strings.Contains(ours.String(), "cannot join") && strings.Contains(theirs.String(), undecipherable)
+		return strings.Contains(joinerLog.String(), "cannot join") && strings.Contains(seedLog.String(), decryptErr)
 	}, time.Minute, 10*time.Millisecond)
-	time.Sleep(2 * time.Second) // some more tries
+	time.Sleep(2 * time.Second) // Allow several more attempts.
 	require.NoError(t, b.Close())
 	require.NoError(t, a.Close())
-	require.Equal(t, 1, strings.Count(ours.String(), "cannot join"), ours.String())
-	require.Contains(t, ours.String(), undecipherable)
-	require.Contains(t, ours.String(), "address="+w.seed)
-	require.Equal(t, 1, strings.Count(theirs.String(), undecipherable), theirs.String())
+	require.Equal(t, 1, strings.Count(joinerLog.String(), "cannot join"), joinerLog.String())
+	require.Contains(t, joinerLog.String(), decryptErr)
+	require.Contains(t, joinerLog.String(), "address="+tc.seed)
+	require.Equal(t, 1, strings.Count(seedLog.String(), decryptErr), seedLog.String())
 }
 
-// written is a log that can be read while it is written.
-type written struct {
+// syncBuffer is a buffer that is safe for concurrent use.
+type syncBuffer struct {
 	mu   sync.Mutex
 	text strings.Builder
 }
 
-func (w *written) Write(p []byte) (int, error) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.text.Write(p)
+func (b *syncBuffer) Write(p []byte) (int, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.text.Write(p)
 }
 
-func (w *written) String() string {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.text.String()
+func (b *syncBuffer) String() string {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.text.String()
 }
 
 func FuzzDecode(f *testing.F) {
-	s := Self{Name: "ingester-0", Zone: "z", Host: "h", Roles: Ingester, GRPC: "10.0.0.1:9434", Held: slots.All(), Pending: 7, Started: time.UnixMilli(5)}
+	s := Meta{Name: "ingester-0", Zone: "z", Host: "h", Roles: Ingester, GRPC: "10.0.0.1:9434", Held: slots.All(), Pending: 7, Started: time.UnixMilli(5)}
 	f.Add(s.encode(nil))
-	s.State, s.Fresh, s.Lost = Leaving, true, true
+	s.State, s.Fresh, s.DataLoss = Leaving, true, true
 	f.Add(s.encode(nil))
-	told, err := decode(s.encode(nil))
+	got, err := decode(s.encode(nil))
 	require.NoError(f, err)
-	require.Equal(f, s, told)
-	s.Refuses = true
-	told, err = decode(append(s.encode(nil), "what a later version says"...))
+	require.Equal(f, s, got)
+	s.ReadOnly = true
+	got, err = decode(append(s.encode(nil), "future fields"...))
 	require.NoError(f, err)
-	require.Equal(f, s, told)
-	s.Refuses = false
-	told, err = decode(s.encode(nil)[:len(s.encode(nil))-1])
-	require.NoError(f, err)
-	require.Equal(f, s, told, "an older version says less")
+	require.Equal(f, s, got)
+	s.ReadOnly = false
+	_, err = decode(s.encode(nil)[:len(s.encode(nil))-1])
+	require.Error(f, err, "truncated metadata")
 	s.Version = strings.Repeat("v", 255)
 	f.Add(s.encode(nil))
-	told, err = decode(s.encode(nil))
-	require.NoError(f, err, "no text is too long to count")
-	require.Equal(f, s, told)
+	got, err = decode(s.encode(nil))
+	require.NoError(f, err, "maximum string length")
+	require.Equal(f, s, got)
 	f.Fuzz(func(t *testing.T, b []byte) {
 		s, err := decode(b)
 		if err != nil {
 			return
 		}
-		again, err := decode(s.encode(nil))
+		decoded, err := decode(s.encode(nil))
 		require.NoError(t, err)
-		require.Equal(t, s, again)
+		require.Equal(t, s, decoded)
 	})
 }
 
-func FuzzDecodeFarewells(f *testing.F) {
+func FuzzDecodeLeaveRecords(f *testing.F) {
 	now := time.Unix(1_800_000_000, 0)
-	left := map[uint64]farewell{1: {"a", now}, 1 << 60: {"distributor-7", now.Add(-time.Minute)}}
-	f.Add(encodeFarewells(left, now))
-	told, err := decodeFarewells(encodeFarewells(left, now), now)
+	left := map[uint64]leaveRecord{1: {"a", now}, 1 << 60: {"distributor-7", now.Add(-time.Minute)}}
+	f.Add(encodeLeaveRecords(left, now))
+	got, err := decodeLeaveRecords(encodeLeaveRecords(left, now), now)
 	require.NoError(f, err)
-	require.Equal(f, left, told)
-	left[3] = farewell{"long ago", now.Add(-2 * farewellsAge)}
-	told, err = decodeFarewells(encodeFarewells(left, now), now)
+	require.Equal(f, left, got)
+	left[3] = leaveRecord{"long ago", now.Add(-2 * maxSyncedLeaveAge)}
+	got, err = decodeLeaveRecords(encodeLeaveRecords(left, now), now)
 	require.NoError(f, err)
-	require.Len(f, told, 2)
+	require.Len(f, got, 2)
 	f.Fuzz(func(t *testing.T, b []byte) {
-		left, err := decodeFarewells(b, now)
+		left, err := decodeLeaveRecords(b, now)
 		if err != nil {
 			return
 		}
-		again, err := decodeFarewells(encodeFarewells(left, now), now)
+		decoded, err := decodeLeaveRecords(encodeLeaveRecords(left, now), now)
 		require.NoError(t, err)
-		for process, f := range again {
+		for process, f := range decoded {
 			require.Equal(t, left[process], f)
 		}
 	})
 }
 
-func TestMetricsAndBadMembers(t *testing.T) {
-	w := &world{t: t}
-	a := w.start("a", nil)
-	for _, meta := range [][]byte{nil, {1}, bytes.Repeat([]byte{7}, 400), (&Self{Name: "b"}).encode(nil)} {
-		n := node(&Self{Name: "z"})
+func TestInvalidMetadata(t *testing.T) {
+	tc := &testCluster{t: t}
+	a := tc.start("a", nil)
+	for _, meta := range [][]byte{nil, {1}, bytes.Repeat([]byte{7}, 400), (&Meta{Name: "b"}).encode(nil)} {
+		n := node(&Meta{Name: "z"})
 		n.Meta = meta
 		require.Error(t, delegate{a}.NotifyAlive(n))
-		delegate{a}.NotifyJoin(n) // it does not come so far; it must not do harm
+		delegate{a}.NotifyJoin(n) // Memberlist would not call this after a rejection, but it must be harmless.
 		delegate{a}.NotifyLeave(n)
 	}
 	time.Sleep(50 * time.Millisecond)
 	require.Len(t, a.Snapshot().Members, 1)
 }
 
-// TestConverge starts 30 members, or 300 (make gossip300), and tells how long it takes until each
-// knows all, until all know of a change of one, and of one that is killed.
+// TestConverge logs how long joins, updates and failures take to reach 30 members (300 with make gossip300).
 func TestConverge(t *testing.T) {
 	n, settle := 30, time.Duration(0)
 	if os.Getenv("VARVE_SOAK") != "" {
 		n, settle = 300, 30*time.Second
 	}
-	w := &world{t: t}
-	// Memberlist's own defaults: what a cluster has.
+	tc := &testCluster{t: t}
+	// Use production timings.
 	slow := func(c *Config) { c.Fast, c.RejoinInterval = false, 15*time.Second }
-	begin := time.Now()
-	all := []*Gossip{w.start("m0", slow)}
+	start := time.Now()
+	all := []*Gossip{tc.start("m0", slow)}
 	for i := 1; i < n; i++ {
-		all = append(all, w.start(fmt.Sprintf("m%d", i), slow))
+		all = append(all, tc.start(fmt.Sprintf("m%d", i), slow))
 	}
 	started := time.Now()
-	know := func(is func(*Snapshot) bool) {
+	waitAll := func(cond func(*Snapshot) bool) {
 		for _, g := range all {
-			w.see(g, "all", is)
+			tc.waitFor(g, "all members", cond)
 		}
 	}
-	know(func(s *Snapshot) bool { return len(s.Members) == n })
-	t.Logf("%d members know each other %.1f s after the first began to start, %.1f s after the last had", n, time.Since(begin).Seconds(), time.Since(started).Seconds())
+	waitAll(func(s *Snapshot) bool { return len(s.Members) == n })
+	t.Logf("%d members converged %.1f s after the first start, %.1f s after the last", n, time.Since(start).Seconds(), time.Since(started).Seconds())
 
 	change := func(when string, held slots.Set) {
-		begin := time.Now()
-		require.NoError(t, all[0].Update(func(s *Self) { s.Held = held }))
-		know(func(s *Snapshot) bool { return s.Get("m0").Held == held })
-		t.Logf("%s, a change of slots is known to all after %.1f s", when, time.Since(begin).Seconds())
+		start := time.Now()
+		require.NoError(t, all[0].Update(func(s *Meta) { s.Held = held }))
+		waitAll(func(s *Snapshot) bool { return s.Get("m0").Held == held })
+		t.Logf("%s: slot update propagated in %.1f s", when, time.Since(start).Seconds())
 	}
-	// The others still tell each other who began.
-	change("at once", slots.Of(7))
+	// Join messages are still circulating at this point.
+	change("immediately", slots.Of(7))
 	if settle > 0 {
 		time.Sleep(settle)
 		change(fmt.Sprint(settle, " later"), slots.Of(7, 8))
@@ -475,67 +468,66 @@ func TestConverge(t *testing.T) {
 
 	t.Cleanup(func() {
 		var all sync.WaitGroup
-		for _, g := range w.all {
+		for _, g := range tc.all {
 			all.Go(func() { g.Close() })
 		}
 		all.Wait()
 	})
-	begin = time.Now()
+	start = time.Now()
 	require.NoError(t, victim.Close())
 	for _, g := range all {
 		if g != victim {
-			w.see(g, "the loss", func(s *Snapshot) bool { return !s.Get(victim.self.Name).Alive })
+			tc.waitFor(g, "failure detection", func(s *Snapshot) bool { return !s.Get(victim.self.Name).Alive })
 		}
 	}
-	t.Logf("that one is lost is known to all after %.1f s", time.Since(begin).Seconds())
+	t.Logf("failure propagated in %.1f s", time.Since(start).Seconds())
 }
 
-func node(s *Self) *memberlist.Node {
+func node(s *Meta) *memberlist.Node {
 	return &memberlist.Node{Name: s.Name + "/0", Addr: net.IPv4(127, 0, 0, 1), Port: 1, Meta: s.encode(nil)}
 }
 
-// Of two that live under one name the older one is told to give way, also if both began at the same moment, and the younger one hears when it has.
-func TestOfTwoWithOneNameTheYoungerStays(t *testing.T) {
-	began := time.Now()
-	for what, later := range map[string]time.Duration{"long after": time.Hour, "at the same moment": 0} {
-		t.Run(what, func(t *testing.T) {
-			w := &world{t: t}
-			w.start("a", nil)
-			older := w.start("b", func(c *Config) { c.Self.Process, c.Self.Started = 1, began.Add(-later) })
-			younger := w.start("b", func(c *Config) { c.Self.Process, c.Self.Started = 2, began })
-			var other Self
+func TestNameConflictNewerWins(t *testing.T) {
+	start := time.Now()
+	for desc, later := range map[string]time.Duration{"different start times": time.Hour, "same start time": 0} {
+		t.Run(desc, func(t *testing.T) {
+			tc := &testCluster{t: t}
+			tc.start("a", nil)
+			older := tc.start("b", func(c *Config) { c.Self.Process, c.Self.Started = 1, start.Add(-later) })
+			newer := tc.start("b", func(c *Config) { c.Self.Process, c.Self.Started = 2, start })
+			var other Meta
 			select {
-			case other = <-older.Younger():
+			case other = <-older.NewerProcess():
 			case <-time.After(3 * time.Minute):
-				t.Fatal("the older one does not hear of the younger one")
+				t.Fatal("older process did not detect the conflict")
 			}
 			require.Equal(t, uint64(2), other.Process)
-			older.GiveWay(other)
+			older.Yield(other)
 			select {
-			case other = <-younger.Older():
+			case other = <-newer.YieldedProcess():
 			case <-time.After(3 * time.Minute):
-				t.Fatal("the younger one does not hear that the older one gave way")
+				t.Fatal("newer process was not notified of the yield")
 			}
 			require.Equal(t, uint64(1), other.Process)
-			require.Empty(t, younger.Younger(), "exactly one stays")
-			w.see(w.all[0], "the younger one", func(s *Snapshot) bool { m := s.Get("b"); return m != nil && m.Process == 2 })
+			require.Empty(t, newer.NewerProcess(), "only one process may yield")
+			tc.waitFor(tc.all[0], "the newer process", func(s *Snapshot) bool { m := s.Get("b"); return m != nil && m.Process == 2 })
 		})
 	}
 }
 
-// What others still tell of the process before ends nobody, whichever of the two clocks is behind, and whatever that one said last.
-func TestARestartIsNoSecondProcess(t *testing.T) {
+// Stale gossip about a predecessor is not a name conflict, regardless of clock skew and generation.
+func TestRestartIsNotNameConflict(t *testing.T) {
 	for _, ahead := range []time.Duration{-time.Hour, time.Hour} {
-		w := &world{t: t}
-		b := w.start("b", nil)
-		before := Self{Name: "b", Process: 7, Rival: 5, Started: time.Now().Add(ahead), State: Active}
+		tc := &testCluster{t: t}
+		b := tc.start("b", nil)
+		before := Meta{Name: "b", Process: 7, ConflictsWith: 5, Started: time.Now().Add(ahead), State: Active}
 		for generation := range uint64(3) {
 			before.Generation = uint64(before.Started.UnixMilli()) + generation
 			delegate{b}.NotifyUpdate(node(&before))
 		}
 		delegate{b}.NotifyLeave(node(&before))
-		require.Empty(t, b.Younger())
-		require.Empty(t, b.Older())
-		w.see(b, "itself", func(s *Snapshot) bool { m := s.Get("b"); return m != nil && m.Process == b.self.Process })
+		require.Empty(t, b.NewerProcess())
+		require.Empty(t, b.YieldedProcess())
+		tc.waitFor(b, "itself", func(s *Snapshot) bool { m := s.Get("b"); return m != nil && m.Process == b.self.Process })
 	}
 }

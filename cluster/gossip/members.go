@@ -7,21 +7,21 @@ import (
 	"time"
 )
 
-// Member is what is known here about one member.
+// Member is the local view of a cluster member.
 type Member struct {
-	Self
-	// Alive is false from when it stopped to answer. It is still in the list: it did not
-	// say that it leaves, may be back, and may hold what nobody else does.
+	Meta
+	// Alive is false if the member stopped responding without leaving. It stays listed because it may return and may
+	// hold unshipped samples.
 	Alive bool
-	Since time.Time // of Alive being as it is
-	// Address is where it gossips.
+	Since time.Time // When Alive last changed.
+	// Address is the member's gossip address.
 	Address string
 }
 
-// Snapshot is what is known of all members at one moment. It is never changed.
+// Snapshot is an immutable view of the membership.
 type Snapshot struct {
-	Members []Member // by name, each name once
-	// Left is when a process of that name last said good-bye; such are not among Members. It is kept for a while.
+	Members []Member // INVARIANT: sorted by name, without duplicates.
+	// Left maps node names to the time of their most recent graceful departure.
 	Left map[string]time.Time
 
 	superseded chan struct{}
@@ -30,7 +30,7 @@ type Snapshot struct {
 // Superseded returns a channel that is closed when there is a newer snapshot.
 func (s *Snapshot) Superseded() <-chan struct{} { return s.superseded }
 
-// Get returns the member called name, nil if there is none.
+// Get returns the member with the given name, or nil.
 func (s *Snapshot) Get(name string) *Member {
 	i, ok := slices.BinarySearchFunc(s.Members, name, func(m Member, name string) int { return cmp.Compare(m.Name, name) })
 	if !ok {
@@ -39,65 +39,61 @@ func (s *Snapshot) Get(name string) *Member {
 	return &s.Members[i]
 }
 
-// answers tells whether a member that gossips at address is alive.
-func (s *Snapshot) answers(address string) bool {
+func (s *Snapshot) aliveAt(address string) bool {
 	return slices.ContainsFunc(s.Members, func(m Member) bool { return m.Alive && m.Address == address })
 }
 
-// members is the list, kept by events. It does no I/O and reads no clock.
-//
-// Its keys are processes, not names: one that comes back under its name has its place at
-// once, whatever its address is now, and whatever others still believe about the one
-// before it.
+// members is the membership table. It is keyed by process ID rather than name, so that a restarted member takes over
+// immediately, even before its predecessor is declared dead.
 type members struct {
-	known map[uint64]Member   // by process
-	left  map[uint64]farewell // processes that said good-bye
+	known map[uint64]Member
+	left  map[uint64]leaveRecord
 }
 
-type farewell struct {
+type leaveRecord struct {
 	name string
 	at   time.Time
 }
 
 func newMembers() *members {
-	return &members{known: map[uint64]Member{}, left: map[uint64]farewell{}}
+	return &members{known: map[uint64]Member{}, left: map[uint64]leaveRecord{}}
 }
 
-// alive notes a process that answers, or what it says anew.
-func (l *members) alive(s Self, address string, now time.Time) {
+// markAlive adds or updates a live process and drops its dead predecessors.
+func (l *members) markAlive(s Meta, address string, now time.Time) {
 	m, ok := l.known[s.Process]
 	if !ok || !m.Alive {
 		m.Since = now
 	}
-	m.Self, m.Alive, m.Address = s, true, address
+	m.Meta, m.Alive, m.Address = s, true, address
 	l.known[s.Process] = m
 	maps.DeleteFunc(l.known, func(_ uint64, other Member) bool { return other.Name == s.Name && !other.Alive })
 }
 
-// gone notes a process that stopped to answer, or said good-bye.
-func (l *members) gone(s *Self, said bool, now time.Time) {
+// markGone records that a process left gracefully or became unreachable.
+func (l *members) markGone(s *Meta, graceful bool, now time.Time) {
 	m, ok := l.known[s.Process]
 	switch {
-	case said:
-		if _, known := l.left[s.Process]; !known { // others still tell of it
-			l.left[s.Process] = farewell{s.Name, now}
+	case graceful:
+		if _, known := l.left[s.Process]; !known { // Keep the original time if the message is repeated.
+			l.left[s.Process] = leaveRecord{s.Name, now}
 		}
 		delete(l.known, s.Process)
 	case !ok || !m.Alive:
-	case l.named(s.Name) > 1:
-		delete(l.known, s.Process) // another one has its place
+	case l.countByName(s.Name) > 1:
+		delete(l.known, s.Process) // Replaced by another process with the same name.
 	default:
 		m.Alive, m.Since = false, now
 		l.known[s.Process] = m
 	}
 }
 
-// older returns the oldest process that is alive under the name of s and began before it, 0 if there is none.
-func (l *members) older(s *Self) uint64 {
+// oldestConflict returns the ID of the oldest live process that shares s's name and predates s, or 0.
+func (l *members) oldestConflict(s *Meta) uint64 {
 	oldest := s
 	for _, m := range l.known {
-		if m.Name == s.Name && m.Alive && oldest.youngerThan(&m.Self) {
-			oldest = &m.Self
+		if m.Name == s.Name && m.Alive && oldest.newerThan(&m.Meta) {
+			oldest = &m.Meta
 		}
 	}
 	if oldest == s {
@@ -106,8 +102,7 @@ func (l *members) older(s *Self) uint64 {
 	return oldest.Process
 }
 
-// named counts the processes under a name.
-func (l *members) named(name string) int {
+func (l *members) countByName(name string) int {
 	n := 0
 	for _, m := range l.known {
 		if m.Name == name {
@@ -117,28 +112,25 @@ func (l *members) named(name string) int {
 	return n
 }
 
-// hasLeft tells whether a process said good-bye. A member that was cut off meanwhile may
-// still tell of it.
-func (l *members) hasLeft(s *Self) bool {
+func (l *members) hasLeft(s *Meta) bool {
 	_, ok := l.left[s.Process]
 	return ok
 }
 
-// forget drops members that have not answered since before lost, and good-byes from before said.
-func (l *members) forget(lost, said time.Time) (forgotten int) {
+// expire drops unreachable members and leave records older than the cutoffs, and returns the number of members dropped.
+func (l *members) expire(deadBefore, leftBefore time.Time) (dropped int) {
 	n := len(l.known)
-	maps.DeleteFunc(l.known, func(_ uint64, m Member) bool { return !m.Alive && m.Since.Before(lost) })
-	maps.DeleteFunc(l.left, func(_ uint64, f farewell) bool { return f.at.Before(said) })
+	maps.DeleteFunc(l.known, func(_ uint64, m Member) bool { return !m.Alive && m.Since.Before(deadBefore) })
+	maps.DeleteFunc(l.left, func(_ uint64, rec leaveRecord) bool { return rec.at.Before(leftBefore) })
 	return n - len(l.known)
 }
 
-// snapshot returns the list: of each name the process that is alive, and of several the one of
-// the greatest generation.
+// snapshot selects one process per name, preferring live processes and then the highest generation.
 func (l *members) snapshot() *Snapshot {
 	s := &Snapshot{Left: map[string]time.Time{}, superseded: make(chan struct{})}
-	for _, f := range l.left {
-		if f.at.After(s.Left[f.name]) {
-			s.Left[f.name] = f.at
+	for _, rec := range l.left {
+		if rec.at.After(s.Left[rec.name]) {
+			s.Left[rec.name] = rec.at
 		}
 	}
 	for _, m := range l.known {

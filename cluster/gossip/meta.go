@@ -11,10 +11,10 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// Role is a set of the roles that one process has.
+// Role is a bit set of process roles.
 type Role uint8
 
-// The roles.
+// Process roles.
 const (
 	Distributor Role = 1 << iota
 	Ingester
@@ -24,10 +24,10 @@ const (
 
 var roleNames = []string{"distributor", "ingester", "querier", "compactor"}
 
-// Has tells whether r has all roles of o.
+// Has reports whether r includes every role in o.
 func (r Role) Has(o Role) bool { return r&o == o }
 
-// String names the roles, separated by commas.
+// String returns the comma-separated role names.
 func (r Role) String() string {
 	var names []string
 	for i, name := range roleNames {
@@ -49,23 +49,23 @@ next:
 				continue next
 			}
 		}
-		return 0, fmt.Errorf("role %q is none of %s", name, strings.Join(roleNames, ", "))
+		return 0, fmt.Errorf("invalid role %q: must be one of %s", name, strings.Join(roleNames, ", "))
 	}
 	return r, nil
 }
 
-// State is what a member says about itself.
+// State is a member's self-reported lifecycle state.
 type State uint8
 
-// A member goes through its states in this order.
+// Member states, in lifecycle order.
 const (
-	Starting State = iota // it replays its log, and answers nothing yet
+	Starting State = iota // Replaying the WAL or restarting; not serving.
 	Active
-	Leaving // it takes no new series, and will be gone for good
-	Left    // it is gone for good, and has nothing that is not in the bucket
+	Leaving // Owns no slots and is uploading its data.
+	Left    // Permanently gone, with all data uploaded.
 )
 
-// String names the state.
+// String implements fmt.Stringer.
 func (s State) String() string {
 	switch s {
 	case Starting:
@@ -80,151 +80,146 @@ func (s State) String() string {
 	return fmt.Sprintf("state %d", uint8(s))
 }
 
-// Self is what a member tells the others about itself. All of it fits into the
-// 512 bytes that memberlist carries for each member:
+// Meta is the metadata a member gossips about itself. Its encoding must fit memberlist's limit of 512 bytes. Integers
+// are big-endian.
 //
-//	byte     format, 1
-//	byte     roles
-//	byte     state; added to it: 64 fresh, 128 lost
-//	8 bytes  process, big-endian, as the two below
-//	8 bytes  generation
-//	8 bytes  started, Unix ms
-//	128      held slots, see slots.Set
-//	6 texts  name, zone, host, gRPC address, HTTP address, version: each a byte of length and
-//	         the bytes
-//	2 bytes  blocks that are not in the bucket yet, big-endian, at most 65,535; may be missing
-//	4 bytes  0, which earlier versions read; may be missing
-//	8 bytes  rival, big-endian; may be missing
-//	byte     flags: 1 refuses; may be missing
-type Self struct {
-	Name    string // identity, for good; addresses change
-	Zone    string // what fails together; may be empty
-	Host    string // the machine; may be empty
-	Roles   Role   //
-	State   State  //
-	Process uint64 // drawn at random when a process begins
-	// Generation tells the processes under one name apart: of those alive the greatest counts.
+//	1 byte     format version (1)
+//	1 byte     Roles
+//	1 byte     State, with 0x40 set for Fresh and 0x80 for DataLoss
+//	8 bytes    Process
+//	8 bytes    Generation
+//	8 bytes    Started, in Unix milliseconds
+//	128 bytes  Held, see slots.Set
+//	6 strings  Name, Zone, Host, GRPC, HTTP and Version, each prefixed with a length byte
+//	2 bytes    Pending
+//	8 bytes    ConflictsWith
+//	1 byte     flags: 0x01 for ReadOnly
+type Meta struct {
+	Name    string // Identifies the member across restarts and address changes.
+	Zone    string // Failure domain; may be empty.
+	Host    string // Physical machine; may be empty.
+	Roles   Role
+	State   State
+	Process uint64 // Random ID chosen at startup.
+	// Generation orders processes with the same name. The live process with the highest generation is the member.
 	Generation uint64
-	Started    time.Time // to the millisecond
-	GRPC       string    // host:port at which others reach it
-	HTTP       string    // likewise
-	Version    string    // of the program
-	Held       slots.Set // slots of which it has samples that are not in the bucket for all to see
-	Pending    uint16    // blocks that are not in the bucket yet
-	// Fresh: while it starts it has no samples at all, as it never had any.
+	Started    time.Time // Truncated to milliseconds.
+	GRPC       string    // Advertised host:port.
+	HTTP       string    // Advertised host:port.
+	Version    string    // Build version.
+	Held       slots.Set // Slots with samples that are not yet visible in the bucket.
+	Pending    uint16    // Number of blocks awaiting upload.
+	// Fresh is set if the ingester started with a disk that was never registered.
 	Fresh bool
-	// Lost: it had samples that were not in the bucket, and lost them with its disk. The registry knows of which slots.
-	Lost bool
-	// Rival is another process under its name, 0 if there is none: one that began before it, and has to end; or, of one that ends, the one that it gave
-	// way to. Who finds itself there knows that both live: what is still told of a process that is gone names none that began after it.
-	Rival uint64
-	// Refuses: it is at work, and has taken no writes for a while, as its disk is full.
-	Refuses bool
+	// DataLoss is set if the ingester has lost unshipped samples. The registry records the affected slots.
+	DataLoss bool
+	// ConflictsWith is the ID of another process with the same name, or 0: either an older process that must shut down,
+	// or the newer process that this one yielded to. A process that sees its own ID here knows that both ran
+	// concurrently, because a dead predecessor could not have learned that ID.
+	ConflictsWith uint64
+	// ReadOnly is set if the ingester is persistently rejecting writes because its disk is full.
+	ReadOnly bool
 }
 
-// Flags beside the state.
+// Bits of the state byte.
 const (
-	fresh     = 1 << 6
-	lost      = 1 << 7
-	stateBits = fresh - 1
+	flagFresh    = 1 << 6
+	flagDataLoss = 1 << 7
+	stateMask    = flagFresh - 1
 )
 
-// refuses is a flag behind all else: those beside the state would be taken for one by older versions.
-const refuses = 1
+// flagReadOnly is a bit of the trailing flags byte.
+const flagReadOnly = 1
 
 const (
-	format   = 1
-	maxBytes = 512 // memberlist.MetaMaxSize
-	fixed    = 3 + 3*8 + slots.SetBytes
-	last     = 2 + 4 + 8 + 1 // behind the texts
+	formatVersion = 1
+	maxBytes      = 512 // memberlist.MetaMaxSize
+	headerSize    = 3 + 3*8 + slots.SetBytes
+	trailerSize   = 2 + 8 + 1
 )
 
-func (s *Self) texts() [6]*string {
+func (s *Meta) stringFields() [6]*string {
 	return [6]*string{&s.Name, &s.Zone, &s.Host, &s.GRPC, &s.HTTP, &s.Version}
 }
 
-// Validate returns why s cannot be told to others.
-func (s *Self) Validate() error {
+// validate returns an error if the name is invalid or the metadata is too large to encode.
+func (s *Meta) validate() error {
 	if s.Name == "" {
-		return errors.New("the node has no name")
+		return errors.New("node name is empty")
 	}
 	if strings.ContainsAny(s.Name, "/\x00") {
 		return fmt.Errorf("node name %q contains a slash or a NUL", s.Name)
 	}
-	n := fixed + last
-	for _, t := range s.texts() {
+	n := headerSize + trailerSize
+	for _, t := range s.stringFields() {
 		if len(*t) > 255 {
-			return fmt.Errorf("%q... of node %s has %d bytes, 255 are allowed", (*t)[:32], s.Name, len(*t))
+			return fmt.Errorf("value %q... of node %s is too long: %d bytes, limit 255", (*t)[:32], s.Name, len(*t))
 		}
 		n += 1 + len(*t)
 	}
 	if n > maxBytes {
-		return fmt.Errorf("name, zone, host, addresses and version of node %s take %d bytes together, %d are allowed", s.Name, n-fixed-last, maxBytes-fixed-last)
+		return fmt.Errorf("name, zone, host, addresses and version of node %s are too long: %d bytes, limit %d", s.Name, n-headerSize-trailerSize, maxBytes-headerSize-trailerSize)
 	}
 	return nil
 }
 
-// youngerThan orders the processes under one name the same way for all: by when they began, and those of the same moment by their numbers.
-func (s *Self) youngerThan(o *Self) bool {
+// newerThan reports whether s started after o. The process ID breaks ties, so all members agree on the order.
+func (s *Meta) newerThan(o *Meta) bool {
 	return cmp.Or(s.Started.Compare(o.Started), cmp.Compare(s.Process, o.Process)) > 0
 }
 
-// encode appends s, which is valid, to dst.
-func (s *Self) encode(dst []byte) []byte {
+// encode appends the encoding of s to dst. s must be valid.
+func (s *Meta) encode(dst []byte) []byte {
 	state := byte(s.State)
 	if s.Fresh {
-		state |= fresh
+		state |= flagFresh
 	}
-	if s.Lost {
-		state |= lost
+	if s.DataLoss {
+		state |= flagDataLoss
 	}
-	dst = append(dst, format, byte(s.Roles), state)
+	dst = append(dst, formatVersion, byte(s.Roles), state)
 	dst = binary.BigEndian.AppendUint64(dst, s.Process)
 	dst = binary.BigEndian.AppendUint64(dst, s.Generation)
 	dst = binary.BigEndian.AppendUint64(dst, uint64(s.Started.UnixMilli()))
 	dst = s.Held.Append(dst)
-	for _, t := range s.texts() {
+	for _, t := range s.stringFields() {
 		dst = append(dst, byte(len(*t)))
 		dst = append(dst, *t...)
 	}
 	dst = binary.BigEndian.AppendUint16(dst, s.Pending)
-	dst = append(dst, 0, 0, 0, 0)
-	dst = binary.BigEndian.AppendUint64(dst, s.Rival)
-	if s.Refuses {
-		return append(dst, refuses)
+	dst = binary.BigEndian.AppendUint64(dst, s.ConflictsWith)
+	if s.ReadOnly {
+		return append(dst, flagReadOnly)
 	}
 	return append(dst, 0)
 }
 
-// decode reads what encode wrote. What a later version appends is left alone.
-func decode(b []byte) (Self, error) {
-	var s Self
-	if len(b) < fixed {
-		return s, fmt.Errorf("%d bytes about a member, at least %d are needed", len(b), fixed)
+// decode is the inverse of encode. It ignores trailing bytes so that later versions can append fields.
+func decode(b []byte) (Meta, error) {
+	var s Meta
+	if len(b) < headerSize {
+		return s, fmt.Errorf("metadata too short: got %d bytes, need at least %d", len(b), headerSize)
 	}
-	if b[0] != format {
-		return s, fmt.Errorf("format %d of what a member says is unknown", b[0])
+	if b[0] != formatVersion {
+		return s, fmt.Errorf("unknown metadata format %d", b[0])
 	}
-	s.Roles, s.State, s.Fresh, s.Lost = Role(b[1]), State(b[2]&stateBits), b[2]&fresh != 0, b[2]&lost != 0
+	s.Roles, s.State, s.Fresh, s.DataLoss = Role(b[1]), State(b[2]&stateMask), b[2]&flagFresh != 0, b[2]&flagDataLoss != 0
 	s.Process, s.Generation = binary.BigEndian.Uint64(b[3:]), binary.BigEndian.Uint64(b[11:])
 	s.Started = time.UnixMilli(int64(binary.BigEndian.Uint64(b[19:])))
-	s.Held, _ = slots.Decode(b[27:fixed])
-	b = b[fixed:]
-	for _, t := range s.texts() {
+	s.Held, _ = slots.Decode(b[27:headerSize])
+	b = b[headerSize:]
+	for _, t := range s.stringFields() {
 		if len(b) == 0 || len(b) < 1+int(b[0]) {
-			return s, fmt.Errorf("what member %q says is cut short", s.Name)
+			return s, fmt.Errorf("truncated metadata for member %q", s.Name)
 		}
 		end := 1 + int(b[0])
 		*t, b = string(b[1:end]), b[end:]
 	}
-	if len(b) >= 2 {
-		s.Pending = binary.BigEndian.Uint16(b)
+	if len(b) < trailerSize {
+		return s, fmt.Errorf("truncated metadata for member %q", s.Name)
 	}
-	if len(b) >= 2+4+8 {
-		s.Rival = binary.BigEndian.Uint64(b[2+4:])
-	}
-	if len(b) >= last {
-		s.Refuses = b[2+4+8]&refuses != 0
-	}
-	return s, s.Validate()
+	s.Pending = binary.BigEndian.Uint16(b)
+	s.ConflictsWith = binary.BigEndian.Uint64(b[2:])
+	s.ReadOnly = b[2+8]&flagReadOnly != 0
+	return s, s.validate()
 }

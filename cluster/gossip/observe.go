@@ -11,44 +11,42 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-// register exposes the list as metrics. reg may be nil.
-func (g *Gossip) register(reg prometheus.Registerer) {
-	g.bad = prometheus.NewCounter(prometheus.CounterOpts{
-		Name: "varve_gossip_bad_members_total",
-		Help: "Times that what a member says about itself could not be understood.",
+func (g *Gossip) registerMetrics(reg prometheus.Registerer) {
+	g.invalidMessages = prometheus.NewCounter(prometheus.CounterOpts{
+		Name: "varve_gossip_invalid_members_total",
+		Help: "Total number of gossip messages with invalid member metadata.",
 	})
 	if reg == nil {
 		return
 	}
-	count := func(name, help string, is func(*Member) bool) prometheus.Collector {
+	count := func(name, help string, match func(*Member) bool) prometheus.Collector {
 		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, func() float64 {
 			n, members := 0, g.Snapshot().Members
 			for i := range members {
-				if is(&members[i]) {
+				if match(&members[i]) {
 					n++
 				}
 			}
 			return float64(n)
 		})
 	}
-	reg.MustRegister(g.bad,
-		count("varve_gossip_members", "Members that answer, this one included.", func(m *Member) bool { return m.Alive }),
-		count("varve_gossip_members_lost", "Members that do not answer and did not say that they leave.", func(m *Member) bool { return !m.Alive }))
+	reg.MustRegister(g.invalidMessages,
+		count("varve_gossip_members", "Number of live members, including this one.", func(m *Member) bool { return m.Alive }),
+		count("varve_gossip_members_unreachable", "Number of members that stopped responding without leaving.", func(m *Member) bool { return !m.Alive }))
 }
 
-// memberlistLogger hands memberlist's lines on with their level: "[WARN] memberlist: ...". Of faults
-// that come again and again, as those of a stranger who knocks each second, some are left out.
-func memberlistLogger(l *slog.Logger, said *sayings, now func() time.Time) *log.Logger {
-	return log.New(lines{l, said, now}, "", 0)
+// memberlistLogger forwards memberlist's log lines to l at a reduced level and rate-limits repeated errors.
+func memberlistLogger(l *slog.Logger, limiter *logLimiter, now func() time.Time) *log.Logger {
+	return log.New(logWriter{l, limiter, now}, "", 0)
 }
 
-type lines struct {
-	log  *slog.Logger
-	said *sayings
-	now  func() time.Time
+type logWriter struct {
+	log     *slog.Logger
+	limiter *logLimiter
+	now     func() time.Time
 }
 
-func (w lines) Write(line []byte) (int, error) {
+func (w logWriter) Write(line []byte) (int, error) {
 	text := strings.TrimSpace(string(line))
 	level := slog.LevelInfo
 	for prefix, l := range map[string]slog.Level{"[ERR] ": slog.LevelWarn, "[WARN] ": slog.LevelInfo, "[INFO] ": slog.LevelDebug, "[DEBUG] ": slog.LevelDebug} {
@@ -56,14 +54,14 @@ func (w lines) Write(line []byte) (int, error) {
 			text, level = rest, l
 		}
 	}
-	if level >= slog.LevelWarn && !w.said.again(withoutPort(text), w.now()) {
+	if level >= slog.LevelWarn && !w.limiter.allow(withoutPort(text), w.now()) {
 		return len(line), nil
 	}
 	w.log.Log(context.Background(), level, strings.TrimPrefix(text, "memberlist: "))
 	return len(line), nil
 }
 
-// withoutPort cuts the port off from a line that ends in an address: each connection has another.
+// withoutPort strips the ephemeral source port from a log line, so that repeated errors compare equal.
 func withoutPort(text string) string {
 	if i := strings.LastIndex(text, " from="); i >= 0 {
 		if j := strings.LastIndexByte(text[i:], ':'); j >= 0 {
@@ -73,30 +71,28 @@ func withoutPort(text string) string {
 	return text
 }
 
-// sayings remembers what was said a short while ago.
-type sayings struct {
-	mu   sync.Mutex // guards last
+// logLimiter allows each distinct message once per logInterval.
+type logLimiter struct {
+	mu   sync.Mutex
 	last map[string]time.Time
 }
 
-// Each thing is said once in sayingsApart, and no more things than mostSayings are remembered.
 const (
-	sayingsApart = time.Minute
-	mostSayings  = 1000
+	logInterval = time.Minute
+	maxLogKeys  = 1000
 )
 
-func newSayings() *sayings { return &sayings{last: map[string]time.Time{}} }
+func newLogLimiter() *logLimiter { return &logLimiter{last: map[string]time.Time{}} }
 
-// again tells whether what is to be said now.
-func (s *sayings) again(what string, now time.Time) bool {
+func (s *logLimiter) allow(key string, now time.Time) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if at, ok := s.last[what]; ok && now.Sub(at) < sayingsApart {
+	if at, ok := s.last[key]; ok && now.Sub(at) < logInterval {
 		return false
 	}
-	if len(s.last) >= mostSayings {
+	if len(s.last) >= maxLogKeys {
 		clear(s.last)
 	}
-	s.last[what] = now
+	s.last[key] = now
 	return true
 }

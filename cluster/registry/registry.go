@@ -1,10 +1,9 @@
-// Package registry remembers in the bucket which ingesters there are: what one of them may
-// hold when nobody alive remembers it, because all who knew it have been restarted since.
-// An entry is written when an ingester joins, kept up to date while it lives, and removed
-// when it leaves with all its samples in the bucket, or by an operator who says so.
+// Package registry stores a durable record of each ingester in the bucket. Unlike gossip, it survives a full cluster
+// restart, so queriers know which unreachable ingesters may hold unshipped samples. An entry is created when an
+// ingester joins and removed when it leaves or is forgotten.
 //
-// Each writing makes an object of its own, and the latest counts. So one that comes through late, when nobody waits for it any more, as the process that sent it was killed
-// or has given it up, changes nothing.
+// Every write creates a new object, __varve__/ingesters/<name>.d/<Unix ms>.json, and the newest version wins. An
+// abandoned upload that completes late therefore cannot overwrite a newer entry.
 package registry
 
 import (
@@ -26,55 +25,59 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// dir is where the entries lie in the bucket, beside the tenants: no tenant has that name.
 const dir = "__varve__/ingesters"
 
-// Entry is an ingester as it is remembered.
+// Entry is the record of one ingester, or an under-replication marker.
 type Entry struct {
 	Name string
 	Zone string
 	Host string
-	// Cluster is the one that the ingester belongs to; "" if an earlier version wrote the entry. A bucket has one.
+	// Cluster identifies the ingester's cluster. It is empty if the entry is corrupt.
 	Cluster string
-	// Held are the slots of which it may have samples that are not in the bucket: those it held
-	// and those it owned when the entry was written.
+	// Held is the set of slots for which the ingester may have unshipped samples, including all slots it owns.
 	Held    slots.Set
 	Written time.Time
-	// Lost are the slots of which it had samples that are gone with its disk, though others may have them. It does not count as a
-	// copy of what is older than LostAt, until what others have of that is in the bucket.
+	// Lost is the set of slots affected by data loss at LostAt. Until recovery completes, the ingester does not count
+	// toward the read quorum for older samples in these slots.
 	Lost   slots.Set
 	LostAt time.Time
-	// Joining: it was written before the ingester took its first sample, and Held is all that it could get.
+	// Joining is set until the ingester first becomes active. In the meantime, Held contains every slot.
 	Joining bool
-	// Edition is counted up at each start of the ingester and every hour, on its disk first: a disk that has a lower number is an older copy.
-	Edition uint64
-	// Floor (Unix ms) is a promise: all older samples that the ingester has are in the bucket for all to see, and before it takes another one it writes a lower
-	// floor here. 0: there is none.
-	Floor int64
-	// LostFloor is the same for what is lost: all of it that is older was in the bucket then.
-	LostFloor int64
-	// Scarce: this is no ingester. It notes that since Written there may be one copy only of samples in Held, which are not in the bucket yet.
-	Scarce bool
-	// Answered are the losses after which the ingester has brought all that it had into the bucket: by the name of
-	// the entry that tells of the loss, the time (Unix ms) of the latest one.
-	Answered map[string]int64
+	// DiskGeneration is incremented at startup and hourly.
+	//
+	// INVARIANT: the disk is updated first, so a disk with a lower generation was restored from an older copy.
+	DiskGeneration uint64
+	// Watermark is the time, in Unix milliseconds, before which all of the ingester's samples are visible in the
+	// bucket, or 0 if unknown.
+	//
+	// INVARIANT: it is lowered before an older sample is acknowledged.
+	Watermark int64
+	// LostWatermark is the watermark at the time of the data loss.
+	LostWatermark int64
+	// UnderReplicated makes the entry a marker rather than an ingester: as of Written, unshipped samples in Held may
+	// have only one replica left.
+	UnderReplicated bool
+	// RecoveryUploads lists the losses for which the ingester has uploaded all its data. It maps the name of the entry
+	// that reported a loss to the time of that loss, in Unix milliseconds.
+	RecoveryUploads map[string]int64
 }
 
-// InBucketBefore returns the time (Unix ms) before which all that the ingester ever acknowledged is in the bucket for all to see; 0 if it says nothing
-// about that. It is true of what was acknowledged when the entry was read, and may go back later.
+// InBucketBefore returns the time, in Unix milliseconds, before which every sample the ingester has acknowledged is
+// visible in the bucket, taking data loss into account. It returns 0 if unknown. The value can decrease in later
+// versions of the entry.
 func (e *Entry) InBucketBefore() int64 {
 	if !e.Lost.Empty() {
-		return min(e.Floor, e.LostFloor)
+		return min(e.Watermark, e.LostWatermark)
 	}
-	return e.Floor
+	return e.Watermark
 }
 
-// Had returns the slots of which the ingester may have samples that are not in the bucket, or has lost some.
-func (e *Entry) Had() slots.Set { return e.Held.Union(e.Lost) }
+// HeldOrLost returns the union of Held and Lost.
+func (e *Entry) HeldOrLost() slots.Set { return e.Held.Union(e.Lost) }
 
-// document is an Entry in the bucket.
-type document struct {
-	Version int        `json:"version"` // 1
+// entryJSON is the stored form of an Entry.
+type entryJSON struct {
+	Version int        `json:"version"` // Always 1.
 	Name    string     `json:"name"`
 	Zone    string     `json:"zone,omitempty"`
 	Host    string     `json:"host,omitempty"`
@@ -82,83 +85,79 @@ type document struct {
 	Held    *slots.Set `json:"held"`
 	Written time.Time  `json:"written"`
 
-	Lost    slots.Set  `json:"lost,omitzero"`
-	LostAt  *time.Time `json:"lostAt,omitempty"`
-	Joining bool       `json:"joining,omitempty"`
-	Edition uint64     `json:"edition,omitempty"`
+	Lost           slots.Set  `json:"lost,omitzero"`
+	LostAt         *time.Time `json:"lost_at,omitempty"`
+	Joining        bool       `json:"joining,omitempty"`
+	DiskGeneration uint64     `json:"disk_generation,omitempty"`
 
-	Floor     int64 `json:"floor,omitempty"`
-	LostFloor int64 `json:"lostFloor,omitempty"`
-	Scarce    bool  `json:"scarce,omitempty"`
+	Watermark       int64 `json:"watermark,omitempty"`
+	LostWatermark   int64 `json:"lost_watermark,omitempty"`
+	UnderReplicated bool  `json:"under_replicated,omitempty"`
 
-	Answered map[string]int64 `json:"answered,omitempty"`
+	RecoveryUploads map[string]int64 `json:"recovery_uploads,omitempty"`
 }
 
-// folder is where the objects of an entry lie, each with the time of its writing (Unix ms) as its name.
-func folder(name string) string { return path.Join(dir, url.PathEscape(name)+".d") }
+func entryDir(name string) string { return path.Join(dir, url.PathEscape(name)+".d") }
 
-func object(name string, written time.Time) string {
-	return path.Join(folder(name), fmt.Sprintf("%020d.json", max(0, written.UnixMilli())))
+func objectName(name string, written time.Time) string {
+	return path.Join(entryDir(name), fmt.Sprintf("%020d.json", max(0, written.UnixMilli())))
 }
-
-// single is where earlier versions have the entry, written over again and again.
-func single(name string) string { return path.Join(dir, url.PathEscape(name)+".json") }
 
 // Writer writes one ingester's entry. It is not safe for concurrent use.
 type Writer struct {
-	last time.Time // of the latest attempt
+	last time.Time // Version of the latest attempt, successful or not.
 }
 
-// Write puts an entry into the bucket in place of all that were written before, also by clocks that are ahead of now. After an error it may be there, or come
-// yet, and counts until the next one is written.
+// Write stores e as a version newer than all existing ones, even if those have timestamps after now. A failed write may
+// still take effect, until the next write supersedes it.
 func (w *Writer) Write(ctx context.Context, bkt objstore.Bucket, e Entry, now time.Time) error {
-	before, err := objects(ctx, bkt, e.Name)
+	versions, err := listVersions(ctx, bkt, e.Name)
 	if err != nil {
-		return fmt.Errorf("write ingester %s into the registry: %w", e.Name, err)
+		return fmt.Errorf("write registry entry %s: %w", e.Name, err)
 	}
-	w.last = later(now, w.last.Add(time.Millisecond))
-	if n := len(before); n > 0 {
-		w.last = later(w.last, writtenAt(before[n-1]).Add(time.Millisecond))
+	w.last = maxTime(now, w.last.Add(time.Millisecond))
+	if n := len(versions); n > 0 {
+		w.last = maxTime(w.last, writtenAt(versions[n-1]).Add(time.Millisecond))
 	}
-	d := document{Version: 1, Name: e.Name, Zone: e.Zone, Host: e.Host, Cluster: e.Cluster, Held: &e.Held, Written: e.Written.UTC(), Joining: e.Joining, Edition: e.Edition, Floor: e.Floor, Scarce: e.Scarce, Answered: e.Answered}
+	d := entryJSON{Version: 1, Name: e.Name, Zone: e.Zone, Host: e.Host, Cluster: e.Cluster, Held: &e.Held, Written: e.Written.UTC(), Joining: e.Joining, DiskGeneration: e.DiskGeneration, Watermark: e.Watermark, UnderReplicated: e.UnderReplicated, RecoveryUploads: e.RecoveryUploads}
 	if !e.Lost.Empty() {
 		at := e.LostAt.UTC()
-		d.Lost, d.LostAt, d.LostFloor = e.Lost, &at, e.LostFloor
+		d.Lost, d.LostAt, d.LostWatermark = e.Lost, &at, e.LostWatermark
 	}
 	content, err := json.Marshal(d)
 	if err != nil {
 		return err
 	}
-	if err := bkt.Upload(ctx, object(e.Name, w.last), bytes.NewReader(content)); err != nil {
-		return fmt.Errorf("write ingester %s into the registry: %w", e.Name, err)
+	if err := bkt.Upload(ctx, objectName(e.Name, w.last), bytes.NewReader(content)); err != nil {
+		return fmt.Errorf("write registry entry %s: %w", e.Name, err)
 	}
-	// The one before stays, so that whoever lists them at this moment finds one. What cannot be deleted now goes with the next.
-	for _, old := range append(before[:max(0, len(before)-1)], single(e.Name)) {
+	// Keep the previous version so that a concurrent listing finds at least one. The next write retries failed deletes.
+	for _, old := range versions[:max(0, len(versions)-1)] {
 		_ = bkt.Delete(ctx, old)
 	}
 	return nil
 }
 
-func later(a, b time.Time) time.Time {
+func maxTime(a, b time.Time) time.Time {
 	if a.After(b) {
 		return a
 	}
 	return b
 }
 
-// objects returns those of an entry, the latest last.
-func objects(ctx context.Context, bkt objstore.Bucket, name string) (all []string, err error) {
-	err = bkt.Iter(ctx, folder(name)+"/", func(object string) error {
+// listVersions returns the object names of an entry's versions, oldest first.
+func listVersions(ctx context.Context, bkt objstore.Bucket, name string) (versions []string, err error) {
+	err = bkt.Iter(ctx, entryDir(name)+"/", func(object string) error {
 		if !writtenAt(object).IsZero() {
-			all = append(all, object)
+			versions = append(versions, object)
 		}
 		return nil
 	})
-	slices.Sort(all)
-	return all, err
+	slices.Sort(versions)
+	return versions, err
 }
 
-// writtenAt returns when an object was written, zero if it is none of ours.
+// writtenAt parses the timestamp in an object name. It returns the zero time for unrelated objects.
 func writtenAt(object string) time.Time {
 	digits, ok := strings.CutSuffix(path.Base(object), ".json")
 	ms, err := strconv.ParseInt(digits, 10, 64)
@@ -168,130 +167,110 @@ func writtenAt(object string) time.Time {
 	return time.UnixMilli(ms)
 }
 
-// Read returns the entry called name, nil if there is none. One that cannot be understood may hold anything.
+// Read returns the named entry, or nil if it does not exist. A corrupt entry is reported as holding every slot.
 func Read(ctx context.Context, bkt objstore.Bucket, name string) (*Entry, error) {
-	e, err := latest(ctx, bkt, name)
+	e, err := readLatest(ctx, bkt, name)
 	if err != nil {
-		return nil, fmt.Errorf("read ingester %s in the registry: %w", name, err)
+		return nil, fmt.Errorf("read registry entry %s: %w", name, err)
 	}
 	return e, nil
 }
 
-func latest(ctx context.Context, bkt objstore.Bucket, name string) (*Entry, error) {
-	old, err := read(ctx, bkt, single(name), name) // first, as it goes when there is another one
-	if err != nil {
-		return nil, err
-	}
+func readLatest(ctx context.Context, bkt objstore.Bucket, name string) (*Entry, error) {
 	for {
-		all, err := objects(ctx, bkt, name)
-		if err != nil || len(all) == 0 {
-			return old, err
-		}
-		e, err := read(ctx, bkt, all[len(all)-1], name)
-		switch {
-		case err != nil:
+		versions, err := listVersions(ctx, bkt, name)
+		if err != nil || len(versions) == 0 {
 			return nil, err
-		case e == nil: // it is gone since, for there are later ones, or none
-		case old != nil && old.Written.After(e.Written):
-			return old, nil
-		default:
-			return e, nil
 		}
+		e, err := readVersion(ctx, bkt, versions[len(versions)-1], name)
+		if err != nil || e != nil {
+			return e, err
+		}
+		// The version was deleted after the listing, so list again.
 	}
 }
 
-// Remove drops an entry: whatever that ingester holds is not waited for any more. It is no
-// error that there is none.
+// Remove deletes the named entry, if it exists.
 func Remove(ctx context.Context, bkt objstore.Bucket, name string) error {
-	all, err := objects(ctx, bkt, name)
+	versions, err := listVersions(ctx, bkt, name)
 	if err != nil {
-		return fmt.Errorf("remove ingester %s from the registry: %w", name, err)
+		return fmt.Errorf("remove registry entry %s: %w", name, err)
 	}
-	return remove(ctx, bkt, name, all)
+	return remove(ctx, bkt, name, versions)
 }
 
-// RemoveIf is Remove for an entry that may go as it is now. One that is written meanwhile stays.
-func RemoveIf(ctx context.Context, bkt objstore.Bucket, name string, mayGo func(*Entry) bool) (removed bool, err error) {
-	all, err := objects(ctx, bkt, name) // before the entry is read: what comes later is not among them
+// RemoveIf deletes the named entry if it satisfies cond. A version written concurrently is preserved.
+func RemoveIf(ctx context.Context, bkt objstore.Bucket, name string, cond func(*Entry) bool) (removed bool, err error) {
+	versions, err := listVersions(ctx, bkt, name) // List first, so that versions cond has not seen are not deleted.
 	if err != nil {
-		return false, fmt.Errorf("remove ingester %s from the registry: %w", name, err)
+		return false, fmt.Errorf("remove registry entry %s: %w", name, err)
 	}
 	e, err := Read(ctx, bkt, name)
-	if err != nil || e == nil || !mayGo(e) {
+	if err != nil || e == nil || !cond(e) {
 		return false, err
 	}
-	return true, remove(ctx, bkt, name, all)
+	return true, remove(ctx, bkt, name, versions)
 }
 
 func remove(ctx context.Context, bkt objstore.Bucket, name string, objects []string) error {
-	for _, object := range append([]string{single(name)}, objects...) { // the latest last, as it counts until then
+	for _, object := range objects { // Oldest first, so that a stale version never becomes current.
 		if err := bkt.Delete(ctx, object); err != nil && !bkt.IsObjNotFoundErr(err) {
-			return fmt.Errorf("remove ingester %s from the registry: %w", name, err)
+			return fmt.Errorf("remove registry entry %s: %w", name, err)
 		}
 	}
 	return nil
 }
 
-// Reader reads all entries again and again, and those only that have changed. It is not safe for concurrent use.
+// Reader lists the registry, fetching only entries that have changed. It is not safe for concurrent use.
 type Reader struct {
-	bkt  objstore.Bucket
-	have map[string]Entry // by the latest object of each
+	bkt   objstore.Bucket
+	cache map[string]Entry // Keyed by object name.
 }
 
-// NewReader returns a reader that has read nothing yet.
+// NewReader returns a Reader for the registry in bkt.
 func NewReader(bkt objstore.Bucket) *Reader {
-	return &Reader{bkt: bkt, have: map[string]Entry{}}
+	return &Reader{bkt: bkt, cache: map[string]Entry{}}
 }
 
-// List returns all entries, by name. One that cannot be understood counts as an ingester that may
-// hold anything.
+// List returns all entries, sorted by name. A corrupt entry is reported as holding every slot.
 func (r *Reader) List(ctx context.Context) ([]Entry, error) {
-	last := map[string]string{} // the latest object of each ingester; "": its entry may be where earlier versions have it
+	last := map[string]string{} // Entry name to newest object.
 	err := r.bkt.Iter(ctx, dir+"/", func(object string) error {
-		in, file := path.Split(strings.TrimPrefix(object, dir+"/"))
-		escaped, ours := strings.CutSuffix(in, ".d/")
-		if in == "" {
-			escaped, ours = strings.CutSuffix(file, ".json")
-		}
+		prefix, _ := path.Split(strings.TrimPrefix(object, dir+"/"))
+		escaped, ok := strings.CutSuffix(prefix, ".d/")
 		name, err := url.PathUnescape(escaped)
-		if err != nil || !ours || in != "" && writtenAt(object).IsZero() {
-			return nil // nobody wrote that
+		if err != nil || !ok || writtenAt(object).IsZero() {
+			return nil // Unrelated object.
 		}
-		if before, ok := last[name]; in == "" || ok && before == "" {
-			last[name] = ""
-		} else {
-			last[name] = max(before, object)
-		}
+		last[name] = max(last[name], object)
 		return nil
 	}, objstore.WithRecursiveIter())
 	if err != nil {
-		return nil, fmt.Errorf("list ingesters in the registry: %w", err)
+		return nil, fmt.Errorf("list registry entries: %w", err)
 	}
 	found := map[string]Entry{}
 	var entries []Entry
 	for _, name := range slices.Sorted(maps.Keys(last)) {
-		e, known := r.have[last[name]]
-		if !known {
-			now, err := Read(ctx, r.bkt, name)
+		e, cached := r.cache[last[name]]
+		if !cached {
+			current, err := Read(ctx, r.bkt, name)
 			if err != nil {
-				return nil, fmt.Errorf("list ingesters in the registry: %w", err)
+				return nil, fmt.Errorf("list registry entries: %w", err)
 			}
-			if now == nil {
-				continue // removed meanwhile
+			if current == nil {
+				continue // Removed since the listing.
 			}
-			e = *now
+			e = *current
 		}
-		if last[name] != "" {
-			found[last[name]] = e
-		}
+		found[last[name]] = e
 		entries = append(entries, e)
 	}
-	r.have = found
+	r.cache = found
 	return entries, nil
 }
 
-// read returns what an object says of the ingester called name, nil if it is not there.
-func read(ctx context.Context, bkt objstore.Bucket, object, name string) (*Entry, error) {
+// readVersion returns the entry stored in object, or nil if the object does not exist.
+func readVersion(ctx context.Context, bkt objstore.Bucket, object, name string) (*Entry, error) {
 	r, err := bkt.Get(ctx, object)
 	if bkt.IsObjNotFoundErr(err) {
 		return nil, nil
@@ -304,20 +283,20 @@ func read(ctx context.Context, bkt objstore.Bucket, object, name string) (*Entry
 	if err != nil {
 		return nil, err
 	}
-	e := understand(content)
+	e := decodeEntry(content)
 	if e == nil || e.Name != name {
 		e = &Entry{Name: name, Held: slots.All(), Written: writtenAt(object)}
 	}
 	return e, nil
 }
 
-// understand returns the entry that a document is, nil if it is none.
-func understand(content []byte) *Entry {
-	var d document
+// decodeEntry returns nil if content is not a valid entry.
+func decodeEntry(content []byte) *Entry {
+	var d entryJSON
 	if json.Unmarshal(content, &d) != nil || d.Held == nil || d.LostAt != nil && d.Lost.Empty() {
 		return nil
 	}
-	e := &Entry{Name: d.Name, Zone: d.Zone, Host: d.Host, Cluster: d.Cluster, Held: *d.Held, Written: d.Written, Joining: d.Joining, Edition: d.Edition, Floor: d.Floor, LostFloor: d.LostFloor, Scarce: d.Scarce, Answered: d.Answered}
+	e := &Entry{Name: d.Name, Zone: d.Zone, Host: d.Host, Cluster: d.Cluster, Held: *d.Held, Written: d.Written, Joining: d.Joining, DiskGeneration: d.DiskGeneration, Watermark: d.Watermark, LostWatermark: d.LostWatermark, UnderReplicated: d.UnderReplicated, RecoveryUploads: d.RecoveryUploads}
 	if d.LostAt != nil {
 		e.Lost, e.LostAt = d.Lost, *d.LostAt
 	}

@@ -8,7 +8,7 @@ import (
 
 type failuresCommand struct {
 	fleetFlags `embed:""`
-	From       string `default:"-14d" help:"Begin of the range: RFC 3339, now, or a duration before now."`
+	From       string `default:"-14d" help:"Start of the range: now, an offset such as -14d, or RFC 3339."`
 	To         string `default:"now" help:"End of the range."`
 }
 

@@ -12,49 +12,48 @@ import (
 	"github.com/varvedb/varve/benchmarks/fleet"
 )
 
-// fleetFlags describe the fleet; all commands take them, and give the same fleet for
-// the same values.
+// fleetFlags configure the simulated fleet. Equal values yield the same fleet in every command.
 type fleetFlags struct {
-	Seed            uint64        `default:"1" help:"Seed of everything random."`
-	Clusters        int           `default:"1" help:"Clusters."`
-	Nodes           int           `default:"10" help:"Nodes in all clusters together."`
+	Seed            uint64        `default:"1" help:"Random seed."`
+	Clusters        int           `default:"1" help:"Number of clusters."`
+	Nodes           int           `default:"10" help:"Total number of nodes."`
 	GPUs            int           `default:"8" name:"gpus-per-node" help:"GPUs per node."`
 	Profile         string        `default:"default-25" enum:"default-25,h100-147" help:"Metrics per GPU: ${enum}."`
 	Interval        time.Duration `default:"15s" help:"Scrape interval."`
-	Collect         time.Duration `default:"30s" help:"Interval at which exporters read the hardware; values are held between."`
-	ExporterVersion string        `default:"4.8.3" enum:"1.7,4.8.2,4.8.3,4.9.0" help:"dcgm-exporter release: ${enum}. It decides names, units and label spellings."`
+	Collect         time.Duration `default:"30s" help:"Exporter collection interval. Values repeat between collections."`
+	ExporterVersion string        `default:"4.8.3" enum:"1.7,4.8.2,4.8.3,4.9.0" help:"dcgm-exporter version, which determines names and units: ${enum}."`
 	UpgradeAt       string        `placeholder:"TIME" help:"Begin a two-week rollout of exporter 4.9.0 (RFC 3339 or -7d)."`
-	Inference       float64       `default:"0.3" help:"Share of nodes that serve inference; what is left trains."`
-	Video           float64       `default:"0.05" help:"Share of nodes that transcode video."`
-	MIG             float64       `default:"0.05" name:"mig" help:"Share of nodes whose GPUs are cut into MIG instances."`
-	TimeSlicing     float64       `default:"0.05" help:"Share of inference nodes with time-sliced GPUs."`
-	Liquid          float64       `default:"0.5" help:"Share of racks with liquid cooling."`
-	Failures        float64       `default:"1" help:"Failure rate; 1 is 4 per 1,000 node-days, 0 none."`
-	Churn           float64       `default:"1" help:"Rate at which jobs and pods come and go; 1 is about 3 label changes per GPU-day."`
-	Rollouts        float64       `default:"1" help:"1: driver and exporter rollouts and board swaps happen; 0: never."`
-	PowerCaps       bool          `help:"Lower the power limit of all GPUs once a week, for some hours."`
-	Garbage         float64       `default:"1e-6" help:"Share of GPU_UTIL samples that are nonsense."`
-	Sentinels       float64       `default:"0" help:"Share of samples that are DCGM blanks, as old exporters leak them."`
-	EXP             bool          `name:"exp" help:"Add the DCGM_EXP_* families, whose series come and go with events."`
-	PodUID          bool          `name:"pod-uid" help:"Add the UIDs of the pods that have the GPUs."`
-	DRA             bool          `name:"dra" help:"Pods get GPUs by resource claims: add the dra_* labels."`
-	NVLink          bool          `name:"nvlink" help:"Add the GPUs' NVLinks: 144 series per GPU."`
+	Inference       float64       `default:"0.3" help:"Fraction of nodes that serve inference. Unassigned nodes run training jobs."`
+	Video           float64       `default:"0.05" help:"Fraction of nodes that transcode video."`
+	MIG             float64       `default:"0.05" name:"mig" help:"Fraction of nodes with MIG-partitioned GPUs."`
+	TimeSlicing     float64       `default:"0.05" help:"Fraction of inference nodes with time-sliced GPUs."`
+	Liquid          float64       `default:"0.5" help:"Fraction of racks with liquid cooling."`
+	Failures        float64       `default:"1" help:"Failure rate multiplier; 1 is 4 failures per 1,000 node-days."`
+	Churn           float64       `default:"1" help:"Job churn multiplier; 1 is about 3 label changes per GPU-day."`
+	Rollouts        float64       `default:"1" help:"Simulate driver and exporter rollouts and GPU swaps: 1 or 0."`
+	PowerCaps       bool          `help:"Lower the power limit of all GPUs for 2 to 12 hours a week."`
+	Garbage         float64       `default:"1e-6" help:"Fraction of GPU_UTIL samples that are out of range."`
+	Sentinels       float64       `default:"0" help:"Fraction of samples that are DCGM blank values."`
+	EXP             bool          `name:"exp" help:"Add the event-driven DCGM_EXP_* metrics."`
+	PodUID          bool          `name:"pod-uid" help:"Add the pod_uid label."`
+	DRA             bool          `name:"dra" help:"Add dynamic resource allocation (dra_*) labels."`
+	NVLink          bool          `name:"nvlink" help:"Add per-link NVLink metrics: 144 series per GPU."`
 	NVSwitch        bool          `name:"nvswitch" help:"Add NVSwitches and their ports: 1,340 series per node of 8 GPUs."`
-	Grace           float64       `default:"0" help:"Share of nodes with Grace CPUs: 886 series per node, most of them of cores."`
-	NCCLInspector   bool          `name:"nccl-inspector" help:"Add NCCL Inspector targets of training nodes: 3 new series per GPU every 30 s, for a store's limits to hold against."`
-	Triton          bool          `help:"Add Triton targets of inference nodes."`
-	TritonSummaries bool          `help:"Let Triton show summaries too."`
+	Grace           float64       `default:"0" help:"Fraction of nodes with Grace CPUs: 886 series per node."`
+	NCCLInspector   bool          `name:"nccl-inspector" help:"Add NCCL Inspector targets: 3 new series per training GPU every 30s."`
+	Triton          bool          `help:"Add Triton targets on inference nodes."`
+	TritonSummaries bool          `help:"Add Triton latency summaries. Implies --triton."`
 	VLLMCreated     bool          `name:"vllm-created" help:"Add the _created series of vLLM's counters and histograms."`
-	BMSTimestamps   float64       `name:"bms-timestamps" default:"0" help:"Share of CDUs whose samples come with timestamps of their own, up to 40 s old."`
-	NoCooling       bool          `help:"No CDU targets."`
-	NoTraining      bool          `help:"No training targets."`
-	NoVLLM          bool          `name:"no-vllm" help:"No vLLM targets."`
-	HostInfra       int           `default:"0" help:"node_exporter-like series per node."`
-	NoTargetSeries  bool          `help:"Leave out up and scrape_*."`
-	Kubernetes      bool          `help:"Add the exporter's own pod as target labels, so that the workload's become exported_*, as with the Helm chart."`
-	Outages         bool          `help:"Prometheus twins fail: 10 minutes a week, late sends, 30 seconds a month together."`
-	NoJitter        bool          `help:"Keep every scrape exactly on its grid."`
-	ReplicaLabel    string        `default:"prometheus_replica" help:"External label that tells twins apart."`
+	BMSTimestamps   float64       `name:"bms-timestamps" default:"0" help:"Fraction of cooling units with explicit timestamps, up to 40s old."`
+	NoCooling       bool          `help:"Omit cooling unit targets."`
+	NoTraining      bool          `help:"Omit training targets."`
+	NoVLLM          bool          `name:"no-vllm" help:"Omit vLLM targets."`
+	HostSeries      int           `default:"0" help:"node_exporter-like series per node."`
+	NoTargetSeries  bool          `help:"Omit the up and scrape_* series."`
+	Kubernetes      bool          `help:"Add the exporter pod's target labels, renaming workload labels to exported_*."`
+	Outages         bool          `help:"Simulate Prometheus restarts and network outages."`
+	NoJitter        bool          `help:"Disable scrape timestamp jitter."`
+	ReplicaLabel    string        `default:"prometheus_replica" help:"External label that identifies the HA replica."`
 }
 
 func (f *fleetFlags) build(now time.Time) (*fleet.Fleet, error) {
@@ -66,8 +65,8 @@ func (f *fleetFlags) build(now time.Time) (*fleet.Fleet, error) {
 		PowerCaps: f.PowerCaps, VLLMCreated: f.VLLMCreated, BMSTimestamps: f.BMSTimestamps,
 		PodUID: f.PodUID, DRA: f.DRA, NVLink: f.NVLink, NVSwitch: f.NVSwitch, Grace: f.Grace,
 		NCCL: f.NCCLInspector, Triton: f.Triton || f.TritonSummaries, TritonSummaries: f.TritonSummaries,
-		JitterOff: f.NoJitter, EXP: f.EXP, Cooling: !f.NoCooling, Training: !f.NoTraining, Inferring: !f.NoVLLM,
-		HostInfra: f.HostInfra, TargetSeries: !f.NoTargetSeries, Kubernetes: f.Kubernetes, Outages: f.Outages,
+		NoJitter: f.NoJitter, EXP: f.EXP, Cooling: !f.NoCooling, Training: !f.NoTraining, VLLM: !f.NoVLLM,
+		HostSeries: f.HostSeries, TargetSeries: !f.NoTargetSeries, Kubernetes: f.Kubernetes, Outages: f.Outages,
 		ReplicaLabel: f.ReplicaLabel, ReplicaPrefix: "prometheus-k8s-",
 	}
 	if f.UpgradeAt != "" {
@@ -80,7 +79,7 @@ func (f *fleetFlags) build(now time.Time) (*fleet.Fleet, error) {
 	return fleet.New(cfg)
 }
 
-// parseTime reads "now", a duration before or after now (-14d, +1h), or RFC 3339.
+// parseTime parses "now", an offset from now (-14d, +1h) or an RFC 3339 timestamp.
 func parseTime(s string, now time.Time) (time.Time, error) {
 	switch {
 	case s == "now":
@@ -102,7 +101,7 @@ func parseTime(s string, now time.Time) (time.Time, error) {
 	return t, nil
 }
 
-// parseDuration reads a duration with Prometheus' units; 0 for "".
+// parseDuration parses a Prometheus duration. The empty string yields 0.
 func parseDuration(s string) (time.Duration, error) {
 	if s == "" {
 		return 0, nil
@@ -111,22 +110,21 @@ func parseDuration(s string) (time.Duration, error) {
 	return time.Duration(d), err
 }
 
-// loopbackURL refuses addresses that are not of this machine: the generator is made
-// to overwhelm stores.
-func loopbackURL(raw string, remote bool) error {
+// checkURL rejects non-loopback URLs unless allowRemote is set, because the load can overwhelm a production system.
+func checkURL(raw string, allowRemote bool) error {
 	u, err := url.Parse(raw)
 	if err != nil || u.Host == "" || (u.Scheme != "http" && u.Scheme != "https") {
-		return fmt.Errorf("URL %q: want http://host:port/path", raw)
+		return fmt.Errorf("invalid URL %q: must be http://host:port/path", raw)
 	}
-	if remote {
+	if allowRemote {
 		return nil
 	}
-	return loopbackHost(u.Hostname())
+	return checkLoopback(u.Hostname())
 }
 
-func loopbackHost(host string) error {
+func checkLoopback(host string) error {
 	if ip := net.ParseIP(host); host == "localhost" || ip != nil && ip.IsLoopback() {
 		return nil
 	}
-	return fmt.Errorf("host %q is not this machine; --allow-remote permits it", host)
+	return fmt.Errorf("host %q is not a loopback address; use --allow-remote to allow it", host)
 }

@@ -25,28 +25,28 @@ import (
 type loadCommand struct {
 	fleetFlags     `embed:""`
 	URL            string        `default:"http://127.0.0.1:9433/api/v1/write" help:"Remote-write endpoint."`
-	AllowRemote    bool          `help:"Permit a URL of another machine."`
+	AllowRemote    bool          `help:"Allow a non-loopback URL."`
 	Protocol       string        `default:"1.0" enum:"1.0,2.0" help:"Remote write protocol: ${enum}."`
-	From           string        `default:"now" help:"Timestamp of the first samples: now, -14d, or RFC 3339. Past samples are sent as fast as they are taken."`
-	To             string        `placeholder:"TIME" help:"Stop at this timestamp. Default: go on live."`
-	Duration       string        `placeholder:"DURATION" help:"Stop after this time on the clock, e.g. 5m."`
+	From           string        `default:"now" help:"First timestamp: now, -14d or RFC 3339. Past samples are sent as fast as possible."`
+	To             string        `placeholder:"TIME" help:"Last timestamp. By default, continue in real time."`
+	Duration       string        `placeholder:"DURATION" help:"Stop after this wall-clock duration, such as 5m."`
 	Samples        int64         `help:"Stop after about this many samples."`
-	Rate           float64       `help:"Most samples per second; 0 for no limit."`
-	Twins          bool          `help:"Send everything twice, as two Prometheus servers with unlike offsets."`
-	Concurrency    int           `default:"4" help:"Senders. A target belongs to one of them, so its samples arrive in order."`
+	Rate           float64       `help:"Maximum samples per second; 0 for no limit."`
+	HAPairs        bool          `help:"Send every series from both replicas of a Prometheus HA pair."`
+	Concurrency    int           `default:"4" help:"Number of concurrent senders, sharded by target."`
 	SamplesPerSend int           `default:"2000" help:"Samples per request."`
-	Deadline       time.Duration `default:"5s" help:"Send a request that is not full after this time."`
-	Skew           time.Duration `default:"10m" help:"How far (in sample time) one sender may be ahead of another."`
+	Deadline       time.Duration `default:"5s" help:"Maximum time to wait for a full batch."`
+	Skew           time.Duration `default:"10m" help:"Maximum difference in sample time between senders."`
 	Tenant         string        `help:"Value of X-Scope-OrgID."`
-	Timeout        time.Duration `default:"30s" help:"Timeout of one request."`
-	NoMetadata     bool          `help:"Send no metadata (1.0: once a minute; 2.0: with every series)."`
-	NoRetry        bool          `help:"Count 429 and 5xx answers as refused instead of sending again."`
-	DryRun         bool          `help:"Generate and encode, and send nothing."`
+	Timeout        time.Duration `default:"30s" help:"Request timeout."`
+	NoMetadata     bool          `help:"Do not send metric metadata."`
+	NoRetry        bool          `help:"Count failed requests as rejected instead of retrying."`
+	DryRun         bool          `help:"Generate and encode requests without sending them."`
 	JSON           bool          `name:"json" help:"Print the report as JSON."`
-	Progress       time.Duration `default:"10s" help:"Interval of progress lines on stderr; 0 for none."`
+	Progress       time.Duration `default:"10s" help:"Progress logging interval; 0 to disable."`
 }
 
-// Run sends until the end of the range, of the allowance, or of ctx.
+// Run sends samples until it reaches --to, --duration or --samples, or ctx is canceled.
 func (c *loadCommand) Run(ctx context.Context, stdout io.Writer) error {
 	l, err := c.prepare(time.Now())
 	if err != nil {
@@ -74,9 +74,9 @@ type load struct {
 	cmd     *loadCommand
 	fleet   *fleet.Fleet
 	from    int64
-	to      int64 // 0: no end
+	to      int64 // 0 if unbounded
 	limiter *rate.Limiter
-	pace    *pace
+	barrier *skewBarrier
 	stats   *stats
 	client  *http.Client
 }
@@ -84,24 +84,24 @@ type load struct {
 func (c *loadCommand) prepare(now time.Time) (*load, error) {
 	switch {
 	case c.Concurrency < 1 || c.Concurrency > 1024:
-		return nil, fmt.Errorf("--concurrency is %d, want 1 to 1024", c.Concurrency)
+		return nil, fmt.Errorf("invalid --concurrency %d: must be 1 to 1024", c.Concurrency)
 	case c.SamplesPerSend < 1:
-		return nil, fmt.Errorf("--samples-per-send is %d, want at least 1", c.SamplesPerSend)
+		return nil, fmt.Errorf("invalid --samples-per-send %d: must be at least 1", c.SamplesPerSend)
 	}
-	if err := loopbackURL(c.URL, c.AllowRemote); err != nil {
+	if err := checkURL(c.URL, c.AllowRemote); err != nil {
 		return nil, fmt.Errorf("--url: %w", err)
 	}
 	f, err := c.build(now)
 	if err != nil {
 		return nil, err
 	}
-	l := &load{cmd: c, fleet: f, stats: newStats(), pace: newPace(c.Concurrency, c.Skew.Milliseconds())}
+	l := &load{cmd: c, fleet: f, stats: newStats(), barrier: newSkewBarrier(c.Concurrency, c.Skew.Milliseconds())}
 	from, err := parseTime(c.From, now)
 	if err != nil {
 		return nil, fmt.Errorf("--from: %w", err)
 	}
 	if from.Before(fleet.Epoch().AddDate(0, 0, 1)) {
-		return nil, fmt.Errorf("--from: %s is before the simulated world begins (%s)", from.Format(time.RFC3339), fleet.Epoch().Format(time.DateOnly))
+		return nil, fmt.Errorf("invalid --from %s: must be at least a day after the simulation epoch (%s)", from.Format(time.RFC3339), fleet.Epoch().Format(time.DateOnly))
 	}
 	l.from = from.UnixMilli()
 	if c.To != "" {
@@ -121,46 +121,46 @@ func (c *loadCommand) prepare(now time.Time) (*load, error) {
 	return l, nil
 }
 
-// grace is how long a request that is under way may take when the run ends.
-const grace = 5 * time.Second
+// shutdownTimeout is how long in-flight requests may continue after the run ends.
+const shutdownTimeout = 5 * time.Second
 
 func (l *load) run(ctx context.Context) report {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	// Requests outlive ctx for a moment: what was sent wants its answer.
-	hard, abort := context.WithCancel(context.WithoutCancel(ctx))
+	// Let in-flight requests outlive ctx so that their outcome can be counted.
+	reqCtx, abort := context.WithCancel(context.WithoutCancel(ctx))
 	defer abort()
-	defer context.AfterFunc(ctx, l.pace.stop)()
+	defer context.AfterFunc(ctx, l.barrier.stop)()
 	defer context.AfterFunc(ctx, func() {
-		timer := time.AfterFunc(grace, abort)
-		context.AfterFunc(hard, func() { timer.Stop() })
+		timer := time.AfterFunc(shutdownTimeout, abort)
+		context.AfterFunc(reqCtx, func() { timer.Stop() })
 	})()
-	began := time.Now()
+	start := time.Now()
 	var wg sync.WaitGroup
 	for i := range l.cmd.Concurrency {
-		s := l.newSender(hard, i)
+		s := l.newSender(reqCtx, i)
 		wg.Go(func() {
-			defer l.pace.finish(i)
+			defer l.barrier.finish(i)
 			if err := s.run(ctx); err != nil && ctx.Err() == nil {
 				cancel(err)
 			}
 		})
 	}
 	stop := make(chan struct{})
-	var aside sync.WaitGroup
-	aside.Go(func() { l.progress(stop, began) })
+	var progressWG sync.WaitGroup
+	progressWG.Go(func() { l.progress(stop, start) })
 	wg.Wait()
 	close(stop)
-	aside.Wait()
+	progressWG.Wait()
 	l.client.CloseIdleConnections()
-	r := l.stats.report(time.Since(began))
+	r := l.stats.report(time.Since(start))
 	if cause := context.Cause(ctx); cause != nil && !errors.Is(cause, context.Canceled) && !errors.Is(cause, context.DeadlineExceeded) {
 		r.Stopped = cause.Error()
 	}
 	return r
 }
 
-func (l *load) progress(stop <-chan struct{}, began time.Time) {
+func (l *load) progress(stop <-chan struct{}, start time.Time) {
 	if l.cmd.Progress <= 0 {
 		return
 	}
@@ -171,48 +171,47 @@ func (l *load) progress(stop <-chan struct{}, began time.Time) {
 		case <-stop:
 			return
 		case <-tick.C:
-			r := l.stats.report(time.Since(began))
-			slog.Info("load", "samples", r.Sent, "per_second", int(r.PerSecond), "refused", r.Refused, "retries", r.Retries,
-				"sample_time", time.UnixMilli(l.pace.slowest()).UTC().Format(time.RFC3339))
+			r := l.stats.report(time.Since(start))
+			slog.Info("load progress", "samples", r.Sent, "per_second", int(r.PerSecond), "rejected", r.Rejected, "retries", r.Retries,
+				"sample_time", time.UnixMilli(l.barrier.slowest()).UTC().Format(time.RFC3339))
 		}
 	}
 }
 
-// sender scrapes its share of the targets in time order and sends what it gets, one
-// request after the other.
+// sender scrapes a shard of the targets in time order and sends one request at a time.
 type sender struct {
-	load     *load
-	hard     context.Context // of requests; ends later than the run's
-	number   int
-	protocol remotewrite.Protocol
-	queue    scrapeQueue
-	enc      remotewrite.Encoder
-	pending  int
-	since    time.Time // the oldest pending sample was added
-	err      error     // of a send in the middle of a scrape
-	ctx      context.Context
+	load       *load
+	reqCtx     context.Context // canceled shutdownTimeout after ctx
+	id         int
+	protocol   remotewrite.Protocol
+	queue      scrapeQueue
+	enc        remotewrite.Encoder
+	pending    int
+	batchStart time.Time // when the first pending sample was added
+	err        error     // error from a flush during a scrape
+	ctx        context.Context
 
-	families  []series.Metadata
-	described time.Time
+	families     []series.Metadata
+	lastMetadata time.Time
 }
 
-func (l *load) newSender(hard context.Context, number int) *sender {
-	s := &sender{load: l, hard: hard, number: number, protocol: remotewrite.Protocol1}
+func (l *load) newSender(reqCtx context.Context, id int) *sender {
+	s := &sender{load: l, reqCtx: reqCtx, id: id, protocol: remotewrite.Protocol1}
 	if l.cmd.Protocol == "2.0" {
 		s.protocol = remotewrite.Protocol2
 	}
 	s.enc = remotewrite.NewEncoder(s.protocol)
-	if number == 0 && s.protocol == remotewrite.Protocol1 && !l.cmd.NoMetadata {
+	if id == 0 && s.protocol == remotewrite.Protocol1 && !l.cmd.NoMetadata {
 		s.families = l.fleet.Families()
 	}
 	replicas := 1
-	if l.cmd.Twins {
+	if l.cmd.HAPairs {
 		replicas = 2
 	}
 	targets := l.fleet.Targets()
-	for i := number; i < len(targets); i += l.cmd.Concurrency {
+	for i := id; i < len(targets); i += l.cmd.Concurrency {
 		for r := range replicas {
-			s.queue = append(s.queue, queued{l.fleet.NewScraper(&targets[i], r, l.from), 0})
+			s.queue = append(s.queue, queueItem{l.fleet.NewScraper(&targets[i], r, l.from), 0})
 		}
 	}
 	for i := range s.queue {
@@ -222,30 +221,30 @@ func (l *load) newSender(hard context.Context, number int) *sender {
 	return s
 }
 
-// queued is a scraper with the time at which its next samples are sent.
-type queued struct {
+// queueItem is a scraper and its next send time.
+type queueItem struct {
 	*fleet.Scraper
 	sentAt int64
 }
 
-type scrapeQueue []queued
+type scrapeQueue []queueItem
 
 func (q scrapeQueue) Len() int           { return len(q) }
 func (q scrapeQueue) Less(i, j int) bool { return q[i].sentAt < q[j].sentAt }
 func (q scrapeQueue) Swap(i, j int)      { q[i], q[j] = q[j], q[i] }
-func (q *scrapeQueue) Push(x any)        { *q = append(*q, x.(queued)) }
+func (q *scrapeQueue) Push(x any)        { *q = append(*q, x.(queueItem)) }
 func (q *scrapeQueue) Pop() any          { panic("BUG: the queue never shrinks") }
 
 func (s *sender) run(ctx context.Context) error {
 	s.ctx = ctx
-	var to fleet.Appender = s
+	var app fleet.Appender = s
 	if s.protocol == remotewrite.Protocol2 && !s.load.cmd.NoMetadata {
-		to = describing{s}
+		app = metadataSender{s}
 	}
 	for len(s.queue) > 0 && ctx.Err() == nil && !s.load.stats.reached(s.load.cmd.Samples) {
 		next := &s.queue[0]
 		switch {
-		case next.sentAt == math.MaxInt64: // all are at the end
+		case next.sentAt == math.MaxInt64: // Every scraper has reached --to.
 			return s.flush(ctx)
 		case s.load.to != 0 && next.At() > s.load.to:
 			next.sentAt = math.MaxInt64
@@ -255,10 +254,10 @@ func (s *sender) run(ctx context.Context) error {
 		if err := s.waitFor(ctx, next.sentAt); err != nil {
 			return err
 		}
-		if err := s.describe(ctx); err != nil {
+		if err := s.sendMetadata(ctx); err != nil {
 			return err
 		}
-		next.Scrape(to)
+		next.Scrape(app)
 		if s.err != nil {
 			return s.err
 		}
@@ -271,17 +270,16 @@ func (s *sender) run(ctx context.Context) error {
 	return s.flush(ctx)
 }
 
-// describe sends the metadata of all families once a minute, in requests of their
-// own, as Prometheus does with protocol 1.0.
-func (s *sender) describe(ctx context.Context) error {
+// sendMetadata sends all metadata once a minute in separate requests, as Prometheus does with remote write 1.0.
+func (s *sender) sendMetadata(ctx context.Context) error {
 	const perRequest = 500
-	if len(s.families) == 0 || time.Since(s.described) < time.Minute {
+	if len(s.families) == 0 || time.Since(s.lastMetadata) < time.Minute {
 		return nil
 	}
 	if err := s.flush(ctx); err != nil {
 		return err
 	}
-	s.described = time.Now()
+	s.lastMetadata = time.Now()
 	for chunk := range slices.Chunk(s.families, perRequest) {
 		for _, m := range chunk {
 			s.enc.Metadata(m)
@@ -293,7 +291,7 @@ func (s *sender) describe(ctx context.Context) error {
 	return nil
 }
 
-// waitFor waits until t is not in the future, and until the other senders are near.
+// waitFor blocks until the wall clock reaches t and the other senders are within --skew of it.
 func (s *sender) waitFor(ctx context.Context, t int64) error {
 	for ctx.Err() == nil {
 		ahead := time.Until(time.UnixMilli(t))
@@ -301,7 +299,7 @@ func (s *sender) waitFor(ctx context.Context, t int64) error {
 			break
 		}
 		if s.pending > 0 {
-			if left := s.load.cmd.Deadline - time.Since(s.since); left < ahead {
+			if left := s.load.cmd.Deadline - time.Since(s.batchStart); left < ahead {
 				ahead = max(left, 0)
 			}
 		}
@@ -312,33 +310,32 @@ func (s *sender) waitFor(ctx context.Context, t int64) error {
 			return ctx.Err()
 		case <-timer.C:
 		}
-		if s.pending > 0 && time.Since(s.since) >= s.load.cmd.Deadline {
+		if s.pending > 0 && time.Since(s.batchStart) >= s.load.cmd.Deadline {
 			if err := s.flush(ctx); err != nil {
 				return err
 			}
 		}
 	}
-	// A sender that waits for others must not sit on samples: they may be what the
-	// others' store needs to see.
-	if !s.load.pace.try(s.number, t) {
+	// Flush before blocking, so that pending samples do not fall behind those of other senders.
+	if !s.load.barrier.try(s.id, t) {
 		if err := s.flush(ctx); err != nil {
 			return err
 		}
-		s.load.pace.wait(s.number, t)
+		s.load.barrier.wait(s.id, t)
 	}
 	return ctx.Err()
 }
 
 // Sample implements fleet.Appender.
 func (s *sender) Sample(ls series.LabelBytes, st, t int64, v float64) {
-	s.begin()
+	s.startSample()
 	s.enc.Series(ls)
 	s.enc.Sample(st, t, v)
 }
 
 // Histogram implements fleet.Appender.
 func (s *sender) Histogram(ls series.LabelBytes, st, t int64, h *histogram.Histogram) {
-	s.begin()
+	s.startSample()
 	s.enc.Series(ls)
 	s.enc.Histogram(series.Histogram{ST: st, T: t, H: h})
 }
@@ -348,20 +345,20 @@ func (s *sender) Exemplar(ls series.LabelBytes, t int64, v float64) {
 	s.enc.Exemplar(series.Exemplar{Labels: ls, T: t, V: v})
 }
 
-// begin makes room for a sample. It is called before the sample and not after, since
-// exemplars and metadata follow their sample into the same request.
-func (s *sender) begin() {
+// startSample flushes the request if it is full. Flushing before a sample, rather than after it, keeps the sample's
+// exemplars and metadata in the same request.
+func (s *sender) startSample() {
 	if s.pending >= s.load.cmd.SamplesPerSend && s.err == nil {
 		s.err = s.flush(s.ctx)
 	}
 	if s.pending == 0 {
-		s.since = time.Now()
+		s.batchStart = time.Now()
 	}
 	s.pending++
 }
 
-// describing is a sender that is told the family of every sample.
-type describing struct{ *sender }
+// metadataSender attaches metadata to every series, for remote write 2.0.
+type metadataSender struct{ *sender }
 
 // Metadata implements fleet.MetadataAppender.
-func (d describing) Metadata(m series.Metadata) { d.enc.Metadata(m) }
+func (d metadataSender) Metadata(m series.Metadata) { d.enc.Metadata(m) }

@@ -1,5 +1,5 @@
-// Command fleetgen is a simulated GPU fleet: exporter pages for Prometheus to
-// scrape, and remote-write load of any size and age.
+// Command fleetgen simulates a GPU fleet. It serves exporter endpoints for Prometheus to scrape and generates live or
+// historical remote write load.
 package main
 
 import (
@@ -25,21 +25,20 @@ func main() {
 	}
 }
 
-// commands are what fleetgen can do. Each has its own file.
 type commands struct {
-	Serve            serveCommand      `cmd:"" help:"Serve the pages of all exporters from one port, with service discovery."`
-	Load             loadCommand       `cmd:"" help:"Send the fleet's samples by remote write: past weeks in minutes, then live."`
+	Serve            serveCommand      `cmd:"" help:"Serve all exporter endpoints and service discovery on one port."`
+	Load             loadCommand       `cmd:"" help:"Send historical or live samples by remote write."`
 	PrometheusConfig prometheusCommand `cmd:"" help:"Print a prometheus.yml that scrapes 'fleetgen serve' and writes to a store."`
-	Failures         failuresCommand   `cmd:"" help:"List the failures that the fleet has in a time range: what a store should show."`
+	Failures         failuresCommand   `cmd:"" help:"List the simulated failures in a time range."`
 }
 
-// errHelp ends run after the help text was printed.
+// errHelp unwinds run after kong has printed the help text.
 var errHelp = errors.New("help was printed")
 
 func run(ctx context.Context, args []string, stdout io.Writer) (err error) {
 	defer func() {
 		if p := recover(); p != nil {
-			if p != errHelp { //nolint:errorlint // our own value, never wrapped
+			if p != errHelp { //nolint:errorlint // The panic value is never wrapped.
 				panic(p)
 			}
 			err = nil
@@ -48,7 +47,7 @@ func run(ctx context.Context, args []string, stdout io.Writer) (err error) {
 	var c commands
 	parser, err := kong.New(&c,
 		kong.Name("fleetgen"),
-		kong.Description("A simulated GPU fleet. The same seed and the same flags give the same samples, whatever the instant at which one begins."),
+		kong.Description("Simulate the metrics of a GPU fleet. Samples depend only on the seed and flags, not on the start time."),
 		kong.Writers(stdout, os.Stderr),
 		kong.Exit(func(int) { panic(errHelp) }),
 		kong.ConfigureHelp(kong.HelpOptions{Compact: true}),
@@ -56,7 +55,7 @@ func run(ctx context.Context, args []string, stdout io.Writer) (err error) {
 		kong.BindTo(stdout, (*io.Writer)(nil)),
 	)
 	if err != nil {
-		return fmt.Errorf("build the command line: %w", err)
+		return fmt.Errorf("create flag parser: %w", err)
 	}
 	if len(args) == 0 {
 		args = []string{"--help"}
@@ -68,8 +67,7 @@ func run(ctx context.Context, args []string, stdout io.Writer) (err error) {
 	return kctx.Run()
 }
 
-// joinTimes turns "--from -14d" into "--from=-14d": the parser takes the former for
-// another flag.
+// joinTimes rewrites "--from -14d" as "--from=-14d", because kong would parse -14d as a flag.
 func joinTimes(args []string) []string {
 	var out []string
 	for i := 0; i < len(args); i++ {

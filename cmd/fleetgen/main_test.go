@@ -32,25 +32,25 @@ import (
 
 func TestMain(m *testing.M) { leaks.Main(m) }
 
-// store is a remote-write receiver that keeps everything and can refuse.
+// store is an in-memory remote write receiver with error injection.
 type store struct {
-	mu       sync.Mutex // guards what follows
+	mu       sync.Mutex // guards the fields below
 	series   map[string][]int64
 	values   map[string][]uint64
 	samples  int
 	metadata map[string]string // type by family
 	sizes    []int
 	requests int
-	// answer says what to do with the n-th request: 0 to store it.
-	answer func(n int) (status int, header http.Header)
-	err    error
+	// respond returns the status for request n, or 0 to accept it.
+	respond func(n int) (status int, header http.Header)
+	err     error
 }
 
-func newStore(t *testing.T, answer func(n int) (int, http.Header)) (*store, string) {
-	s := &store{series: map[string][]int64{}, values: map[string][]uint64{}, metadata: map[string]string{}, answer: answer}
-	web := httptest.NewServer(s)
-	t.Cleanup(web.Close)
-	return s, web.URL
+func newStore(t *testing.T, respond func(n int) (int, http.Header)) (*store, string) {
+	s := &store{series: map[string][]int64{}, values: map[string][]uint64{}, metadata: map[string]string{}, respond: respond}
+	srv := httptest.NewServer(s)
+	t.Cleanup(srv.Close)
+	return s, srv.URL
 }
 
 func (s *store) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -66,20 +66,20 @@ func (s *store) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	s.requests++
-	if s.answer != nil {
-		if status, header := s.answer(s.requests); status != 0 {
+	if s.respond != nil {
+		if status, header := s.respond(s.requests); status != 0 {
 			for k, v := range header {
 				w.Header()[k] = v
 			}
-			http.Error(w, "not now", status)
+			http.Error(w, "injected error", status)
 			return
 		}
 	}
 	before := s.samples
 	if strings.Contains(r.Header.Get("Content-Type"), "v2") {
-		s.err = s.keep2(body)
+		s.err = s.appendV2(body)
 	} else {
-		s.err = s.keep1(body)
+		s.err = s.appendV1(body)
 	}
 	if s.err != nil {
 		http.Error(w, s.err.Error(), http.StatusBadRequest)
@@ -89,7 +89,7 @@ func (s *store) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	w.WriteHeader(http.StatusNoContent)
 }
 
-func (s *store) keep1(body []byte) error {
+func (s *store) appendV1(body []byte) error {
 	var req prompb.WriteRequest
 	if err := req.Unmarshal(body); err != nil {
 		return err
@@ -99,10 +99,10 @@ func (s *store) keep1(body []byte) error {
 		ts := &req.Timeseries[i]
 		ls := ts.ToLabels(&b, nil)
 		for _, x := range ts.Samples {
-			s.keep(ls, x.Timestamp, x.Value)
+			s.add(ls, x.Timestamp, x.Value)
 		}
 		for _, x := range ts.Histograms {
-			s.keep(ls, x.Timestamp, x.Sum)
+			s.add(ls, x.Timestamp, x.Sum)
 		}
 	}
 	for _, m := range req.Metadata {
@@ -111,7 +111,7 @@ func (s *store) keep1(body []byte) error {
 	return nil
 }
 
-func (s *store) keep2(body []byte) error {
+func (s *store) appendV2(body []byte) error {
 	var req writev2.Request
 	if err := req.Unmarshal(body); err != nil {
 		return err
@@ -124,10 +124,10 @@ func (s *store) keep2(body []byte) error {
 			return err
 		}
 		for _, x := range ts.Samples {
-			s.keep(ls, x.Timestamp, x.Value)
+			s.add(ls, x.Timestamp, x.Value)
 		}
 		for _, x := range ts.Histograms {
-			s.keep(ls, x.Timestamp, x.Sum)
+			s.add(ls, x.Timestamp, x.Sum)
 		}
 		if m, err := ts.ToMetadata(req.Symbols); err == nil && m.Help != "" {
 			s.metadata[ls.Get("__name__")] = strings.ToUpper(string(m.Type))
@@ -136,14 +136,14 @@ func (s *store) keep2(body []byte) error {
 	return nil
 }
 
-func (s *store) keep(ls labels.Labels, t int64, v float64) {
+func (s *store) add(ls labels.Labels, t int64, v float64) {
 	k := ls.String()
 	s.series[k] = append(s.series[k], t)
 	s.values[k] = append(s.values[k], math.Float64bits(v))
 	s.samples++
 }
 
-// checkOrder fails if a series got a sample that is not newer than the one before.
+// checkOrder checks that every series has strictly increasing timestamps.
 func (s *store) checkOrder(t *testing.T) {
 	t.Helper()
 	if s.err != nil {
@@ -173,24 +173,24 @@ func runLoad(t *testing.T, ctx context.Context, args ...string) report {
 	return r
 }
 
-const begin, end = "2026-03-10T09:00:00Z", "2026-03-10T09:10:00Z"
+const testFrom, testTo = "2026-03-10T09:00:00Z", "2026-03-10T09:10:00Z"
 
-func TestLoadSendsEverySampleOnceAndInOrder(t *testing.T) {
-	args := []string{"--nodes", "4", "--from", begin, "--to", end, "--twins", "--concurrency", "3", "--samples-per-send", "500"}
+func TestLoadOrdering(t *testing.T) {
+	args := []string{"--nodes", "4", "--from", testFrom, "--to", testTo, "--ha-pairs", "--concurrency", "3", "--samples-per-send", "500"}
 	totals := map[int]bool{}
-	for name, more := range map[string][]string{
-		"protocol 1.0":           {"--protocol", "1.0"},
-		"protocol 2.0":           {"--protocol", "2.0"},
-		"one sender":             {"--concurrency", "1"},
-		"senders close together": {"--skew", "1ms"},
-		"large requests":         {"--samples-per-send", "20000"},
+	for name, extraArgs := range map[string][]string{
+		"protocol 1.0":   {"--protocol", "1.0"},
+		"protocol 2.0":   {"--protocol", "2.0"},
+		"one sender":     {"--concurrency", "1"},
+		"low skew":       {"--skew", "1ms"},
+		"large requests": {"--samples-per-send", "20000"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s, url := newStore(t, nil)
-			r := runLoad(t, t.Context(), append(append(args, "--url", url), more...)...)
+			r := runLoad(t, t.Context(), append(append(args, "--url", url), extraArgs...)...)
 			s.checkOrder(t)
-			if r.Accepted != r.Sent || r.Refused != 0 || r.Unknown != 0 || int(r.Sent) != s.samples || s.samples == 0 {
-				t.Errorf("report says %d sent, %d accepted, %d refused, %d unanswered; the store has %d", r.Sent, r.Accepted, r.Refused, r.Unknown, s.samples)
+			if r.Accepted != r.Sent || r.Rejected != 0 || r.Unknown != 0 || int(r.Sent) != s.samples || s.samples == 0 {
+				t.Errorf("got %d sent, %d accepted, %d rejected, %d unknown; %d stored", r.Sent, r.Accepted, r.Rejected, r.Unknown, s.samples)
 			}
 			totals[s.samples] = true
 			for _, n := range s.sizes {
@@ -202,7 +202,7 @@ func TestLoadSendsEverySampleOnceAndInOrder(t *testing.T) {
 				t.Errorf("type of DCGM_FI_DEV_GPU_TEMP is %q, want GAUGE", got)
 			}
 			if got := r.Statuses["204"]; got != s.requests {
-				t.Errorf("%d answers 204 are reported, there were %d", got, s.requests)
+				t.Errorf("got %d responses with status 204, want %d", got, s.requests)
 			}
 		})
 	}
@@ -211,83 +211,83 @@ func TestLoadSendsEverySampleOnceAndInOrder(t *testing.T) {
 	}
 }
 
-func TestLoadSendsAgainInOrder(t *testing.T) {
-	for name, answer := range map[string]func(n int) (int, http.Header){
-		"every third request fails":        func(n int) (int, http.Header) { return pick(n%3 == 0, 503), nil },
-		"every second request is too much": func(n int) (int, http.Header) { return pick(n%2 == 0, 429), nil },
-		"the first five fail":              func(n int) (int, http.Header) { return pick(n <= 5, 500), nil },
+func TestLoadRetries(t *testing.T) {
+	for name, respond := range map[string]func(n int) (int, http.Header){
+		"intermittent 503": func(n int) (int, http.Header) { return valueIf(n%3 == 0, 503), nil },
+		"intermittent 429": func(n int) (int, http.Header) { return valueIf(n%2 == 0, 429), nil },
+		"initial 500s":     func(n int) (int, http.Header) { return valueIf(n <= 5, 500), nil },
 	} {
 		t.Run(name, func(t *testing.T) {
-			s, url := newStore(t, answer)
-			r := runLoad(t, t.Context(), "--url", url, "--nodes", "4", "--from", begin, "--to", end, "--samples-per-send", "5000", "--concurrency", "2")
+			s, url := newStore(t, respond)
+			r := runLoad(t, t.Context(), "--url", url, "--nodes", "4", "--from", testFrom, "--to", testTo, "--samples-per-send", "5000", "--concurrency", "2")
 			s.checkOrder(t)
 			if r.Retries == 0 || r.Accepted != r.Sent || int(r.Sent) != s.samples {
-				t.Errorf("report says %d retries, %d sent, %d accepted; the store has %d", r.Retries, r.Sent, r.Accepted, s.samples)
+				t.Errorf("got %d retries, %d sent, %d accepted; %d stored", r.Retries, r.Sent, r.Accepted, s.samples)
 			}
 		})
 	}
 }
 
-func pick(yes bool, status int) int {
-	if yes {
+func valueIf(cond bool, status int) int {
+	if cond {
 		return status
 	}
 	return 0
 }
 
-func TestLoadCountsWhatIsRefused(t *testing.T) {
+func TestLoadPartialRejection(t *testing.T) {
 	s, url := newStore(t, func(n int) (int, http.Header) {
-		return pick(n == 2, 400), http.Header{"X-Prometheus-Remote-Write-Samples-Written": {"7"}}
+		return valueIf(n == 2, 400), http.Header{"X-Prometheus-Remote-Write-Samples-Written": {"7"}}
 	})
-	r := runLoad(t, t.Context(), "--url", url, "--nodes", "2", "--from", begin, "--to", end, "--concurrency", "1", "--samples-per-send", "1000", "--no-metadata")
-	if r.Refused != 993 || r.Accepted != r.Sent-993 || int(r.Sent) != s.samples+1000 {
-		t.Errorf("report says %d refused, %d accepted of %d; the store has %d", r.Refused, r.Accepted, r.Sent, s.samples)
+	r := runLoad(t, t.Context(), "--url", url, "--nodes", "2", "--from", testFrom, "--to", testTo, "--concurrency", "1", "--samples-per-send", "1000", "--no-metadata")
+	if r.Rejected != 993 || r.Accepted != r.Sent-993 || int(r.Sent) != s.samples+1000 {
+		t.Errorf("got %d rejected, %d accepted, %d sent; %d stored", r.Rejected, r.Accepted, r.Sent, s.samples)
 	}
-	if r.Refusal != "400 not now" {
-		t.Errorf("first refusal is %q", r.Refusal)
+	if r.FirstRejection != "400 injected error" {
+		t.Errorf("unexpected first rejection %q", r.FirstRejection)
 	}
 }
 
-func TestLoadIsBounded(t *testing.T) {
-	t.Run("by samples", func(t *testing.T) {
+func TestLoadStopConditions(t *testing.T) {
+	t.Run("sample limit", func(t *testing.T) {
 		s, url := newStore(t, nil)
-		r := runLoad(t, t.Context(), "--url", url, "--nodes", "4", "--from", begin, "--samples", "20000")
+		r := runLoad(t, t.Context(), "--url", url, "--nodes", "4", "--from", testFrom, "--samples", "20000")
 		if r.Sent < 20000 || r.Sent > 60000 || int(r.Sent) != s.samples {
 			t.Errorf("%d samples were sent, %d stored, want a little more than 20000", r.Sent, s.samples)
 		}
 	})
-	t.Run("by time on the clock, in live mode", func(t *testing.T) {
+	t.Run("duration limit", func(t *testing.T) {
 		s, url := newStore(t, nil)
 		r := runLoad(t, t.Context(), "--url", url, "--nodes", "4", "--duration", "1500ms", "--interval", "1s", "--deadline", "100ms")
 		if r.Sent == 0 || r.Accepted+r.Unknown != r.Sent || int(r.Accepted) != s.samples {
-			t.Errorf("%d were sent, %d accepted, %d unanswered, %d stored", r.Sent, r.Accepted, r.Unknown, s.samples)
+			t.Errorf("got %d sent, %d accepted, %d unknown; %d stored", r.Sent, r.Accepted, r.Unknown, s.samples)
 		}
 		s.checkOrder(t)
 	})
-	t.Run("by a signal, while the store is down", func(t *testing.T) {
+	t.Run("canceled during retries", func(t *testing.T) {
 		var calls sync.Once
 		ctx, cancel := context.WithCancel(t.Context())
 		_, url := newStore(t, func(int) (int, http.Header) { calls.Do(cancel); return 503, nil })
-		r := runLoad(t, ctx, "--url", url, "--nodes", "4", "--from", begin, "--no-metadata")
+		r := runLoad(t, ctx, "--url", url, "--nodes", "4", "--from", testFrom, "--no-metadata")
 		if r.Accepted != 0 || r.Unknown != r.Sent || r.Sent == 0 {
-			t.Errorf("%d were sent, %d accepted, %d unanswered", r.Sent, r.Accepted, r.Unknown)
+			t.Errorf("got %d sent, %d accepted, %d unknown", r.Sent, r.Accepted, r.Unknown)
 		}
 	})
 }
 
-func TestWrongUseIsRefused(t *testing.T) {
+func TestInvalidArguments(t *testing.T) {
 	for name, c := range map[string]struct {
 		args []string
 		want string
 	}{
-		"a URL elsewhere":          {[]string{"load", "--url", "http://192.0.2.1/api/v1/write"}, "not this machine"},
-		"a URL without a host":     {[]string{"load", "--url", "api/v1/write"}, "want http://"},
-		"an address elsewhere":     {[]string{"serve", "--listen", "0.0.0.0:0"}, "not this machine"},
-		"a time of nothing":        {[]string{"load", "--from", "yesterday"}, "parse time"},
-		"a time before the world":  {[]string{"load", "--from", "2020-01-01T00:00:00Z"}, "before the simulated world"},
-		"a fleet that cannot be":   {[]string{"load", "--nodes", "0"}, "nodes is 0"},
-		"an unknown flag":          {[]string{"load", "--frob"}, "unknown flag"},
-		"a protocol of the future": {[]string{"load", "--protocol", "3.0"}, "must be one of"},
+		"remote URL":            {[]string{"load", "--url", "http://192.0.2.1/api/v1/write"}, "not a loopback address"},
+		"URL without host":      {[]string{"load", "--url", "api/v1/write"}, "must be http://"},
+		"remote listen address": {[]string{"serve", "--listen", "0.0.0.0:0"}, "not a loopback address"},
+		"malformed time":        {[]string{"load", "--from", "yesterday"}, "parse time"},
+		"time before epoch":     {[]string{"load", "--from", "2020-01-01T00:00:00Z"}, "after the simulation epoch"},
+		"zero nodes":            {[]string{"load", "--nodes", "0"}, "invalid node count 0"},
+		"unknown flag":          {[]string{"load", "--frob"}, "unknown flag"},
+		"unknown protocol":      {[]string{"load", "--protocol", "3.0"}, "must be one of"},
 	} {
 		err := run(t.Context(), c.args, io.Discard)
 		if err == nil || !strings.Contains(err.Error(), c.want) {
@@ -296,7 +296,7 @@ func TestWrongUseIsRefused(t *testing.T) {
 	}
 }
 
-func TestHelpSaysWhatThereIs(t *testing.T) {
+func TestHelp(t *testing.T) {
 	for _, args := range [][]string{{}, {"--help"}, {"load", "--help"}} {
 		var out bytes.Buffer
 		if err := run(t.Context(), args, &out); err != nil {
@@ -357,9 +357,9 @@ func get(t *testing.T, url string, header ...string) (*http.Response, []byte) {
 	return resp, body
 }
 
-func TestServeOffersWhatDiscoveryLists(t *testing.T) {
+func TestServeDiscovery(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "sd.json")
-	base := startServe(t, "--nodes", "20", "--failures", "0", "--rollouts", "0", "--host-infra", "20", "--file-sd", file)
+	base := startServe(t, "--nodes", "20", "--failures", "0", "--rollouts", "0", "--host-series", "20", "--file-sd", file)
 	_, doc := get(t, base+"/sd")
 	var groups []targetGroup
 	if err := json.Unmarshal(doc, &groups); err != nil {
@@ -413,12 +413,12 @@ func TestServeOffersWhatDiscoveryLists(t *testing.T) {
 	if err := json.Unmarshal(nodes, &groups); err != nil || len(groups) != 20 {
 		t.Errorf("/sd?kind=node has %d groups (%v), want 20", len(groups), err)
 	}
-	if resp, _ := get(t, base+"/node/nobody/metrics"); resp.StatusCode != 404 {
-		t.Errorf("an unknown node is answered %d, want 404", resp.StatusCode)
+	if resp, _ := get(t, base+"/node/unknown/metrics"); resp.StatusCode != 404 {
+		t.Errorf("unknown node: got status %d, want 404", resp.StatusCode)
 	}
 }
 
-// optional are the flags of what is off by default, and a metric and job of each.
+// optional maps each opt-in flag to a metric and job that it enables.
 var optional = map[string]struct{ metric, job string }{
 	"--exp":                  {"DCGM_EXP_P2P_STATUS", "dcgm-exporter"},
 	"--vllm-created":         {"vllm:prompt_tokens_created", "vllm"},
@@ -431,10 +431,10 @@ var optional = map[string]struct{ metric, job string }{
 	"--exporter-version=1.7": {"dcgm_gpu_utilization", "dcgm-exporter"},
 }
 
-func TestServeShowsWhatFlagsAdd(t *testing.T) {
+func TestServeOptionalMetrics(t *testing.T) {
 	for flag, want := range optional {
 		t.Run(flag, func(t *testing.T) {
-			shown := func(args ...string) map[string]bool {
+			exposed := func(args ...string) map[string]bool {
 				base := startServe(t, append([]string{"--nodes", "10", "--failures", "0", "--rollouts", "0"}, args...)...)
 				_, doc := get(t, base+"/sd")
 				var groups []targetGroup
@@ -450,23 +450,23 @@ func TestServeShowsWhatFlagsAdd(t *testing.T) {
 				}
 				return jobs
 			}
-			if got := shown(); len(got) > 0 {
-				t.Errorf("without the flag jobs %v show %s", got, want.metric)
+			if got := exposed(); len(got) > 0 {
+				t.Errorf("jobs %v expose %s without the flag", got, want.metric)
 			}
-			if got := shown(flag); len(got) != 1 || !got[want.job] {
-				t.Errorf("jobs %v show %s, want %s alone", got, want.metric, want.job)
+			if got := exposed(flag); len(got) != 1 || !got[want.job] {
+				t.Errorf("jobs %v expose %s, want only %s", got, want.metric, want.job)
 			}
 		})
 	}
 }
 
-func TestServeShowsWhatFlagsChange(t *testing.T) {
+func TestServeOptionalLabels(t *testing.T) {
 	for flag, want := range map[string]*regexp.Regexp{
 		"--pod-uid":          regexp.MustCompile(`DCGM_FI_DEV_GPU_TEMP{.*pod_uid="[0-9a-f]`),
 		"--dra":              regexp.MustCompile(`DCGM_FI_DEV_GPU_TEMP{.*dra_claim_name="`),
 		"--bms-timestamps=1": regexp.MustCompile(`coolant_flow_liters_per_minute{.*} [0-9.]+ [0-9]{13}\n`),
 	} {
-		shown := func(args ...string) bool {
+		exposed := func(args ...string) bool {
 			base := startServe(t, append([]string{"--nodes", "10", "--failures", "0", "--rollouts", "0"}, args...)...)
 			_, doc := get(t, base+"/sd")
 			var groups []targetGroup
@@ -478,19 +478,19 @@ func TestServeShowsWhatFlagsChange(t *testing.T) {
 				return want.Match(page)
 			})
 		}
-		if without, with := shown(), shown(flag); without || !with {
-			t.Errorf("%s is shown without %s: %v, with it: %v", want, flag, without, with)
+		if without, with := exposed(), exposed(flag); without || !with {
+			t.Errorf("pattern %s, flag %s: matched %v without the flag, %v with it", want, flag, without, with)
 		}
 	}
 	f, err := (&fleetFlags{PowerCaps: true, Seed: 1, Clusters: 1, Nodes: 1, GPUs: 8, Profile: "default-25", ExporterVersion: "4.8.3",
 		Interval: time.Second, Collect: time.Second, ReplicaLabel: "replica"}).build(time.Now())
 	if err != nil || !f.Config().PowerCaps {
-		t.Errorf("--power-caps does not reach the fleet (%v)", err)
+		t.Errorf("--power-caps was not applied (err: %v)", err)
 	}
 }
 
-func TestLoadSendsWhatFlagsAdd(t *testing.T) {
-	args := []string{"--nodes", "10", "--failures", "0", "--rollouts", "0", "--from", begin, "--to", "2026-03-10T09:00:31Z", "--concurrency", "1"}
+func TestLoadOptionalMetrics(t *testing.T) {
+	args := []string{"--nodes", "10", "--failures", "0", "--rollouts", "0", "--from", testFrom, "--to", "2026-03-10T09:00:31Z", "--concurrency", "1"}
 	for flag, want := range optional {
 		for _, protocol := range []string{"1.0", "2.0"} {
 			s, url := newStore(t, nil)
@@ -509,7 +509,7 @@ func TestLoadSendsWhatFlagsAdd(t *testing.T) {
 	}
 }
 
-func TestServeAnswersDownNodesWith503(t *testing.T) {
+func TestServeNodeDown(t *testing.T) {
 	cfg := fleet.DefaultConfig()
 	cfg.Nodes, cfg.Failures = 100, 5
 	f, err := fleet.New(cfg)
@@ -518,35 +518,34 @@ func TestServeAnswersDownNodesWith503(t *testing.T) {
 	}
 	from := time.Date(2026, 3, 10, 0, 0, 0, 0, time.UTC)
 	for _, x := range f.Failures(from.UnixMilli(), from.AddDate(0, 1, 0).UnixMilli()) {
-		if x.Kind.String() != "node_lost" {
+		if x.Kind.String() != "node_down" {
 			continue
 		}
 		s := newServer(f, "127.0.0.1:1", func() time.Time { return time.UnixMilli(x.At + 60_000) })
 		w := httptest.NewRecorder()
 		s.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/node/"+x.Node+"/metrics", nil))
 		if w.Code != http.StatusServiceUnavailable {
-			t.Errorf("a lost node is answered %d, want 503", w.Code)
+			t.Errorf("got status %d, want 503", w.Code)
 		}
 		return
 	}
-	t.Fatal("no node was lost in a month")
+	t.Fatal("no node_down failure found")
 }
 
 var discovery = regexp.MustCompile(`(?m)^    (http|file)_sd_configs:\n      - (url|files): .+\n        refresh_interval: 30s\n`)
 
-func TestPrometheusConfigIsAccepted(t *testing.T) {
+func TestPrometheusConfig(t *testing.T) {
 	for name, args := range map[string][]string{
-		"twin a":       {"--twin", "a"},
-		"twin b, 2.0":  {"--twin", "b", "--protocol", "2.0", "--tenant", "team-a"},
-		"file_sd":      {"--file-sd", "/tmp/sd.json"},
-		"no write URL": {"--write-url", ""},
+		"replica a":      {"--ha-replica", "a"},
+		"replica b, 2.0": {"--ha-replica", "b", "--protocol", "2.0", "--tenant", "team-a"},
+		"file_sd":        {"--file-sd", "/tmp/sd.json"},
+		"no write URL":   {"--write-url", ""},
 	} {
 		var out bytes.Buffer
 		if err := run(t.Context(), append([]string{"prometheus-config"}, args...), &out); err != nil {
 			t.Fatal(err)
 		}
-		// The packages of the discovery mechanisms are not linked here; that Prometheus
-		// knows their keys is for the end-to-end tests.
+		// The discovery packages are not linked into this test, so strip their configuration. The e2e tests cover it.
 		text := discovery.ReplaceAllString(out.String(), "    static_configs: []\n")
 		if text == out.String() {
 			t.Errorf("%s: no service discovery in\n%s", name, text)
@@ -556,16 +555,16 @@ func TestPrometheusConfigIsAccepted(t *testing.T) {
 			t.Errorf("%s: %v in\n%s", name, err, out.String())
 			continue
 		}
-		want := "prometheus-k8s-" + strconv.Itoa(pick(strings.Contains(name, "twin b"), 1))
+		want := "prometheus-k8s-" + strconv.Itoa(valueIf(strings.Contains(name, "replica b"), 1))
 		if got := cfg.GlobalConfig.ExternalLabels.Get("prometheus_replica"); got != want {
 			t.Errorf("%s: replica is %q, want %q", name, got, want)
 		}
 	}
 }
 
-func TestFailuresAreListed(t *testing.T) {
+func TestFailuresCommand(t *testing.T) {
 	var out bytes.Buffer
-	if err := run(t.Context(), []string{"failures", "--nodes", "200", "--from", begin, "--to", "2026-04-10T09:00:00Z"}, &out); err != nil {
+	if err := run(t.Context(), []string{"failures", "--nodes", "200", "--from", testFrom, "--to", "2026-04-10T09:00:00Z"}, &out); err != nil {
 		t.Fatal(err)
 	}
 	if n := strings.Count(out.String(), "\n"); n < 10 || n > 50 {
@@ -573,23 +572,23 @@ func TestFailuresAreListed(t *testing.T) {
 	}
 }
 
-func TestPaceKeepsSendersTogether(t *testing.T) {
-	p := newPace(2, 100)
+func TestSkewBarrier(t *testing.T) {
+	p := newSkewBarrier(2, 100)
 	if p.try(0, 1000) {
-		t.Error("a sender may run a second ahead of one that has not begun")
+		t.Error("sender was not blocked by one that has not started")
 	}
 	if !p.try(1, 950) || !p.try(0, 1000) {
-		t.Error("senders within 100 ms of one another may not go on")
+		t.Error("sender within the skew limit was blocked")
 	}
 	if p.try(0, 1051) {
-		t.Error("a sender may be 101 ms ahead")
+		t.Error("sender beyond the skew limit was not blocked")
 	}
 	done := make(chan struct{})
 	go func() { p.wait(0, 1051); close(done) }()
 	p.finish(1)
 	<-done
 	if got := p.slowest(); got != 1051 {
-		t.Errorf("the slowest is at %d, want 1051", got)
+		t.Errorf("slowest() = %d, want 1051", got)
 	}
 	p.stop()
 	p.wait(0, 1<<40)
@@ -597,7 +596,7 @@ func TestPaceKeepsSendersTogether(t *testing.T) {
 
 func TestLoopback(t *testing.T) {
 	for host, want := range map[string]bool{"127.0.0.1": true, "127.1.2.3": true, "::1": true, "localhost": true, "10.0.0.1": false, "": false, "example.org": false} {
-		if got := loopbackHost(host) == nil; got != want {
+		if got := checkLoopback(host) == nil; got != want {
 			t.Errorf("%q: got %v, want %v", host, got, want)
 		}
 	}

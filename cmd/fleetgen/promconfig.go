@@ -8,20 +8,20 @@ import (
 )
 
 type prometheusCommand struct {
-	Twin         string        `default:"a" enum:"a,b" help:"Which of the twins: ${enum}."`
-	ServeURL     string        `default:"http://127.0.0.1:9500" help:"Where 'fleetgen serve' listens."`
-	FileSD       string        `name:"file-sd" placeholder:"FILE" help:"Discover by this file instead of HTTP."`
-	WriteURL     string        `default:"http://127.0.0.1:9433/api/v1/write" help:"Where to remote-write; empty for nowhere."`
+	HAReplica    string        `default:"a" enum:"a,b" help:"HA replica to configure: ${enum}."`
+	ServeURL     string        `default:"http://127.0.0.1:9500" help:"URL of 'fleetgen serve'."`
+	FileSD       string        `name:"file-sd" placeholder:"FILE" help:"Use this file_sd file instead of HTTP service discovery."`
+	WriteURL     string        `default:"http://127.0.0.1:9433/api/v1/write" help:"Remote write URL; empty to disable."`
 	Protocol     string        `default:"1.0" enum:"1.0,2.0" help:"Remote write protocol: ${enum}."`
 	Tenant       string        `help:"Value of X-Scope-OrgID."`
 	Interval     time.Duration `default:"15s" help:"Scrape interval."`
-	ReplicaLabel string        `default:"prometheus_replica" help:"External label that tells twins apart."`
+	ReplicaLabel string        `default:"prometheus_replica" help:"External label that identifies the HA replica."`
 }
 
 // Run prints the configuration.
 func (c *prometheusCommand) Run(stdout io.Writer) error {
 	replica := 0
-	if c.Twin == "b" {
+	if c.HAReplica == "b" {
 		replica = 1
 	}
 	var b strings.Builder

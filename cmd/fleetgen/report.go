@@ -9,34 +9,33 @@ import (
 	"time"
 )
 
-// stats count what the senders do.
+// stats accumulates the results of all senders.
 type stats struct {
-	mu        sync.Mutex // guards what follows
+	mu        sync.Mutex // guards the fields below
 	r         report
 	latencies map[int]int // by logarithmic bucket
 }
 
-// report is the outcome of a load. Every sample sent is accepted, refused or, where
-// the run ended without an answer, unknown.
+// report summarizes a run. Each sent sample is accepted, rejected, or unknown if the run ended during retries.
 type report struct {
-	Seconds   float64        `json:"seconds"`
-	Sent      int64          `json:"samples_sent"`
-	Accepted  int64          `json:"samples_accepted"`
-	Refused   int64          `json:"samples_refused"`
-	Unknown   int64          `json:"samples_unanswered"`
-	PerSecond float64        `json:"samples_per_second"`
-	Requests  int64          `json:"requests"`
-	Retries   int64          `json:"retries"`
-	Statuses  map[string]int `json:"answers_by_status"`
-	BodyBytes int64          `json:"body_bytes"`
-	WireBytes int64          `json:"wire_bytes"`
-	Latency   latency        `json:"latency_seconds"`
-	Refusal   string         `json:"first_refusal,omitempty"`
-	Retry     string         `json:"last_retry_reason,omitempty"`
-	Stopped   string         `json:"stopped_by,omitempty"`
+	Seconds        float64        `json:"seconds"`
+	Sent           int64          `json:"samples_sent"`
+	Accepted       int64          `json:"samples_accepted"`
+	Rejected       int64          `json:"samples_rejected"`
+	Unknown        int64          `json:"samples_unknown"`
+	PerSecond      float64        `json:"samples_per_second"`
+	Requests       int64          `json:"requests"`
+	Retries        int64          `json:"retries"`
+	Statuses       map[string]int `json:"responses_by_status"`
+	BodyBytes      int64          `json:"body_bytes"`
+	WireBytes      int64          `json:"wire_bytes"`
+	Latency        latency        `json:"latency_seconds"`
+	FirstRejection string         `json:"first_rejection,omitempty"`
+	LastRetry      string         `json:"last_retry_reason,omitempty"`
+	Stopped        string         `json:"stopped_by,omitempty"`
 }
 
-// latency holds quantiles of the time from sending a request to its answer.
+// latency holds request latency quantiles in seconds.
 type latency struct {
 	P50 float64 `json:"p50"`
 	P90 float64 `json:"p90"`
@@ -48,7 +47,7 @@ func newStats() *stats {
 	return &stats{latencies: map[int]int{}, r: report{Statuses: map[string]int{}}}
 }
 
-func (s *stats) encoded(samples, body, wire int) {
+func (s *stats) addSent(samples, body, wire int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.r.Sent += int64(samples)
@@ -59,63 +58,63 @@ func (s *stats) encoded(samples, body, wire int) {
 // latencyBase makes buckets 2% wide.
 var latencyBase = math.Log(1.02)
 
-func (s *stats) answered(took time.Duration, status int) {
+func (s *stats) addResponse(elapsed time.Duration, status int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.r.Requests++
-	key := "no answer"
+	key := "no response"
 	if status != 0 {
 		key = fmt.Sprint(status)
 	}
 	s.r.Statuses[key]++
-	s.latencies[int(math.Ceil(math.Log(max(took.Seconds(), 1e-6))/latencyBase))]++
-	s.r.Latency.Max = max(s.r.Latency.Max, took.Seconds())
+	s.latencies[int(math.Ceil(math.Log(max(elapsed.Seconds(), 1e-6))/latencyBase))]++
+	s.r.Latency.Max = max(s.r.Latency.Max, elapsed.Seconds())
 }
 
-func (s *stats) accepted(n int) {
+func (s *stats) addAccepted(n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.r.Accepted += int64(n)
 }
 
-// refused counts a request that was refused for good; written samples of it were
-// stored all the same, where the store said so.
-func (s *stats) refused(n, written int, why string) {
+// addRejected records a failed request of n samples that is not retried. written is the number of samples that the
+// receiver stored anyway.
+func (s *stats) addRejected(n, written int, reason string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	written = min(max(written, 0), n)
 	s.r.Accepted += int64(written)
-	s.r.Refused += int64(n - written)
-	if s.r.Refusal == "" {
-		s.r.Refusal = why
+	s.r.Rejected += int64(n - written)
+	if s.r.FirstRejection == "" {
+		s.r.FirstRejection = reason
 	}
 }
 
-func (s *stats) retried(why string) {
+func (s *stats) addRetry(reason string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.r.Retries++
-	s.r.Retry = why
+	s.r.LastRetry = reason
 }
 
-func (s *stats) unknown(n int) {
+func (s *stats) addUnknown(n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.r.Unknown += int64(n)
 }
 
-// reached tells whether most samples, if not 0, have been sent.
-func (s *stats) reached(most int64) bool {
+// reached reports whether limit samples have been sent. Zero means no limit.
+func (s *stats) reached(limit int64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return most > 0 && s.r.Sent >= most
+	return limit > 0 && s.r.Sent >= limit
 }
 
-func (s *stats) report(took time.Duration) report {
+func (s *stats) report(elapsed time.Duration) report {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	r := s.r
-	r.Seconds = took.Seconds()
+	r.Seconds = elapsed.Seconds()
 	r.PerSecond = float64(r.Sent) / max(r.Seconds, 1e-9)
 	r.Statuses = map[string]int{}
 	for k, v := range s.r.Statuses {
@@ -144,22 +143,22 @@ func (s *stats) quantile(q float64) float64 {
 
 func (r report) text() string {
 	var b strings.Builder
-	fmt.Fprintf(&b, "samples   %d sent in %.1f s (%.0f/s): %d accepted, %d refused, %d unanswered\n",
-		r.Sent, r.Seconds, r.PerSecond, r.Accepted, r.Refused, r.Unknown)
-	fmt.Fprintf(&b, "requests  %d, of which %d were sent again\n", r.Requests, r.Retries)
+	fmt.Fprintf(&b, "samples   %d sent in %.1f s (%.0f/s): %d accepted, %d rejected, %d unknown\n",
+		r.Sent, r.Seconds, r.PerSecond, r.Accepted, r.Rejected, r.Unknown)
+	fmt.Fprintf(&b, "requests  %d (%d retried)\n", r.Requests, r.Retries)
 	statuses := make([]string, 0, len(r.Statuses))
 	for k, v := range r.Statuses {
 		statuses = append(statuses, fmt.Sprintf("%s: %d", k, v))
 	}
 	slices.Sort(statuses)
-	fmt.Fprintf(&b, "answers   %s\n", strings.Join(statuses, ", "))
+	fmt.Fprintf(&b, "responses %s\n", strings.Join(statuses, ", "))
 	if r.Sent > 0 {
 		fmt.Fprintf(&b, "bytes     %d on the wire (%.1f per sample), %d before compression (%.1f per sample)\n",
 			r.WireBytes, float64(r.WireBytes)/float64(r.Sent), r.BodyBytes, float64(r.BodyBytes)/float64(r.Sent))
 	}
 	fmt.Fprintf(&b, "latency   p50 %.1f ms, p90 %.1f ms, p99 %.1f ms, max %.1f ms\n",
 		1000*r.Latency.P50, 1000*r.Latency.P90, 1000*r.Latency.P99, 1000*r.Latency.Max)
-	for _, line := range []struct{ name, text string }{{"refused", r.Refusal}, {"retried", r.Retry}, {"stopped", r.Stopped}} {
+	for _, line := range []struct{ name, text string }{{"rejected", r.FirstRejection}, {"retried", r.LastRetry}, {"stopped", r.Stopped}} {
 		if line.text != "" {
 			fmt.Fprintf(&b, "%-9s %s\n", line.name, line.text)
 		}

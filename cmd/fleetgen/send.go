@@ -14,13 +14,12 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// Backoff between resends, as in Prometheus.
+// Retry backoff, as in Prometheus.
 const (
 	minBackoff = 30 * time.Millisecond
 	maxBackoff = 5 * time.Second
 )
 
-// flush sends what is pending.
 func (s *sender) flush(ctx context.Context) error {
 	if s.pending == 0 {
 		return nil
@@ -28,9 +27,8 @@ func (s *sender) flush(ctx context.Context) error {
 	return s.send(ctx)
 }
 
-// send sends the request that was built, again and again while the store says
-// "later". Until it is through nothing else of this sender's targets is sent: order
-// is kept. It returns an error only when the run is over.
+// send sends the current request, retrying on 429, 5xx and network errors. It blocks the sender in order to preserve
+// sample order, and returns an error only when the run has ended.
 func (s *sender) send(ctx context.Context) error {
 	body, n, st := s.enc.Snappy(), s.pending, s.load.stats
 	size := s.enc.Len()
@@ -41,54 +39,52 @@ func (s *sender) send(ctx context.Context) error {
 			return err
 		}
 	}
-	st.encoded(n, size, len(body))
+	st.addSent(n, size, len(body))
 	if s.load.cmd.DryRun {
-		st.accepted(n)
+		st.addAccepted(n)
 		return nil
 	}
 	for backoff := minBackoff; ; backoff = min(2*backoff, maxBackoff) {
-		began := time.Now()
-		a, err := s.post(body)
-		st.answered(time.Since(began), a.status)
-		why := fmt.Sprintf("%d %s", a.status, a.message)
+		start := time.Now()
+		res, err := s.post(body)
+		st.addResponse(time.Since(start), res.status)
+		reason := fmt.Sprintf("%d %s", res.status, res.message)
 		if err != nil {
-			why = err.Error()
+			reason = err.Error()
 		}
 		switch {
-		case err == nil && a.status/100 == 2:
-			st.accepted(n)
+		case err == nil && res.status/100 == 2:
+			st.addAccepted(n)
 			return nil
-		case err == nil && !again(a.status), s.load.cmd.NoRetry:
-			st.refused(n, a.written, why)
+		case err == nil && !retryable(res.status), s.load.cmd.NoRetry:
+			st.addRejected(n, res.written, reason)
 			return nil
 		}
-		st.retried(why)
+		st.addRetry(reason)
 		select {
 		case <-ctx.Done():
-			st.unknown(n)
+			st.addUnknown(n)
 			return ctx.Err()
-		case <-time.After(max(backoff, a.after)):
+		case <-time.After(max(backoff, res.retryAfter)):
 		}
 	}
 }
 
-// again tells whether the same request may succeed later.
-func again(status int) bool {
+func retryable(status int) bool {
 	return status == http.StatusTooManyRequests || status/100 == 5
 }
 
-// answer is what the store said.
-type answer struct {
-	status  int
-	message string
-	written int           // samples stored although the request was refused, -1 if not said
-	after   time.Duration // when to come back
+type response struct {
+	status     int
+	message    string
+	written    int // samples stored, or -1 if not reported
+	retryAfter time.Duration
 }
 
-func (s *sender) post(body []byte) (answer, error) {
-	req, err := http.NewRequestWithContext(s.hard, http.MethodPost, s.load.cmd.URL, bytes.NewReader(body))
+func (s *sender) post(body []byte) (response, error) {
+	req, err := http.NewRequestWithContext(s.reqCtx, http.MethodPost, s.load.cmd.URL, bytes.NewReader(body))
 	if err != nil {
-		return answer{written: -1}, err
+		return response{written: -1}, err
 	}
 	remotewrite.SetRequestHeaders(req.Header, s.protocol)
 	req.Header.Set("User-Agent", "fleetgen")
@@ -97,19 +93,19 @@ func (s *sender) post(body []byte) (answer, error) {
 	}
 	resp, err := s.load.client.Do(req)
 	if err != nil {
-		return answer{written: -1}, err
+		return response{written: -1}, err
 	}
 	defer resp.Body.Close()
-	text, _ := io.ReadAll(io.LimitReader(resp.Body, 512)) // a cut message is still a message
+	text, _ := io.ReadAll(io.LimitReader(resp.Body, 512)) // A partial message is good enough.
 	io.Copy(io.Discard, io.LimitReader(resp.Body, 1<<20))
-	a := answer{status: resp.StatusCode, message: strings.TrimSpace(string(text)), written: -1}
+	res := response{status: resp.StatusCode, message: strings.TrimSpace(string(text)), written: -1}
 	if w := resp.Header.Get("X-Prometheus-Remote-Write-Samples-Written"); w != "" {
 		if n, err := strconv.Atoi(w); err == nil {
-			a.written = n
+			res.written = n
 		}
 	}
-	if after, err := strconv.Atoi(resp.Header.Get("Retry-After")); err == nil && after > 0 {
-		a.after = min(time.Duration(after)*time.Second, time.Minute)
+	if retryAfter, err := strconv.Atoi(resp.Header.Get("Retry-After")); err == nil && retryAfter > 0 {
+		res.retryAfter = min(time.Duration(retryAfter)*time.Second, time.Minute)
 	}
-	return a, nil
+	return res, nil
 }

@@ -23,12 +23,12 @@ import (
 type serveCommand struct {
 	fleetFlags  `embed:""`
 	Listen      string        `default:"127.0.0.1:9500" help:"Address to listen on."`
-	AllowRemote bool          `help:"Permit an address that others can reach."`
+	AllowRemote bool          `help:"Allow a non-loopback listen address."`
 	FileSD      string        `name:"file-sd" placeholder:"FILE" help:"Also keep this file_sd JSON file up to date."`
-	SDEvery     time.Duration `default:"30s" help:"How often the file_sd file is written."`
+	SDInterval  time.Duration `default:"30s" help:"How often the file_sd file is written."`
 }
 
-// Run serves until ctx ends.
+// Run serves until ctx is canceled.
 func (c *serveCommand) Run(ctx context.Context, stdout io.Writer) error {
 	f, err := c.build(time.Now())
 	if err != nil {
@@ -39,7 +39,7 @@ func (c *serveCommand) Run(ctx context.Context, stdout io.Writer) error {
 		return fmt.Errorf("--listen: %w", err)
 	}
 	if !c.AllowRemote {
-		if err := loopbackHost(host); err != nil {
+		if err := checkLoopback(host); err != nil {
 			return fmt.Errorf("--listen: %w", err)
 		}
 	}
@@ -49,10 +49,10 @@ func (c *serveCommand) Run(ctx context.Context, stdout io.Writer) error {
 	}
 	s := newServer(f, ln.Addr().String(), time.Now)
 	fmt.Fprintf(stdout, "serving %d targets at http://%s (/sd lists them)\n", len(f.Targets()), ln.Addr())
-	return s.serve(ctx, ln, c.FileSD, c.SDEvery)
+	return s.serve(ctx, ln, c.FileSD, c.SDInterval)
 }
 
-// server offers every target's page under its own path.
+// server exposes each target at its own path.
 type server struct {
 	fleet   *fleet.Fleet
 	address string
@@ -60,7 +60,7 @@ type server struct {
 	pages   map[string]*lockedPage
 }
 
-// lockedPage serialises the scrapes of one page; twins scrape the same one.
+// lockedPage serializes scrapes of a page, which both HA replicas share.
 type lockedPage struct {
 	mu   sync.Mutex
 	page *fleet.Page
@@ -75,24 +75,24 @@ func newServer(f *fleet.Fleet, address string, now func() time.Time) *server {
 	return s
 }
 
-func (s *server) serve(ctx context.Context, ln net.Listener, fileSD string, every time.Duration) error {
-	web := &http.Server{Handler: s, ReadHeaderTimeout: 10 * time.Second}
+func (s *server) serve(ctx context.Context, ln net.Listener, fileSD string, interval time.Duration) error {
+	srv := &http.Server{Handler: s, ReadHeaderTimeout: 10 * time.Second}
 	errs := make(chan error, 1)
 	var wg sync.WaitGroup
-	wg.Go(func() { errs <- web.Serve(ln) })
+	wg.Go(func() { errs <- srv.Serve(ln) })
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	if fileSD != "" {
 		if err := s.writeFileSD(fileSD); err != nil {
-			slog.Error("service discovery file not written", "err", err)
+			slog.Error("failed to write service discovery file", "err", err)
 		}
-		wg.Go(func() { s.keepFileSD(ctx, fileSD, every) })
+		wg.Go(func() { s.fileSDLoop(ctx, fileSD, interval) })
 	}
 	var err error
 	select {
 	case <-ctx.Done():
 		stop, done := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
-		err = web.Shutdown(stop)
+		err = srv.Shutdown(stop)
 		done()
 	case err = <-errs:
 	}
@@ -166,7 +166,7 @@ type targetGroup struct {
 	Labels  map[string]string `json:"labels"`
 }
 
-// discovery lists the targets of one kind, or all.
+// discovery returns the target groups of the given kind, or of all kinds if it is empty, as JSON.
 func (s *server) discovery(kind fleet.TargetKind) []byte {
 	now := s.now().UnixMilli()
 	targets := s.fleet.Targets()
@@ -184,13 +184,13 @@ func (s *server) discovery(kind fleet.TargetKind) []byte {
 	}
 	doc, err := json.Marshal(groups)
 	if err != nil {
-		panic("BUG: marshal service discovery: " + err.Error()) // strings only
+		panic("BUG: marshal service discovery: " + err.Error())
 	}
 	return doc
 }
 
-func (s *server) keepFileSD(ctx context.Context, path string, every time.Duration) {
-	tick := time.NewTicker(every)
+func (s *server) fileSDLoop(ctx context.Context, path string, interval time.Duration) {
+	tick := time.NewTicker(interval)
 	defer tick.Stop()
 	for {
 		select {
@@ -198,13 +198,13 @@ func (s *server) keepFileSD(ctx context.Context, path string, every time.Duratio
 			return
 		case <-tick.C:
 			if err := s.writeFileSD(path); err != nil {
-				slog.Error("service discovery file not written", "err", err)
+				slog.Error("failed to write service discovery file", "err", err)
 			}
 		}
 	}
 }
 
-// writeFileSD replaces the file whole: Prometheus watches it.
+// writeFileSD replaces the file atomically, because Prometheus watches it.
 func (s *server) writeFileSD(path string) error {
 	tmp, err := os.CreateTemp(filepath.Dir(path), ".fleetgen-sd-*.json")
 	if err != nil {

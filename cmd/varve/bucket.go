@@ -13,12 +13,12 @@ import (
 
 	"github.com/alecthomas/kong"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/inventory"
+	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/bucket"
-	tell "github.com/varvedb/varve/pkg/cliutil"
-	"github.com/varvedb/varve/pkg/disk"
-	ranges "github.com/varvedb/varve/pkg/rangecache"
+	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/rangecache"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -42,8 +42,8 @@ type bucketFlags struct {
 type bucketCommand struct {
 	ctx            context.Context
 	flags          *bucketFlags
-	bucket         *bucket.Opened
-	reader         *days.Reader
+	bucket         *bucket.Client
+	reader         *scan.Reader
 	stdout, stderr io.Writer
 }
 
@@ -66,28 +66,28 @@ func runBucket(ctx context.Context, args []string, stdout, stderr io.Writer) err
 	if err != nil {
 		return err
 	}
-	objects, err := ranges.New(ranges.Config{}, opened, nil, nil)
+	objects, err := rangecache.New(rangecache.Config{}, opened, nil, nil)
 	if err != nil {
 		return err
 	}
 	defer objects.Close() // which keeps nothing
-	return parsed.Run(&bucketCommand{ctx, &f, opened, days.NewReader(objects, 64<<20, nil), stdout, stderr})
+	return parsed.Run(&bucketCommand{ctx, &f, opened, scan.NewReader(objects, 64<<20, nil), stdout, stderr})
 }
 
 // stock looks at what a tenant has, which must be something.
-func (c *bucketCommand) stock(name string) (*inventory.Stock, error) {
+func (c *bucketCommand) stock(name string) (*inventory.Inventory, error) {
 	if err := tenant.Validate(name); err != nil {
 		return nil, err
 	}
-	s, err := inventory.Look(c.ctx, c.bucket, name, nil)
-	if err == nil && len(s.Written) == 0 && len(s.Waiting()) == 0 {
+	s, err := inventory.Load(c.ctx, c.bucket, name, nil)
+	if err == nil && len(s.Manifests) == 0 {
 		err = series.Errorf(series.Invalid,
 			"tenant %s has nothing in the bucket; \"varve bucket ls\" lists those who have", name)
 	}
 	return s, err
 }
 
-func (c *bucketCommand) progress() *tell.Progress { return tell.NewProgress(c.stderr, time.Now) }
+func (c *bucketCommand) progress() *cliutil.Progress { return cliutil.NewProgress(c.stderr, time.Now) }
 
 type bucketList struct {
 	Tenant string `name:"tenant" placeholder:"NAME" help:"List what this one has: days, and parts of days."`
@@ -102,14 +102,14 @@ func (l *bucketList) Run(c *bucketCommand) error {
 		if err != nil {
 			return err
 		}
-		return tell.List(c.stdout, c.flags.JSON, inventory.TenantHeads, rows)
+		return cliutil.List(c.stdout, c.flags.JSON, inventory.TenantHeaders, rows)
 	}
 	s, err := c.stock(l.Tenant)
 	if err != nil {
 		return err
 	}
-	rows := s.Manifests(c.flags.replicaLabelsOf(l.Tenant))
-	return tell.List(c.stdout, c.flags.JSON, inventory.ManifestHeads, rows)
+	rows := s.Blocks(c.flags.replicaLabelsOf(l.Tenant))
+	return cliutil.List(c.stdout, c.flags.JSON, inventory.BlockHeaders, rows)
 }
 
 type bucketInspect struct {
@@ -148,11 +148,11 @@ func (i *bucketInspect) Run(c *bucketCommand) error {
 	if len(rows) == 0 {
 		fmt.Fprintf(c.stderr, "level %s has nothing of that; \"varve bucket ls\" lists all levels\n", i.Level)
 	}
-	return tell.List(c.stdout, c.flags.JSON, inventory.UsageHeads, rows)
+	return cliutil.List(c.stdout, c.flags.JSON, inventory.UsageHeaders, rows)
 }
 
 // days returns those that are listed.
-func (i *bucketInspect) days(s *inventory.Stock) ([]string, error) {
+func (i *bucketInspect) days(s *inventory.Inventory) ([]string, error) {
 	all := s.Periods(i.Level)
 	switch {
 	case i.Day != "":
@@ -175,7 +175,7 @@ func (b *bucketDeletions) Run(c *bucketCommand) error {
 	if err := tenant.Validate(b.Tenant); err != nil {
 		return err
 	}
-	all, err := days.Deletions(c.ctx, c.bucket, b.Tenant)
+	all, err := catalog.ListTombstones(c.ctx, c.bucket, b.Tenant)
 	if err != nil {
 		return err
 	}
@@ -183,16 +183,16 @@ func (b *bucketDeletions) Run(c *bucketCommand) error {
 	if err != nil && (s == nil || len(all) == 0) { // with a deletion, the tenant is no typing error
 		return err
 	}
-	rows, progress := make([]inventory.Deletion, len(all)), c.progress()
+	rows, progress := make([]inventory.Tombstone, len(all)), c.progress()
 	defer progress.End()
 	for i, d := range all {
 		progress.Show(fmt.Sprintf("%d of %d deletions%s", i, len(all), progress.Left(int64(i), int64(len(all)))))
-		if rows[i], err = s.Deletion(c.ctx, c.reader, d, c.flags.replicaLabelsOf(b.Tenant)); err != nil {
+		if rows[i], err = s.Tombstone(c.ctx, c.reader, d, c.flags.replicaLabelsOf(b.Tenant)); err != nil {
 			return err
 		}
 	}
 	progress.End()
-	return tell.List(c.stdout, c.flags.JSON, inventory.DeletionHeads, rows)
+	return cliutil.List(c.stdout, c.flags.JSON, inventory.TombstoneHeaders, rows)
 }
 
 type bucketVerify struct {
@@ -203,37 +203,32 @@ type bucketVerify struct {
 func (v *bucketVerify) Run(c *bucketCommand) (err error) {
 	tenants := []string{v.Tenant}
 	if v.Tenant == "" {
-		if tenants, err = inventory.Tenants(c.ctx, c.bucket); err != nil {
+		if tenants, err = catalog.Tenants(c.ctx, c.bucket); err != nil {
 			return err
 		}
 	} else if _, err := c.stock(v.Tenant); err != nil {
 		return err
 	}
-	work, free, err := disk.Scratch(filepath.Join(c.flags.Storage.Path, "verify"))
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, free()) }()
 	verifier := inventory.Verifier{
-		Bucket: c.bucket, ReplicaLabels: c.flags.replicaLabelsOf, Dir: work, Progress: c.progress(),
+		Bucket: c.bucket, ReplicaLabels: c.flags.replicaLabelsOf, Progress: c.progress(),
 	}
 	defer verifier.Progress.End()
-	var damage []inventory.Damage
+	var damage []inventory.Corruption
 	for _, name := range tenants {
-		more, err := verifier.Tenant(c.ctx, name)
+		more, err := verifier.Verify(c.ctx, name)
 		damage = append(damage, more...)
 		if err != nil {
 			return fmt.Errorf("verify what tenant %s has: %w", name, err)
 		}
 	}
 	verifier.Progress.End()
-	fmt.Fprintf(c.stderr, "read %s, %s, and %s that wait to be written as columns\n",
-		tell.Many(verifier.Manifests, "manifest"), tell.Bytes(verifier.Bytes), tell.Many(verifier.Blocks, "TSDB block"))
+	fmt.Fprintf(c.stderr, "read %s, %s\n",
+		cliutil.Many(verifier.Blocks, "manifest"), cliutil.Bytes(verifier.Bytes))
 	if len(damage) > 0 || c.flags.JSON {
-		err = tell.List(c.stdout, c.flags.JSON, inventory.DamageHeads, damage)
+		err = cliutil.List(c.stdout, c.flags.JSON, inventory.CorruptionHeaders, damage)
 	}
 	if err == nil && len(damage) > 0 {
-		err = series.Errorf(series.Corrupt, "%s cannot be read back as written", tell.Many(len(damage), "object"))
+		err = series.Errorf(series.Corrupt, "%s cannot be read back as written", cliutil.Many(len(damage), "object"))
 	}
 	return err
 }

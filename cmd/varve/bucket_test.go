@@ -13,8 +13,9 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/days"
-	"github.com/varvedb/varve/blocks/days/daystest"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build/buildtest"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/inventory"
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/pkg/bucket"
@@ -30,7 +31,7 @@ func cells(table string) (lines []string) {
 }
 
 func TestBucketLists(t *testing.T) {
-	dir := store(t, time.Date(2026, 12, 20, 14, 0, 0, 0, time.UTC))
+	dir := testStore(t, time.Date(2026, 12, 20, 14, 0, 0, 0, time.UTC))
 	look := func(args ...string) string {
 		t.Helper()
 		out, err := execute(t, append([]string{"bucket", "--storage.path", dir}, args...)...)
@@ -39,11 +40,11 @@ func TestBucketLists(t *testing.T) {
 	}
 	tenants := cells(look("ls"))
 	require.Len(t, tenants, 2)
-	require.Regexp(t, `^acme 2026-12-20 14:00 2026-12-20 16:00 1 480 \d.* KiB 0$`, tenants[1])
+	require.Regexp(t, `^acme 2026-12-20 14:00 2026-12-20 16:00 1 480 \d.* KiB$`, tenants[1])
 	all := cells(look("ls", "--tenant=acme"))
 	require.Len(t, all, 2)
-	require.Regexp(t, `^2026-12-20 14:00 2026-12-20 16:00 raw 2 480 \d.* as sent needed$`, all[1])
-	var rows []inventory.Manifest
+	require.Regexp(t, `^2026-12-20 14:00 2026-12-20 16:00 raw 2 480 \d.* separate live$`, all[1])
+	var rows []inventory.Block
 	require.NoError(t, json.Unmarshal([]byte(look("ls", "--tenant=acme", "--json")), &rows))
 	require.Len(t, rows, 1)
 	require.EqualValues(t, 480, rows[0].Samples)
@@ -62,7 +63,7 @@ func TestBucketLists(t *testing.T) {
 // A dry run tells what rules would delete, and when. Rules that the server has not yet begin now.
 func TestBucketRetention(t *testing.T) {
 	from := time.Now().UTC().Add(-72 * time.Hour).Truncate(24 * time.Hour)
-	dir := store(t, from)
+	dir := testStore(t, from)
 	look := func(args ...string) (rows []inventory.Expiry) {
 		t.Helper()
 		out, err := execute(t, append([]string{"bucket", "--storage.path", dir, "retention", "--json"}, args...)...)
@@ -77,7 +78,7 @@ func TestBucketRetention(t *testing.T) {
 	all := look("--retention={} raw 1d", "--tenant=acme")
 	require.Len(t, all, 1)
 	require.Equal(t, from, all[0].From)
-	require.WithinDuration(t, time.Now().Add(7*24*time.Hour), all[0].First, time.Hour)
+	require.WithinDuration(t, time.Now().Add(7*24*time.Hour), all[0].FirstDeletion, time.Hour)
 	some := look(`--retention={__name__="up"} raw 1d`, "--retention={} raw 1d")
 	require.Len(t, some, 2)
 	for _, e := range some {
@@ -89,12 +90,12 @@ func TestBucketRetention(t *testing.T) {
 	require.Regexp(t, `^acme \{\} raw 1d raw `, cells(out)[1])
 }
 
-// Damage of a file that queries need, or of a block that waits to be written as columns, is found and named.
+// Damage of a file that queries need is found and named.
 func TestBucketVerify(t *testing.T) {
-	dir := store(t, time.Date(2026, 12, 20, 14, 0, 0, 0, time.UTC))
+	dir := testStore(t, time.Date(2026, 12, 20, 14, 0, 0, 0, time.UTC))
 	bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
 	require.NoError(t, err)
-	id := blocktest.Upload(t, bkt, "acme", blocktest.Write(t, func(app storage.AppenderV2) {
+	buildtest.Ship(t, bkt, "acme", blocktest.Write(t, func(app storage.AppenderV2) {
 		_, err := app.Append(0, labels.FromStrings("__name__", "up"), 0, 1, 1, nil, nil, storage.AppendV2Options{})
 		require.NoError(t, err)
 	}))
@@ -103,9 +104,9 @@ func TestBucketVerify(t *testing.T) {
 	require.NoError(t, err)
 	require.Empty(t, out)
 
-	files, err := filepath.Glob(filepath.Join(dir, "bucket/__varve__/days/acme/*/*.parquet"))
+	files, err := filepath.Glob(filepath.Join(dir, "bucket/__varve__/blocks/acme/*/*.parquet"))
 	require.NoError(t, err)
-	for _, name := range []string{files[0], filepath.Join(dir, "bucket/acme", id.String(), "chunks/000001")} {
+	for _, name := range []string{files[0], files[len(files)-1]} {
 		content, err := os.ReadFile(name)
 		require.NoError(t, err)
 		content[len(content)/2]++
@@ -114,12 +115,12 @@ func TestBucketVerify(t *testing.T) {
 	out, err = execute(t, append(command, "--tenant=acme")...)
 	require.ErrorContains(t, err, "2 objects cannot be read back as written")
 	require.Contains(t, out, filepath.Base(files[0]))
-	require.Contains(t, out, "acme/"+id.String())
+	require.Contains(t, out, filepath.Base(files[len(files)-1]))
 }
 
 // Levels can be inspected like samples, and a deletion is listed until no file has its series any more.
 func TestBucketLevelsAndDeletions(t *testing.T) {
-	dir := store(t, time.Date(2026, 10, 20, 14, 0, 0, 0, time.UTC))
+	dir := testStore(t, time.Date(2026, 10, 20, 14, 0, 0, 0, time.UTC))
 	look := func(args ...string) []string {
 		t.Helper()
 		out, err := execute(t, append(append([]string{"bucket", "--storage.path", dir}, args...), "--tenant=acme")...)
@@ -128,7 +129,7 @@ func TestBucketLevelsAndDeletions(t *testing.T) {
 	}
 	bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
 	require.NoError(t, err)
-	daystest.Ship(t, bkt, "acme", blocktest.Write(t, func(app storage.AppenderV2) {
+	buildtest.Ship(t, bkt, "acme", blocktest.Write(t, func(app storage.AppenderV2) {
 		at := time.Date(2026, 10, 21, 14, 0, 0, 0, time.UTC).UnixMilli()
 		_, err := app.Append(0, labels.FromStrings("__name__", "junk"), 0, at, 1, nil, nil, storage.AppendV2Options{})
 		require.NoError(t, err)
@@ -139,7 +140,7 @@ func TestBucketLevelsAndDeletions(t *testing.T) {
 	require.NoError(t, err)
 	compact := func() {
 		for range 2 {
-			for now = now.Add(24 * time.Hour); c.Round(t.Context()); {
+			for now = now.Add(24 * time.Hour); c.RunOnce(t.Context()); {
 			}
 		}
 	}
@@ -150,13 +151,13 @@ func TestBucketLevelsAndDeletions(t *testing.T) {
 	require.Len(t, look("inspect", "--level=1h", "--day=2026-10"), 4)
 
 	junk := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "__name__", "junk")}
-	d, err := days.NewDeletion(math.MinInt64, math.MaxInt64, junk, time.Now())
+	d, err := block.NewTombstone(math.MinInt64, math.MaxInt64, junk, time.Now())
 	require.NoError(t, err)
-	require.NoError(t, d.Publish(t.Context(), bkt, "acme"))
-	require.Regexp(t, `{__name__="junk"} - .* hidden; 3 sets of files to be written anew$`, look("deletions")[1])
-	for c.Round(t.Context()) {
+	require.NoError(t, catalog.PublishTombstone(t.Context(), bkt, "acme", d))
+	require.Regexp(t, `{__name__="junk"} - .* masked; 3 blocks to rewrite$`, look("deletions")[1])
+	for c.RunOnce(t.Context()) {
 	}
-	require.Contains(t, look("deletions")[1], "old files go")
+	require.Contains(t, look("deletions")[1], "superseded blocks remain")
 	compact()
-	require.Regexp(t, `no day in the bucket has them$`, look("deletions")[1])
+	require.Regexp(t, `purged$`, look("deletions")[1])
 }

@@ -5,9 +5,10 @@ import (
 	"slices"
 	"time"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/inventory"
 	"github.com/varvedb/varve/blocks/retention"
-	tell "github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/cliutil"
 )
 
 type bucketRetention struct {
@@ -22,7 +23,7 @@ func (b *bucketRetention) Run(c *bucketCommand) error {
 	}
 	tenants := []string{b.Tenant}
 	if b.Tenant == "" {
-		if tenants, err = inventory.Tenants(c.ctx, c.bucket); err != nil {
+		if tenants, err = catalog.Tenants(c.ctx, c.bucket); err != nil {
 			return err
 		}
 	}
@@ -31,7 +32,7 @@ func (b *bucketRetention) Run(c *bucketCommand) error {
 	rows := []inventory.Expiry{}
 	for i, name := range tenants {
 		progress.Show(fmt.Sprintf("%d of %d tenants%s", i, len(tenants), progress.Left(int64(i), int64(len(tenants)))))
-		more, err := c.expired(name, rules.Of(name))
+		more, err := c.expired(name, rules.ForTenant(name))
 		if err != nil {
 			return err
 		}
@@ -45,10 +46,10 @@ func (b *bucketRetention) Run(c *bucketCommand) error {
 	}
 	fmt.Fprintln(c.stderr, "this is a dry run: nothing is changed")
 	if len(rows) == 0 && !c.flags.JSON {
-		_, err := fmt.Fprintf(c.stdout, "nothing has expired by %s\n", tell.Many(len(rules), "rule"))
+		_, err := fmt.Fprintf(c.stdout, "nothing has expired by %s\n", cliutil.Many(len(rules), "rule"))
 		return err
 	}
-	return tell.List(c.stdout, c.flags.JSON, inventory.ExpiryHeads, rows)
+	return cliutil.List(c.stdout, c.flags.JSON, inventory.ExpiryHeaders, rows)
 }
 
 // expired lists what a tenant's rules do not keep.
@@ -61,7 +62,7 @@ func (c *bucketCommand) expired(name string, rules retention.Rules) ([]inventory
 		return nil, err
 	}
 	now := time.Now()
-	since, known, err := retention.Since(c.ctx, c.bucket, name, rules)
+	since, known, err := retention.ActiveSince(c.ctx, c.bucket, name, rules)
 	if err != nil {
 		return nil, err
 	}

@@ -39,7 +39,7 @@ func newBucketTrial(v *varve) *bucketTrial {
 	}
 	t := &bucketTrial{v: v, note: filepath.Join(v.flags.Storage.Path, "bucket-worked")}
 	before, _ := os.ReadFile(t.note) // one that cannot be read is none
-	t.worked = string(before) == v.bucket.Place
+	t.worked = string(before) == v.bucket.Location
 	return t
 }
 
@@ -58,8 +58,10 @@ func (t *bucketTrial) run(ctx context.Context) {
 			said = err.Error()
 			t.v.log.Error("the bucket is tried again until it works", "err", err)
 		}
-		if sleep(ctx, trialEvery) != nil {
+		select {
+		case <-ctx.Done():
 			return
+		case <-time.After(trialEvery):
 		}
 	}
 }
@@ -68,9 +70,9 @@ func (t *bucketTrial) try(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, trialTime)
 	defer cancel()
 	roles := t.v.flags.roles()
-	err := t.v.bucket.Try(ctx, roles.Has(gossip.Ingester) || roles.Has(gossip.Compactor))
+	err := t.v.bucket.Probe(ctx, roles.Has(gossip.Ingester) || roles.Has(gossip.Compactor))
 	if err == nil && !t.worked {
-		err = disk.WriteFile(t.note, []byte(t.v.bucket.Place))
+		err = disk.WriteFile(t.note, []byte(t.v.bucket.Location))
 	}
 	t.found.Store(&trialResult{err})
 	return err
@@ -83,7 +85,7 @@ func (t *bucketTrial) ready() error {
 	}
 	found := t.found.Load()
 	if found == nil {
-		return series.Errorf(series.Unavailable, "the bucket %s has not answered yet", t.v.bucket.Place)
+		return series.Errorf(series.Unavailable, "the bucket %s has not answered yet", t.v.bucket.Location)
 	}
 	if series.KindOf(found.err) == series.Invalid {
 		return found.err

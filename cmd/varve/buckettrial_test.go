@@ -25,7 +25,7 @@ import (
 // startAlone runs a complete store in this process until the test, or stop, ends it.
 func startAlone(t *testing.T, args ...string) (v *varve, stop func()) {
 	t.Helper()
-	f, err := parseFlags(append([]string{"--http.listen=127.0.0.1:0"}, args...), io.Discard, io.Discard)
+	f, err := parseFlags(append([]string{"--web.listen-address=127.0.0.1:0"}, args...), io.Discard, io.Discard)
 	require.NoError(t, err)
 	ctx, cancel := context.WithCancel(context.Background())
 	v, err = newVarve(ctx, f, slog.New(slog.DiscardHandler))
@@ -133,11 +133,11 @@ func TestABucketThatRefusesIsNotReady(t *testing.T) {
 		refuse func(r *http.Request) (int, string)
 		want   string
 	}{
-		"no such bucket":         {nil, "the bucket S3 metrics/some/where does not work: write the object __varve__/tried: "},
+		"no such bucket":         {nil, "probe bucket S3 metrics/some/where: upload __varve__/probe: "},
 		"a wrong key":            {refuse(403, "InvalidAccessKeyId"), "InvalidAccessKeyId"},
-		"a key that may read":    {refuse(403, "AccessDenied", "PUT"), "write the object __varve__/tried: "},
+		"a key that may read":    {refuse(403, "AccessDenied", "PUT"), "upload __varve__/probe: "},
 		"a key that may not":     {refuse(403, "AccessDenied", "GET"), "list objects: "},
-		"a bucket far from here": {refuse(301, "PermanentRedirect"), "is there such a bucket"},
+		"a bucket far from here": {refuse(301, "PermanentRedirect"), "check the bucket name"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -146,7 +146,7 @@ func TestABucketThatRefusesIsNotReady(t *testing.T) {
 				require.NoError(t, s.backend.CreateBucket("metrics"))
 				s.refuse.Store(&c.refuse)
 			}
-			v, _ := startAlone(t, "--storage.path="+t.TempDir(), "--bucket.config-file="+s.config)
+			v, _ := startAlone(t, "--storage.path="+t.TempDir(), "--objstore.config-file="+s.config)
 			v.waitReady(t, 503, c.want)
 			v.takes(t) // what comes anyway is kept
 
@@ -167,7 +167,7 @@ func TestABucketThatIsAwayKeepsNobodyFromStarting(t *testing.T) {
 	require.NoError(t, s.backend.CreateBucket("metrics"))
 	away := func(*http.Request) (int, string) { return 503, "SlowDown" }
 	s.refuse.Store(&away)
-	args := []string{"--storage.path=" + t.TempDir(), "--bucket.config-file=" + s.config}
+	args := []string{"--storage.path=" + t.TempDir(), "--objstore.config-file=" + s.config}
 	v, stop := startAlone(t, args...)
 	v.waitReady(t, 200, "")
 	v.takes(t)
@@ -190,7 +190,7 @@ func TestABucketThatIsAwayKeepsNobodyFromStarting(t *testing.T) {
 	misspelt := bytes.Replace(document, []byte("bucket: metrics"), []byte("bucket: metrcis"), 1)
 	require.NoError(t, os.WriteFile(s.config, misspelt, 0o600))
 	v, _ = startAlone(t, args...)
-	v.waitReady(t, 503, "the bucket S3 metrcis/some/where does not work")
+	v.waitReady(t, 503, "probe bucket S3 metrcis/some/where")
 }
 
 // What of Prometheus' paths is not below /api/v1, and all of it once more below /prometheus.

@@ -14,7 +14,7 @@ import (
 )
 
 // configFile is a YAML file that gives flags their values: a flag's name is the path
-// of its key, so ingester.late-window is
+// of its key, so ingester.out-of-order-time-window is
 //
 //	ingester:
 //	  late-window: 3h

@@ -59,7 +59,7 @@ func runExport(ctx context.Context, args []string, stdout, stderr io.Writer) err
 	}
 	cfg.Out, cfg.Progress = stdout, stderr
 	if f.Format == "blocks" {
-		return exporter.Run(ctx, cfg, exporter.Blocks(f.Target))
+		return exporter.Run(ctx, cfg, exporter.NewTSDBTarget(f.Target))
 	}
 	if f.Target == "-" {
 		cfg.Out = stderr
@@ -74,7 +74,7 @@ func runExport(ctx context.Context, args []string, stdout, stderr io.Writer) err
 
 // exportText ends the text if all days are through, those included that could not be read.
 func exportText(ctx context.Context, cfg exporter.Config, w io.Writer) error {
-	text := exporter.Text(w)
+	text := exporter.NewOpenMetricsTarget(w)
 	err := exporter.Run(ctx, cfg, text)
 	if err == nil || series.KindOf(err) == series.Corrupt {
 		err = errors.Join(err, text.Close())

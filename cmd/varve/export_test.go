@@ -14,17 +14,17 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/days/daystest"
+	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
 // store makes a store whose tenant acme has two hours of a pair of HA twins in the bucket, and returns its folder.
-func store(t *testing.T, from time.Time) string {
+func testStore(t *testing.T, from time.Time) string {
 	dir := t.TempDir()
 	bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
 	require.NoError(t, err)
-	daystest.Ship(t, bkt, "acme", blocktest.Write(t, func(app storage.AppenderV2) {
+	buildtest.Ship(t, bkt, "acme", blocktest.Write(t, func(app storage.AppenderV2) {
 		for _, twin := range []string{"a", "b"} {
 			for _, name := range []string{"up", "temperature"} {
 				ls := labels.FromStrings("__name__", name, "gpu", "0", "__replica__", twin)
@@ -61,12 +61,12 @@ func promtool(t *testing.T, args ...string) string {
 // An older Prometheus reads the same samples out of exported blocks, and out of blocks that it makes of exported text.
 func TestExport(t *testing.T) {
 	from := time.Date(2026, 12, 20, 14, 0, 0, 0, time.UTC)
-	dir := store(t, from)
+	dir := testStore(t, from)
 	command := []string{"export", "--storage.path", dir, "--tenant=acme", "--match=up", "--match={__name__=~'temp.*'}"}
 	blocks, text := filepath.Join(t.TempDir(), "made"), filepath.Join(t.TempDir(), "text")
 	out, err := execute(t, append(command, "--from=2026-12-20T15:00:00Z", blocks)...)
 	require.NoError(t, err)
-	require.Contains(t, out, "1 day of tenant acme: 120 samples\nthe bucket has nothing after 2026-12-20 16:00:00 yet")
+	require.Contains(t, out, "exported 1 day from tenant acme: 120 samples\nno data after 2026-12-20 16:00:00 has been uploaded yet")
 	_, err = execute(t, append(command, "--from=1797778800", "--format=openmetrics", text)...)
 	require.NoError(t, err)
 	toStdout, err := execute(t, append(command, "--from=1797778800", "--format=openmetrics", "-")...)
@@ -79,7 +79,7 @@ func TestExport(t *testing.T) {
 
 	for _, c := range []struct{ args, want string }{
 		{"--from=yesterday", "--from: \"yesterday\" is no time"}, {"--to=2025-01-01", "has no samples"},
-		{"--match=a{", "--match: "}, {"--from=2026-12-21 --to=2026-12-20", "nothing lies from"},
+		{"--match=a{", "--match: "}, {"--from=2026-12-21 --to=2026-12-20", "invalid time range"},
 	} {
 		_, err := execute(t, append(append(command, strings.Fields(c.args)...), blocks)...)
 		require.ErrorContains(t, err, c.want)

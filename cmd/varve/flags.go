@@ -8,25 +8,24 @@ import (
 	"log/slog"
 	"os"
 	"reflect"
-	"slices"
 	"strings"
 	"time"
 
 	"github.com/alecthomas/kong"
 	"github.com/alecthomas/units"
-	"github.com/cespare/xxhash/v2"
 	"github.com/prometheus/common/model"
 
-	levels "github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/retention"
-	history "github.com/varvedb/varve/blocks/store"
+	"github.com/varvedb/varve/blocks/store"
+	"github.com/varvedb/varve/cluster"
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/distributor"
 	"github.com/varvedb/varve/ingester"
-	lineage "github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/slots"
-	wire "github.com/varvedb/varve/pkg/transport"
+	"github.com/varvedb/varve/pkg/transport"
 	"github.com/varvedb/varve/querier"
 )
 
@@ -36,117 +35,114 @@ type flags struct {
 	Version kong.VersionFlag `name:"version" help:"Print the version and exit."`
 
 	HTTP struct {
-		Listen    string        `name:"listen" default:"127.0.0.1:9433" placeholder:"ADDRESS" help:"Address for everything HTTP: writes, queries, /metrics. Use :9433 to listen on all interfaces."`
-		Drain     time.Duration `name:"drain" default:"5s" help:"How long a distributor or querier of a cluster serves on when it is told to stop. It is not ready any more, and load balancers have that time to notice."`
-		WebConfig string        `name:"web-config" type:"path" placeholder:"FILE" help:"TLS and passwords for HTTP, as Prometheus' --web.config.file."`
-	} `embed:"" prefix:"http." group:"Server"`
+		Listen    string        `name:"web.listen-address" default:"127.0.0.1:9433" placeholder:"ADDRESS" help:"Address for everything HTTP: writes, queries, /metrics. Use :9433 to listen on all interfaces."`
+		Drain     time.Duration `name:"shutdown-delay" default:"5s" help:"How long a distributor or querier of a cluster serves on when it is told to stop. It is not ready any more, and load balancers have that time to notice."`
+		WebConfig string        `name:"web.config.file" type:"path" placeholder:"FILE" help:"TLS and passwords for HTTP, as Prometheus' --web.config.file."`
+	} `embed:"" group:"Server"`
 	Web struct {
-		EnableAdminAPI bool `name:"enable-admin-api" help:"Let clients delete series, by POST /api/v1/admin/tsdb/delete_series."`
-	} `embed:"" prefix:"web." group:"Server"`
+		EnableAdminAPI bool `name:"web.enable-admin-api" help:"Let clients delete series, by POST /api/v1/admin/tsdb/delete_series."`
+	} `embed:"" group:"Server"`
 	Log struct {
-		Level  string `name:"level" enum:"debug,info,warn,error" default:"info" help:"Least severe messages to log: ${enum}."`
-		Format string `name:"format" enum:"text,json" default:"text" help:"Form of log lines: ${enum}."`
-	} `embed:"" prefix:"log." group:"Server"`
+		Level  string `name:"log.level" enum:"debug,info,warn,error" default:"info" help:"Least severe messages to log: ${enum}."`
+		Format string `name:"log.format" enum:"logfmt,json" default:"logfmt" help:"Form of log lines: ${enum}."`
+	} `embed:"" group:"Server"`
 	Tenant struct {
-		Default  string `name:"default" default:"anonymous" placeholder:"NAME" help:"Tenant of requests without the header X-Scope-OrgID; anonymous by default."`
-		Required bool   `name:"required" help:"Refuse requests without the header X-Scope-OrgID."`
-	} `embed:"" prefix:"tenant." group:"Server"`
+		Default  string `name:"tenant.default" default:"anonymous" placeholder:"NAME" help:"Tenant of requests without the header X-Scope-OrgID; anonymous by default."`
+		Required bool   `name:"tenant.required" help:"Refuse requests without the header X-Scope-OrgID."`
+	} `embed:"" group:"Server"`
 
 	Memory struct {
-		Limit units.Base2Bytes `name:"limit" placeholder:"SIZE" help:"Memory for the process, such as 16GiB. When four fifths of it are in use, new series are answered 503 and known ones go on. By default GOMEMLIMIT, or nine tenths of what the cgroup or machine has."`
-	} `embed:"" prefix:"memory." group:"Server"`
+		Limit units.Base2Bytes `name:"memory.limit" placeholder:"SIZE" help:"Memory for the process, such as 16GiB. When four fifths of it are in use, new series are answered 503 and known ones go on. By default GOMEMLIMIT, or nine tenths of what the cgroup or machine has."`
+	} `embed:"" group:"Server"`
 
 	places
 	Ingester struct {
-		LateWindow     time.Duration    `name:"late-window" default:"2h" help:"How far behind the tenant's newest sample a sample may be and still be stored."`
-		LocalRetention time.Duration    `name:"local-retention" default:"6h" help:"How long blocks stay on this disk although they are in the bucket; at least the late window and two hours."`
-		IdleTimeout    time.Duration    `name:"idle-timeout" default:"3h" help:"How long a tenant may be silent before it is moved to the bucket and closed. 0 for never."`
-		MinFreeDisk    units.Base2Bytes `name:"min-free-disk" default:"256MiB" help:"Refuse writes with 503 when less of the disk is free."`
-		FloatChunks    string           `name:"float-chunks" enum:"xor2,xor" default:"xor2" help:"Encoding of float samples: xor2 keeps start timestamps, xor can be read by tools older than Prometheus 3.14."`
-		UploadBlocks   bool             `name:"upload-blocks" help:"Put TSDB blocks into the bucket besides columns, for tools that read such. They stay for --compactor.keep-blocks."`
-		VisibleAfter   time.Duration    `name:"visible-after" default:"15m" hidden:"" help:"How long after its upload a block is surely known to all queriers. For tests."`
-		BlockDuration  time.Duration    `name:"block-duration" default:"2h" hidden:"" help:"Width of blocks. For tests: Prometheus, Thanos and Mimir expect 2h."`
-		Maintenance    time.Duration    `name:"maintenance-interval" default:"30s" hidden:"" help:"How often blocks are uploaded. For tests."`
-	} `embed:"" prefix:"ingester." group:"Storage"`
+		LateWindow     time.Duration    `name:"ingester.out-of-order-time-window" default:"2h" help:"How far behind the tenant's newest sample a sample may be and still be stored."`
+		LocalRetention time.Duration    `name:"ingester.local-retention" default:"6h" help:"How long blocks stay on this disk although they are in the bucket; at least the late window and two hours."`
+		IdleTimeout    time.Duration    `name:"ingester.idle-timeout" default:"3h" help:"How long a tenant may be silent before it is moved to the bucket and closed. 0 for never."`
+		MinFreeDisk    units.Base2Bytes `name:"ingester.min-free-disk" default:"256MiB" help:"Refuse writes with 503 when less of the disk is free."`
+		VisibleAfter   time.Duration    `name:"ingester.visible-after" default:"15m" hidden:"" help:"How long after its upload a block is surely known to all queriers. For tests."`
+		BlockDuration  time.Duration    `name:"ingester.block-duration" default:"2h" hidden:"" help:"Width of blocks. For tests: Prometheus, Thanos and Mimir expect 2h."`
+		Maintenance    time.Duration    `name:"ingester.maintenance-interval" default:"30s" hidden:"" help:"How often blocks are uploaded. For tests."`
+	} `embed:"" group:"Storage"`
 
 	Compactor struct {
-		DeletionDelay time.Duration `name:"deletion-delay" default:"2h" help:"How long objects stay in the bucket after others have replaced them."`
-		KeepBlocks    time.Duration `name:"keep-blocks" default:"48h" help:"How long after the end of a day TSDB blocks of it stay in the bucket, if there are any. The day itself is kept as columns."`
-		KeepTwins     time.Duration `name:"keep-twins" default:"720h" help:"How long after the end of a day the samples of HA pairs of Prometheus stay as they were sent. After that, one series of each pair is kept."`
-		Readings      []string      `name:"readings" default:"dcgm" placeholder:"NAME=LEAST..MOST" help:"What readings of metrics can be. Others are left out of windows, and stay among the samples. dcgm stands for the limits of DCGM's metrics; dcgm,coolant_*_celsius=0..90 has these and more. The first entry that names a metric counts. Empty: all readings count."`
-		Interval      time.Duration `name:"interval" default:"5m" hidden:"" help:"How often the bucket is looked at. For tests."`
-		Settle        time.Duration `name:"settle" default:"10m" hidden:"" help:"How long nothing of some hours must have come before they are merged. For tests."`
-	} `embed:"" prefix:"compactor." group:"Storage"`
+		DeletionDelay time.Duration `name:"compactor.deletion-delay" default:"2h" help:"How long objects stay in the bucket after others have replaced them."`
+		KeepTwins     time.Duration `name:"compactor.ha-replica-retention" default:"720h" help:"How long after the end of a day the samples of HA pairs of Prometheus stay as they were sent. After that, one series of each pair is kept."`
+		Readings      []string      `name:"compactor.valid-ranges" default:"dcgm" placeholder:"NAME=LEAST..MOST" help:"What readings of metrics can be. Others are left out of windows, and stay among the samples. dcgm stands for the limits of DCGM's metrics; dcgm,coolant_*_celsius=0..90 has these and more. The first entry that names a metric counts. Empty: all readings count."`
+		Interval      time.Duration `name:"compactor.interval" default:"5m" hidden:"" help:"How often the bucket is looked at. For tests."`
+		Settle        time.Duration `name:"compactor.wait-period" default:"10m" hidden:"" help:"How long nothing of some hours must have come before they are merged. For tests."`
+	} `embed:"" group:"Storage"`
 
 	ClockSkew     time.Duration `name:"clock-skew" hidden:"" help:"How wrong the clock is. For tests."`
 	ClockSkewFrom int64         `name:"clock-skew-from" hidden:"" help:"From when on it is wrong, Unix ms: it jumps then. For tests."`
 
 	Node struct {
-		Name string `name:"name" placeholder:"NAME" help:"Identity of this process in the cluster, for good: an ingester's data goes by it. By default the host's name."`
-		Zone string `name:"zone" help:"What fails together with this process: a rack, an availability zone. Copies are kept apart."`
-		Host string `name:"host" placeholder:"NAME" help:"The machine. Two processes of one machine never have copies of the same series. By default the host's name, which in a container is not the machine's."`
-	} `embed:"" prefix:"node." group:"Cluster"`
+		Name string `name:"node.name" placeholder:"NAME" help:"Identity of this process in the cluster, for good: an ingester's data goes by it. By default the host's name."`
+		Zone string `name:"node.zone" help:"What fails together with this process: a rack, an availability zone. Copies are kept apart."`
+		Host string `name:"node.host" placeholder:"NAME" help:"The machine. Two processes of one machine never have copies of the same series. By default the host's name, which in a container is not the machine's."`
+	} `embed:"" group:"Cluster"`
 	Gossip struct {
-		Listen  string `name:"listen" placeholder:"ADDRESS" help:"Address for gossip, UDP and TCP, such as :9435. Given, or with --cluster.join, the process is a member of a cluster."`
-		KeyFile string `name:"key-file" type:"path" placeholder:"FILE" help:"Keys that encrypt gossip, in base64, one to a line: the first encrypts, all are understood."`
-		Fast    bool   `name:"fast" hidden:"" help:"Notice failures sooner. For tests on one machine."`
-	} `embed:"" prefix:"gossip." group:"Cluster"`
+		Listen  string `name:"gossip.listen-address" placeholder:"ADDRESS" help:"Address for gossip, UDP and TCP, such as :9435. Given, or with --cluster.join, the process is a member of a cluster."`
+		KeyFile string `name:"gossip.key-file" type:"path" placeholder:"FILE" help:"Keys that encrypt gossip, in base64, one to a line: the first encrypts, all are understood."`
+		Fast    bool   `name:"gossip.fast" hidden:"" help:"Notice failures sooner. For tests on one machine."`
+	} `embed:"" group:"Cluster"`
 	GRPC struct {
-		Listen string `name:"listen" default:":9434" placeholder:"ADDRESS" help:"Address at which an ingester answers distributors and queriers."`
+		Listen string `name:"grpc.listen-address" default:":9434" placeholder:"ADDRESS" help:"Address at which an ingester answers distributors and queriers."`
 		TLS    struct {
-			Cert       string `name:"cert" type:"path" placeholder:"FILE" help:"This process' certificate. With it gRPC is encrypted."`
-			Key        string `name:"key" type:"path" placeholder:"FILE" help:"Its key."`
-			CA         string `name:"ca" type:"path" placeholder:"FILE" help:"Certificates of those who sign members' certificates: each side must show one."`
-			ServerName string `name:"server-name" placeholder:"NAME" help:"Name that all members' certificates have."`
-		} `embed:"" prefix:"tls."`
-	} `embed:"" prefix:"grpc." group:"Cluster"`
+			Cert       string `name:"grpc.tls.cert-file" type:"path" placeholder:"FILE" help:"This process' certificate. With it gRPC is encrypted."`
+			Key        string `name:"grpc.tls.key-file" type:"path" placeholder:"FILE" help:"Its key."`
+			CA         string `name:"grpc.tls.ca-file" type:"path" placeholder:"FILE" help:"Certificates of those who sign members' certificates: each side must show one."`
+			ServerName string `name:"grpc.tls.server-name" placeholder:"NAME" help:"Name that all members' certificates have."`
+		} `embed:""`
+	} `embed:"" group:"Cluster"`
 	Cluster struct {
-		Join            []string      `name:"join" placeholder:"ADDRESS" help:"Gossip addresses of some members, names in DNS too; looked up again and again."`
-		Name            string        `name:"name" default:"varve" help:"Name that all members have in common."`
-		Advertise       string        `name:"advertise" placeholder:"IP" help:"IP address at which others reach this process. By default the one it listens on, or a private one of this machine."`
-		RestartPatience time.Duration `name:"restart-patience" default:"10m" help:"How long an ingester that does not answer is expected back, before others take its place."`
-	} `embed:"" prefix:"cluster." group:"Cluster"`
+		Join            []string      `name:"cluster.join" placeholder:"ADDRESS" help:"Gossip addresses of some members, names in DNS too; looked up again and again."`
+		Name            string        `name:"cluster.name" default:"varve" help:"Name that all members have in common."`
+		Advertise       string        `name:"cluster.advertise-address" placeholder:"IP" help:"IP address at which others reach this process. By default the one it listens on, or a private one of this machine."`
+		RestartPatience time.Duration `name:"cluster.restart-timeout" default:"10m" help:"How long an ingester that does not answer is expected back, before others take its place."`
+	} `embed:"" group:"Cluster"`
 	Slots struct {
-		ClusterLabels []string `name:"cluster-labels" default:"cluster" placeholder:"LABEL" help:"Labels that name the GPU cluster of a series: the first that it has counts. All series of a node are on the same ingesters. All processes must have the same; to change it, all must be down."`
-		NodeLabels    []string `name:"node-labels" default:"node,Hostname,hostname,kubernetes_node" placeholder:"LABEL" help:"Likewise labels that name the node."`
-	} `embed:"" prefix:"slots." group:"Cluster"`
+		ClusterLabels []string `name:"slots.cluster-labels" default:"cluster" placeholder:"LABEL" help:"Labels that name the GPU cluster of a series: the first that it has counts. All series of a node are on the same ingesters. All processes must have the same; to change it, all must be down."`
+		NodeLabels    []string `name:"slots.node-labels" default:"node,Hostname,hostname,kubernetes_node" placeholder:"LABEL" help:"Likewise labels that name the node."`
+	} `embed:"" group:"Cluster"`
 	ReplicationFactor int `name:"replication-factor" default:"3" group:"Cluster" help:"Ingesters that get each series; a majority of them must have a sample before it is acknowledged."`
 
 	Write struct {
-		MaxBody         units.Base2Bytes `name:"max-body" default:"16MiB" help:"Largest request body as sent, compressed. Larger ones are answered 413."`
-		MaxDecoded      units.Base2Bytes `name:"max-decoded" default:"32MiB" help:"Largest request body once decompressed."`
-		MaxInflight     units.Base2Bytes `name:"max-inflight" default:"1GiB" help:"Memory for all write requests at one time; more are answered 503. At least --write.max-body and three times --write.max-decoded."`
-		FutureTolerance time.Duration    `name:"future-tolerance" default:"10m" help:"How far in the future a timestamp may be."`
-		OTLPPromote     []string         `name:"otlp-promote" default:"host.name,k8s.node.name,k8s.cluster.name,k8s.namespace.name,k8s.pod.name" help:"OTLP resource attributes that become labels of every series of the resource."`
-	} `embed:"" prefix:"write." group:"Writes"`
+		MaxBody         units.Base2Bytes `name:"write.max-body" default:"16MiB" help:"Largest request body as sent, compressed. Larger ones are answered 413."`
+		MaxDecoded      units.Base2Bytes `name:"write.max-decoded" default:"32MiB" help:"Largest request body once decompressed."`
+		MaxInflight     units.Base2Bytes `name:"write.max-inflight-bytes" default:"1GiB" help:"Memory for all write requests at one time; more are answered 503. At least --write.max-body and three times --write.max-decoded."`
+		FutureTolerance time.Duration    `name:"limits.creation-grace-period" default:"10m" help:"How far in the future a timestamp may be."`
+		OTLPPromote     []string         `name:"otlp.promote-resource-attributes" default:"host.name,k8s.node.name,k8s.cluster.name,k8s.namespace.name,k8s.pod.name" help:"OTLP resource attributes that become labels of every series of the resource."`
+	} `embed:"" group:"Writes"`
 	Limits struct {
-		Series      int           `name:"series" default:"0" help:"Series of a tenant that live, in the whole cluster; new ones beyond are refused with 400. 0 for no limit."`
-		SeriesGrace time.Duration `name:"series-grace" default:"1h" hidden:"" help:"How long an ingester takes series beyond the limit of slots that have moved to it, which others may know. For tests."`
-		SeriesRetry bool          `name:"series-retry" help:"Answer 429 instead of 400 where series are refused for that limit, so that senders which resend those (Prometheus with retry_on_http_429) keep them; all their other samples wait, too."`
-		SampleRate  float64       `name:"sample-rate" default:"0" help:"Samples per second of a tenant, on average; more are answered 429. 0 for no limit. In a cluster each distributor lets in its part, so requests must be spread evenly over them."`
-		SampleBurst int           `name:"sample-burst" default:"1000000" help:"Samples that a tenant may send at once where a rate is set."`
-		Labels      int           `name:"labels" default:"256" help:"Labels of a series, its name included."`
-		LabelName   int           `name:"label-name" default:"1024" help:"Bytes of a label name."`
-		LabelValue  int           `name:"label-value" default:"8192" help:"Bytes of a label value."`
-		Exemplars   int           `name:"exemplars" default:"20000" help:"Exemplars kept for a tenant, the newest ones. 0 for none."`
-		Tenants     int           `name:"tenants" default:"1000" help:"Tenants on this disk; writes of new ones beyond are refused with 400. Each costs about a megabyte while it is open."`
-	} `embed:"" prefix:"limits." group:"Limits"`
+		Series      int           `name:"limits.max-global-series-per-tenant" default:"0" help:"Series of a tenant that live, in the whole cluster; new ones beyond are refused with 400. 0 for no limit."`
+		SeriesGrace time.Duration `name:"limits.series-grace" default:"1h" hidden:"" help:"How long an ingester takes series beyond the limit of slots that have moved to it, which others may know. For tests."`
+		SeriesRetry bool          `name:"limits.series-retry" help:"Answer 429 instead of 400 where series are refused for that limit, so that senders which resend those (Prometheus with retry_on_http_429) keep them; all their other samples wait, too."`
+		SampleRate  float64       `name:"limits.ingestion-rate" default:"0" help:"Samples per second of a tenant, on average; more are answered 429. 0 for no limit. In a cluster each distributor lets in its part, so requests must be spread evenly over them."`
+		SampleBurst int           `name:"limits.ingestion-burst-size" default:"1000000" help:"Samples that a tenant may send at once where a rate is set."`
+		Labels      int           `name:"limits.max-label-names-per-series" default:"256" help:"Labels of a series, its name included."`
+		LabelName   int           `name:"limits.max-label-name-length" default:"1024" help:"Bytes of a label name."`
+		LabelValue  int           `name:"limits.max-label-value-length" default:"8192" help:"Bytes of a label value."`
+		Exemplars   int           `name:"limits.max-exemplars" default:"20000" help:"Exemplars kept for a tenant, the newest ones. 0 for none."`
+		Tenants     int           `name:"limits.max-tenants" default:"1000" help:"Tenants on this disk; writes of new ones beyond are refused with 400. Each costs about a megabyte while it is open."`
+	} `embed:"" group:"Limits"`
 
 	twinFlags
 	ruleFlags
 
 	Query struct {
-		Timeout       time.Duration    `name:"timeout" default:"2m" help:"Longest time for a query."`
-		MaxSamples    int              `name:"max-samples" default:"50000000" help:"Most samples that a query may hold in memory."`
-		MaxBytes      units.Base2Bytes `name:"max-bytes" placeholder:"SIZE" help:"Most bytes of labels and chunks that a query may read from other processes of a cluster, each replica counted. By default a quarter of --memory.limit. All queries together may have half of that limit."`
-		MaxConcurrent int              `name:"max-concurrent" default:"20" help:"Queries evaluated at one time; more wait."`
-		Lookback      time.Duration    `name:"lookback" default:"5m" help:"How far an instant looks back for a series' last sample."`
-		BlockRefresh  time.Duration    `name:"block-refresh" default:"1m" hidden:"" help:"How often lists of days are read anew. For tests."`
-		BlockCache    units.Base2Bytes `name:"block-cache" default:"20GiB" help:"Disk space for what is read from a bucket that is not a local folder."`
+		Timeout       time.Duration    `name:"query.timeout" default:"2m" help:"Longest time for a query."`
+		MaxSamples    int              `name:"query.max-samples" default:"50000000" help:"Most samples that a query may hold in memory."`
+		MaxBytes      units.Base2Bytes `name:"query.max-fetched-bytes" placeholder:"SIZE" help:"Most bytes of labels and chunks that a query may read from other processes of a cluster, each replica counted. By default a quarter of --memory.limit. All queries together may have half of that limit."`
+		MaxConcurrent int              `name:"query.max-concurrent" default:"20" help:"Queries evaluated at one time; more wait."`
+		Lookback      time.Duration    `name:"query.lookback-delta" default:"5m" help:"How far an instant looks back for a series' last sample."`
+		BlockRefresh  time.Duration    `name:"bucket-store.sync-interval" default:"1m" hidden:"" help:"How often lists of days are read anew. For tests."`
+		BlockCache    units.Base2Bytes `name:"bucket-store.cache-size" default:"20GiB" help:"Disk space for what is read from a bucket that is not a local folder."`
 
-		Renamed         []string `name:"renamed" default:"dcgm" placeholder:"NEW=OLD*FACTOR" help:"Metrics that have several names: each shows samples of all of them, in its own unit. dcgm stands for those that dcgm-exporter has renamed; new_bytes=old_kb*1024 adds one, or changes it. Empty: as they are stored."`
-		StartTimestamps bool     `name:"start-timestamps" help:"Let rate and its kin use start timestamps where samples have them, as Prometheus' feature use-start-timestamps."`
-	} `embed:"" prefix:"query." group:"Queries"`
+		Renamed         []string `name:"query.metric-aliases" default:"dcgm" placeholder:"NEW=OLD*FACTOR" help:"Metrics that have several names: each shows samples of all of them, in its own unit. dcgm stands for those that dcgm-exporter has renamed; new_bytes=old_kb*1024 adds one, or changes it. Empty: as they are stored."`
+		StartTimestamps bool     `name:"query.start-timestamps" help:"Let rate and its kin use start timestamps where samples have them, as Prometheus' feature use-start-timestamps."`
+	} `embed:"" group:"Queries"`
 
 	values   map[string]string // every flag with its value, for /api/v1/status/flags
 	fileText string            // the config file, for /api/v1/status/config
@@ -157,23 +153,23 @@ type flags struct {
 // places are flags that all commands have.
 type places struct {
 	Config struct {
-		File string `name:"file" type:"path" placeholder:"FILE" help:"YAML file with values for these flags: a flag's name is the path of its key. Flags on the command line win; unknown keys are errors."`
-	} `embed:"" prefix:"config."`
+		File string `name:"config.file" type:"path" placeholder:"FILE" help:"YAML file with values for these flags: a flag's name is the path of its key. Flags on the command line win; unknown keys are errors."`
+	} `embed:""`
 
 	Storage struct {
-		Path string `name:"path" default:"data" type:"path" placeholder:"DIR" help:"Folder for everything that is kept on this machine."`
-	} `embed:"" prefix:"storage." group:"Storage"`
+		Path string `name:"storage.path" default:"data" type:"path" placeholder:"DIR" help:"Folder for everything that is kept on this machine."`
+	} `embed:"" group:"Storage"`
 	Bucket struct {
-		ConfigFile string `name:"config-file" type:"path" placeholder:"FILE" help:"objstore's YAML file for the bucket (type FILESYSTEM, S3, GCS or AZURE). Without it the bucket is a folder below storage.path."`
-	} `embed:"" prefix:"bucket." group:"Storage"`
+		ConfigFile string `name:"objstore.config-file" type:"path" placeholder:"FILE" help:"objstore's YAML file for the bucket (type FILESYSTEM, S3, GCS or AZURE). Without it the bucket is a folder below storage.path."`
+	} `embed:"" group:"Storage"`
 }
 
 // twinFlags are flags that commands have, too, which show HA twins as one series.
 type twinFlags struct {
 	HA struct {
-		ReplicaLabels []string          `name:"replica-labels" default:"prometheus_replica,__replica__" help:"External labels that tell Prometheus apart which scrape the same targets. Their series are shown as one, without these labels. Empty: as they are stored."`
-		TenantLabels  map[string]string `name:"tenant-replica-labels" placeholder:"TENANT=LABEL,..." help:"Those of a tenant that has others. For two such tenants give the flag twice, or a semicolon between them."`
-	} `embed:"" prefix:"ha." group:"Queries"`
+		ReplicaLabels []string          `name:"deduplication.replica-label" default:"prometheus_replica,__replica__" help:"External labels that tell Prometheus apart which scrape the same targets. Their series are shown as one, without these labels. Empty: as they are stored."`
+		TenantLabels  map[string]string `name:"deduplication.tenant-replica-label" placeholder:"TENANT=LABEL,..." help:"Those of a tenant that has others. For two such tenants give the flag twice, or a semicolon between them."`
+	} `embed:"" group:"Queries"`
 }
 
 // ruleFlags say how long samples are kept.
@@ -208,10 +204,10 @@ func parseFlags(args []string, stdout, stderr io.Writer) (*flags, error) {
 		return nil, err
 	}
 	if _, err := f.renamed(); err != nil {
-		return nil, fmt.Errorf("--query.renamed: %w", err)
+		return nil, fmt.Errorf("--query.metric-aliases: %w", err)
 	}
 	if _, err := f.readings(); err != nil {
-		return nil, fmt.Errorf("--compactor.readings: %w", err)
+		return nil, fmt.Errorf("--compactor.valid-ranges: %w", err)
 	}
 	if _, err := f.rules(); err != nil {
 		return nil, file.locate(err)
@@ -293,8 +289,8 @@ func (f *flags) checkCluster() error {
 	if _, err := gossip.ParseRole(strings.Join(f.Target, ",")); err != nil && !f.all() {
 		return fmt.Errorf("--target=%s: %w", strings.Join(f.Target, ","), err)
 	}
-	if err := wire.ValidateWeb(f.HTTP.WebConfig); err != nil {
-		return fmt.Errorf("--http.web-config: %w", err)
+	if err := transport.ValidateWeb(f.HTTP.WebConfig); err != nil {
+		return fmt.Errorf("--web.config.file: %w", err)
 	}
 	if !f.clustered() {
 		return nil
@@ -311,7 +307,7 @@ func (f *flags) checkCluster() error {
 	if f.ReplicationFactor < 1 || f.ReplicationFactor > 16 {
 		return fmt.Errorf("--replication-factor=%d: between 1 and 16 are possible", f.ReplicationFactor)
 	}
-	if most := units.Base2Bytes(wire.MaxMessage / 4 * 3); f.Write.MaxDecoded > most {
+	if most := units.Base2Bytes(transport.MaxMessage / 4 * 3); f.Write.MaxDecoded > most {
 		return fmt.Errorf("--write.max-decoded=%s: at most %s get from one process of a cluster to another", f.Write.MaxDecoded, most)
 	}
 	f.hostUnset = f.Node.Host == ""
@@ -324,25 +320,9 @@ func (f *flags) checkCluster() error {
 }
 
 // tls is how gRPC is secured. log hears about files that are read again; it may be nil.
-func (f *flags) tls(log *slog.Logger) wire.TLS {
+func (f *flags) tls(log *slog.Logger) transport.TLS {
 	t := f.GRPC.TLS
-	return wire.TLS{CertFile: t.Cert, KeyFile: t.Key, CAFile: t.CA, ServerName: t.ServerName, Log: log}
-}
-
-// gossipKeys reads the keys that encrypt gossip.
-func (f *flags) gossipKeys() ([][]byte, error) {
-	if f.Gossip.KeyFile == "" {
-		return nil, nil
-	}
-	text, err := os.ReadFile(f.Gossip.KeyFile)
-	if err != nil {
-		return nil, fmt.Errorf("read keys of gossip: %w", err)
-	}
-	keys, err := wire.ParseKeys(text)
-	if err != nil {
-		return nil, fmt.Errorf("%s: %w", f.Gossip.KeyFile, err)
-	}
-	return keys, nil
+	return transport.TLS{CertFile: t.Cert, KeyFile: t.Key, CAFile: t.CA, ServerName: t.ServerName, Log: log}
 }
 
 func (f *flags) all() bool { return len(f.Target) == 1 && f.Target[0] == "all" }
@@ -361,23 +341,6 @@ func (f *flags) keys() slots.Keys {
 	k := slots.DefaultKeys()
 	k.Cluster, k.Node = f.Slots.ClusterLabels, f.Slots.NodeLabels
 	return k
-}
-
-// bucketOwner is the cluster that this process' bucket belongs to. How many copies there are of each sample is a part of it: queries go by that.
-func (f *flags) bucketOwner() string {
-	if f.ReplicationFactor != 3 {
-		return fmt.Sprintf("%s, %d copies", f.Cluster.Name, f.ReplicationFactor)
-	}
-	return f.Cluster.Name
-}
-
-// clusterName is what members must have in common to hear each other: the labels that decide about slots, too, as a querier with others would leave
-// out ingesters that it needs.
-func (f *flags) clusterName() string {
-	if k, usual := f.keys(), slots.DefaultKeys(); !slices.Equal(k.Cluster, usual.Cluster) || !slices.Equal(k.Node, usual.Node) {
-		return fmt.Sprintf("%s, slots by %016x", f.bucketOwner(), xxhash.Sum64String(fmt.Sprintf("%q %q", k.Cluster, k.Node)))
-	}
-	return f.bucketOwner()
 }
 
 // clustered tells whether this process is one of several.
@@ -428,6 +391,34 @@ func (f *flags) now() time.Time {
 	return now.Add(f.ClockSkew)
 }
 
+func (f *flags) clusterConfig(log *slog.Logger) cluster.Config {
+	return cluster.Config{
+		NodeName:             f.Node.Name,
+		Zone:                 f.Node.Zone,
+		Host:                 f.Node.Host,
+		Dir:                  f.Storage.Path,
+		ClusterName:          f.Cluster.Name,
+		ReplicationFactor:    f.ReplicationFactor,
+		GRPCListenAddress:    f.GRPC.Listen,
+		GossipListenAddress:  f.Gossip.Listen,
+		AdvertiseAddress:     f.Cluster.Advertise,
+		Join:                 f.Cluster.Join,
+		GossipKeyFile:        f.Gossip.KeyFile,
+		FastGossip:           f.Gossip.Fast,
+		RestartTimeout:       f.Cluster.RestartPatience,
+		CreationGracePeriod:  f.Write.FutureTolerance,
+		OutOfOrderTimeWindow: f.Ingester.LateWindow,
+		VisibleAfter:         f.Ingester.VisibleAfter,
+		QueryTimeout:         f.Query.Timeout,
+		Now:                  f.now,
+		Roles:                f.roles(),
+		Version:              buildInfo().Version,
+		SlotKeys:             f.keys(),
+		TLS:                  f.tls(log),
+		MaxInflightBytes:     int64(f.Memory.Limit / 8),
+	}
+}
+
 func (f *flags) ingesterConfig(dir string) ingester.Config {
 	c := ingester.DefaultConfig()
 	c.Dir = dir
@@ -440,8 +431,6 @@ func (f *flags) ingesterConfig(dir string) ingester.Config {
 	c.IdleTimeout = f.Ingester.IdleTimeout
 	c.MinFreeDisk = int64(f.Ingester.MinFreeDisk)
 	c.MemoryLimit = int64(f.Memory.Limit)
-	c.FloatChunks = f.Ingester.FloatChunks
-	c.UploadBlocks = f.Ingester.UploadBlocks
 	c.FutureTolerance = f.Write.FutureTolerance
 	c.MaxSeries = f.Limits.Series
 	c.LimitGrace = f.Limits.SeriesGrace
@@ -454,12 +443,12 @@ func (f *flags) compactorConfig(dir string) compactor.Config {
 	c := compactor.DefaultConfig(f.Ingester.BlockDuration)
 	c.Dir = dir
 	c.Interval = f.Compactor.Interval
-	c.Settle = f.Compactor.Settle
-	c.Limits, _ = f.readings() // they were checked
-	c.KeepBlocks, c.KeepTwins = f.Compactor.KeepBlocks, f.Compactor.KeepTwins
-	c.KeepDeletions = max(c.KeepDeletions, f.Ingester.LocalRetention+24*time.Hour)
+	c.WaitPeriod = f.Compactor.Settle
+	c.ValidRanges, _ = f.readings() // they were checked
+	c.HAReplicaRetention = f.Compactor.KeepTwins
+	c.MinTombstoneAge = max(c.MinTombstoneAge, f.Ingester.LocalRetention+24*time.Hour)
 	// A querier may read by a list of so long ago.
-	c.DeletionDelay = max(f.Compactor.DeletionDelay, f.historyConfig().MaxListAge+f.Query.Timeout)
+	c.DeletionDelay = max(f.Compactor.DeletionDelay, f.historyConfig().MaxSnapshotAge+f.Query.Timeout)
 	// What an ingester on the same disk must have to take writes is not for the compactor.
 	c.MinFreeDisk = 2 * int64(f.Ingester.MinFreeDisk)
 	return c
@@ -496,25 +485,25 @@ func (f *flags) querierConfig() querier.Config {
 	c.DefaultTenant = f.tenantFallback()
 	c.Timeout = f.Query.Timeout
 	c.MaxSamples = f.Query.MaxSamples
-	c.MaxBytes = int64(f.Query.MaxBytes)
-	c.MaxTotalBytes = max(int64(f.Memory.Limit/2), c.MaxBytes)
+	c.MaxFetchedBytes = int64(f.Query.MaxBytes)
+	c.MaxTotalFetchedBytes = max(int64(f.Memory.Limit/2), c.MaxFetchedBytes)
 	c.MaxConcurrent = f.Query.MaxConcurrent
 	c.LookbackDelta = f.Query.Lookback
 	c.StartTimestamps = f.Query.StartTimestamps
 	c.ReplicaLabels, c.TenantReplicaLabels = f.replicaLabels()
-	c.Renamed, _ = f.renamed() // it was checked
-	c.IngesterHolds = f.ingesterConfig("").LocalRetention
+	c.MetricAliases, _ = f.renamed() // it was checked
+	c.IngesterRetention = f.ingesterConfig("").LocalRetention
 	return c
 }
 
 // readings returns what readings of metrics can be.
-func (f *flags) readings() (levels.Table, error) {
-	return levels.ParseTable(splitLabels(f.Compactor.Readings...))
+func (f *flags) readings() (downsample.ValidRanges, error) {
+	return downsample.ParseValidRanges(splitLabels(f.Compactor.Readings...))
 }
 
 // renamed returns metrics that have several names.
-func (f *flags) renamed() ([]lineage.Pair, error) {
-	return lineage.Parse(splitLabels(f.Query.Renamed...))
+func (f *flags) renamed() ([]alias.Pair, error) {
+	return alias.Parse(splitLabels(f.Query.Renamed...))
 }
 
 // replicaLabels returns the labels that tell HA twins apart, and those of tenants that have others.
@@ -545,10 +534,10 @@ func splitLabels(lists ...string) (names []string) {
 	return names
 }
 
-func (f *flags) historyConfig() history.Config {
-	c := history.DefaultConfig()
+func (f *flags) historyConfig() store.Config {
+	c := store.DefaultConfig()
 	// A list must not be older than an ingester keeps what it uploaded.
-	c.RefreshInterval = f.Query.BlockRefresh
-	c.MaxListAge = max(f.Ingester.VisibleAfter-c.RefreshInterval, c.RefreshInterval)
+	c.SyncInterval = f.Query.BlockRefresh
+	c.MaxSnapshotAge = max(f.Ingester.VisibleAfter-c.SyncInterval, c.SyncInterval)
 	return c
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.yaml.in/yaml/v3"
 
-	lineage "github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/querier"
 )
 
@@ -37,7 +37,7 @@ func TestDefaultsAreTheDocumentedOnes(t *testing.T) {
 	require.NoError(t, write.Validate())
 	require.NoError(t, f.querierConfig().Validate())
 	require.NoError(t, f.historyConfig().Validate())
-	require.Equal(t, "2h0m0s", f.values["ingester.late-window"])
+	require.Equal(t, "2h0m0s", f.values["ingester.out-of-order-time-window"])
 }
 
 func TestAClusterWaitsForItsQueries(t *testing.T) {
@@ -56,15 +56,15 @@ func TestAClusterWaitsForItsQueries(t *testing.T) {
 
 func TestConfigFile(t *testing.T) {
 	f, err := parse(t, `
-http:
-  listen: 127.0.0.1:1
+web:
+  listen-address: 127.0.0.1:1
 ingester:
-  late-window: 3h   # a comment
+  out-of-order-time-window: 3h   # a comment
   min-free-disk: 1MiB
-limits: {series: 7, sample-rate: 2.5}
+limits: {max-global-series-per-tenant: 7, ingestion-rate: 2.5}
 write:
   otlp-promote: [host.name, a.b]
-`, "--limits.series=8")
+`, "--limits.max-global-series-per-tenant=8")
 	require.NoError(t, err)
 	require.Equal(t, "127.0.0.1:1", f.HTTP.Listen)
 	require.Equal(t, 3*time.Hour, f.Ingester.LateWindow)
@@ -76,12 +76,12 @@ write:
 
 func TestConfigFileFaultsNameThePlace(t *testing.T) {
 	for name, c := range map[string]struct{ config, want string }{
-		"an unknown key":          {"http:\n  listen: :1\ningester:\n  late-windw: 3h\n", "varve.yaml line 4: unknown key ingester.late-windw"},
+		"an unknown key":          {"web:\n  listen-address: :1\ningester:\n  late-windw: 3h\n", "varve.yaml line 4: unknown key ingester.late-windw"},
 		"an unknown section":      {"nonsense: {a: 1}\n", "varve.yaml line 1: unknown key nonsense.a"},
-		"a key that stands twice": {"http.listen: :1\nhttp:\n  listen: :2\n", "varve.yaml line 3: http.listen stands in line 1 already"},
-		"a value of a wrong kind": {"ingester:\n  late-window: many\n", `varve.yaml line 2: --ingester.late-window: "many" is no duration such as 90s, 2h or 1d`},
-		"a list of maps":          {"write:\n  otlp-promote: [{a: b}]\n", "varve.yaml line 2: the items of write.otlp-promote must be plain values"},
-		"a second document":       {"http: {listen: a}\n---\nfoo: 1\n", "a second document begins"},
+		"a key that stands twice": {"web.listen-address: :1\nweb:\n  listen-address: :2\n", "varve.yaml line 3: web.listen-address stands in line 1 already"},
+		"a value of a wrong kind": {"ingester:\n  out-of-order-time-window: many\n", `varve.yaml line 2: --ingester.out-of-order-time-window: "many" is no duration such as 90s, 2h or 1d`},
+		"a list of maps":          {"write:\n  otlp-promote: [{a: b}]\n", "varve.yaml line 2: the items of otlp.promote-resource-attributes must be plain values"},
+		"a second document":       {"web: {listen-address: a}\n---\nfoo: 1\n", "a second document begins"},
 		"no YAML":                 {"http: [", "parse"},
 		"a list at the top":       {"- a\n", "varve.yaml line 1: want keys and values"},
 	} {
@@ -91,12 +91,12 @@ func TestConfigFileFaultsNameThePlace(t *testing.T) {
 	_, err := parse(t, "", "--config.file=/no/such/file")
 	require.ErrorContains(t, err, "read config file: open /no/such/file")
 	_, err = parse(t, "", "--target=ingester,cook")
-	require.ErrorContains(t, err, `role "cook" is none of distributor, ingester, querier`)
+	require.ErrorContains(t, err, `invalid role "cook": must be one of distributor, ingester, querier`)
 	_, err = parse(t, "", "--target=ingester", "--replication-factor=0")
 	require.ErrorContains(t, err, "--replication-factor=0: between 1 and 16 are possible")
 	_, err = parse(t, "", "--target=distributor", "--write.max-decoded=49MiB")
 	require.ErrorContains(t, err, "--write.max-decoded=49MiB: at most 48MiB get from one process of a cluster to another")
-	_, err = parse(t, "", "--target=ingester", "--grpc.tls.cert=none.pem")
+	_, err = parse(t, "", "--target=ingester", "--grpc.tls.cert-file=none.pem")
 	require.ErrorContains(t, err, "--grpc.tls")
 	_, err = parse(t, "", "--memory.limit=1MiB")
 	require.ErrorContains(t, err, "--memory.limit=1MiB: at least 128MiB is needed")
@@ -104,14 +104,14 @@ func TestConfigFileFaultsNameThePlace(t *testing.T) {
 
 // Larger requests take of what may be in flight what they need, and no less starts.
 func TestRequestsFitIntoWhatMayBeInFlight(t *testing.T) {
-	for _, args := range [][]string{{"--write.max-decoded=200MiB"}, {"--write.max-inflight=128MiB"}, {"--write.max-decoded=1MiB"}} {
+	for _, args := range [][]string{{"--write.max-decoded=200MiB"}, {"--write.max-inflight-bytes=128MiB"}, {"--write.max-decoded=1MiB"}} {
 		f, err := parse(t, "", args...)
 		require.NoError(t, err)
 		c := f.distributorConfig()
 		require.NoError(t, c.Validate(), args)
 		require.LessOrEqual(t, c.MaxRequestBytes, 8*c.MaxDecodedBytes)
 	}
-	f, err := parse(t, "", "--write.max-inflight=64MiB")
+	f, err := parse(t, "", "--write.max-inflight-bytes=64MiB")
 	require.NoError(t, err)
 	c := f.distributorConfig()
 	require.ErrorContains(t, c.Validate(), "max in-flight bytes (67108864) is below the 126877696 that one request may take with max body bytes 16777216 and max decoded bytes 33554432")
@@ -120,8 +120,8 @@ func TestRequestsFitIntoWhatMayBeInFlight(t *testing.T) {
 func TestTenantsWithReplicaLabelsOfTheirOwn(t *testing.T) {
 	want := map[string][]string{"a": {"x", "y"}, "b": {"z"}}
 	for _, args := range [][]string{
-		{"--ha.tenant-replica-labels=a=x,y", "--ha.tenant-replica-labels=b=z"},
-		{"--ha.tenant-replica-labels=a=x,y;b=z"},
+		{"--deduplication.tenant-replica-label=a=x,y", "--deduplication.tenant-replica-label=b=z"},
+		{"--deduplication.tenant-replica-label=a=x,y;b=z"},
 	} {
 		f, err := parse(t, "", args...)
 		require.NoError(t, err, args)
@@ -130,31 +130,31 @@ func TestTenantsWithReplicaLabelsOfTheirOwn(t *testing.T) {
 	f, err := parse(t, "ha: {tenant-replica-labels: 'a=x,y;b=z'}")
 	require.NoError(t, err)
 	require.Equal(t, want, f.querierConfig().TenantReplicaLabels)
-	f, err = parse(t, "", "--ha.tenant-replica-labels=a=x,b=z")
+	f, err = parse(t, "", "--deduplication.tenant-replica-label=a=x,b=z")
 	require.NoError(t, err)
-	require.ErrorContains(t, f.querierConfig().Validate(), `tenant a: replica label "b=z" cannot be one`)
+	require.ErrorContains(t, f.querierConfig().Validate(), `tenant a: invalid replica label "b=z"`)
 }
 
 func TestMetricsThatWereRenamed(t *testing.T) {
 	f, err := parse(t, "")
 	require.NoError(t, err)
-	usual := f.querierConfig().Renamed
-	require.Equal(t, querier.DefaultConfig().Renamed, usual)
-	want := append(usual, lineage.Pair{Name: "a_bytes", Other: "a_kb", Factor: 1024})
+	usual := f.querierConfig().MetricAliases
+	require.Equal(t, querier.DefaultConfig().MetricAliases, usual)
+	want := append(usual, alias.Pair{Name: "a_bytes", Other: "a_kb", Factor: 1024})
 	for _, c := range []struct{ file, flag string }{
-		{file: "query: {renamed: [dcgm, a_bytes=a_kb*1024]}"}, {flag: "--query.renamed=dcgm,a_bytes=a_kb*1024"},
+		{file: "query: {renamed: [dcgm, a_bytes=a_kb*1024]}"}, {flag: "--query.metric-aliases=dcgm,a_bytes=a_kb*1024"},
 	} {
 		f, err = parse(t, c.file, strings.Fields(c.flag)...)
 		require.NoError(t, err)
-		require.Equal(t, want, f.querierConfig().Renamed)
+		require.Equal(t, want, f.querierConfig().MetricAliases)
 	}
-	for _, c := range []struct{ file, flag string }{{file: "query: {renamed: []}"}, {flag: "--query.renamed="}} {
+	for _, c := range []struct{ file, flag string }{{file: "query: {renamed: []}"}, {flag: "--query.metric-aliases="}} {
 		f, err = parse(t, c.file, strings.Fields(c.flag)...)
 		require.NoError(t, err)
-		require.Empty(t, f.querierConfig().Renamed)
+		require.Empty(t, f.querierConfig().MetricAliases)
 	}
-	_, err = parse(t, "", "--query.renamed=a_bytes")
-	require.ErrorContains(t, err, `--query.renamed: "a_bytes" names no renamed metric`)
+	_, err = parse(t, "", "--query.metric-aliases=a_bytes")
+	require.ErrorContains(t, err, `--query.metric-aliases: "a_bytes" names no renamed metric`)
 }
 
 func TestRetentionRules(t *testing.T) {
@@ -170,10 +170,10 @@ func TestRetentionRules(t *testing.T) {
 		require.NoError(t, err)
 		rules, err := f.rules()
 		require.NoError(t, err)
-		require.Equal(t, want, rules.Texts())
+		require.Equal(t, want, rules.Strings())
 	}
-	_, err := parse(t, "http: {listen: ':1'}\nretention: ['{} raw 7d', '{} raw 8x']")
-	require.ErrorContains(t, err, `varve.yaml line 2: --retention: rule 2, {} raw 8x: at " raw 8x": "8x" is no age`)
+	_, err := parse(t, "web: {listen-address: ':1'}\nretention: ['{} raw 7d', '{} raw 8x']")
+	require.ErrorContains(t, err, `varve.yaml line 2: --retention: rule 2, {} raw 8x: at " raw 8x": invalid period "8x"`)
 }
 
 func TestHelpFitsAPerson(t *testing.T) {
@@ -181,7 +181,7 @@ func TestHelpFitsAPerson(t *testing.T) {
 	_, err := parseFlags([]string{"--help"}, &out, &errs)
 	require.ErrorIs(t, err, errHelp)
 	text := out.String()
-	for _, want := range []string{"GPU fleets", "--http.listen", "Writes", "Queries", "--ingester.late-window"} {
+	for _, want := range []string{"GPU fleets", "--web.listen-address", "Writes", "Queries", "--ingester.out-of-order-time-window"} {
 		require.Contains(t, text, want)
 	}
 	require.NotContains(t, text, "block-duration", "flags for tests are hidden")

@@ -29,7 +29,7 @@ func registerOperations(mux *http.ServeMux, metrics prometheus.Gatherer, ready, 
 	})
 	mux.HandleFunc("/version", func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", "application/json")
-		_ = json.NewEncoder(w).Encode(buildInfo().Document()) // the client is gone: nothing to do
+		_ = json.NewEncoder(w).Encode(buildInfo().Response()) // the client is gone: nothing to do
 	})
 	mux.Handle("/metrics", promhttp.HandlerFor(metrics, promhttp.HandlerOpts{EnableOpenMetrics: true}))
 	mux.HandleFunc("/debug/pprof/", pprof.Index)

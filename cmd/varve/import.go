@@ -49,7 +49,7 @@ func runImport(ctx context.Context, args []string, stdout, stderr io.Writer) err
 	}
 	return importer.Run(ctx, importer.Config{
 		Source: source, Bucket: bucket, Tenant: f.Tenant, Labels: f.Label,
-		Dir: filepath.Join(f.Storage.Path, "import"), AtOnce: runtime.GOMAXPROCS(0), DryRun: f.DryRun,
+		Dir: filepath.Join(f.Storage.Path, "import"), Concurrency: runtime.GOMAXPROCS(0), DryRun: f.DryRun,
 		Now: time.Now, Out: stdout, Progress: stderr,
 	})
 }

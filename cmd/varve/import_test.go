@@ -11,7 +11,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
@@ -25,19 +25,19 @@ func TestImportWithTheConfigOfAServer(t *testing.T) {
 	})
 	dir := t.TempDir()
 	config := filepath.Join(dir, "varve.yaml")
-	text := "http: {listen: ':1'}\nstorage: {path: " + dir + "}\n"
+	text := "web: {listen-address: ':1'}\nstorage: {path: " + dir + "}\n"
 	require.NoError(t, os.WriteFile(config, []byte(text), 0o600))
 	var out, errs bytes.Buffer
 	command := []string{"import", "--config.file", config, "--tenant=acme", filepath.Dir(block)}
 	require.NoError(t, run(t.Context(), command, &out, &errs))
-	require.Contains(t, out.String(), "1 day came to tenant acme")
+	require.Contains(t, out.String(), "imported 1 day into tenant acme")
 
 	bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
 	require.NoError(t, err)
-	all, err := days.List(t.Context(), bkt, "acme", nil)
+	all, err := catalog.List(t.Context(), bkt, "acme", nil)
 	require.NoError(t, err)
 	require.Len(t, all, 1)
 
 	require.ErrorContains(t, run(t.Context(), []string{"import", dir}, &out, &errs), "--tenant")
-	require.ErrorContains(t, run(t.Context(), []string{"import", "--tenant=a", dir}, &out, &errs), "has no blocks")
+	require.ErrorContains(t, run(t.Context(), []string{"import", "--tenant=a", dir}, &out, &errs), "no TSDB blocks in")
 }

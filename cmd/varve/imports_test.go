@@ -14,7 +14,7 @@ const module = "github.com/varvedb/varve/"
 // layer says which folders of the module a folder may import from, itself and its
 // own subfolders aside. Dependencies point one way: cmd -> roles -> blocks -> pkg -> proto.
 var layers = map[string][]string{
-	"cluster":     {"pkg"},
+	"cluster":     {"distributor", "ingester", "querier", "compactor", "blocks", "pkg", "proto"},
 	"cmd":         {"cluster", "benchmarks", "distributor", "ingester", "querier", "compactor", "blocks", "pkg", "proto"},
 	"distributor": {"pkg", "proto"},
 	"ingester":    {"blocks", "pkg", "proto"},
@@ -35,7 +35,7 @@ var leaves = []string{"pkg/series"}
 // touches one place.
 var owners = map[string][]string{
 	"github.com/alecthomas/kong":                                     {"cmd", "benchmarks"},
-	"google.golang.org/grpc":                                         {"ingester/remote", "proto", "cmd", "pkg/transport", "pkg/storerpc"},
+	"google.golang.org/grpc":                                         {"ingester/remote", "proto", "cluster", "pkg/transport", "pkg/storerpc"},
 	"github.com/hashicorp/memberlist":                                {"cluster/gossip"},
 	"github.com/golang/snappy":                                       {"pkg/remotewrite", "benchmarks", "ingester/walrepair", "querier"},
 	"github.com/prometheus/prometheus/tsdb":                          {"ingester", "querier", "compactor", "blocks", "pkg/bucket", "pkg/dedup", "pkg/alias", "pkg/replicas", "pkg/storerpc", "benchmarks"},

@@ -31,7 +31,7 @@ func memoryLimit() int64 {
 // small. Here the heap is the series of the head, gigabytes that stay, and known samples
 // allocate nothing: collections are rare whatever the target is. So what may be added to
 // the heap is 16 % of what lives, and not less than a small heap needs to be left
-// in peace. The figures behind it are in docs/performance.md.
+// in peace. The figures behind it are in benchmarks/README.md.
 const (
 	minHeadroom     = 64 << 20 // bytes
 	headroomPercent = 16       // of the live heap

@@ -19,20 +19,22 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/varvedb/varve/blocks/days"
-	history "github.com/varvedb/varve/blocks/store"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/store"
+	"github.com/varvedb/varve/cluster"
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/distributor"
 	"github.com/varvedb/varve/distributor/replicate"
 	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/pkg/bucket"
-	ranges "github.com/varvedb/varve/pkg/rangecache"
+	"github.com/varvedb/varve/pkg/rangecache"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/slots"
-	wire "github.com/varvedb/varve/pkg/transport"
+	"github.com/varvedb/varve/pkg/transport"
 	"github.com/varvedb/varve/querier"
-	holders "github.com/varvedb/varve/querier/quorum"
+	"github.com/varvedb/varve/querier/api"
+	"github.com/varvedb/varve/querier/quorum"
 )
 
 // The components of one process, and who calls whom:
@@ -74,13 +76,13 @@ type varve struct {
 	flags    *flags
 	registry *prometheus.Registry
 
-	bucket      *bucket.Opened
+	bucket      *bucket.Client
 	trial       *bucketTrial
-	cluster     *cluster           // nil: this process is alone
+	cluster     *cluster.Cluster   // nil: this process is alone
 	ingester    *ingester.Ingester // nil, as those below: this process has another role
-	history     *history.Store
-	objects     *ranges.Reader // of history
-	querier     *querier.Querier
+	history     *store.Store
+	objects     *rangecache.Reader // of history
+	querier     *api.API
 	replicator  *replicate.Replicator // nil also without a cluster
 	distributor *distributor.Distributor
 	compactor   *compactor.Compactor
@@ -90,7 +92,7 @@ type varve struct {
 	works    errgroup.Group // what goes on beside requests, until it is told to stop
 	stopping atomic.Bool
 	end      context.CancelFunc // makes run return
-	mark     bootMark           // of an ingester that is alone, once it is at work
+	mark     cluster.BootMarker // Removed after a clean shutdown; zero without an ingester.
 }
 
 // shutdownTimeout is how long requests under way may take once the process is told to stop. In a cluster others do its work meanwhile, so a query has all the
@@ -137,7 +139,7 @@ func newVarve(ctx context.Context, f *flags, log *slog.Logger) (_ *varve, err er
 	v := &varve{log: log, flags: f, registry: prometheus.NewRegistry()}
 	v.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	if v.listener, err = net.Listen("tcp", f.HTTP.Listen); err != nil {
-		return nil, fmt.Errorf("listen for HTTP: %w (--http.listen takes an address such as :9433 or 127.0.0.1:9433 that no other process has)", err)
+		return nil, fmt.Errorf("listen for HTTP: %w (--web.listen-address takes an address such as :9433 or 127.0.0.1:9433 that no other process has)", err)
 	}
 	defer func() {
 		if err != nil {
@@ -163,11 +165,8 @@ func newVarve(ctx context.Context, f *flags, log *slog.Logger) (_ *varve, err er
 		}
 	}
 	if roles.Has(gossip.Querier) {
-		if err = os.RemoveAll(filepath.Join(f.Storage.Path, "querier", "blocks")); err != nil {
-			return nil, fmt.Errorf("delete the cache of an older version: %w", err)
-		}
-		cache := ranges.Config{Dir: filepath.Join(f.Storage.Path, "querier", "columns"), Bytes: int64(f.Query.BlockCache)}
-		if v.objects, err = ranges.New(cache, v.bucket, log.With("component", "columns"), v.registry); err != nil {
+		cache := rangecache.Config{Dir: filepath.Join(f.Storage.Path, "querier", "columns"), Bytes: int64(f.Query.BlockCache)}
+		if v.objects, err = rangecache.New(cache, v.bucket, log.With("component", "columns"), v.registry); err != nil {
 			return nil, err
 		}
 		if v.history, err = newHistory(v); err != nil {
@@ -182,7 +181,7 @@ func newVarve(ctx context.Context, f *flags, log *slog.Logger) (_ *varve, err er
 			return nil, err
 		}
 		if v.cluster != nil {
-			v.distributor.ShareRate(v.cluster.distributors)
+			v.distributor.ShareRate(v.cluster.Distributors)
 		}
 	}
 	if roles.Has(gossip.Compactor) || roles.Has(gossip.Ingester) {
@@ -194,7 +193,7 @@ func newVarve(ctx context.Context, f *flags, log *slog.Logger) (_ *varve, err er
 	return v, nil
 }
 
-func openBucket(ctx context.Context, f *places) (*bucket.Opened, error) {
+func openBucket(ctx context.Context, f *places) (*bucket.Client, error) {
 	if f.Bucket.ConfigFile == "" {
 		return bucket.OpenDir(filepath.Join(f.Storage.Path, "bucket"))
 	}
@@ -207,12 +206,26 @@ func openBucket(ctx context.Context, f *places) (*bucket.Opened, error) {
 		err = os.MkdirAll(f.Storage.Path, 0o777)
 	}
 	if err == nil {
-		err = b.CheckSame(filepath.Join(f.Storage.Path, "bucket-id"))
+		err = b.CheckIdentity(filepath.Join(f.Storage.Path, "bucket-id"))
 	}
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", f.Bucket.ConfigFile, err)
 	}
 	return b, nil
+}
+
+func newCluster(v *varve) (*cluster.Cluster, error) {
+	log := v.log.With("component", "cluster")
+	if v.ingester != nil {
+		v.mark = cluster.NewBootMarker(v.flags.Storage.Path) // The cluster sets it on activation.
+	}
+	return cluster.New(v.flags.clusterConfig(log), cluster.Options{
+		Bucket:   v.bucket,
+		Ingester: v.ingester,
+		Logger:   log,
+		HTTPAddr: v.listener.Addr(),
+		Shutdown: func() { v.end() },
+	})
 }
 
 func newIngester(v *varve) (*ingester.Ingester, error) {
@@ -226,82 +239,79 @@ func newIngester(v *varve) (*ingester.Ingester, error) {
 	if v.flags.clustered() {
 		keys := v.flags.keys()
 		options.Slots = &keys
-		options.HeldGrew = func() { v.cluster.wake() }
-		options.Damaged = func() error { return v.cluster.own.damaged() }
-		options.Owned = func() slots.Set { return v.cluster.owned() }
-		options.Elsewhere = func() slots.Set { return v.cluster.elsewhere() }
-		options.LowerFloor = func(ctx context.Context, oldest int64) error { return v.cluster.own.lowerFloor(ctx, oldest) }
+		cluster.SetIngesterHooks(&options, func() *cluster.Cluster { return v.cluster })
 	} else {
-		lost, err := newBootMark(v.flags).powerLost()
+		lost, err := cluster.NewBootMarker(v.flags.Storage.Path).HostCrashed()
 		options.PowerLost = lost || err != nil // it may have been
 	}
 	return ingester.New(v.flags.ingesterConfig(filepath.Join(v.flags.Storage.Path, "ingester")), options)
 }
 
-func newHistory(v *varve) (*history.Store, error) {
+func newHistory(v *varve) (*store.Store, error) {
 	rules, _ := v.flags.rules() // they were checked
-	return history.Open(v.flags.historyConfig(), history.Options{
+	return store.Open(v.flags.historyConfig(), store.Options{
 		Bucket:     v.bucket.Bucket,
 		Retention:  rules,
-		Columns:    v.objects,
+		Objects:    v.objects,
 		Logger:     v.log.With("component", "history"),
 		Registerer: v.registry,
 		Now:        v.flags.now,
 	})
 }
 
-func newQuerier(v *varve) (*querier.Querier, error) {
-	var recent querier.Recent = v.ingester
+func newQuerier(v *varve) (*api.API, error) {
+	var recent querier.IngesterStore = v.ingester
 	var holdsSince func() time.Time
 	if v.cluster != nil {
-		cfg := holders.DefaultConfig()
+		cfg := quorum.DefaultConfig()
 		cfg.Keys = v.flags.keys()
-		recent = holders.New(cfg, v.cluster.readView, v.registry)
-		holdsSince = v.cluster.holdsSince
+		recent = quorum.New(cfg, v.cluster.ReadView, v.registry)
+		holdsSince = v.cluster.HoldsSince
 	}
 	var erase func(context.Context, string, int64, int64, []*labels.Matcher) error
 	if v.flags.Web.EnableAdminAPI {
 		erase = v.erase
 	}
-	return querier.New(v.flags.querierConfig(), querier.Options{
-		Delete:     erase,
-		Recent:     recent,
-		HoldsSince: holdsSince,
+	q, err := querier.New(v.flags.querierConfig(), querier.Options{
+		Ingesters:  recent,
+		LocalSince: holdsSince,
 		Bucket:     v.history,
 		Logger:     v.log.With("component", "querier"),
 		Registerer: v.registry,
-		Gatherer:   v.registry,
-		Receives:   v.flags.roles().Has(gossip.Distributor),
-		Build:      buildInfo(),
-		Flags:      v.flags.values,
-		ConfigYAML: v.flags.fileText,
 		Now:        v.flags.now,
+	})
+	if err != nil {
+		return nil, err
+	}
+	return api.New(q, api.Options{
+		Delete:        erase,
+		Gatherer:      v.registry,
+		AcceptsWrites: v.flags.roles().Has(gossip.Distributor),
+		Build:         buildInfo(),
+		Flags:         v.flags.values,
+		ConfigYAML:    v.flags.fileText,
 	})
 }
 
 // erase deletes samples of a tenant that are there now. Queries of this process see that at once.
 func (v *varve) erase(ctx context.Context, tenant string, mint, maxt int64, matchers []*labels.Matcher) error {
-	d, err := days.NewDeletion(mint, maxt, matchers, v.flags.now())
+	d, err := block.NewTombstone(mint, maxt, matchers, v.flags.now())
 	if err == nil {
-		err = d.Publish(ctx, v.bucket, tenant)
+		err = catalog.PublishTombstone(ctx, v.bucket, tenant, d)
 	}
 	if err != nil {
 		return err
 	}
 	v.log.Info("series deleted", "tenant", tenant, "series", d.Series.String(),
 		"from", time.UnixMilli(max(0, d.From)).UTC(), "to", time.UnixMilli(d.To).UTC())
-	if err := v.history.Refresh(ctx, tenant); err != nil {
+	if err := v.history.Sync(ctx, tenant); err != nil {
 		v.log.Warn("queries may see deleted series for a minute", "tenant", tenant, "err", err)
 	}
 	return nil
 }
 
 // What the distributor finds out by itself about its appender.
-var (
-	_ distributor.Admitter  = (*ingester.Ingester)(nil)
-	_ distributor.Admitter  = punctual{}
-	_ distributor.Forgetter = punctual{}
-)
+var _ distributor.Admitter = (*ingester.Ingester)(nil)
 
 func newDistributor(v *varve) (*distributor.Distributor, error) {
 	config := v.flags.distributorConfig()
@@ -314,10 +324,10 @@ func newDistributor(v *varve) (*distributor.Distributor, error) {
 		cfg.QueueBytes = config.MaxInflightBytes / 8
 		cfg.MaxSeries = 2 * config.CachedSeries() // requests under way may have some that the cache did not keep
 		var err error
-		if v.replicator, err = replicate.New(cfg, v.cluster.writeView, v.registry); err != nil {
+		if v.replicator, err = replicate.New(cfg, v.cluster.WriteView, v.registry); err != nil {
 			return nil, err
 		}
-		appender = punctual{v.replicator, v.cluster}
+		appender = v.cluster.GuardClockSkew(v.replicator)
 	}
 	return distributor.New(config, appender, v.registry, v.log.With("component", "distributor"), v.flags.now)
 }
@@ -334,7 +344,7 @@ func newCompactor(v *varve) (*compactor.Compactor, error) {
 		Now:           v.flags.now,
 	}
 	if v.cluster != nil {
-		options.Mine = v.cluster.compacts
+		options.Owns = v.cluster.OwnsCompaction
 	}
 	return compactor.New(v.flags.compactorConfig(filepath.Join(v.flags.Storage.Path, "compactor")), options)
 }
@@ -364,7 +374,7 @@ func newServer(v *varve) *http.Server {
 		mux.Handle("/prometheus"+path, below)
 	}
 	if v.cluster != nil {
-		v.cluster.register(mux)
+		v.cluster.Register(mux, v.ready)
 	}
 	return &http.Server{
 		Handler:           v.partingWith(mux),
@@ -390,13 +400,10 @@ func (v *varve) partingWith(h http.Handler) http.Handler {
 // and others make up for what it lacks. Meanwhile it does its work as far as it can, so it answers balancers, who ask
 // distributors and queriers, by ready.
 func (v *varve) readyForNext() error {
-	if err := v.ready(); err != nil || v.cluster == nil || v.ingester == nil {
+	if err := v.ready(); err != nil || v.cluster == nil {
 		return err
 	}
-	if err := v.cluster.recovering(); err != nil {
-		return err
-	}
-	return v.ingester.Admit()
+	return v.cluster.ReadyForNext()
 }
 
 // ready returns why the process cannot do all of its work yet.
@@ -413,7 +420,7 @@ func (v *varve) ready() error {
 		}
 	}
 	if v.cluster != nil {
-		return v.cluster.ready()
+		return v.cluster.Ready()
 	}
 	return nil
 }
@@ -423,7 +430,7 @@ func (v *varve) run(ctx context.Context) error {
 	ctx, v.end = context.WithCancel(ctx)
 	defer v.end()
 	served := make(chan error, 1)
-	go func() { served <- wire.ServeHTTP(v.listener, v.server, v.flags.HTTP.WebConfig, v.log) }()
+	go func() { served <- transport.ServeHTTP(v.listener, v.server, v.flags.HTTP.WebConfig, v.log) }()
 	v.log.Info("listening", "http", "http://"+v.listener.Addr().String(), "data", v.flags.Storage.Path, "bucket", v.bucket.Name(), "version", versionText())
 
 	background, stopBackground := context.WithCancel(context.Background())
@@ -455,7 +462,7 @@ func (v *varve) run(ctx context.Context) error {
 	stopBackground()
 	err = errors.Join(err, v.stop())
 	if v.cluster != nil {
-		err = errors.Join(v.cluster.superseded(), err)
+		err = errors.Join(v.cluster.Err(), err)
 	}
 	return err
 }
@@ -469,7 +476,7 @@ func (v *varve) start(ctx context.Context) error {
 		}
 	}
 	if v.cluster != nil {
-		if err := v.cluster.start(v.registry); err != nil {
+		if err := v.cluster.Start(v.registry); err != nil {
 			return err
 		}
 	}
@@ -480,20 +487,14 @@ func (v *varve) start(ctx context.Context) error {
 	}
 	if v.cluster == nil {
 		if v.ingester != nil {
-			v.mark = newBootMark(v.flags)
-			if err := v.mark.set(); err != nil {
+			v.mark = cluster.NewBootMarker(v.flags.Storage.Path)
+			if err := v.mark.Set(); err != nil {
 				v.log.Warn("should the machine lose power, answers will not say what they may lack", "err", err)
 			}
 		}
 		return nil
 	}
-	if v.ingester != nil {
-		if err := v.cluster.ensureRegistered(ctx); err != nil {
-			return err
-		}
-		v.cluster.own.noticePowerLoss(ctx)
-	}
-	return v.cluster.active()
+	return v.cluster.Activate(ctx)
 }
 
 // left is closed when this process has left its cluster for good.
@@ -501,7 +502,7 @@ func (v *varve) left() <-chan struct{} {
 	if v.cluster == nil {
 		return nil
 	}
-	return v.cluster.left
+	return v.cluster.Left()
 }
 
 // drain says that this process is not ready any more, and serves on until those who send requests here have had time to notice.
@@ -539,11 +540,8 @@ func (v *varve) stop() error {
 		}
 		v.log.Info("stopped", "component", c.name, "took", time.Since(started).Round(time.Millisecond))
 	}
-	if len(errs) == 0 && v.cluster != nil && v.cluster.own != nil {
-		errs = append(errs, v.cluster.own.mark.remove())
-	}
-	if len(errs) == 0 && v.cluster == nil {
-		errs = append(errs, v.mark.remove())
+	if len(errs) == 0 {
+		errs = append(errs, v.mark.Remove())
 	}
 	return errors.Join(errs...)
 }
@@ -555,7 +553,7 @@ func (v *varve) stopCluster() error {
 	if v.replicator != nil {
 		v.replicator.Close()
 	}
-	return v.cluster.close(ctx)
+	return v.cluster.Close(ctx)
 }
 
 // stopServer lets requests under way end, and cuts those that do not.

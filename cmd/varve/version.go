@@ -6,15 +6,15 @@ import (
 	"runtime"
 	"runtime/debug"
 
-	"github.com/varvedb/varve/querier"
+	"github.com/varvedb/varve/querier/api"
 )
 
 // version is set by the linker: -X main.version=1.2.3.
 var version = ""
 
 // buildInfo says what build this is.
-func buildInfo() querier.BuildInfo {
-	b := querier.BuildInfo{Version: version}
+func buildInfo() api.BuildInfo {
+	b := api.BuildInfo{Version: version}
 	if info, ok := debug.ReadBuildInfo(); ok {
 		if b.Version == "" {
 			b.Version = info.Main.Version

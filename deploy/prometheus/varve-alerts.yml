@@ -1,4 +1,4 @@
-# When to look after Varve itself. docs/operations.md and docs/cluster.md say what each means.
+# When to look after Varve itself. docs/operations.md and docs/guides/cluster.md say what each means.
 groups:
   - name: varve
     rules:
@@ -40,21 +40,16 @@ groups:
         labels: {severity: critical}
         annotations: {summary: '{{ $labels.instance }} cannot write or open {{ $value }} tenants: its log says why.'}
       - alert: VarveDiskLostSamples
-        expr: increase(varve_ingester_wal_damage_total{kind!="torn tail"}[1h]) > 0 or increase(varve_ingester_damaged_blocks_total[1h]) > 0
+        expr: increase(varve_ingester_wal_corruptions_total{kind!="torn tail"}[1h]) > 0 or increase(varve_ingester_block_corruptions_total[1h]) > 0
         labels: {severity: critical}
         annotations: {summary: 'The disk of {{ $labels.instance }} has lost acknowledged samples: copies may have them.'}
       - alert: VarveDayUnreadable
-        expr: varve_history_days_lost > 0
+        expr: varve_bucket_store_blocks_unreadable > 0
         for: 15m
         labels: {severity: critical}
         annotations: {summary: 'Samples in the bucket cannot be read, and queries of their days fail: the log of {{ $labels.instance }} names the files.'}
-      - alert: VarveBlocksLacking
-        expr: varve_history_blocks_lacking > 0
-        for: 3h
-        labels: {severity: warning}
-        annotations: {summary: 'TSDB blocks lie in the bucket and do not become columns: answers lack them, and the log of a compactor says why.'}
       - alert: VarveBucketLosesBlocks
-        expr: increase(varve_ingester_blocks_vanished_total[1h]) > 0
+        expr: increase(varve_ingester_shipper_missing_blocks_total[1h]) > 0
         labels: {severity: critical}
         annotations: {summary: 'Objects have disappeared from the bucket: look for lifecycle rules, and who else deletes there.'}
       - alert: VarveBucketTakesNoBlocks
@@ -75,12 +70,12 @@ groups:
         labels: {severity: warning}
         annotations: {summary: 'The clock of {{ $labels.instance }} is {{ $value | humanizeDuration }} off those of most members: beyond minutes it takes no writes.'}
       - alert: VarveIngesterVanished
-        expr: max(varve_cluster_ingesters_vanished) > 0
+        expr: max(varve_cluster_ingesters_unreachable) > 0
         for: 15m
         labels: {severity: critical}
         annotations: {summary: '{{ $value }} ingesters are gone and did not leave: if one more of the same slots goes, writes and queries fail.'}
       - alert: VarveIngesterWithLoss
-        expr: max(varve_cluster_ingesters_with_loss) > 0
+        expr: max(varve_cluster_ingesters_with_data_loss) > 0
         for: 5m
         labels: {severity: warning}
         annotations: {summary: '{{ $value }} ingesters have lost samples with their disks: restart no others until what they have is in the bucket.'}

@@ -10,23 +10,23 @@ import (
 
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
-	wire "github.com/varvedb/varve/pkg/transport"
+	"github.com/varvedb/varve/pkg/transport"
 	"github.com/varvedb/varve/proto/ingesterpb"
 )
 
-// Client is an ingester in another process. It is safe for concurrent use.
+// Client appends to a remote ingester. It is safe for concurrent use.
 type Client struct {
 	name  string
-	wire  ingesterpb.IngesterClient
+	rpc   ingesterpb.IngesterClient
 	calls sync.Pool // of *Call
 }
 
-// NewClient returns the ingester called name, which answers on conn.
+// NewClient returns a client for the ingester on conn. name identifies the ingester in errors.
 func NewClient(name string, conn grpc.ClientConnInterface) *Client {
-	return &Client{name: name, wire: ingesterpb.NewIngesterClient(conn)}
+	return &Client{name: name, rpc: ingesterpb.NewIngesterClient(conn)}
 }
 
-// Append stores b like the ingester's own method.
+// Append implements Appender. It updates the series references in b.
 func (c *Client) Append(ctx context.Context, tenant string, b *series.Batch, res *series.Appended) error {
 	call := c.Begin(tenant, b)
 	defer call.End()
@@ -39,37 +39,37 @@ func (c *Client) Append(ctx context.Context, tenant string, b *series.Batch, res
 	if len(call.Unknown()) == 0 {
 		return nil
 	}
-	// What the ingester has forgotten goes again, with labels.
-	again := c.Again(tenant, b, call.Unknown())
-	defer again.End()
-	if err := again.Do(ctx); err != nil {
+	// Resend entries with stale references, this time with labels.
+	retry := c.Again(tenant, b, call.Unknown())
+	defer retry.End()
+	if err := retry.Do(ctx); err != nil {
 		return err
 	}
-	again.AddTo(res)
-	again.EachRef(setRef)
+	retry.AddTo(res)
+	retry.EachRef(setRef)
 	return nil
 }
 
-// Call is a request on its way. It holds nothing of the batch that it was made of, and counts
-// entries as that batch does.
+// Call is a single append RPC. It does not retain the source batch. Its methods report entries by their index in that
+// batch.
 type Call struct {
 	client  *Client
 	in      ingesterpb.AppendRequest
 	out     *ingesterpb.AppendResponse
-	entries []int // numbers of entries of the batch, as they stand in the request; nil if all do
+	entries []int // batch index of each request entry; nil if the full batch is sent
 	n       int   // entries in the request
 	encoder remotewrite.EncoderV2
 	body    []byte
 	unknown []int
 
-	// The last of each column, of which the next is told by the difference.
+	// Previous values for delta encoding.
 	lastRef  uint64
 	lastTime int64
 }
 
-// Begin puts b into a message.
+// Begin encodes b as a call, without sending it.
 func (c *Client) Begin(tenant string, b *series.Batch) *Call {
-	call := c.call(tenant)
+	call := c.newCall(tenant)
 	for i := range b.Entries {
 		call.add(b, i)
 	}
@@ -79,18 +79,17 @@ func (c *Client) Begin(tenant string, b *series.Batch) *Call {
 	return call.finish()
 }
 
-// Again puts some entries of b into a message, with their labels.
+// Again encodes the given entries of b with labels instead of references, for resending.
 func (c *Client) Again(tenant string, b *series.Batch, entries []int) *Call {
-	call := c.call(tenant)
+	call := c.newCall(tenant)
 	call.entries = append([]int{}, entries...)
 	for _, i := range entries {
-		call.addRest(b, i)
+		call.addLabeled(b, i)
 	}
 	return call.finish()
 }
 
-// call returns an empty call.
-func (c *Client) call(tenant string) *Call {
+func (c *Client) newCall(tenant string) *Call {
 	call, _ := c.calls.Get().(*Call)
 	if call == nil {
 		call = &Call{client: c}
@@ -108,13 +107,13 @@ func (call *Call) finish() *Call {
 	return call
 }
 
-// add puts entry i where it belongs: floats of a series with a reference go by that, and all
-// references of a request are of one epoch.
+// add encodes entry i by reference if possible, and with labels otherwise. Only float samples can be sent by reference,
+// and all references in a request must share an epoch.
 func (call *Call) add(b *series.Batch, i int) {
 	e, in := &b.Entries[i], &call.in
 	samples := b.SamplesOf(e)
-	if e.Ref.ID == 0 || in.Epoch != 0 && in.Epoch != e.Ref.Epoch || e.Histograms.Len() > 0 || e.Exemplars.Len() > 0 || len(samples) == 0 || slices.ContainsFunc(samples, startsWithItself) {
-		call.addRest(b, i)
+	if e.Ref.ID == 0 || in.Epoch != 0 && in.Epoch != e.Ref.Epoch || e.Histograms.Len() > 0 || e.Exemplars.Len() > 0 || len(samples) == 0 || slices.ContainsFunc(samples, startEqualsTime) {
+		call.addLabeled(b, i)
 		return
 	}
 	in.Epoch = e.Ref.Epoch
@@ -137,10 +136,11 @@ func (call *Call) add(b *series.Batch, i int) {
 	call.n++
 }
 
-// startsWithItself tells whether a sample's start is its time: the column of starts has no number for that.
-func startsWithItself(s series.Sample) bool { return s.ST != 0 && s.ST == s.T }
+// startEqualsTime reports whether s starts at its own timestamp. Such a sample cannot be sent by reference, because a
+// zero offset means no start timestamp.
+func startEqualsTime(s series.Sample) bool { return s.ST != 0 && s.ST == s.T }
 
-// pad appends v until s has n elements: a column begins when its first element is needed.
+// pad extends s to length n with v. Optional fields stay empty until their first non-default value.
 func pad[T any](s []T, n int, v T) []T {
 	for len(s) < n {
 		s = append(s, v)
@@ -148,8 +148,7 @@ func pad[T any](s []T, n int, v T) []T {
 	return s
 }
 
-// addRest puts entry i among those that go with labels.
-func (call *Call) addRest(b *series.Batch, i int) {
+func (call *Call) addLabeled(b *series.Batch, i int) {
 	e := &b.Entries[i]
 	call.encoder.Series(b.Labels(i))
 	for _, s := range b.SamplesOf(e) {
@@ -165,74 +164,74 @@ func (call *Call) addRest(b *series.Batch, i int) {
 	call.n++
 }
 
-// Size returns how many bytes the request takes, as it lies in memory.
+// Size returns the request's in-memory size in bytes.
 func (call *Call) Size() int {
 	in := &call.in
 	return 8*(len(in.Refs)+len(in.Times)+len(in.Values)+len(in.Starts)) + 4*(len(in.Counts)+len(in.Places)) + call.encoder.Len() + len(in.Rest)
 }
 
-// Do sends the request and waits for the answer.
+// Do sends the request and waits for the response.
 func (call *Call) Do(ctx context.Context) error {
-	out, err := call.client.wire.Append(ctx, &call.in)
+	out, err := call.client.rpc.Append(ctx, &call.in)
 	if err != nil {
-		return wire.FromStatus("ingester "+call.client.name, err)
+		return transport.FromStatus("ingester "+call.client.name, err)
 	}
-	if err := call.check(out); err != nil {
-		return series.Errorf(series.Internal, "answer of ingester %s: %w", call.client.name, err)
+	if err := call.validate(out); err != nil {
+		return series.Errorf(series.Internal, "invalid response from ingester %s: %w", call.client.name, err)
 	}
 	call.out = out
 	for _, i := range out.GetUnknown() {
-		call.unknown = append(call.unknown, call.entry(i))
+		call.unknown = append(call.unknown, call.batchIndex(i))
 	}
 	return nil
 }
 
-func (call *Call) check(out *ingesterpb.AppendResponse) error {
+func (call *Call) validate(out *ingesterpb.AppendResponse) error {
 	if len(out.GetRefs()) != len(call.in.Places) {
 		return fmt.Errorf("%d references for %d series", len(out.GetRefs()), len(call.in.Places))
 	}
 	for _, i := range out.GetUnknown() {
 		if int(i) >= call.n {
-			return fmt.Errorf("entry %d of %d is unknown", i, call.n)
+			return fmt.Errorf("unknown entry %d out of range (%d entries)", i, call.n)
 		}
 	}
 	for _, r := range out.GetRefused() {
 		if int(r.GetEntry()) >= call.n {
-			return fmt.Errorf("entry %d of %d is refused", r.GetEntry(), call.n)
+			return fmt.Errorf("rejected entry %d out of range (%d entries)", r.GetEntry(), call.n)
 		}
 		if n := len(r.GetWhich()); n > 0 && n != int(r.GetCount()) {
-			return fmt.Errorf("%d samples of entry %d are refused, %d are named", r.GetCount(), r.GetEntry(), n)
+			return fmt.Errorf("%d samples rejected in entry %d, but %d indexes listed", r.GetCount(), r.GetEntry(), n)
 		}
 	}
 	for _, s := range out.GetShed() {
 		if int(s.GetEntry()) >= call.n {
-			return fmt.Errorf("entry %d of %d is refused for now", s.GetEntry(), call.n)
+			return fmt.Errorf("shed entry %d out of range (%d entries)", s.GetEntry(), call.n)
 		}
 		if n := len(s.GetWhich()); n > 0 && n != int(s.GetCount()) {
-			return fmt.Errorf("%d samples of entry %d are refused for now, %d are named", s.GetCount(), s.GetEntry(), n)
+			return fmt.Errorf("%d samples shed in entry %d, but %d indexes listed", s.GetCount(), s.GetEntry(), n)
 		}
 	}
 	for _, d := range out.GetDropped() {
 		if len(d.GetWhich()) > 0 && int(d.GetEntry()) >= call.n {
-			return fmt.Errorf("exemplars of entry %d of %d are dropped", d.GetEntry(), call.n)
+			return fmt.Errorf("dropped exemplar entry %d out of range (%d entries)", d.GetEntry(), call.n)
 		}
 	}
 	return nil
 }
 
-// entry returns the number in the batch of entry i of the request.
-func (call *Call) entry(i uint32) int {
+// batchIndex maps a request entry to its index in the batch.
+func (call *Call) batchIndex(i uint32) int {
 	if call.entries == nil {
 		return int(i)
 	}
 	return call.entries[i]
 }
 
-// Unknown returns the entries that the ingester does not know by their references any more:
-// nothing of them is stored or refused.
+// Unknown returns the entries whose references the ingester did not recognize. Their samples were neither appended nor
+// rejected.
 func (call *Call) Unknown() []int { return call.unknown }
 
-// AddTo adds to res what became of the batch.
+// AddTo adds the call's result to res.
 func (call *Call) AddTo(res *series.Appended) {
 	out := call.out
 	res.Samples += int(out.GetSamples())
@@ -242,7 +241,7 @@ func (call *Call) AddTo(res *series.Appended) {
 		reason := series.Reason(r.GetReason())
 		res.Refused.Add(reason, int(r.GetCount()), r.GetMessage)
 		if res.EachRefused != nil {
-			eachPlace(r.GetWhich(), r.GetCount(), func(place int) { res.EachRefused(call.entry(r.GetEntry()), place, reason) })
+			eachIndex(r.GetWhich(), r.GetCount(), func(idx int) { res.EachRefused(call.batchIndex(r.GetEntry()), idx, reason) })
 		}
 	}
 	for _, s := range out.GetShed() {
@@ -251,55 +250,55 @@ func (call *Call) AddTo(res *series.Appended) {
 			res.ShedBy = series.Errorf(series.Unavailable, "ingester %s: %s", call.client.name, s.GetMessage())
 		}
 		if res.EachShed != nil {
-			eachPlace(s.GetWhich(), s.GetCount(), func(place int) { res.EachShed(call.entry(s.GetEntry()), place) })
+			eachIndex(s.GetWhich(), s.GetCount(), func(idx int) { res.EachShed(call.batchIndex(s.GetEntry()), idx) })
 		}
 	}
 	for _, d := range out.GetDropped() {
 		reason := series.Reason(d.GetReason())
 		res.Dropped.Add(reason, int(d.GetCount()), d.GetMessage)
 		if res.EachDropped != nil {
-			eachPlace(d.GetWhich(), 0, func(place int) { res.EachDropped(call.entry(d.GetEntry()), place, reason) })
+			eachIndex(d.GetWhich(), 0, func(idx int) { res.EachDropped(call.batchIndex(d.GetEntry()), idx, reason) })
 		}
 	}
 }
 
-// eachPlace calls f with the places in an entry that a message is about: the first n where it names none.
-func eachPlace(which []uint32, n uint32, f func(place int)) {
-	for _, place := range which {
-		f(int(place))
+// eachIndex calls f for each of indexes, or for 0 to n-1 if indexes is empty.
+func eachIndex(indexes []uint32, n uint32, f func(idx int)) {
+	for _, idx := range indexes {
+		f(int(idx))
 	}
-	if len(which) == 0 {
-		for place := range n {
-			f(int(place))
+	if len(indexes) == 0 {
+		for idx := range n {
+			f(int(idx))
 		}
 	}
 }
 
-// EachRef calls f with the references that are other than those that were sent; the zero Ref
-// where there is none any more.
+// EachRef calls f for each entry whose reference may have changed. A zero Ref means that the entry has no valid
+// reference.
 func (call *Call) EachRef(f func(entry int, ref series.Ref)) {
-	for k, place := range call.in.Places {
+	for k, idx := range call.in.Places {
 		ref := series.Ref{Epoch: call.out.GetEpoch(), ID: call.out.GetRefs()[k]}
 		if ref.ID == 0 {
 			ref = series.Ref{}
 		}
-		f(call.entry(place), ref)
+		f(call.batchIndex(idx), ref)
 	}
 	for _, i := range call.unknown {
 		f(i, series.Ref{})
 	}
 }
 
-// End gives the call's memory back.
+// End releases the call's buffers. The call must not be used afterward.
 func (call *Call) End() {
-	const most = 1 << 20
-	if cap(call.in.Values) > most || cap(call.body) > 4*most {
+	const maxPooled = 1 << 20
+	if cap(call.in.Values) > maxPooled || cap(call.body) > 4*maxPooled {
 		return
 	}
 	in := &call.in
-	refs, counts, times, values, starts, places := in.Refs[:0], in.Counts[:0], in.Times[:0], in.Values[:0], in.Starts[:0], in.Places[:0]
+	refs, counts, times, values, starts, positions := in.Refs[:0], in.Counts[:0], in.Times[:0], in.Values[:0], in.Starts[:0], in.Places[:0]
 	in.Reset()
-	in.Refs, in.Counts, in.Times, in.Values, in.Starts, in.Places = refs, counts, times, values, starts, places
+	in.Refs, in.Counts, in.Times, in.Values, in.Starts, in.Places = refs, counts, times, values, starts, positions
 	call.encoder.Reset()
 	call.out, call.entries, call.n, call.unknown, call.lastRef, call.lastTime = nil, nil, 0, call.unknown[:0], 0, 0
 	call.client.calls.Put(call)

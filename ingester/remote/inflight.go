@@ -10,46 +10,46 @@ import (
 	"github.com/varvedb/varve/proto/ingesterpb"
 )
 
-// inflight is the memory of all writes in hand, against one bound. Each distributor has a queue of its own for an ingester that is slow,
-// so nobody but the ingester can tell how much they have sent together.
-type inflight struct {
-	used    atomic.Int64
-	most    int64
-	refused prometheus.Counter
+// inflightLimiter limits the memory used by concurrent writes. Distributors queue independently for a slow ingester, so
+// only the ingester can enforce a total.
+type inflightLimiter struct {
+	used     atomic.Int64
+	limit    int64
+	rejected prometheus.Counter
 }
 
-func (f *inflight) register(reg prometheus.Registerer) {
-	f.refused = prometheus.NewCounter(prometheus.CounterOpts{
-		Name: "varve_ingester_inflight_refused_total",
-		Help: "Batches of distributors that were refused for now, since those in hand took too much memory.",
+func (l *inflightLimiter) register(reg prometheus.Registerer) {
+	l.rejected = prometheus.NewCounter(prometheus.CounterOpts{
+		Name: "varve_ingester_inflight_rejected_total",
+		Help: "Total number of append requests rejected because the in-flight bytes limit was reached.",
 	})
 	if reg != nil {
-		reg.MustRegister(f.refused, prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+		reg.MustRegister(l.rejected, prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 			Name: "varve_ingester_inflight_bytes",
-			Help: "Memory of the batches of distributors in hand, as it is held against its bound.",
-		}, func() float64 { return float64(f.used.Load()) }))
+			Help: "Estimated memory used by in-flight append requests, in bytes.",
+		}, func() float64 { return float64(l.used.Load()) }))
 	}
 }
 
-// admit lets a request in while those before it take less than the bound, however large it is itself: else there would be some that can never
-// pass. It returns what the request takes, to be given back. Series with labels may wait long for one another, so they get
-// half of it, and leave the rest to those that are known.
-func (f *inflight) admit(in *ingesterpb.AppendRequest) (held int64, err error) {
-	most := f.most
+// admit reserves memory for a request and returns the number of bytes the caller must release. The request's own size
+// is excluded from the check so that oversized requests can succeed. Requests with labels can block on each other for a
+// long time, so they are only admitted up to half the limit.
+func (l *inflightLimiter) admit(in *ingesterpb.AppendRequest) (reserved int64, err error) {
+	limit := l.limit
 	if len(in.GetRest()) > 0 {
-		most /= 2
+		limit /= 2
 	}
-	held = sizeOf(in)
-	if before := f.used.Add(held) - held; before >= most {
-		f.used.Add(-held)
-		f.refused.Inc()
-		return 0, series.Errorf(series.Unavailable, "the ingester is busy: writes in hand take %d bytes of memory already, at most %d are allowed", before, most)
+	reserved = requestSize(in)
+	if before := l.used.Add(reserved) - reserved; before >= limit {
+		l.used.Add(-reserved)
+		l.rejected.Inc()
+		return 0, series.Errorf(series.Unavailable, "ingester overloaded: %d bytes of writes in flight (limit %d)", before, limit)
 	}
-	return held, nil
+	return reserved, nil
 }
 
-// sizeOf returns how many bytes a request takes, as it came and as a batch, but for the labels that are put together.
-func sizeOf(in *ingesterpb.AppendRequest) int64 {
+// requestSize estimates the bytes used by a request and its decoded batch, excluding resolved labels.
+func requestSize(in *ingesterpb.AppendRequest) int64 {
 	const (
 		perNumber = 8
 		perSample = int(unsafe.Sizeof(series.Sample{}))
@@ -57,7 +57,7 @@ func sizeOf(in *ingesterpb.AppendRequest) int64 {
 	)
 	numbers := len(in.GetRefs()) + len(in.GetCounts()) + len(in.GetTimes()) + len(in.GetValues()) + len(in.GetStarts()) + len(in.GetPlaces())
 	size := perNumber*numbers + perSample*len(in.GetValues()) + perEntry*(len(in.GetRefs())+len(in.GetPlaces()))
-	size += 2 * len(in.GetRest()) // what is made of it takes about as much again
+	size += 2 * len(in.GetRest()) // The decoded form is about as large as the encoded one.
 	for _, m := range in.GetMetadata() {
 		size += 2 * (len(m.GetFamily()) + len(m.GetType()) + len(m.GetUnit()) + len(m.GetHelp()))
 	}

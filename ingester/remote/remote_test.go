@@ -30,7 +30,7 @@ import (
 
 func TestMain(m *testing.M) { leaks.Main(m) }
 
-// dial serves appender on loopback and returns a client of it.
+// dial serves appender on a loopback address and returns a connected client.
 func dial(t testing.TB, appender Appender) *Client {
 	t.Helper()
 	server := grpc.NewServer()
@@ -53,14 +53,14 @@ var base = time.Now().Truncate(2 * time.Hour).Add(-2 * time.Hour)
 
 func at(d time.Duration) int64 { return base.Add(d).UnixMilli() }
 
-// restartable stays where it is while the ingester behind it is opened anew.
-type restartable struct {
+// testIngester wraps an ingester so that it can be restarted behind a running server.
+type testIngester struct {
 	t   testing.TB
 	dir string
 	*ingester.Ingester
 }
 
-func (r *restartable) start() {
+func (r *testIngester) start() {
 	r.t.Helper()
 	cfg := ingester.DefaultConfig()
 	cfg.Dir, cfg.MaintenanceInterval, cfg.HeadStripes = r.dir, time.Hour, 64
@@ -70,25 +70,25 @@ func (r *restartable) start() {
 	require.NoError(r.t, r.Start(context.Background()))
 }
 
-func newIngester(t testing.TB) *restartable {
-	r := &restartable{t: t, dir: filepath.Join(t.TempDir(), "ingester")}
+func newIngester(t testing.TB) *testIngester {
+	r := &testIngester{t: t, dir: filepath.Join(t.TempDir(), "ingester")}
 	r.start()
 	t.Cleanup(func() { require.NoError(t, r.Close()) })
 	return r
 }
 
-// side is one way to an ingester, with the references that it handed out.
-type side struct {
-	ingester *restartable
+// testWriter appends to an ingester, directly or over gRPC, and caches series references.
+type testWriter struct {
+	ingester *testIngester
 	appender Appender
 	refs     map[string]series.Ref
-	refused  map[string]int
+	rejected map[string]int
 }
 
-func (s *side) send(t *testing.T, b *series.Batch) (res series.Appended) {
-	s.refused = map[string]int{}
-	res.EachRefused = func(entry, place int, reason series.Reason) {
-		s.refused[fmt.Sprintf("%s %d %s", b.Labels(entry), place, reason)]++
+func (s *testWriter) send(t *testing.T, b *series.Batch) (res series.Appended) {
+	s.rejected = map[string]int{}
+	res.EachRefused = func(entry, idx int, reason series.Reason) {
+		s.rejected[fmt.Sprintf("%s %d %s", b.Labels(entry), idx, reason)]++
 	}
 	res.EachDropped = res.EachRefused
 	for i := range b.Entries {
@@ -103,7 +103,7 @@ func (s *side) send(t *testing.T, b *series.Batch) (res series.Appended) {
 	return res
 }
 
-func (s *side) read(t *testing.T) map[string][]string {
+func (s *testWriter) read(t *testing.T) map[string][]string {
 	t.Helper()
 	q, _, err := s.ingester.Querier(context.Background(), "a", math.MinInt64, math.MaxInt64, nil)
 	require.NoError(t, err)
@@ -134,40 +134,40 @@ func (s *side) read(t *testing.T) map[string][]string {
 	return got
 }
 
-// randomBatch returns the same batch for the same random numbers.
+// randomBatch generates a batch deterministically from rnd.
 func randomBatch(rnd *rand.Rand, round int) *series.Batch {
 	b := &series.Batch{}
 	used := map[int]bool{}
 	for range 1 + rnd.IntN(30) {
 		n := rnd.IntN(40)
 		if used[n] && round >= 50 && round%50 < 30 {
-			continue // references are unknown after a restart: of two entries of a series either may come first
+			continue // Resending stale references after a restart can reorder entries of the same series.
 		}
 		used[n] = true
 		ls := series.FromStrings("__name__", fmt.Sprintf("m%d", n%10), "gpu", fmt.Sprint(n))
 		e := series.Entry{Labels: ls}
 		e.Samples.From, e.Histograms.From, e.Exemplars.From = uint32(len(b.Samples)), uint32(len(b.Histograms)), uint32(len(b.Exemplars))
-		when := at(time.Duration(round) * 15 * time.Second)
+		ts := at(time.Duration(round) * 15 * time.Second)
 		switch rnd.IntN(12) {
-		case 0: // late
-			when -= int64(rnd.IntN(10)) * 15_000
+		case 0: // out of order
+			ts -= int64(rnd.IntN(10)) * 15_000
 		case 1: // too old
-			when -= 5 * 3_600_000
+			ts -= 5 * 3_600_000
 		}
 		if n >= 35 {
 			h := &histogram.Histogram{Count: uint64(rnd.IntN(3)), Sum: 1, Schema: 1, ZeroCount: 0, PositiveSpans: []histogram.Span{{Offset: 0, Length: 1}}}
 			h.ZeroCount = h.Count
 			h.PositiveBuckets = []int64{0}
-			sample := series.Histogram{T: when, H: h}
+			sample := series.Histogram{T: ts, H: h}
 			if n == 39 {
 				sample.H, sample.FH = nil, h.ToFloat(nil)
 			}
 			b.Histograms = append(b.Histograms, sample)
 		} else {
 			for k := range 1 + rnd.IntN(3)/2 {
-				s := series.Sample{T: when + int64(k)*100, V: float64(rnd.IntN(3))}
+				s := series.Sample{T: ts + int64(k)*100, V: float64(rnd.IntN(3))}
 				if n%5 == 0 {
-					s.ST = when - 1000*int64(rnd.IntN(2)) // a counter may begin with its first sample
+					s.ST = ts - 1000*int64(rnd.IntN(2)) // The start timestamp may equal the sample timestamp.
 				}
 				if rnd.IntN(20) == 0 {
 					s.V = math.Float64frombits(value.StaleNaN)
@@ -175,7 +175,7 @@ func randomBatch(rnd *rand.Rand, round int) *series.Batch {
 				b.Samples = append(b.Samples, s)
 			}
 			if rnd.IntN(10) == 0 {
-				b.Exemplars = append(b.Exemplars, series.Exemplar{Labels: series.FromStrings("trace_id", fmt.Sprint(round)), T: when, V: 1})
+				b.Exemplars = append(b.Exemplars, series.Exemplar{Labels: series.FromStrings("trace_id", fmt.Sprint(round)), T: ts, V: 1})
 			}
 		}
 		e.Samples.To, e.Histograms.To, e.Exemplars.To = uint32(len(b.Samples)), uint32(len(b.Histograms)), uint32(len(b.Exemplars))
@@ -187,38 +187,37 @@ func randomBatch(rnd *rand.Rand, round int) *series.Batch {
 	return b
 }
 
-// TestWireIsLikeTheIngesterItself sends the same random batches to an ingester directly and to
-// another over gRPC: each sample has the same fate, and the same is there in the end. Ingesters
-// are restarted in between, so that references are no longer known.
-func TestWireIsLikeTheIngesterItself(t *testing.T) {
+// Local and gRPC appends of the same batches must produce the same per-sample results and stored data. Periodic
+// restarts invalidate the cached references.
+func TestRemoteAppendMatchesLocal(t *testing.T) {
 	for seed := range uint64(3) {
-		direct, behind := newIngester(t), newIngester(t)
-		sides := []*side{
+		direct, remote := newIngester(t), newIngester(t)
+		writers := []*testWriter{
 			{ingester: direct, appender: direct, refs: map[string]series.Ref{}},
-			{ingester: behind, appender: dial(t, behind), refs: map[string]series.Ref{}},
+			{ingester: remote, appender: dial(t, remote), refs: map[string]series.Ref{}},
 		}
 		for round := range 120 {
-			var fates []string
-			for _, s := range sides {
+			var outcomes []string
+			for _, s := range writers {
 				res := s.send(t, randomBatch(rand.New(rand.NewPCG(seed, uint64(round))), round))
 				require.Empty(t, res.Unknown)
-				fate := fmt.Sprint(res.Samples, res.Histograms, res.Exemplars, s.refused)
-				res.Dropped.Each(func(reason series.Reason, n int) { fate += fmt.Sprint(reason, n) })
-				fates = append(fates, fate)
+				outcome := fmt.Sprint(res.Samples, res.Histograms, res.Exemplars, s.rejected)
+				res.Dropped.Each(func(reason series.Reason, n int) { outcome += fmt.Sprint(reason, n) })
+				outcomes = append(outcomes, outcome)
 				require.Equal(t, res.Refused.Total() > 0, res.Refused.First != "")
 			}
-			require.Equal(t, fates[0], fates[1], "seed %d, round %d", seed, round)
+			require.Equal(t, outcomes[0], outcomes[1], "seed %d, round %d", seed, round)
 			if round%50 == 49 {
-				for _, s := range sides {
+				for _, s := range writers {
 					require.NoError(t, s.ingester.Close())
 					s.ingester.start()
 				}
 			}
 		}
-		want := sides[0].read(t)
+		want := writers[0].read(t)
 		require.NotEmpty(t, want)
-		require.Equal(t, want, sides[1].read(t), "seed %d", seed)
-		for _, r := range sides {
+		require.Equal(t, want, writers[1].read(t), "seed %d", seed)
+		for _, r := range writers {
 			list, err := r.ingester.Metadata(context.Background(), "a", "")
 			require.NoError(t, err)
 			require.NotEmpty(t, list)
@@ -226,23 +225,23 @@ func TestWireIsLikeTheIngesterItself(t *testing.T) {
 	}
 }
 
-// A sample that comes late and by its reference alone is compared with what is there.
-func TestReferencesAlone(t *testing.T) {
+// Out-of-order samples sent by reference must be checked for conflicts with stored samples.
+func TestAppendByRef(t *testing.T) {
 	i := newIngester(t)
 	c := dial(t, i)
-	s := &side{ingester: i, appender: c, refs: map[string]series.Ref{}}
+	s := &testWriter{ingester: i, appender: c, refs: map[string]series.Ref{}}
 	ls := series.FromStrings("__name__", "x")
 	send := func(at int64, v float64) series.Appended {
 		return s.send(t, &series.Batch{Samples: []series.Sample{{T: at, V: v}}, Entries: []series.Entry{{Labels: ls, Samples: series.Range{To: 1}}}})
 	}
 	require.Equal(t, 1, send(at(0), 1).Samples)
 	require.Equal(t, 1, send(at(time.Minute), 2).Samples)
-	require.Equal(t, 1, send(at(time.Second), 3).Samples, "late")
+	require.Equal(t, 1, send(at(time.Second), 3).Samples, "out-of-order sample")
 	res := send(at(time.Second), 4)
 	require.Equal(t, 1, res.Refused.Total())
-	require.Contains(t, res.Refused.First, "x{}: at ", "the message names the series")
+	require.Contains(t, res.Refused.First, "x{}: at ", "error should identify the series")
 
-	// A reference that nobody handed out, without labels: unknown, and nothing else happens.
+	// An invalid reference without labels is reported as unknown, not appended or rejected.
 	b := &series.Batch{Samples: []series.Sample{{T: at(time.Hour), V: 1}}, LabelsOf: noLabels}
 	b.Entries = []series.Entry{{Ref: series.Ref{Epoch: s.refs[string(ls)].Epoch, ID: 4711}, Samples: series.Range{To: 1}}}
 	var out series.Appended
@@ -252,23 +251,25 @@ func TestReferencesAlone(t *testing.T) {
 	require.Zero(t, b.Entries[0].Ref)
 }
 
-type failing struct{ err error }
+type failingAppender struct{ err error }
 
-func (f failing) Append(context.Context, string, *series.Batch, *series.Appended) error { return f.err }
+func (f failingAppender) Append(context.Context, string, *series.Batch, *series.Appended) error {
+	return f.err
+}
 
-func TestKindsOfErrorsSurvive(t *testing.T) {
+func TestErrorKindPropagation(t *testing.T) {
 	b := &series.Batch{Samples: []series.Sample{{T: 1, V: 1}}, Entries: []series.Entry{{Labels: series.FromStrings("__name__", "x"), Samples: series.Range{To: 1}}}}
 	for _, kind := range []series.Kind{series.Invalid, series.Limited, series.Unavailable, series.Corrupt, series.Internal} {
-		c := dial(t, failing{series.Errorf(kind, "it is so")})
+		c := dial(t, failingAppender{series.Errorf(kind, "injected error")})
 		var res series.Appended
 		err := c.Append(context.Background(), "a", b, &res)
-		require.ErrorContains(t, err, "ingester ingester-1: it is so")
+		require.ErrorContains(t, err, "ingester ingester-1: injected error")
 		require.Equal(t, kind, series.KindOf(err))
 	}
-	c := dial(t, failing{errors.New("unclassified")})
+	c := dial(t, failingAppender{errors.New("unclassified")})
 	require.Equal(t, series.Internal, series.KindOf(c.Append(context.Background(), "a", b, &series.Appended{})))
 
-	// Nobody answers.
+	// Unreachable ingester.
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	require.NoError(t, listener.Close())
@@ -282,10 +283,10 @@ func TestKindsOfErrorsSurvive(t *testing.T) {
 	require.Equal(t, series.Unavailable, series.KindOf(c.Append(ctx, "a", b, &series.Appended{})))
 }
 
-// counting takes everything.
-type counting struct{}
+// countingAppender accepts all samples.
+type countingAppender struct{}
 
-func (counting) Append(_ context.Context, _ string, b *series.Batch, res *series.Appended) error {
+func (countingAppender) Append(_ context.Context, _ string, b *series.Batch, res *series.Appended) error {
 	res.Samples, res.Histograms = len(b.Samples), len(b.Histograms)
 	for i := range b.Entries {
 		b.Entries[i].Ref = series.Ref{Epoch: 1, ID: uint64(i + 1)}
@@ -293,30 +294,30 @@ func (counting) Append(_ context.Context, _ string, b *series.Batch, res *series
 	return nil
 }
 
-func TestBadMessagesAreRefused(t *testing.T) {
-	s := NewServer(counting{}, 1<<30, nil)
-	for fault, in := range map[string]*ingesterpb.AppendRequest{
+func TestMalformedRequests(t *testing.T) {
+	s := NewServer(countingAppender{}, 1<<30, nil)
+	for wantErr, in := range map[string]*ingesterpb.AppendRequest{
 		"1 times and 0 starts for 2 values": {Refs: []int64{1, 1}, Times: []int64{1}, Values: []float64{1, 2}},
 		"3 references, 0 counts, 2 values":  {Refs: []int64{1, 1, 1}, Times: []int64{1, 1}, Values: []float64{1, 2}},
 		"add up to more than 1 values":      {Refs: []int64{1}, Counts: []uint32{math.MaxUint32}, Times: []int64{1}, Values: []float64{1}},
-		"add up to 0, there are 1 values":   {Refs: []int64{1}, Counts: []uint32{0}, Times: []int64{1}, Values: []float64{1}},
+		"add up to 0, expected 1":           {Refs: []int64{1}, Counts: []uint32{0}, Times: []int64{1}, Values: []float64{1}},
 		"series with labels":                {Rest: []byte{0xff}},
-		"1 places for 0 series":             {Places: []uint32{0}},
-		"0 places for 1 series":             {Rest: []byte{0x22, 0x00, 0x22, 0x01, 0x61, 0x2a, 0x04, 0x0a, 0x02, 0x01, 0x01}},
+		"1 positions for 0 series":          {Places: []uint32{0}},
+		"0 positions for 1 series":          {Rest: []byte{0x22, 0x00, 0x22, 0x01, 0x61, 0x2a, 0x04, 0x0a, 0x02, 0x01, 0x01}},
 		"there are no labels":               {Rest: []byte{0x22, 0x00, 0x2a, 0x02, 0x12, 0x00}},
 		"2 times and 1 starts for 2 values": {Refs: []int64{1, 1}, Times: []int64{1, 1}, Values: []float64{1, 2}, Starts: []int64{1}},
 		"1 references, 2 counts":            {Refs: []int64{1}, Counts: []uint32{1, 1}, Times: []int64{1, 1}, Values: []float64{1, 2}},
 	} {
 		in.Tenant = "a"
 		_, err := s.Append(context.Background(), in)
-		require.ErrorContains(t, err, fault)
+		require.ErrorContains(t, err, wantErr)
 		require.ErrorContains(t, err, "Internal")
 	}
 }
 
 func FuzzServer(f *testing.F) {
 	f.Add([]byte{0x2a, 0x02, 0x12, 0x00}, uint64(1), uint32(2), int64(3))
-	s := NewServer(counting{}, 1<<30, nil)
+	s := NewServer(countingAppender{}, 1<<30, nil)
 	f.Fuzz(func(t *testing.T, rest []byte, ref uint64, count uint32, time int64) {
 		_, _ = s.Append(context.Background(), &ingesterpb.AppendRequest{
 			Rest: rest, Refs: []int64{int64(ref), 1}, Counts: []uint32{count, 1}, Times: []int64{time, time, time}, Values: []float64{1, 2, 3}, Starts: []int64{0, time, 1}, Places: []uint32{count, count + 1},
@@ -324,10 +325,9 @@ func FuzzServer(f *testing.F) {
 	})
 }
 
-// BenchmarkAppend is a request of 2,000 known series over loopback, both ends of it, before an
-// ingester that does nothing.
+// BenchmarkAppend measures the client and server cost of sending 2,000 series by reference to a no-op appender.
 func BenchmarkAppend(b *testing.B) {
-	c := dial(b, counting{})
+	c := dial(b, countingAppender{})
 	batch := &series.Batch{}
 	for i := range 2000 {
 		batch.Samples = append(batch.Samples, series.Sample{T: at(0), V: float64(i)})
@@ -343,10 +343,10 @@ func BenchmarkAppend(b *testing.B) {
 	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/2000, "ns/sample")
 }
 
-// shedding takes all series but those with an odd number, which are to come again.
-type shedding struct{}
+// sheddingAppender sheds entries with an odd index and accepts the rest.
+type sheddingAppender struct{}
 
-func (shedding) Append(_ context.Context, _ string, b *series.Batch, res *series.Appended) error {
+func (sheddingAppender) Append(_ context.Context, _ string, b *series.Batch, res *series.Appended) error {
 	for i := range b.Entries {
 		e := &b.Entries[i]
 		if i%2 == 0 {
@@ -364,8 +364,8 @@ func (shedding) Append(_ context.Context, _ string, b *series.Batch, res *series
 	return nil
 }
 
-func TestShedSeriesAreNamed(t *testing.T) {
-	client := dial(t, shedding{})
+func TestShedSampleIndexes(t *testing.T) {
+	client := dial(t, sheddingAppender{})
 	b := &series.Batch{}
 	for i := range 4 {
 		from := uint32(len(b.Samples))
@@ -374,12 +374,12 @@ func TestShedSeriesAreNamed(t *testing.T) {
 		}
 		b.Entries = append(b.Entries, series.Entry{Labels: series.FromStrings("__name__", fmt.Sprint("m", i)), Samples: series.Range{From: from, To: uint32(len(b.Samples))}})
 	}
-	for range 2 { // without references, and with some
+	for range 2 { // The second pass uses the references from the first.
 		var res series.Appended
-		each := map[int][]int{}
-		res.EachShed = func(entry, place int) { each[entry] = append(each[entry], place) }
+		shed := map[int][]int{}
+		res.EachShed = func(entry, idx int) { shed[entry] = append(shed[entry], idx) }
 		require.NoError(t, client.Append(context.Background(), "a", b, &res))
-		require.Equal(t, map[int][]int{1: {0, 1}, 3: {0, 1, 2, 3}}, each)
+		require.Equal(t, map[int][]int{1: {0, 1}, 3: {0, 1, 2, 3}}, shed)
 		require.Equal(t, []int{4, 6}, []int{res.Samples, res.Shed})
 		require.ErrorContains(t, res.ShedBy, "memory is full")
 		require.Equal(t, series.Unavailable, series.KindOf(res.ShedBy))
@@ -387,10 +387,10 @@ func TestShedSeriesAreNamed(t *testing.T) {
 	}
 }
 
-// picky refuses some samples of each series, for several reasons by turns.
-type picky struct{}
+// rejectingAppender rejects two of every three samples, alternating between reasons.
+type rejectingAppender struct{}
 
-func (picky) Append(_ context.Context, _ string, b *series.Batch, res *series.Appended) error {
+func (rejectingAppender) Append(_ context.Context, _ string, b *series.Batch, res *series.Appended) error {
 	for i := range b.Entries {
 		samples := b.Entries[i].Samples.Len()
 		for k := range samples {
@@ -408,8 +408,7 @@ func (picky) Append(_ context.Context, _ string, b *series.Batch, res *series.Ap
 	return nil
 }
 
-// Which samples an ingester refuses is said, not only how many.
-func TestRefusedSamplesAreNamed(t *testing.T) {
+func TestRejectedSampleIndexes(t *testing.T) {
 	b := &series.Batch{}
 	for i := range uint32(3) {
 		ls := series.FromStrings("__name__", fmt.Sprint("m", i))
@@ -419,16 +418,16 @@ func TestRefusedSamplesAreNamed(t *testing.T) {
 		}
 		b.Exemplars = append(b.Exemplars, series.Exemplar{T: at(0)})
 	}
-	var told [2]map[string]int
-	for i, to := range []Appender{picky{}, dial(t, picky{})} {
+	var reported [2]map[string]int
+	for i, app := range []Appender{rejectingAppender{}, dial(t, rejectingAppender{})} {
 		var res series.Appended
-		told[i] = map[string]int{}
-		res.EachRefused = func(entry, place int, reason series.Reason) { told[i][fmt.Sprint(entry, place, reason)]++ }
+		reported[i] = map[string]int{}
+		res.EachRefused = func(entry, idx int, reason series.Reason) { reported[i][fmt.Sprint(entry, idx, reason)]++ }
 		res.EachDropped = res.EachRefused
-		require.NoError(t, to.Append(context.Background(), "a", b, &res))
+		require.NoError(t, app.Append(context.Background(), "a", b, &res))
 		require.Equal(t, []int{7, 14, 5}, []int{res.Samples, res.Refused.Total(), res.Dropped.Total()})
 		require.Equal(t, "the first", res.Refused.First)
 	}
-	require.Len(t, told[0], 14+3)
-	require.Equal(t, told[0], told[1])
+	require.Len(t, reported[0], 14+3)
+	require.Equal(t, reported[0], reported[1])
 }

@@ -21,14 +21,14 @@ func (o owner) Again(tenant string, b *series.Batch, entries []int) replicate.Ca
 	return o.Client.Again(tenant, b, entries)
 }
 
-// Three ingesters have missed different samples of one series, and have other values there. What is then sent
-// for all these moments, floats and histograms and not in their order, is counted one by one.
-func TestReplicasThatRefuseDifferentSamples(t *testing.T) {
+// Each replica holds conflicting values at different timestamps of one series. Quorum must be decided per sample, even
+// for an unsorted mix of floats and histograms.
+func TestPerSampleQuorum(t *testing.T) {
 	ls := series.FromStrings("__name__", "x")
 	float := func(second int, v float64) series.Sample {
 		return series.Sample{T: at(time.Duration(second) * time.Second), V: v}
 	}
-	whole := func(second int, count uint64) series.Histogram {
+	hist := func(second int, count uint64) series.Histogram {
 		h := &histogram.Histogram{Count: count, ZeroCount: count, Sum: 1}
 		return series.Histogram{T: at(time.Duration(second) * time.Second), H: h}
 	}
@@ -38,13 +38,13 @@ func TestReplicasThatRefuseDifferentSamples(t *testing.T) {
 	}
 	var members []slots.Member
 	view := &replicate.View{}
-	for i, there := range []*series.Batch{
-		batch([]series.Sample{float(1, -1)}, whole(11, 7)),
-		batch([]series.Sample{float(3, -1), float(4, -1)}, whole(12, 7)),
+	for i, existing := range []*series.Batch{
+		batch([]series.Sample{float(1, -1)}, hist(11, 7)),
+		batch([]series.Sample{float(3, -1), float(4, -1)}, hist(12, 7)),
 		batch([]series.Sample{float(2, -1), float(4, -1)}),
 	} {
 		ingester := newIngester(t)
-		require.NoError(t, ingester.Append(context.Background(), "a", there, &series.Appended{}))
+		require.NoError(t, ingester.Append(context.Background(), "a", existing, &series.Appended{}))
 		members = append(members, slots.Member{Name: string(rune('a' + i))})
 		view.Ingesters = append(view.Ingesters, replicate.NewOwner(members[i].Name, owner{dial(t, ingester)}))
 	}
@@ -54,14 +54,14 @@ func TestReplicasThatRefuseDifferentSamples(t *testing.T) {
 		r, err := replicate.New(replicate.DefaultConfig(), func() *replicate.View { return view }, nil)
 		require.NoError(t, err)
 		defer r.Close()
-		b := batch([]series.Sample{float(5, 1), float(2, 1), float(4, 1), float(3, 1), float(1, 1)}, whole(13, 1), whole(11, 1), whole(12, 1))
+		b := batch([]series.Sample{float(5, 1), float(2, 1), float(4, 1), float(3, 1), float(1, 1)}, hist(13, 1), hist(11, 1), hist(12, 1))
 		require.NoError(t, r.Append(context.Background(), "a", b, &res))
 		return res
 	}
 	third := view.Ingesters[2]
 	view.Ingesters[2] = replicate.NewOwner("c", nil)
 	res := send()
-	require.Equal(t, []int{2, 1, 5}, []int{res.Samples, res.Histograms, res.Shed}, "the third is away, and may take them: %v", res.ShedBy)
+	require.Equal(t, []int{2, 1, 5}, []int{res.Samples, res.Histograms, res.Shed}, "samples that the unavailable replica could accept should be retryable: %v", res.ShedBy)
 	view.Ingesters[2] = third
 	res = send()
 	require.Equal(t, []int{4, 3, 1}, []int{res.Samples, res.Histograms, res.Refused.Total()}, "%s", res.Refused.Error())

@@ -15,18 +15,18 @@ import (
 	"github.com/prometheus/prometheus/tsdb/tombstones"
 )
 
-// facts are what inspect learns from one record.
-type facts struct {
+// recordInfo summarizes a WAL record.
+type recordInfo struct {
 	maxRef     uint64
 	series     int
 	samples    int
-	minT, maxT int64 // of the samples
-	unknown    bool  // a type that the TSDB skips
+	minT, maxT int64 // sample time range
+	unknown    bool  // unknown record type, skipped by the TSDB
 }
 
-func (f *facts) ref(ref uint64) { f.maxRef = max(f.maxRef, ref) }
+func (f *recordInfo) ref(ref uint64) { f.maxRef = max(f.maxRef, ref) }
 
-func (f *facts) sample(ref uint64, t int64) {
+func (f *recordInfo) sample(ref uint64, t int64) {
 	f.ref(ref)
 	if f.samples == 0 {
 		f.minT, f.maxT = t, t
@@ -35,28 +35,27 @@ func (f *facts) sample(ref uint64, t int64) {
 	f.minT, f.maxT = min(f.minT, t), max(f.maxT, t)
 }
 
-// inspect walks rec as record.Decoder does, without building anything, and fails
-// where the decoder would fail, panic or ask for absurd memory: one such record
-// stops the TSDB's replay like a bad checksum.
-func inspect(rec []byte) (facts, error) {
-	var f facts
+// inspect parses rec like record.Decoder without materializing its contents. It returns an error if the decoder would
+// fail, panic or allocate excessive memory, any of which would abort WAL replay.
+func inspect(rec []byte) (recordInfo, error) {
+	var f recordInfo
 	c := cursor{b: rec[1:]}
 	typ := record.Type(rec[0])
 	switch typ {
 	case record.Series:
 		f.walkSeries(&c)
 	case record.Samples:
-		f.walkSamples(&c, func(c *cursor) { c.take(8) })
+		f.walkSamples(&c, func(c *cursor) { c.next(8) })
 	case record.Exemplars:
 		f.walkExemplars(&c)
 	case record.SamplesV2:
-		f.walkSamplesV2(&c, func(c *cursor) { c.take(8) })
+		f.walkSamplesV2(&c, func(c *cursor) { c.next(8) })
 	case record.Tombstones:
 		f.walkTombstones(&c)
 	case record.MmapMarkers:
 		for c.more() {
 			f.ref(c.be64())
-			c.take(8)
+			c.next(8)
 		}
 	case record.Metadata:
 		f.walkMetadata(&c)
@@ -69,13 +68,13 @@ func inspect(rec []byte) (facts, error) {
 	case record.FloatHistogramSamplesV2:
 		f.walkSamplesV2(&c, walkFloatHistogram)
 	case record.MinValidTime:
-		c.take(8)
+		c.next(8)
 		if len(c.b) > 0 {
 			c.fail()
 		}
 	default:
-		if isPacked(rec) {
-			return f, errors.New("record is compressed, and its frame says that it is not")
+		if isCompressed(rec) {
+			return f, errors.New("compressed record without compression flag")
 		}
 		f.unknown = true
 		return f, nil
@@ -89,9 +88,9 @@ func inspect(rec []byte) (facts, error) {
 	return f, nil
 }
 
-// isPacked tells whether rec, which has an unknown type, is a compressed record of a known one. A frame's checksum does
-// not cover what it says of compression.
-func isPacked(rec []byte) bool {
+// isCompressed reports whether rec is a Snappy-compressed record of a known type. This detects corrupt compression
+// flags, which the frame checksum does not cover.
+func isCompressed(rec []byte) bool {
 	if n, err := snappy.DecodedLen(rec); err != nil || n == 0 || n > maxSnappyRatio*len(rec) {
 		return false
 	}
@@ -103,7 +102,7 @@ func isPacked(rec []byte) bool {
 	return err == nil && !f.unknown
 }
 
-func (f *facts) walkSeries(c *cursor) {
+func (f *recordInfo) walkSeries(c *cursor) {
 	for c.more() {
 		f.ref(c.be64())
 		f.series++
@@ -111,9 +110,8 @@ func (f *facts) walkSeries(c *cursor) {
 	}
 }
 
-// walkSamples walks the first encoding: a base reference and time, then deltas to
-// them, each followed by a value.
-func (f *facts) walkSamples(c *cursor, value func(*cursor)) {
+// walkSamples parses the V1 encoding: a base reference and timestamp, then two deltas and a value per sample.
+func (f *recordInfo) walkSamples(c *cursor, value func(*cursor)) {
 	if !c.more() {
 		return
 	}
@@ -125,23 +123,23 @@ func (f *facts) walkSamples(c *cursor, value func(*cursor)) {
 	}
 }
 
-func (f *facts) walkExemplars(c *cursor) {
+func (f *recordInfo) walkExemplars(c *cursor) {
 	if !c.more() {
 		return
 	}
 	ref := c.be64()
-	c.take(8)
+	c.next(8)
 	for c.more() {
 		f.ref(ref + uint64(c.varint()))
 		c.varint()
-		c.take(8)
+		c.next(8)
 		c.labels()
 	}
 }
 
-// walkSamplesV2 walks the encoding with start times: references are deltas to the
-// sample before, times to the first.
-func (f *facts) walkSamplesV2(c *cursor, value func(*cursor)) {
+// walkSamplesV2 parses the V2 encoding, which includes start timestamps. References are relative to the previous sample
+// and timestamps to the first.
+func (f *recordInfo) walkSamplesV2(c *cursor, value func(*cursor)) {
 	if !c.more() {
 		return
 	}
@@ -154,7 +152,7 @@ func (f *facts) walkSamplesV2(c *cursor, value func(*cursor)) {
 	for c.more() {
 		ref += uint64(c.varint())
 		t := first + c.varint()
-		if marker := c.byte(); marker > 1 { // neither none nor the same again
+		if marker := c.byte(); marker > 1 { // explicit start timestamp
 			c.varint()
 		}
 		value(c)
@@ -162,7 +160,7 @@ func (f *facts) walkSamplesV2(c *cursor, value func(*cursor)) {
 	}
 }
 
-func (f *facts) walkTombstones(c *cursor) {
+func (f *recordInfo) walkTombstones(c *cursor) {
 	for c.more() {
 		f.ref(c.be64())
 		c.varint()
@@ -170,7 +168,7 @@ func (f *facts) walkTombstones(c *cursor) {
 	}
 }
 
-func (f *facts) walkMetadata(c *cursor) {
+func (f *recordInfo) walkMetadata(c *cursor) {
 	for c.more() {
 		f.ref(c.uvarint())
 		c.byte()
@@ -182,10 +180,10 @@ func (f *facts) walkMetadata(c *cursor) {
 }
 
 func walkHistogram(c *cursor) {
-	schema := c.histogramHead()
+	schema := c.histogramHeader()
 	c.uvarint()
 	c.uvarint()
-	c.take(8)
+	c.next(8)
 	c.spans()
 	c.spans()
 	for range 2 {
@@ -194,30 +192,30 @@ func walkHistogram(c *cursor) {
 		}
 	}
 	if histogram.IsCustomBucketsSchema(schema) {
-		c.take(8 * c.count(8))
+		c.next(8 * c.count(8))
 	}
 }
 
 func walkFloatHistogram(c *cursor) {
-	schema := c.histogramHead()
-	c.take(24)
+	schema := c.histogramHeader()
+	c.next(24)
 	c.spans()
 	c.spans()
-	c.take(8 * c.count(8))
-	c.take(8 * c.count(8))
+	c.next(8 * c.count(8))
+	c.next(8 * c.count(8))
 	if histogram.IsCustomBucketsSchema(schema) {
-		c.take(8 * c.count(8))
+		c.next(8 * c.count(8))
 	}
 }
 
-// cursor reads a record's bytes. After its first error it reads zeros.
+// cursor decodes the fields of a record. After an error, all reads return zero.
 type cursor struct {
 	b      []byte
 	err    error
 	reduce bool // a histogram needs its resolution reduced, which may fail
 }
 
-var errShort = errors.New("record is shorter than it says")
+var errShort = errors.New("record length does not match its contents")
 
 func (c *cursor) more() bool { return len(c.b) > 0 && c.err == nil }
 
@@ -228,7 +226,7 @@ func (c *cursor) fail() {
 	}
 }
 
-func (c *cursor) take(n int) []byte {
+func (c *cursor) next(n int) []byte {
 	if n < 0 || n > len(c.b) {
 		c.fail()
 		return nil
@@ -239,14 +237,14 @@ func (c *cursor) take(n int) []byte {
 }
 
 func (c *cursor) byte() byte {
-	if b := c.take(1); len(b) == 1 {
+	if b := c.next(1); len(b) == 1 {
 		return b[0]
 	}
 	return 0
 }
 
 func (c *cursor) be64() uint64 {
-	if b := c.take(8); len(b) == 8 {
+	if b := c.next(8); len(b) == 8 {
 		return binary.BigEndian.Uint64(b)
 	}
 	return 0
@@ -272,8 +270,8 @@ func (c *cursor) varint() int64 {
 	return x
 }
 
-// count reads how many items of at least size bytes follow. The decoder allocates
-// that many unseen, so what the record cannot hold is refused.
+// count reads the length of a list whose items occupy at least size bytes each. It rejects lengths that cannot fit in
+// the record, because record.Decoder allocates without checking.
 func (c *cursor) count(size int) int {
 	n := c.uvarint()
 	if n > uint64(len(c.b)/size) {
@@ -285,7 +283,7 @@ func (c *cursor) count(size int) int {
 
 func (c *cursor) str() {
 	if n := c.uvarint(); n <= uint64(len(c.b)) {
-		c.take(int(n))
+		c.next(int(n))
 	} else {
 		c.fail()
 	}
@@ -298,10 +296,10 @@ func (c *cursor) labels() {
 	}
 }
 
-func (c *cursor) histogramHead() int32 {
+func (c *cursor) histogramHeader() int32 {
 	c.byte()
 	schema := int32(c.varint())
-	c.take(8)
+	c.next(8)
 	c.reduce = c.reduce || schema > histogram.ExponentialSchemaMax && schema <= histogram.ExponentialSchemaMaxReserved
 	return schema
 }
@@ -313,8 +311,8 @@ func (c *cursor) spans() {
 	}
 }
 
-// decodeHistograms lets the decoder itself judge a record whose histograms are
-// finer than this version keeps.
+// decodeHistograms validates rec with record.Decoder. It is needed for histograms whose schema exceeds the supported
+// maximum.
 func decodeHistograms(typ record.Type, rec []byte) error {
 	dec := newDecoder()
 	var err error
@@ -331,13 +329,13 @@ func newDecoder() record.Decoder {
 	return record.NewDecoder(labels.NewSymbolTable(), slog.New(slog.DiscardHandler))
 }
 
-// seriesRefs returns the references that rec, a good record, declares.
+// seriesRefs returns the series references defined by the valid record rec.
 func seriesRefs(rec []byte) []uint64 {
 	if record.Type(rec[0]) != record.Series {
 		return nil
 	}
 	dec := newDecoder()
-	list, _ := dec.Series(rec, nil) // inspected before
+	list, _ := dec.Series(rec, nil) // validated by inspect
 	refs := make([]uint64, len(list))
 	for i := range list {
 		refs[i] = uint64(list[i].Ref)
@@ -345,8 +343,7 @@ func seriesRefs(rec []byte) []uint64 {
 	return refs
 }
 
-// sampleRefs returns the reference of each sample in rec, a good record, and of each
-// chunk of late samples that it says is on disk.
+// sampleRefs returns the series reference of each sample or out-of-order m-map marker in the valid record rec.
 func sampleRefs(rec []byte) []uint64 {
 	var refs []uint64
 	dec := newDecoder()
@@ -375,10 +372,9 @@ func sampleRefs(rec []byte) []uint64 {
 	return refs
 }
 
-// sentinel returns a record that keeps the TSDB from giving out references up to
-// ref again: a tombstone over all time, which replay takes as proof that ref was
-// in use. Without it a series made after the repair could get the reference of one
-// whose record was lost, and with it that one's samples at the next replay.
+// sentinel returns a record that prevents the TSDB from reusing references up to ref. It is a tombstone over all time,
+// which makes replay treat ref as allocated. Without it, a new series could receive the reference of a lost one and
+// inherit its samples on the next replay.
 func sentinel(ref uint64) []byte {
 	var enc record.Encoder
 	return enc.Tombstones([]tombstones.Stone{{

@@ -17,20 +17,18 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// SeriesCopy is the folder, below that of the TSDB, with a second copy of the log's
-// records of series: segments like those of the log. It lies in the log's own folder, as
-// its numbers mean nothing without that log.
-const SeriesCopy = "wal/series"
+// SeriesBackupDir holds a backup of the WAL's series records in WAL segment format. The path is relative to the TSDB
+// directory, and is inside the WAL directory because the references are only valid for that WAL.
+const SeriesBackupDir = "wal/series"
 
-// restoredDir is where records of series wait until they are in the log.
+// restoredDir stages restored series records until they are written to the WAL.
 const restoredDir = "restored-series"
 
-// restoreSeries looks in the copy for series of which the logs in dirs have samples, and no
-// record any more. It writes their records to a file that mend puts where the first damage
-// is: before all samples of these series.
+// restoreSeries searches the backup for series that have samples in dirs but no series record. It stages their records
+// in a file that repairDir prepends to the first corrupt segment, so that they precede their samples.
 func (r *repair) restoreSeries(dir string, dirs []*logDir) error {
 	known := map[uint64]struct{}{}
-	orphans := map[uint64]int64{} // samples of each
+	orphans := map[uint64]int64{} // sample count by series reference
 	for _, l := range dirs {
 		err := r.eachRecord(l.dir, l.indexes(), nil, func(rec []byte) {
 			for _, ref := range seriesRefs(rec) {
@@ -46,9 +44,9 @@ func (r *repair) restoreSeries(dir string, dirs []*logDir) error {
 			return err
 		}
 	}
-	lost, sums, err := r.readCopy(filepath.Join(dir, SeriesCopy), func(ref uint64) bool {
-		_, has := known[ref]
-		return !has && orphans[ref] > 0
+	lost, sums, err := r.readBackup(filepath.Join(dir, SeriesBackupDir), func(ref uint64) bool {
+		_, ok := known[ref]
+		return !ok && orphans[ref] > 0
 	})
 	if err != nil {
 		return err
@@ -56,16 +54,16 @@ func (r *repair) restoreSeries(dir string, dirs []*logDir) error {
 	for _, l := range dirs {
 		for _, s := range l.segments {
 			for _, h := range s.scan.holes {
-				r.report.Damages[h.damage].Restored = h.isRecordIn(sums)
+				r.report.Faults[h.faultIndex].Restored = h.isRecordIn(sums)
 			}
 		}
 	}
 	if len(lost) > 0 {
-		if r.restored, err = writeSeries(filepath.Join(dir, restoredDir), lost); err != nil {
+		if r.restoredFile, err = writeSeries(filepath.Join(dir, restoredDir), lost); err != nil {
 			return series.Errorf(series.Unavailable, "write restored series: %w", err)
 		}
-		first := r.report.Damages[0] // that of the log come first
-		r.first = wlog.SegmentName(first.Dir, first.Segment)
+		first := r.report.Faults[0] // WAL faults precede WBL faults.
+		r.firstCorrupt = wlog.SegmentName(first.Dir, first.Segment)
 		r.report.RestoredSeries = len(lost)
 	}
 	for ref, samples := range orphans {
@@ -77,22 +75,22 @@ func (r *repair) restoreSeries(dir string, dirs []*logDir) error {
 	return nil
 }
 
-// isRecordIn tells whether all that the hole had is one record, and that is in sums.
+// isRecordIn reports whether h covers exactly one record and that record is in sums.
 func (h *hole) isRecordIn(sums map[recordSum]bool) bool {
 	return len(h.spans) == 1 && h.spans[0].n == h.sum.n && sums[h.sum]
 }
 
-// before returns the file whose pages begin the segment at path, empty if there is none.
-func (r *repair) before(path string) string {
-	if path == r.first {
-		return r.restored
+// prefixFor returns the file to prepend to the segment at path, or "".
+func (r *repair) prefixFor(path string) string {
+	if path == r.firstCorrupt {
+		return r.restoredFile
 	}
 	return ""
 }
 
-// readCopy returns the series in the copy that are missing, and the checksums of its
-// records. What is damaged there is left out.
-func (r *repair) readCopy(dir string, missing func(ref uint64) bool) (
+// readBackup returns the backed-up series for which missing returns true, and the checksums of all backup records. It
+// skips corrupt records.
+func (r *repair) readBackup(dir string, missing func(ref uint64) bool) (
 	lost map[chunks.HeadSeriesRef]labels.Labels, sums map[recordSum]bool, err error,
 ) {
 	indexes, err := listSegments(dir)
@@ -100,7 +98,7 @@ func (r *repair) readCopy(dir string, missing func(ref uint64) bool) (
 		return nil, nil, nil
 	}
 	if err != nil {
-		return nil, nil, series.Errorf(series.Unavailable, "list copies of series: %w", err)
+		return nil, nil, series.Errorf(series.Unavailable, "list series backup segments: %w", err)
 	}
 	lost = map[chunks.HeadSeriesRef]labels.Labels{}
 	sums = map[recordSum]bool{}
@@ -109,18 +107,17 @@ func (r *repair) readCopy(dir string, missing func(ref uint64) bool) (
 		if record.Type(rec[0]) != record.Series {
 			return
 		}
-		list, _ := dec.Series(rec, nil) // inspected before
+		list, _ := dec.Series(rec, nil) // validated by inspect
 		for _, s := range list {
 			if missing(uint64(s.Ref)) {
-				lost[s.Ref] = s.Labels // the latest counts
+				lost[s.Ref] = s.Labels // The last record wins.
 			}
 		}
 	})
 	return lost, sums, err
 }
 
-// eachRecord calls visit with each good record of the segments in dir, and adds their
-// checksums to sums, unless that is nil.
+// eachRecord calls visit for each valid record in the given segments. If sums is not nil, it collects their checksums.
 func (r *repair) eachRecord(dir string, indexes []int, sums map[recordSum]bool, visit func(rec []byte)) error {
 	for _, i := range indexes {
 		f, err := os.Open(wlog.SegmentName(dir, i))
@@ -144,9 +141,8 @@ func (r *repair) eachRecord(dir string, indexes []int, sums map[recordSum]bool, 
 	return nil
 }
 
-// writeSeries writes records of these series to the only segment of a log in dir, which is made
-// anew, and returns its file.
-func writeSeries(dir string, all map[chunks.HeadSeriesRef]labels.Labels) (string, error) {
+// writeSeries replaces dir with a single-segment WAL containing the given series and returns the segment's path.
+func writeSeries(dir string, byRef map[chunks.HeadSeriesRef]labels.Labels) (string, error) {
 	if err := os.RemoveAll(dir); err != nil {
 		return "", err
 	}
@@ -156,10 +152,10 @@ func writeSeries(dir string, all map[chunks.HeadSeriesRef]labels.Labels) (string
 	}
 	var enc record.Encoder
 	var rec []byte
-	for refs := range slices.Chunk(slices.Sorted(maps.Keys(all)), 1000) {
+	for refs := range slices.Chunk(slices.Sorted(maps.Keys(byRef)), 1000) {
 		var list []record.RefSeries
 		for _, ref := range refs {
-			list = append(list, record.RefSeries{Ref: ref, Labels: all[ref]})
+			list = append(list, record.RefSeries{Ref: ref, Labels: byRef[ref]})
 		}
 		rec = enc.Series(list, rec[:0])
 		if err := w.Log(rec); err != nil {

@@ -13,8 +13,7 @@ import (
 	"github.com/prometheus/prometheus/util/compression"
 )
 
-// The format of a frame, from Prometheus' tsdb/wlog: one byte of type and
-// compression, two of length, four of CRC-32C, then the bytes.
+// Frame format, from Prometheus's tsdb/wlog: type and compression flags (1 byte), length (2), CRC-32C (4), payload.
 const (
 	pageSize  = 32 * 1024
 	headerLen = 7
@@ -29,73 +28,68 @@ const (
 	frameLast   = 4
 )
 
-// maxSnappyRatio is above what the snappy format can reach (64 bytes from a copy
-// of three); a header that declares more is not one.
+// maxSnappyRatio exceeds the best ratio Snappy can achieve (64 bytes from a 3-byte copy). A header that declares a
+// higher one is corrupt.
 const maxSnappyRatio = 64
 
-// span is a run of bytes inside one page of a segment.
+// span is a byte range within one page of a segment.
 type span struct {
 	off int64
 	n   int
 }
 
-// hole is a run of spans without a good record between them.
+// hole is a sequence of corrupt spans with no valid record between them.
 type hole struct {
-	kind    Kind
-	spans   []span
-	records int // lost, at least
-	cause   string
-	cut     bool  // the last record has no end
-	end     int64 // where the last bad frame should end by its own header; 0 unknown
-	open    bool  // no good record follows in the segment
-	damage  int   // index in the report
+	kind       Kind
+	spans      []span
+	records    int // lower bound on records dropped
+	cause      string
+	truncated  bool  // the last record is incomplete
+	end        int64 // end offset declared by the last corrupt frame; 0 if unknown
+	atTail     bool  // no valid record follows in the segment
+	faultIndex int   // index into Report.Faults
 
-	// sum is the checksum that the first bad frame should have, if that was to be a
-	// whole record.
+	// sum comes from the header of the first corrupt frame, if it has type frameFull.
 	sum recordSum
 }
 
-// recordSum is what a frame's header says of a record that is whole in it: length and
-// checksum of its bytes in the file. Zero stands for none.
+// recordSum identifies a single-frame record by its on-disk length and checksum. The zero value means unknown.
 type recordSum struct {
 	n   int
 	crc uint32
 }
 
-// start is where the hole begins.
 func (h *hole) start() int64 { return h.spans[0].off }
 
-// torn reports whether h looks like an append that a crash cut short: nothing
-// good follows, and its record has no end or ends in zeros that were never written.
-func (h *hole) torn(s scan) bool {
-	if !h.open {
+// torn reports whether h looks like a write interrupted by a crash: no valid record follows, and its last record is
+// incomplete or ends in zeros.
+func (h *hole) torn(s scanResult) bool {
+	if !h.atTail {
 		return false
 	}
-	if h.cut {
+	if h.truncated {
 		return true
 	}
 	last := h.spans[len(h.spans)-1]
 	return s.dataEnd < h.end || h.end == 0 && s.dataEnd-last.off < headerLen
 }
 
-func (h *hole) asDamage(dir string, segment int, dataEnd int64) Damage {
-	d := Damage{Kind: h.kind, Dir: dir, Segment: segment, Offset: h.start(), Records: h.records, Cause: h.cause}
+func (h *hole) toFault(dir string, segment int, dataEnd int64) Fault {
+	d := Fault{Kind: h.kind, Dir: dir, Segment: segment, Offset: h.start(), Records: h.records, Cause: h.cause}
 	for _, s := range h.spans {
 		d.Bytes += max(0, min(int64(s.n), dataEnd-s.off))
 	}
 	return d
 }
 
-// scan is what a pass over one segment found.
-type scan struct {
+type scanResult struct {
 	size    int64
-	dataEnd int64 // one past the last byte that is not zero
-	records int64 // good ones, without the zero records that cover old holes
+	dataEnd int64 // offset after the last nonzero byte
+	records int64 // valid records, excluding fillers
 	holes   []hole
 }
 
-// sampleTimes are the oldest and newest time in one sample record, and how many
-// holes of its segment lie before it.
+// sampleTimes holds a sample record's time range and the number of holes preceding it in the segment.
 type sampleTimes struct {
 	min, max int64
 	holes    int
@@ -103,30 +97,29 @@ type sampleTimes struct {
 
 // scanner reads one segment frame by frame.
 type scanner struct {
-	visit func(rec []byte) error // an error says that the record's content is bad
+	visit func(rec []byte) error // returns an error if the record is invalid
 
-	out  scan
-	open bool // the last hole may still grow
+	out    scanResult
+	inHole bool // the last hole can still be extended
 
-	// The record whose frames are being collected; none while frames is empty.
+	// The record being assembled, if frames is not empty.
 	frames  []span
 	flags   byte
 	payload []byte
 
-	sums    map[recordSum]bool // of good records; nil if nobody asks
+	sums    map[recordSum]bool // optional; collects the checksums of valid records
 	decoded compression.DecodeBuffer
 	times   []sampleTimes
-	last    *sampleTimes // set by visit when it saw samples; nil if nobody asks
+	last    *sampleTimes // optional; set by visit for each sample record
 }
 
 func newScanner(visit func(rec []byte) error) *scanner {
 	return &scanner{visit: visit, decoded: compression.NewSyncDecodeBuffer()}
 }
 
-// run reads the segment from f to its end. last, if not nil, is where visit leaves
-// the times of the samples it saw; run returns those next to holes and to the
-// segment's ends. Errors are those of f and of ctx.
-func (s *scanner) run(ctx context.Context, f io.Reader, last *sampleTimes) (scan, []sampleTimes, error) {
+// run scans the segment in f. If last is not nil, visit must store each sample record's time range there, and run
+// returns the ranges adjacent to holes and segment boundaries. It fails only on read errors and cancellation.
+func (s *scanner) run(ctx context.Context, f io.Reader, last *sampleTimes) (scanResult, []sampleTimes, error) {
 	s.last = last
 	buf := make([]byte, 32*pageSize)
 	for {
@@ -135,7 +128,7 @@ func (s *scanner) run(ctx context.Context, f io.Reader, last *sampleTimes) (scan
 		}
 		n, err := io.ReadFull(f, buf)
 		for i := 0; i < n; i += pageSize {
-			s.page(buf[i:min(i+pageSize, n)])
+			s.scanPage(buf[i:min(i+pageSize, n)])
 		}
 		if err == io.EOF || err == io.ErrUnexpectedEOF {
 			break
@@ -145,17 +138,17 @@ func (s *scanner) run(ctx context.Context, f io.Reader, last *sampleTimes) (scan
 		}
 	}
 	if len(s.frames) > 0 {
-		s.abandon("record ends with the segment")
-		s.out.holes[len(s.out.holes)-1].cut = true
+		s.dropRecord("incomplete record at end of segment")
+		s.out.holes[len(s.out.holes)-1].truncated = true
 	}
-	if s.open {
-		s.out.holes[len(s.out.holes)-1].open = true
+	if s.inHole {
+		s.out.holes[len(s.out.holes)-1].atTail = true
 	}
 	return s.out, s.times, nil
 }
 
-// page takes the next page; the segment's last one may be short.
-func (s *scanner) page(b []byte) {
+// scanPage scans the next page. The last page of a segment may be partial.
+func (s *scanner) scanPage(b []byte) {
 	base := s.out.size
 	s.out.size += int64(len(b))
 	if n := len(bytes.TrimRight(b, "\x00")); n > 0 {
@@ -165,25 +158,24 @@ func (s *scanner) page(b []byte) {
 		f := parseFrame(b[i:], pageSize-i)
 		switch f.state {
 		case frameOK:
-			s.frame(base+int64(i), f)
+			s.addFrame(base+int64(i), f)
 			i += f.n
 		case framePadding:
 			return
 		default:
 			j := resync(b, i, f)
-			s.bad(span{base + int64(i), j - i}, f)
+			s.addCorrupt(span{base + int64(i), j - i}, f)
 			i = j
 		}
 	}
 }
 
-// frame is one parsed frame.
 type frame struct {
 	state   frameState
 	typ     byte
 	flags   byte
 	payload []byte
-	n       int // bytes with header; what the header says if the frame is bad, 0 if it says nothing
+	n       int // declared length including the header; 0 if unknown
 	sum     recordSum
 	cause   string
 }
@@ -194,36 +186,36 @@ const (
 	frameOK frameState = iota
 	framePadding
 	frameBad
-	frameCut // runs past the end of the segment
+	frameTruncated // extends past the end of the segment
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// parseFrame reads the frame at the start of b. room is what its page has left
-// for it: more than len(b) on the last, short page of a segment.
-func parseFrame(b []byte, room int) frame {
+// parseFrame parses the frame at the start of b. pageLeft is the distance to the page boundary, which exceeds len(b) on
+// a partial page.
+func parseFrame(b []byte, pageLeft int) frame {
 	if b[0] == 0 {
 		if len(bytes.TrimLeft(b, "\x00")) == 0 {
 			return frame{state: framePadding}
 		}
-		return frame{state: frameBad, cause: "bytes in the padding of a page"}
+		return frame{state: frameBad, cause: "nonzero byte in page padding"}
 	}
 	typ, flags := b[0]&typeMask, b[0]&^typeMask
 	if typ < frameFull || typ > frameLast || flags != 0 && flags != snappyFlag && flags != zstdFlag {
 		return frame{state: frameBad, cause: fmt.Sprintf("invalid frame type %#x", b[0])}
 	}
-	if room < headerLen {
-		return frame{state: frameBad, cause: "frame header runs over its page"}
+	if pageLeft < headerLen {
+		return frame{state: frameBad, cause: "frame header crosses page boundary"}
 	}
 	if len(b) < headerLen {
-		return frame{state: frameCut, cause: "frame header is cut off"}
+		return frame{state: frameTruncated, cause: "truncated frame header"}
 	}
 	n := headerLen + int(binary.BigEndian.Uint16(b[1:]))
 	switch {
-	case n > room:
-		return frame{state: frameBad, cause: fmt.Sprintf("frame of %d bytes runs over its page", n)}
+	case n > pageLeft:
+		return frame{state: frameBad, cause: fmt.Sprintf("frame of %d bytes crosses page boundary", n)}
 	case n > len(b):
-		return frame{state: frameCut, n: n, cause: "frame is cut off"}
+		return frame{state: frameTruncated, n: n, cause: "truncated frame"}
 	}
 	payload := b[headerLen:n]
 	var sum recordSum
@@ -236,10 +228,9 @@ func parseFrame(b []byte, room int) frame {
 	return frame{state: frameOK, typ: typ, flags: flags, payload: payload, n: n, sum: sum}
 }
 
-// resync returns where in the page b to go on after the bad frame f at i. The
-// bad frame's own length is believed if something sane follows there; else the
-// next bytes that make a whole frame with a matching checksum are taken. An empty
-// frame does not count: its seven bytes occur in sample values.
+// resync returns the offset in page b at which to resume after the corrupt frame f at offset i. It trusts f's length if
+// a valid frame or padding follows, and otherwise searches for a frame with a matching checksum. The search ignores
+// empty frames because the same seven bytes can occur in sample values.
 func resync(b []byte, i int, f frame) int {
 	if j := i + f.n; f.state == frameBad && f.n > 0 && j <= len(b) {
 		if j == len(b) {
@@ -257,20 +248,19 @@ func resync(b []byte, i int, f frame) int {
 	return len(b)
 }
 
-// frame takes a good frame at offset off.
-func (s *scanner) frame(off int64, f frame) {
-	at := span{off, f.n}
+func (s *scanner) addFrame(off int64, f frame) {
+	sp := span{off, f.n}
 	if f.typ == frameFull || f.typ == frameFirst {
 		if len(s.frames) > 0 {
-			s.abandon("record has no end")
+			s.dropRecord("incomplete record")
 		}
 		s.flags, s.payload = f.flags, s.payload[:0]
 	} else if len(s.frames) == 0 || f.flags != s.flags {
-		fresh := len(s.frames) > 0 || !s.open // else it is the rest of what was lost already
-		s.abandon("")
-		h := s.grow("frame without its record's start", at)
-		h.end, h.cut = 0, false
-		if fresh && h.records == 0 {
+		newRecord := len(s.frames) > 0 || !s.inHole // Otherwise f continues a record that was already dropped.
+		s.dropRecord("")
+		h := s.extendHole("unexpected continuation frame", sp)
+		h.end, h.truncated = 0, false
+		if newRecord && h.records == 0 {
 			h.records = 1
 		}
 		return
@@ -278,35 +268,34 @@ func (s *scanner) frame(off int64, f frame) {
 	if s.sums != nil {
 		s.sums[f.sum] = true
 	}
-	s.frames = append(s.frames, at)
+	s.frames = append(s.frames, sp)
 	s.payload = append(s.payload, f.payload...)
 	if f.typ == frameFull || f.typ == frameLast {
-		s.complete()
+		s.finishRecord()
 	}
 }
 
-// complete hands the collected record to visit.
-func (s *scanner) complete() {
+// finishRecord passes the assembled record to visit.
+func (s *scanner) finishRecord() {
 	rec, err := s.decompress()
 	filler := err == nil && isFiller(rec)
 	if err == nil && !filler {
 		err = s.visit(rec)
 	}
 	if err != nil {
-		s.abandon(err.Error())
+		s.dropRecord(err.Error())
 		return
 	}
-	s.frames, s.open = s.frames[:0], false
+	s.frames, s.inHole = s.frames[:0], false
 	if filler {
 		return
 	}
 	s.out.records++
-	s.noteTimes()
+	s.trackTimes()
 }
 
-// noteTimes keeps the sample times of the first and the last record between two
-// holes: others are nobody's neighbours.
-func (s *scanner) noteTimes() {
+// trackTimes retains the time ranges of only the first and last sample records between two holes.
+func (s *scanner) trackTimes() {
 	if s.last == nil || s.last.max == 0 {
 		return
 	}
@@ -320,12 +309,11 @@ func (s *scanner) noteTimes() {
 	s.times = append(s.times, t)
 }
 
-// decompress returns the record in the collected frames.
 func (s *scanner) decompress() ([]byte, error) {
 	switch s.flags {
 	case snappyFlag:
 		if n, err := snappy.DecodedLen(s.payload); err == nil && n > maxSnappyRatio*len(s.payload) {
-			return nil, fmt.Errorf("record of %d bytes declares %d bytes before compression", len(s.payload), n)
+			return nil, fmt.Errorf("record of %d bytes declares an uncompressed size of %d bytes", len(s.payload), n)
 		}
 		return wrapDecode(compression.Decode(compression.Snappy, s.payload, s.decoded))
 	case zstdFlag:
@@ -341,55 +329,53 @@ func wrapDecode(rec []byte, err error) ([]byte, error) {
 	return rec, nil
 }
 
-// bad takes a bad span that began as f. The record being collected is lost with it.
-func (s *scanner) bad(at span, f frame) {
-	s.abandon(f.cause)
-	h := s.grow(f.cause, at)
+// addCorrupt records the corrupt span starting at frame f and drops the record being assembled.
+func (s *scanner) addCorrupt(sp span, f frame) {
+	s.dropRecord(f.cause)
+	h := s.extendHole(f.cause, sp)
 	if len(h.spans) == 1 {
 		h.sum = f.sum
 	}
 	h.records = max(h.records, 1)
-	h.cut = f.state == frameCut
+	h.truncated = f.state == frameTruncated
 	h.end = 0
 	if f.n > 0 {
-		h.end = at.off + int64(f.n)
+		h.end = sp.off + int64(f.n)
 	}
 }
 
-// abandon gives up the frames of the record being collected, if there are any.
-func (s *scanner) abandon(cause string) {
+// dropRecord adds the record being assembled, if any, to the current hole.
+func (s *scanner) dropRecord(cause string) {
 	if len(s.frames) == 0 {
 		return
 	}
 	if cause == "" {
-		cause = "record has no end"
+		cause = "incomplete record"
 	}
-	h := s.grow(cause, s.frames...)
+	h := s.extendHole(cause, s.frames...)
 	h.records++
 	last := s.frames[len(s.frames)-1]
 	h.end = last.off + int64(last.n)
 	s.frames = s.frames[:0]
 }
 
-// grow adds spans to the hole that is open, or opens one.
-func (s *scanner) grow(cause string, spans ...span) *hole {
-	if !s.open {
+// extendHole adds spans to the current hole, starting a new one if necessary.
+func (s *scanner) extendHole(cause string, spans ...span) *hole {
+	if !s.inHole {
 		s.out.holes = append(s.out.holes, hole{kind: Corruption, cause: cause})
-		s.open = true
+		s.inHole = true
 	}
 	h := &s.out.holes[len(s.out.holes)-1]
 	h.spans = append(h.spans, spans...)
 	return h
 }
 
-// isFiller reports whether rec is the record of zeros (or of nothing) that covers
-// a hole after a repair.
+// isFiller reports whether rec is an empty or all-zero record, as written over a hole by an earlier repair.
 func isFiller(rec []byte) bool {
 	return len(bytes.TrimLeft(rec, "\x00")) == 0
 }
 
-// putFrame writes a whole record as one frame into b, which has headerLen bytes
-// more than rec.
+// putFrame encodes rec as a single frame. len(b) must be headerLen+len(rec).
 func putFrame(b, rec []byte) error {
 	if len(b) != headerLen+len(rec) || len(b) > pageSize {
 		return errors.New("BUG: record does not fit its frame")

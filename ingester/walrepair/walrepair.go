@@ -1,19 +1,15 @@
-// Package walrepair mends a damaged Prometheus TSDB write-ahead log before the
-// TSDB sees it, so that a bad byte costs the records it lies in and no more.
+// Package walrepair repairs a Prometheus write-ahead log (WAL) before the TSDB opens it, dropping only the corrupt
+// records. The TSDB's own repair drops everything after the first corrupt record and fails if a segment is missing.
 //
-// The TSDB's own repair drops everything after the first bad record, and a
-// missing segment stops it from opening. A log is a row of numbered segments; a
-// segment is a row of 32 KiB pages; a record lies in one or more checksummed
-// frames, and no frame crosses a page. So every page is a place to start afresh:
-// after damage the scan goes on at the next frame that proves itself.
+// A WAL is a sequence of numbered segments made of 32 KiB pages. Each record is stored in one or more checksummed
+// frames, which never cross a page boundary, so a scan can resume at the next valid frame after a corrupt region (a
+// hole).
 //
-// Repair changes nothing in place. A damaged segment is copied aside, each hole
-// is covered by one record of zeros, which readers skip as an unknown type, and
-// the copy is renamed over the segment.
+// Segments are never modified in place. Repair copies a corrupt segment, overwrites its holes with all-zero records,
+// which readers skip as an unknown type, and renames the copy over the original.
 //
-// Samples refer to their series by number, so a lost record of series would take
-// all their samples with it. The log's owner keeps a second copy of these records
-// (SeriesCopy), from which Repair restores what the log lacks.
+// Samples identify their series by reference, so losing a series record would orphan all samples of those series. The
+// ingester therefore keeps a backup of the series records, from which Repair restores missing ones.
 package walrepair
 
 import (
@@ -34,148 +30,137 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Kind says what sort of damage was found; metrics count the kinds apart.
+// Kind classifies a WAL fault. It is used as a metric label value.
 type Kind string
 
 const (
-	// TornTail is a record that a crash cut off at the very end of a log. It is
-	// what a hard stop leaves behind and was never acknowledged as durable.
+	// TornTail is a partial record left at the end of the WAL by a crash. It was never acknowledged as durable.
 	TornTail Kind = "torn tail"
-	// Corruption is damage anywhere else: acknowledged records are gone.
+	// Corruption is invalid data anywhere else, which affects acknowledged records.
 	Corruption Kind = "corruption"
-	// MissingSegment is a hole in the row of segment files.
+	// MissingSegment is a gap in the sequence of segment files.
 	MissingSegment Kind = "missing segment"
 )
 
-// refGap is added to the highest series reference seen to find one that no lost
-// series had. Heads hand references out in order, so only more than this many
-// lost series in one head could reach it; references have 40 bits.
+// refGap is added to the highest series reference seen to skip past the references of lost series. The head allocates
+// its 40-bit references sequentially, so a collision requires more than refGap lost series.
 const refGap = 1 << 24
 
-// maxMissing bounds how many segments Repair invents: beyond it a stray file
-// with a huge number is likelier than that many lost segments.
+// maxMissing limits the number of placeholder segments per gap. A larger gap is more likely caused by a stray file with
+// a numeric name.
 const maxMissing = 100_000
 
-// Damage is one hole in a log: neighbouring bad bytes without a good record
-// between them.
-type Damage struct {
+// Fault describes a contiguous corrupt region or a run of missing segments.
+type Fault struct {
 	Kind    Kind
-	Dir     string // folder of the segment: wal, wbl or a checkpoint
-	Segment int    // number of the segment; of the first one where several are missing
-	Offset  int64  // bytes from the segment's start
-	Bytes   int64  // bytes given up
-	Records int    // records lost, a lower bound; 0 where nobody can know
+	Dir     string // WAL, WBL or checkpoint directory
+	Segment int    // segment index; the first one if several are missing
+	Offset  int64  // byte offset in the segment
+	Bytes   int64  // bytes dropped
+	Records int    // lower bound on records dropped; 0 if unknown
 	Missing int    // segments missing, for MissingSegment
-	// Restored tells that it was one record of series, which the copy has: nothing is lost.
+	// Restored is true if the fault affected a single series record that is in the backup, so no data was lost.
 	Restored bool
-	Cause    string // what gave it away
+	Cause    string // the check that failed
 
-	// LastBefore and FirstAfter are the sample times (milliseconds since 1970)
-	// nearest to the hole in log order: the last record before it, at its newest,
-	// and the first after it, at its oldest. 0 where there is none.
+	// LastBefore is the highest timestamp in the last sample record before the fault, and FirstAfter is the lowest in
+	// the first one after it. Both are Unix milliseconds, or 0 if there is no such record.
 	LastBefore, FirstAfter int64
 
-	// Kept is the file with the damaged original; empty for a missing segment.
-	Kept string
+	// QuarantinePath is the location of the original segment. It is empty for MissingSegment.
+	QuarantinePath string
 }
 
-// Report is what Repair read and found.
+// Report summarizes a call to Repair.
 type Report struct {
 	Segments int
 	Bytes    int64
 	Records  int64
-	Series   int64 // in series records, again for each record that a series has
-	Newest   int64 // time (ms) of the newest sample, 0 if there is none
-	// Unknown counts whole records of a type that this TSDB does not know and
-	// will skip: a newer version wrote them, or damage changed their type.
+	Series   int64 // entries in series records, including duplicates
+	Newest   int64 // highest sample timestamp in milliseconds, or 0
+	// Unknown counts records of an unknown type, which the TSDB skips. Either a newer version wrote them or their type
+	// is corrupt.
 	Unknown int64
-	// RestoredSeries counts series of which the record was lost in the log and
-	// came back from the copy.
+	// RestoredSeries counts series restored from the backup.
 	RestoredSeries int
-	// OrphanedSeries and OrphanedSamples count, after corruption of the
-	// write-ahead log only, references without a series record and their samples:
-	// the TSDB cannot name them and skips them. Samples that an earlier checkpoint
-	// left behind count as well, so both are upper bounds.
+	// OrphanedSeries and OrphanedSamples count references without a series record and their samples, which replay
+	// skips. They are only set if the WAL is corrupt, and are upper bounds because they include series dropped by an
+	// earlier checkpoint.
 	OrphanedSeries  int
 	OrphanedSamples int64
-	Damages         []Damage
+	Faults          []Fault
 }
 
-// Count returns the number of damages of kind k.
+// Count returns the number of faults of kind k.
 func (r *Report) Count(k Kind) int {
 	n := 0
-	for i := range r.Damages {
-		if r.Damages[i].Kind == k {
+	for i := range r.Faults {
+		if r.Faults[i].Kind == k {
 			n++
 		}
 	}
 	return n
 }
 
-// Repair reads the write-ahead log, its newest checkpoint and the out-of-order
-// log below the TSDB folder dir, mends what is damaged and says what it found,
-// also to logger (nil discards). Damaged originals stay in <dir>/damaged, the
-// newest eight of them. Undamaged files are only read.
+// Repair scans and repairs the WAL, its latest checkpoint and the out-of-order log (WBL) in the TSDB directory dir. The
+// eight most recent corrupt segments are preserved in <dir>/corrupt-segments. Intact files are not modified. logger may
+// be nil.
 //
-// Where there is damage, before (unless it is nil) gets the report while the log still
-// shows it. If it returns an error nothing is mended, and Repair fails with that.
+// If there are faults and beforeRepair is not nil, it is called before any segment is modified. An error from it aborts
+// the repair.
 //
-// The caller owns dir: no TSDB may have it open. Repair may be stopped at any
-// instant, by ctx or by a crash, and run again. It fails only where a file cannot
-// be read or written (Unavailable), or where the folder is beyond it (Corrupt).
-func Repair(ctx context.Context, dir string, logger *slog.Logger, before func(Report) error) (Report, error) {
+// No TSDB may have dir open. Repair is safe to rerun after cancellation or a crash. It returns a series.Unavailable
+// error for I/O failures and a series.Corrupt error if the directory cannot be repaired.
+func Repair(ctx context.Context, dir string, logger *slog.Logger, beforeRepair func(Report) error) (Report, error) {
 	if logger == nil {
 		logger = slog.New(slog.DiscardHandler)
 	}
-	r := &repair{ctx: ctx, keep: keeper{dir: filepath.Join(dir, "damaged")}}
-	defer r.log(logger) // also if it fails halfway: what was mended is not found again
+	r := &repair{ctx: ctx, quarantine: quarantine{dir: filepath.Join(dir, "corrupt-segments")}}
+	defer r.log(logger) // Log on failure as well: the next run will not see faults already repaired.
 	wal, err := r.scanWAL(filepath.Join(dir, "wal"))
 	if err != nil {
-		return r.report, fmt.Errorf("scan write-ahead log in %s: %w", dir, err)
+		return r.report, fmt.Errorf("scan WAL in %s: %w", dir, err)
 	}
 	wbl, err := r.scanDir(filepath.Join(dir, wlog.WblDirName), outOfOrder, -1)
 	if err != nil {
-		return r.report, fmt.Errorf("scan out-of-order log in %s: %w", dir, err)
+		return r.report, fmt.Errorf("scan WBL in %s: %w", dir, err)
 	}
-	r.noteTimes(wal)
-	r.noteTimes([]*logDir{wbl})
-	if lost(wal) {
+	r.collectFaults(wal)
+	r.collectFaults([]*logDir{wbl})
+	if mayHaveLostSeries(wal) {
 		defer os.RemoveAll(filepath.Join(dir, restoredDir))
 		if err := r.restoreSeries(dir, append(wal, wbl)); err != nil {
 			return r.report, fmt.Errorf("restore series in %s: %w", dir, err)
 		}
 	}
-	if before != nil && len(r.report.Damages) > 0 {
-		if err := before(r.report); err != nil {
-			return r.report, fmt.Errorf("tell of the damage in %s before it is mended: %w", dir, err)
+	if beforeRepair != nil && len(r.report.Faults) > 0 {
+		if err := beforeRepair(r.report); err != nil {
+			return r.report, fmt.Errorf("report WAL faults in %s: %w", dir, err)
 		}
 	}
 	for _, l := range wal {
-		// A lost series record may be that of any reference, so the next references
-		// must be new ones: see sentinel.
-		if err := r.mend(l, sentinel(r.maxRef+refGap)); err != nil {
-			return r.report, fmt.Errorf("mend %s: %w", l.dir, err)
+		// Prevent reuse of the references of lost series.
+		if err := r.repairDir(l, sentinel(r.maxRef+refGap)); err != nil {
+			return r.report, fmt.Errorf("repair %s: %w", l.dir, err)
 		}
 	}
-	if err := r.mend(wbl, nil); err != nil {
-		return r.report, fmt.Errorf("mend %s: %w", wbl.dir, err)
+	if err := r.repairDir(wbl, nil); err != nil {
+		return r.report, fmt.Errorf("repair %s: %w", wbl.dir, err)
 	}
 	return r.report, nil
 }
 
-// repair is the state of one Repair.
 type repair struct {
-	ctx    context.Context
-	keep   keeper
-	report Report
-	maxRef uint64 // highest series reference in any record
+	ctx        context.Context
+	quarantine quarantine
+	report     Report
+	maxRef     uint64 // highest series reference in any record
 
-	// restored is a file of whole pages with records of series that the log has lost. It
-	// goes before the content of the segment first, where the first damage is.
-	restored, first string
+	// restoredFile holds the restored series records, padded to full pages. It is prepended to firstCorrupt, the path
+	// of the first segment with a fault.
+	restoredFile, firstCorrupt string
 }
 
-// role is what a folder of segments is to the TSDB.
 type role uint8
 
 const (
@@ -184,16 +169,15 @@ const (
 	checkpoint
 )
 
-// logDir is one folder of segments after its scan.
+// logDir is a scanned directory of segments.
 type logDir struct {
-	dir      string
-	role     role
-	segments []*segment
-	missing  []Damage // holes in the row of files
-	stand    string   // checkpoint to invent where the row's start is missing
+	dir         string
+	role        role
+	segments    []*segment
+	missing     []Fault // gaps in the segment sequence
+	placeholder string  // checkpoint to create if the leading segments are missing
 }
 
-// indexes returns the numbers of the segments that are there.
 func (l *logDir) indexes() (all []int) {
 	for _, s := range l.segments {
 		all = append(all, s.index)
@@ -201,15 +185,13 @@ func (l *logDir) indexes() (all []int) {
 	return all
 }
 
-// segment is one scanned segment file.
 type segment struct {
 	index int
-	scan  scan
-	times []sampleTimes // of the good sample records, only around holes
+	scan  scanResult
+	times []sampleTimes // sample records adjacent to a hole or segment boundary
 }
 
-// scanWAL scans the newest checkpoint below dir, if there is one, and the
-// segments that follow it, in replay order.
+// scanWAL scans the latest checkpoint in dir, if any, and the segments after it, in replay order.
 func (r *repair) scanWAL(dir string) ([]*logDir, error) {
 	if err := removeTemporary(dir); err != nil {
 		return nil, err
@@ -230,8 +212,7 @@ func (r *repair) scanWAL(dir string) ([]*logDir, error) {
 	return []*logDir{cp, wal}, err
 }
 
-// scanDir scans the segments of dir with numbers above after. A folder that does
-// not exist has none.
+// scanDir scans the segments whose index is greater than after. A missing directory is treated as empty.
 func (r *repair) scanDir(dir string, role role, after int) (*logDir, error) {
 	l := &logDir{dir: dir, role: role}
 	indexes, err := listSegments(dir)
@@ -259,26 +240,25 @@ func (r *repair) scanDir(dir string, role role, after int) (*logDir, error) {
 	return l, nil
 }
 
-// findMissing notes the holes in the row of segment numbers. after is the
-// checkpoint's number, -1 without one.
+// findMissing records gaps in indexes. after is the checkpoint index, or -1 if there is no checkpoint.
 func (l *logDir) findMissing(indexes []int, after int) error {
 	next := after + 1
 	if l.role == outOfOrder && len(indexes) > 0 {
-		next = indexes[0] // truncation leaves no trace there: any start is right
+		next = indexes[0] // The WBL is truncated without checkpoints, so it can start at any index.
 	}
 	if len(indexes) == 0 && (l.role == checkpoint || l.role == inOrder && after >= 0) {
-		// After a checkpoint the TSDB would number new segments from 0 and never
-		// replay them; a checkpoint always has a segment 0.
+		// At least one segment must exist. A checkpoint always contains segment 0, and if no segment follows it, the
+		// TSDB numbers new segments from 0 and never replays them.
 		indexes = []int{next + 1}
 	}
 	for _, i := range indexes {
 		if n := i - next; n > 0 {
-			d := Damage{Kind: MissingSegment, Dir: l.dir, Segment: next, Missing: n, Cause: "segment file is not there"}
+			d := Fault{Kind: MissingSegment, Dir: l.dir, Segment: next, Missing: n, Cause: "segment file not found"}
 			if l.role == inOrder && after < 0 && next == 0 {
-				// One empty checkpoint says "start at i" as well as i empty segments.
-				l.stand = wlog.CheckpointDir(l.dir, i-1)
+				// One empty checkpoint is equivalent to i empty segments.
+				l.placeholder = wlog.CheckpointDir(l.dir, i-1)
 			} else if n > maxMissing {
-				return series.Errorf(series.Corrupt, "segments %d to %d are missing in %s, at most %d are filled in: is %s a segment?", next, i-1, l.dir, maxMissing, wlog.SegmentName(l.dir, i))
+				return series.Errorf(series.Corrupt, "segments %d to %d missing in %s (limit %d): check whether %s is a stray file", next, i-1, l.dir, maxMissing, wlog.SegmentName(l.dir, i))
 			}
 			l.missing = append(l.missing, d)
 		}
@@ -287,8 +267,8 @@ func (l *logDir) findMissing(indexes []int, after int) error {
 	return nil
 }
 
-// classify tells a torn tail, which only the end of the last segment in use can
-// have, from corruption. A checkpoint was synced whole before it got its name.
+// classify detects a torn tail at the end of the last non-empty segment. Checkpoints cannot be torn because they are
+// synced before being renamed into place.
 func (l *logDir) classify() {
 	for i := len(l.segments) - 1; i >= 0; i-- {
 		s := l.segments[i]
@@ -312,18 +292,18 @@ func (r *repair) scanSegment(dir string, index int) (*segment, error) {
 	s := &segment{index: index}
 	var last sampleTimes
 	sc := newScanner(func(rec []byte) error {
-		facts, err := inspect(rec)
+		info, err := inspect(rec)
 		if err != nil {
 			return err
 		}
-		r.maxRef = max(r.maxRef, facts.maxRef)
-		r.report.Series += int64(facts.series)
-		if facts.unknown {
+		r.maxRef = max(r.maxRef, info.maxRef)
+		r.report.Series += int64(info.series)
+		if info.unknown {
 			r.report.Unknown++
 		}
-		if facts.samples > 0 {
-			last = sampleTimes{min: facts.minT, max: facts.maxT}
-			r.report.Newest = max(r.report.Newest, facts.maxT)
+		if info.samples > 0 {
+			last = sampleTimes{min: info.minT, max: info.maxT}
+			r.report.Newest = max(r.report.Newest, info.maxT)
 		}
 		return nil
 	})
@@ -337,21 +317,20 @@ func (r *repair) scanSegment(dir string, index int) (*segment, error) {
 	return s, nil
 }
 
-// noteTimes turns the holes of a log, in replay order, into the report's damages
-// with the sample times around each.
-func (r *repair) noteTimes(dirs []*logDir) {
+// collectFaults adds the faults in dirs to the report in replay order, with the surrounding sample timestamps.
+func (r *repair) collectFaults(dirs []*logDir) {
 	var before int64
-	var open []int // damages that still wait for the first sample after them
-	see := func(t sampleTimes) {
-		for _, i := range open {
-			r.report.Damages[i].FirstAfter = t.min
+	var pending []int // faults whose FirstAfter is not yet known
+	onSamples := func(t sampleTimes) {
+		for _, i := range pending {
+			r.report.Faults[i].FirstAfter = t.min
 		}
-		open, before = open[:0], t.max
+		pending, before = pending[:0], t.max
 	}
-	add := func(d Damage) {
+	add := func(d Fault) {
 		d.LastBefore = before
-		open = append(open, len(r.report.Damages))
-		r.report.Damages = append(r.report.Damages, d)
+		pending = append(pending, len(r.report.Faults))
+		r.report.Faults = append(r.report.Faults, d)
 	}
 	for _, l := range dirs {
 		missing := l.missing
@@ -360,9 +339,9 @@ func (r *repair) noteTimes(dirs []*logDir) {
 				add(missing[0])
 				missing = missing[1:]
 			}
-			s.walk(see, func(h *hole) {
-				h.damage = len(r.report.Damages)
-				add(h.asDamage(l.dir, s.index, s.scan.dataEnd))
+			s.walk(onSamples, func(h *hole) {
+				h.faultIndex = len(r.report.Faults)
+				add(h.toFault(l.dir, s.index, s.scan.dataEnd))
 			})
 		}
 		for _, d := range missing {
@@ -371,23 +350,23 @@ func (r *repair) noteTimes(dirs []*logDir) {
 	}
 }
 
-// walk calls see with sample times and hit with holes in the segment's order.
-func (s *segment) walk(see func(sampleTimes), hit func(*hole)) {
+// walk visits the segment's sample time ranges and holes in file order.
+func (s *segment) walk(onSamples func(sampleTimes), onHole func(*hole)) {
 	h := 0
 	for _, t := range s.times {
 		for h < t.holes {
-			hit(&s.scan.holes[h])
+			onHole(&s.scan.holes[h])
 			h++
 		}
-		see(t)
+		onSamples(t)
 	}
 	for ; h < len(s.scan.holes); h++ {
-		hit(&s.scan.holes[h])
+		onHole(&s.scan.holes[h])
 	}
 }
 
-// lost reports whether series records may have been lost in the middle of the log.
-func lost(dirs []*logDir) bool {
+// mayHaveLostSeries reports whether dirs contain a fault other than a torn tail.
+func mayHaveLostSeries(dirs []*logDir) bool {
 	for _, l := range dirs {
 		if len(l.missing) > 0 {
 			return true
@@ -405,21 +384,21 @@ func (s *segment) corrupt() bool {
 	return slices.ContainsFunc(s.scan.holes, func(h hole) bool { return h.kind == Corruption })
 }
 
-// mend rewrites the damaged segments of l and fills in the missing ones. mark, if
-// there is one, is a record that ends each segment in which something was lost.
-func (r *repair) mend(l *logDir, mark []byte) error {
-	if l.stand != "" {
-		if err := createCheckpoint(l.stand, r.before(wlog.SegmentName(l.dir, 0)), mark); err != nil {
-			return series.Errorf(series.Unavailable, "create checkpoint %s for missing segments: %w", l.stand, err)
+// repairDir rewrites corrupt segments and creates missing ones. If trailer is not nil, it is appended as a record to
+// each segment that lost data.
+func (r *repair) repairDir(l *logDir, trailer []byte) error {
+	if l.placeholder != "" {
+		if err := createCheckpoint(l.placeholder, r.prefixFor(wlog.SegmentName(l.dir, 0)), trailer); err != nil {
+			return series.Errorf(series.Unavailable, "create checkpoint %s for missing segments: %w", l.placeholder, err)
 		}
 	}
 	for _, d := range l.missing {
-		if l.stand != "" && d.Segment == 0 {
+		if l.placeholder != "" && d.Segment == 0 {
 			continue
 		}
 		for i := d.Segment; i < d.Segment+d.Missing; i++ {
 			path := wlog.SegmentName(l.dir, i)
-			if err := createSegment(path, r.before(path), mark); err != nil {
+			if err := createSegment(path, r.prefixFor(path), trailer); err != nil {
 				return series.Errorf(series.Unavailable, "create missing segment: %w", err)
 			}
 		}
@@ -431,40 +410,39 @@ func (r *repair) mend(l *logDir, mark []byte) error {
 		if err := r.ctx.Err(); err != nil {
 			return err
 		}
-		end := mark
+		segTrailer := trailer
 		if !s.corrupt() {
-			end = nil // nothing follows a torn tail
+			segTrailer = nil // No later record can refer to a series in a torn tail.
 		}
 		path := wlog.SegmentName(l.dir, s.index)
-		kept, err := r.keep.rewrite(r.ctx, path, r.before(path), s.scan, end)
+		quarantined, err := r.quarantine.rewrite(r.ctx, path, r.prefixFor(path), s.scan, segTrailer)
 		if err != nil {
 			return fmt.Errorf("rewrite segment %s: %w", path, err)
 		}
 		for _, h := range s.scan.holes {
-			r.report.Damages[h.damage].Kept = kept
+			r.report.Faults[h.faultIndex].QuarantinePath = quarantined
 		}
 	}
 	return nil
 }
 
-// log writes one line per damage, so that each can be found again.
 func (r *repair) log(logger *slog.Logger) {
-	for _, d := range r.report.Damages {
-		logger.Warn("Damaged log",
+	for _, d := range r.report.Faults {
+		logger.Warn("found WAL corruption",
 			"kind", string(d.Kind), "dir", d.Dir, "segment", d.Segment, "offset", d.Offset,
-			"bytes_skipped", d.Bytes, "records_lost_at_least", d.Records, "segments_missing", d.Missing,
-			"cause", d.Cause, "restored", d.Restored, "original", d.Kept,
+			"bytes_skipped", d.Bytes, "min_records_lost", d.Records, "segments_missing", d.Missing,
+			"cause", d.Cause, "restored", d.Restored, "quarantine_path", d.QuarantinePath,
 			"last_sample_before", formatTime(d.LastBefore), "first_sample_after", formatTime(d.FirstAfter))
 	}
 	if r.report.RestoredSeries > 0 {
-		logger.Info("Series whose records were damaged were restored from their copy", "series", r.report.RestoredSeries)
+		logger.Info("restored series records from backup", "series", r.report.RestoredSeries)
 	}
 	if r.report.OrphanedSeries > 0 {
-		logger.Warn("Samples in the log lost their series record and cannot be replayed",
-			"series_at_most", r.report.OrphanedSeries, "samples_at_most", r.report.OrphanedSamples)
+		logger.Warn("cannot replay WAL samples without a series record",
+			"max_series", r.report.OrphanedSeries, "max_samples", r.report.OrphanedSamples)
 	}
 	if r.report.Unknown > 0 {
-		logger.Warn("Log has records of an unknown type; the TSDB skips them", "records", r.report.Unknown)
+		logger.Warn("skipping WAL records of unknown type", "records", r.report.Unknown)
 	}
 }
 
@@ -475,8 +453,7 @@ func formatTime(ms int64) string {
 	return time.UnixMilli(ms).UTC().Format(time.RFC3339Nano)
 }
 
-// listSegments returns the segment numbers in dir, ascending. Only names as the
-// TSDB itself writes them count.
+// listSegments returns the sorted segment indexes in dir, ignoring files without a canonical segment name.
 func listSegments(dir string) ([]int, error) {
 	entries, err := os.ReadDir(dir)
 	if err != nil {

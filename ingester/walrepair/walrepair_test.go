@@ -48,7 +48,7 @@ type sample struct {
 	v float64
 }
 
-// samples are all samples of a store: series text -> time -> value.
+// samples maps a label set and timestamp to a value.
 type samples map[string]map[int64]float64
 
 func (s samples) count() int {
@@ -59,8 +59,7 @@ func (s samples) count() int {
 	return n
 }
 
-// missing returns what is in want and not, or not the same, in s, and fails the
-// test for anything in s that is not in want.
+// missing returns the samples in want that are absent from s. It fails the test if s contains unexpected samples.
 func (s samples) missing(t *testing.T, want samples) samples {
 	t.Helper()
 	out := samples{}
@@ -77,7 +76,7 @@ func (s samples) missing(t *testing.T, want samples) samples {
 	for name, m := range s {
 		for ts, v := range m {
 			if w, ok := want[name][ts]; !ok || w != v {
-				t.Fatalf("store answers %s %v at %d, which was never written (want %v, %v)", name, v, ts, w, ok)
+				t.Fatalf("unexpected sample %s %v at %d (want %v, %v)", name, v, ts, w, ok)
 			}
 		}
 	}
@@ -90,14 +89,14 @@ func options(compr compression.Type) *tsdb.Options {
 	o.WALCompression = compr
 	o.OutOfOrderTimeWindow = 24 * 3600 * 1000
 	o.NoLockfile = true
-	o.MinBlockDuration = 24 * 3600 * 1000 // no cut while the test runs
+	o.MinBlockDuration = 24 * 3600 * 1000 // Prevent head compaction.
 	o.MaxBlockDuration = 24 * 3600 * 1000
 	return o
 }
 
-// write fills a store with nSeries series of nRounds samples, one commit a round,
-// and an out-of-order sample each, and returns a folder as kill -9 would leave it.
-func write(t *testing.T, compr compression.Type) (string, samples) {
+// writeTSDB writes nRounds rounds of in-order and out-of-order samples for nSeries series. It returns the samples and a
+// copy of the directory taken before Close, to simulate a crash.
+func writeTSDB(t *testing.T, compr compression.Type) (string, samples) {
 	t.Helper()
 	live := t.TempDir()
 	db, err := tsdb.Open(live, nil, nil, options(compr), nil)
@@ -108,7 +107,7 @@ func write(t *testing.T, compr compression.Type) (string, samples) {
 	rng := rand.New(rand.NewPCG(1, 2))
 	want := samples{}
 	refs, all := make([]storage.SeriesRef, nSeries), make([]labels.Labels, nSeries)
-	for s := range all { // once: these are dear
+	for s := range all { // Building labels is expensive.
 		all[s] = labels.FromStrings("__name__", "DCGM_FI_DEV_POWER_USAGE", "gpu", fmt.Sprint(s), "node", "n1")
 	}
 	add := func(t0 int64, s int, app storage.Appender) {
@@ -128,7 +127,7 @@ func write(t *testing.T, compr compression.Type) (string, samples) {
 		app := db.Appender(t.Context())
 		for s := range nSeries {
 			if s%2 == 1 && r < 100 {
-				continue // half of the series begin later
+				continue // Half of the series start later.
 			}
 			add(start+r*step, s, app)
 		}
@@ -162,15 +161,14 @@ func copyDir(t *testing.T, dir string) string {
 	return to
 }
 
-// read opens the store, fails the test if the TSDB repairs anything itself, and
-// returns all its samples.
-func read(t *testing.T, dir string) samples {
+// readTSDB returns all samples in dir. It fails the test if the TSDB runs its own WAL repair.
+func readTSDB(t *testing.T, dir string) samples {
 	t.Helper()
 	var logged bytes.Buffer
 	reg := prometheus.NewRegistry()
 	db, err := tsdb.Open(dir, slog.New(slog.NewTextHandler(&logged, nil)), reg, options(compression.Snappy), nil)
 	if err != nil {
-		t.Fatalf("open store after repair: %v", err)
+		t.Fatalf("open TSDB after repair: %v", err)
 	}
 	defer db.Close()
 	if strings.Contains(logged.String(), "attempting repair") {
@@ -214,7 +212,7 @@ func segments(t *testing.T, dir string) []string {
 		t.Fatal(err)
 	}
 	slices.Sort(files)
-	// An empty one at the end is only prepared.
+	// Ignore trailing segments that have not been written to.
 	for len(files) > 0 && size(t, files[len(files)-1]) == 0 {
 		files = files[:len(files)-1]
 	}
@@ -230,8 +228,7 @@ func size(t *testing.T, path string) int64 {
 	return fi.Size()
 }
 
-// edit changes the bytes of a file.
-func edit(t *testing.T, path string, f func([]byte) []byte) {
+func editFile(t *testing.T, path string, f func([]byte) []byte) {
 	t.Helper()
 	b, err := os.ReadFile(path)
 	if err != nil {
@@ -249,7 +246,7 @@ func flip(off int) func([]byte) []byte {
 	}
 }
 
-// frameAt returns the offset and length of the frame in which off lies.
+// frameAt returns the offset and length of the frame containing off.
 func frameAt(t *testing.T, path string, off int) (int, int) {
 	t.Helper()
 	b, err := os.ReadFile(path)
@@ -273,223 +270,221 @@ func repair(t *testing.T, dir string) walrepair.Report {
 	if err != nil {
 		t.Fatalf("repair: %v", err)
 	}
-	again, err := walrepair.Repair(t.Context(), dir, nil, nil)
-	if err != nil || len(again.Damages) != 0 {
-		t.Fatalf("second repair found %+v, %v; want nothing", again.Damages, err)
+	second, err := walrepair.Repair(t.Context(), dir, nil, nil)
+	if err != nil || len(second.Faults) != 0 {
+		t.Fatalf("second repair found %+v, %v; want nothing", second.Faults, err)
 	}
 	return rep
 }
 
 func TestRepair(t *testing.T) {
-	const wholeRound = nSeries // samples in one record of the log
+	const samplesPerRecord = nSeries
 	tests := []struct {
-		name   string
-		damage func(t *testing.T, dir string)
-		// want
+		name    string
+		corrupt func(t *testing.T, dir string)
+		// Expected results.
 		kinds   []walrepair.Kind
 		maxLost int // samples
-		where   string
+		logName string
 		segment int
 	}{
 		{
-			name:   "an intact log is not touched",
-			damage: func(*testing.T, string) {},
+			name:    "intact WAL",
+			corrupt: func(*testing.T, string) {},
 		},
 		{
-			name: "the last segment is cut inside its last record: that record is lost",
-			damage: func(t *testing.T, dir string) {
+			name: "truncated last record",
+			corrupt: func(t *testing.T, dir string) {
 				s := segments(t, filepath.Join(dir, "wal"))
-				edit(t, s[len(s)-1], func(b []byte) []byte { return b[:len(b)-100] })
+				editFile(t, s[len(s)-1], func(b []byte) []byte { return b[:len(b)-100] })
 			},
-			// Out-of-order samples stand in both logs, so nothing is lost if the cut
-			// record is one of theirs.
-			kinds: []walrepair.Kind{walrepair.TornTail}, maxLost: wholeRound, where: "wal", segment: -1,
+			// Out-of-order samples are in both the WAL and the WBL, so there may be no loss.
+			kinds: []walrepair.Kind{walrepair.TornTail}, maxLost: samplesPerRecord, logName: "wal", segment: -1,
 		},
 		{
-			name: "the last segment is cut inside the header of its last frame",
-			damage: func(t *testing.T, dir string) {
+			name: "truncated last frame header",
+			corrupt: func(t *testing.T, dir string) {
 				s := segments(t, filepath.Join(dir, "wal"))
 				last := s[len(s)-1]
-				at, _ := frameAt(t, last, int(size(t, last))-1)
-				edit(t, last, func(b []byte) []byte { return b[:at+3] })
+				frameOff, _ := frameAt(t, last, int(size(t, last))-1)
+				editFile(t, last, func(b []byte) []byte { return b[:frameOff+3] })
 			},
-			kinds: []walrepair.Kind{walrepair.TornTail}, maxLost: wholeRound, where: "wal", segment: -1,
+			kinds: []walrepair.Kind{walrepair.TornTail}, maxLost: samplesPerRecord, logName: "wal", segment: -1,
 		},
 		{
-			name: "zeros after the last record are padding, not damage",
-			damage: func(t *testing.T, dir string) {
+			name: "trailing zero padding",
+			corrupt: func(t *testing.T, dir string) {
 				s := segments(t, filepath.Join(dir, "wal"))
-				edit(t, s[len(s)-1], func(b []byte) []byte { return append(b, make([]byte, 3*pageSize)...) })
+				editFile(t, s[len(s)-1], func(b []byte) []byte { return append(b, make([]byte, 3*pageSize)...) })
 			},
 		},
 		{
-			name: "the last record was allocated but not written: zeros to the end",
-			damage: func(t *testing.T, dir string) {
+			name: "last record ends in zeros",
+			corrupt: func(t *testing.T, dir string) {
 				s := segments(t, filepath.Join(dir, "wal"))
-				edit(t, s[len(s)-1], func(b []byte) []byte {
+				editFile(t, s[len(s)-1], func(b []byte) []byte {
 					clear(b[len(b)-50:])
 					return append(b, make([]byte, pageSize)...)
 				})
 			},
-			kinds: []walrepair.Kind{walrepair.TornTail}, maxLost: wholeRound, where: "wal", segment: -1,
+			kinds: []walrepair.Kind{walrepair.TornTail}, maxLost: samplesPerRecord, logName: "wal", segment: -1,
 		},
 		{
-			name: "one bit of a payload in the middle of segment 2 costs its record",
-			damage: func(t *testing.T, dir string) {
+			name: "bit flip in payload",
+			corrupt: func(t *testing.T, dir string) {
 				s := segments(t, filepath.Join(dir, "wal"))
-				at, n := frameAt(t, s[2], pageSize/2)
-				edit(t, s[2], flip(at+n/2))
+				frameOff, n := frameAt(t, s[2], pageSize/2)
+				editFile(t, s[2], flip(frameOff+n/2))
 			},
-			kinds: []walrepair.Kind{walrepair.Corruption}, maxLost: wholeRound, where: "wal", segment: 2,
+			kinds: []walrepair.Kind{walrepair.Corruption}, maxLost: samplesPerRecord, logName: "wal", segment: 2,
 		},
 		{
-			name: "one bit of a length in the middle of segment 2 costs its record",
-			damage: func(t *testing.T, dir string) {
+			name: "bit flip in length",
+			corrupt: func(t *testing.T, dir string) {
 				s := segments(t, filepath.Join(dir, "wal"))
-				at, _ := frameAt(t, s[2], pageSize/2)
-				edit(t, s[2], flip(at+1))
+				frameOff, _ := frameAt(t, s[2], pageSize/2)
+				editFile(t, s[2], flip(frameOff+1))
 			},
-			kinds: []walrepair.Kind{walrepair.Corruption}, maxLost: wholeRound, where: "wal", segment: 2,
+			kinds: []walrepair.Kind{walrepair.Corruption}, maxLost: samplesPerRecord, logName: "wal", segment: 2,
 		},
 		{
-			name: "a whole page of segment 2 is garbage: its records are lost and those it cuts",
-			damage: func(t *testing.T, dir string) {
+			name: "garbage page",
+			corrupt: func(t *testing.T, dir string) {
 				s := segments(t, filepath.Join(dir, "wal"))
-				edit(t, s[2], func(b []byte) []byte {
+				editFile(t, s[2], func(b []byte) []byte {
 					for i := range pageSize {
 						b[pageSize+i] = byte(i*7 + i>>8)
 					}
 					return b
 				})
 			},
-			kinds: []walrepair.Kind{walrepair.Corruption}, maxLost: 90 * wholeRound, where: "wal", segment: 2,
+			kinds: []walrepair.Kind{walrepair.Corruption}, maxLost: 90 * samplesPerRecord, logName: "wal", segment: 2,
 		},
 		{
-			name: "an older segment lost its end, although others follow",
-			damage: func(t *testing.T, dir string) {
+			name: "truncated middle segment",
+			corrupt: func(t *testing.T, dir string) {
 				s := segments(t, filepath.Join(dir, "wal"))
-				edit(t, s[1], func(b []byte) []byte { return b[:pageSize+1000] })
+				editFile(t, s[1], func(b []byte) []byte { return b[:pageSize+1000] })
 			},
-			kinds: []walrepair.Kind{walrepair.Corruption}, maxLost: 90 * wholeRound, where: "wal", segment: 1,
+			kinds: []walrepair.Kind{walrepair.Corruption}, maxLost: 90 * samplesPerRecord, logName: "wal", segment: 1,
 		},
 		{
-			name: "segment 2 is not there",
-			damage: func(t *testing.T, dir string) {
+			name: "missing middle segment",
+			corrupt: func(t *testing.T, dir string) {
 				if err := os.Remove(segments(t, filepath.Join(dir, "wal"))[2]); err != nil {
 					t.Fatal(err)
 				}
 			},
-			kinds: []walrepair.Kind{walrepair.MissingSegment}, maxLost: 180 * wholeRound, where: "wal", segment: 2,
+			kinds: []walrepair.Kind{walrepair.MissingSegment}, maxLost: 180 * samplesPerRecord, logName: "wal", segment: 2,
 		},
 		{
-			name: "the first segment with the series records of half of the series is not there",
-			damage: func(t *testing.T, dir string) {
+			name: "missing first segment with series records",
+			corrupt: func(t *testing.T, dir string) {
 				if err := os.Remove(segments(t, filepath.Join(dir, "wal"))[0]); err != nil {
 					t.Fatal(err)
 				}
 			},
-			kinds: []walrepair.Kind{walrepair.MissingSegment}, maxLost: nSeries * nRounds * 2, where: "wal", segment: 0,
+			kinds: []walrepair.Kind{walrepair.MissingSegment}, maxLost: nSeries * nRounds * 2, logName: "wal", segment: 0,
 		},
 		{
-			name: "one bit in the out-of-order log costs its record",
-			damage: func(t *testing.T, dir string) {
+			name: "bit flip in WBL",
+			corrupt: func(t *testing.T, dir string) {
 				s := segments(t, filepath.Join(dir, "wbl"))
-				at, n := frameAt(t, s[1], pageSize/2)
-				edit(t, s[1], flip(at+n/2))
+				frameOff, n := frameAt(t, s[1], pageSize/2)
+				editFile(t, s[1], flip(frameOff+n/2))
 			},
-			kinds: []walrepair.Kind{walrepair.Corruption}, maxLost: wholeRound, where: "wbl", segment: 1,
+			kinds: []walrepair.Kind{walrepair.Corruption}, maxLost: samplesPerRecord, logName: "wbl", segment: 1,
 		},
 		{
-			name: "the out-of-order log is cut inside its last record",
-			damage: func(t *testing.T, dir string) {
+			name: "truncated last WBL record",
+			corrupt: func(t *testing.T, dir string) {
 				s := segments(t, filepath.Join(dir, "wbl"))
-				edit(t, s[len(s)-1], func(b []byte) []byte { return b[:len(b)-10] })
+				editFile(t, s[len(s)-1], func(b []byte) []byte { return b[:len(b)-10] })
 			},
-			kinds: []walrepair.Kind{walrepair.TornTail}, maxLost: wholeRound, where: "wbl", segment: -1,
+			kinds: []walrepair.Kind{walrepair.TornTail}, maxLost: samplesPerRecord, logName: "wbl", segment: -1,
 		},
 		{
-			name: "a segment of the out-of-order log is not there",
-			damage: func(t *testing.T, dir string) {
+			name: "missing WBL segment",
+			corrupt: func(t *testing.T, dir string) {
 				if err := os.Remove(segments(t, filepath.Join(dir, "wbl"))[1]); err != nil {
 					t.Fatal(err)
 				}
 			},
-			kinds: []walrepair.Kind{walrepair.MissingSegment}, maxLost: 180 * wholeRound, where: "wbl", segment: 1,
+			kinds: []walrepair.Kind{walrepair.MissingSegment}, maxLost: 180 * samplesPerRecord, logName: "wbl", segment: 1,
 		},
 		{
-			name: "damage in both logs and a torn tail are all found",
-			damage: func(t *testing.T, dir string) {
+			name: "corrupt WAL and WBL with torn tail",
+			corrupt: func(t *testing.T, dir string) {
 				s := segments(t, filepath.Join(dir, "wal"))
-				at, n := frameAt(t, s[1], pageSize/2)
-				edit(t, s[1], flip(at+n/2))
-				edit(t, s[len(s)-1], func(b []byte) []byte { return b[:len(b)-1] })
+				frameOff, n := frameAt(t, s[1], pageSize/2)
+				editFile(t, s[1], flip(frameOff+n/2))
+				editFile(t, s[len(s)-1], func(b []byte) []byte { return b[:len(b)-1] })
 				s = segments(t, filepath.Join(dir, "wbl"))
-				edit(t, s[0], flip(100))
+				editFile(t, s[0], flip(100))
 			},
-			kinds: []walrepair.Kind{walrepair.Corruption, walrepair.TornTail, walrepair.Corruption}, maxLost: 3 * wholeRound, where: "wal", segment: 1,
+			kinds: []walrepair.Kind{walrepair.Corruption, walrepair.TornTail, walrepair.Corruption}, maxLost: 3 * samplesPerRecord, logName: "wal", segment: 1,
 		},
 	}
 	for _, compr := range []compression.Type{compression.None, compression.Snappy, compression.Zstd} {
-		base, want := write(t, compr)
+		base, want := writeTSDB(t, compr)
 		if n := len(segments(t, filepath.Join(base, "wal"))); n < 4 {
 			t.Fatalf("test wrote %d segments, needs at least 4", n)
 		}
 		for _, tt := range tests {
 			t.Run(compr+"/"+tt.name, func(t *testing.T) {
 				dir := copyDir(t, base)
-				tt.damage(t, dir)
+				tt.corrupt(t, dir)
 				before := readTree(t, dir)
 				rep := repair(t, dir)
 				var kinds []walrepair.Kind
-				for _, d := range rep.Damages {
+				for _, d := range rep.Faults {
 					kinds = append(kinds, d.Kind)
 				}
 				if !slices.Equal(kinds, tt.kinds) {
-					t.Fatalf("damages = %+v; want kinds %v", rep.Damages, tt.kinds)
+					t.Fatalf("faults = %+v; want kinds %v", rep.Faults, tt.kinds)
 				}
 				if len(tt.kinds) == 0 {
 					if after := readTree(t, dir); !equalTree(before, after) {
-						t.Fatal("repair changed files of an undamaged log")
+						t.Fatal("repair modified an intact WAL")
 					}
 				} else {
-					checkDamage(t, dir, rep.Damages[0], tt.where, tt.segment)
+					checkFault(t, dir, rep.Faults[0], tt.logName, tt.segment)
 				}
-				got := read(t, dir)
+				got := readTSDB(t, dir)
 				if lost := got.missing(t, want).count(); lost > tt.maxLost {
-					t.Fatalf("lost %d samples, at most %d were to be lost; damages %+v", lost, tt.maxLost, rep.Damages)
+					t.Fatalf("lost %d samples, want at most %d; faults %+v", lost, tt.maxLost, rep.Faults)
 				}
 			})
 		}
 	}
 }
 
-// checkDamage checks that d names its place, its neighbours in time and, except
-// for a missing file, the kept original.
-func checkDamage(t *testing.T, dir string, d walrepair.Damage, where string, segment int) {
+// checkFault verifies a fault's location, surrounding timestamps and quarantined segment.
+func checkFault(t *testing.T, dir string, d walrepair.Fault, logName string, segment int) {
 	t.Helper()
-	if filepath.Base(d.Dir) != where || segment >= 0 && d.Segment != segment {
-		t.Errorf("damage is in %s segment %d, want %s segment %d", d.Dir, d.Segment, where, segment)
+	if filepath.Base(d.Dir) != logName || segment >= 0 && d.Segment != segment {
+		t.Errorf("fault is in %s segment %d, want %s segment %d", d.Dir, d.Segment, logName, segment)
 	}
 	if d.Cause == "" {
-		t.Error("damage has no cause")
+		t.Error("fault has no cause")
 	}
 	if d.Kind == walrepair.MissingSegment {
 		return
 	}
 	if d.Bytes <= 0 || d.Records < 1 {
-		t.Errorf("damage of %d bytes and %d records, want some of both", d.Bytes, d.Records)
+		t.Errorf("fault covers %d bytes and %d records, want both > 0", d.Bytes, d.Records)
 	}
 	if d.Segment > 0 && d.LastBefore < start-3600_000 {
-		t.Errorf("last sample before is at %d, want a time that was written", d.LastBefore)
+		t.Errorf("LastBefore = %d, want the timestamp of a written sample", d.LastBefore)
 	}
 	if after := d.FirstAfter; d.Kind == walrepair.TornTail != (after == 0) {
-		t.Errorf("%s: first sample after is at %d", d.Kind, after)
+		t.Errorf("%s: unexpected FirstAfter %d", d.Kind, after)
 	}
-	if filepath.Dir(d.Kept) != filepath.Join(dir, "damaged") {
-		t.Errorf("original is kept as %q, want it in <tenant>/damaged", d.Kept)
+	if filepath.Dir(d.QuarantinePath) != filepath.Join(dir, "corrupt-segments") {
+		t.Errorf("QuarantinePath = %q, want a file in corrupt-segments", d.QuarantinePath)
 	}
-	if _, err := os.Stat(d.Kept); err != nil {
-		t.Errorf("kept original: %v", err)
+	if _, err := os.Stat(d.QuarantinePath); err != nil {
+		t.Errorf("stat quarantined segment: %v", err)
 	}
 }
 
@@ -522,7 +517,7 @@ func equalTree(a, b map[string]string) bool {
 	return true
 }
 
-// withCheckpoint turns the first half of the log into a checkpoint.
+// withCheckpoint returns a copy of base with the first half of the WAL checkpointed.
 func withCheckpoint(t *testing.T, base string) string {
 	t.Helper()
 	dir := copyDir(t, base)
@@ -549,10 +544,10 @@ func withCheckpoint(t *testing.T, base string) string {
 }
 
 func TestRepairCheckpoint(t *testing.T) {
-	base, want := write(t, compression.Snappy)
+	base, want := writeTSDB(t, compression.Snappy)
 	base = withCheckpoint(t, base)
-	if lost := read(t, copyDir(t, base)).missing(t, want).count(); lost != 0 {
-		t.Fatalf("test's own checkpoint lost %d samples", lost)
+	if lost := readTSDB(t, copyDir(t, base)).missing(t, want).count(); lost != 0 {
+		t.Fatalf("test setup lost %d samples", lost)
 	}
 	checkpoint := func(dir string) string {
 		cp, _, err := wlog.LastCheckpoint(filepath.Join(dir, "wal"))
@@ -563,25 +558,25 @@ func TestRepairCheckpoint(t *testing.T) {
 	}
 	tests := []struct {
 		name    string
-		damage  func(t *testing.T, dir string)
+		corrupt func(t *testing.T, dir string)
 		kind    walrepair.Kind
 		maxLost int
 	}{
-		{"one bit in a sample record of the checkpoint costs that record", func(t *testing.T, dir string) {
+		{"bit flip in sample record", func(t *testing.T, dir string) {
 			path := segments(t, checkpoint(dir))[0]
-			at, n := frameAt(t, path, pageSize+pageSize/2)
-			edit(t, path, flip(at+n/2))
+			frameOff, n := frameAt(t, path, pageSize+pageSize/2)
+			editFile(t, path, flip(frameOff+n/2))
 		}, walrepair.Corruption, nSeries},
-		{"the checkpoint's end is cut off", func(t *testing.T, dir string) {
+		{"truncated checkpoint", func(t *testing.T, dir string) {
 			path := segments(t, checkpoint(dir))[0]
-			edit(t, path, func(b []byte) []byte { b = bytes.TrimRight(b, "\x00"); return b[:len(b)-30] })
+			editFile(t, path, func(b []byte) []byte { b = bytes.TrimRight(b, "\x00"); return b[:len(b)-30] })
 		}, walrepair.Corruption, nSeries},
-		{"the checkpoint's only segment is not there", func(t *testing.T, dir string) {
+		{"missing checkpoint segment", func(t *testing.T, dir string) {
 			if err := os.Remove(segments(t, checkpoint(dir))[0]); err != nil {
 				t.Fatal(err)
 			}
 		}, walrepair.MissingSegment, nSeries * nRounds * 2},
-		{"the segment after the checkpoint is not there", func(t *testing.T, dir string) {
+		{"missing segment after checkpoint", func(t *testing.T, dir string) {
 			if err := os.Remove(segments(t, filepath.Join(dir, "wal"))[0]); err != nil {
 				t.Fatal(err)
 			}
@@ -594,7 +589,7 @@ func TestRepairCheckpoint(t *testing.T) {
 				}
 			}
 		}, walrepair.MissingSegment, nSeries * nRounds * 2},
-		{"the checkpoint is not there", func(t *testing.T, dir string) {
+		{"missing checkpoint", func(t *testing.T, dir string) {
 			if err := os.RemoveAll(checkpoint(dir)); err != nil {
 				t.Fatal(err)
 			}
@@ -603,25 +598,25 @@ func TestRepairCheckpoint(t *testing.T) {
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			dir := copyDir(t, base)
-			tt.damage(t, dir)
+			tt.corrupt(t, dir)
 			rep := repair(t, dir)
-			if len(rep.Damages) != 1 || rep.Damages[0].Kind != tt.kind {
-				t.Fatalf("damages = %+v; want one %s", rep.Damages, tt.kind)
+			if len(rep.Faults) != 1 || rep.Faults[0].Kind != tt.kind {
+				t.Fatalf("faults = %+v; want one %s", rep.Faults, tt.kind)
 			}
-			got := read(t, dir)
+			got := readTSDB(t, dir)
 			if lost := got.missing(t, want).count(); lost > tt.maxLost {
-				t.Fatalf("lost %d samples, at most %d were to be lost", lost, tt.maxLost)
+				t.Fatalf("lost %d samples, want at most %d", lost, tt.maxLost)
 			}
-			// What is written now must be there after the next start.
+			// Writes after the repair must survive a restart.
 			extra := appendOne(t, dir, "after")
-			if again := read(t, dir); again[extra] == nil {
-				t.Fatalf("series %s, written after the repair, is gone at the next start", extra)
+			if second := readTSDB(t, dir); second[extra] == nil {
+				t.Fatalf("series %s written after repair is missing after restart", extra)
 			}
 		})
 	}
 }
 
-// appendOne writes one sample of a new series to the store and closes it.
+// appendOne opens the TSDB, appends one sample to a new series and returns its label string.
 func appendOne(t *testing.T, dir, name string) string {
 	t.Helper()
 	db, err := tsdb.Open(dir, nil, nil, options(compression.Snappy), nil)
@@ -640,9 +635,8 @@ func appendOne(t *testing.T, dir, name string) string {
 	return l.String()
 }
 
-// TestLostSeriesKeepTheirReferences loses the record of the newest series while
-// its samples survive: a series made later must not inherit them.
-func TestLostSeriesKeepTheirReferences(t *testing.T) {
+// If the newest series record is lost but its samples survive, a new series must not inherit them.
+func TestLostSeriesRefsNotReused(t *testing.T) {
 	dir := t.TempDir()
 	db, err := tsdb.Open(dir, nil, nil, options(compression.None), nil)
 	if err != nil {
@@ -668,10 +662,10 @@ func TestLostSeriesKeepTheirReferences(t *testing.T) {
 		t.Fatal(err)
 	}
 	path := filepath.Join(dir, "wal", "00000000")
-	edit(t, path, func(b []byte) []byte {
+	editFile(t, path, func(b []byte) []byte {
 		i := bytes.Index(b, []byte("newest"))
 		if i < 0 {
-			t.Fatal("no series record to damage")
+			t.Fatal("series record not found")
 		}
 		b[i] ^= 1
 		return b
@@ -681,32 +675,31 @@ func TestLostSeriesKeepTheirReferences(t *testing.T) {
 		t.Fatalf("report = %+v; want one corruption that orphans 300 samples of one series", rep)
 	}
 	name := appendOne(t, dir, "later")
-	got := read(t, dir)
+	got := readTSDB(t, dir)
 	if len(got[name]) != 1 {
-		t.Fatalf("series %s has %d samples, want its own one", name, len(got[name]))
+		t.Fatalf("series %s has %d samples, want 1", name, len(got[name]))
 	}
 	if n := len(got[labels.FromStrings("__name__", "old").String()]); n != 3 {
 		t.Fatalf("series old has %d samples, want 3", n)
 	}
 }
 
-// TestLogIsTruncatedAfterRepair forces a head compaction over a repaired log: damage
-// that stays in it would fail every checkpoint until the disk is full.
-func TestLogIsTruncatedAfterRepair(t *testing.T) {
-	dir, want := write(t, compression.Snappy)
+// Any corruption left in the WAL would make every checkpoint fail and eventually fill the disk.
+func TestWALTruncationAfterRepair(t *testing.T) {
+	dir, want := writeTSDB(t, compression.Snappy)
 	s := segments(t, filepath.Join(dir, "wal"))
-	at, n := frameAt(t, s[1], pageSize/2)
-	edit(t, s[1], flip(at+n/2))
+	frameOff, n := frameAt(t, s[1], pageSize/2)
+	editFile(t, s[1], flip(frameOff+n/2))
 	if err := os.Remove(s[2]); err != nil {
 		t.Fatal(err)
 	}
 	repair(t, dir)
-	// A disk that filled during a checkpoint leaves a half-written folder behind.
-	half := filepath.Join(dir, "wal", "checkpoint.00000002.tmp")
-	if err := os.Mkdir(half, 0o777); err != nil {
+	// Simulate a checkpoint interrupted by a full disk.
+	partial := filepath.Join(dir, "wal", "checkpoint.00000002.tmp")
+	if err := os.Mkdir(partial, 0o777); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.WriteFile(filepath.Join(half, "00000000"), []byte{1, 0}, 0o666); err != nil {
+	if err := os.WriteFile(filepath.Join(partial, "00000000"), []byte{1, 0}, 0o666); err != nil {
 		t.Fatal(err)
 	}
 	reg := prometheus.NewRegistry()
@@ -732,7 +725,7 @@ func TestLogIsTruncatedAfterRepair(t *testing.T) {
 		t.Error("no segment was removed")
 	}
 	if lost := readDB(t, db).missing(t, want).count(); lost > 200*nSeries {
-		t.Errorf("lost %d samples, at most those of one segment were to be lost", lost)
+		t.Errorf("lost %d samples, want at most one segment's worth", lost)
 	}
 }
 
@@ -751,8 +744,8 @@ func counter(t *testing.T, reg *prometheus.Registry, name string) float64 {
 	return 0
 }
 
-func TestDamagedHeadChunksAreTheTSDBsOwnAffair(t *testing.T) {
-	base, want := write(t, compression.Snappy)
+func TestRepairIgnoresHeadChunks(t *testing.T) {
+	base, want := writeTSDB(t, compression.Snappy)
 	db, err := tsdb.Open(base, nil, nil, options(compression.Snappy), nil)
 	if err != nil {
 		t.Fatal(err)
@@ -765,18 +758,18 @@ func TestDamagedHeadChunksAreTheTSDBsOwnAffair(t *testing.T) {
 	if len(files) == 0 {
 		t.Fatal("no head chunk files")
 	}
-	edit(t, files[0], flip(int(size(t, files[0]))/3))
+	editFile(t, files[0], flip(int(size(t, files[0]))/3))
 	rep := repair(t, base)
-	if len(rep.Damages) != 0 {
-		t.Fatalf("damages = %+v; want none in the logs", rep.Damages)
+	if len(rep.Faults) != 0 {
+		t.Fatalf("faults = %+v; want none in the logs", rep.Faults)
 	}
 	db, err = tsdb.Open(base, nil, nil, options(compression.Snappy), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer db.Close()
-	// In-order samples come back from the log. Out-of-order chunks that were already
-	// written out have only the chunk file, and a marker in their log says so.
+	// Only in-order samples are recovered by replay. M-mapped out-of-order chunks are read from the chunk file, as
+	// directed by their WBL markers.
 	inOrder := samples{}
 	for name, m := range want {
 		inOrder[name] = map[int64]float64{}
@@ -796,7 +789,7 @@ func TestDamagedHeadChunksAreTheTSDBsOwnAffair(t *testing.T) {
 	}
 }
 
-func TestOriginalsAreBounded(t *testing.T) {
+func TestQuarantineLimit(t *testing.T) {
 	dir := t.TempDir()
 	path := filepath.Join(dir, "wal", "00000000")
 	if err := os.MkdirAll(filepath.Dir(path), 0o777); err != nil {
@@ -812,12 +805,12 @@ func TestOriginalsAreBounded(t *testing.T) {
 		}
 		repair(t, dir)
 	}
-	kept, err := os.ReadDir(filepath.Join(dir, "damaged"))
-	if err != nil || len(kept) != 8 {
-		t.Fatalf("%d originals kept, %v; want 8", len(kept), err)
+	quarantined, err := os.ReadDir(filepath.Join(dir, "corrupt-segments"))
+	if err != nil || len(quarantined) != 8 {
+		t.Fatalf("%d segments quarantined, %v; want 8", len(quarantined), err)
 	}
-	if _, err := os.Stat(filepath.Join(dir, "damaged", "wal-00000000.damaged-20")); err != nil {
-		t.Errorf("newest original: %v", err)
+	if _, err := os.Stat(filepath.Join(dir, "corrupt-segments", "wal-00000000.corrupt-20")); err != nil {
+		t.Errorf("stat newest quarantined segment: %v", err)
 	}
 }
 
@@ -830,19 +823,19 @@ func frame(t *testing.T, rec []byte) []byte {
 	return append(b, rec...)
 }
 
-func TestUndecodableRecordsAreDropped(t *testing.T) {
+func TestRepairUndecodableRecords(t *testing.T) {
 	huge := binary.AppendUvarint([]byte{byte(record.Series), 0, 0, 0, 0, 0, 0, 0, 1}, 1<<62)
 	tests := []struct {
-		name    string
-		rec     []byte
-		damaged bool
+		name      string
+		rec       []byte
+		corrupted bool
 	}{
-		{"a series record that declares 2^62 labels", huge, true},
-		{"a sample record that ends inside a value", append([]byte{byte(record.Samples)}, make([]byte, 20)...), true},
-		{"a tombstone record that ends inside an interval", append([]byte{byte(record.Tombstones)}, make([]byte, 8)...), true},
-		{"a record of a type from the future is left alone", []byte{200, 1, 2, 3}, false},
-		{"a record of zeros is an old repair's filler", make([]byte, 10), false},
-		{"an empty record", nil, false},
+		{"series record with 2^62 labels", huge, true},
+		{"truncated sample value", append([]byte{byte(record.Samples)}, make([]byte, 20)...), true},
+		{"truncated tombstone interval", append([]byte{byte(record.Tombstones)}, make([]byte, 8)...), true},
+		{"unknown record type", []byte{200, 1, 2, 3}, false},
+		{"filler record", make([]byte, 10), false},
+		{"empty record", nil, false},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
@@ -856,15 +849,15 @@ func TestUndecodableRecordsAreDropped(t *testing.T) {
 				t.Fatal(err)
 			}
 			rep := repair(t, dir)
-			if got := rep.Count(walrepair.Corruption) == 1; got != tt.damaged {
-				t.Fatalf("damages = %+v; want damaged = %v", rep.Damages, tt.damaged)
+			if got := rep.Count(walrepair.Corruption) == 1; got != tt.corrupted {
+				t.Fatalf("faults = %+v; want corrupt = %v", rep.Faults, tt.corrupted)
 			}
-			read(t, dir)
+			readTSDB(t, dir)
 		})
 	}
 }
 
-func TestRepairNamesAnAbsurdGap(t *testing.T) {
+func TestRepairSegmentGapTooLarge(t *testing.T) {
 	dir := t.TempDir()
 	if err := os.MkdirAll(filepath.Join(dir, "wal"), 0o777); err != nil {
 		t.Fatal(err)
@@ -880,20 +873,20 @@ func TestRepairNamesAnAbsurdGap(t *testing.T) {
 	}
 }
 
-func TestRepairOfNothing(t *testing.T) {
+func TestRepairMissingDir(t *testing.T) {
 	rep := repair(t, filepath.Join(t.TempDir(), "no such tenant"))
-	if rep.Segments != 0 || len(rep.Damages) != 0 {
+	if rep.Segments != 0 || len(rep.Faults) != 0 {
 		t.Fatalf("report = %+v; want an empty one", rep)
 	}
 }
 
-// Who has to write down what was lost does so while the log still shows it.
-func TestDamageIsToldBeforeItIsMended(t *testing.T) {
-	base, _ := write(t, compression.Snappy)
+// The caller must be able to record data loss before the repair removes the evidence.
+func TestBeforeRepairCallback(t *testing.T) {
+	base, _ := writeTSDB(t, compression.Snappy)
 	s := segments(t, filepath.Join(base, "wal"))
 	for _, path := range s[1:3] {
-		at, n := frameAt(t, path, pageSize/2)
-		edit(t, path, flip(at+n/2))
+		frameOff, n := frameAt(t, path, pageSize/2)
+		editFile(t, path, flip(frameOff+n/2))
 	}
 	content := func() (all [][]byte) {
 		for _, path := range segments(t, filepath.Join(base, "wal")) {
@@ -905,57 +898,57 @@ func TestDamageIsToldBeforeItIsMended(t *testing.T) {
 		}
 		return all
 	}
-	damaged, full := content(), errors.New("the disk is full")
+	corrupted, errDiskFull := content(), errors.New("the disk is full")
 	for range 2 {
-		told := 0
+		reported := 0
 		var out bytes.Buffer
 		_, err := walrepair.Repair(t.Context(), base, slog.New(slog.NewTextHandler(&out, nil)), func(r walrepair.Report) error {
-			told = len(r.Damages)
-			return full
+			reported = len(r.Faults)
+			return errDiskFull
 		})
-		if !errors.Is(err, full) || told != 2 {
-			t.Fatalf("repair: %v; %d damages told; want both, and that error", err, told)
+		if !errors.Is(err, errDiskFull) || reported != 2 {
+			t.Fatalf("repair: %v, %d faults reported; want the callback's error and 2 faults", err, reported)
 		}
 		if !strings.Contains(out.String(), "kind=corruption") {
-			t.Errorf("nothing of it is logged: %q", out.String())
+			t.Errorf("corruption not logged: %q", out.String())
 		}
-		if !slices.EqualFunc(damaged, content(), bytes.Equal) {
-			t.Fatal("the log was changed")
+		if !slices.EqualFunc(corrupted, content(), bytes.Equal) {
+			t.Fatal("WAL was modified")
 		}
 	}
 	repair(t, base)
-	_, err := walrepair.Repair(t.Context(), base, nil, func(walrepair.Report) error { return full })
+	_, err := walrepair.Repair(t.Context(), base, nil, func(walrepair.Report) error { return errDiskFull })
 	if err != nil {
-		t.Fatalf("a sound log: %v", err)
+		t.Fatalf("repair intact WAL: %v", err)
 	}
 }
 
-func TestRepairStops(t *testing.T) {
-	base, _ := write(t, compression.Snappy)
+func TestRepairCanceled(t *testing.T) {
+	base, _ := writeTSDB(t, compression.Snappy)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	if _, err := walrepair.Repair(ctx, base, nil, nil); err == nil {
-		t.Fatal("repair with a cancelled context succeeded")
+		t.Fatal("repair with a canceled context succeeded")
 	}
 }
 
-func TestRepairLogsPlaceAndTime(t *testing.T) {
-	base, _ := write(t, compression.Snappy)
+func TestRepairLogFields(t *testing.T) {
+	base, _ := writeTSDB(t, compression.Snappy)
 	s := segments(t, filepath.Join(base, "wal"))
-	at, n := frameAt(t, s[2], pageSize/2)
-	edit(t, s[2], flip(at+n/2))
+	frameOff, n := frameAt(t, s[2], pageSize/2)
+	editFile(t, s[2], flip(frameOff+n/2))
 	var out bytes.Buffer
 	if _, err := walrepair.Repair(t.Context(), base, slog.New(slog.NewTextHandler(&out, nil)), nil); err != nil {
 		t.Fatal(err)
 	}
-	for _, want := range []string{"kind=corruption", "segment=2", fmt.Sprintf("offset=%d", at), "last_sample_before=2026-", "first_sample_after=2026-"} {
+	for _, want := range []string{"kind=corruption", "segment=2", fmt.Sprintf("offset=%d", frameOff), "last_sample_before=2026-", "first_sample_after=2026-"} {
 		if !strings.Contains(out.String(), want) {
-			t.Errorf("log line lacks %s:\n%s", want, out.String())
+			t.Errorf("log output does not contain %s:\n%s", want, out.String())
 		}
 	}
 }
 
-// allRecords returns the records of the log in dir through Prometheus' own reader.
+// allRecords reads all non-filler records in dir with wlog.Reader.
 func allRecords(t testing.TB, dir string) []string {
 	t.Helper()
 	sr, err := wlog.NewSegmentsReader(dir)
@@ -971,7 +964,7 @@ func allRecords(t testing.TB, dir string) []string {
 		}
 	}
 	if r.Err() != nil {
-		t.Fatalf("Prometheus' reader after repair: %v", r.Err())
+		t.Fatalf("read repaired WAL: %v", r.Err())
 	}
 	return out
 }
@@ -989,7 +982,7 @@ func writeRecords(t testing.TB, dir string, n int, compr compression.Type) []str
 	for i := range n {
 		list := make([]record.RefSample, 1+rng.IntN(40))
 		if i%17 == 0 {
-			list = make([]record.RefSample, 4000) // over a page
+			list = make([]record.RefSample, 4000) // larger than a page
 		}
 		for j := range list {
 			list[j] = record.RefSample{Ref: chunks.HeadSeriesRef(j), T: start + int64(i), V: rng.Float64()}
@@ -1006,8 +999,8 @@ func writeRecords(t testing.TB, dir string, n int, compr compression.Type) []str
 	return out
 }
 
-// pagesOf returns, for each record in the log, the pages (segment, page) it lies in.
-func pagesOf(t testing.TB, dir string) [][][2]int {
+// recordPages returns the (segment, page) pairs that each record occupies.
+func recordPages(t testing.TB, dir string) [][][2]int {
 	t.Helper()
 	var out [][][2]int
 	files, _ := filepath.Glob(filepath.Join(dir, "[0-9]*"))
@@ -1032,9 +1025,7 @@ func pagesOf(t testing.TB, dir string) [][][2]int {
 	return out
 }
 
-// FuzzRepair damages a log anywhere. Repair must not panic, must keep every
-// record that lies on undamaged pages, in order, and must find nothing the
-// second time.
+// FuzzRepair corrupts arbitrary bytes. Repair must preserve all records on intact pages, in order, and be idempotent.
 func FuzzRepair(f *testing.F) {
 	base := f.TempDir()
 	var records [3][]string
@@ -1043,40 +1034,40 @@ func FuzzRepair(f *testing.F) {
 	for i, compr := range types {
 		dir := filepath.Join(base, compr, "wal")
 		records[i] = writeRecords(f, dir, 120, compr)
-		pages[i] = pagesOf(f, dir)
+		pages[i] = recordPages(f, dir)
 		if len(pages[i]) != len(records[i]) {
-			f.Fatalf("test found %d records of %d", len(pages[i]), len(records[i]))
+			f.Fatalf("found %d records, want %d", len(pages[i]), len(records[i]))
 		}
 	}
 	f.Add(uint8(0), []byte{0, 0, 0, 0, 1})
 	f.Add(uint8(1), []byte{1, 10, 200, 7, 255, 2, 60, 3, 0, 9})
 	f.Add(uint8(2), bytes.Repeat([]byte{1, 50, 0, 1, 128}, 5))
-	f.Fuzz(func(t *testing.T, which uint8, flips []byte) {
-		i := int(which) % len(types)
+	f.Fuzz(func(t *testing.T, comprIndex uint8, flips []byte) {
+		i := int(comprIndex) % len(types)
 		dir := t.TempDir()
 		if err := os.CopyFS(dir, os.DirFS(filepath.Join(base, types[i]))); err != nil {
 			t.Fatal(err)
 		}
-		damaged := flipBytes(t, filepath.Join(dir, "wal"), flips)
+		corrupted := flipBytes(t, filepath.Join(dir, "wal"), flips)
 		if _, err := walrepair.Repair(t.Context(), dir, nil, nil); err != nil {
 			t.Fatal(err)
 		}
 		got := allRecords(t, filepath.Join(dir, "wal"))
 		k := 0
 		for j, rec := range records[i] {
-			if !slices.ContainsFunc(pages[i][j], func(p [2]int) bool { return damaged[p] }) {
+			if !slices.ContainsFunc(pages[i][j], func(p [2]int) bool { return corrupted[p] }) {
 				for k < len(got) && got[k] != rec {
 					k++
 				}
 				if k == len(got) {
-					t.Fatalf("record %d on undamaged pages %v is gone or out of order", j, pages[i][j])
+					t.Fatalf("record %d on intact pages %v is missing or out of order", j, pages[i][j])
 				}
 				k++
 			}
 		}
-		again, err := walrepair.Repair(t.Context(), dir, nil, nil)
-		if err != nil || len(again.Damages) > 0 {
-			t.Fatalf("second repair: %+v, %v", again.Damages, err)
+		second, err := walrepair.Repair(t.Context(), dir, nil, nil)
+		if err != nil || len(second.Faults) > 0 {
+			t.Fatalf("second repair: %+v, %v", second.Faults, err)
 		}
 	})
 }
@@ -1090,7 +1081,7 @@ func flipBytes(t *testing.T, dir string, flips []byte) map[[2]int]bool {
 	out := map[[2]int]bool{}
 	for ; len(flips) >= 5; flips = flips[5:] {
 		s := int(flips[0]) % len(files)
-		edit(t, files[s], func(b []byte) []byte {
+		editFile(t, files[s], func(b []byte) []byte {
 			if len(b) == 0 {
 				return b
 			}
@@ -1103,11 +1094,11 @@ func flipBytes(t *testing.T, dir string, flips []byte) map[[2]int]bool {
 	return out
 }
 
-func TestRandomDamage(t *testing.T) {
+func TestRepairRandomCorruption(t *testing.T) {
 	base := t.TempDir()
 	dir := filepath.Join(base, "wal")
 	records := writeRecords(t, dir, 120, compression.Snappy)
-	pages := pagesOf(t, dir)
+	pages := recordPages(t, dir)
 	for seed := range uint64(150) {
 		rng := rand.New(rand.NewPCG(seed, 0))
 		flips := make([]byte, 5*(1+rng.IntN(12)))
@@ -1115,12 +1106,12 @@ func TestRandomDamage(t *testing.T) {
 			flips[i] = byte(rng.Uint32())
 		}
 		work := copyDir(t, base)
-		damaged := flipBytes(t, filepath.Join(work, "wal"), flips)
+		corrupted := flipBytes(t, filepath.Join(work, "wal"), flips)
 		repair(t, work)
 		got := allRecords(t, filepath.Join(work, "wal"))
 		for j, rec := range records {
-			if !slices.ContainsFunc(pages[j], func(p [2]int) bool { return damaged[p] }) && !slices.Contains(got, rec) {
-				t.Fatalf("seed %d: record %d on undamaged pages is gone", seed, j)
+			if !slices.ContainsFunc(pages[j], func(p [2]int) bool { return corrupted[p] }) && !slices.Contains(got, rec) {
+				t.Fatalf("seed %d: record %d on intact pages is missing", seed, j)
 			}
 		}
 	}
@@ -1168,7 +1159,7 @@ func FuzzRecord(f *testing.F) {
 		}
 		for _, rec := range allRecords(t, filepath.Join(dir, "wal")) {
 			if err := decode([]byte(rec)); err != nil {
-				t.Fatalf("record %x was kept, replay says %v", rec, err)
+				t.Fatalf("repair kept undecodable record %x: %v", rec, err)
 			}
 		}
 	})
@@ -1199,7 +1190,7 @@ func decode(rec []byte) (err error) {
 	return err
 }
 
-// BenchmarkRepairIntact is the price of every start: one pass over a sound log.
+// BenchmarkRepairIntact measures the scan of an intact WAL, which runs on every startup.
 func BenchmarkRepairIntact(b *testing.B) {
 	for _, compr := range []compression.Type{compression.None, compression.Snappy, compression.Zstd} {
 		b.Run(compr, func(b *testing.B) {

@@ -1,4 +1,4 @@
-package lineage
+package alias
 
 import "github.com/prometheus/prometheus/model/labels"
 
@@ -33,8 +33,8 @@ func DCGM() []Pair {
 		{Name: dev + "BOARD_POWER_WATTS", Other: dev + "POWER_USAGE", Factor: 1},
 		{Name: dev + "GPU_ENERGY_JOULES_TOTAL", Other: dev + "TOTAL_ENERGY_CONSUMPTION", Factor: 1e-3},
 		{Name: dev + "PCIE_REPLAY_TOTAL", Other: dev + "PCIE_REPLAY_COUNTER", Factor: 1},
-		// DCGM 4.6 has this name for the field of percent.
-		{Name: dev + "GPU_UTIL_RATIO", Other: dev + "GPU_UTIL", Factor: 1e-2, MaybePercent: true},
+		// DCGM 4.6 exports percentages under the new name. Its users must override this alias with a factor of 1.
+		{Name: dev + "GPU_UTIL_RATIO", Other: dev + "GPU_UTIL", Factor: 1e-2},
 		{Name: dev + "MEMORY_UTIL_RATIO", Other: dev + "MEM_COPY_UTIL", Factor: 1e-2},
 		{Name: dev + "ENC_UTIL_RATIO", Other: dev + "ENC_UTIL", Factor: 1e-2},
 		{Name: dev + "DEC_UTIL_RATIO", Other: dev + "DEC_UTIL", Factor: 1e-2},
@@ -51,12 +51,6 @@ func DCGM() []Pair {
 		{Name: prof + "TENSOR_UTIL_RATIO", Other: prof + "PIPE_TENSOR_ACTIVE", Factor: 1},
 		{Name: prof + "DRAM_UTIL_RATIO", Other: prof + "DRAM_ACTIVE", Factor: 1},
 		{Name: prof + "SM_UTIL_RATIO", Other: prof + "SM_ACTIVE", Factor: 1},
-
-		// NVIDIA's grammar of names gives these, and the simulated fleet has them. Release 4.9.0 chose others.
-		{Name: dev + "MEMORY_COPY_UTIL_RATIO", Other: dev + "MEM_COPY_UTIL", Factor: 1e-2},
-		{Name: dev + "FB_MEM_USED_BYTES", Other: dev + "FB_USED", Factor: 1 << 20},
-		{Name: dev + "FB_MEM_FREE_BYTES", Other: dev + "FB_FREE", Factor: 1 << 20},
-		{Name: dev + "FB_MEM_RESERVED_BYTES", Other: dev + "FB_RESERVED", Factor: 1 << 20},
 
 		{Name: dev + "SM_CLOCK", Other: "dcgm_sm_clock", Factor: 1},
 		{Name: dev + "MEM_CLOCK", Other: "dcgm_memory_clock", Factor: 1},

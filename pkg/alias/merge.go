@@ -1,4 +1,4 @@
-package lineage
+package alias
 
 import (
 	"math"
@@ -14,22 +14,12 @@ import (
 // sample of a series for its value.
 const pause = int64(5 * time.Minute / time.Millisecond)
 
-// span is the time, in ms, for which it is decided once whether a name has percent. It begins at the full hour.
-const span = int64(time.Hour / time.Millisecond)
-
 // Around returns the time that has to be read, in Unix ms, so that what is shown of [mint, maxt] is the same in every
 // query.
-func Around(mint, maxt int64, others []Other) (from, to int64) {
+func Around(mint, maxt int64) (from, to int64) {
 	mint, maxt = max(mint, math.MinInt64/2), min(maxt, math.MaxInt64/2) // a query may be for any time
-	from, to = mint-pause, maxt+pause
-	if slices.ContainsFunc(others, func(o Other) bool { return o.MaybePercent }) {
-		from, to = min(from, spanOf(mint)), max(to, spanOf(maxt)+span-1)
-	}
-	return from, to
+	return mint - pause, maxt + pause
 }
-
-// spanOf returns the begin of the span that t is in.
-func spanOf(t int64) int64 { return t - (t%span+span)%span }
 
 // Named is what is stored of a series under one name.
 type Named struct {
@@ -50,7 +40,7 @@ func Merge(it chunkenc.Iterator, all []Named, now int64) chunkenc.Iterator {
 	m.names = slices.Grow(m.names[:0], len(all))[:len(all)]
 	for i, of := range all {
 		n := &m.names[i]
-		*n = name{Named: of, it: of.Samples.Iterator(n.it), scout: n.scout, counted: math.MinInt64, now: now}
+		*n = name{Named: of, it: of.Samples.Iterator(n.it), now: now}
 		n.take(n.it.Next())
 	}
 	m.t, m.kind, m.shown = math.MinInt64, chunkenc.ValNone, nil
@@ -129,7 +119,7 @@ func (m *merged) Seek(t int64) chunkenc.ValueType {
 }
 
 // At implements chunkenc.Iterator.
-func (m *merged) At() (int64, float64) { return m.t, m.shown.value() }
+func (m *merged) At() (int64, float64) { return m.t, Multiply(m.shown.v, m.shown.Factor) }
 
 // AtHistogram implements chunkenc.Iterator.
 func (m *merged) AtHistogram(h *histogram.Histogram) (int64, *histogram.Histogram) {
@@ -162,9 +152,6 @@ func (m *merged) Err() error {
 		if err := n.it.Err(); err != nil {
 			return err
 		}
-		if n.counted != math.MinInt64 && n.scout.Err() != nil {
-			return n.scout.Err()
-		}
 	}
 	return nil
 }
@@ -182,10 +169,6 @@ type name struct {
 
 	before int64 // time of the sample before
 	lives  bool  // there is one, and it is no stale marker
-
-	scout   chunkenc.Iterator // looks for percent
-	counted int64             // the span that it has looked at
-	percent bool              // which has percent
 }
 
 func (n *name) next() {
@@ -227,15 +210,6 @@ func (n *name) goesOn() bool {
 	return n.lives && !n.stale && next-n.before < pause
 }
 
-// value returns the current value in the unit of the name that was asked for.
-func (n *name) value() float64 {
-	factor := n.Factor
-	if n.MaybePercent && n.hasPercent() {
-		factor /= 100
-	}
-	return Multiply(n.v, factor)
-}
-
 // Multiply returns a value in another unit, as near to the decimal number as can be: in floats, 57 * 0.01 is not 0.57,
 // and 0.57 * 100 is not 57.
 func Multiply(v, factor float64) float64 {
@@ -248,26 +222,4 @@ func Multiply(v, factor float64) float64 {
 		return whole
 	}
 	return v * factor
-}
-
-// hasPercent tells whether most values of this hour that can tell are percent. Neither 0 nor 1 can, nor what is no
-// percent either.
-func (n *name) hasPercent() bool {
-	from := spanOf(n.t)
-	if n.counted == from {
-		return n.percent
-	}
-	n.counted = from
-	n.scout = n.Samples.Iterator(n.scout)
-	ratios, percents := 0, 0
-	for kind := n.scout.Seek(from); kind == chunkenc.ValFloat && n.scout.AtT() < from+span; kind = n.scout.Next() {
-		switch _, v := n.scout.At(); {
-		case v > 1.5 && v <= 100:
-			percents++
-		case v > 0 && v != 1 && v <= 1.5:
-			ratios++
-		}
-	}
-	n.percent = percents > ratios
-	return n.percent
 }

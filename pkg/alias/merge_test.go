@@ -1,4 +1,4 @@
-package lineage_test
+package alias_test
 
 import (
 	"fmt"
@@ -13,7 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"pgregory.net/rapid"
 
-	lineage "github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/alias"
 )
 
 const (
@@ -73,8 +73,8 @@ func every(from, to int64, factor float64) (all samples) {
 }
 
 // merge returns what is shown from a time on: asked and others by their factors, in turns.
-func merge(from, now int64, all ...lineage.Named) (shown samples) {
-	it := lineage.Merge(nil, all, now)
+func merge(from, now int64, all ...alias.Named) (shown samples) {
+	it := alias.Merge(nil, all, now)
 	for kind := it.Seek(from); kind != chunkenc.ValNone; kind = it.Next() {
 		t, v := it.At()
 		if it.AtT() != t || it.AtST() != t-1 {
@@ -85,8 +85,8 @@ func merge(from, now int64, all ...lineage.Named) (shown samples) {
 	return shown
 }
 
-func named(s samples, factor float64) lineage.Named {
-	return lineage.Named{Other: lineage.Other{Factor: factor}, Samples: s}
+func named(s samples, factor float64) alias.Named {
+	return alias.Named{Other: alias.Other{Factor: factor}, Samples: s}
 }
 
 func TestOneNameFollowsTheOther(t *testing.T) {
@@ -134,27 +134,6 @@ func TestTheNewestSamples(t *testing.T) {
 	require.Len(t, merge(0, 15*minute, named(asked, 1), named(other, 1)), len(asked)+2)
 }
 
-// An hour has one unit, however few of its values tell which.
-func TestRatiosThatMayBePercent(t *testing.T) {
-	percent := func(values ...float64) (shown []float64) {
-		var of samples
-		for i, v := range values {
-			of = append(of, point{hour + int64(i)*minute, v})
-		}
-		n := named(of, 100)
-		n.MaybePercent = true
-		for _, p := range merge(hour+2*minute, later, named(nil, 1), n) {
-			shown = append(shown, p.v)
-		}
-		return shown
-	}
-	require.Equal(t, []float64{100, 0, 50}, percent(.97, .98, 1, 0, .5))
-	require.Equal(t, []float64{1, 0, 50}, percent(97, 98, 1, 0, 50))
-	require.Equal(t, []float64{100, 0, 1980}, percent(.97, .98, 1, 0, 19.8), "an impossible reading")
-	require.Equal(t, []float64{1, 0}, percent(0, 2, 1, 0))
-	require.Equal(t, []float64{100, 0}, percent(0, 0, 1, 0), "it should be a ratio")
-}
-
 // counts is a native histogram.
 type counts struct {
 	point
@@ -179,8 +158,8 @@ func TestHistograms(t *testing.T) {
 	const unknown, no, gauge = histogram.UnknownCounterReset, histogram.NotCounterReset, histogram.GaugeType
 	old := histograms{counts{point{0, 1}, no}, counts{point{1, 2}, no}, counts{point{2, stale}, no}}
 	renamed := histograms{counts{point{2, 3}, no}, counts{point{3, 4}, no}, counts{point{4, 4}, gauge}}
-	it := lineage.Merge(nil, []lineage.Named{
-		{Other: lineage.Other{Factor: 1}, Samples: renamed}, {Other: lineage.Other{Factor: 7}, Samples: old},
+	it := alias.Merge(nil, []alias.Named{
+		{Other: alias.Other{Factor: 1}, Samples: renamed}, {Other: alias.Other{Factor: 7}, Samples: old},
 	}, later)
 	for i, want := range []histogram.CounterResetHint{unknown, no, unknown, no, gauge} {
 		require.Equal(t, chunkenc.ValHistogram, it.Next())
@@ -211,8 +190,7 @@ func history(t *rapid.T, label string) (all samples) {
 // What is shown of a time does not depend on where a query begins or ends.
 func TestAnswersDoNotDependOnTheRange(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		all := []lineage.Named{named(history(t, "asked"), 1), named(history(t, "old"), 100), named(history(t, "older"), 3)}
-		all[1].MaybePercent = rapid.Bool().Draw(t, "percent")
+		all := []alias.Named{named(history(t, "asked"), 1), named(history(t, "old"), 100), named(history(t, "older"), 3)}
 		now := rapid.Int64Range(0, 6*hour).Draw(t, "now")
 		for i := range all {
 			all[i].Samples = all[i].Samples.(samples).within(0, now)
@@ -221,8 +199,8 @@ func TestAnswersDoNotDependOnTheRange(t *testing.T) {
 		length := rapid.Int64Range(0, hour).Draw(t, "length")
 		for mint := int64(0); mint < 3*hour; mint += 5*minute + 7_500 {
 			maxt := mint + length
-			from, to := lineage.Around(mint, maxt, []lineage.Other{all[1].Other})
-			var some []lineage.Named
+			from, to := alias.Around(mint, maxt)
+			var some []alias.Named
 			for _, n := range all {
 				n.Samples = n.Samples.(samples).within(from, to)
 				some = append(some, n)

@@ -1,7 +1,7 @@
 // Package lineage knows which metrics are the same under several names, and makes one series of what a GPU has under
 // each of them. Exporters rename metrics, and change their units with it: see docs/names.md for the rules. Nothing here
 // does I/O or reads a clock.
-package lineage
+package alias
 
 import (
 	"fmt"
@@ -21,16 +21,12 @@ import (
 type Pair struct {
 	Name, Other string
 	Factor      float64 // 0: they do not mean the same, whatever a pair before says
-	// MaybePercent says that Name should have ratios, but that some exporters send percent under it, too.
-	MaybePercent bool
 }
 
 // Other is another name of a metric.
 type Other struct {
 	Name   string
 	Factor float64 // a value under this name times Factor is one in the unit of the name that was asked for
-	// MaybePercent says that values under this name may be 0 to 100 where they should be 0 to 1: see Merge.
-	MaybePercent bool
 }
 
 // Table knows the other names of metrics. It does not change.
@@ -38,7 +34,7 @@ type Table struct{ of map[string][]Other }
 
 // NewTable makes a table. Where two pairs have the same names, the last one counts.
 func NewTable(pairs []Pair) *Table {
-	next, percent := map[string][]Other{}, map[string]bool{}
+	next := map[string][]Other{}
 	for i, p := range pairs {
 		again := slices.ContainsFunc(pairs[i+1:], func(q Pair) bool {
 			return q.Name == p.Name && q.Other == p.Other || q.Name == p.Other && q.Other == p.Name
@@ -48,14 +44,10 @@ func NewTable(pairs []Pair) *Table {
 		}
 		next[p.Name] = append(next[p.Name], Other{Name: p.Other, Factor: p.Factor})
 		next[p.Other] = append(next[p.Other], Other{Name: p.Name, Factor: 1 / p.Factor})
-		percent[p.Name] = percent[p.Name] || p.MaybePercent
 	}
 	t := &Table{map[string][]Other{}}
 	for name := range next {
 		t.of[name] = reached(name, next)
-		for i, o := range t.of[name] {
-			t.of[name][i].MaybePercent = percent[o.Name]
-		}
 	}
 	return t
 }

@@ -1,4 +1,4 @@
-package lineage_test
+package alias_test
 
 import (
 	"math"
@@ -6,20 +6,20 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	lineage "github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-func table(t *testing.T, texts ...string) *lineage.Table {
+func table(t *testing.T, texts ...string) *alias.Table {
 	t.Helper()
-	pairs, err := lineage.Parse(texts)
+	pairs, err := alias.Parse(texts)
 	require.NoError(t, err)
-	return lineage.NewTable(pairs)
+	return alias.NewTable(pairs)
 }
 
 // factor returns by what a value under other is to be multiplied where name was asked for, NaN if they are not the
 // same.
-func factor(of *lineage.Table, name, other string) float64 {
+func factor(of *alias.Table, name, other string) float64 {
 	for _, o := range of.Others(name) {
 		if o.Name == other {
 			return o.Factor
@@ -45,16 +45,12 @@ func TestNamesOfDCGM(t *testing.T) {
 		{dev + "PCIE_REPLAY_COUNTER", dev + "PCIE_REPLAY_TOTAL", 7, 7},
 		{dev + "GPU_UTIL", dev + "GPU_UTIL_RATIO", 50, .5},
 		{dev + "MEM_COPY_UTIL", dev + "MEMORY_UTIL_RATIO", 50, .5},
-		{dev + "MEM_COPY_UTIL", dev + "MEMORY_COPY_UTIL_RATIO", 50, .5},
 		{dev + "ENC_UTIL", dev + "ENC_UTIL_RATIO", 50, .5},
 		{dev + "DEC_UTIL", dev + "DEC_UTIL_RATIO", 50, .5},
 		{dev + "XID_ERRORS", dev + "XID_ERROR", 79, 79},
 		{dev + "FB_USED", dev + "FB_USED_BYTES", 2, 2 << 20},
 		{dev + "FB_FREE", dev + "FB_FREE_BYTES", 2, 2 << 20},
 		{dev + "FB_RESERVED", dev + "FB_RESERVED_BYTES", 2, 2 << 20},
-		{dev + "FB_USED", dev + "FB_MEM_USED_BYTES", 2, 2 << 20},
-		{dev + "FB_FREE", dev + "FB_MEM_FREE_BYTES", 2, 2 << 20},
-		{dev + "FB_RESERVED", dev + "FB_MEM_RESERVED_BYTES", 2, 2 << 20},
 		{dev + "NVLINK_BANDWIDTH_TOTAL", dev + "NVLINK_THROUGHPUT_TOTAL", 150, 150},
 		{dev + "NVLINK_BANDWIDTH_TOTAL", dev + "NVLINK_THROUGHPUT_BYTES_PER_SECOND", 150, 150e6},
 		{dev + "NVLINK_THROUGHPUT_TOTAL", dev + "NVLINK_THROUGHPUT_BYTES_PER_SECOND", 150, 150e6},
@@ -83,14 +79,11 @@ func TestUsersChangeTheTable(t *testing.T) {
 	require.EqualValues(t, 1024, factor(of, "a_bytes", "a_kb"))
 	require.EqualValues(t, 1./1024, factor(of, "a_kb", "a_bytes"))
 	require.EqualValues(t, 1, factor(of, "DCGM_FI_DEV_GPU_UTIL_RATIO", "DCGM_FI_DEV_GPU_UTIL"))
-	for _, o := range of.Others("DCGM_FI_DEV_GPU_UTIL") {
-		require.False(t, o.MaybePercent, "%s: somebody has said what it is", o.Name)
-	}
 	require.Empty(t, of.Others("DCGM_FI_DEV_XID_ERROR"))
 	require.Empty(t, table(t).Others("DCGM_FI_DEV_GPU_TEMP"))
 
 	for _, text := range []string{"", "a", "a=", "=a", "a=a", "a=b*", "a=b*x", "a=b*-1", "a=b*inf", "a=b*NaN", "DCGM"} {
-		_, err := lineage.Parse([]string{text})
+		_, err := alias.Parse([]string{text})
 		require.ErrorContains(t, err, "names no renamed metric", text)
 		require.Equal(t, series.Invalid, series.KindOf(err))
 	}

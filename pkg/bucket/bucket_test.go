@@ -10,24 +10,25 @@ import (
 	"testing"
 	"testing/iotest"
 
+	"github.com/oklog/ulid/v2"
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 )
 
-func TestOpenFaultsNameTheKey(t *testing.T) {
-	for name, c := range map[string]struct{ document, want string }{
-		"an unknown key":       {"type: S3\nnonsense: 1\n", "nonsense"},
-		"an unknown type":      {"type: TAPE\n", "FILESYSTEM, S3, GCS or AZURE"},
-		"no folder":            {"type: FILESYSTEM\nconfig: {}\n", "config.directory is missing"},
-		"a provider's bad key": {"type: S3\nconfig: {bukket: x}\n", "bukket"},
-		"no YAML":              {"type: [", "parse bucket configuration"},
+func TestOpenInvalidConfig(t *testing.T) {
+	for name, c := range map[string]struct{ input, want string }{
+		"unknown key":          {"type: S3\nnonsense: 1\n", "nonsense"},
+		"unknown type":         {"type: TAPE\n", "FILESYSTEM, S3, GCS or AZURE"},
+		"missing directory":    {"type: FILESYSTEM\nconfig: {}\n", "config.directory is missing"},
+		"unknown provider key": {"type: S3\nconfig: {bukket: x}\n", "bukket"},
+		"invalid YAML":         {"type: [", "parse bucket configuration"},
 	} {
-		_, err := Open(context.Background(), []byte(c.document))
+		_, err := Open(context.Background(), []byte(c.input))
 		require.ErrorContains(t, err, c.want, name)
 	}
 }
 
-func TestPrefixIsPartOfTheLocalFolder(t *testing.T) {
+func TestLocalDirIncludesPrefix(t *testing.T) {
 	dir := t.TempDir()
 	b, err := Open(context.Background(), []byte("type: filesystem\nprefix: /some/where/\nconfig: {directory: "+dir+"}\n"))
 	require.NoError(t, err)
@@ -38,17 +39,16 @@ func TestPrefixIsPartOfTheLocalFolder(t *testing.T) {
 	require.Equal(t, "x", string(content))
 }
 
-// An upload that fails half-way leaves what was there, and nothing beside it.
-func TestFolderUploadsAppearWholeOrNotAtAll(t *testing.T) {
+func TestFilesystemUploadIsAtomic(t *testing.T) {
 	b, err := OpenDir(t.TempDir())
 	require.NoError(t, err)
 	ctx := context.Background()
 	require.NoError(t, b.Upload(ctx, "t/meta.json", bytes.NewReader([]byte("old"))))
-	cancelled, cancel := context.WithCancel(ctx)
+	canceled, cancel := context.WithCancel(ctx)
 	cancel()
-	half := io.MultiReader(bytes.NewReader([]byte("ne")), iotest.ErrReader(errors.New("gone")))
-	require.Error(t, b.Upload(ctx, "t/meta.json", half))
-	require.ErrorIs(t, b.Upload(cancelled, "t/meta.json", bytes.NewReader([]byte("new"))), context.Canceled)
+	failing := io.MultiReader(bytes.NewReader([]byte("ne")), iotest.ErrReader(errors.New("read failed")))
+	require.Error(t, b.Upload(ctx, "t/meta.json", failing))
+	require.ErrorIs(t, b.Upload(canceled, "t/meta.json", bytes.NewReader([]byte("new"))), context.Canceled)
 	var names []string
 	require.NoError(t, b.Iter(ctx, "", func(name string) error { names = append(names, name); return nil }, objstore.WithRecursiveIter()))
 	require.Equal(t, []string{"t/meta.json"}, names)
@@ -60,31 +60,32 @@ func TestFolderUploadsAppearWholeOrNotAtAll(t *testing.T) {
 	require.Equal(t, "old", string(content))
 }
 
-func TestParseMetaRefusesWhatReadersCannotRelyOn(t *testing.T) {
+func TestParseMeta(t *testing.T) {
 	const id = `"ulid":"01M8QZJTK005Y8BMEEQS211AA4"`
-	for name, document := range map[string]string{
-		"empty":                 ``,
-		"no JSON":               `{`,
-		"no ulid":               `{"version":1}`,
-		"another version":       `{` + id + `,"version":2}`,
-		"ends before it begins": `{` + id + `,"version":1,"minTime":2,"maxTime":1}`,
+	for name, input := range map[string]string{
+		"empty":               ``,
+		"invalid JSON":        `{`,
+		"no ulid":             `{"version":1}`,
+		"unsupported version": `{` + id + `,"version":2}`,
+		"inverted time range": `{` + id + `,"version":1,"minTime":2,"maxTime":1}`,
 	} {
-		_, err := ParseMeta([]byte(document))
+		_, err := ParseMeta([]byte(input))
 		require.Error(t, err, name)
 	}
 	m, err := ParseMeta([]byte(`{` + id + `,"version":1,"minTime":1,"maxTime":2,"thanos":{"downsample":{"resolution":300000}}}`))
 	require.NoError(t, err)
 	require.EqualValues(t, 300_000, m.Thanos.Downsample.Resolution)
+	require.Equal(t, []ulid.ULID{m.ULID}, m.Compaction.Sources, "a block without sources is its own source")
 }
 
-// A folder that is not mounted any more looks like an empty bucket.
-func TestAFolderThatIsGoneIsNoEmptyBucket(t *testing.T) {
+// An unmounted directory must not be mistaken for an empty bucket.
+func TestFilesystemUnmounted(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "bucket")
 	b, err := OpenDir(dir)
 	require.NoError(t, err)
 	ctx := context.Background()
 	require.NoError(t, b.Upload(ctx, "t/x", bytes.NewReader([]byte("x"))))
-	require.NoError(t, os.Rename(dir, dir+"-away"))
+	require.NoError(t, os.Rename(dir, dir+"-unmounted"))
 	check := func() {
 		t.Helper()
 		_, getErr := b.Get(ctx, "t/x")
@@ -102,29 +103,28 @@ func TestAFolderThatIsGoneIsNoEmptyBucket(t *testing.T) {
 	require.NoError(t, os.Mkdir(dir, 0o777))
 	check()
 	require.NoError(t, os.Remove(dir))
-	require.NoError(t, os.Rename(dir+"-away", dir))
+	require.NoError(t, os.Rename(dir+"-unmounted", dir))
 	exists, err := b.Exists(ctx, "t/x")
 	require.NoError(t, err)
 	require.True(t, exists)
 }
 
-// At a start there is nothing to compare a folder with but what was noted of it before.
-func TestTheSameBucketAsBefore(t *testing.T) {
-	dir, notes := filepath.Join(t.TempDir(), "bucket"), t.TempDir()
-	open := func(note string) error {
+func TestCheckIdentity(t *testing.T) {
+	dir, stateDir := filepath.Join(t.TempDir(), "bucket"), t.TempDir()
+	open := func(stateFile string) error {
 		b, err := OpenDir(dir)
 		require.NoError(t, err)
-		return b.CheckSame(filepath.Join(notes, note))
+		return b.CheckIdentity(filepath.Join(stateDir, stateFile))
 	}
 	require.NoError(t, open("a"))
 	require.NoError(t, open("a"))
 	require.NoError(t, open("b"), "another process with the same bucket")
-	require.NoError(t, os.Rename(dir, dir+"-away"))
+	require.NoError(t, os.Rename(dir, dir+"-unmounted"))
 	require.ErrorContains(t, open("a"), "is it mounted?")
 	require.NoError(t, open("c"))
 	require.ErrorContains(t, open("a"), "is it mounted?")
 	require.NoError(t, os.RemoveAll(dir))
-	require.NoError(t, os.Rename(dir+"-away", dir))
+	require.NoError(t, os.Rename(dir+"-unmounted", dir))
 	require.NoError(t, open("b"))
-	require.ErrorContains(t, open("c"), "remove "+filepath.Join(notes, "c"))
+	require.ErrorContains(t, open("c"), "remove "+filepath.Join(stateDir, "c"))
 }

@@ -14,43 +14,42 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Verdict is what an error says about the block that was read.
-type Verdict uint8
+// ErrorClass describes what a read error implies about the state of a block.
+type ErrorClass uint8
 
 const (
-	// Damaged: what was read is not what was written.
-	Damaged Verdict = iota
-	// Absent: a file, or what was looked for in it, is not there. It may be lost, or deleted on purpose.
-	Absent
-	// Passing: the error says nothing about the block, or there is none. The machine, the network or the caller is to
-	// blame, and another try may succeed.
-	Passing
+	// Corrupt means that the stored bytes differ from those written.
+	Corrupt ErrorClass = iota
+	// NotFound means that a file or an entry in it is missing, possibly because it was deliberately deleted.
+	NotFound
+	// Transient means that the error is nil or was caused by the host, the network or the caller. A retry may succeed.
+	Transient
 )
 
-// Judge tells what an error of opening or reading a block means. Errors that it does not know are damage, since TSDB
-// has no type for that. So who acts on damage reads the block a second time before.
-func Judge(err error) Verdict {
-	var kind *series.Error
+// Classify returns the class of an error from opening or reading a block. Unrecognized errors are classified as Corrupt
+// because TSDB has no error type for block corruption. Callers must confirm with a second read before acting on it.
+func Classify(err error) ErrorClass {
+	var seriesErr *series.Error
 	var errno syscall.Errno
-	var network net.Error
+	var netErr net.Error
 	switch {
 	case err == nil, errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):
-		return Passing
+		return Transient
 	case errors.Is(err, os.ErrClosed), errors.Is(err, tsdb.ErrClosing):
-		return Passing
-	case errors.As(err, &kind) && (kind.Kind == series.Unavailable || kind.Kind == series.Limited):
-		return Passing
-	case kind != nil && kind.Kind == series.Corrupt:
-		return Damaged
+		return Transient
+	case errors.As(err, &seriesErr) && (seriesErr.Kind == series.Unavailable || seriesErr.Kind == series.Limited):
+		return Transient
+	case seriesErr != nil && seriesErr.Kind == series.Corrupt:
+		return Corrupt
 	case errors.Is(err, fs.ErrNotExist), errors.Is(err, storage.ErrNotFound):
-		return Absent
+		return NotFound
 	case errors.As(err, &errno):
 		if errno == syscall.EINVAL || errno == syscall.ENOTDIR || errno == syscall.EISDIR {
-			return Damaged // an empty file cannot be mapped into memory; a folder is in place of a file
+			return Corrupt // mmap of an empty file, or wrong file type
 		}
-		return Passing
-	case errors.As(err, &network):
-		return Passing
+		return Transient
+	case errors.As(err, &netErr):
+		return Transient
 	}
-	return Damaged
+	return Corrupt
 }

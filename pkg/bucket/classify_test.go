@@ -16,32 +16,32 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-func TestJudge(t *testing.T) {
+func TestClassify(t *testing.T) {
 	dir := t.TempDir()
 	require.NoError(t, os.WriteFile(filepath.Join(dir, MetaFile), []byte("{"), 0o666))
-	_, damagedMeta := tsdb.OpenBlock(nil, dir, nil, nil)
-	_, noBlock := tsdb.OpenBlock(nil, filepath.Join(dir, "nowhere"), nil, nil)
+	_, corruptMetaErr := tsdb.OpenBlock(nil, dir, nil, nil)
+	_, missingBlockErr := tsdb.OpenBlock(nil, filepath.Join(dir, "nowhere"), nil, nil)
 	for _, c := range []struct {
 		err  error
-		want Verdict
+		want ErrorClass
 	}{
-		{errors.New("invalid magic number"), Damaged},
-		{damagedMeta, Damaged},
-		{syscall.EINVAL, Damaged},
-		{series.Errorf(series.Corrupt, "its size is wrong"), Damaged},
-		{noBlock, Absent},
-		{&fs.PathError{Op: "open", Path: "index", Err: syscall.ENOENT}, Absent},
-		{&fs.PathError{Op: "open", Path: "index", Err: syscall.EMFILE}, Passing},
-		{errors.Join(errors.New("close"), fmt.Errorf("mmap: %w", syscall.ENOMEM)), Passing},
-		{syscall.ENOSPC, Passing},
-		{syscall.EACCES, Passing},
-		{syscall.ECONNRESET, Passing},
-		{nil, Passing},
-		{context.DeadlineExceeded, Passing},
-		{tsdb.ErrClosing, Passing},
-		{series.Errorf(series.Unavailable, "the bucket is away"), Passing},
-		{series.Errorf(series.Internal, "read: %w", syscall.EIO), Passing},
+		{errors.New("invalid magic number"), Corrupt},
+		{corruptMetaErr, Corrupt},
+		{syscall.EINVAL, Corrupt},
+		{series.Errorf(series.Corrupt, "size mismatch"), Corrupt},
+		{missingBlockErr, NotFound},
+		{&fs.PathError{Op: "open", Path: "index", Err: syscall.ENOENT}, NotFound},
+		{&fs.PathError{Op: "open", Path: "index", Err: syscall.EMFILE}, Transient},
+		{errors.Join(errors.New("close"), fmt.Errorf("mmap: %w", syscall.ENOMEM)), Transient},
+		{syscall.ENOSPC, Transient},
+		{syscall.EACCES, Transient},
+		{syscall.ECONNRESET, Transient},
+		{nil, Transient},
+		{context.DeadlineExceeded, Transient},
+		{tsdb.ErrClosing, Transient},
+		{series.Errorf(series.Unavailable, "bucket unavailable"), Transient},
+		{series.Errorf(series.Internal, "read: %w", syscall.EIO), Transient},
 	} {
-		require.Equal(t, c.want, Judge(c.err), "%v", c.err)
+		require.Equal(t, c.want, Classify(c.err), "%v", c.err)
 	}
 }

@@ -1,5 +1,7 @@
-// Package bucket is what Varve knows about object storage: which provider a configuration names, whether the bucket
-// works, and which TSDB blocks lie there. Package days knows what else there is.
+// Package bucket opens and probes object storage, classifies read errors, and reads TSDB blocks stored in the Thanos
+// layout.
+//
+// Clients opened by this package upload objects atomically and never return a truncated response as a complete object.
 package bucket
 
 import (
@@ -23,74 +25,70 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// Config is objstore's YAML form, as Thanos and Cortex users have it:
-//
-//	type: S3            # FILESYSTEM, S3, GCS or AZURE
-//	prefix: varve       # optional: everything below this folder of the bucket
-//	config: {...}       # the provider's own keys
-type Config struct {
-	Type   string    `yaml:"type"`
+// clientConfig is the Thanos objstore configuration format.
+type clientConfig struct {
+	Type   string    `yaml:"type"` // FILESYSTEM, S3, GCS or AZURE
 	Prefix string    `yaml:"prefix"`
-	Config yaml.Node `yaml:"config"`
+	Config yaml.Node `yaml:"config"` // provider-specific
 }
 
-// Opened is a bucket ready for use. LocalDir is its folder when it is a plain
-// directory of this machine, where blocks can be read in place, and else empty. Place
-// names the bucket to people: its type, its name and its prefix.
-type Opened struct {
+// Client is an open bucket.
+type Client struct {
 	objstore.Bucket
+	// LocalDir is the root directory of a filesystem bucket, whose files can be read in place. It is empty otherwise.
 	LocalDir string
-	Place    string
+	// Location identifies the bucket in messages by its type, name and prefix.
+	Location string
 }
 
-// OpenDir opens a directory as a bucket, the embedded default.
-func OpenDir(dir string) (*Opened, error) {
+// OpenDir opens a local directory as a bucket, creating it if necessary.
+func OpenDir(dir string) (*Client, error) {
 	if err := os.MkdirAll(dir, 0o777); err != nil {
-		return nil, fmt.Errorf("make bucket folder: %w", err)
+		return nil, fmt.Errorf("create bucket directory: %w", err)
 	}
-	folder, err := filesystem.NewBucket(dir)
+	bkt, err := filesystem.NewBucket(dir)
 	if err != nil {
-		return nil, fmt.Errorf("open bucket folder %s: %w", dir, err)
+		return nil, fmt.Errorf("open bucket directory %s: %w", dir, err)
 	}
 	abs, err := filepath.Abs(dir)
 	if err != nil {
-		return nil, fmt.Errorf("find bucket folder %s: %w", dir, err)
+		return nil, fmt.Errorf("resolve bucket directory %s: %w", dir, err)
 	}
 	info, err := os.Stat(abs)
 	if err != nil {
-		return nil, fmt.Errorf("open bucket folder: %w", err)
+		return nil, fmt.Errorf("stat bucket directory: %w", err)
 	}
-	return &Opened{Bucket: &directory{Bucket: folder, root: abs, info: info}, LocalDir: abs}, nil
+	return &Client{Bucket: &fsBucket{Bucket: bkt, root: abs, info: info}, LocalDir: abs}, nil
 }
 
-// Open opens the bucket that a YAML document describes. Unknown keys are errors.
-func Open(ctx context.Context, document []byte) (*Opened, error) {
-	var cfg Config
-	decoder := yaml.NewDecoder(bytes.NewReader(document))
+// Open opens a bucket from a YAML configuration in the Thanos objstore format. It rejects unknown keys.
+func Open(ctx context.Context, data []byte) (*Client, error) {
+	var cfg clientConfig
+	decoder := yaml.NewDecoder(bytes.NewReader(data))
 	decoder.KnownFields(true)
 	if err := decoder.Decode(&cfg); err != nil {
 		return nil, fmt.Errorf("parse bucket configuration: %w", err)
 	}
 	provider, err := yaml.Marshal(&cfg.Config)
 	if err != nil {
-		return nil, fmt.Errorf("read bucket configuration's config section: %w", err)
+		return nil, fmt.Errorf("encode provider configuration: %w", err)
 	}
-	opened, err := openProvider(ctx, strings.ToUpper(cfg.Type), provider)
+	client, err := openProvider(ctx, strings.ToUpper(cfg.Type), provider)
 	if err != nil {
 		return nil, fmt.Errorf("open bucket of type %q: %w", cfg.Type, err)
 	}
-	opened.Place = strings.ToUpper(cfg.Type) + " " + opened.Name()
+	client.Location = strings.ToUpper(cfg.Type) + " " + client.Name()
 	if prefix := strings.Trim(cfg.Prefix, "/"); prefix != "" {
-		opened.Place += "/" + prefix
-		opened.Bucket = objstore.NewPrefixedBucket(opened.Bucket, prefix)
-		if opened.LocalDir != "" {
-			opened.LocalDir = filepath.Join(opened.LocalDir, filepath.FromSlash(prefix))
+		client.Location += "/" + prefix
+		client.Bucket = objstore.NewPrefixedBucket(client.Bucket, prefix)
+		if client.LocalDir != "" {
+			client.LocalDir = filepath.Join(client.LocalDir, filepath.FromSlash(prefix))
 		}
 	}
-	return opened, nil
+	return client, nil
 }
 
-func openProvider(ctx context.Context, kind string, config []byte) (*Opened, error) {
+func openProvider(ctx context.Context, kind string, config []byte) (*Client, error) {
 	var bkt objstore.Bucket
 	var err error
 	switch kind {
@@ -115,107 +113,102 @@ func openProvider(ctx context.Context, kind string, config []byte) (*Opened, err
 	if err != nil {
 		return nil, err
 	}
-	return &Opened{Bucket: complete{bkt}}, nil
+	return &Client{Bucket: resumingBucket{bkt}}, nil
 }
 
-// directory is objstore's filesystem provider with uploads that appear whole or
-// not at all: a reader must never see half a meta.json, also after a crash.
-type directory struct {
+// fsBucket adds atomic, crash-safe uploads and unmount detection to objstore's filesystem provider.
+type fsBucket struct {
 	*filesystem.Bucket
 	root string
-	info os.FileInfo // of root, as it was opened
+	info os.FileInfo // identity of root when it was opened
 }
 
-// there returns an error if the folder is not the one that was opened: a file system that is not mounted any more
-// leaves an empty folder, in which there would be nothing, and all that is uploaded would be gone when it is back.
-func (d *directory) there(ctx context.Context) error {
+// checkRoot returns an error if the root directory has been removed or replaced. An unmounted file system leaves an
+// empty mount point, which would look like an empty bucket and whose contents would be hidden by the next mount.
+func (b *fsBucket) checkRoot(ctx context.Context) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
-	now, err := os.Stat(d.root)
-	if err == nil && !os.SameFile(d.info, now) {
-		err = errors.New("it is another folder than at the start")
+	info, err := os.Stat(b.root)
+	if err == nil && !os.SameFile(b.info, info) {
+		err = errors.New("directory replaced since startup")
 	}
 	if err != nil {
-		return fmt.Errorf("the bucket's folder %s is gone: is it mounted? %v", d.root, err) // no %w: it is not the object that is missing
+		// Do not wrap err, or IsObjNotFoundErr would report a missing object.
+		return fmt.Errorf("access bucket directory %s (is it mounted?): %v", b.root, err)
 	}
 	return nil
 }
 
-// Get implements objstore.Bucket.
-func (d *directory) Get(ctx context.Context, name string) (io.ReadCloser, error) {
-	if err := d.there(ctx); err != nil {
+func (b *fsBucket) Get(ctx context.Context, name string) (io.ReadCloser, error) {
+	if err := b.checkRoot(ctx); err != nil {
 		return nil, err
 	}
-	return d.Bucket.Get(ctx, name)
+	return b.Bucket.Get(ctx, name)
 }
 
-// Exists implements objstore.Bucket.
-func (d *directory) Exists(ctx context.Context, name string) (bool, error) {
-	if err := d.there(ctx); err != nil {
+func (b *fsBucket) Exists(ctx context.Context, name string) (bool, error) {
+	if err := b.checkRoot(ctx); err != nil {
 		return false, err
 	}
-	return d.Bucket.Exists(ctx, name)
+	return b.Bucket.Exists(ctx, name)
 }
 
-// Attributes implements objstore.Bucket.
-func (d *directory) Attributes(ctx context.Context, name string) (objstore.ObjectAttributes, error) {
-	if err := d.there(ctx); err != nil {
+func (b *fsBucket) Attributes(ctx context.Context, name string) (objstore.ObjectAttributes, error) {
+	if err := b.checkRoot(ctx); err != nil {
 		return objstore.ObjectAttributes{}, err
 	}
-	return d.Bucket.Attributes(ctx, name)
+	return b.Bucket.Attributes(ctx, name)
 }
 
-// IsObjNotFoundErr implements objstore.Bucket. The provider does not look for the error that is wrapped.
-func (d *directory) IsObjNotFoundErr(err error) bool { return errors.Is(err, fs.ErrNotExist) }
+// IsObjNotFoundErr unwraps err, unlike the provider's implementation.
+func (b *fsBucket) IsObjNotFoundErr(err error) bool { return errors.Is(err, fs.ErrNotExist) }
 
-// Upload writes the object aside, syncs it and renames it to its name.
-func (d *directory) Upload(ctx context.Context, name string, r io.Reader, _ ...objstore.ObjectUploadOption) error {
-	if err := d.there(ctx); err != nil {
+func (b *fsBucket) Upload(ctx context.Context, name string, r io.Reader, _ ...objstore.ObjectUploadOption) error {
+	if err := b.checkRoot(ctx); err != nil {
 		return err
 	}
-	path := filepath.Join(d.root, filepath.FromSlash(name))
+	path := filepath.Join(b.root, filepath.FromSlash(name))
 	if err := os.MkdirAll(filepath.Dir(path), 0o777); err != nil {
-		return fmt.Errorf("make folder of object %s: %w", name, err)
+		return fmt.Errorf("create directory for object %s: %w", name, err)
 	}
-	return writeAside(ctx, path, r)
+	return writeAtomic(ctx, path, r)
 }
 
-// Delete removes the object, and the folders that are empty then. The provider's own would remove
-// what somebody has just begun to upload into such a folder.
-func (d *directory) Delete(ctx context.Context, name string) error {
-	if err := d.there(ctx); err != nil {
+// Delete removes the object and any empty parent directories. The provider's implementation can also remove a
+// concurrent upload into one of those directories.
+func (b *fsBucket) Delete(ctx context.Context, name string) error {
+	if err := b.checkRoot(ctx); err != nil {
 		return err
 	}
-	path := filepath.Join(d.root, filepath.FromSlash(name))
+	path := filepath.Join(b.root, filepath.FromSlash(name))
 	if err := os.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("delete object %s: %w", name, err)
 	}
-	for folder := filepath.Dir(path); folder != d.root && len(folder) > len(d.root); folder = filepath.Dir(folder) {
-		if os.Remove(folder) != nil {
-			break // it is not empty
+	for dir := filepath.Dir(path); dir != b.root && len(dir) > len(b.root); dir = filepath.Dir(dir) {
+		if os.Remove(dir) != nil {
+			break // not empty
 		}
 	}
 	return nil
 }
 
-// Iter implements objstore.Bucket.
-func (d *directory) Iter(ctx context.Context, dir string, f func(string) error, options ...objstore.IterOption) error {
-	return d.IterWithAttributes(ctx, dir, func(o objstore.IterObjectAttributes) error { return f(o.Name) }, options...)
+func (b *fsBucket) Iter(ctx context.Context, dir string, f func(string) error, options ...objstore.IterOption) error {
+	return b.IterWithAttributes(ctx, dir, func(o objstore.IterObjectAttributes) error { return f(o.Name) }, options...)
 }
 
-// IterWithAttributes implements objstore.Bucket. What is deleted meanwhile fails the provider's iteration, which
-// then begins again: f is called when it is through.
-func (d *directory) IterWithAttributes(
+// IterWithAttributes buffers the listing before calling f, so that it can restart if a concurrent deletion makes the
+// provider's iteration fail.
+func (b *fsBucket) IterWithAttributes(
 	ctx context.Context, dir string, f func(objstore.IterObjectAttributes) error, options ...objstore.IterOption,
 ) error {
-	if err := d.there(ctx); err != nil {
+	if err := b.checkRoot(ctx); err != nil {
 		return err
 	}
-	var all []objstore.IterObjectAttributes
+	var objects []objstore.IterObjectAttributes
 	for attempt := 0; ; attempt++ {
-		all = all[:0]
-		err := d.Bucket.IterWithAttributes(ctx, dir, func(o objstore.IterObjectAttributes) error { all = append(all, o); return nil }, options...)
+		objects = objects[:0]
+		err := b.Bucket.IterWithAttributes(ctx, dir, func(o objstore.IterObjectAttributes) error { objects = append(objects, o); return nil }, options...)
 		if err == nil {
 			break
 		}
@@ -223,7 +216,7 @@ func (d *directory) IterWithAttributes(
 			return err
 		}
 	}
-	for _, o := range all {
+	for _, o := range objects {
 		if err := f(o); err != nil {
 			return err
 		}
@@ -231,8 +224,8 @@ func (d *directory) IterWithAttributes(
 	return nil
 }
 
-// writeAside writes path by way of a temporary file beside it.
-func writeAside(ctx context.Context, path string, r io.Reader) (err error) {
+// writeAtomic writes r to a temporary file, syncs it and renames it to path.
+func writeAtomic(ctx context.Context, path string, r io.Reader) (err error) {
 	f, err := os.CreateTemp(filepath.Dir(path), ".uploading-*")
 	if err != nil {
 		return fmt.Errorf("create temporary file: %w", err)
@@ -258,7 +251,7 @@ func writeAside(ctx context.Context, path string, r io.Reader) (err error) {
 	return fileutil.Rename(f.Name(), path)
 }
 
-// contextReader ends a copy when its context ends.
+// contextReader makes io.Copy cancelable.
 type contextReader struct {
 	ctx context.Context
 	r   io.Reader

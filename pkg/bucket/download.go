@@ -17,9 +17,9 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Files lists what a block consists of, meta.json apart: as its meta.json says, or,
-// where that says nothing, as Prometheus writes it, what lies there.
-func Files(ctx context.Context, bkt objstore.BucketReader, tenant string, meta *Meta) ([]File, error) {
+// ListTSDBFiles returns a TSDB block's files, excluding meta.json. It uses the Thanos section of meta if present and
+// lists the bucket otherwise.
+func ListTSDBFiles(ctx context.Context, bkt objstore.BucketReader, meta *Meta) ([]File, error) {
 	files := []File{}
 	for _, f := range meta.Thanos.Files {
 		if f.RelPath != MetaFile {
@@ -36,7 +36,7 @@ func Files(ctx context.Context, bkt objstore.BucketReader, tenant string, meta *
 		}
 		return files, nil
 	}
-	dir := path.Join(BlockDir(tenant, meta.ULID), ChunksDir) + "/"
+	dir := path.Join(meta.ULID.String(), ChunksDir) + "/"
 	err := bkt.Iter(ctx, dir, func(name string) error {
 		if base := path.Base(name); !strings.HasSuffix(name, "/") && !strings.HasPrefix(base, ".") {
 			files = append(files, File{RelPath: path.Join(ChunksDir, base)})
@@ -49,79 +49,79 @@ func Files(ctx context.Context, bkt objstore.BucketReader, tenant string, meta *
 	return files, nil
 }
 
-// Check compares the sizes of a block's files with what its meta.json says. Where they differ the error is a corrupt
-// one.
-func Check(ctx context.Context, bkt objstore.BucketReader, tenant string, meta *Meta) error {
-	files, err := Files(ctx, bkt, tenant, meta)
+// CheckTSDBFiles returns a series.Corrupt error if a file of a TSDB block is missing, is empty, or differs in size from
+// its entry in meta.
+func CheckTSDBFiles(ctx context.Context, bkt objstore.BucketReader, meta *Meta) error {
+	files, err := ListTSDBFiles(ctx, bkt, meta)
 	if err != nil {
 		return err
 	}
 	segments := 0
 	for _, f := range files {
 		if !filepath.IsLocal(filepath.FromSlash(f.RelPath)) {
-			return series.Errorf(series.Corrupt, "meta.json lists the file %q", f.RelPath)
+			return series.Errorf(series.Corrupt, "invalid file path %q in meta.json", f.RelPath)
 		}
 		if strings.HasPrefix(f.RelPath, ChunksDir+"/") {
 			segments++
 		}
-		attributes, err := bkt.Attributes(ctx, path.Join(BlockDir(tenant, meta.ULID), f.RelPath))
+		attrs, err := bkt.Attributes(ctx, path.Join(meta.ULID.String(), f.RelPath))
 		switch {
 		case bkt.IsObjNotFoundErr(err):
 			return series.Errorf(series.Corrupt, "%s is missing", f.RelPath)
 		case err != nil:
-			return fmt.Errorf("measure %s of block %s: %w", f.RelPath, meta.ULID, err)
-		case f.SizeBytes > 0 && attributes.Size != f.SizeBytes:
-			return series.Errorf(series.Corrupt, "%s has %d bytes, meta.json says %d", f.RelPath, attributes.Size, f.SizeBytes)
-		case attributes.Size == 0:
+			return fmt.Errorf("stat %s of block %s: %w", f.RelPath, meta.ULID, err)
+		case f.SizeBytes > 0 && attrs.Size != f.SizeBytes:
+			return series.Errorf(series.Corrupt, "%s has %d bytes, expected %d", f.RelPath, attrs.Size, f.SizeBytes)
+		case attrs.Size == 0:
 			return series.Errorf(series.Corrupt, "%s is empty", f.RelPath)
 		}
 	}
 	if segments == 0 && meta.Stats.NumChunks > 0 {
-		return series.Errorf(series.Corrupt, "it has %d chunks by its meta.json, and no file of chunks", meta.Stats.NumChunks)
+		return series.Errorf(series.Corrupt, "no segment files found for %d chunks", meta.Stats.NumChunks)
 	}
 	return nil
 }
 
-// Fetch copies a block into dir, a folder that is there and empty. Errors are corrupt where the bucket has not what
-// meta.json says, and else unavailable.
-func Fetch(ctx context.Context, bkt objstore.BucketReader, tenant string, meta *Meta, dir string) error {
-	files, err := Files(ctx, bkt, tenant, meta)
+// DownloadTSDBBlock copies a TSDB block into dir, which must exist and be empty. It returns a series.Corrupt error if
+// the files do not match meta and a series.Unavailable error if the transfer fails.
+func DownloadTSDBBlock(ctx context.Context, bkt objstore.BucketReader, meta *Meta, dir string) error {
+	files, err := ListTSDBFiles(ctx, bkt, meta)
 	if err != nil {
 		return series.Errorf(series.Unavailable, "fetch block %s: %w", meta.ULID, err)
 	}
 	if err := os.Mkdir(filepath.Join(dir, ChunksDir), 0o777); err != nil {
-		return series.Errorf(series.Unavailable, "make room for block %s: %w", meta.ULID, err)
+		return series.Errorf(series.Unavailable, "create chunks directory for block %s: %w", meta.ULID, err)
 	}
 	for _, f := range files {
-		if err := fetchFile(ctx, bkt, tenant, meta, f, dir); err != nil {
+		if err := downloadFile(ctx, bkt, meta, f, dir); err != nil {
 			return err
 		}
 	}
 	return WriteMeta(meta, dir)
 }
 
-// WriteMeta writes meta.json into the folder of a block's copy.
+// WriteMeta writes meta to dir/meta.json.
 func WriteMeta(meta *Meta, dir string) error {
-	document, err := json.Marshal(meta)
+	data, err := json.Marshal(meta)
 	if err != nil {
 		return series.Errorf(series.Internal, "encode meta.json of block %s: %w", meta.ULID, err)
 	}
-	if err := os.WriteFile(filepath.Join(dir, MetaFile), document, 0o666); err != nil {
-		return series.Errorf(series.Unavailable, "write copy of block %s: %w", meta.ULID, err)
+	if err := os.WriteFile(filepath.Join(dir, MetaFile), data, 0o666); err != nil {
+		return series.Errorf(series.Unavailable, "write meta.json of block %s: %w", meta.ULID, err)
 	}
 	return nil
 }
 
-func fetchFile(ctx context.Context, bkt objstore.BucketReader, tenant string, meta *Meta, f File, dir string) error {
+func downloadFile(ctx context.Context, bkt objstore.BucketReader, meta *Meta, f File, dir string) error {
 	if !filepath.IsLocal(filepath.FromSlash(f.RelPath)) {
-		return series.Errorf(series.Corrupt, "fetch block %s: its meta.json lists the file %q", meta.ULID, f.RelPath)
+		return series.Errorf(series.Corrupt, "fetch block %s: invalid file path %q in meta.json", meta.ULID, f.RelPath)
 	}
-	name := path.Join(BlockDir(tenant, meta.ULID), f.RelPath)
+	name := path.Join(meta.ULID.String(), f.RelPath)
 	r, err := bkt.Get(ctx, name)
 	if err != nil {
 		kind := series.Unavailable
 		if bkt.IsObjNotFoundErr(err) {
-			kind = kindOfAbsence(ctx, bkt, tenant, meta.ULID)
+			kind = missingFileKind(ctx, bkt, meta.ULID)
 		}
 		return series.Errorf(kind, "fetch %s: %w", name, err)
 	}
@@ -131,22 +131,20 @@ func fetchFile(ctx context.Context, bkt objstore.BucketReader, tenant string, me
 	case err != nil:
 		return series.Errorf(series.Unavailable, "fetch %s: %w", name, err)
 	case f.SizeBytes > 0 && n != f.SizeBytes:
-		return series.Errorf(series.Corrupt, "fetch %s: it has %d bytes, meta.json says %d", name, n, f.SizeBytes)
+		return series.Errorf(series.Corrupt, "fetch %s: got %d bytes, expected %d", name, n, f.SizeBytes)
 	}
 	return nil
 }
 
-// kindOfAbsence tells a block that lacks a file, which is corrupt, from one that was deleted meanwhile, whose
-// meta.json goes first.
-func kindOfAbsence(ctx context.Context, bkt objstore.BucketReader, tenant string, id ulid.ULID) series.Kind {
-	if exists, err := bkt.Exists(ctx, path.Join(BlockDir(tenant, id), MetaFile)); err != nil || !exists {
+// missingFileKind distinguishes a corrupt block from one that is being deleted. Deletion removes meta.json first.
+func missingFileKind(ctx context.Context, bkt objstore.BucketReader, id ulid.ULID) series.Kind {
+	if exists, err := bkt.Exists(ctx, path.Join(id.String(), MetaFile)); err != nil || !exists {
 		return series.Unavailable
 	}
 	return series.Corrupt
 }
 
-// writeFile writes and syncs: after a power failure a copy with the right sizes must
-// have the right content, too.
+// writeFile copies r to a file and syncs it.
 func writeFile(name string, r io.Reader) (int64, error) {
 	f, err := os.Create(name)
 	if err != nil {

@@ -12,56 +12,56 @@ import (
 	"github.com/varvedb/varve/pkg/disk"
 )
 
-// identityFile names a bucket that is a folder.
+// identityFile holds the random ID of a filesystem bucket.
 const identityFile = ".varve-bucket"
 
-// CheckSame returns an error if a bucket that is a folder is another one than before, by what the file note remembers: a file system that is not
-// mounted leaves an empty folder. Other buckets have names, which do not come and go.
-func (o *Opened) CheckSame(note string) error {
-	if o.LocalDir == "" {
+// CheckIdentity returns an error if a filesystem bucket's ID differs from the one saved in stateFile, which happens if
+// the file system is not mounted. The first call saves the ID. It is a no-op for other providers.
+func (c *Client) CheckIdentity(stateFile string) error {
+	if c.LocalDir == "" {
 		return nil
 	}
-	before, err := readText(note)
+	savedID, err := readID(stateFile)
 	if err != nil {
 		return err
 	}
-	mark := filepath.Join(o.LocalDir, identityFile)
-	now, err := readText(mark)
+	idFile := filepath.Join(c.LocalDir, identityFile)
+	id, err := readID(idFile)
 	if err != nil {
 		return err
 	}
-	if before != "" && now != before {
-		return fmt.Errorf("the bucket's folder %s is another one than before: is it mounted? If it is meant to be another one, remove %s", o.LocalDir, note)
+	if savedID != "" && id != savedID {
+		return fmt.Errorf("bucket directory %s has changed since the last start (is it mounted?); if this is intended, remove %s", c.LocalDir, stateFile)
 	}
-	if now == "" {
-		if now, err = identify(mark); err != nil {
+	if id == "" {
+		if id, err = createIdentity(idFile); err != nil {
 			return err
 		}
 	}
-	if before == "" {
-		return disk.WriteFile(note, []byte(now))
+	if savedID == "" {
+		return disk.WriteFile(stateFile, []byte(id))
 	}
 	return nil
 }
 
-// identify gives the bucket a name, unless another process has just done so.
-func identify(mark string) (string, error) {
-	aside := mark + "-" + rand.Text()
-	if err := disk.WriteFile(aside, []byte(rand.Text())); err != nil {
+// createIdentity assigns the bucket an ID and returns it. If another process wins the race, it returns that ID instead.
+func createIdentity(idFile string) (string, error) {
+	tmp := idFile + "-" + rand.Text()
+	if err := disk.WriteFile(tmp, []byte(rand.Text())); err != nil {
 		return "", err
 	}
-	defer os.Remove(aside)
-	err := os.Link(aside, mark)
+	defer os.Remove(tmp)
+	err := os.Link(tmp, idFile)
 	if err != nil && !errors.Is(err, fs.ErrExist) {
-		err = os.Rename(aside, mark) // not every file system has links
+		err = os.Rename(tmp, idFile) // some file systems do not support hard links
 		if err != nil {
-			return "", fmt.Errorf("name the bucket: %w", err)
+			return "", fmt.Errorf("write bucket ID: %w", err)
 		}
 	}
-	return readText(mark)
+	return readID(idFile)
 }
 
-func readText(name string) (string, error) {
+func readID(name string) (string, error) {
 	content, err := os.ReadFile(name)
 	if errors.Is(err, fs.ErrNotExist) {
 		return "", nil

@@ -4,14 +4,13 @@ import (
 	"crypto/sha256"
 	"encoding/json"
 	"fmt"
-	"path"
 	"slices"
 
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/tsdb"
 )
 
-// Object names below a block's folder.
+// File names within a TSDB block directory.
 const (
 	MetaFile         = "meta.json"
 	IndexFile        = "index"
@@ -19,25 +18,13 @@ const (
 	DeletionMarkFile = "deletion-mark.json"
 )
 
-// TenantLabel is the external label that Varve writes into the Thanos section: Thanos
-// needs one to tell streams of blocks apart, and names tenants like this itself.
-const TenantLabel = "tenant_id"
-
-// Meta is a block's meta.json: Prometheus' own, with the section that Thanos
-// introduced and Mimir and Cortex carry along, so that their tools read the block.
+// Meta is a TSDB block's meta.json, including the extension written by Thanos, Mimir and Cortex.
 type Meta struct {
 	tsdb.BlockMeta
 	Thanos Thanos `json:"thanos"`
 }
 
-// source is what Varve says in meta.json about who made a block.
-const source = "varve"
-
-// Ours tells whether Varve made the block, and of samples.
-func (m *Meta) Ours() bool { return m.Thanos.Source == source && m.Thanos.Downsample.Resolution == 0 }
-
-// Thanos is the thanos section of meta.json, version 1. See Thanos' documentation
-// of its block metadata format.
+// Thanos is version 1 of the "thanos" section of meta.json, as defined in Thanos's pkg/block/metadata.
 type Thanos struct {
 	Version      int               `json:"version,omitempty"`
 	Labels       map[string]string `json:"labels"`
@@ -47,26 +34,22 @@ type Thanos struct {
 	Files        []File            `json:"files,omitempty"`
 }
 
-// Downsample gives the resolution of a block in milliseconds; 0 is raw.
+// Downsample holds a Thanos block's resolution in milliseconds, or 0 for raw data.
 type Downsample struct {
 	Resolution int64 `json:"resolution"`
 }
 
-// File is one object of the block. meta.json lists itself without a size.
+// File describes a file of a TSDB block. SizeBytes is 0 if unknown.
 type File struct {
 	RelPath   string `json:"rel_path"`
 	SizeBytes int64  `json:"size_bytes,omitempty"`
 }
 
-// BlockDir is the object prefix of a tenant's block.
-func BlockDir(tenant string, id ulid.ULID) string { return path.Join(tenant, id.String()) }
-
-// ShardLabel is the external label that names a shard in Mimir's blocks.
+// ShardLabel is the external label that identifies a Mimir compactor shard.
 const ShardLabel = "__compactor_shard_id__"
 
-// sources returns names for what a block was made of, so that two blocks with the same ones have the same samples. One
-// that names no other blocks was made of itself. Mimir makes several blocks of the same ones, of which each has one shard
-// of the series: these get names by the shard, too.
+// sources returns source IDs such that blocks with equal sources contain the same samples. A block that lists none is
+// its own source. Mimir's shards share sources but contain different series, so the shard is hashed into each ID.
 func (m *Meta) sources() []ulid.ULID {
 	if len(m.Compaction.Sources) == 0 {
 		return []ulid.ULID{m.ULID}
@@ -75,23 +58,24 @@ func (m *Meta) sources() []ulid.ULID {
 	for i := range sources {
 		if shard != "" {
 			hash := sha256.Sum256([]byte(sources[i].String() + " " + shard))
-			copy(sources[i][6:], hash[:]) // the first six bytes are the time
+			copy(sources[i][6:], hash[:]) // keep the 6-byte timestamp
 		}
 	}
 	return sources
 }
 
-// ParseMeta reads a meta.json and checks what every reader relies on. Its sources are those of Meta.sources.
-func ParseMeta(document []byte) (*Meta, error) {
+// ParseMeta parses and validates a meta.json. It normalizes Compaction.Sources to be non-empty and distinct between
+// Mimir shards.
+func ParseMeta(data []byte) (*Meta, error) {
 	var m Meta
-	if err := json.Unmarshal(document, &m); err != nil {
+	if err := json.Unmarshal(data, &m); err != nil {
 		return nil, fmt.Errorf("parse meta.json: %w", err)
 	}
 	switch {
 	case m.ULID == (ulid.ULID{}):
-		return nil, fmt.Errorf("parse meta.json: no ulid")
+		return nil, fmt.Errorf("parse meta.json: missing ulid")
 	case m.Version != 1:
-		return nil, fmt.Errorf("parse meta.json of %s: version %d, known is 1", m.ULID, m.Version)
+		return nil, fmt.Errorf("parse meta.json of %s: unsupported version %d, expected 1", m.ULID, m.Version)
 	case m.MinTime > m.MaxTime:
 		return nil, fmt.Errorf("parse meta.json of %s: minTime %d is after maxTime %d", m.ULID, m.MinTime, m.MaxTime)
 	}

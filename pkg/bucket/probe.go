@@ -13,40 +13,39 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// triedObject is written to find out whether the bucket takes anything. It stays there.
-const triedObject = "__varve__/tried"
+// probeObject is uploaded to test write access. It is never deleted.
+const probeObject = "__varve__/probe"
 
-// Try finds out whether the bucket can be listed and, with write, takes objects. An error of kind series.Invalid means
-// that the provider has refused that: there is no such bucket, the key is wrong, or it may not do that. Nothing but
-// another configuration, or a change at the provider, mends it. All other errors are of kind series.Unavailable, and
-// say nothing about the configuration.
-func (o *Opened) Try(ctx context.Context, write bool) error {
+// Probe checks that the bucket can be listed and, if write is set, written to. It returns a series.Invalid error if the
+// provider rejects the request, for example because of a wrong bucket name, credentials or permissions. All other
+// errors are series.Unavailable and may be retried.
+func (c *Client) Probe(ctx context.Context, write bool) error {
 	if write {
-		if err := o.Upload(ctx, triedObject, strings.NewReader("varve\n")); err != nil {
-			return o.tried("write the object "+triedObject, err)
+		if err := c.Upload(ctx, probeObject, strings.NewReader("varve\n")); err != nil {
+			return c.probeError("upload "+probeObject, err)
 		}
 	}
-	stop := errors.New("one is enough")
-	err := o.Iter(ctx, "", func(string) error { return stop })
-	if err != nil && !errors.Is(err, stop) {
-		return o.tried("list objects", err)
+	errStop := errors.New("stop iteration")
+	err := c.Iter(ctx, "", func(string) error { return errStop })
+	if err != nil && !errors.Is(err, errStop) {
+		return c.probeError("list objects", err)
 	}
 	return nil
 }
 
-// IsRefusal tells whether a provider has refused a request, and would refuse it again.
-func IsRefusal(err error) bool { return isRefusal(statusOf(err)) }
+// IsRejection reports whether err is a provider response that a retry would not change.
+func IsRejection(err error) bool { return isPermanentStatus(httpStatus(err)) }
 
-func (o *Opened) tried(what string, err error) error {
-	kind, means := series.Unavailable, ""
-	if isRefusal(statusOf(err)) {
-		kind, means = series.Invalid, "; is there such a bucket, is the key right, and may it do that?"
+func (c *Client) probeError(op string, err error) error {
+	kind, hint := series.Unavailable, ""
+	if isPermanentStatus(httpStatus(err)) {
+		kind, hint = series.Invalid, "; check the bucket name, credentials and permissions"
 	}
-	return series.Errorf(kind, "the bucket %s does not work: %s: %w%s", o.Place, what, err, means)
+	return series.Errorf(kind, "probe bucket %s: %s: %w%s", c.Location, op, err, hint)
 }
 
-// statusOf returns the HTTP status with which a provider answered, 0 if it did not.
-func statusOf(err error) int {
+// httpStatus returns the status code of a provider error, or 0 if there was no response.
+func httpStatus(err error) int {
 	var s3 minio.ErrorResponse
 	var gcs *googleapi.Error
 	var azure *azcore.ResponseError
@@ -61,8 +60,8 @@ func statusOf(err error) int {
 	return 0
 }
 
-// isRefusal tells whether the same request would be answered like that again. A bucket of another region answers 301.
-func isRefusal(status int) bool {
+// isPermanentStatus reports whether a retry would get the same status. S3 returns 301 if the region is wrong.
+func isPermanentStatus(status int) bool {
 	switch status {
 	case http.StatusRequestTimeout, http.StatusTooManyRequests:
 		return false

@@ -10,22 +10,19 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// complete is a bucket elsewhere that never passes a part of an object for the whole. A response may end early and
-// look like a good one. So the end of each body is compared with the size of the object, and what is missing is asked
-// for again.
-type complete struct{ objstore.Bucket }
+// resumingBucket protects readers from truncated responses, which can look like successful ones. When a body ends, it
+// compares the offset with the object size and requests any missing bytes.
+type resumingBucket struct{ objstore.Bucket }
 
-// Get implements objstore.Bucket.
-func (c complete) Get(ctx context.Context, name string) (io.ReadCloser, error) {
+func (c resumingBucket) Get(ctx context.Context, name string) (io.ReadCloser, error) {
 	r, err := c.Bucket.Get(ctx, name)
 	if err != nil {
 		return nil, err
 	}
-	return &body{ReadCloser: r, ctx: ctx, bucket: c.Bucket, name: name, end: -1}, nil
+	return &resumingReader{ReadCloser: r, ctx: ctx, bucket: c.Bucket, name: name, end: -1}, nil
 }
 
-// GetRange implements objstore.Bucket.
-func (c complete) GetRange(ctx context.Context, name string, off, length int64) (io.ReadCloser, error) {
+func (c resumingBucket) GetRange(ctx context.Context, name string, off, length int64) (io.ReadCloser, error) {
 	r, err := c.Bucket.GetRange(ctx, name, off, length)
 	if err != nil {
 		return nil, err
@@ -34,11 +31,11 @@ func (c complete) GetRange(ctx context.Context, name string, off, length int64) 
 	if length >= 0 {
 		end = off + length
 	}
-	return &body{ReadCloser: r, ctx: ctx, bucket: c.Bucket, name: name, at: off, end: end}, nil
+	return &resumingReader{ReadCloser: r, ctx: ctx, bucket: c.Bucket, name: name, offset: off, end: end}, nil
 }
 
-// IsObjNotFoundErr implements objstore.Bucket. Not every provider looks for the error that is wrapped.
-func (c complete) IsObjNotFoundErr(err error) bool {
+// IsObjNotFoundErr unwraps err, which not every provider does.
+func (c resumingBucket) IsObjNotFoundErr(err error) bool {
 	for ; err != nil; err = errors.Unwrap(err) {
 		if c.Bucket.IsObjNotFoundErr(err) {
 			return true
@@ -47,55 +44,54 @@ func (c complete) IsObjNotFoundErr(err error) bool {
 	return false
 }
 
-// body reads an object from one offset to another.
-type body struct {
+// resumingReader reads the byte range [offset, end) of an object.
+type resumingReader struct {
 	io.ReadCloser
-	ctx     context.Context
-	bucket  objstore.BucketReader
-	name    string
-	at, end int64 // end is -1 while it is not known
-	resumed int
+	ctx         context.Context
+	bucket      objstore.BucketReader
+	name        string
+	offset, end int64 // end is -1 if unknown
+	resumes     int
 }
 
-// mostResumed is how often a body that ends early is asked for again.
-const mostResumed = 3
+const maxResumes = 3
 
-// Read implements io.Reader. An error that is not io.EOF is of kind unavailable, or that of the context.
-func (b *body) Read(p []byte) (int, error) {
+// Read returns only io.EOF, context errors and series.Unavailable errors.
+func (b *resumingReader) Read(p []byte) (int, error) {
 	n, err := b.ReadCloser.Read(p)
-	b.at += int64(n)
-	if err == nil || err == io.EOF && b.at == b.end {
+	b.offset += int64(n)
+	if err == nil || err == io.EOF && b.offset == b.end {
 		return n, err
 	}
 	return n, b.resume(err)
 }
 
-// resume opens the rest of an object whose body has ended. It returns io.EOF if there is none.
-func (b *body) resume(why error) error {
+// resume reopens the object at the current offset. It returns io.EOF if no bytes remain.
+func (b *resumingReader) resume(cause error) error {
 	if err := b.ctx.Err(); err != nil {
 		return err
 	}
-	attributes, err := b.bucket.Attributes(b.ctx, b.name)
+	attrs, err := b.bucket.Attributes(b.ctx, b.name)
 	switch {
-	case b.bucket.IsObjNotFoundErr(err) && why == io.EOF:
-		return io.EOF // it was deleted since
+	case b.bucket.IsObjNotFoundErr(err) && cause == io.EOF:
+		return io.EOF // deleted after it was opened
 	case err != nil:
-		return series.Errorf(series.Unavailable, "measure %s, of which %d bytes came: %w", b.name, b.at, err)
+		return series.Errorf(series.Unavailable, "stat object %s at offset %d: %w", b.name, b.offset, err)
 	}
-	if b.end < 0 || b.end > attributes.Size {
-		b.end = attributes.Size
+	if b.end < 0 || b.end > attrs.Size {
+		b.end = attrs.Size
 	}
-	if b.at >= b.end {
+	if b.offset >= b.end {
 		return io.EOF
 	}
-	if b.resumed++; b.resumed > mostResumed {
-		return series.Errorf(series.Unavailable, "read %s: the response ends at byte %d of %d: %w", b.name, b.at, b.end, why)
+	if b.resumes++; b.resumes > maxResumes {
+		return series.Errorf(series.Unavailable, "read %s: response truncated at byte %d of %d: %w", b.name, b.offset, b.end, cause)
 	}
-	rest, err := b.bucket.GetRange(b.ctx, b.name, b.at, b.end-b.at)
+	rest, err := b.bucket.GetRange(b.ctx, b.name, b.offset, b.end-b.offset)
 	if err != nil {
-		return series.Errorf(series.Unavailable, "read %s from byte %d: %w", b.name, b.at, err)
+		return series.Errorf(series.Unavailable, "read %s from byte %d: %w", b.name, b.offset, err)
 	}
-	_ = b.ReadCloser.Close() // nobody needs more of it
+	_ = b.ReadCloser.Close()
 	b.ReadCloser = rest
 	return nil
 }

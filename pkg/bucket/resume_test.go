@@ -11,8 +11,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Nobody who reads an object gets a part of it for the whole.
-func TestShortAnswersOfTheBucketAreCompleted(t *testing.T) {
+func TestResumeTruncatedResponses(t *testing.T) {
 	s, ctx := blocktest.NewS3(t), t.Context()
 	content := strings.Repeat("0123456789", 10_000)
 	require.NoError(t, s.Upload(ctx, "t/object", strings.NewReader(content)))
@@ -22,21 +21,21 @@ func TestShortAnswersOfTheBucketAreCompleted(t *testing.T) {
 		got, err := io.ReadAll(r)
 		return string(got), err
 	}
-	for short := range 4 {
-		s.Shorten("t/object", short)
+	for truncations := range 4 {
+		s.TruncateResponses("t/object", truncations)
 		got, err := read(s.Get(ctx, "t/object"))
 		require.NoError(t, err)
-		require.True(t, got == content, "%d answers were short", short)
-		s.Shorten("t/object", short)
+		require.True(t, got == content, "%d truncated responses", truncations)
+		s.TruncateResponses("t/object", truncations)
 		got, err = read(s.GetRange(ctx, "t/object", 7, 50_000))
 		require.NoError(t, err)
-		require.True(t, got == content[7:50_007], "%d answers for a range were short", short)
+		require.True(t, got == content[7:50_007], "%d truncated range responses", truncations)
 	}
 	got, err := read(s.GetRange(ctx, "t/object", 99_990, 50))
 	require.NoError(t, err)
-	require.Equal(t, content[99_990:], got, "a range that ends after the object")
+	require.Equal(t, content[99_990:], got, "range extends past the end of the object")
 
-	s.Shorten("t/object", 1000)
+	s.TruncateResponses("t/object", 1000)
 	_, err = read(s.Get(ctx, "t/object"))
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 	require.ErrorContains(t, err, "of 100000")

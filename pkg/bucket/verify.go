@@ -10,10 +10,9 @@ import (
 	"github.com/prometheus/prometheus/tsdb/index"
 )
 
-// Verify reads a block to its end: what is damaged on this disk must not become the
-// only copy in the bucket. Chunks carry checksums, which reading them checks.
-func Verify(ctx context.Context, b *tsdb.Block) (err error) {
-	// The index reader checks what it is given, but is not written for malice.
+// VerifyTSDBBlock reads every series and chunk of b, which verifies their checksums.
+func VerifyTSDBBlock(ctx context.Context, b *tsdb.Block) (err error) {
+	// The index reader can panic on malformed input.
 	defer func() {
 		if p := recover(); p != nil {
 			err = fmt.Errorf("read index: %v", p)

@@ -1,18 +1,18 @@
-// Package tell has what commands tell people: how far long work is, and sizes, counts and times in words.
-package tell
+// Package cliutil formats command output: progress, tables, sizes, counts and times. Times are always in UTC.
+package cliutil
 
 import (
 	"fmt"
 	"time"
 )
 
-// Day returns the date of a time in Unix ms.
+// Day formats a Unix ms timestamp as a date.
 func Day(t int64) string { return time.UnixMilli(t).UTC().Format(time.DateOnly) }
 
-// Time returns a time in Unix ms to the second.
+// Time formats a Unix ms timestamp with second precision.
 func Time(t int64) string { return time.UnixMilli(t).UTC().Format(time.DateTime) }
 
-// Bytes returns a size, such as 1.5 GiB.
+// Bytes formats a size, such as "1.5 GiB".
 func Bytes(n int64) string {
 	const units = "KMGTP"
 	value, unit := float64(n), -1
@@ -25,7 +25,7 @@ func Bytes(n int64) string {
 	return fmt.Sprintf("%.1f %ciB", value, units[unit])
 }
 
-// Count returns a large number, such as 1.5 million.
+// Count formats a number, such as "1.5 million".
 func Count(n int64) string {
 	for _, unit := range []struct {
 		size float64
@@ -38,10 +38,10 @@ func Count(n int64) string {
 	return fmt.Sprint(n)
 }
 
-// Many returns how many there are of something, such as 2 days.
-func Many(n int, what string) string {
+// Plural formats a count with a regular noun, such as "2 blocks".
+func Many(n int, noun string) string {
 	if n == 1 {
-		return "1 " + what
+		return "1 " + noun
 	}
-	return fmt.Sprintf("%d %ss", n, what)
+	return fmt.Sprintf("%d %ss", n, noun)
 }

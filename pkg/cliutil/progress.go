@@ -1,4 +1,4 @@
-package tell
+package cliutil
 
 import (
 	"fmt"
@@ -10,24 +10,24 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Progress says how far long work is: in a line that is written anew on a terminal, elsewhere in a line now and then.
-// Several may use it at one time.
+// Progress reports the status of a long-running command. It redraws one line on a terminal and prints periodic lines
+// otherwise. It is safe for concurrent use.
 type Progress struct {
 	out   io.Writer
 	now   func() time.Time
-	width int // of the terminal; 0: it is none
-	began time.Time
+	width int // terminal width, or 0 if out is not a terminal
+	start time.Time
 
-	mu   sync.Mutex // guards said, and holds lines apart
-	said time.Time
+	mu        sync.Mutex // guards lastPrint and serializes output
+	lastPrint time.Time
 }
 
-// seldom is how often there is a line where there is no terminal.
-const seldom = 30 * time.Second
+// printInterval is the minimum time between lines if out is not a terminal.
+const printInterval = 30 * time.Second
 
-// NewProgress begins to measure the time.
+// NewProgress returns a Progress that measures elapsed time from this call.
 func NewProgress(out io.Writer, now func() time.Time) *Progress {
-	p := &Progress{out: out, now: now, began: now(), said: now()}
+	p := &Progress{out: out, now: now, start: now(), lastPrint: now()}
 	if f, ok := out.(*os.File); ok {
 		if size, err := unix.IoctlGetWinsize(int(f.Fd()), unix.TIOCGWINSZ); err == nil {
 			p.width = max(int(size.Col), 40)
@@ -36,15 +36,15 @@ func NewProgress(out io.Writer, now func() time.Time) *Progress {
 	return p
 }
 
-// Show shows a line.
+// Show updates the status line.
 func (p *Progress) Show(line string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	now := p.now()
-	if p.width == 0 && now.Sub(p.said) < seldom {
+	if p.width == 0 && now.Sub(p.lastPrint) < printInterval {
 		return
 	}
-	p.said = now
+	p.lastPrint = now
 	if p.width == 0 {
 		fmt.Fprintln(p.out, line)
 		return
@@ -52,16 +52,16 @@ func (p *Progress) Show(line string) {
 	fmt.Fprintf(p.out, "\r\x1b[K%s", line[:min(len(line), p.width-1)])
 }
 
-// Left estimates how long the rest takes, for the end of a line. It is empty while nothing is done.
-func (p *Progress) Left(done, all int64) string {
+// ETA returns a suffix such as ", 5s left", or "" if done is zero.
+func (p *Progress) Left(done, total int64) string {
 	if done == 0 {
 		return ""
 	}
-	left := time.Duration(float64(p.now().Sub(p.began)) / float64(done) * float64(all-done))
+	left := time.Duration(float64(p.now().Sub(p.start)) / float64(done) * float64(total-done))
 	return fmt.Sprintf(", %s left", left.Round(time.Second))
 }
 
-// End leaves the terminal's line to others.
+// End clears the status line on a terminal.
 func (p *Progress) End() {
 	if p.width > 0 {
 		fmt.Fprint(p.out, "\r\x1b[K")

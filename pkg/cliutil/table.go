@@ -1,4 +1,4 @@
-package tell
+package cliutil
 
 import (
 	"encoding/json"
@@ -8,18 +8,18 @@ import (
 	"text/tabwriter"
 )
 
-// Row is one of a list. Its cells are for people.
+// Row is a table row with human-readable cells.
 type Row interface{ Cells() []string }
 
-// List writes rows as an aligned table, or as a JSON array for programs.
-func List[R Row](w io.Writer, asJSON bool, heads []string, rows []R) error {
+// List writes rows as an aligned table or a JSON array.
+func List[R Row](w io.Writer, asJSON bool, headers []string, rows []R) error {
 	if asJSON {
 		encoder := json.NewEncoder(w)
 		encoder.SetIndent("", "  ")
-		return encoder.Encode(append([]R{}, rows...)) // no rows are an empty array
+		return encoder.Encode(append([]R{}, rows...)) // encode nil as []
 	}
 	table := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
-	fmt.Fprintln(table, strings.Join(heads, "\t"))
+	fmt.Fprintln(table, strings.Join(headers, "\t"))
 	for _, r := range rows {
 		fmt.Fprintln(table, strings.Join(r.Cells(), "\t"))
 	}

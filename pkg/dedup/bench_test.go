@@ -18,8 +18,7 @@ import (
 	"github.com/varvedb/varve/pkg/dedup"
 )
 
-// BenchmarkIterate reads six hours of a series each 15 s: of one twin alone, and of twins. ns/sample is per sample
-// shown; compare with alone.
+// BenchmarkIterate reads six hours of samples at a 15s interval. ns/sample is per output sample.
 func BenchmarkIterate(b *testing.B) {
 	const hours, step = 6, 15.0
 	rng := rand.New(rand.NewPCG(1, 2))
@@ -27,24 +26,24 @@ func BenchmarkIterate(b *testing.B) {
 	energy := func(at float64) float64 { return 1e9 + float64(int(at*620_000)) }
 	flat := func(float64) float64 { return 2619 }
 	values := []struct {
-		name string
-		of   func(at float64) float64
+		name  string
+		value func(at float64) float64
 	}{{"power", power}, {"energy", energy}, {"flat", flat}}
 	for _, v := range values {
-		a, c := every(0, hours*3600, step, v.of), every(7.3, hours*3600, step, v.of)
+		a, c := generate(0, hours*3600, step, v.value), generate(7.3, hours*3600, step, v.value)
 		benchmarkPair(b, v.name, a, c, sumFloats)
 	}
 	benchmarkPair(b, "histogram", latencies(0, hours*3600, step), latencies(7.3, hours*3600, step), sumHistograms())
 }
 
-func benchmarkPair(b *testing.B, name string, x, y []sample, use func(chunkenc.Iterator) int) {
-	outages := func(of []sample, from float64) []sample {
-		return without(without(of, from, from+600), from+9000, from+9300)
+func benchmarkPair(b *testing.B, name string, x, y []sample, consume func(chunkenc.Iterator) int) {
+	outages := func(in []sample, from float64) []sample {
+		return without(without(in, from, from+600), from+9000, from+9300)
 	}
-	flaky := func(of []sample, seed uint64) []sample {
+	flaky := func(in []sample, seed uint64) []sample {
 		rng := rand.New(rand.NewPCG(seed, seed))
 		var kept []sample
-		for _, s := range of {
+		for _, s := range in {
 			if rng.IntN(5) > 0 {
 				kept = append(kept, s)
 			}
@@ -52,38 +51,38 @@ func benchmarkPair(b *testing.B, name string, x, y []sample, use func(chunkenc.I
 		return kept
 	}
 	cases := []struct {
-		name  string
-		twins []dedup.Twin
+		name     string
+		replicas []dedup.Twin
 	}{
-		{"pair", twins(b, x, y)},
-		{"three", twins(b, x, y, x)},
-		{"outages", twins(b, outages(x, 2000), outages(y, 5000))},
-		{"flaky", twins(b, flaky(x, 1), flaky(y, 2))},
+		{"pair", newReplicas(b, x, y)},
+		{"three", newReplicas(b, x, y, x)},
+		{"outages", newReplicas(b, outages(x, 2000), outages(y, 5000))},
+		{"flaky", newReplicas(b, flaky(x, 1), flaky(y, 2))},
 	}
-	b.Run(name+"/alone", func(b *testing.B) {
-		benchmarkIterate(b, use, func(it chunkenc.Iterator) chunkenc.Iterator { return cases[0].twins[0].Samples.Iterator(it) })
+	b.Run(name+"/baseline", func(b *testing.B) {
+		benchmarkIterate(b, consume, func(it chunkenc.Iterator) chunkenc.Iterator { return cases[0].replicas[0].Samples.Iterator(it) })
 	})
 	b.Run(name+"/single", func(b *testing.B) {
-		benchmarkIterate(b, use, func(it chunkenc.Iterator) chunkenc.Iterator {
-			return dedup.Iterate(it, past(cases[0].twins[:1]...))
+		benchmarkIterate(b, consume, func(it chunkenc.Iterator) chunkenc.Iterator {
+			return dedup.Iterate(it, pastSeries(cases[0].replicas[:1]...))
 		})
 	})
 	for _, c := range cases {
 		b.Run(name+"/"+c.name, func(b *testing.B) {
-			benchmarkIterate(b, use, func(it chunkenc.Iterator) chunkenc.Iterator {
-				return dedup.Iterate(it, past(c.twins...))
+			benchmarkIterate(b, consume, func(it chunkenc.Iterator) chunkenc.Iterator {
+				return dedup.Iterate(it, pastSeries(c.replicas...))
 			})
 		})
 	}
 }
 
-func benchmarkIterate(b *testing.B, use func(chunkenc.Iterator) int, open func(chunkenc.Iterator) chunkenc.Iterator) {
+func benchmarkIterate(b *testing.B, consume func(chunkenc.Iterator) int, open func(chunkenc.Iterator) chunkenc.Iterator) {
 	var it chunkenc.Iterator
 	n := 0
 	b.ReportAllocs()
 	for b.Loop() {
 		it = open(it)
-		n += use(it)
+		n += consume(it)
 	}
 	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(n), "ns/sample")
 }
@@ -98,7 +97,7 @@ func sumFloats(it chunkenc.Iterator) int {
 	return n
 }
 
-// sumHistograms reads them as the engine does.
+// sumHistograms reuses one histogram, as the PromQL engine does.
 func sumHistograms() func(chunkenc.Iterator) int {
 	h := &histogram.FloatHistogram{}
 	return func(it chunkenc.Iterator) int {
@@ -111,30 +110,29 @@ func sumHistograms() func(chunkenc.Iterator) int {
 	}
 }
 
-// latencies observes a lognormal latency.
+// latencies returns histogram samples of a log-normal latency.
 func latencies(from, to, step float64) []sample {
 	rng := rand.New(rand.NewPCG(3, 4))
-	of := newObserved()
+	counts := newBucketCounts()
 	var all []sample
 	for at := from; at < to; at += step {
 		for range 40 {
-			of.observe(int(3 * rng.NormFloat64()))
+			counts.observe(int(3 * rng.NormFloat64()))
 		}
-		all = append(all, sample{t: int64(at * 1000), h: of.histogram()})
+		all = append(all, sample{t: int64(at * 1000), h: counts.histogram()})
 	}
 	return all
 }
 
-// observed counts observations in buckets.
-type observed struct{ buckets [24]int64 }
+type bucketCounts struct{ buckets [24]int64 }
 
-func newObserved() *observed { return &observed{} }
+func newBucketCounts() *bucketCounts { return &bucketCounts{} }
 
-func (o *observed) observe(bucket int) {
+func (o *bucketCounts) observe(bucket int) {
 	o.buckets[min(max(bucket+len(o.buckets)/2, 0), len(o.buckets)-1)]++
 }
 
-func (o *observed) histogram() *histogram.Histogram {
+func (o *bucketCounts) histogram() *histogram.Histogram {
 	h := &histogram.Histogram{Schema: 0, ZeroThreshold: 1e-9, PositiveSpans: []histogram.Span{{Offset: -12, Length: uint32(len(o.buckets))}}}
 	before := int64(0)
 	for _, n := range o.buckets {
@@ -146,30 +144,29 @@ func (o *observed) histogram() *histogram.Histogram {
 	return h
 }
 
-// BenchmarkQuery answers sum by (cluster) (rate(x[5m])) over six hours of 1,000 series with Prometheus' engine, of one
-// twin alone and of pairs.
+// BenchmarkQuery measures deduplication overhead in a PromQL range query.
 func BenchmarkQuery(b *testing.B) {
 	const count = 1000
 	var pairs, failing [][]dedup.Twin
 	for i := range count {
 		energy := func(at float64) float64 { return 1e9 + float64(int(at*float64(620_000+i))) }
-		x, y := every(float64(i%15), 6*3600, 15, energy), every(float64(i%13), 6*3600, 15, energy)
-		pairs = append(pairs, twins(b, x, y))
-		failing = append(failing, twins(b, without(x, 7000, 7600), without(y, 15000, 15600)))
+		x, y := generate(float64(i%15), 6*3600, 15, energy), generate(float64(i%13), 6*3600, 15, energy)
+		pairs = append(pairs, newReplicas(b, x, y))
+		failing = append(failing, newReplicas(b, without(x, 7000, 7600), without(y, 15000, 15600)))
 	}
-	alone := func(of []dedup.Twin, it chunkenc.Iterator) chunkenc.Iterator { return of[0].Samples.Iterator(it) }
-	merged := func(of []dedup.Twin, it chunkenc.Iterator) chunkenc.Iterator {
-		return dedup.Iterate(it, past(of...))
+	baseline := func(in []dedup.Twin, it chunkenc.Iterator) chunkenc.Iterator { return in[0].Samples.Iterator(it) }
+	merged := func(in []dedup.Twin, it chunkenc.Iterator) chunkenc.Iterator {
+		return dedup.Iterate(it, pastSeries(in...))
 	}
-	b.Run("alone", func(b *testing.B) { benchmarkQuery(b, fleet{pairs, alone}) })
-	b.Run("pair", func(b *testing.B) { benchmarkQuery(b, fleet{pairs, merged}) })
-	b.Run("outages", func(b *testing.B) { benchmarkQuery(b, fleet{failing, merged}) })
+	b.Run("baseline", func(b *testing.B) { benchmarkQuery(b, fakeQueryable{pairs, baseline}) })
+	b.Run("pair", func(b *testing.B) { benchmarkQuery(b, fakeQueryable{pairs, merged}) })
+	b.Run("outages", func(b *testing.B) { benchmarkQuery(b, fakeQueryable{failing, merged}) })
 }
 
-func benchmarkQuery(b *testing.B, of fleet) {
+func benchmarkQuery(b *testing.B, queryable fakeQueryable) {
 	engine := promql.NewEngine(promql.EngineOpts{MaxSamples: 1e9, Timeout: time.Minute})
 	query := func(text string, step time.Duration) {
-		q, err := engine.NewRangeQuery(context.Background(), of, nil, text, time.UnixMilli(0), time.UnixMilli(6*3600_000), step)
+		q, err := engine.NewRangeQuery(context.Background(), queryable, nil, text, time.UnixMilli(0), time.UnixMilli(6*3600_000), step)
 		require.NoError(b, err)
 		require.NoError(b, q.Exec(context.Background()).Err)
 		q.Close()
@@ -179,42 +176,38 @@ func benchmarkQuery(b *testing.B, of fleet) {
 	}
 }
 
-// fleet is series to query.
-type fleet struct {
-	twins   [][]dedup.Twin
-	iterate func([]dedup.Twin, chunkenc.Iterator) chunkenc.Iterator
+type fakeQueryable struct {
+	replicas [][]dedup.Twin
+	iterate  func([]dedup.Twin, chunkenc.Iterator) chunkenc.Iterator
 }
 
-// Querier implements storage.Queryable.
-func (f fleet) Querier(int64, int64) (storage.Querier, error) {
-	return fleetQuerier{storage.NoopQuerier(), f}, nil
+func (f fakeQueryable) Querier(int64, int64) (storage.Querier, error) {
+	return fakeQuerier{storage.NoopQuerier(), f}, nil
 }
 
-type fleetQuerier struct {
+type fakeQuerier struct {
 	storage.Querier
-	fleet
+	fakeQueryable
 }
 
-// Select implements storage.Querier.
-func (f fleetQuerier) Select(context.Context, bool, *storage.SelectHints, ...*labels.Matcher) storage.SeriesSet {
+func (f fakeQuerier) Select(context.Context, bool, *storage.SelectHints, ...*labels.Matcher) storage.SeriesSet {
 	var all []storage.Series
-	for i, of := range f.twins {
+	for i, in := range f.replicas {
 		all = append(all, &storage.SeriesEntry{
 			Lset:             labels.FromStrings("__name__", "x", "cluster", fmt.Sprint(i%3), "gpu", fmt.Sprint(i)),
-			SampleIteratorFn: func(it chunkenc.Iterator) chunkenc.Iterator { return f.iterate(of, it) },
+			SampleIteratorFn: func(it chunkenc.Iterator) chunkenc.Iterator { return f.iterate(in, it) },
 		})
 	}
-	return &listed{all: all, at: -1}
+	return &sliceSeriesSet{all: all, at: -1}
 }
 
-// listed is a storage.SeriesSet of a slice.
-type listed struct {
+type sliceSeriesSet struct {
 	storage.SeriesSet
 	all []storage.Series
 	at  int
 }
 
-func (l *listed) Next() bool                        { l.at++; return l.at < len(l.all) }
-func (l *listed) At() storage.Series                { return l.all[l.at] }
-func (l *listed) Err() error                        { return nil }
-func (l *listed) Warnings() annotations.Annotations { return nil }
+func (l *sliceSeriesSet) Next() bool                        { l.at++; return l.at < len(l.all) }
+func (l *sliceSeriesSet) At() storage.Series                { return l.all[l.at] }
+func (l *sliceSeriesSet) Err() error                        { return nil }
+func (l *sliceSeriesSet) Warnings() annotations.Annotations { return nil }

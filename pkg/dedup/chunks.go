@@ -6,8 +6,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunks"
 )
 
-// Chunks are the samples of a twin in chunks that follow each other in time and do not overlap. Those that a Seek
-// passes over are not decoded.
+// Chunks is a sorted sequence of non-overlapping chunks. Its iterator's Seek skips chunks without decoding them.
 type Chunks []chunks.Meta
 
 // Iterator implements chunkenc.Iterable.
@@ -21,15 +20,14 @@ func (c *Chunks) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
 	return ci
 }
 
-// chunksIterator iterates over the samples of one chunk after another.
 type chunksIterator struct {
-	rest []chunks.Meta // the open one and those after it
+	rest []chunks.Meta // current and remaining chunks
 	open bool
-	it   chunkenc.Iterator // of the open chunk; otherwise of an earlier one, for re-use
+	it   chunkenc.Iterator // valid if open; otherwise kept for reuse
 	typ  chunkenc.ValueType
 }
 
-// Inner implements Passing.
+// Inner implements wrappingIterator.
 func (c *chunksIterator) Inner() chunkenc.Iterator {
 	if !c.open {
 		return c
@@ -37,26 +35,25 @@ func (c *chunksIterator) Inner() chunkenc.Iterator {
 	return c.it
 }
 
-// Next implements chunkenc.Iterator.
 func (c *chunksIterator) Next() chunkenc.ValueType {
 	if c.open {
 		if c.typ = c.it.Next(); c.typ != chunkenc.ValNone {
 			return c.typ
 		}
 	}
-	return c.next()
+	return c.nextChunk()
 }
 
-// next goes on to the first sample of the next chunk.
-func (c *chunksIterator) next() chunkenc.ValueType {
-	for c.typ == chunkenc.ValNone && c.begin() {
+// nextChunk advances to the first sample of the next non-empty chunk.
+func (c *chunksIterator) nextChunk() chunkenc.ValueType {
+	for c.typ == chunkenc.ValNone && c.openNext() {
 		c.typ = c.it.Next()
 	}
 	return c.typ
 }
 
-// begin opens the next chunk. There is none after an error.
-func (c *chunksIterator) begin() bool {
+// openNext opens the next chunk. It returns false at the end or after an error.
+func (c *chunksIterator) openNext() bool {
 	if c.open {
 		if c.it.Err() != nil {
 			return false
@@ -69,10 +66,9 @@ func (c *chunksIterator) begin() bool {
 	return c.open
 }
 
-// Seek implements chunkenc.Iterator.
 func (c *chunksIterator) Seek(t int64) chunkenc.ValueType {
 	if c.typ != chunkenc.ValNone && c.it.AtT() >= t {
-		c.typ = c.it.Seek(t) // who got Inner may have gone on there to a sample of another type
+		c.typ = c.it.Seek(t) // a caller of Inner may have advanced to a different sample type
 		return c.typ
 	}
 	if len(c.rest) > 0 && c.rest[0].MaxTime < t {
@@ -86,26 +82,20 @@ func (c *chunksIterator) Seek(t int64) chunkenc.ValueType {
 	return c.typ
 }
 
-// At implements chunkenc.Iterator.
 func (c *chunksIterator) At() (int64, float64) { return c.it.At() }
 
-// AtHistogram implements chunkenc.Iterator.
 func (c *chunksIterator) AtHistogram(h *histogram.Histogram) (int64, *histogram.Histogram) {
 	return c.it.AtHistogram(h)
 }
 
-// AtFloatHistogram implements chunkenc.Iterator.
 func (c *chunksIterator) AtFloatHistogram(h *histogram.FloatHistogram) (int64, *histogram.FloatHistogram) {
 	return c.it.AtFloatHistogram(h)
 }
 
-// AtT implements chunkenc.Iterator.
 func (c *chunksIterator) AtT() int64 { return c.it.AtT() }
 
-// AtST implements chunkenc.Iterator.
 func (c *chunksIterator) AtST() int64 { return c.it.AtST() }
 
-// Err implements chunkenc.Iterator.
 func (c *chunksIterator) Err() error {
 	if c.open {
 		return c.it.Err()

@@ -1,9 +1,9 @@
-// Package dedup makes one stream of samples out of HA twins: two or more Prometheus that scrape the same targets, do
-// not know of each other, and are told apart by an external label.
+// Package dedup merges the series of HA replicas: independent Prometheus servers that scrape the same targets and
+// differ only in an external label.
 //
-// Of each hour one twin is shown, one that misses nothing. Only where all of them miss something does one follow
-// another: see docs/dedup.md for the rules. Nothing here does I/O or reads a clock. Replicas of the same twin, which
-// hold the same samples, are merged before, in another way: all of their samples count.
+// For each hour it selects one HA replica without gaps, and switches within the hour only if all have gaps. Timestamps
+// and values are never altered, and the result does not depend on the query range. The package does no I/O and reads no
+// clock. Ingester replicas must be merged first, by package replicas. See docs/design/deduplication.md.
 package dedup
 
 import (
@@ -18,111 +18,109 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Twin is what one Prometheus has of a series.
+// Replica is one HA replica of a series.
 type Twin struct {
-	// ID are the values of the replica labels, joined: what tells this twin from the others, and which of them goes
-	// first. No two twins of a series have the same. Without any value it is what is left of twins that were merged before.
+	// ID is the replica label values joined by 0xff. It must be unique within a series; the lowest ID wins ties. If all
+	// values are empty, the data is treated as already deduplicated.
 	ID string
-	// Samples gives iterators over the samples, in the order of time, each time once, and the same ones each time. Seek
-	// should pass over chunks that end before its time without decoding them.
+	// Samples must yield the same samples on every iteration, with strictly increasing timestamps. Seek should skip
+	// chunks without decoding them.
 	Samples chunkenc.Iterable
 }
 
-// Series is what its twins have of a series.
+// Series is the input to Iterate.
 type Series struct {
-	Twins []Twin // in any order; not kept
-	// From and To (Unix ms) bound what is shown. Twins have to have the samples of Around that.
+	Twins []Twin // in any order; the slice is not retained
+	// From and To are the inclusive output range in Unix ms. Replicas must cover the corresponding ReadRange.
 	From, To int64
-	// Now is the time, in Unix ms, after which nobody can have samples yet. A twin whose next sample is not due by then
-	// misses nothing.
+	// Now is the current time in Unix ms. A sample that is not yet due does not count as a gap.
 	Now int64
-	// Up says that this is the series `up`, in which a 0 means no more than that this twin could not scrape.
+	// Up marks the `up` metric, where 0 means only that this HA replica's scrape failed.
 	Up bool
 }
 
-// window is the time, in milliseconds since the epoch, at whose multiples the choice of a twin is made anew. TSDB ends
-// chunks and blocks at some of them.
+// window is the width in ms of the epoch-aligned intervals for which an HA replica is selected. TSDB block boundaries
+// fall on window boundaries.
 const window = 60 * 60 * 1000
 
-// windowOf returns the begin of the window that t is in. A window that has just begun belongs to the one before: a few
-// samples do not tell who misses something.
-func windowOf(t, now int64) int64 {
+// windowStart returns the start of the window containing t. A window that has just started is treated as part of the
+// previous one, because it has too few samples to detect gaps.
+func windowStart(t, now int64) int64 {
 	w := t - (t%window+window)%window
-	if now-w < aside {
+	if now-w < maxSkew {
 		w -= window
 	}
 	return w
 }
 
-// endOf returns the end of the window that begins at from.
-func endOf(from, now int64) int64 {
-	if to := from + window; now-to >= aside {
+// windowEnd returns the exclusive end of the window starting at from, or math.MaxInt64 if it is still open.
+func windowEnd(from, now int64) int64 {
+	if to := from + window; now-to >= maxSkew {
 		return to
 	}
 	return math.MaxInt64
 }
 
-// Around returns the time that has to be read, in Unix ms, so that what is shown of [mint, maxt] is the same in every
-// query.
+// ReadRange returns the inclusive range, in Unix ms, that must be read to deduplicate [mint, maxt] consistently across
+// queries.
 func Around(mint, maxt, now int64) (from, to int64) {
-	if maxt < math.MaxInt64-aside {
-		maxt += aside // where another twin follows, the last samples before may be left out
+	if maxt < math.MaxInt64-maxSkew {
+		maxt += maxSkew // a switch may drop the samples just before it
 	}
-	return windowOf(max(mint, earliest), now), endOf(windowOf(maxt, now), now) - 1
+	return windowStart(max(mint, earliest), now), windowEnd(windowStart(maxt, now), now) - 1
 }
 
-// Iterate iterates over the samples of a series; it is an iterator that this function gave before, for re-use, or nil.
-func Iterate(it chunkenc.Iterator, of Series) chunkenc.Iterator {
-	s, ok := it.(*Iterator)
+// Iterate returns an iterator over the deduplicated samples. It reuses it if that came from an earlier call.
+func Iterate(it chunkenc.Iterator, in Series) chunkenc.Iterator {
+	s, ok := it.(*iterator)
 	if !ok {
-		s = &Iterator{}
+		s = &iterator{}
 	}
-	s.twins = slices.Grow(s.twins[:0], len(of.Twins))[:len(of.Twins)]
-	for i, from := range of.Twins {
-		s.twins[i].reset(from, of.Up)
+	s.replicas = slices.Grow(s.replicas[:0], len(in.Twins))[:len(in.Twins)]
+	for i, r := range in.Twins {
+		s.replicas[i].reset(r, in.Up)
 	}
-	slices.SortFunc(s.twins, func(a, b twin) int { return cmp.Compare(a.id, b.id) })
-	s.forget()
+	slices.SortFunc(s.replicas, func(a, b cursor) int { return cmp.Compare(a.id, b.id) })
+	s.clearPlan()
 	s.release(s.run.points)
-	s.now, s.to, s.from = of.Now, of.To, math.MinInt64
-	_, s.known = Around(of.From, of.To, of.Now)
-	s.run, s.rest = run{twin: -1, to: max(of.From, earliest) - 1}, nil
+	s.now, s.to, s.from = in.Now, in.To, math.MinInt64
+	_, s.readEnd = Around(in.From, in.To, in.Now)
+	s.run, s.rest = run{replica: -1, to: max(in.From, earliest) - 1}, nil
 	s.typ, s.err = chunkenc.ValNone, nil
 	return s
 }
 
-// Iterator is a chunkenc.Iterator over the samples that are shown. The zero value has none.
-type Iterator struct {
-	twins []twin // by identity
-	now   int64
-	to    int64 // nothing later is shown
-	known int64 // not all twins have samples after this one
+// iterator is a chunkenc.Iterator that plans runs one window at a time.
+type iterator struct {
+	replicas []cursor // sorted by ID
+	now      int64
+	to       int64 // inclusive end of the output
+	readEnd  int64 // end of ReadRange; later input may be incomplete
 
-	from  int64 // the begin of the first window that is not planned yet, never if there is none
-	runs  []run // what is planned and not begun yet
-	span  span  // of the window that is planned
-	spare [][]point
+	from int64 // start of the first unplanned window, or never
+	runs []run // planned but not started
+	span span  // window being planned
+	free [][]point
 
-	run  run               // what is shown just now
-	rest []point           // its points after the sample that is shown, if it has any
-	it   chunkenc.Iterator // of its twin, if it has none
+	run  run               // current run
+	rest []point           // its remaining points, if buffered
+	it   chunkenc.Iterator // its source, if not buffered
 
-	// The sample that is shown.
+	// Current sample.
 	typ chunkenc.ValueType
 	t   int64
-	v   float64 // if it is a float
+	v   float64 // floats only
 	err error
 }
 
-// never is later than all samples, and earliest before them: a remote read may ask for any time.
+// Sentinels that bound all samples. Remote read may request any int64 range, so earliest leaves room for arithmetic.
 const (
 	never    = math.MaxInt64
 	earliest = math.MinInt64 / 2
 )
 
-// Next implements chunkenc.Iterator.
-func (s *Iterator) Next() chunkenc.ValueType {
-	if len(s.rest) > 0 { // the usual case, in few steps
+func (s *iterator) Next() chunkenc.ValueType {
+	if len(s.rest) > 0 { // fast path
 		s.t, s.v = s.rest[0].t, s.rest[0].v
 		s.rest = s.rest[1:]
 		return s.typ
@@ -130,40 +128,40 @@ func (s *Iterator) Next() chunkenc.ValueType {
 	if s.typ == chunkenc.ValNone || s.run.points != nil || s.t >= s.run.to {
 		return s.Seek(s.run.to + 1)
 	}
-	return s.show(s.it.Next())
+	return s.load(s.it.Next())
 }
 
-// Seek implements chunkenc.Iterator. Windows that it passes over are not looked at.
-func (s *Iterator) Seek(t int64) chunkenc.ValueType {
+// Seek implements chunkenc.Iterator. It does not plan the windows it skips.
+func (s *iterator) Seek(t int64) chunkenc.ValueType {
 	if s.typ != chunkenc.ValNone && s.t >= t {
 		return s.typ
 	}
-	if s.run.twin < 0 { // before the first sample, or after the last one
+	if s.run.replica < 0 { // not started, or exhausted
 		t = max(t, s.run.to+1)
 	}
-	if s.err != nil || s.run.to < t && !s.begin(t) {
-		s.typ, s.run = chunkenc.ValNone, run{twin: -1, to: never - 1}
+	if s.err != nil || s.run.to < t && !s.nextRun(t) {
+		s.typ, s.run = chunkenc.ValNone, run{replica: -1, to: never - 1}
 		return s.typ
 	}
 	if s.run.points == nil {
-		return s.show(s.it.Seek(max(t, s.run.from)))
+		return s.load(s.it.Seek(max(t, s.run.from)))
 	}
-	if s.rest = s.rest[since(s.rest, t):]; len(s.rest) == 0 {
-		return s.Seek(s.run.to + 1) // the run goes on after what is shown
+	if s.rest = s.rest[search(s.rest, t):]; len(s.rest) == 0 {
+		return s.Seek(s.run.to + 1) // no buffered points remain
 	}
 	s.typ = chunkenc.ValFloat
 	return s.Next()
 }
 
-// show shows the sample that the twin's iterator came to.
-func (s *Iterator) show(typ chunkenc.ValueType) chunkenc.ValueType {
+// load makes the source iterator's sample current.
+func (s *iterator) load(typ chunkenc.ValueType) chunkenc.ValueType {
 	switch s.typ = typ; typ {
 	case chunkenc.ValFloat:
 		s.t, s.v = s.it.At()
 	case chunkenc.ValNone:
 		if s.fail(s.it.Err()); s.err == nil {
-			id := s.twins[s.run.twin].id
-			s.fail(series.Errorf(series.Internal, "deduplicate: twin %q has no samples any more up to %d", id, s.run.to))
+			id := s.replicas[s.run.replica].id
+			s.fail(series.Errorf(series.Internal, "deduplicate: HA replica %q ended unexpectedly before %d", id, s.run.to))
 		}
 	default:
 		s.t = s.it.AtT()
@@ -174,27 +172,27 @@ func (s *Iterator) show(typ chunkenc.ValueType) chunkenc.ValueType {
 	return s.typ
 }
 
-// fail keeps the first error.
-func (s *Iterator) fail(err error) {
+// fail records the first error.
+func (s *iterator) fail(err error) {
 	if s.err == nil {
 		s.err = err
 	}
 }
 
-// begin goes on to the next run that does not end before t.
-func (s *Iterator) begin(t int64) bool {
+// nextRun advances to the next run that ends at or after t.
+func (s *iterator) nextRun(t int64) bool {
 	s.release(s.run.points)
 	s.run.points, s.rest = nil, nil
 	if t > s.to {
 		return false
 	}
-	if t > 0 && s.from < windowOf(t, s.now) {
-		s.forget()
-		s.from = windowOf(t, s.now)
+	if t > 0 && s.from < windowStart(t, s.now) {
+		s.clearPlan()
+		s.from = windowStart(t, s.now)
 	}
 	for {
-		// What comes soon after a run may shorten it.
-		for s.err == nil && s.from < never && (len(s.runs) == 0 || s.runs[0].to > s.from-near(s.runs[0].every)) {
+		// Plan ahead, because a switch shortly after a run can truncate it.
+		for s.err == nil && s.from < never && (len(s.runs) == 0 || s.runs[0].to > s.from-switchMargin(s.runs[0].interval)) {
 			s.plan()
 		}
 		if len(s.runs) == 0 || s.err != nil {
@@ -211,99 +209,97 @@ func (s *Iterator) begin(t int64) bool {
 		}
 		s.run = r
 		if r.points != nil {
-			s.rest = r.points[since(r.points, max(t, r.from)):since(r.points, min(r.to, s.to)+1)]
+			s.rest = r.points[search(r.points, max(t, r.from)):search(r.points, min(r.to, s.to)+1)]
 			s.run.to = min(r.to, s.to)
 			return len(s.rest) > 0
 		}
-		s.it = s.twins[r.twin].open()
+		s.it = s.replicas[r.replica].open()
 		return true
 	}
 }
 
-// forget drops what is planned.
-func (s *Iterator) forget() {
+func (s *iterator) clearPlan() {
 	for _, r := range s.runs {
 		s.release(r.points)
 	}
 	s.runs = s.runs[:0]
 }
 
-// release keeps points for re-use.
-func (s *Iterator) release(points []point) {
+// release returns a buffer to the free list.
+func (s *iterator) release(points []point) {
 	if points != nil {
-		s.spare = append(s.spare, points[:0])
+		s.free = append(s.free, points[:0])
 	}
 }
 
-// plan decides what is shown of the next window in which a twin has anything.
-func (s *Iterator) plan() {
+// plan selects the runs of the next non-empty window.
+func (s *iterator) plan() {
 	first := int64(never)
-	for i := range s.twins {
-		first = min(first, s.twins[i].seek(s.from))
-		s.fail(s.twins[i].failed())
+	for i := range s.replicas {
+		first = min(first, s.replicas[i].seek(s.from))
+		s.fail(s.replicas[i].err())
 	}
-	if first > s.known || s.err != nil {
+	if first > s.readEnd || s.err != nil {
 		s.from = never
 		return
 	}
-	s.from = max(s.from, windowOf(first, s.now))
-	to := endOf(s.from, s.now)
+	s.from = max(s.from, windowStart(first, s.now))
+	to := windowEnd(s.from, s.now)
 	s.choose(to, min(to, s.now))
 	s.from = to
 }
 
-// choose decides what is shown of a window, in which nobody can have anything from end on. All of it is of one twin if
-// that misses nothing. Of the others no more is decoded then than tells their interval.
-func (s *Iterator) choose(to, end int64) {
-	all := &s.span
-	all.begin, all.end = s.from, end
-	all.of = slices.Grow(all.of[:0], len(s.twins))[:len(s.twins)]
-	for i := range s.twins {
-		all.of[i] = all.of[i][:0]
-		s.read(i, to, looked)
+// choose selects the runs of the window that ends at to; no samples are expected at or after end. If one HA replica has
+// no gaps, the others are decoded only far enough to estimate their scrape interval.
+func (s *iterator) choose(to, end int64) {
+	sp := &s.span
+	sp.start, sp.end = s.from, end
+	sp.points = slices.Grow(sp.points[:0], len(s.replicas))[:len(s.replicas)]
+	for i := range s.replicas {
+		sp.points[i] = sp.points[i][:0]
+		s.read(i, to, probeSamples)
 	}
-	for _, r := range all.candidates(math.MinInt64) {
-		all.of[r.twin] = s.twins[r.twin].readRun(all.of[r.twin], to)
-		s.fail(s.twins[r.twin].failed())
-		if r, _ := all.runAfter(r.twin, math.MinInt64); r.lasts(end) {
-			if _, ended := all.markers(run{twin: -1, to: math.MinInt64}, r.from); ended {
-				break // the window begins with the end of the series, which comes back in it
+	for _, r := range sp.candidates(math.MinInt64) {
+		sp.points[r.replica] = s.replicas[r.replica].readRun(sp.points[r.replica], to)
+		s.fail(s.replicas[r.replica].err())
+		if r, _ := sp.runAfter(r.replica, math.MinInt64); r.reaches(end) {
+			if _, ended := sp.markers(run{replica: -1, to: math.MinInt64}, r.from); ended {
+				break // the window starts with a stale marker that must be emitted
 			}
 			s.add(s.withPoints(r))
 			return
 		}
 	}
-	for i := range s.twins {
+	for i := range s.replicas {
 		s.read(i, to, math.MaxInt)
 	}
-	for _, r := range all.cover() {
+	for _, r := range sp.cover() {
 		s.add(r)
 	}
 }
 
-// read reads points of a twin into the span until there are n.
-func (s *Iterator) read(twin int, to int64, n int) {
-	s.span.of[twin] = s.twins[twin].read(s.span.of[twin], to, n)
-	s.fail(s.twins[twin].failed())
+// read buffers a replica's points until the span holds n of them.
+func (s *iterator) read(replica int, to int64, n int) {
+	s.span.points[replica] = s.replicas[replica].read(s.span.points[replica], to, n)
+	s.fail(s.replicas[replica].err())
 }
 
-// withPoints gives a run the points that were read for it, so that they need not be decoded again.
-func (s *Iterator) withPoints(r run) run {
-	if s.twins[r.twin].plain {
-		r.points = s.span.of[r.twin]
-		s.span.of[r.twin] = nil
-		if n := len(s.spare); n > 0 {
-			s.span.of[r.twin], s.spare = s.spare[n-1], s.spare[:n-1]
+// withPoints moves the buffered points to r to avoid decoding them twice.
+func (s *iterator) withPoints(r run) run {
+	if s.replicas[r.replica].plain {
+		r.points = s.span.points[r.replica]
+		s.span.points[r.replica] = nil
+		if n := len(s.free); n > 0 {
+			s.span.points[r.replica], s.free = s.free[n-1], s.free[:n-1]
 		}
 	}
 	return r
 }
 
-// add appends a run to what is planned. Where another twin was shown before it, the last samples of that may have to
-// go, and whole runs with them.
-func (s *Iterator) add(next run) {
-	for n := len(s.runs); n > 0 && s.runs[n-1].twin != next.twin; n-- {
-		if s.follow(&s.runs[n-1], &next) {
+// add appends a run to the plan. Switching HA replicas may truncate or remove earlier runs.
+func (s *iterator) add(next run) {
+	for n := len(s.runs); n > 0 && s.runs[n-1].replica != next.replica; n-- {
+		if s.splice(&s.runs[n-1], &next) {
 			break
 		}
 		s.release(s.runs[n-1].points)
@@ -312,51 +308,51 @@ func (s *Iterator) add(next run) {
 	s.runs = append(s.runs, next)
 }
 
-// follow decides where one twin's run ends and that of another one begins. It returns false if nothing is left of the
-// first.
-func (s *Iterator) follow(r, next *run) bool {
-	every := max(r.every, next.every)
-	if next.from-r.to > near(every) {
+// splice adjusts the boundary between runs of different HA replicas and reports whether any of r remains.
+func (s *iterator) splice(r, next *run) bool {
+	interval := max(r.interval, next.interval)
+	if next.from-r.to > switchMargin(interval) {
 		return true
 	}
-	if (s.isMerged(r.twin) || s.isMerged(next.twin)) && windowOf(r.to, s.now) != windowOf(next.from, s.now) {
-		return true // its ends were decided when it was merged
+	if (s.isDeduplicated(r.replica) || s.isDeduplicated(next.replica)) && windowStart(r.to, s.now) != windowStart(next.from, s.now) {
+		return true // the earlier deduplication already fixed this boundary
 	}
-	// Nothing outside of these windows, which not every query reads.
-	from := max(next.from-near(every), windowOf(r.to, s.now))
-	to := min(next.from+near(every), endOf(windowOf(next.from, s.now), s.now)-1)
-	mine, theirs := s.around(r.twin, r.points, from, to), s.around(next.twin, nil, from, to)
-	last, first := change(mine[:since(mine, r.to+1)], theirs, since(theirs, next.from), every)
-	if theirs[first].t < next.from {
-		next.from, next.points = theirs[first].t, nil // its points begin with the window
+	// Stay within these two windows, because not every query reads beyond them.
+	from := max(next.from-switchMargin(interval), windowStart(r.to, s.now))
+	to := min(next.from+switchMargin(interval), windowEnd(windowStart(next.from, s.now), s.now)-1)
+	outgoing, incoming := s.pointsBetween(r.replica, r.points, from, to), s.pointsBetween(next.replica, nil, from, to)
+	last, first := switchPoint(outgoing[:search(outgoing, r.to+1)], incoming, search(incoming, next.from), interval)
+	if incoming[first].t < next.from {
+		next.from, next.points = incoming[first].t, nil // the buffer does not cover the previous window
 	}
-	if last < 0 || mine[last].t < r.from {
+	if last < 0 || outgoing[last].t < r.from {
 		return false
 	}
-	r.to = mine[last].t
+	r.to = outgoing[last].t
 	return true
 }
 
-// isMerged tells whether a twin has no replica labels, as the series that is left of twins after some time.
-func (s *Iterator) isMerged(twin int) bool { return strings.Trim(s.twins[twin].id, "\xff") == "" }
-
-// around returns a twin's points of [from, to]: of those at hand, of the window that is planned, or read once more.
-func (s *Iterator) around(twin int, points []point, from, to int64) []point {
-	if points == nil && from >= s.span.begin {
-		points = s.span.of[twin]
-	}
-	if points == nil {
-		return s.twins[twin].between(nil, from, to)
-	}
-	return points[since(points, from):since(points, to+1)]
+// isDeduplicated reports whether the input has no replica labels, as is the case after compaction deduplicates it.
+func (s *iterator) isDeduplicated(replica int) bool {
+	return strings.Trim(s.replicas[replica].id, "\xff") == ""
 }
 
-// At implements chunkenc.Iterator.
-func (s *Iterator) At() (int64, float64) { return s.t, s.v }
+// pointsBetween returns a replica's points in [from, to], decoding them again only if they are not buffered.
+func (s *iterator) pointsBetween(replica int, points []point, from, to int64) []point {
+	if points == nil && from >= s.span.start {
+		points = s.span.points[replica]
+	}
+	if points == nil {
+		return s.replicas[replica].between(nil, from, to)
+	}
+	return points[search(points, from):search(points, to+1)]
+}
 
-// AtHistogram implements chunkenc.Iterator. What a twin says of resets is about its own sample before, which is not
-// always the one that was shown before.
-func (s *Iterator) AtHistogram(h *histogram.Histogram) (int64, *histogram.Histogram) {
+func (s *iterator) At() (int64, float64) { return s.t, s.v }
+
+// AtHistogram implements chunkenc.Iterator. It clears the counter reset hint at the start of a run, where the hint may
+// refer to a sample that was not emitted.
+func (s *iterator) AtHistogram(h *histogram.Histogram) (int64, *histogram.Histogram) {
 	t, h := s.it.AtHistogram(h)
 	if s.t <= s.run.first && h.CounterResetHint != histogram.GaugeType {
 		h.CounterResetHint = histogram.UnknownCounterReset
@@ -364,8 +360,7 @@ func (s *Iterator) AtHistogram(h *histogram.Histogram) (int64, *histogram.Histog
 	return t, h
 }
 
-// AtFloatHistogram implements chunkenc.Iterator.
-func (s *Iterator) AtFloatHistogram(h *histogram.FloatHistogram) (int64, *histogram.FloatHistogram) {
+func (s *iterator) AtFloatHistogram(h *histogram.FloatHistogram) (int64, *histogram.FloatHistogram) {
 	t, h := s.it.AtFloatHistogram(h)
 	if s.t <= s.run.first && h.CounterResetHint != histogram.GaugeType {
 		h.CounterResetHint = histogram.UnknownCounterReset
@@ -373,16 +368,13 @@ func (s *Iterator) AtFloatHistogram(h *histogram.FloatHistogram) (int64, *histog
 	return t, h
 }
 
-// AtT implements chunkenc.Iterator.
-func (s *Iterator) AtT() int64 { return s.t }
+func (s *iterator) AtT() int64 { return s.t }
 
-// AtST implements chunkenc.Iterator.
-func (s *Iterator) AtST() int64 {
+func (s *iterator) AtST() int64 {
 	if s.run.points != nil {
 		return 0
 	}
 	return s.it.AtST()
 }
 
-// Err implements chunkenc.Iterator.
-func (s *Iterator) Err() error { return s.err }
+func (s *iterator) Err() error { return s.err }

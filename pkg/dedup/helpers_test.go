@@ -18,14 +18,13 @@ import (
 
 var stale = math.Float64frombits(value.StaleNaN)
 
-// sample is a sample of a test: a float, or a histogram if there is one.
+// sample implements chunks.Sample. It is a float unless h is set.
 type sample struct {
 	t, st int64
 	v     float64
 	h     *histogram.Histogram
 }
 
-// T, ST, F, H, FH, Type and Copy implement chunks.Sample.
 func (s sample) T() int64                      { return s.t }
 func (s sample) ST() int64                     { return s.st }
 func (s sample) F() float64                    { return s.v }
@@ -46,7 +45,7 @@ func (s sample) stale() bool {
 	return value.IsStaleNaN(s.v)
 }
 
-// secs makes samples of pairs of seconds and value.
+// secs builds samples from (seconds, value) pairs.
 func secs(pairs ...float64) []sample {
 	var all []sample
 	for i := 0; i < len(pairs); i += 2 {
@@ -55,8 +54,8 @@ func secs(pairs ...float64) []sample {
 	return all
 }
 
-// every makes a sample each interval in [from, to), all in seconds.
-func every(from, to, interval float64, v func(t float64) float64) []sample {
+// generate returns one sample per interval in [from, to), all in seconds.
+func generate(from, to, interval float64, v func(t float64) float64) []sample {
 	var all []sample
 	for i := 0; from+float64(i)*interval < to; i++ {
 		t := from + float64(i)*interval
@@ -65,7 +64,7 @@ func every(from, to, interval float64, v func(t float64) float64) []sample {
 	return all
 }
 
-// without leaves out the samples with times in [from, to), in seconds.
+// without drops the samples in [from, to), in seconds.
 func without(all []sample, from, to float64) []sample {
 	var kept []sample
 	for _, s := range all {
@@ -76,8 +75,8 @@ func without(all []sample, from, to float64) []sample {
 	return kept
 }
 
-// inChunks cuts samples into chunks as TSDB does: 120 in each, and at even hours.
-func inChunks(t testing.TB, all []sample) *dedup.Chunks {
+// cutChunks cuts chunks as the TSDB does: every 120 samples and at 2h boundaries.
+func cutChunks(t testing.TB, all []sample) *dedup.Chunks {
 	const window = 2 * 60 * 60 * 1000
 	var c dedup.Chunks
 	for len(all) > 0 {
@@ -85,20 +84,20 @@ func inChunks(t testing.TB, all []sample) *dedup.Chunks {
 		for n < len(all) && n < 120 && all[n].t/window == all[0].t/window && (all[n].h == nil) == (all[0].h == nil) {
 			n++
 		}
-		c = append(c, chunksOf(t, all[:n])...)
+		c = append(c, encodeChunks(t, all[:n])...)
 		all = all[n:]
 	}
 	return &c
 }
 
-// chunksOf encodes samples of one type, histograms with chunks cut at resets.
-func chunksOf(t testing.TB, all []sample) []chunks.Meta {
+// encodeChunks encodes samples of one type. A histogram reset starts a new chunk.
+func encodeChunks(t testing.TB, all []sample) []chunks.Meta {
 	if all[0].h == nil {
-		of := make([]chunks.Sample, len(all))
+		in := make([]chunks.Sample, len(all))
 		for i := range all {
-			of[i] = all[i]
+			in[i] = all[i]
 		}
-		m, err := chunks.ChunkFromSamples(of)
+		m, err := chunks.ChunkFromSamples(in)
 		require.NoError(t, err)
 		return []chunks.Meta{m}
 	}
@@ -121,16 +120,15 @@ func chunksOf(t testing.TB, all []sample) []chunks.Meta {
 	return cut
 }
 
-// twins makes twins a, b, c of their samples.
-func twins(t testing.TB, of ...[]sample) []dedup.Twin {
+// newReplicas returns HA replicas with IDs a, b, c and so on.
+func newReplicas(t testing.TB, in ...[]sample) []dedup.Twin {
 	var all []dedup.Twin
-	for i, s := range of {
-		all = append(all, dedup.Twin{ID: string(rune('a' + i)), Samples: inChunks(t, s)})
+	for i, s := range in {
+		all = append(all, dedup.Twin{ID: string(rune('a' + i)), Samples: cutChunks(t, s)})
 	}
 	return all
 }
 
-// read returns all samples of an iterator.
 func read(t testing.TB, it chunkenc.Iterator) []sample {
 	var all []sample
 	for typ := it.Next(); typ != chunkenc.ValNone; typ = it.Next() {
@@ -150,32 +148,33 @@ func sampleAt(it chunkenc.Iterator, typ chunkenc.ValueType) sample {
 	return s
 }
 
-// past is a series of which all samples are here.
-func past(of ...dedup.Twin) dedup.Series { return at(math.MaxInt64/2, of...) }
+// pastSeries returns a series whose samples have all arrived.
+func pastSeries(in ...dedup.Twin) dedup.Series { return seriesAt(math.MaxInt64/2, in...) }
 
-// at is a series at a time (Unix ms) after which nobody can have samples yet.
-func at(now int64, of ...dedup.Twin) dedup.Series {
-	return dedup.Series{Twins: of, From: math.MinInt64 / 2, To: math.MaxInt64 / 2, Now: now}
+// seriesAt returns a series queried at now (Unix ms).
+func seriesAt(now int64, in ...dedup.Twin) dedup.Series {
+	return dedup.Series{Twins: in, From: math.MinInt64 / 2, To: math.MaxInt64 / 2, Now: now}
 }
 
-// merged returns what is shown of twins, having checked that their order does not matter.
-func merged(t testing.TB, of ...dedup.Twin) []sample { return mergedAt(t, past().Now, of...) }
+// deduplicate returns the deduplicated samples and checks that replica order does not affect them.
+func deduplicate(t testing.TB, in ...dedup.Twin) []sample {
+	return deduplicateAt(t, pastSeries().Now, in...)
+}
 
-// mergedAt is merged at a time (Unix ms) after which nobody can have samples yet.
-func mergedAt(t testing.TB, now int64, of ...dedup.Twin) []sample {
-	want := read(t, dedup.Iterate(nil, at(now, of...)))
-	of = slices.Clone(of)
-	for range of {
-		of = append(of[1:], of[0])
-		same(t, want, read(t, dedup.Iterate(nil, at(now, of...))))
+func deduplicateAt(t testing.TB, now int64, in ...dedup.Twin) []sample {
+	want := read(t, dedup.Iterate(nil, seriesAt(now, in...)))
+	in = slices.Clone(in)
+	for range in {
+		in = append(in[1:], in[0])
+		requireSamples(t, want, read(t, dedup.Iterate(nil, seriesAt(now, in...))))
 	}
-	slices.Reverse(of)
-	same(t, want, read(t, dedup.Iterate(nil, at(now, of...))))
+	slices.Reverse(in)
+	requireSamples(t, want, read(t, dedup.Iterate(nil, seriesAt(now, in...))))
 	return want
 }
 
-// same compares samples bit by bit.
-func same(t testing.TB, want, got []sample, about ...any) {
+// requireSamples compares samples bit for bit.
+func requireSamples(t testing.TB, want, got []sample, msgAndArgs ...any) {
 	t.Helper()
 	equal := func(a, b sample) bool {
 		if a.h != nil && b.h != nil {
@@ -184,12 +183,12 @@ func same(t testing.TB, want, got []sample, about ...any) {
 		return a.t == b.t && a.st == b.st && (a.h == nil) == (b.h == nil) && math.Float64bits(a.v) == math.Float64bits(b.v)
 	}
 	if !slices.EqualFunc(want, got, equal) {
-		require.Equal(t, text(want), text(got), about...)
-		require.Fail(t, "differ in what is not printed", about...)
+		require.Equal(t, format(want), format(got), msgAndArgs...)
+		require.Fail(t, "samples differ in fields that are not printed", msgAndArgs...)
 	}
 }
 
-func text(all []sample) string {
+func format(all []sample) string {
 	var out strings.Builder
 	for _, s := range all {
 		switch at := float64(s.t) / 1000; {
@@ -204,28 +203,28 @@ func text(all []sample) string {
 	return out.String()
 }
 
-// total returns the plain increase and the number of resets.
-func total(all []sample) (increase float64, resets int) {
-	before := -1
+// counterStats returns the unextrapolated increase and the number of resets.
+func counterStats(all []sample) (increase float64, resets int) {
+	prev := -1
 	for i, s := range all {
 		if s.stale() {
 			continue
 		}
-		if before >= 0 {
-			switch d := number(s) - number(all[before]); {
+		if prev >= 0 {
+			switch d := counterValue(s) - counterValue(all[prev]); {
 			case d < 0:
 				resets++
-				increase += number(s)
+				increase += counterValue(s)
 			default:
 				increase += d
 			}
 		}
-		before = i
+		prev = i
 	}
 	return increase, resets
 }
 
-func number(s sample) float64 {
+func counterValue(s sample) float64 {
 	if s.h != nil {
 		return float64(s.h.Count)
 	}

@@ -8,7 +8,7 @@ import (
 	"github.com/prometheus/prometheus/model/histogram"
 )
 
-// kind is what a process of the model is.
+// kind is the type of a simulated metric.
 type kind int
 
 const (
@@ -19,24 +19,24 @@ const (
 
 func (k kind) String() string { return [...]string{"counter", "gauge", "histogram"}[k] }
 
-// span is a stretch of time in milliseconds, its end not in it.
+// span is a half-open time range in ms.
 type span struct{ from, to int64 }
 
 func (s span) has(t int64) bool { return t >= s.from && t < s.to }
 
-// process is the truth: a value at each second of some hours.
+// process is a simulated target, with a ground-truth value for each second.
 type process struct {
 	kind     kind
 	from, to int64 // ms
-	collect  int64 // ms; the value changes only at multiples of it
+	collect  int64 // collection interval, ms
 	values   []float64
-	buckets  []observed
+	buckets  []bucketCounts
 	resets   []int64
-	down     []span // the target does not answer
-	most     float64
+	down     []span // target outages
+	maxRate  float64
 }
 
-// newProcess draws a process of four hours.
+// newProcess generates a random four-hour process.
 func newProcess(rng *rand.Rand, k kind, base int64) *process {
 	const seconds = 4 * 3600
 	p := &process{kind: k, from: base, to: base + seconds*1000, collect: []int64{1000, 5000, 30000}[rng.IntN(3)]}
@@ -52,26 +52,26 @@ func newProcess(rng *rand.Rand, k kind, base int64) *process {
 	}
 	switch k {
 	case counter:
-		p.count(rng, seconds)
+		p.genCounter(rng, seconds)
 	case gauge:
-		p.wander(rng, seconds)
+		p.genGauge(rng, seconds)
 	case native:
-		p.observe(rng, seconds)
+		p.genHistogram(rng, seconds)
 	}
-	p.resets = slices.DeleteFunc(p.resets, func(r int64) bool { return !p.falls(int((r - p.from) / 1000)) })
+	p.resets = slices.DeleteFunc(p.resets, func(r int64) bool { return !p.decreasesAt(int((r - p.from) / 1000)) })
 	return p
 }
 
-// begins tells whether the process begins anew at a second: not if what it has by then is grown over within two
-// minutes, for a scraper that fails for so long sees no reset then.
-func (p *process) begins(second int, v float64) bool {
+// restartsAt reports whether the counter resets at the given second. It skips resets from values low enough to be
+// regained within two minutes, which a scraper could miss.
+func (p *process) restartsAt(second int, v float64) bool {
 	return slices.Contains(p.resets, p.from+int64(second)*1000) && v > 120*52
 }
 
-func (p *process) falls(second int) bool { return p.values[second-1] > p.values[second] }
+func (p *process) decreasesAt(second int) bool { return p.values[second-1] > p.values[second] }
 
-// count makes a counter that grows at a rate that changes, with long rests.
-func (p *process) count(rng *rand.Rand, seconds int) {
+// genCounter generates a counter with a varying rate and long idle periods.
+func (p *process) genCounter(rng *rand.Rand, seconds int) {
 	v, rate := math.Floor(1e6*rng.Float64()*rng.Float64()), 0.0
 	for s := range seconds {
 		if s%600 == 0 {
@@ -79,18 +79,18 @@ func (p *process) count(rng *rand.Rand, seconds int) {
 				rate = 0.02
 			}
 		}
-		if p.begins(s, v) {
+		if p.restartsAt(s, v) {
 			v = 0
 		}
 		step := math.Floor(rate + rng.Float64())
-		p.most = max(p.most, rate+1)
+		p.maxRate = max(p.maxRate, rate+1)
 		v += step
 		p.values = append(p.values, v)
 	}
 }
 
-// wander makes a gauge: noise around a level that moves, or steps now and then.
-func (p *process) wander(rng *rand.Rand, seconds int) {
+// genGauge generates noise around a level that occasionally jumps.
+func (p *process) genGauge(rng *rand.Rand, seconds int) {
 	level, noise := 100*rng.Float64(), []float64{0, 0.3, 35}[rng.IntN(3)]
 	for range seconds {
 		if rng.IntN(300) == 0 {
@@ -100,13 +100,13 @@ func (p *process) wander(rng *rand.Rand, seconds int) {
 	}
 }
 
-// observe makes a histogram of some observations a second.
-func (p *process) observe(rng *rand.Rand, seconds int) {
-	var o observed
+// genHistogram generates up to three observations per second.
+func (p *process) genHistogram(rng *rand.Rand, seconds int) {
+	var o bucketCounts
 	n := 0.0
 	for s := range seconds {
-		if p.begins(s, 20*n) {
-			o, n = observed{}, 0
+		if p.restartsAt(s, 20*n) {
+			o, n = bucketCounts{}, 0
 		}
 		for range rng.IntN(4) {
 			o.observe(int(3 * rng.NormFloat64()))
@@ -115,13 +115,13 @@ func (p *process) observe(rng *rand.Rand, seconds int) {
 		p.buckets = append(p.buckets, o)
 		p.values = append(p.values, n)
 	}
-	p.most = 3
+	p.maxRate = 3
 }
 
 // at returns the index of the value at t.
 func (p *process) at(t int64) int {
 	tick := t / p.collect * p.collect
-	for _, r := range p.resets { // one that begins anew collects at once
+	for _, r := range p.resets { // a restarted process collects immediately
 		if r <= t {
 			tick = max(tick, r)
 		}
@@ -133,20 +133,20 @@ func (p *process) up(t int64) bool {
 	return !slices.ContainsFunc(p.down, func(s span) bool { return s.has(t) })
 }
 
-// scraper is one Prometheus of the model of fleet.md 3.11.
+// scraper is a simulated Prometheus server.
 type scraper struct {
-	interval int64
-	offset   int64
-	skew     int64   // added to its timestamps
-	jitter   bool    // one sample in a hundred is 3 to 50 ms off
-	missed   float64 // scrapes that fail by themselves, and leave a stale marker
-	outages  []span  // it is not there: no samples, no markers
-	moves    bool    // it comes back with another offset
-	cached   int     // scrapes after a reset that still give what was before
-	slow     int64   // the value is up to this much later than the timestamp
+	interval    int64
+	offset      int64
+	skew        int64   // clock skew, ms
+	jitter      bool    // shift 1% of timestamps by 3 to 50 ms
+	failRate    float64 // probability of a failed scrape, which writes a stale marker
+	outages     []span  // periods without samples or markers
+	shiftOffset bool    // pick a new offset after each outage
+	cached      int     // number of scrapes after a reset that return the old value
+	maxDelay    int64   // maximum delay between the timestamp and reading the value, ms
 }
 
-// scrape returns what the scraper stores, and how often it failed by itself.
+// scrape returns the stored samples and the number of random scrape failures.
 func (c scraper) scrape(rng *rand.Rand, p *process) (all []sample, failed int) {
 	offset, alive, inOutage := c.offset, false, false
 	for tick := p.from; tick < p.to; tick += c.interval {
@@ -155,7 +155,7 @@ func (c scraper) scrape(rng *rand.Rand, p *process) (all []sample, failed int) {
 			inOutage = true
 			continue
 		}
-		if inOutage && c.moves {
+		if inOutage && c.shiftOffset {
 			offset = rng.Int64N(c.interval)
 			if at = tick + offset; slices.ContainsFunc(c.outages, func(s span) bool { return s.has(at) }) {
 				continue
@@ -166,7 +166,7 @@ func (c scraper) scrape(rng *rand.Rand, p *process) (all []sample, failed int) {
 		if c.jitter && rng.IntN(100) == 0 {
 			stamp += (3 + rng.Int64N(47)) * (1 - 2*rng.Int64N(2))
 		}
-		lost := rng.Float64() < c.missed
+		lost := rng.Float64() < c.failRate
 		if lost {
 			failed++
 		}
@@ -178,8 +178,8 @@ func (c scraper) scrape(rng *rand.Rand, p *process) (all []sample, failed int) {
 			continue
 		}
 		value := at
-		if c.slow > 0 {
-			value += rng.Int64N(c.slow)
+		if c.maxDelay > 0 {
+			value += rng.Int64N(c.maxDelay)
 		}
 		for _, r := range p.resets {
 			if c.cached > 0 && value >= r && at < r+int64(c.cached)*c.interval {
@@ -207,22 +207,23 @@ func (p *process) sample(t, valueAt int64) sample {
 	return sample{t: t, v: p.values[i]}
 }
 
-// scene is a process and its twins.
-type scene struct {
+// scenario is a process and the HA replicas that scrape it.
+type scenario struct {
 	*process
 	interval int64
-	of       [][]sample
-	outages  int // of all twins, failed scrapes included
+	replicas [][]sample
+	outages  int // across all replicas, including failed scrapes
 	skew     int64
-	alone    []sample
+	baseline []sample
 }
 
-// newScene draws twins that fail in turn, now and then together. The clock of one of them is wrong by skew ms.
-func newScene(seed uint64, k kind, skew int64) *scene {
+// newScenario generates HA replicas with outages that occasionally overlap. The first replica's clock is off by skew
+// ms.
+func newScenario(seed uint64, k kind, skew int64) *scenario {
 	rng := rand.New(rand.NewPCG(seed, uint64(k)))
 	const window = 2 * 3600 * 1000
 	base := int64(200_000)*window + rng.Int64N(window)/1000*1000
-	s := &scene{skew: skew, process: newProcess(rng, k, base), interval: []int64{5000, 15000, 30000, 60_000, 120_000}[rng.IntN(5)]}
+	s := &scenario{skew: skew, process: newProcess(rng, k, base), interval: []int64{5000, 15000, 30000, 60_000, 120_000}[rng.IntN(5)]}
 	n := 2 + rng.IntN(2)
 	free := base
 	outages := make([][]span, n)
@@ -236,14 +237,14 @@ func newScene(seed uint64, k kind, skew int64) *scene {
 		outages[i] = append(outages[i], o)
 		s.outages++
 		if free = o.to + 4*s.interval; rng.IntN(8) == 0 {
-			free = o.from + 10_000 // the next one begins while this one lasts
+			free = o.from + 10_000 // overlap with the next outage
 		}
 	}
-	missed := []float64{0, 0, 0.003, 0.02}[rng.IntN(4)]
+	failRate := []float64{0, 0, 0.003, 0.02}[rng.IntN(4)]
 	for i := range n {
 		c := scraper{
 			interval: s.interval, offset: rng.Int64N(s.interval), skew: rng.Int64N(50), jitter: true,
-			missed: missed, outages: outages[i], moves: rng.IntN(2) == 0, slow: []int64{0, 1000, 2000}[rng.IntN(3)],
+			failRate: failRate, outages: outages[i], shiftOffset: rng.IntN(2) == 0, maxDelay: []int64{0, 1000, 2000}[rng.IntN(3)],
 		}
 		if len(s.down) == 0 && rng.IntN(3) == 0 {
 			c.cached = rng.IntN(3)
@@ -252,33 +253,33 @@ func newScene(seed uint64, k kind, skew int64) *scene {
 			c.skew += skew
 		}
 		samples, failed := c.scrape(rng, s.process)
-		s.of = append(s.of, samples)
+		s.replicas = append(s.replicas, samples)
 		s.outages += failed
 	}
-	s.alone, _ = scraper{interval: s.interval}.scrape(rng, s.process)
+	s.baseline, _ = scraper{interval: s.interval}.scrape(rng, s.process)
 	return s
 }
 
-// somebody returns the values of the undisturbed scraper at times at which a twin has anything.
-func (s *scene) somebody() []sample {
-	return slices.DeleteFunc(values(s.alone), func(a sample) bool {
-		has := func(of []sample) bool {
-			i, _ := slices.BinarySearchFunc(of, a.t-s.interval, func(x sample, t int64) int { return int(x.t - t) })
-			for ; i < len(of) && of[i].t <= a.t+s.interval; i++ {
-				if !of[i].stale() {
+// observable returns the baseline values that are within one interval of any replica's value.
+func (s *scenario) observable() []sample {
+	return slices.DeleteFunc(values(s.baseline), func(a sample) bool {
+		has := func(in []sample) bool {
+			i, _ := slices.BinarySearchFunc(in, a.t-s.interval, func(x sample, t int64) int { return int(x.t - t) })
+			for ; i < len(in) && in[i].t <= a.t+s.interval; i++ {
+				if !in[i].stale() {
 					return true
 				}
 			}
 			return false
 		}
-		return !slices.ContainsFunc(s.of, has)
+		return !slices.ContainsFunc(s.replicas, has)
 	})
 }
 
-// between returns what the twins have of [from, to].
-func (s *scene) between(from, to int64) (of [][]sample) {
-	for _, all := range s.of {
-		of = append(of, slices.DeleteFunc(slices.Clone(all), func(x sample) bool { return x.t < from || x.t > to }))
+// between returns each replica's samples in [from, to].
+func (s *scenario) between(from, to int64) (in [][]sample) {
+	for _, all := range s.replicas {
+		in = append(in, slices.DeleteFunc(slices.Clone(all), func(x sample) bool { return x.t < from || x.t > to }))
 	}
-	return of
+	return in
 }

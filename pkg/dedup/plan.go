@@ -8,11 +8,10 @@ import (
 	"github.com/prometheus/prometheus/model/value"
 )
 
-// point is a sample as the rules see it.
+// point is the planner's view of a sample.
 type point struct {
 	t int64 // Unix ms
-	// v is the value, of a histogram its count. It is noValue for a stale marker, and for an `up` of 0, by which a
-	// twin says that it could not scrape.
+	// v is the float value or histogram count. It is noValue for a stale marker or an `up` of 0.
 	v float64
 }
 
@@ -20,35 +19,34 @@ var noValue = math.Float64frombits(value.StaleNaN)
 
 func (p point) missing() bool { return p.v != p.v && value.IsStaleNaN(p.v) }
 
-// run is a stretch of one twin's values without a hole, or of its stale markers.
+// run is a gap-free sequence of values, or a sequence of stale markers, from one HA replica.
 type run struct {
-	twin     int
-	from, to int64 // Unix ms, of its first and its last sample
-	every    int64 // the twin's interval then, ms
-	ended    bool  // a stale marker came after it
-	first    int64 // what a histogram up to then says of resets is about a sample that may not be shown
+	replica  int
+	from, to int64 // first and last timestamp, Unix ms
+	interval int64 // scrape interval, ms
+	ended    bool  // followed by a stale marker
+	first    int64 // counter reset hints up to this timestamp are unreliable
 
-	points []point // its samples, if it has them at hand: floats without start timestamps
+	points []point // optional buffer; only for floats without start timestamps
 }
 
-// lasts tells whether a run goes on to the end, after which nobody can have samples.
-func (r run) lasts(end int64) bool { return !r.ended && due(end-r.to, r.every) }
+// reaches reports whether r continues to end without a gap.
+func (r run) reaches(end int64) bool { return !r.ended && withinInterval(end-r.to, r.interval) }
 
-// due tells whether a twin that had its last sample so long ago may still have the next one to come. PromQL's `rate`
-// takes a series to go on for 1.1 intervals.
-func due(ago, every int64) bool { return ago <= every+every/10 }
+// withinInterval reports whether elapsed is at most 1.1 intervals, the extrapolation threshold of PromQL's rate.
+func withinInterval(elapsed, interval int64) bool { return elapsed <= interval+interval/10 }
 
-// looked is how many samples tell an interval.
-const looked = 4
+// probeSamples is the number of samples used to estimate a scrape interval.
+const probeSamples = 4
 
-// interval returns the usual time between points: the middle one of the first three steps. A lost scrape makes one long
-// step, and a scraper that starts anew one short step. Where there is no step it is taken to be a whole window.
-func interval(points []point) int64 {
-	n := min(len(points), looked) - 1
+// estimateInterval returns the median of the first three steps, which tolerates one missed scrape or scraper restart.
+// With fewer than two points it returns window.
+func estimateInterval(points []point) int64 {
+	n := min(len(points), probeSamples) - 1
 	if n < 1 {
 		return window
 	}
-	var steps [looked - 1]int64
+	var steps [probeSamples - 1]int64
 	for i := range n {
 		steps[i] = points[i+1].t - points[i].t
 	}
@@ -56,207 +54,201 @@ func interval(points []point) int64 {
 	return steps[(n-1)/2]
 }
 
-// span is what twins have of a stretch of time.
+// span holds every HA replica's points for one window.
 type span struct {
-	of    [][]point // by twin
-	begin int64     // Unix ms
-	end   int64     // Unix ms; after it nobody can have samples
-	runs  []run     // what candidates has returned, for re-use
+	points [][]point // indexed by replica
+	start  int64     // Unix ms
+	end    int64     // Unix ms; no later samples are expected
+	runs   []run     // scratch space for candidates
 }
 
-// runAfter returns the run that begins with a twin's first value after a time, and false if there is none.
-func (s *span) runAfter(twin int, t int64) (run, bool) {
-	points := s.of[twin]
-	i := since(points, t+1)
+// runAfter returns the run that starts at the replica's first value after t, if any.
+func (s *span) runAfter(replica int, t int64) (run, bool) {
+	points := s.points[replica]
+	i := search(points, t+1)
 	for i < len(points) && points[i].missing() {
 		i++
 	}
 	if i == len(points) {
 		return run{}, false
 	}
-	at, every := points[i].t, interval(points[max(0, min(i, len(points)-looked)):])
-	r := run{twin: twin, from: at, to: at, first: at, every: every}
-	for i++; i < len(points) && !points[i].missing() && points[i].t-r.to <= r.every+r.every/2; i++ {
+	at, interval := points[i].t, estimateInterval(points[max(0, min(i, len(points)-probeSamples)):])
+	r := run{replica: replica, from: at, to: at, first: at, interval: interval}
+	for i++; i < len(points) && !points[i].missing() && points[i].t-r.to <= r.interval+r.interval/2; i++ {
 		r.to = points[i].t
 	}
 	r.ended = i < len(points) && points[i].missing()
 	return r, true
 }
 
-// candidates returns, by twin, the runs after a time, or math.MinInt64, that leave no hole which another one would not
-// leave, if no other twin has samples more often. They are valid until the next call.
+// candidates returns, in replica order, the runs after t that leave no avoidable gap and have about the shortest scrape
+// interval. Pass math.MinInt64 for the start of the window. The result is valid until the next call.
 func (s *span) candidates(t int64) []run {
 	s.runs = s.runs[:0]
 	first, fastest := int64(math.MaxInt64), int64(math.MaxInt64)
-	for twin := range s.of {
-		if r, ok := s.runAfter(twin, t); ok {
+	for replica := range s.points {
+		if r, ok := s.runAfter(replica, t); ok {
 			s.runs, first = append(s.runs, r), min(first, r.from)
 		}
 	}
 	s.runs = slices.DeleteFunc(s.runs, func(r run) bool {
-		last, most := t, r.every+r.every/3
-		if t < s.begin { // its last sample was in the window before, less than an interval ago
-			last, most = s.begin, r.every-1
+		last, maxGap := t, r.interval+r.interval/3
+		if t < s.start { // the previous sample is less than one interval before the window
+			last, maxGap = s.start, r.interval-1
 		}
-		return !due(r.from-first, r.every) || first-last <= most && r.from-last > most
+		return !withinInterval(r.from-first, r.interval) || first-last <= maxGap && r.from-last > maxGap
 	})
 	for _, r := range s.runs {
-		fastest = min(fastest, r.every)
+		fastest = min(fastest, r.interval)
 	}
-	return slices.DeleteFunc(s.runs, func(r run) bool { return r.every-fastest > fastest/4 })
+	return slices.DeleteFunc(s.runs, func(r run) bool { return r.interval-fastest > fastest/4 })
 }
 
-// longest returns the run after a time that goes on longest. Those that end within an interval of each other count
-// alike, as do all that last to the end: the first one is taken.
+// longest returns the candidate after t that extends furthest. Runs tie if they end within one interval of each other
+// or both reach the end; the first wins.
 func (s *span) longest(t int64) (best run, ok bool) {
 	for _, r := range s.candidates(t) {
-		if r.lasts(s.end) {
+		if r.reaches(s.end) {
 			return r, true
 		}
-		if !ok || r.to-best.to > r.every {
+		if !ok || r.to-best.to > r.interval {
 			best, ok = r, true
 		}
 	}
 	return best, ok
 }
 
-// cover returns what is shown where every twin misses something.
-func (s *span) cover() (shown []run) {
-	last := run{twin: -1, to: math.MinInt64}
+// cover greedily selects runs for a window in which every HA replica has gaps.
+func (s *span) cover() (selected []run) {
+	last := run{replica: -1, to: math.MinInt64}
 	for {
 		next, ok := s.longest(last.to)
-		if ok && last.twin >= 0 && next.twin != last.twin && next.to-last.to <= last.every &&
-			(next.ended || len(s.candidates(last.to+last.every)) == 0) {
-			last.to = next.to // the series has ended, and this twin saw that a moment later
+		if ok && last.replica >= 0 && next.replica != last.replica && next.to-last.to <= last.interval &&
+			(next.ended || len(s.candidates(last.to+last.interval)) == 0) {
+			last.to = next.to // the series ended, and this replica only noticed later
 			continue
 		}
 		if !ok {
 			next.from = math.MaxInt64
 		}
 		if m, ok := s.markers(last, next.from); ok {
-			shown = append(shown, m)
+			selected = append(selected, m)
 		}
 		if !ok {
-			return shown
+			return selected
 		}
-		shown, last = append(shown, next), next
+		selected, last = append(selected, next), next
 	}
 }
 
-// markers returns the stale markers that are shown after a run and before the next value: those of the run's own twin,
-// or of the first that has any.
+// markers returns the stale markers to emit between last and until, preferring those of last's replica.
 func (s *span) markers(last run, until int64) (m run, ok bool) {
-	if last.twin >= 0 {
-		if m, ok = s.markersOf(last.twin, last.to, until); ok {
+	if last.replica >= 0 {
+		if m, ok = s.replicaMarkers(last.replica, last.to, until); ok {
 			return m, true
 		}
 	}
-	for twin := range s.of {
-		if m, ok = s.markersOf(twin, last.to, until); ok {
+	for replica := range s.points {
+		if m, ok = s.replicaMarkers(replica, last.to, until); ok {
 			return m, true
 		}
 	}
 	return m, false
 }
 
-// markersOf returns a twin's stale markers between two times, without those at which another twin has a value.
-func (s *span) markersOf(twin int, after, until int64) (m run, ok bool) {
-	for _, p := range s.of[twin][since(s.of[twin], after+1):] {
+// replicaMarkers returns a replica's stale markers in (after, until), ignoring those for which another replica has a
+// value.
+func (s *span) replicaMarkers(replica int, after, until int64) (m run, ok bool) {
+	for _, p := range s.points[replica][search(s.points[replica], after+1):] {
 		if p.t >= until {
 			break
 		}
-		if !p.missing() || s.valueAt(p.t, twin) {
+		if !p.missing() || s.hasValueAt(p.t, replica) {
 			continue
 		}
 		if !ok {
-			m, ok = run{twin: twin, from: p.t, every: interval(s.of[twin])}, true
+			m, ok = run{replica: replica, from: p.t, interval: estimateInterval(s.points[replica])}, true
 		}
 		m.to = p.t
 	}
 	return m, ok
 }
 
-// onItsWay is how long after its scrape a sample may come in, ms: a Prometheus sends what it has each 5 s, and may have
-// to try again.
-const onItsWay = 15_000
+// deliveryDelay is the time in ms allowed for a scraped sample to arrive. Prometheus flushes every 5s and may retry.
+const deliveryDelay = 15_000
 
-// valueAt tells whether a twin other than this one has a value at a time: its next sample after it is one and comes
-// soon, or may still come.
-func (s *span) valueAt(t int64, but int) bool {
-	for twin, points := range s.of {
-		if twin == but || len(points) == 0 {
+// hasValueAt reports whether a replica other than exclude has a value shortly after t, or may still deliver one.
+func (s *span) hasValueAt(t int64, exclude int) bool {
+	for replica, points := range s.points {
+		if replica == exclude || len(points) == 0 {
 			continue
 		}
-		i, every := since(points, t), interval(points)
-		if i < len(points) && !points[i].missing() && due(points[i].t-t, every) ||
-			i == len(points) && !points[i-1].missing() && s.end-points[i-1].t <= every+every/2+onItsWay {
+		i, interval := search(points, t), estimateInterval(points)
+		if i < len(points) && !points[i].missing() && withinInterval(points[i].t-t, interval) ||
+			i == len(points) && !points[i-1].missing() && s.end-points[i-1].t <= interval+interval/2+deliveryDelay {
 			return true
 		}
 	}
 	return false
 }
 
-// since returns the index of the first point at or after a time, len(points) if there is none.
-func since(points []point, t int64) int {
+// search returns the index of the first point at or after t, or len(points).
+func search(points []point, t int64) int {
 	i, _ := slices.BinarySearchFunc(points, t, func(p point, t int64) int { return cmp.Compare(p.t, t) })
 	return i
 }
 
-// aside is how far clocks may be apart without a counter going back where one twin follows another, ms.
-const aside = 5 * 60 * 1000
+// maxSkew is the largest clock skew, in ms, that a switch compensates for.
+const maxSkew = 5 * 60 * 1000
 
-// near returns how much time before and after a change of twins decides about it, ms.
-func near(every int64) int64 { return max(aside, 3*every) }
+// switchMargin returns how far, in ms, to look on each side of a switch.
+func switchMargin(interval int64) int64 { return max(maxSkew, 3*interval) }
 
-// change returns the index of the last of mine that is shown, -1 if there is none, and that of the first of theirs that
-// comes after it: one twin follows another, and its first sample would be theirs[from]. Both have points of the time
-// around that, as no two clocks are alike.
+// switchPoint returns the indices of the last outgoing point to emit (-1 if none) and the first incoming one, given a
+// planned switch at incoming[from]. Both slices include surrounding points to allow for clock skew.
 //
-// Two samples close to each other would have `rate` take the series to have a shorter interval than it has, and
-// extrapolate less. So they are a third of an interval apart at least, and four thirds at most: docs/dedup.md shows why
-// there.
-//
-// A counter must not go back. What falls more than once in these minutes is taken for a gauge.
-func change(mine, theirs []point, from int, every int64) (last, first int) {
-	last = len(mine) - 1
-	if from > 0 && !theirs[from-1].missing() && last >= 0 && theirs[from-1].t-mine[last].t >= every/3 {
-		from-- // it was in the window before
+// It aims for a step of 1/3 to 4/3 intervals, because a shorter step makes rate underestimate the interval and
+// extrapolate too little. It drops further outgoing points if a counter would otherwise decrease. A series that
+// decreases more than once is treated as a gauge. See docs/design/deduplication.md.
+func switchPoint(outgoing, incoming []point, from int, interval int64) (last, first int) {
+	last = len(outgoing) - 1
+	if from > 0 && !incoming[from-1].missing() && last >= 0 && incoming[from-1].t-outgoing[last].t >= interval/3 {
+		from-- // use the last point of the previous window
 	}
-	next := theirs[from]
-	last = since(mine, next.t-every/3+1) - 1
-	if last < 0 || mine[last].missing() || next.missing() {
+	next := incoming[from]
+	last = search(outgoing, next.t-interval/3+1) - 1
+	if last < 0 || outgoing[last].missing() || next.missing() {
 		return last, from
 	}
-	falls, reset := fallsOf(mine[:last+1])
-	earlier, before := fallsOf(theirs[:from+1])
-	later, _ := fallsOf(theirs[from:])
-	if falls > 1 || earlier > 1 || later > 1 {
+	drops, reset := countDecreases(outgoing[:last+1])
+	dropsBefore, incomingReset := countDecreases(incoming[:from+1])
+	dropsAfter, _ := countDecreases(incoming[from:])
+	if drops > 1 || dropsBefore > 1 || dropsAfter > 1 {
 		return last, from
 	}
-	i, low := last, reset // of mine, those in the life of the counter that theirs[from] is in
+	i, low := last, reset // outgoing[low:i+1] has no reset between it and next
 	switch {
-	case falls == 1 && later == 1 && next.v > (mine[reset-1].v+mine[last].v)/2:
-		i, low = reset-1, 0 // I have seen it begin anew, they have not
-	case earlier == 1 && mine[last].v > theirs[before-1].v/2:
-		return last, from // they have, I have not
+	case drops == 1 && dropsAfter == 1 && next.v > (outgoing[reset-1].v+outgoing[last].v)/2:
+		i, low = reset-1, 0 // only the outgoing replica has seen the reset
+	case dropsBefore == 1 && outgoing[last].v > incoming[incomingReset-1].v/2:
+		return last, from // only the incoming replica has seen the reset
 	}
 	for ; i >= low; i-- {
-		if mine[i].v > next.v {
+		if outgoing[i].v > next.v {
 			continue
 		}
-		if last-i > some && rises(mine) < some {
-			break // it stands still most of the time, as a gauge may, too
+		if last-i > minTrend && countIncreases(outgoing) < minTrend {
+			break // mostly constant, so possibly a gauge
 		}
 		return i, from
 	}
-	return last, from // it began anew, or is no matter of clocks
+	return last, from // a real reset, or not explained by clock skew
 }
 
-// some is more than chance.
-const some = 3
+// minTrend is the number of samples needed to tell a trend from noise.
+const minTrend = 3
 
-// rises returns how often values rise.
-func rises(points []point) (n int) {
+func countIncreases(points []point) (n int) {
 	for i := 1; i < len(points); i++ {
 		if points[i].v > points[i-1].v {
 			n++
@@ -265,8 +257,8 @@ func rises(points []point) (n int) {
 	return n
 }
 
-// fallsOf returns how often values fall, and the index of the last one that is below the one before it.
-func fallsOf(points []point) (n, last int) {
+// countDecreases returns the number of decreases and the index of the last one.
+func countDecreases(points []point) (n, last int) {
 	for i := 1; i < len(points); i++ {
 		if points[i].v < points[i-1].v {
 			n, last = n+1, i

@@ -16,7 +16,7 @@ import (
 	"github.com/varvedb/varve/pkg/dedup"
 )
 
-// seeds is how many scenes are drawn of each kind: DEDUP_SEEDS, or some.
+// seeds returns the number of scenarios per metric type. DEDUP_SEEDS overrides it.
 func seeds() uint64 {
 	if n, err := strconv.ParseUint(os.Getenv("DEDUP_SEEDS"), 10, 64); err == nil {
 		return n
@@ -27,38 +27,37 @@ func seeds() uint64 {
 	return 60
 }
 
-// deviation is how far what is shown is from what a single scraper that never failed has.
+// deviation is the absolute difference between the output and a scraper that never fails.
 type deviation struct {
-	count    float64 // samples more or less, beyond one per outage if positive
-	resets   float64 // more or less
-	increase float64 // in intervals' worth (of the scrape, or of the exporter if that is longer) at the process' greatest rate
-	hole     float64 // in intervals: how far from a shown sample one is that a twin has
+	count    float64
+	resets   float64
+	increase float64 // in scrape or collection intervals (whichever is longer) at the maximum rate
+	gap      float64 // largest distance from an input sample to an output sample, in intervals
 }
 
-func (d *deviation) worst(of deviation) {
-	d.count, d.resets = max(d.count, of.count), max(d.resets, of.resets)
-	d.increase, d.hole = max(d.increase, of.increase), max(d.hole, of.hole)
+func (d *deviation) updateMax(other deviation) {
+	d.count, d.resets = max(d.count, other.count), max(d.resets, other.resets)
+	d.increase, d.gap = max(d.increase, other.increase), max(d.gap, other.gap)
 }
 
 func values(all []sample) []sample {
 	return slices.DeleteFunc(slices.Clone(all), sample.stale)
 }
 
-// deviate compares what is shown of a scene with the truth.
-func (s *scene) deviate(shown []sample) deviation {
-	got, want := values(shown), s.somebody()
+func (s *scenario) compare(out []sample) deviation {
+	got, want := values(out), s.observable()
 	var d deviation
 	d.count = math.Abs(float64(len(got) - len(want)))
 	if s.kind != gauge {
-		increase, resets := total(got)
-		trueIncrease, trueResets := total(want)
+		increase, resets := counterStats(got)
+		trueIncrease, trueResets := counterStats(want)
 		d.resets = math.Abs(float64(resets - trueResets))
-		d.increase = math.Abs(increase-trueIncrease) / (s.most * float64(max(s.interval, s.collect)) / 1000)
+		d.increase = math.Abs(increase-trueIncrease) / (s.maxRate * float64(max(s.interval, s.collect)) / 1000)
 	}
-	for _, of := range s.of {
-		for _, x := range values(of) {
+	for _, in := range s.replicas {
+		for _, x := range values(in) {
 			if x.t > s.to-2*s.interval {
-				continue // the newest ones may be late
+				continue // the newest samples may be withheld
 			}
 			i, _ := slices.BinarySearchFunc(got, x.t, func(g sample, t int64) int { return int(g.t - t) })
 			near := int64(math.MaxInt64)
@@ -68,74 +67,74 @@ func (s *scene) deviate(shown []sample) deviation {
 			if i < len(got) {
 				near = min(near, got[i].t-x.t)
 			}
-			d.hole = max(d.hole, float64(near)/float64(s.interval))
+			d.gap = max(d.gap, float64(near)/float64(s.interval))
 		}
 	}
 	return d
 }
 
-func TestTwinsAreAsOneThatNeverFails(t *testing.T) {
+func TestOutputMatchesIdealScraper(t *testing.T) {
 	for _, k := range []kind{counter, gauge, native} {
 		t.Run(k.String(), func(t *testing.T) {
 			var worst deviation
 			outages, samples := 0, 0
 			for seed := range seeds() {
-				s := newScene(seed, k, 0)
-				of := twins(t, s.of...)
-				got := mergedAt(t, s.to, of...)
-				d := s.deviate(got)
-				name := fmt.Sprintf("seed %d, %v, %d twins, interval %d s, %d outages, resets %v: %+v", seed, k, len(of), s.interval/1000, s.outages, s.resets, d)
-				increasing(t, got, name)
-				truthful(t, got, name)
+				s := newScenario(seed, k, 0)
+				in := newReplicas(t, s.replicas...)
+				got := deduplicateAt(t, s.to, in...)
+				d := s.compare(got)
+				name := fmt.Sprintf("seed %d, %v, %d replicas, interval %d s, %d outages, resets %v: %+v", seed, k, len(in), s.interval/1000, s.outages, s.resets, d)
+				requireIncreasing(t, got, name)
+				requireValidHints(t, got, name)
 				require.LessOrEqual(t, d.count, float64(s.outages+len(s.down)+1), name)
 				require.Zero(t, d.resets, name)
 				require.LessOrEqual(t, d.increase, float64(s.outages+len(s.resets)+1), name)
-				require.LessOrEqual(t, d.hole, 2.1, name)
+				require.LessOrEqual(t, d.gap, 2.1, name)
 				d.count /= float64(s.outages + len(s.down) + 1)
 				d.increase /= float64(s.outages + len(s.resets) + 1)
-				worst.worst(d)
+				worst.updateMax(d)
 				outages, samples = outages+s.outages, samples+len(got)
 			}
-			t.Logf("%d samples, %d outages; worst: %.2f samples and %.2f intervals' worth per outage, %v false resets, %.2f intervals to the next shown sample",
-				samples, outages, worst.count, worst.increase, worst.resets, worst.hole)
+			t.Logf("%d samples, %d outages; worst: %.2f samples and %.2f intervals per outage, %v false resets, gap %.2f",
+				samples, outages, worst.count, worst.increase, worst.resets, worst.gap)
 		})
 	}
 }
 
-func increasing(t *testing.T, all []sample, name string) {
+func requireIncreasing(t *testing.T, all []sample, name string) {
 	for i := 1; i < len(all); i++ {
 		require.Less(t, all[i-1].t, all[i].t, name)
 	}
 }
 
-// truthful checks what histograms say of resets against what was shown before them.
-func truthful(t *testing.T, all []sample, name string) {
-	var before *histogram.FloatHistogram
+// requireValidHints checks each counter reset hint against the preceding sample.
+func requireValidHints(t *testing.T, all []sample, name string) {
+	var prev *histogram.FloatHistogram
 	for _, s := range all {
 		if s.h == nil || s.stale() {
-			before = nil
+			prev = nil
 			continue
 		}
-		said := s.h.CounterResetHint
+		hint := s.h.CounterResetHint
 		h := s.h.ToFloat(nil)
 		h.CounterResetHint = histogram.UnknownCounterReset
-		if before != nil && said != histogram.UnknownCounterReset {
-			require.Equal(t, h.DetectReset(before), said == histogram.CounterReset, "%s, at %d", name, s.t)
+		if prev != nil && hint != histogram.UnknownCounterReset {
+			require.Equal(t, h.DetectReset(prev), hint == histogram.CounterReset, "%s, at %d", name, s.t)
 		}
-		before = h
+		prev = h
 	}
 }
 
-func TestSeekFindsWhatNextComesTo(t *testing.T) {
+func TestSeekMatchesNext(t *testing.T) {
 	for seed := range seeds() {
 		for _, k := range []kind{counter, gauge, native} {
-			s := newScene(seed, k, 0)
-			of := twins(t, s.of...)
-			want := read(t, dedup.Iterate(nil, past(of...)))
+			s := newScenario(seed, k, 0)
+			in := newReplicas(t, s.replicas...)
+			want := read(t, dedup.Iterate(nil, pastSeries(in...)))
 			rng := rand.New(rand.NewPCG(seed, 7))
 			var it chunkenc.Iterator
 			for range 10 {
-				it = dedup.Iterate(it, past(of...))
+				it = dedup.Iterate(it, pastSeries(in...))
 				at := s.from - 1000
 				for {
 					at += int64(rng.ExpFloat64() * 3600_000 * rng.Float64())
@@ -149,7 +148,7 @@ func TestSeekFindsWhatNextComesTo(t *testing.T) {
 					}
 					require.NotEqual(t, chunkenc.ValNone, typ, name)
 					got := sampleAt(it, typ)
-					same(t, want[i:i+1], []sample{got}, name)
+					requireSamples(t, want[i:i+1], []sample{got}, name)
 					at = got.t + 1
 				}
 			}
@@ -157,108 +156,106 @@ func TestSeekFindsWhatNextComesTo(t *testing.T) {
 	}
 }
 
-func TestHowSamplesAreCutIntoChunksDoesNotMatter(t *testing.T) {
+func TestChunkBoundaryIndependence(t *testing.T) {
 	for seed := range seeds() / 3 {
 		for _, k := range []kind{counter, gauge} {
-			s := newScene(seed, k, 0)
+			s := newScenario(seed, k, 0)
 			rng := rand.New(rand.NewPCG(seed, 9))
-			of := twins(t, s.of...)
-			want := read(t, dedup.Iterate(nil, past(of...)))
-			for i, samples := range s.of {
+			in := newReplicas(t, s.replicas...)
+			want := read(t, dedup.Iterate(nil, pastSeries(in...)))
+			for i, samples := range s.replicas {
 				var c dedup.Chunks
 				for len(samples) > 0 {
 					n := min(1+rng.IntN(200), len(samples))
-					c = append(c, chunksOf(t, samples[:n])...)
+					c = append(c, encodeChunks(t, samples[:n])...)
 					samples = samples[n:]
 				}
-				of[i].Samples = &c
+				in[i].Samples = &c
 			}
-			same(t, want, read(t, dedup.Iterate(nil, past(of...))), "seed %d, %v", seed, k)
+			requireSamples(t, want, read(t, dedup.Iterate(nil, pastSeries(in...))), "seed %d, %v", seed, k)
 		}
 	}
 }
 
-// Whatever a query reads, within its range it shows what every other query shows there.
-func TestWhereAQueryBeginsAndEndsDoesNotMatter(t *testing.T) {
+func TestQueryRangeIndependence(t *testing.T) {
 	for seed := range seeds() {
 		for _, k := range []kind{counter, gauge, native} {
-			s := newScene(seed, k, 0)
+			s := newScenario(seed, k, 0)
 			rng := rand.New(rand.NewPCG(seed, 8))
 			now := s.to - rng.Int64N(2)*rng.Int64N(s.to-s.from)
-			whole := mergedAt(t, now, twins(t, s.between(s.from, now)...)...)
+			full := deduplicateAt(t, now, newReplicas(t, s.between(s.from, now)...)...)
 			for range 10 {
 				mint := s.from + rng.Int64N(now-s.from)
 				maxt := mint + rng.Int64N(now-mint+1)
 				from, to := dedup.Around(mint, maxt, now)
-				got := read(t, dedup.Iterate(nil, dedup.Series{Twins: twins(t, s.between(from, min(to, now))...), From: mint, To: maxt, Now: now}))
-				same(t, within(mint, maxt, whole), within(math.MinInt64, math.MaxInt64, got), "seed %d, %v, [%d, %d] at %d", seed, k, mint, maxt, now)
+				got := read(t, dedup.Iterate(nil, dedup.Series{Twins: newReplicas(t, s.between(from, min(to, now))...), From: mint, To: maxt, Now: now}))
+				requireSamples(t, within(mint, maxt, full), within(math.MinInt64, math.MaxInt64, got), "seed %d, %v, [%d, %d] at %d", seed, k, mint, maxt, now)
 			}
 		}
 	}
 }
 
-// within returns the samples of [mint, maxt]. What histograms say of resets depends on how they were cut into chunks.
-func within(mint, maxt int64, all []sample) (some []sample) {
+// within returns the samples in [mint, maxt]. It clears reset hints, which depend on chunk boundaries.
+func within(mint, maxt int64, all []sample) (out []sample) {
 	for _, x := range all {
 		if x.t >= mint && x.t <= maxt {
 			if x.h != nil {
 				x.h = x.h.Copy()
 				x.h.CounterResetHint = histogram.UnknownCounterReset
 			}
-			some = append(some, x)
+			out = append(out, x)
 		}
 	}
-	return some
+	return out
 }
 
-// A clock that is wrong by minutes costs nothing while one twin misses nothing. Where twins change a counter would go
-// back by as much: it rests for so long instead, or goes ahead. Not always: with a reset and a short run around the
-// change it can look like one reset more.
-func TestAClockThatIsWrongByMinutes(t *testing.T) {
+// With minutes of clock skew, a counter stalls or jumps at a switch instead of decreasing. A real reset near a short
+// run can still be counted twice.
+func TestLargeClockSkew(t *testing.T) {
 	for _, k := range []kind{counter, native} {
 		wrong := uint64(0)
 		for seed := range seeds() {
-			s := skewed(seed, k)
-			got := merged(t, twins(t, s.of...)...)
-			d := s.deviate(got)
+			s := skewedScenario(seed, k)
+			got := deduplicate(t, newReplicas(t, s.replicas...)...)
+			d := s.compare(got)
 			name := fmt.Sprintf("seed %d, %v, skew %d s, interval %d s, resets %v: %+v", seed, k, s.skew/1000, s.interval/1000, s.resets, d)
-			increasing(t, got, name)
+			requireIncreasing(t, got, name)
 			if d.resets > 0 {
 				wrong++
 			}
-			require.LessOrEqual(t, d.hole-math.Abs(float64(s.skew))/float64(s.interval), 10.0, name)
+			require.LessOrEqual(t, d.gap-math.Abs(float64(s.skew))/float64(s.interval), 10.0, name)
 		}
-		t.Logf("%v: %d of %d scenes with a wrong number of resets", k, wrong, seeds())
+		t.Logf("%v: %d of %d scenarios have a wrong reset count", k, wrong, seeds())
 		require.LessOrEqual(t, wrong, seeds()/4)
 	}
 }
 
-// skewed draws a scene with a clock that is half a minute to four minutes wrong.
-func skewed(seed uint64, k kind) *scene {
+// skewedScenario generates a scenario with 30s to 4m of clock skew.
+func skewedScenario(seed uint64, k kind) *scenario {
 	skew := int64(30_000 + 15_000*(seed%15))
 	if seed%2 == 0 {
 		skew = -skew
 	}
-	return newScene(seed, k, skew)
+	return newScenario(seed, k, skew)
 }
 
-// A query of now, at any moment: what is newest is shown, but for some intervals after a failover.
-func TestTheNewestSamplesOfAGaugeAreNotHeldBack(t *testing.T) {
+// The output may lag the input by only a few intervals, even after a failover.
+func TestGaugeFreshness(t *testing.T) {
 	for seed := range seeds() {
-		s := newScene(seed, gauge, 0)
+		s := newScenario(seed, gauge, 0)
 		rng := rand.New(rand.NewPCG(seed, 10))
 		for range 20 {
 			now := s.from + rng.Int64N(s.to-s.from)
 			var until [][]sample
 			newest := int64(math.MinInt64)
-			for _, of := range s.of {
-				of = slices.DeleteFunc(slices.Clone(of), func(x sample) bool { return x.t > now })
-				until = append(until, of)
-				if real := values(of); len(real) > 0 {
+			for _, in := range s.replicas {
+				in = slices.DeleteFunc(slices.Clone(in), func(x sample) bool { return x.t > now })
+				until = append(until, in)
+				if real := values(in); len(real) > 0 {
 					newest = max(newest, real[len(real)-1].t)
 				}
 			}
-			got := values(mergedAt(t, now, twins(t, until...)...))
+			got := values(deduplicateAt(t, now, newReplicas(t, until...)...))
 			if newest == math.MinInt64 {
 				continue
 			}

@@ -14,17 +14,15 @@ import (
 	"github.com/varvedb/varve/pkg/dedup"
 )
 
-// Alerts see rates over some scrapes, at each moment. A counter grows by 10 a second and has a sample each 15 s.
-
-// ratesOf evaluates a query each step (seconds) of [from, to], and returns the values by time in ms.
-func ratesOf(t *testing.T, query string, from, to, step float64, now int64, of ...dedup.Twin) map[int64]float64 {
+// evalRange runs a range query (from, to and step in seconds) and returns its values keyed by Unix ms.
+func evalRange(t *testing.T, query string, from, to, step float64, now int64, in ...dedup.Twin) map[int64]float64 {
 	t.Helper()
 	engine := promql.NewEngine(promql.EngineOpts{MaxSamples: 1e9, Timeout: time.Minute})
-	shown := func(of []dedup.Twin, it chunkenc.Iterator) chunkenc.Iterator {
-		return dedup.Iterate(it, at(now, of...))
+	iterate := func(in []dedup.Twin, it chunkenc.Iterator) chunkenc.Iterator {
+		return dedup.Iterate(it, seriesAt(now, in...))
 	}
 	ms := func(s float64) time.Time { return time.UnixMilli(int64(s * 1000)) }
-	q, err := engine.NewRangeQuery(context.Background(), fleet{[][]dedup.Twin{of}, shown}, nil, query, ms(from), ms(to), time.Duration(step*1000)*time.Millisecond)
+	q, err := engine.NewRangeQuery(context.Background(), fakeQueryable{[][]dedup.Twin{in}, iterate}, nil, query, ms(from), ms(to), time.Duration(step*1000)*time.Millisecond)
 	require.NoError(t, err)
 	defer q.Close()
 	m, err := q.Exec(context.Background()).Matrix()
@@ -38,49 +36,48 @@ func ratesOf(t *testing.T, query string, from, to, step float64, now int64, of .
 	return values
 }
 
-// farthest returns by how much of itself a value differs from the wanted one, at most; 1 where there is none.
-func farthest(want, got map[int64]float64) (most float64) {
+// maxRelativeError returns the largest relative error in got, or 1 if a step is missing.
+func maxRelativeError(want, got map[int64]float64) (worst float64) {
 	for at, v := range want {
 		g, ok := got[at]
 		if !ok {
 			return 1
 		}
-		most = max(most, max(g/v, v/g)-1)
+		worst = max(worst, max(g/v, v/g)-1)
 	}
-	return most
+	return worst
 }
 
 var rates = []string{"rate(x[1m])", "irate(x[1m])", "increase(x[1m])", "rate(x[2m])", "irate(x[2m])", "increase(x[5m])"}
 
 const hour = 3600.0
 
-func grows(at float64) float64 { return 10 * at }
+func steadyCounter(at float64) float64 { return 10 * at }
 
-// One twin loses scrapes, some or many, or is away; the other one misses nothing. Then rates are just the other one's.
-func TestRatesAreThoseOfTheTwinThatMissesNothing(t *testing.T) {
+func TestRatesMatchHealthyReplica(t *testing.T) {
 	from, to := 100*hour, 101*hour-15
 	for _, offset := range []float64{0.001, 1.5, 3, 7.5, 10, 14} {
-		whole := every(from+offset, to, 15, grows)
+		healthy := generate(from+offset, to, 15, steadyCounter)
 		for name, lossy := range map[string][]sample{
-			"one scrape":       without(every(from, to, 15, grows), from+1800, from+1815),
-			"each fifth":       dropped(every(from, to, 15, grows), func(i int) bool { return i%5 == 4 }),
-			"two outages":      without(without(every(from, to, 15, grows), from+600, from+900), from+2000, from+2600),
-			"from the middle":  without(every(from, to, 15, grows), from, from+1800),
-			"up to the middle": without(every(from, to, 15, grows), from+1800, to),
+			"one scrape":  without(generate(from, to, 15, steadyCounter), from+1800, from+1815),
+			"every fifth": dropFunc(generate(from, to, 15, steadyCounter), func(i int) bool { return i%5 == 4 }),
+			"two outages": without(without(generate(from, to, 15, steadyCounter), from+600, from+900), from+2000, from+2600),
+			"first half":  without(generate(from, to, 15, steadyCounter), from, from+1800),
+			"second half": without(generate(from, to, 15, steadyCounter), from+1800, to),
 		} {
-			for _, of := range [][]dedup.Twin{twins(t, lossy, whole), twins(t, whole, lossy)} {
+			for _, in := range [][]dedup.Twin{newReplicas(t, lossy, healthy), newReplicas(t, healthy, lossy)} {
 				for _, query := range rates {
 					now := int64((to + 1) * 1000)
-					want := ratesOf(t, query, from+300, to, 15, now, twins(t, whole)...)
-					got := ratesOf(t, query, from+300, to, 15, now, of...)
-					require.Zero(t, farthest(want, got), "%s, b %v s later, a misses %s", query, offset, name)
+					want := evalRange(t, query, from+300, to, 15, now, newReplicas(t, healthy)...)
+					got := evalRange(t, query, from+300, to, 15, now, in...)
+					require.Zero(t, maxRelativeError(want, got), "%s, b %v s later, a misses %s", query, offset, name)
 				}
 			}
 		}
 	}
 }
 
-func dropped(all []sample, drop func(int) bool) (kept []sample) {
+func dropFunc(all []sample, drop func(int) bool) (kept []sample) {
 	for i, s := range all {
 		if !drop(i) {
 			kept = append(kept, s)
@@ -89,30 +86,29 @@ func dropped(all []sample, drop func(int) bool) (kept []sample) {
 	return kept
 }
 
-// Both twins lose scrapes, each five to twenty minutes one of them, so that one has to follow the other again and
-// again. docs/dedup.md says why a change of twins cannot be seen less than this.
-func TestRatesWhereOneTwinFollowsTheOther(t *testing.T) {
+// A random replica has an outage every 5 to 20 minutes. docs/design/deduplication.md explains the remaining error.
+func TestRatesAcrossSwitches(t *testing.T) {
 	from, to := 100*hour, 103*hour
 	steps, off, worst := map[string]int{}, map[string]int{}, map[string]float64{}
 	for seed := range seeds() {
 		rng := rand.New(rand.NewPCG(seed, 11))
 		offset := 15 * rng.Float64()
-		a, b := every(from, to, 15, grows), every(from+offset, to, 15, grows)
+		a, b := generate(from, to, 15, steadyCounter), generate(from+offset, to, 15, steadyCounter)
 		for at := from + 900*rng.Float64(); at < to; at += 300 + 900*rng.Float64() {
-			long := 15 + 15*float64(rng.IntN(8))
+			duration := 15 + 15*float64(rng.IntN(8))
 			if rng.IntN(2) == 0 {
-				a = without(a, at, at+long)
+				a = without(a, at, at+duration)
 			} else {
-				b = without(b, at, at+long)
+				b = without(b, at, at+duration)
 			}
 		}
 		start := from + 600 + 15*rng.Float64()
 		for _, query := range rates {
-			got := ratesOf(t, query, start, to-60, 15, int64(to*1000), twins(t, a, b)...)
-			for at, v := range ratesOf(t, query, start, to-60, 15, int64(to*1000), twins(t, every(from, to, 15, grows))...) {
-				far := math.Abs(got[at]/v - 1)
-				worst[query] = max(worst[query], far)
-				if steps[query]++; far > 0.05 {
+			got := evalRange(t, query, start, to-60, 15, int64(to*1000), newReplicas(t, a, b)...)
+			for at, v := range evalRange(t, query, start, to-60, 15, int64(to*1000), newReplicas(t, generate(from, to, 15, steadyCounter))...) {
+				relErr := math.Abs(got[at]/v - 1)
+				worst[query] = max(worst[query], relErr)
+				if steps[query]++; relErr > 0.05 {
 					off[query]++
 				}
 			}

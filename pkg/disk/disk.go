@@ -1,4 +1,4 @@
-// Package disk knows how much room there is, and writes files that survive a crash.
+// Package disk provides free space checks, crash-safe file replacement and exclusive scratch directories.
 package disk
 
 import (
@@ -11,8 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Free returns the bytes that an unprivileged process may still write to the
-// file system of dir.
+// Free returns the bytes available to an unprivileged process on dir's file system.
 func Free(dir string) (int64, error) {
 	var st unix.Statfs_t
 	if err := unix.Statfs(dir, &st); err != nil {
@@ -21,7 +20,8 @@ func Free(dir string) (int64, error) {
 	return int64(st.Bavail) * st.Bsize, nil
 }
 
-// OpenIn returns the names of the files in dir that this process has open, also of those that are deleted. Only Linux tells: elsewhere there are none.
+// OpenFiles returns the names of the files in dir that this process has open, including deleted ones. It returns nil on
+// systems without /proc.
 func OpenIn(dir string) ([]string, error) {
 	dir, err := filepath.Abs(dir)
 	if err == nil {
@@ -30,8 +30,8 @@ func OpenIn(dir string) ([]string, error) {
 	if err != nil {
 		return nil, err
 	}
-	const all = "/proc/self/fd"
-	entries, err := os.ReadDir(all)
+	const fdDir = "/proc/self/fd"
+	entries, err := os.ReadDir(fdDir)
 	if errors.Is(err, os.ErrNotExist) {
 		return nil, nil
 	}
@@ -40,19 +40,19 @@ func OpenIn(dir string) ([]string, error) {
 	}
 	var names []string
 	for _, e := range entries {
-		file, err := os.Readlink(filepath.Join(all, e.Name()))
-		if err == nil && filepath.Dir(file) == dir { // else it was closed meanwhile
+		file, err := os.Readlink(filepath.Join(fdDir, e.Name()))
+		if err == nil && filepath.Dir(file) == dir { // an error means the descriptor was just closed
 			names = append(names, strings.TrimSuffix(filepath.Base(file), " (deleted)"))
 		}
 	}
 	return names, nil
 }
 
-// WriteFile replaces a small file. After a crash, or an error as of a full disk, the file is there with all of its old content or all of the
-// new one: that is written aside, synced and renamed, and then the folder is synced. Only one may write a file at a time.
+// WriteFile atomically and durably replaces a small file. After a crash or error, the file has either its old or its
+// new content. Callers must not write the same path concurrently.
 func WriteFile(path string, content []byte) error {
-	aside := path + ".tmp"
-	f, err := os.Create(aside)
+	tmp := path + ".tmp"
+	f, err := os.Create(tmp)
 	if err != nil {
 		return err
 	}
@@ -63,7 +63,7 @@ func WriteFile(path string, content []byte) error {
 	if err = errors.Join(err, f.Close()); err != nil {
 		return err
 	}
-	if err := os.Rename(aside, path); err != nil {
+	if err := os.Rename(tmp, path); err != nil {
 		return err
 	}
 	dir, err := os.Open(filepath.Dir(path))

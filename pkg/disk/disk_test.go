@@ -8,7 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestAFileIsReplacedAsAWhole(t *testing.T) {
+func TestWriteFileAtomic(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "file")
 	content := func() string {
 		b, err := os.ReadFile(path)
@@ -21,16 +21,16 @@ func TestAFileIsReplacedAsAWhole(t *testing.T) {
 	require.Equal(t, "short", content())
 
 	if _, err := os.Stat("/dev/full"); err != nil {
-		t.Skip("there is no disk here that is always full")
+		t.Skip("requires /dev/full")
 	}
 	require.NoError(t, os.Symlink("/dev/full", path+".tmp"))
 	require.ErrorContains(t, WriteFile(path, []byte("new")), "no space left")
 	require.Equal(t, "short", content())
 }
 
-func TestOpenFilesAreFoundThoughTheyAreDeleted(t *testing.T) {
+func TestOpenFilesIncludesDeleted(t *testing.T) {
 	if _, err := os.Stat("/proc/self/fd"); err != nil {
-		t.Skip("this system does not tell")
+		t.Skip("requires /proc/self/fd")
 	}
 	dir := filepath.Join(t.TempDir(), "dir")
 	require.NoError(t, os.Mkdir(dir, 0o777))

@@ -9,9 +9,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Scratch makes an empty folder below dir, which no other process uses until free has deleted it. What is left there of
-// a process that was killed is deleted.
-func Scratch(dir string) (work string, free func() error, err error) {
+// Scratch locks dir and creates an empty work directory in it, removing any leftovers from a crash. cleanup removes the
+// work directory and releases the lock.
+func Scratch(dir string) (work string, cleanup func() error, err error) {
 	if err := os.MkdirAll(dir, 0o777); err != nil {
 		return "", nil, err
 	}

@@ -1,4 +1,4 @@
-// Package leaks fails the tests of a package that leave goroutines behind.
+// Package leaks detects goroutine leaks in tests.
 package leaks
 
 import (
@@ -8,21 +8,22 @@ import (
 	"go.uber.org/goleak"
 )
 
-// Main runs a package's tests, and is its TestMain. What they have started ends by itself, but for goroutines that options name.
+// Main runs a package's tests and fails if they leak goroutines that options do not exempt. Call it from TestMain.
 func Main(m *testing.M, options ...goleak.Option) {
-	goleak.VerifyTestMain(patient{m, options}, options...)
+	goleak.VerifyTestMain(graceRunner{m, options}, options...)
 }
 
-// patient gives goroutines a minute to end. Goleak gives them half a second, in which on a slow machine not all get to run whose connections were closed.
-type patient struct {
+// graceRunner gives goroutines a minute to exit. goleak's half second is too short for connection teardown on slow
+// machines.
+type graceRunner struct {
 	*testing.M
 	options []goleak.Option
 }
 
 // Run implements goleak.TestingM.
-func (p patient) Run() int {
-	code := p.M.Run()
-	for began := time.Now(); code == 0 && time.Since(began) < time.Minute && goleak.Find(p.options...) != nil; {
+func (r graceRunner) Run() int {
+	code := r.M.Run()
+	for start := time.Now(); code == 0 && time.Since(start) < time.Minute && goleak.Find(r.options...) != nil; {
 		time.Sleep(100 * time.Millisecond)
 	}
 	return code

@@ -9,7 +9,7 @@ import (
 
 func TestMain(m *testing.M) { leaks.Main(m) }
 
-// What ends two seconds after the tests is no leak.
-func TestSlowEnd(*testing.T) {
+// A goroutine that exits within the grace period is not a leak.
+func TestSlowExit(*testing.T) {
 	go time.Sleep(2 * time.Second)
 }

@@ -1,4 +1,4 @@
-package ranges_test
+package rangecache_test
 
 import (
 	"bytes"
@@ -10,20 +10,19 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/pkg/bucket"
-	ranges "github.com/varvedb/varve/pkg/rangecache"
+	"github.com/varvedb/varve/pkg/rangecache"
 )
 
-// BenchmarkReadAt reads parts of an object that is in the cache, or is a file.
 func BenchmarkReadAt(b *testing.B) {
 	const size = 64 << 20
-	folder, err := bucket.OpenDir(b.TempDir())
+	fsBucket, err := bucket.OpenDir(b.TempDir())
 	require.NoError(b, err)
 	for _, c := range []struct {
 		from string
 		bkt  objstore.Bucket
-	}{{"cache", objstore.NewInMemBucket()}, {"file", folder}} {
+	}{{"cache", objstore.NewInMemBucket()}, {"file", fsBucket}} {
 		require.NoError(b, c.bkt.Upload(b.Context(), name, bytes.NewReader(randomBytes(size))))
-		r, err := ranges.New(ranges.Config{Dir: b.TempDir(), Bytes: 2 * size}, c.bkt, nil, nil)
+		r, err := rangecache.New(rangecache.Config{Dir: b.TempDir(), Bytes: 2 * size}, c.bkt, nil, nil)
 		require.NoError(b, err)
 		require.NoError(b, r.Load(b.Context(), name, size, 0, size))
 		for _, length := range []int{4 << 10, 32 << 10, 128 << 10} {
@@ -42,14 +41,13 @@ func BenchmarkReadAt(b *testing.B) {
 	}
 }
 
-// BenchmarkLoad brings an object into the cache.
-func BenchmarkLoad(b *testing.B) {
+func BenchmarkPrefetch(b *testing.B) {
 	const size = 64 << 20
 	bkt := objstore.NewInMemBucket()
 	require.NoError(b, bkt.Upload(b.Context(), name, bytes.NewReader(randomBytes(size))))
 	b.SetBytes(size)
 	for b.Loop() {
-		r, err := ranges.New(ranges.Config{Dir: b.TempDir(), Bytes: 2 * size}, bkt, nil, nil)
+		r, err := rangecache.New(rangecache.Config{Dir: b.TempDir(), Bytes: 2 * size}, bkt, nil, nil)
 		require.NoError(b, err)
 		require.NoError(b, r.Load(b.Context(), name, size, 0, size))
 		require.NoError(b, r.Close())

@@ -1,4 +1,4 @@
-package ranges
+package rangecache
 
 import (
 	"cmp"
@@ -15,64 +15,59 @@ import (
 	"sync"
 )
 
-// cache keeps pieces on disk, in two files:
-//
-//	pieces   places of pieceSize bytes each, for one piece
-//	index    a record for each place: which piece is there, its checksums, when it was used
-//
-// A full cache gives the place of the piece that was not used for longest to a new one. Nothing is synced: after a
-// crash the checksums tell what is whole.
+// cache is an on-disk LRU cache of segments. The file "segments" is an array of segmentSize slots, and "index" has one
+// record per slot. Neither is synced; checksums detect torn writes after a crash.
 type cache struct {
-	pieces, index *os.File
-	places        int64
-	log           *slog.Logger
-	metrics       *metrics
-	buffers       sync.Pool // of *[pieceSize]byte
+	segments, index *os.File
+	numSlots        int64
+	log             *slog.Logger
+	metrics         *metrics
+	buffers         sync.Pool // of *[segmentSize]byte
 
-	mu      sync.Mutex // guards what follows
-	known   map[key]*list.Element
-	order   *list.List // of *record, longest unused first
-	free    []uint32   // places
-	turn    uint64     // the last record's
-	failing bool       // the last piece could not be written
+	mu      sync.Mutex // guards the fields below
+	entries map[key]*list.Element
+	lru     *list.List // of *record, least recently used first
+	free    []uint32   // unused slots
+	seq     uint64     // last sequence number assigned
+	failing bool       // the last write failed
 }
 
-// key names a piece of an object.
+// key identifies a segment of an object.
 type key struct {
-	Object [16]byte
-	Piece  uint32
+	Object  [16]byte
+	Segment uint32
 }
 
-// blockSize is how much has a checksum of its own, so that a small read does not need the whole piece.
+// blockSize is the checksum granularity, which lets a small read avoid loading the whole segment.
 const blockSize = 4 << 10
 
-// record is what the index says of a place. The first fields are written, and a checksum after them.
+// record is an index entry. It is stored in little-endian order, followed by a CRC-32C.
 type record struct {
-	Key   key
-	Place uint32
-	Turn  uint64 // grows with each piece that is written, and in the order of use when the cache is closed
-	Sums  [pieceSize / blockSize]uint32
+	Key  key
+	Slot uint32
+	Seq  uint64 // write order; rewritten in LRU order on close
+	Sums [segmentSize / blockSize]uint32
 }
 
 var (
 	castagnoli = crc32.MakeTable(crc32.Castagnoli)
 	recordSize = int64(binary.Size(record{})) + crc32.Size
-	// format begins the checksum of each record, so that those of another format are none.
-	format = crc32.Checksum(fmt.Appendf(nil, "varve ranges 1, %d, %d", pieceSize, blockSize), castagnoli)
+	// formatSeed seeds record checksums, which invalidates records written in another format.
+	formatSeed = crc32.Checksum(fmt.Appendf(nil, "varve ranges 1, %d, %d", segmentSize, blockSize), castagnoli)
 )
 
 func openCache(cfg Config, log *slog.Logger, m *metrics) (*cache, error) {
 	c := &cache{
-		places: cfg.Bytes / (pieceSize + recordSize), log: log, metrics: m,
-		buffers: sync.Pool{New: func() any { return new([pieceSize]byte) }},
-		known:   map[key]*list.Element{}, order: list.New(),
+		numSlots: cfg.Bytes / (segmentSize + recordSize), log: log, metrics: m,
+		buffers: sync.Pool{New: func() any { return new([segmentSize]byte) }},
+		entries: map[key]*list.Element{}, lru: list.New(),
 	}
-	if c.places == 0 {
+	if c.numSlots == 0 {
 		return c, nil
 	}
 	err := os.MkdirAll(cfg.Dir, 0o777)
 	if err == nil {
-		c.pieces, err = os.OpenFile(filepath.Join(cfg.Dir, "pieces"), os.O_RDWR|os.O_CREATE, 0o666)
+		c.segments, err = os.OpenFile(filepath.Join(cfg.Dir, "segments"), os.O_RDWR|os.O_CREATE, 0o666)
 	}
 	if err == nil {
 		c.index, err = os.OpenFile(filepath.Join(cfg.Dir, "index"), os.O_RDWR|os.O_CREATE, 0o666)
@@ -83,37 +78,37 @@ func openCache(cfg Config, log *slog.Logger, m *metrics) (*cache, error) {
 	return c, err
 }
 
-// load finds the pieces of an earlier process, and gives back the room that this one may not have.
+// load restores the index and truncates the files if the capacity has shrunk.
 func (c *cache) load() error {
-	index, err := io.ReadAll(io.LimitReader(c.index, c.places*recordSize))
+	index, err := io.ReadAll(io.LimitReader(c.index, c.numSlots*recordSize))
 	if err != nil {
 		return err
 	}
 	var found []*record
-	for place := c.places - 1; place >= 0; place-- {
-		if at := place * recordSize; at+recordSize <= int64(len(index)) {
-			if r := (&record{}); r.decode(index[at:at+recordSize]) && int64(r.Place) == place {
+	for slot := c.numSlots - 1; slot >= 0; slot-- {
+		if off := slot * recordSize; off+recordSize <= int64(len(index)) {
+			if r := (&record{}); r.decode(index[off:off+recordSize]) && int64(r.Slot) == slot {
 				found = append(found, r)
 				continue
 			}
 		}
-		c.free = append(c.free, uint32(place))
+		c.free = append(c.free, uint32(slot))
 	}
-	slices.SortFunc(found, func(a, b *record) int { return cmp.Compare(a.Turn, b.Turn) })
+	slices.SortFunc(found, func(a, b *record) int { return cmp.Compare(a.Seq, b.Seq) })
 	for _, r := range found {
 		c.add(r)
-		c.turn = r.Turn
+		c.seq = r.Seq
 	}
-	info, err := c.pieces.Stat()
-	if err != nil || info.Size() <= c.places*pieceSize {
+	info, err := c.segments.Stat()
+	if err != nil || info.Size() <= c.numSlots*segmentSize {
 		return err
 	}
-	return errors.Join(c.pieces.Truncate(c.places*pieceSize), c.index.Truncate(c.places*recordSize))
+	return errors.Join(c.segments.Truncate(c.numSlots*segmentSize), c.index.Truncate(c.numSlots*recordSize))
 }
 
 func (r *record) decode(b []byte) bool {
 	n, err := binary.Decode(b, binary.LittleEndian, r)
-	return err == nil && binary.LittleEndian.Uint32(b[n:]) == crc32.Update(format, castagnoli, b[:n])
+	return err == nil && binary.LittleEndian.Uint32(b[n:]) == crc32.Update(formatSeed, castagnoli, b[:n])
 }
 
 func (c *cache) writeRecord(r *record) error {
@@ -121,31 +116,31 @@ func (c *cache) writeRecord(r *record) error {
 	if err != nil {
 		return err
 	}
-	b = binary.LittleEndian.AppendUint32(b, crc32.Update(format, castagnoli, b))
-	_, err = c.index.WriteAt(b, int64(r.Place)*recordSize)
+	b = binary.LittleEndian.AppendUint32(b, crc32.Update(formatSeed, castagnoli, b))
+	_, err = c.index.WriteAt(b, int64(r.Slot)*recordSize)
 	return err
 }
 
-// add makes a piece known as the one that was used last. The caller holds mu.
+// add inserts r as the most recently used entry. The caller must hold mu.
 func (c *cache) add(r *record) {
-	c.drop(c.known[r.Key]) // there is an older one where that was damaged
-	c.known[r.Key] = c.order.PushBack(r)
+	c.drop(c.entries[r.Key]) // a refetched corrupt segment leaves an older record
+	c.entries[r.Key] = c.lru.PushBack(r)
 }
 
-// drop forgets a piece, if there is one, and frees its place. The caller holds mu.
+// drop removes e, if non-nil, and frees its slot. The caller must hold mu.
 func (c *cache) drop(e *list.Element) {
 	if e != nil {
-		r := c.order.Remove(e).(*record)
-		delete(c.known, r.Key)
-		c.free = append(c.free, r.Place)
+		r := c.lru.Remove(e).(*record)
+		delete(c.entries, r.Key)
+		c.free = append(c.free, r.Slot)
 	}
 }
 
-// forget drops all pieces of an object.
-func (c *cache) forget(object [16]byte) {
+// evict drops all segments of an object.
+func (c *cache) evict(object [16]byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for k, e := range c.known {
+	for k, e := range c.entries {
 		if k.Object == object {
 			c.drop(e)
 		}
@@ -155,56 +150,55 @@ func (c *cache) forget(object [16]byte) {
 func (c *cache) has(k key) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.known[k] != nil
+	return c.entries[k] != nil
 }
 
-// read copies the part of a piece that begins at from, if the piece is there and that part is whole. size is that of
-// the piece.
-func (c *cache) read(k key, part []byte, from, size int64) bool {
+// read fills dst from offset from of a segment of the given size. It reports whether the data was cached and intact.
+func (c *cache) read(k key, dst []byte, from, size int64) bool {
 	c.mu.Lock()
-	e := c.known[k]
+	e := c.entries[k]
 	if e == nil {
 		c.mu.Unlock()
 		return false
 	}
-	c.order.MoveToBack(e)
+	c.lru.MoveToBack(e)
 	c.mu.Unlock()
 
 	r := e.Value.(*record)
-	buffer := c.buffers.Get().(*[pieceSize]byte)
+	buffer := c.buffers.Get().(*[segmentSize]byte)
 	defer c.buffers.Put(buffer)
 	first := from / blockSize * blockSize
-	end := min((from+int64(len(part))+blockSize-1)/blockSize*blockSize, size)
-	_, err := c.pieces.ReadAt(buffer[first:end], int64(r.Place)*pieceSize+first)
-	whole := err == nil
-	for at := first; at < end && whole; at += blockSize {
-		whole = crc32.Checksum(buffer[at:min(at+blockSize, end)], castagnoli) == r.Sums[at/blockSize]
+	end := min((from+int64(len(dst))+blockSize-1)/blockSize*blockSize, size)
+	_, err := c.segments.ReadAt(buffer[first:end], int64(r.Slot)*segmentSize+first)
+	intact := err == nil
+	for off := first; off < end && intact; off += blockSize {
+		intact = crc32.Checksum(buffer[off:min(off+blockSize, end)], castagnoli) == r.Sums[off/blockSize]
 	}
-	if whole {
-		copy(part, buffer[from:])
+	if intact {
+		copy(dst, buffer[from:])
 		return true
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.known[k] == e { // else its place was given away meanwhile
+	if c.entries[k] == e { // otherwise the slot was reused during the read
 		c.drop(e)
-		c.metrics.damage.Inc()
-		c.log.Warn("a piece in the cache is damaged and will be fetched again",
-			"file", c.pieces.Name(), "place", r.Place, "err", err)
+		c.metrics.corruptions.Inc()
+		c.log.Warn("dropping corrupt range cache segment",
+			"file", c.segments.Name(), "slot", r.Slot, "err", err)
 	}
 	return false
 }
 
-// write keeps a piece, if that is possible.
+// write stores a segment on a best-effort basis.
 func (c *cache) write(k key, data []byte) {
 	r := &record{Key: k}
-	if !c.place(r) {
+	if !c.allocate(r) {
 		return
 	}
-	for at := 0; at < len(data); at += blockSize {
-		r.Sums[at/blockSize] = crc32.Checksum(data[at:min(at+blockSize, len(data))], castagnoli)
+	for off := 0; off < len(data); off += blockSize {
+		r.Sums[off/blockSize] = crc32.Checksum(data[off:min(off+blockSize, len(data))], castagnoli)
 	}
-	_, err := c.pieces.WriteAt(data, int64(r.Place)*pieceSize)
+	_, err := c.segments.WriteAt(data, int64(r.Slot)*segmentSize)
 	if err == nil {
 		err = c.writeRecord(r)
 	}
@@ -213,44 +207,44 @@ func (c *cache) write(k key, data []byte) {
 	if err == nil {
 		c.add(r)
 	} else {
-		c.free = append(c.free, r.Place)
-		c.metrics.unkept.Inc()
+		c.free = append(c.free, r.Slot)
+		c.metrics.writeFailures.Inc()
 		if !c.failing {
-			c.log.Warn("what is read from the bucket cannot be kept in the cache", "file", c.pieces.Name(), "err", err)
+			c.log.Warn("failed to write to range cache", "file", c.segments.Name(), "err", err)
 		}
 	}
 	c.failing = err != nil
 }
 
-// place finds a place for a new piece, if need be that of the piece that was not used for longest.
-func (c *cache) place(r *record) bool {
+// allocate assigns r a slot, evicting the least recently used segment if necessary.
+func (c *cache) allocate(r *record) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if len(c.free) == 0 {
-		c.drop(c.order.Front())
+		c.drop(c.lru.Front())
 	}
 	if len(c.free) == 0 {
-		return false // there is none, or all are being written
+		return false // the cache is disabled, or every slot is being written
 	}
-	c.turn++
-	r.Turn, r.Place = c.turn, c.free[len(c.free)-1]
+	c.seq++
+	r.Seq, r.Slot = c.seq, c.free[len(c.free)-1]
 	c.free = c.free[:len(c.free)-1]
 	return true
 }
 
-// close notes in which order the pieces were used.
+// close persists the LRU order and closes the files.
 func (c *cache) close() error {
-	if c.places == 0 {
+	if c.numSlots == 0 {
 		return nil
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	var err error
-	for e := c.order.Front(); e != nil && err == nil; e = e.Next() {
-		c.turn++
+	for e := c.lru.Front(); e != nil && err == nil; e = e.Next() {
+		c.seq++
 		r := *e.Value.(*record)
-		r.Turn = c.turn
+		r.Seq = c.seq
 		err = c.writeRecord(&r)
 	}
-	return errors.Join(err, c.pieces.Close(), c.index.Close())
+	return errors.Join(err, c.segments.Close(), c.index.Close())
 }

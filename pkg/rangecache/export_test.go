@@ -1,11 +1,11 @@
-package ranges
+package rangecache
 
 import "time"
 
 const (
-	PieceSize = pieceSize
-	MostFiles = mostFiles
+	SegmentSize  = segmentSize
+	MaxOpenFiles = maxOpenFiles
 )
 
-// SetPatience sets how long nothing may come from the bucket before it is asked again.
-func SetPatience(r *Reader, d time.Duration) { r.patience = d }
+// SetStallTimeout sets the timeout of the first download attempt.
+func SetStallTimeout(r *Reader, d time.Duration) { r.stallTimeout = d }

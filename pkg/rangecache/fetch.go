@@ -1,4 +1,4 @@
-package ranges
+package rangecache
 
 import (
 	"context"
@@ -11,107 +11,107 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// run is the pieces [first, end) of an object, which come with one request.
-type run struct {
+// flight is a request for the segments [first, end) of an object, shared by all readers that need them.
+type flight struct {
 	first, end int64
-	done       chan struct{} // closed when what follows is known
-	data       []byte        // nil if they are in the cache
+	done       chan struct{} // closed once the fields below are set
+	data       []byte        // nil if the data must be read from the cache
 	err        error
-	left       bool // who fetched it gave up
+	abandoned  bool // the initiator was canceled, so waiters must retry
 }
 
-// fetch returns a run that begins with, or has, the piece first, and no missing piece from end on.
-func (o *object) fetch(first, end int64) (*run, error) {
+// fetch waits for a flight that includes segment first. If there is none, it starts one that also covers the adjacent
+// missing segments before end.
+func (o *object) fetch(first, end int64) (*flight, error) {
 	r := o.r
 	for {
 		r.mu.Lock()
-		got := r.coming[o.key(first)]
-		if got == nil {
-			got = &run{first: first, end: first + 1, done: make(chan struct{}), left: true}
-			if r.cache.has(o.key(first)) { // since the caller looked
+		fl := r.inflight[o.key(first)]
+		if fl == nil {
+			fl = &flight{first: first, end: first + 1, done: make(chan struct{}), abandoned: true}
+			if r.cache.has(o.key(first)) { // cached since the caller checked
 				r.mu.Unlock()
-				return got, nil
+				return fl, nil
 			}
-			r.coming[o.key(first)] = got
-			for ; got.end < end; got.end++ {
-				next := o.key(got.end)
-				if r.coming[next] != nil || r.cache.has(next) {
+			r.inflight[o.key(first)] = fl
+			for ; fl.end < end; fl.end++ {
+				next := o.key(fl.end)
+				if r.inflight[next] != nil || r.cache.has(next) {
 					break
 				}
-				r.coming[next] = got
+				r.inflight[next] = fl
 			}
 			r.mu.Unlock()
-			o.bring(got)
-			return got, got.err
+			o.execute(fl)
+			return fl, fl.err
 		}
 		r.mu.Unlock()
 		select {
-		case <-got.done:
+		case <-fl.done:
 		case <-o.ctx.Done():
 			return nil, o.ctx.Err()
 		}
-		if !got.left {
-			return got, got.err
+		if !fl.abandoned {
+			return fl, fl.err
 		}
 	}
 }
 
-// bring fetches a run for all who wait for it, and for the cache.
-func (o *object) bring(got *run) {
+// execute downloads a flight's segments and wakes its waiters.
+func (o *object) execute(fl *flight) {
 	defer func() {
 		o.r.mu.Lock()
-		for at := got.first; at < got.end; at++ {
-			delete(o.r.coming, o.key(at))
+		for at := fl.first; at < fl.end; at++ {
+			delete(o.r.inflight, o.key(at))
 		}
 		o.r.mu.Unlock()
-		close(got.done)
+		close(fl.done)
 	}()
 	select {
 	case o.r.requests <- struct{}{}:
 		defer func() { <-o.r.requests }()
 	case <-o.ctx.Done():
-		got.err = o.ctx.Err()
+		fl.err = o.ctx.Err()
 		return
 	}
-	to := &arrival{o: o, at: got.first * pieceSize, end: min(got.end*pieceSize, o.size)}
-	to.data = make([]byte, min(to.end-to.at, mostPieces*pieceSize))
-	got.err = o.get(to)
-	got.left = o.ctx.Err() != nil && got.err != nil
-	if got.err == nil && got.end-got.first <= mostPieces {
-		got.data = to.data
+	dl := &download{o: o, off: fl.first * segmentSize, end: min(fl.end*segmentSize, o.size)}
+	dl.data = make([]byte, min(dl.end-dl.off, maxReadSegments*segmentSize))
+	fl.err = o.get(dl)
+	fl.abandoned = o.ctx.Err() != nil && fl.err != nil
+	if fl.err == nil && fl.end-fl.first <= maxReadSegments {
+		fl.data = dl.data
 	}
 }
 
-// arrival takes the bytes of a run, and puts each piece into the cache when it is whole.
-type arrival struct {
-	o       *object
-	at, end int64  // the bytes of the object that have not come
-	data    []byte // all pieces of a short run; a long run uses it again and again
-	used    int64  // bytes of data that whole pieces take
+// download tracks a flight's progress across retries and caches each completed segment.
+type download struct {
+	o        *object
+	off, end int64  // remaining byte range of the object
+	data     []byte // reused as a ring buffer beyond maxReadSegments
+	used     int64  // offset of the current segment in data
 }
 
-// readPiece reads up to the end of the next piece.
-func (a *arrival) readPiece(body io.Reader) error {
-	number := a.at / pieceSize
-	piece := a.data[a.used:][:a.o.sizeOf(number)]
-	n, err := io.ReadFull(body, piece[a.at%pieceSize:])
-	a.at += int64(n)
-	a.o.countFetched(n)
+// readSegment reads the rest of the current segment.
+func (d *download) readSegment(body io.Reader) error {
+	idx := d.off / segmentSize
+	segment := d.data[d.used:][:d.o.segmentLen(idx)]
+	n, err := io.ReadFull(body, segment[d.off%segmentSize:])
+	d.off += int64(n)
+	d.o.countFetched(n)
 	if err == nil {
-		a.o.r.cache.write(a.o.key(number), piece)
-		a.used = (a.used + pieceSize) % (mostPieces * pieceSize)
+		d.o.r.cache.write(d.o.key(idx), segment)
+		d.used = (d.used + segmentSize) % (maxReadSegments * segmentSize)
 	}
 	return err
 }
 
-// mostTries is how often one part of an object is asked for.
-const mostTries = 4
+const maxAttempts = 4
 
-// get reads a part of the object from the bucket. When nothing comes for some time, or the response ends early, it asks
-// for the rest again, with twice the patience each time. (Providers repeat requests that fail at once.)
-func (o *object) get(to *arrival) error {
-	for tries, patience := 1, o.r.patience; ; tries, patience = tries+1, 2*patience {
-		err := o.try(to, patience)
+// get completes a download. After a stall or truncated response it requests the remainder and doubles the timeout.
+// Provider clients already retry requests that fail immediately.
+func (o *object) get(dl *download) error {
+	for attempts, stallTimeout := 1, o.r.stallTimeout; ; attempts, stallTimeout = attempts+1, 2*stallTimeout {
+		err := o.attempt(dl, stallTimeout)
 		switch {
 		case err == nil:
 			return nil
@@ -119,26 +119,26 @@ func (o *object) get(to *arrival) error {
 			return o.ctx.Err()
 		}
 		o.r.metrics.failures.Inc()
-		if tries == mostTries || o.r.bkt.IsObjNotFoundErr(err) || bucket.IsRefusal(err) {
-			return o.failed(err, to.at)
+		if attempts == maxAttempts || o.r.bkt.IsObjNotFoundErr(err) || bucket.IsRejection(err) {
+			return o.readError(err, dl.off)
 		}
 	}
 }
 
-// try makes one request, and gives up when no further piece has come for as long as patience.
-func (o *object) try(to *arrival, patience time.Duration) error {
+// attempt makes one request and cancels it if a segment takes longer than stallTimeout.
+func (o *object) attempt(dl *download, stallTimeout time.Duration) error {
 	ctx, cancel := context.WithCancelCause(o.ctx)
 	defer cancel(nil)
-	timer := time.AfterFunc(patience, func() { cancel(fmt.Errorf("nothing came for %s", patience)) })
+	timer := time.AfterFunc(stallTimeout, func() { cancel(fmt.Errorf("download stalled for %s", stallTimeout)) })
 	defer timer.Stop()
 	o.countRequest()
-	body, err := o.r.bkt.GetRange(ctx, o.name, to.at, to.end-to.at)
+	body, err := o.r.bkt.GetRange(ctx, o.name, dl.off, dl.end-dl.off)
 	if err == nil {
 		defer body.Close()
 	}
-	for err == nil && to.at < to.end {
-		err = to.readPiece(body)
-		timer.Reset(patience)
+	for err == nil && dl.off < dl.end {
+		err = dl.readSegment(body)
+		timer.Reset(stallTimeout)
 	}
 	if err != nil && ctx.Err() != nil {
 		err = context.Cause(ctx)
@@ -146,15 +146,15 @@ func (o *object) try(to *arrival, patience time.Duration) error {
 	return err
 }
 
-// failed returns the error of an object that cannot be read from a byte on. It is a corrupt one if its size is another, or
-// if it is not there: another try would find no more.
-func (o *object) failed(err error, from int64) error {
+// readError classifies a failed read. A missing object or a size mismatch is series.Corrupt, because retrying cannot
+// help.
+func (o *object) readError(err error, from int64) error {
 	if o.r.bkt.IsObjNotFoundErr(err) {
 		return series.Errorf(series.Corrupt, "read %s: %w", o.name, err)
 	}
-	if bucket.IsRefusal(err) || errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-		if is, err := o.r.bkt.Attributes(o.ctx, o.name); err == nil && is.Size != o.size {
-			return series.Errorf(series.Corrupt, "read %s: it has %d bytes instead of %d", o.name, is.Size, o.size)
+	if bucket.IsRejection(err) || errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
+		if attrs, err := o.r.bkt.Attributes(o.ctx, o.name); err == nil && attrs.Size != o.size {
+			return series.Errorf(series.Corrupt, "read %s: size is %d bytes, expected %d", o.name, attrs.Size, o.size)
 		}
 	}
 	return series.Errorf(series.Unavailable, "read %s from byte %d of %d: %w", o.name, from, o.size, err)

@@ -1,4 +1,4 @@
-package ranges
+package rangecache
 
 import (
 	"context"
@@ -11,33 +11,32 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// mostFiles stay open until the queries end that read them. More are opened for each reading.
-const mostFiles = 512
+// maxOpenFiles limits the files held open by queries. Beyond it, files are reopened for each read.
+const maxOpenFiles = 512
 
-// file is an object that is a file of this machine.
+// file is an object in a filesystem bucket.
 type file struct {
 	*object
-	kept func() (*os.File, error) // nil if too many files are open
+	handle func() (*os.File, error) // returns nil if too many files are open
 }
 
-// ReadAt implements io.ReaderAt.
 func (f *file) ReadAt(p []byte, off int64) (n int, err error) {
-	opened, err := f.kept()
-	if opened == nil && err == nil {
-		if opened, err = f.open(); err == nil {
-			defer opened.Close()
+	fd, err := f.handle()
+	if fd == nil && err == nil {
+		if fd, err = f.open(); err == nil {
+			defer fd.Close()
 		}
 	}
 	if err == nil {
-		n, err = opened.ReadAt(p, off)
+		n, err = fd.ReadAt(p, off)
 		f.countRequest()
 		f.countFetched(n)
 	}
 	switch end := off + int64(n); {
 	case f.ctx.Err() != nil:
-		return n, f.ctx.Err() // its end closes the file
+		return n, f.ctx.Err() // cancellation closes the file
 	case err == io.EOF && end < f.size:
-		return n, series.Errorf(series.Corrupt, "read %s: it ends at byte %d of %d", f.name, end, f.size)
+		return n, series.Errorf(series.Corrupt, "read %s: truncated at byte %d of %d", f.name, end, f.size)
 	case f.r.bkt.IsObjNotFoundErr(err):
 		return n, series.Errorf(series.Corrupt, "read %s: %w", f.name, err)
 	case err != nil && err != io.EOF:
@@ -46,7 +45,7 @@ func (f *file) ReadAt(p []byte, off int64) (n int, err error) {
 	return n, err
 }
 
-// open opens the object's file, which is what the bucket gives to who asks for the whole object.
+// open unwraps the *os.File that a filesystem bucket returns from Get.
 func (o *object) open() (*os.File, error) {
 	r, err := o.r.bkt.Get(o.ctx, o.name)
 	if err != nil {
@@ -57,15 +56,14 @@ func (o *object) open() (*os.File, error) {
 	}
 	f, ok := r.(*os.File)
 	if !ok {
-		return nil, fmt.Errorf("the bucket is a folder, but gives a %T for a file", r)
+		return nil, fmt.Errorf("filesystem bucket returned %T, expected *os.File", r)
 	}
 	return f, nil
 }
 
-// keepOpen opens the object's file until the query ends. It must not stay open for longer: a deleted file takes room
-// until it is closed.
+// keepOpen opens the file until the query ends. Holding it longer would pin the disk space of deleted files.
 func (o *object) keepOpen() (*os.File, error) {
-	if o.r.files.Add(1) > mostFiles {
+	if o.r.files.Add(1) > maxOpenFiles {
 		o.r.files.Add(-1)
 		return nil, nil
 	}
@@ -75,7 +73,7 @@ func (o *object) keepOpen() (*os.File, error) {
 		return nil, err
 	}
 	context.AfterFunc(o.ctx, func() {
-		f.Close() // it was only read
+		f.Close() // read-only, so the error is irrelevant
 		o.r.files.Add(-1)
 	})
 	return f, nil

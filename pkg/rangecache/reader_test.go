@@ -1,4 +1,4 @@
-package ranges_test
+package rangecache_test
 
 import (
 	"bytes"
@@ -23,15 +23,15 @@ import (
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/leaks"
-	ranges "github.com/varvedb/varve/pkg/rangecache"
+	"github.com/varvedb/varve/pkg/rangecache"
 	"github.com/varvedb/varve/pkg/series"
 )
 
 func TestMain(m *testing.M) { leaks.Main(m) }
 
 const (
-	name  = "t/objects/x.parquet"
-	piece = ranges.PieceSize
+	name    = "t/objects/x.parquet"
+	segment = rangecache.SegmentSize
 )
 
 func randomBytes(size int) []byte {
@@ -40,18 +40,18 @@ func randomBytes(size int) []byte {
 	return b
 }
 
-// served is a reader of an object on an S3 server, whose GET requests are counted.
-type served struct {
+// fixture is a Reader backed by a fake S3 server that holds one object and counts GET requests.
+type fixture struct {
 	*blocktest.S3
-	*ranges.Reader
+	*rangecache.Reader
 	t       *testing.T
-	cfg     ranges.Config
+	cfg     rangecache.Config
 	content []byte
 	gets    atomic.Int64
 }
 
-func serve(t *testing.T, cfg ranges.Config, size int) *served {
-	s := &served{S3: blocktest.NewS3(t), t: t, cfg: cfg, content: randomBytes(size)}
+func newFixture(t *testing.T, cfg rangecache.Config, size int) *fixture {
+	s := &fixture{S3: blocktest.NewS3(t), t: t, cfg: cfg, content: randomBytes(size)}
 	require.NoError(t, s.Upload(t.Context(), name, bytes.NewReader(s.content)))
 	s.intercept(func(http.ResponseWriter, *http.Request) bool { return false })
 	s.restart(cfg)
@@ -59,8 +59,8 @@ func serve(t *testing.T, cfg ranges.Config, size int) *served {
 	return s
 }
 
-// intercept shows f the GET requests.
-func (s *served) intercept(f func(http.ResponseWriter, *http.Request) bool) {
+// intercept passes GET requests to f.
+func (s *fixture) intercept(f func(http.ResponseWriter, *http.Request) bool) {
 	s.Intercept(func(w http.ResponseWriter, r *http.Request) bool {
 		if r.Method != http.MethodGet {
 			return false
@@ -70,17 +70,17 @@ func (s *served) intercept(f func(http.ResponseWriter, *http.Request) bool) {
 	})
 }
 
-func (s *served) restart(cfg ranges.Config) {
+func (s *fixture) restart(cfg rangecache.Config) {
 	if s.Reader != nil {
 		require.NoError(s.t, s.Reader.Close())
 	}
 	var err error
-	s.Reader, err = ranges.New(cfg, s.Opened, nil, prometheus.NewRegistry())
+	s.Reader, err = rangecache.New(cfg, s.Client, nil, prometheus.NewRegistry())
 	require.NoError(s.t, err)
 }
 
-// reads checks that a part of the object is what was uploaded, and returns the number of GET requests that it took.
-func (s *served) reads(from, to int) int {
+// checkRead verifies the bytes [from, to) and returns the number of GET requests made.
+func (s *fixture) checkRead(from, to int) int {
 	s.t.Helper()
 	before := s.gets.Load()
 	got := make([]byte, to-from)
@@ -91,29 +91,28 @@ func (s *served) reads(from, to int) int {
 	return int(s.gets.Load() - before)
 }
 
-// Whatever the bucket, and with or without a cache, the bytes are those of the object.
-func TestAnyPartOfAnObject(t *testing.T) {
+func TestReadAtRandomRanges(t *testing.T) {
 	document := "type: FILESYSTEM\nprefix: some/where\nconfig: {directory: " + t.TempDir() + "}"
-	folder, err := bucket.Open(t.Context(), []byte(document))
+	fsBucket, err := bucket.Open(t.Context(), []byte(document))
 	require.NoError(t, err)
 	unused := filepath.Join(t.TempDir(), "unused")
 	t.Cleanup(func() { require.NoDirExists(t, unused) })
-	content := randomBytes(9*piece + 12_345)
+	content := randomBytes(9*segment + 12_345)
 	size := int64(len(content))
-	for what, c := range map[string]struct {
+	for desc, c := range map[string]struct {
 		bkt objstore.Bucket
-		cfg ranges.Config
+		cfg rangecache.Config
 	}{
-		"a folder":                    {folder, ranges.Config{Dir: unused, Bytes: 1 << 30}},
-		"no cache":                    {blocktest.NewS3(t), ranges.Config{}},
-		"a cache":                     {blocktest.NewS3(t), ranges.Config{Dir: t.TempDir(), Bytes: 1 << 30}},
-		"a cache that is too small":   {blocktest.NewS3(t), ranges.Config{Dir: t.TempDir(), Bytes: 4 * piece}},
-		"a cache without room at all": {blocktest.NewS3(t), ranges.Config{Dir: t.TempDir()}},
+		"filesystem":    {fsBucket, rangecache.Config{Dir: unused, Bytes: 1 << 30}},
+		"no cache":      {blocktest.NewS3(t), rangecache.Config{}},
+		"large cache":   {blocktest.NewS3(t), rangecache.Config{Dir: t.TempDir(), Bytes: 1 << 30}},
+		"small cache":   {blocktest.NewS3(t), rangecache.Config{Dir: t.TempDir(), Bytes: 4 * segment}},
+		"zero capacity": {blocktest.NewS3(t), rangecache.Config{Dir: t.TempDir()}},
 	} {
-		t.Run(what, func(t *testing.T) {
+		t.Run(desc, func(t *testing.T) {
 			t.Parallel()
 			require.NoError(t, c.bkt.Upload(t.Context(), name, bytes.NewReader(content)))
-			r, err := ranges.New(c.cfg, c.bkt, nil, nil)
+			r, err := rangecache.New(c.cfg, c.bkt, nil, nil)
 			require.NoError(t, err)
 			defer func() { require.NoError(t, r.Close()) }()
 			var readers sync.WaitGroup
@@ -124,7 +123,7 @@ func TestAnyPartOfAnObject(t *testing.T) {
 					defer cancel()
 					at := r.At(ctx, name, size)
 					for range 50 {
-						p := make([]byte, random.IntN([]int{100, 100_000, 3 * piece}[random.IntN(3)]))
+						p := make([]byte, random.IntN([]int{100, 100_000, 3 * segment}[random.IntN(3)]))
 						off := random.Int64N(size + 10)
 						if random.IntN(5) == 0 {
 							if err := r.Load(ctx, name, size, off, off+int64(len(p))); err != nil {
@@ -134,7 +133,7 @@ func TestAnyPartOfAnObject(t *testing.T) {
 						n, err := at.ReadAt(p, off)
 						want := content[min(off, size):min(off+int64(len(p)), size)]
 						if !bytes.Equal(want, p[:n]) || (err == io.EOF) != (n < len(p)) || err != nil && err != io.EOF {
-							t.Errorf("read %d bytes from %d: %d are read, error %v", len(p), off, n, err)
+							t.Errorf("read %d bytes at %d: got %d, error %v", len(p), off, n, err)
 						}
 					}
 				})
@@ -144,117 +143,117 @@ func TestAnyPartOfAnObject(t *testing.T) {
 	}
 }
 
-func TestABucketWithFaults(t *testing.T) {
-	const refused = "<Error><Code>%s</Code><Message>no</Message></Error>"
-	for what, fault := range map[string]func(w http.ResponseWriter, r *http.Request, answer []byte){
+func TestBucketFaults(t *testing.T) {
+	const errorXML = "<Error><Code>%s</Code><Message>no</Message></Error>"
+	for desc, fault := range map[string]func(w http.ResponseWriter, r *http.Request, response []byte){
 		"503": func(w http.ResponseWriter, r *http.Request, _ []byte) {
 			w.WriteHeader(http.StatusServiceUnavailable)
-			fmt.Fprintf(w, refused, "SlowDown")
+			fmt.Fprintf(w, errorXML, "SlowDown")
 		},
-		"no answer": func(w http.ResponseWriter, r *http.Request, _ []byte) { <-r.Context().Done() },
-		"an answer that stops": func(w http.ResponseWriter, r *http.Request, answer []byte) {
-			w.Header().Set("Content-Length", fmt.Sprint(len(answer)))
+		"no response": func(w http.ResponseWriter, r *http.Request, _ []byte) { <-r.Context().Done() },
+		"stalled response": func(w http.ResponseWriter, r *http.Request, response []byte) {
+			w.Header().Set("Content-Length", fmt.Sprint(len(response)))
 			w.WriteHeader(http.StatusPartialContent)
-			_, _ = w.Write(answer[:len(answer)/2])
+			_, _ = w.Write(response[:len(response)/2])
 			_ = http.NewResponseController(w).Flush()
 			<-r.Context().Done()
 		},
-		"a connection that breaks": func(w http.ResponseWriter, r *http.Request, answer []byte) {
-			w.Header().Set("Content-Length", fmt.Sprint(len(answer)))
+		"broken connection": func(w http.ResponseWriter, r *http.Request, response []byte) {
+			w.Header().Set("Content-Length", fmt.Sprint(len(response)))
 			w.WriteHeader(http.StatusPartialContent)
-			_, _ = w.Write(answer[:len(answer)/2])
+			_, _ = w.Write(response[:len(response)/2])
 		},
 	} {
-		t.Run(what, func(t *testing.T) {
+		t.Run(desc, func(t *testing.T) {
 			t.Parallel()
-			s := serve(t, ranges.Config{Dir: t.TempDir(), Bytes: 1 << 30}, 3*piece)
-			ranges.SetPatience(s.Reader, 500*time.Millisecond)
+			s := newFixture(t, rangecache.Config{Dir: t.TempDir(), Bytes: 1 << 30}, 3*segment)
+			rangecache.SetStallTimeout(s.Reader, 500*time.Millisecond)
 			var faults atomic.Int64
 			s.intercept(func(w http.ResponseWriter, r *http.Request) bool {
 				if faults.Add(1) > 2 {
 					return false
 				}
-				fault(w, r, s.content[piece:])
+				fault(w, r, s.content[segment:])
 				return true
 			})
-			s.reads(piece+1, 3*piece)
+			s.checkRead(segment+1, 3*segment)
 			require.Greater(t, faults.Load(), int64(2))
-			require.Zero(t, s.reads(piece, 3*piece))
+			require.Zero(t, s.checkRead(segment, 3*segment))
 		})
 	}
-	t.Run("short answers", func(t *testing.T) {
+	t.Run("short responses", func(t *testing.T) {
 		t.Parallel()
-		s := serve(t, ranges.Config{}, 3*piece)
-		s.Shorten(name, 3)
-		s.reads(5, 2*piece)
-		require.Zero(t, s.Shortened(name))
+		s := newFixture(t, rangecache.Config{}, 3*segment)
+		s.TruncateResponses(name, 3)
+		s.checkRead(5, 2*segment)
+		require.Zero(t, s.PendingTruncations(name))
 	})
-	t.Run("it refuses", func(t *testing.T) {
+	t.Run("access denied", func(t *testing.T) {
 		t.Parallel()
-		s := serve(t, ranges.Config{}, 10)
+		s := newFixture(t, rangecache.Config{}, 10)
 		s.intercept(func(w http.ResponseWriter, r *http.Request) bool {
 			w.WriteHeader(http.StatusForbidden)
-			fmt.Fprintf(w, refused, "AccessDenied")
+			fmt.Fprintf(w, errorXML, "AccessDenied")
 			return true
 		})
 		_, err := s.At(t.Context(), name, 10).ReadAt(make([]byte, 1), 0)
 		require.Equal(t, series.Unavailable, series.KindOf(err))
-		require.EqualValues(t, 1, s.gets.Load(), "it would refuse again")
+		require.EqualValues(t, 1, s.gets.Load(), "must not retry")
 	})
-	t.Run("it is silent for ever", func(t *testing.T) {
+	t.Run("permanent stall", func(t *testing.T) {
 		t.Parallel()
-		s := serve(t, ranges.Config{}, 10)
-		ranges.SetPatience(s.Reader, 10*time.Millisecond)
+		s := newFixture(t, rangecache.Config{}, 10)
+		rangecache.SetStallTimeout(s.Reader, 10*time.Millisecond)
 		s.intercept(func(_ http.ResponseWriter, r *http.Request) bool { <-r.Context().Done(); return true })
 		_, err := s.At(t.Context(), name, 10).ReadAt(make([]byte, 1), 0)
 		require.Equal(t, series.Unavailable, series.KindOf(err))
-		require.ErrorContains(t, err, "nothing came for 80ms")
+		require.ErrorContains(t, err, "stalled for 80ms")
 	})
 }
 
-// The caller looks for a newer version of what is gone.
+// Callers rely on not-found errors to look for a replacement block.
 func TestMissingAndShortObjects(t *testing.T) {
-	folder, err := bucket.OpenDir(t.TempDir())
+	fsBucket, err := bucket.OpenDir(t.TempDir())
 	require.NoError(t, err)
-	for what, bkt := range map[string]*bucket.Opened{"a folder": folder, "S3": blocktest.NewS3(t).Opened} {
-		r, err := ranges.New(ranges.Config{Dir: t.TempDir(), Bytes: 1 << 30}, bkt, nil, nil)
+	for desc, bkt := range map[string]*bucket.Client{"filesystem": fsBucket, "S3": blocktest.NewS3(t).Client} {
+		r, err := rangecache.New(rangecache.Config{Dir: t.TempDir(), Bytes: 1 << 30}, bkt, nil, nil)
 		require.NoError(t, err)
 		_, err = r.At(t.Context(), name, 10).ReadAt(make([]byte, 10), 0)
-		require.True(t, bkt.IsObjNotFoundErr(err), "%s: %v", what, err)
-		require.Equal(t, series.Corrupt, series.KindOf(err), "%s: %v", what, err)
-		require.True(t, bkt.IsObjNotFoundErr(fmt.Errorf("read a column: %w", err)), what)
+		require.True(t, bkt.IsObjNotFoundErr(err), "%s: %v", desc, err)
+		require.Equal(t, series.Corrupt, series.KindOf(err), "%s: %v", desc, err)
+		require.True(t, bkt.IsObjNotFoundErr(fmt.Errorf("read a column: %w", err)), desc)
 
 		require.NoError(t, bkt.Upload(t.Context(), name, strings.NewReader("12345")))
 		_, err = r.At(t.Context(), name, 10).ReadAt(make([]byte, 10), 0)
-		require.Equal(t, series.Corrupt, series.KindOf(err), "%s: %v", what, err)
+		require.Equal(t, series.Corrupt, series.KindOf(err), "%s: %v", desc, err)
 		require.NoError(t, r.Close())
 	}
 }
 
-func TestTheCacheOutlivesAProcess(t *testing.T) {
-	cfg := ranges.Config{Dir: t.TempDir(), Bytes: 1 << 30}
-	s := serve(t, cfg, 3*piece+100)
-	require.Equal(t, 1, s.reads(0, len(s.content)), "neighbours come with one request")
-	killed, err := ranges.New(cfg, s.Opened, nil, nil) // finds what it would after kill -9
+func TestCacheSurvivesRestart(t *testing.T) {
+	cfg := rangecache.Config{Dir: t.TempDir(), Bytes: 1 << 30}
+	s := newFixture(t, cfg, 3*segment+100)
+	require.Equal(t, 1, s.checkRead(0, len(s.content)), "adjacent segments must be coalesced")
+	killed, err := rangecache.New(cfg, s.Client, nil, nil) // reopen without Close, as after a crash
 	require.NoError(t, err)
 	s.Reader, killed = killed, s.Reader
-	require.Zero(t, s.reads(0, len(s.content)))
+	require.Zero(t, s.checkRead(0, len(s.content)))
 	require.NoError(t, killed.Close())
 	s.restart(cfg)
-	require.Zero(t, s.reads(0, len(s.content)))
+	require.Zero(t, s.checkRead(0, len(s.content)))
 }
 
-func TestDamageInTheCacheIsNoticed(t *testing.T) {
-	for what, damage := range map[string]func(t *testing.T, pieces, index *os.File){
-		"a flipped bit": func(t *testing.T, pieces, _ *os.File) {
+func TestCacheCorruption(t *testing.T) {
+	for desc, corrupt := range map[string]func(t *testing.T, segments, index *os.File){
+		"a flipped bit": func(t *testing.T, segments, _ *os.File) {
 			b := make([]byte, 1)
-			_, err := pieces.ReadAt(b, piece+70_000)
+			_, err := segments.ReadAt(b, segment+70_000)
 			require.NoError(t, err)
 			b[0] ^= 4
-			_, err = pieces.WriteAt(b, piece+70_000)
+			_, err = segments.WriteAt(b, segment+70_000)
 			require.NoError(t, err)
 		},
-		"a short file":  func(t *testing.T, pieces, _ *os.File) { require.NoError(t, pieces.Truncate(piece+70_000)) },
+		"a short file":  func(t *testing.T, segments, _ *os.File) { require.NoError(t, segments.Truncate(segment+70_000)) },
 		"a short index": func(t *testing.T, _, index *os.File) { require.NoError(t, index.Truncate(100)) },
 		"a flipped bit in the index": func(t *testing.T, _, index *os.File) {
 			_, err := index.WriteAt([]byte{0xa5, 0xa5}, 100)
@@ -262,10 +261,10 @@ func TestDamageInTheCacheIsNoticed(t *testing.T) {
 		},
 	} {
 		for _, restart := range []bool{false, true} {
-			t.Run(fmt.Sprint(what, ", restart ", restart), func(t *testing.T) {
-				cfg := ranges.Config{Dir: t.TempDir(), Bytes: 1 << 30}
-				s := serve(t, cfg, 2*piece)
-				s.reads(0, 2*piece)
+			t.Run(fmt.Sprint(desc, ", restart ", restart), func(t *testing.T) {
+				cfg := rangecache.Config{Dir: t.TempDir(), Bytes: 1 << 30}
+				s := newFixture(t, cfg, 2*segment)
+				s.checkRead(0, 2*segment)
 				if restart {
 					require.NoError(t, s.Reader.Close())
 				}
@@ -275,104 +274,102 @@ func TestDamageInTheCacheIsNoticed(t *testing.T) {
 					t.Cleanup(func() { f.Close() })
 					return f
 				}
-				damage(t, open("pieces"), open("index"))
+				corrupt(t, open("segments"), open("index"))
 				want := 1
 				if restart {
 					var err error
-					s.Reader, err = ranges.New(cfg, s.Opened, nil, nil)
+					s.Reader, err = rangecache.New(cfg, s.Client, nil, nil)
 					require.NoError(t, err)
-				} else if strings.Contains(what, "index") {
-					want = 0 // it is read at the start only
+				} else if strings.Contains(desc, "index") {
+					want = 0 // the index is read only at startup
 				}
-				require.Equal(t, want, s.reads(0, 2*piece))
-				require.Zero(t, s.reads(0, 2*piece), "it is there again")
+				require.Equal(t, want, s.checkRead(0, 2*segment))
+				require.Zero(t, s.checkRead(0, 2*segment), "segment must be cached again")
 			})
 		}
 	}
 }
 
-func TestAFullCacheForgetsWhatWasNotUsedForLongest(t *testing.T) {
-	cfg := ranges.Config{Dir: t.TempDir(), Bytes: 4*piece + piece/2}
-	s := serve(t, cfg, 8*piece)
-	one := func(n int) int { return s.reads(n*piece+10, n*piece+20) }
+func TestLRUEviction(t *testing.T) {
+	cfg := rangecache.Config{Dir: t.TempDir(), Bytes: 4*segment + segment/2}
+	s := newFixture(t, cfg, 8*segment)
+	readSegment := func(n int) int { return s.checkRead(n*segment+10, n*segment+20) }
 	for n := range 4 {
-		require.Equal(t, 1, one(n))
+		require.Equal(t, 1, readSegment(n))
 	}
-	require.Zero(t, one(0))
-	require.Equal(t, 1, one(4), "in place of 1")
-	require.Zero(t, one(2))
+	require.Zero(t, readSegment(0))
+	require.Equal(t, 1, readSegment(4), "evicts segment 1")
+	require.Zero(t, readSegment(2))
 	s.restart(cfg)
-	require.Equal(t, 1, one(5), "in place of 3")
+	require.Equal(t, 1, readSegment(5), "evicts segment 3")
 	for _, n := range []int{0, 4, 2, 5} {
-		require.Zero(t, one(n), "piece %d", n)
+		require.Zero(t, readSegment(n), "segment %d", n)
 	}
-	require.Equal(t, 1, one(1))
+	require.Equal(t, 1, readSegment(1))
 	var size int64
-	for _, name := range []string{"pieces", "index"} {
+	for _, name := range []string{"segments", "index"} {
 		info, err := os.Stat(filepath.Join(cfg.Dir, name))
 		require.NoError(t, err)
 		size += info.Size()
 	}
 	require.LessOrEqual(t, size, cfg.Bytes)
 
-	cfg.Bytes = 2 * piece
+	cfg.Bytes = 2 * segment
 	s.restart(cfg)
-	info, err := os.Stat(filepath.Join(cfg.Dir, "pieces"))
+	info, err := os.Stat(filepath.Join(cfg.Dir, "segments"))
 	require.NoError(t, err)
 	require.LessOrEqual(t, info.Size(), cfg.Bytes)
-	s.reads(0, 8*piece)
+	s.checkRead(0, 8*segment)
 }
 
-// Nobody but the one who pays for requests notices that the cache's disk is full.
-func TestAFullDisk(t *testing.T) {
+func TestDiskFull(t *testing.T) {
 	if _, err := os.Stat("/dev/full"); err != nil {
-		t.Skip("there is no disk here that is always full")
+		t.Skip("requires /dev/full")
 	}
-	cfg := ranges.Config{Dir: t.TempDir(), Bytes: 1 << 30}
-	require.NoError(t, os.Symlink("/dev/full", filepath.Join(cfg.Dir, "pieces")))
-	s := serve(t, cfg, 3*piece)
-	require.NoError(t, s.Load(t.Context(), name, 3*piece, 0, 3*piece))
-	require.Equal(t, 1, s.reads(0, 3*piece))
-	require.Equal(t, 1, s.reads(0, 3*piece))
+	cfg := rangecache.Config{Dir: t.TempDir(), Bytes: 1 << 30}
+	require.NoError(t, os.Symlink("/dev/full", filepath.Join(cfg.Dir, "segments")))
+	s := newFixture(t, cfg, 3*segment)
+	require.NoError(t, s.Load(t.Context(), name, 3*segment, 0, 3*segment))
+	require.Equal(t, 1, s.checkRead(0, 3*segment))
+	require.Equal(t, 1, s.checkRead(0, 3*segment))
 }
 
-func TestLoadMakesFewRequests(t *testing.T) {
-	s := serve(t, ranges.Config{Dir: t.TempDir(), Bytes: 1 << 30}, 40*piece+5)
+func TestPrefetchCoalescesRequests(t *testing.T) {
+	s := newFixture(t, rangecache.Config{Dir: t.TempDir(), Bytes: 1 << 30}, 40*segment+5)
 	size := int64(len(s.content))
-	s.reads(20*piece, 20*piece+1)
+	s.checkRead(20*segment, 20*segment+1)
 	s.gets.Store(0)
-	ctx, stats := ranges.WithStats(t.Context())
-	require.NoError(t, s.Load(ctx, name, size, piece+7, 2*size))
-	require.EqualValues(t, 2, s.gets.Load(), "before and after a hole")
+	ctx, stats := rangecache.WithStats(t.Context())
+	require.NoError(t, s.Load(ctx, name, size, segment+7, 2*size))
+	require.EqualValues(t, 2, s.gets.Load(), "expected one request on each side of the cached segment")
 	require.EqualValues(t, 2, stats.Requests.Load())
-	require.EqualValues(t, size-2*piece, stats.Bytes.Load())
-	require.Zero(t, s.reads(piece, len(s.content)))
+	require.EqualValues(t, size-2*segment, stats.Bytes.Load())
+	require.Zero(t, s.checkRead(segment, len(s.content)))
 	require.Zero(t, stats.CacheBytes.Load())
-	_, err := s.At(ctx, name, size).ReadAt(make([]byte, 10), 2*piece-5)
+	_, err := s.At(ctx, name, size).ReadAt(make([]byte, 10), 2*segment-5)
 	require.NoError(t, err)
 	require.EqualValues(t, 10, stats.CacheBytes.Load())
 	require.EqualValues(t, 2, stats.Requests.Load())
 }
 
-// A piece comes once for all who need it, also if the one who asked for it goes.
-func TestManyNeedTheSamePiece(t *testing.T) {
-	for what, goes := range map[string]bool{"the first one waits": false, "the first one goes": true} {
-		t.Run(what, func(t *testing.T) {
-			s := serve(t, ranges.Config{Dir: t.TempDir(), Bytes: 1 << 30}, 2*piece)
-			asked, answer := make(chan struct{}, 10), make(chan struct{})
+func TestConcurrentReadsShareRequest(t *testing.T) {
+	for desc, cancelFirst := range map[string]bool{"initiator waits": false, "initiator cancels": true} {
+		t.Run(desc, func(t *testing.T) {
+			s := newFixture(t, rangecache.Config{Dir: t.TempDir(), Bytes: 1 << 30}, 2*segment)
+			requested, response := make(chan struct{}, 10), make(chan struct{})
 			s.intercept(func(_ http.ResponseWriter, r *http.Request) bool {
-				asked <- struct{}{}
+				requested <- struct{}{}
 				select {
-				case <-answer:
+				case <-response:
 				case <-r.Context().Done():
 				}
 				return false
 			})
 			read := func(ctx context.Context) error {
 				got := make([]byte, 100)
-				_, err := s.At(ctx, name, 2*piece).ReadAt(got, piece)
-				if err == nil && !bytes.Equal(got, s.content[piece:][:100]) {
-					err = fmt.Errorf("read something else")
+				_, err := s.At(ctx, name, 2*segment).ReadAt(got, segment)
+				if err == nil && !bytes.Equal(got, s.content[segment:][:100]) {
+					err = fmt.Errorf("content mismatch")
 				}
 				return err
 			}
@@ -380,38 +377,37 @@ func TestManyNeedTheSamePiece(t *testing.T) {
 			defer cancel()
 			first := make(chan error, 1)
 			go func() { first <- read(ctx) }()
-			<-asked
+			<-requested
 			others := make(chan error)
 			for range 5 {
 				go func() { others <- read(t.Context()) }()
 			}
-			if goes {
+			if cancelFirst {
 				cancel()
 				require.ErrorIs(t, <-first, context.Canceled)
-				<-asked // by one of the others
+				<-requested // a waiter takes over
 			}
-			close(answer)
+			close(response)
 			for range 5 {
 				require.NoError(t, <-others)
 			}
-			if !goes {
+			if !cancelFirst {
 				require.NoError(t, <-first)
 			}
-			require.Empty(t, asked, "one request was enough")
+			require.Empty(t, requested, "unexpected extra request")
 		})
 	}
 }
 
-// Files of a folder stay open for a query, not longer, and not too many.
-func TestFilesAreClosed(t *testing.T) {
+func TestOpenFileLimit(t *testing.T) {
 	dir := t.TempDir()
 	bkt, err := bucket.OpenDir(dir)
 	require.NoError(t, err)
-	r, err := ranges.New(ranges.Config{}, bkt, nil, nil)
+	r, err := rangecache.New(rangecache.Config{}, bkt, nil, nil)
 	require.NoError(t, err)
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	const files = ranges.MostFiles + 10
+	const files = rangecache.MaxOpenFiles + 10
 	for n := range files {
 		name := fmt.Sprint(n)
 		require.NoError(t, os.WriteFile(filepath.Join(dir, name), []byte(name), 0o666))
@@ -428,7 +424,7 @@ func TestFilesAreClosed(t *testing.T) {
 		require.NoError(t, err)
 		return len(names)
 	}
-	require.LessOrEqual(t, open(), ranges.MostFiles)
+	require.LessOrEqual(t, open(), rangecache.MaxOpenFiles)
 	cancel()
 	require.Eventually(t, func() bool { return open() == 0 }, time.Minute, time.Millisecond)
 }

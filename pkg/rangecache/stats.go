@@ -1,4 +1,4 @@
-package ranges
+package rangecache
 
 import (
 	"context"
@@ -7,23 +7,23 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-// Stats counts what one query reads.
+// Stats holds one query's read counters.
 type Stats struct {
-	// Requests and Bytes are those to and from the bucket, be it a folder or not.
+	// Requests and Bytes count bucket reads, including those from a filesystem bucket.
 	Requests, Bytes atomic.Int64
-	// CacheBytes were read from the cache.
+	// CacheBytes counts bytes served from the cache.
 	CacheBytes atomic.Int64
 }
 
 type statsKey struct{}
 
-// WithStats returns the context of a query whose reads are counted.
+// WithStats returns a context whose reads are counted in the returned Stats.
 func WithStats(ctx context.Context) (context.Context, *Stats) {
 	s := &Stats{}
 	return context.WithValue(ctx, statsKey{}, s), s
 }
 
-// StatsOf returns what the query of a context has read so far.
+// StatsFromContext returns the Stats attached to ctx, or empty Stats if there are none.
 func StatsOf(ctx context.Context) *Stats {
 	if s, ok := ctx.Value(statsKey{}).(*Stats); ok {
 		return s
@@ -46,7 +46,7 @@ func (o *object) countCached(bytes int) {
 	o.r.metrics.cacheBytes.Add(float64(bytes))
 }
 
-type metrics struct{ requests, failures, bytes, cacheBytes, damage, unkept prometheus.Counter }
+type metrics struct{ requests, failures, bytes, cacheBytes, corruptions, writeFailures prometheus.Counter }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
 	counter := func(name, help string) prometheus.Counter {
@@ -57,17 +57,17 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		return c
 	}
 	return &metrics{
-		requests: counter("varve_ranges_requests_total",
-			"Requests for parts of objects in the bucket; reads of files where it is a folder."),
-		failures: counter("varve_ranges_request_failures_total",
-			"Requests for parts of objects that failed or stalled. Most are repeated."),
-		bytes: counter("varve_ranges_bytes_total",
-			"Bytes of parts of objects that came from the bucket."),
-		cacheBytes: counter("varve_ranges_cache_bytes_total",
-			"Bytes of parts of objects that came from the cache."),
-		damage: counter("varve_ranges_cache_damage_total",
-			"Pieces of objects in the cache that were not what had been written."),
-		unkept: counter("varve_ranges_cache_write_failures_total",
-			"Pieces of objects that could not be written to the cache."),
+		requests: counter("varve_range_cache_fetches_total",
+			"Total number of range requests to the bucket, including file reads from a filesystem bucket."),
+		failures: counter("varve_range_cache_fetch_failures_total",
+			"Total number of range requests that failed or stalled. Most are retried."),
+		bytes: counter("varve_range_cache_fetched_bytes_total",
+			"Total bytes fetched from the bucket by range requests."),
+		cacheBytes: counter("varve_range_cache_hit_bytes_total",
+			"Total bytes served from the range cache."),
+		corruptions: counter("varve_range_cache_corruptions_total",
+			"Total number of corrupt segments found in the range cache."),
+		writeFailures: counter("varve_range_cache_write_failures_total",
+			"Total number of segments that could not be written to the range cache."),
 	}
 }

@@ -9,27 +9,27 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunks"
 )
 
-// Chunks returns the whole series as chunks of which no two overlap. One that is alone in its time stays as it is; others are
-// encoded anew, floats as float says (chunkenc.EncXOR or EncXOR2). So are all chunks of histograms: each says whether it
-// begins with a reset, and means the chunk before it in its own copy.
+// Chunks returns the whole series as non-overlapping chunks. Overlapping chunks are re-encoded, with float
+// (chunkenc.EncXOR or EncXOR2) for float samples. A multi-chunk histogram series is always re-encoded, because each
+// counter reset header refers to the previous chunk of the same replica.
 func (r *Series) Chunks(float chunkenc.Encoding) ([]chunks.Meta, error) {
 	if len(r.chunks) > 1 && slices.ContainsFunc(r.chunks, isHistogram) {
 		return r.encode(r.chunks, float, nil)
 	}
 	var all []chunks.Meta
 	var err error
-	for begin := 0; begin < len(r.chunks); {
-		end, last := begin+1, r.chunks[begin].MaxTime
+	for start := 0; start < len(r.chunks); {
+		end, last := start+1, r.chunks[start].MaxTime
 		for end < len(r.chunks) && r.chunks[end].MinTime <= last {
 			last = max(last, r.chunks[end].MaxTime)
 			end++
 		}
-		if end == begin+1 {
-			all = append(all, r.chunks[begin])
-		} else if all, err = r.encode(r.chunks[begin:end], float, all); err != nil {
+		if end == start+1 {
+			all = append(all, r.chunks[start])
+		} else if all, err = r.encode(r.chunks[start:end], float, all); err != nil {
 			return nil, err
 		}
-		begin = end
+		start = end
 	}
 	return all, nil
 }
@@ -42,9 +42,9 @@ func isHistogram(m chunks.Meta) bool {
 	return true
 }
 
-// encode appends some chunks of r to dst, their samples merged.
-func (r *Series) encode(some []chunks.Meta, float chunkenc.Encoding, dst []chunks.Meta) ([]chunks.Meta, error) {
-	part := &Series{labels: r.labels, chunks: some, copies: r.copies, mint: math.MinInt64, maxt: math.MaxInt64}
+// encode merges metas and appends the resulting chunks to dst.
+func (r *Series) encode(metas []chunks.Meta, float chunkenc.Encoding, dst []chunks.Meta) ([]chunks.Meta, error) {
+	part := &Series{labels: r.labels, chunks: metas, numReplicas: r.numReplicas, mint: math.MinInt64, maxt: math.MaxInt64}
 	it := storage.NewSeriesToChunkEncoderWithFloatEncoding(part, float).Iterator(nil)
 	for it.Next() {
 		dst = append(dst, it.At())

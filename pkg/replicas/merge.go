@@ -1,6 +1,6 @@
-// Package replicas makes one series of the copies that several ingesters have of it, or have put into the bucket: equal
-// chunks count once without being decoded, and of different values for one moment the one that most copies have is
-// shown.
+// Package replicas merges the ingester replicas of a series. The result is the union of their samples, with one sample
+// per timestamp. Identical chunks are collapsed without decoding, and conflicting values are resolved by majority.
+// Package dedup handles HA replicas.
 package replicas
 
 import (
@@ -18,76 +18,74 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Series is one series with the chunks of all copies. It implements storage.Series.
+// Series is a storage.Series backed by the chunks of several replicas.
 type Series struct {
-	labels labels.Labels
-	chunks []chunks.Meta // by start, none twice; Ref is the weight of one
-	copies int
-	mint   int64 // what is shown of it
-	maxt   int64
+	labels      labels.Labels
+	chunks      []chunks.Meta // INVARIANT: sorted by MinTime, without duplicates; Ref holds the weight
+	numReplicas int
+	mint        int64 // inclusive sample range
+	maxt        int64
 
-	others Others // nil: there are no more copies
-	bytes  series.LabelBytes
+	standby Others // nil if all replicas were read
+	bytes   series.LabelBytes
 }
 
-// Others are further copies, which were not read since those at hand are sure to have all samples.
+// Standby provides the replicas that a quorum read skipped.
 type Others interface {
-	// Copies returns the chunks that they have of a series. It may be called by several at the same time.
+	// Chunks returns the standby replicas' chunks for a series. It must be safe for concurrent use.
 	Copies(labels series.LabelBytes) ([]chunks.Meta, error)
 }
 
-// AskWhereDisputed has the series look at others where the copies at hand have different values for a moment. bytes are
-// its labels.
-func (r *Series) AskWhereDisputed(others Others, bytes series.LabelBytes) {
-	r.others, r.bytes = others, bytes
+// SetStandby sets the replicas to consult if values conflict. bytes is the series' encoded label set.
+func (r *Series) AskWhereDisputed(standby Others, bytes series.LabelBytes) {
+	r.standby, r.bytes = standby, bytes
 }
 
-// AskLike has the series ask whom o asks, if there is somebody.
+// InheritStandby copies the standby of o, if it has one.
 func (r *Series) AskLike(o *Series) {
-	if o.others != nil {
-		r.others, r.bytes = o.others, o.bytes
+	if o.standby != nil {
+		r.standby, r.bytes = o.standby, o.bytes
 	}
 }
 
-// whole returns the series with all copies.
-func (r *Series) whole() (*Series, error) {
-	more, err := r.others.Copies(r.bytes)
+// withStandby returns a new series that includes the standby replicas.
+func (r *Series) withStandby() (*Series, error) {
+	more, err := r.standby.Copies(r.bytes)
 	if err != nil {
-		return nil, fmt.Errorf("read the copies that decide between different values: %w", err)
+		return nil, fmt.Errorf("read standby replicas to resolve conflict: %w", err)
 	}
 	more = slices.Clone(more)
 	for i := range more {
 		more[i].Ref = 1
 	}
 	all := MergeWeighted(r.labels, [][]chunks.Meta{r.chunks, more}, r.mint, r.maxt)
-	all.copies = r.copies + 1
+	all.numReplicas = r.numReplicas + 1
 	return all, nil
 }
 
-// Merge merges the chunks that copies of a series have: of chunks that are equal byte by byte, which
-// those of replicas mostly are, one is kept. Samples in [mint, maxt], in Unix ms, are shown. of is not
-// kept, and the chunks in it may be reordered.
-func Merge(ls labels.Labels, of [][]chunks.Meta, mint, maxt int64) *Series {
-	for _, metas := range of {
+// Merge merges one chunk list per replica into a series limited to [mint, maxt] (Unix ms). It may modify and retain the
+// lists, but does not retain the outer slice.
+func Merge(ls labels.Labels, sets [][]chunks.Meta, mint, maxt int64) *Series {
+	for _, metas := range sets {
 		for i := range metas {
-			metas[i].Ref = 1 // references mean nothing outside their member
+			metas[i].Ref = 1 // chunk references are meaningless outside their ingester
 		}
 	}
-	return MergeWeighted(ls, of, mint, maxt)
+	return MergeWeighted(ls, sets, mint, maxt)
 }
 
-// MergeWeighted is Merge for copies that do not count alike: the Ref of each chunk says for how many copies it stands.
-func MergeWeighted(ls labels.Labels, of [][]chunks.Meta, mint, maxt int64) *Series {
-	r := &Series{labels: ls, copies: len(of), mint: mint, maxt: maxt}
-	if len(of) == 1 {
-		r.chunks = of[0]
+// MergeWeighted is like Merge, but takes each chunk's Ref as the number of replicas that the chunk represents.
+func MergeWeighted(ls labels.Labels, sets [][]chunks.Meta, mint, maxt int64) *Series {
+	r := &Series{labels: ls, numReplicas: len(sets), mint: mint, maxt: maxt}
+	if len(sets) == 1 {
+		r.chunks = sets[0]
 	} else {
 		n := 0
-		for _, metas := range of {
+		for _, metas := range sets {
 			n += len(metas)
 		}
 		r.chunks = make([]chunks.Meta, 0, n)
-		for _, metas := range of {
+		for _, metas := range sets {
 			r.chunks = append(r.chunks, metas...)
 		}
 	}
@@ -100,14 +98,13 @@ func MergeWeighted(ls labels.Labels, of [][]chunks.Meta, mint, maxt int64) *Seri
 	if !slices.IsSortedFunc(r.chunks, byStart) {
 		slices.SortStableFunc(r.chunks, byStart)
 	}
-	if len(of) > 1 {
+	if len(sets) > 1 {
 		r.dropEqual()
 	}
 	return r
 }
 
-// dropEqual keeps one of equal chunks, with the weight of all: a value that a chunk of
-// two replicas has outweighs another one.
+// dropEqual collapses identical chunks and sums their weights for voting.
 func (r *Series) dropEqual() {
 	kept := r.chunks[:0]
 	for _, m := range r.chunks {
@@ -126,160 +123,157 @@ func (r *Series) dropEqual() {
 // Labels implements storage.Series.
 func (r *Series) Labels() labels.Labels { return r.labels }
 
-// Weighted returns the chunks of all copies, equal ones once, as MergeWeighted takes them. They must not be changed.
+// Weighted returns the distinct chunks in the form MergeWeighted expects. The caller must not modify them.
 func (r *Series) Weighted() []chunks.Meta { return r.chunks }
 
 // Iterator implements storage.Series.
 func (r *Series) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
-	m, ok := it.(*merging)
+	m, ok := it.(*mergeIterator)
 	if !ok {
-		m = &merging{}
+		m = &mergeIterator{}
 	}
 	m.reset(r)
 	return m
 }
 
-// merging iterates over the samples of a replicated series: chunk after chunk, and where
-// chunks overlap over all of them at once. Of different values of one time the one that most
-// replicas have is shown: what was acknowledged is on a majority.
-type merging struct {
-	of   *Series
-	next int // of of.chunks: the first that was not begun
-	// open are the chunks that were begun and have not ended; most often there is one.
-	open []member
-	at   int // in open: the one whose sample is shown
+// mergeIterator merges possibly overlapping chunks. On a conflict the value with the most weight wins, because an
+// acknowledged value is on a majority of replicas.
+type mergeIterator struct {
+	series *Series
+	next   int // index of the first unopened chunk
+	// open holds the chunks being read, usually just one.
+	open []cursor
+	at   int // index in open of the current sample
 	typ  chunkenc.ValueType
 	t    int64
-	end  bool
+	done bool
 	err  error
 
-	spare []chunkenc.Iterator
+	free []chunkenc.Iterator
 }
 
-// member is a chunk that was begun.
-type member struct {
+// cursor is a position in an open chunk.
+type cursor struct {
 	it     chunkenc.Iterator
-	typ    chunkenc.ValueType // of its sample
+	typ    chunkenc.ValueType
 	t      int64
-	end    int64 // when the chunk ends
-	first  bool  // its sample is the first that was looked at
-	weight int   // replicas that have this chunk
+	end    int64 // the chunk's MaxTime
+	first  bool  // at the first sample read from this chunk
+	weight int   // number of replicas with this chunk
 }
 
-func (m *merging) reset(r *Series) {
+func (m *mergeIterator) reset(r *Series) {
 	for i := range m.open {
-		m.spare = append(m.spare, m.open[i].it)
+		m.free = append(m.free, m.open[i].it)
 	}
-	m.of, m.next, m.open, m.at, m.typ, m.end, m.err = r, 0, m.open[:0], 0, chunkenc.ValNone, false, nil
+	m.series, m.next, m.open, m.at, m.typ, m.done, m.err = r, 0, m.open[:0], 0, chunkenc.ValNone, false, nil
 }
 
-// Next implements chunkenc.Iterator.
-func (m *merging) Next() chunkenc.ValueType {
-	if m.end {
+func (m *mergeIterator) Next() chunkenc.ValueType {
+	if m.done {
 		return chunkenc.ValNone
 	}
 	if m.typ == chunkenc.ValNone {
-		return m.from(m.of.mint)
+		return m.advance(m.series.mint)
 	}
 	if len(m.open) > 1 {
-		return m.from(m.t + 1)
+		return m.advance(m.t + 1)
 	}
-	g := &m.open[0] // the usual case, in few steps
-	if !m.step(g, m.t+1) || g.t > m.of.maxt || m.next < len(m.of.chunks) && m.of.chunks[m.next].MinTime <= g.t {
-		return m.from(m.t + 1)
+	cur := &m.open[0] // fast path
+	if !m.step(cur, m.t+1) || cur.t > m.series.maxt || m.next < len(m.series.chunks) && m.series.chunks[m.next].MinTime <= cur.t {
+		return m.advance(m.t + 1)
 	}
-	m.typ, m.t = g.typ, g.t
+	m.typ, m.t = cur.typ, cur.t
 	return m.typ
 }
 
-// Seek implements chunkenc.Iterator.
-func (m *merging) Seek(t int64) chunkenc.ValueType {
+func (m *mergeIterator) Seek(t int64) chunkenc.ValueType {
 	switch {
-	case m.end:
+	case m.done:
 		return chunkenc.ValNone
 	case m.typ != chunkenc.ValNone && m.t >= t:
 		return m.typ
 	}
-	return m.from(max(t, m.of.mint))
+	return m.advance(max(t, m.series.mint))
 }
 
-// from moves to the first sample at or after t.
-func (m *merging) from(t int64) chunkenc.ValueType {
+// advance moves to the first sample at or after t.
+func (m *mergeIterator) advance(t int64) chunkenc.ValueType {
 	m.skip(t)
 	first := m.first()
-	for m.err == nil && m.next < len(m.of.chunks) && (first < 0 || m.of.chunks[m.next].MinTime <= m.open[first].t) {
-		m.begin(&m.of.chunks[m.next], t)
+	for m.err == nil && m.next < len(m.series.chunks) && (first < 0 || m.series.chunks[m.next].MinTime <= m.open[first].t) {
+		m.openChunk(&m.series.chunks[m.next], t)
 		m.next++
 		first = m.first()
 	}
-	if m.err != nil || first < 0 || m.open[first].t > m.of.maxt {
-		m.typ, m.end = chunkenc.ValNone, true
+	if m.err != nil || first < 0 || m.open[first].t > m.series.maxt {
+		m.typ, m.done = chunkenc.ValNone, true
 		return m.typ
 	}
-	var disputed bool
-	if m.at, disputed = m.vote(first); disputed && m.of.others != nil {
-		whole, err := m.of.whole()
+	var conflict bool
+	if m.at, conflict = m.vote(first); conflict && m.series.standby != nil {
+		withStandby, err := m.series.withStandby()
 		if err != nil {
-			m.err, m.typ, m.end = err, chunkenc.ValNone, true
+			m.err, m.typ, m.done = err, chunkenc.ValNone, true
 			return m.typ
 		}
 		t := m.open[first].t
-		m.reset(whole)
-		return m.from(t)
+		m.reset(withStandby)
+		return m.advance(t)
 	}
 	m.typ, m.t = m.open[m.at].typ, m.open[m.at].t
 	return m.typ
 }
 
-// skip moves the open chunks to t, and ends those that have nothing from then on.
-func (m *merging) skip(t int64) {
+// skip advances the open chunks to t and closes the exhausted ones.
+func (m *mergeIterator) skip(t int64) {
 	kept := m.open[:0]
-	for _, g := range m.open {
-		if g.end < t || (g.typ == chunkenc.ValNone || g.t < t) && !m.step(&g, t) {
-			m.spare = append(m.spare, g.it)
+	for _, cur := range m.open {
+		if cur.end < t || (cur.typ == chunkenc.ValNone || cur.t < t) && !m.step(&cur, t) {
+			m.free = append(m.free, cur.it)
 			continue
 		}
-		kept = append(kept, g)
+		kept = append(kept, cur)
 	}
 	m.open = kept
 }
 
-// begin opens a chunk if it has something at or after t that is shown.
-func (m *merging) begin(c *chunks.Meta, t int64) {
-	if c.MaxTime < t || c.MinTime > m.of.maxt {
+// openChunk opens c unless it is outside [t, maxt].
+func (m *mergeIterator) openChunk(c *chunks.Meta, t int64) {
+	if c.MaxTime < t || c.MinTime > m.series.maxt {
 		return
 	}
 	var it chunkenc.Iterator
-	if n := len(m.spare); n > 0 {
-		it, m.spare = m.spare[n-1], m.spare[:n-1]
+	if n := len(m.free); n > 0 {
+		it, m.free = m.free[n-1], m.free[:n-1]
 	}
-	g := member{it: c.Chunk.Iterator(it), end: c.MaxTime, weight: int(c.Ref)}
-	if !m.step(&g, t) {
-		m.spare = append(m.spare, g.it)
+	cur := cursor{it: c.Chunk.Iterator(it), end: c.MaxTime, weight: int(c.Ref)}
+	if !m.step(&cur, t) {
+		m.free = append(m.free, cur.it)
 		return
 	}
-	g.first = true
-	m.open = append(m.open, g)
+	cur.first = true
+	m.open = append(m.open, cur)
 }
 
-// step moves a chunk to its next sample at or after t, and tells whether there is one.
-func (m *merging) step(g *member, t int64) bool {
-	g.first = false
+// step advances cur to its next sample at or after t and reports whether there is one.
+func (m *mergeIterator) step(cur *cursor, t int64) bool {
+	cur.first = false
 	for {
-		if g.typ = g.it.Next(); g.typ == chunkenc.ValNone {
-			if err := g.it.Err(); err != nil {
+		if cur.typ = cur.it.Next(); cur.typ == chunkenc.ValNone {
+			if err := cur.it.Err(); err != nil {
 				m.err = err
 			}
 			return false
 		}
-		if g.t = g.it.AtT(); g.t >= t {
+		if cur.t = cur.it.AtT(); cur.t >= t {
 			return true
 		}
 	}
 }
 
-// first returns the open chunk whose sample comes first, -1 if none is open.
-func (m *merging) first() int {
+// first returns the index of the open chunk with the earliest sample, or -1.
+func (m *mergeIterator) first() int {
 	first := -1
 	for i := range m.open {
 		if first < 0 || m.open[i].t < m.open[first].t {
@@ -289,18 +283,18 @@ func (m *merging) first() int {
 	return first
 }
 
-// vote returns which of the samples at the time of first is shown, and whether there is another value, too.
-func (m *merging) vote(first int) (winner int, disputed bool) {
+// vote picks among the samples at the timestamp of open[first] and reports whether their values conflict.
+func (m *mergeIterator) vote(first int) (winner int, conflict bool) {
 	if len(m.open) == 1 {
 		return first, false
 	}
-	winner, most := first, 0
+	winner, maxWeight := first, 0
 	for i := range m.open {
 		a := &m.open[i]
 		if a.t != m.open[first].t {
 			continue
 		}
-		n, others := a.weight, false
+		n, differs := a.weight, false
 		for j := range m.open {
 			b := &m.open[j]
 			if j == i || b.t != a.t {
@@ -309,20 +303,20 @@ func (m *merging) vote(first int) (winner int, disputed bool) {
 			if b.typ == a.typ && sameValue(a, b) {
 				n += b.weight
 			} else {
-				others = true
+				differs = true
 			}
 		}
-		if !others {
+		if !differs {
 			return i, false
 		}
-		if n > most {
-			winner, most = i, n
+		if n > maxWeight {
+			winner, maxWeight = i, n
 		}
 	}
 	return winner, true
 }
 
-func sameValue(a, b *member) bool {
+func sameValue(a, b *cursor) bool {
 	switch a.typ {
 	case chunkenc.ValFloat:
 		_, x := a.it.At()
@@ -340,35 +334,32 @@ func sameValue(a, b *member) bool {
 	return false
 }
 
-// At implements chunkenc.Iterator.
-func (m *merging) At() (int64, float64) { return m.open[m.at].it.At() }
+func (m *mergeIterator) At() (int64, float64) { return m.open[m.at].it.At() }
 
-// AtHistogram implements chunkenc.Iterator. What a chunk says of resets is about its own
-// sample before, which is not always the one that was shown before.
-func (m *merging) AtHistogram(h *histogram.Histogram) (int64, *histogram.Histogram) {
+// AtHistogram implements chunkenc.Iterator. It clears the counter reset hint if the previous sample may have come from
+// another replica.
+func (m *mergeIterator) AtHistogram(h *histogram.Histogram) (int64, *histogram.Histogram) {
 	t, h := m.open[m.at].it.AtHistogram(h)
-	if m.unsureReset() && h.CounterResetHint != histogram.GaugeType {
+	if m.hintUnreliable() && h.CounterResetHint != histogram.GaugeType {
 		h.CounterResetHint = histogram.UnknownCounterReset
 	}
 	return t, h
 }
 
-// AtFloatHistogram implements chunkenc.Iterator.
-func (m *merging) AtFloatHistogram(h *histogram.FloatHistogram) (int64, *histogram.FloatHistogram) {
+func (m *mergeIterator) AtFloatHistogram(h *histogram.FloatHistogram) (int64, *histogram.FloatHistogram) {
 	t, h := m.open[m.at].it.AtFloatHistogram(h)
-	if m.unsureReset() && h.CounterResetHint != histogram.GaugeType {
+	if m.hintUnreliable() && h.CounterResetHint != histogram.GaugeType {
 		h.CounterResetHint = histogram.UnknownCounterReset
 	}
 	return t, h
 }
 
-func (m *merging) unsureReset() bool { return len(m.open) > 1 || m.open[m.at].first && m.of.copies > 1 }
+func (m *mergeIterator) hintUnreliable() bool {
+	return len(m.open) > 1 || m.open[m.at].first && m.series.numReplicas > 1
+}
 
-// AtT implements chunkenc.Iterator.
-func (m *merging) AtT() int64 { return m.t }
+func (m *mergeIterator) AtT() int64 { return m.t }
 
-// AtST implements chunkenc.Iterator.
-func (m *merging) AtST() int64 { return m.open[m.at].it.AtST() }
+func (m *mergeIterator) AtST() int64 { return m.open[m.at].it.AtST() }
 
-// Err implements chunkenc.Iterator.
-func (m *merging) Err() error { return m.err }
+func (m *mergeIterator) Err() error { return m.err }

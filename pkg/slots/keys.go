@@ -11,15 +11,15 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Keys names the labels that decide a series' slot. Of the aliases of one thing the first
-// that a series has counts. All processes of a cluster must have the same.
+// Keys lists the labels that determine a series' slot. Within Cluster and Node, the first label present is used. All
+// processes in a cluster must use the same Keys.
 type Keys struct {
-	Cluster []string // labels that name the cluster
-	Node    []string // labels that name the node
-	Replica []string // labels that tell HA twins apart: they never decide a slot
+	Cluster []string
+	Node    []string
+	Replica []string // HA replica labels, which are never hashed
 }
 
-// DefaultKeys are the labels of dcgm-exporter and of Prometheus on Kubernetes.
+// DefaultKeys returns the labels used by dcgm-exporter and by Prometheus on Kubernetes.
 func DefaultKeys() Keys {
 	return Keys{
 		Cluster: []string{"cluster"},
@@ -28,50 +28,49 @@ func DefaultKeys() Keys {
 	}
 }
 
-// Validate returns what is wrong with k.
+// Validate checks for missing, empty and duplicate label names.
 func (k *Keys) Validate() error {
 	if len(k.Cluster) == 0 || len(k.Node) == 0 {
-		return errors.New("slot keys: a label for the cluster and one for the node must be named")
+		return errors.New("slot keys: a cluster label and a node label are required")
 	}
 	seen := map[string]bool{}
 	for _, name := range slices.Concat(k.Cluster, k.Node, k.Replica) {
 		switch {
 		case name == "":
-			return errors.New("slot keys: a label name is empty")
+			return errors.New("slot keys: label name is empty")
 		case seen[name]:
-			return fmt.Errorf("slot keys: label %s is named twice", name)
+			return fmt.Errorf("slot keys: duplicate label %s", name)
 		}
 		seen[name] = true
 	}
 	return nil
 }
 
-// separator stands between the parts of a hash. No UTF-8 text contains it.
+// separator delimits hashed fields. It cannot occur in valid UTF-8.
 const separator = 0xff
 
-// Slot returns the slot of the series with these canonical labels: that of its node, so
-// that all metrics of a node, its GPUs and its pods lie together, and both HA twins. A
-// series of no node is placed by all its labels but the replica's: an exporter
-// of a million series that belong to no node must not fill one slot.
+// Slot returns the slot for a canonical label set. All series of a node share a slot, across HA replicas. A series
+// without a node label is hashed by all its labels except the replica labels, so that a large exporter cannot overload
+// one slot.
 func (k *Keys) Slot(tenant string, ls series.LabelBytes) Slot {
-	cluster, node := firstOf(ls, k.Cluster), firstOf(ls, k.Node)
+	cluster, node := firstValue(ls, k.Cluster), firstValue(ls, k.Node)
 	if len(node) == 0 {
-		return k.slotOfAll(tenant, ls)
+		return k.labelSetSlot(tenant, ls)
 	}
-	return slotOf(tenant, cluster, node)
+	return nodeSlot(tenant, cluster, node)
 }
 
-// SlotOfLabels is Slot for labels as Prometheus has them.
+// SlotForLabels is like Slot, but takes labels.Labels.
 func (k *Keys) SlotOfLabels(tenant string, ls labels.Labels) Slot {
-	cluster, node := firstOf(ls, k.Cluster), firstOf(ls, k.Node)
+	cluster, node := firstValue(ls, k.Cluster), firstValue(ls, k.Node)
 	if node == "" {
-		return k.slotOfAll(tenant, series.AppendLabels(nil, ls))
+		return k.labelSetSlot(tenant, series.AppendLabels(nil, ls))
 	}
-	return slotOf(tenant, cluster, node)
+	return nodeSlot(tenant, cluster, node)
 }
 
-// firstOf returns the value of the first label of names that there is, an empty one if there is none.
-func firstOf[V string | []byte, L interface{ Get(name string) V }](ls L, names []string) (value V) {
+// firstValue returns the first non-empty value among the named labels.
+func firstValue[V string | []byte, L interface{ Get(name string) V }](ls L, names []string) (value V) {
 	for _, name := range names {
 		if value = ls.Get(name); len(value) > 0 {
 			break
@@ -80,8 +79,8 @@ func firstOf[V string | []byte, L interface{ Get(name string) V }](ls L, names [
 	return value
 }
 
-// slotOf is xxhash64(tenant ff cluster ff node) modulo Count.
-func slotOf[T string | []byte](tenant string, cluster, node T) Slot {
+// nodeSlot returns xxhash64(tenant ff cluster ff node) modulo Count.
+func nodeSlot[T string | []byte](tenant string, cluster, node T) Slot {
 	var buf [256]byte
 	b := append(buf[:0], tenant...)
 	b = append(b, separator)
@@ -91,9 +90,8 @@ func slotOf[T string | []byte](tenant string, cluster, node T) Slot {
 	return Slot(xxhash.Sum64(b) % Count)
 }
 
-// slotOfAll is xxhash64(tenant ff ff name ff value ff name ff value ...) modulo Count, in
-// the order of the labels.
-func (k *Keys) slotOfAll(tenant string, ls series.LabelBytes) Slot {
+// labelSetSlot returns xxhash64(tenant ff ff name ff value ff ...) modulo Count.
+func (k *Keys) labelSetSlot(tenant string, ls series.LabelBytes) Slot {
 	var buf [1024]byte
 	b := append(buf[:0], tenant...)
 	b = append(b, separator, separator)
@@ -113,41 +111,38 @@ func (k *Keys) slotOfAll(tenant string, ls series.LabelBytes) Slot {
 	}
 }
 
-// mostPairs bounds the pairs of cluster and node that are looked at: with more of them
-// than slots, hardly a slot is spared.
-const mostPairs = 2 * Count
+// maxPairs limits the (cluster, node) pairs that Matching hashes. More pairs would cover nearly every slot.
+const maxPairs = 2 * Count
 
-// Matching returns the slots that series of tenant that satisfy all matchers can be in. It
-// leaves a slot out only on proof: the matchers must leave finitely many values
-// for the first cluster label and the first node label that a series has.
+// Matching returns the slots that may contain matching series. It returns all slots unless the matchers restrict both
+// the cluster and the node to finite sets.
 func (k *Keys) Matching(tenant string, matchers []*labels.Matcher) Set {
 	clusters, ok := firstValues(k.Cluster, matchers)
 	if !ok {
 		return All()
 	}
 	nodes, ok := firstValues(k.Node, matchers)
-	if !ok || slices.Contains(nodes, "") || len(clusters)*len(nodes) > mostPairs {
-		return All() // "" is a series of no node, which may lie anywhere
+	if !ok || slices.Contains(nodes, "") || len(clusters)*len(nodes) > maxPairs {
+		return All() // a series without a node can be in any slot
 	}
 	var set Set
 	for _, cluster := range clusters {
 		for _, node := range nodes {
-			set.Add(slotOf(tenant, cluster, node))
+			set.Add(nodeSlot(tenant, cluster, node))
 		}
 	}
 	return set
 }
 
-// firstValues returns all values that the first label of names that a series has can have,
-// "" where it may have none of them. ok is false if the matchers do not bound them.
+// firstValues returns the possible results of firstValue for matching series. ok is false if they are unbounded.
 func firstValues(names []string, matchers []*labels.Matcher) (values []string, ok bool) {
 	for _, name := range names {
-		of, ok := valuesOf(name, matchers)
+		allowed, ok := possibleValues(name, matchers)
 		if !ok {
 			return nil, false
 		}
 		absent := false
-		for _, v := range of {
+		for _, v := range allowed {
 			if v == "" {
 				absent = true
 				continue
@@ -161,9 +156,9 @@ func firstValues(names []string, matchers []*labels.Matcher) (values []string, o
 	return append(values, ""), true
 }
 
-// valuesOf returns all values that the label called name can have, "" if it may be absent.
-// ok is false if no matcher names them.
-func valuesOf(name string, matchers []*labels.Matcher) (values []string, ok bool) {
+// possibleValues returns the values that matchers allow for a label, with "" for absent. ok is false if they are
+// unbounded.
+func possibleValues(name string, matchers []*labels.Matcher) (values []string, ok bool) {
 	for _, m := range matchers {
 		if m.Name != name {
 			continue

@@ -9,59 +9,53 @@ import (
 
 // Member is an ingester that may own slots.
 type Member struct {
-	Name string // its identity, for good: addresses change
-	Zone string // what fails together; may be empty
-	Host string // the machine; may be empty where there is one process on each
-	// Down members are expected back: they keep their places, and take nothing meanwhile.
+	Name string // stable identity, independent of the address
+	Zone string // failure domain; optional
+	Host string // optional if each machine runs one process
+	// Down marks a member that is expected to return. It keeps its assignments but receives no writes.
 	Down bool
 }
 
-// Owners says which members own which slot.
+// Owners maps slots to the members that own them.
 type Owners struct {
-	members []Member // by name
-	of      [Count][]uint16
+	members []Member // sorted by name
+	bySlot  [Count][]uint16
 	absent  [Count][]uint16
 }
 
-// Assign gives each slot rf owners out of members, by rendezvous hashing: a member's claim to a
-// slot is a hash of both names, and the greatest claims win. So a member that joins takes
-// from each other member about the same share, one that leaves gives to each, and
-// nothing moves between two that stay.
+// Assign gives each slot up to rf owners by rendezvous hashing, so a join or leave moves slots only to or from that
+// member.
 //
-// No two owners of a slot are on one host, even if that leaves fewer than rf of them. No
-// zone has more than rf/zones of them, rounded up: with rf zones or more each owner is in
-// another one.
+// Owners of a slot never share a host, even if that leaves fewer than rf. A zone has at most ceil(rf/zones) of them.
 //
-// Members that are down are no owners, but nobody takes their place as long as a majority of rf
-// is left, so that a restart moves nothing. Where fewer are left the next claims
-// make up a majority, whatever their zones.
+// Down members are not owners, but are not replaced while a quorum remains, so a restart moves nothing. Otherwise the
+// next-ranked members complete the quorum, regardless of zone.
 //
-// Names are unique; of two members with one name the first counts.
+// If several members have the same name, the first is used.
 func Assign(members []Member, rf int) *Owners {
 	o := &Owners{members: slices.Clone(members)}
 	slices.SortStableFunc(o.members, func(a, b Member) int { return cmp.Compare(a.Name, b.Name) })
 	o.members = slices.CompactFunc(o.members, func(a, b Member) bool { return a.Name == b.Name })
 	p := newPicker(o.members, rf)
 	for slot := range Slot(Count) {
-		o.of[slot], o.absent[slot] = p.pick(slot)
+		o.bySlot[slot], o.absent[slot] = p.pick(slot)
 	}
 	return o
 }
 
-// Members returns the members, sorted by name. The caller does not change them.
+// Members returns the members sorted by name. The caller must not modify the result.
 func (o *Owners) Members() []Member { return o.members }
 
-// Of returns the owners of slot as indices into Members, the greatest claim first. The caller does
-// not change them.
-func (o *Owners) Of(slot Slot) []uint16 { return o.of[slot] }
+// Of returns the slot's owners as indices into Members, highest score first. The caller must not modify the result.
+func (o *Owners) Of(slot Slot) []uint16 { return o.bySlot[slot] }
 
-// Absent returns the members that are down and would be owners of slot otherwise, as Of does.
+// Absent is like Of, but returns the down members that would otherwise own the slot.
 func (o *Owners) Absent(slot Slot) []uint16 { return o.absent[slot] }
 
-// Slots returns for each of Members the slots that it owns.
+// Slots returns each member's slots, indexed like Members.
 func (o *Owners) Slots() []Set {
 	sets := make([]Set, len(o.members))
-	for slot, owners := range o.of {
+	for slot, owners := range o.bySlot {
 		for _, m := range owners {
 			sets[m].Add(Slot(slot))
 		}
@@ -69,54 +63,53 @@ func (o *Owners) Slots() []Set {
 	return sets
 }
 
-// picker finds the owners of one slot after the other.
+// picker holds the state that Assign reuses across slots.
 type picker struct {
 	rf      int
-	perZone int      // owners of a slot in one zone at most
-	names   []uint64 // hashes of the members' names
+	perZone int      // maximum owners of a slot per zone
+	names   []uint64 // name hash by member
 	down    []bool
-	zone    []int // number of each member's zone
-	host    []int // number of each member's host
-	claims  []uint64
-	inZone  []int  // owners picked in each zone
-	onHost  []bool // whether one was picked on each host
+	zone    []int // zone ID by member
+	host    []int // host ID by member
+	scores  []uint64
+	inZone  []int  // owners picked, by zone ID
+	onHost  []bool // whether an owner was picked, by host ID
 }
 
 func newPicker(members []Member, rf int) *picker {
-	p := &picker{rf: rf, names: make([]uint64, len(members)), claims: make([]uint64, len(members))}
+	p := &picker{rf: rf, names: make([]uint64, len(members)), scores: make([]uint64, len(members))}
 	zones, hosts := map[string]int{}, map[string]int{}
 	for i, m := range members {
 		p.names[i] = xxhash.Sum64String(m.Name)
-		p.zone = append(p.zone, number(zones, m.Zone))
+		p.zone = append(p.zone, intern(zones, m.Zone))
 		p.down = append(p.down, m.Down)
 		host := m.Host
 		if host == "" {
-			host = "\xff" + m.Name // a machine of its own
+			host = "\xff" + m.Name // assume a dedicated host
 		}
-		p.host = append(p.host, number(hosts, host))
+		p.host = append(p.host, intern(hosts, host))
 	}
 	p.inZone, p.onHost = make([]int, len(zones)), make([]bool, len(hosts))
 	p.perZone = (rf + max(1, len(zones)) - 1) / max(1, len(zones))
 	return p
 }
 
-// number returns the number of key, and gives it the next one if it has none.
-func number(numbers map[string]int, key string) int {
-	n, ok := numbers[key]
+// intern returns a dense ID for key.
+func intern(ids map[string]int, key string) int {
+	n, ok := ids[key]
 	if !ok {
-		n = len(numbers)
-		numbers[key] = n
+		n = len(ids)
+		ids[key] = n
 	}
 	return n
 }
 
-// pick returns the owners of slot, and those that are down.
 func (p *picker) pick(slot Slot) (owners, absent []uint16) {
 	clear(p.inZone)
 	clear(p.onHost)
 	seed := mix(uint64(slot) + 1)
 	for i, name := range p.names {
-		p.claims[i] = mix(name ^ seed)
+		p.scores[i] = mix(name ^ seed)
 	}
 	for range p.rf {
 		best := p.best(func(i int) bool { return p.inZone[p.zone[i]] < p.perZone })
@@ -142,20 +135,18 @@ func (p *picker) pick(slot Slot) (owners, absent []uint16) {
 	return owners, absent
 }
 
-// best returns the member of the greatest claim among those that are allowed and on a host of
-// which none was picked; -1 if there is none.
+// best returns the highest-scoring allowed member on an unused host, or -1.
 func (p *picker) best(allowed func(i int) bool) int {
 	best := -1
-	for i, claim := range p.claims {
-		if !p.onHost[p.host[i]] && allowed(i) && (best < 0 || claim > p.claims[best]) {
+	for i, score := range p.scores {
+		if !p.onHost[p.host[i]] && allowed(i) && (best < 0 || score > p.scores[best]) {
 			best = i
 		}
 	}
 	return best
 }
 
-// mix is the finaliser of splitmix64 (Steele, Lea, Flood: Fast Splittable Pseudorandom
-// Number Generators, 2014): each bit of x decides about each bit of the result.
+// mix is the splitmix64 finalizer (Steele, Lea and Flood, "Fast Splittable Pseudorandom Number Generators", 2014).
 func mix(x uint64) uint64 {
 	x += 0x9e3779b97f4a7c15
 	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9

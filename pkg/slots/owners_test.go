@@ -9,7 +9,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-// cluster returns n members in so many zones, each on a host of its own.
+// cluster returns n members on separate hosts, spread across zones.
 func cluster(n, zones int) []Member {
 	members := make([]Member, n)
 	for i := range members {
@@ -19,13 +19,13 @@ func cluster(n, zones int) []Member {
 }
 
 // names returns the owners of each slot by name.
-func (o *Owners) names() (of [Count][]string) {
+func (o *Owners) names() (out [Count][]string) {
 	for slot := range Slot(Count) {
 		for _, m := range o.Of(slot) {
-			of[slot] = append(of[slot], o.Members()[m].Name)
+			out[slot] = append(out[slot], o.Members()[m].Name)
 		}
 	}
-	return of
+	return out
 }
 
 func drawMembers(t *rapid.T) []Member {
@@ -38,8 +38,7 @@ func drawMembers(t *rapid.T) []Member {
 	return members
 }
 
-// Two owners are never on one host, and zones are kept apart as far as there are zones.
-func TestOwnersFailApart(t *testing.T) {
+func TestAssignFailureDomains(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		members := drawMembers(t)
 		rf := rapid.IntRange(1, 5).Draw(t, "rf")
@@ -72,40 +71,40 @@ func TestOwnersFailApart(t *testing.T) {
 	})
 }
 
-// Who joins takes, who leaves gives, and between two that stay nothing moves.
-func TestOwnersMoveLittle(t *testing.T) {
+// A join never moves a slot between existing members.
+func TestAssignMinimalMovement(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		members := drawMembers(t)
 		if len(members) == 0 {
 			return
 		}
 		rf := rapid.IntRange(1, 4).Draw(t, "rf")
-		joins := members[len(members)-1]
-		zoneKnown := slices.ContainsFunc(members[:len(members)-1], func(m Member) bool { return m.Zone == joins.Zone })
+		joiner := members[len(members)-1]
+		zoneKnown := slices.ContainsFunc(members[:len(members)-1], func(m Member) bool { return m.Zone == joiner.Zone })
 		if !zoneKnown {
-			return // a new zone changes how many owners each may have
+			return // a new zone changes the per-zone limit
 		}
 		before, after := Assign(members[:len(members)-1], rf).names(), Assign(members, rf).names()
 		for slot := range Count {
 			for _, name := range after[slot] {
-				require.True(t, name == joins.Name || slices.Contains(before[slot], name), "slot %d went to %s when %s joined", slot, name, joins.Name)
+				require.True(t, name == joiner.Name || slices.Contains(before[slot], name), "slot %d went to %s when %s joined", slot, name, joiner.Name)
 			}
-			lost := 0
+			removed := 0
 			for _, name := range before[slot] {
 				if !slices.Contains(after[slot], name) {
-					lost++
+					removed++
 				}
 			}
-			require.LessOrEqual(t, lost, 1)
+			require.LessOrEqual(t, removed, 1)
 		}
 	})
 }
 
-func TestOwnersDoNotDependOnOrder(t *testing.T) {
+func TestAssignOrderIndependent(t *testing.T) {
 	members := cluster(12, 3)
 	want := Assign(members, 3).names()
 	slices.Reverse(members)
-	require.Equal(t, want, Assign(append(members, Member{Name: "ingester-3", Zone: "elsewhere"}), 3).names(), "the first of a name counts")
+	require.Equal(t, want, Assign(append(members, Member{Name: "ingester-3", Zone: "elsewhere"}), 3).names(), "first duplicate must win")
 	require.Empty(t, Assign(nil, 3).Of(5))
 	sets := Assign(members, 3).Slots()
 	total := 0
@@ -115,37 +114,37 @@ func TestOwnersDoNotDependOnOrder(t *testing.T) {
 	require.Equal(t, 3*Count, total)
 }
 
-// TestBalance simulates clusters of many sizes and prints the figures of docs/placement.md.
+// TestBalance checks and logs the load imbalance for a range of cluster sizes.
 func TestBalance(t *testing.T) {
 	const rf = 3
-	nodes := make([]int, Count) // of 100,000, in each slot
+	nodes := make([]int, Count) // node count by slot
 	for i := range 100_000 {
-		nodes[slotOf("anonymous", fmt.Sprintf("cluster-%d", i%7), fmt.Sprintf("gpu-node-%05d", i))]++
+		nodes[nodeSlot("anonymous", fmt.Sprintf("cluster-%d", i%7), fmt.Sprintf("gpu-node-%05d", i))]++
 	}
 	t.Logf("nodes in a slot: %d to %d", slices.Min(nodes), slices.Max(nodes))
 	for _, c := range []struct {
 		members, zones int
-		most           float64 // nodes of the fullest member against the mean
+		maxRatio       float64 // limit on maximum load / mean load
 	}{
 		{3, 3, 1.01}, {4, 1, 1.1}, {6, 3, 1.15}, {12, 3, 1.2}, {12, 1, 1.2}, {30, 3, 1.4}, {48, 3, 1.5}, {100, 4, 1.8}, {300, 3, 2.6}, {1000, 5, 5},
 	} {
 		members := cluster(c.members, c.zones)
-		load := func(members []Member) (of map[string]int, fullest int) {
-			of = map[string]int{}
+		load := func(members []Member) (out map[string]int, maxLoad int) {
+			out = map[string]int{}
 			for slot, owners := range Assign(members, rf).names() {
 				for _, name := range owners {
-					of[name] += nodes[slot]
+					out[name] += nodes[slot]
 				}
 			}
-			for _, n := range of {
-				fullest = max(fullest, n)
+			for _, n := range out {
+				maxLoad = max(maxLoad, n)
 			}
-			return of, fullest
+			return out, maxLoad
 		}
-		_, fullest := load(members)
+		_, maxLoad := load(members)
 		mean := float64(rf*100_000) / float64(c.members)
 
-		// One more, one less: how many owners change, against the share of one member.
+		// Count the replicas that move when a member joins.
 		before := Assign(members, rf).names()
 		after := Assign(append(slices.Clone(members), Member{Name: "new", Zone: "zone-0"}), rf).names()
 		moved := 0
@@ -156,9 +155,9 @@ func TestBalance(t *testing.T) {
 				}
 			}
 		}
-		t.Logf("%4d ingesters in %d zones: fullest has %.2f of the mean %7.0f nodes; one more joins: %.2f %% of the copies move, its share is %.2f %%",
-			c.members, c.zones, float64(fullest)/mean, mean, 100*float64(moved)/(rf*Count), 100/float64(c.members+1))
-		require.LessOrEqual(t, float64(fullest)/mean, c.most, "%d members", c.members)
+		t.Logf("%4d ingesters, %d zones: max load %.2fx the mean of %7.0f nodes; a join moves %.2f%% (ideal %.2f%%)",
+			c.members, c.zones, float64(maxLoad)/mean, mean, 100*float64(moved)/(rf*Count), 100/float64(c.members+1))
+		require.LessOrEqual(t, float64(maxLoad)/mean, c.maxRatio, "%d members", c.members)
 	}
 }
 
@@ -173,9 +172,8 @@ func BenchmarkAssign(b *testing.B) {
 	}
 }
 
-// A member that is down leaves its places empty as long as a majority is left; nothing else moves.
-// Where it is not, others make it up.
-func TestDownMembersKeepTheirPlaces(t *testing.T) {
+// Down members are replaced only as needed for a quorum.
+func TestAssignDownMembers(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		members := drawMembers(t)
 		rf := rapid.IntRange(1, 5).Draw(t, "rf")
@@ -183,7 +181,7 @@ func TestDownMembersKeepTheirPlaces(t *testing.T) {
 		down := map[string]bool{}
 		up := map[string]bool{} // hosts
 		for i := range members {
-			members[i].Down = rapid.Float64Range(0, 1).Draw(t, "fate") < 0.3
+			members[i].Down = rapid.Float64Range(0, 1).Draw(t, "down") < 0.3
 			down[members[i].Name] = members[i].Down
 		}
 		for _, m := range members {
@@ -193,13 +191,13 @@ func TestDownMembersKeepTheirPlaces(t *testing.T) {
 		}
 		after := Assign(members, rf).names()
 		for slot := range Slot(Count) {
-			stay := slices.DeleteFunc(slices.Clone(before[slot]), func(name string) bool { return down[name] })
+			remaining := slices.DeleteFunc(slices.Clone(before[slot]), func(name string) bool { return down[name] })
 			got := after[slot]
-			if len(got) < len(stay) || !slices.Equal(got[:len(stay)], stay) {
-				t.Fatalf("slot %d: %v were owners, of them up %v, now %v", slot, before[slot], stay, got)
+			if len(got) < len(remaining) || !slices.Equal(got[:len(remaining)], remaining) {
+				t.Fatalf("slot %d: previous owners %v, still up %v, got %v", slot, before[slot], remaining, got)
 			}
-			if len(stay) >= rf/2+1 && len(got) != len(stay) {
-				t.Fatalf("slot %d: a majority %v is up, and yet %v", slot, stay, got)
+			if len(remaining) >= rf/2+1 && len(got) != len(remaining) {
+				t.Fatalf("slot %d: quorum %v is up, but owners changed to %v", slot, remaining, got)
 			}
 			hosts := map[string]bool{}
 			for _, name := range got {

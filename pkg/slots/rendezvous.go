@@ -6,15 +6,14 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// Names are members among which things other than slots are shared, by the same rendezvous
-// hashing: who joins takes about the same share from each other one, who leaves gives to
-// each, and nothing moves between two that stay. The zero value has no members. It is never changed.
+// Rendezvous assigns arbitrary keys to members by rendezvous hashing. It is immutable, and the zero value has no
+// members.
 type Names struct {
 	names  []string // sorted
 	hashes []uint64
 }
 
-// NewNames returns the members of these names, in whatever order and number they are given.
+// NewRendezvous returns a Rendezvous over names, ignoring order and duplicates.
 func NewNames(names ...string) Names {
 	n := Names{names: slices.Clone(names)}
 	slices.Sort(n.names)
@@ -25,13 +24,13 @@ func NewNames(names ...string) Names {
 	return n
 }
 
-// Of returns the member that key belongs to, empty if there is none.
+// Owner returns the member that owns key, or "" if there are no members.
 func (n Names) Of(key string) string {
-	best, most := "", uint64(0)
+	best, bestScore := "", uint64(0)
 	seed := mix(xxhash.Sum64String(key))
 	for i, hash := range n.hashes {
-		if claim := mix(hash ^ seed); best == "" || claim > most {
-			best, most = n.names[i], claim
+		if score := mix(hash ^ seed); best == "" || score > bestScore {
+			best, bestScore = n.names[i], score
 		}
 	}
 	return best

@@ -1,9 +1,8 @@
-// Package slots decides where series live: which of 1,024 slots a series belongs to, and
-// which ingesters own a slot. All of it is pure functions of values, so that every process
-// of a cluster comes to the same result by itself.
+// Package slots maps series to 1,024 slots and slots to ingesters. Both mappings are pure functions, so all processes
+// agree without coordination.
 //
-// The hashes are part of what is kept for years (a block says which slots it covers) and
-// of what two versions of Varve must agree on during a rollout: they never change.
+// The hash functions must never change: slot sets are persisted in the bucket, and different versions must agree during
+// a rollout.
 package slots
 
 import (
@@ -14,11 +13,10 @@ import (
 	"math/bits"
 )
 
-// Count is the number of slots. It is fixed: a bitmap of them is 128 bytes, which fits
-// into what a gossip member says about itself.
+// Count is the fixed number of slots. The 128-byte bitmap fits in a member's gossip metadata.
 const Count = 1024
 
-// Slot is the number of a slot, below Count.
+// Slot is a slot number in [0, Count).
 type Slot uint16
 
 // Set is a set of slots. The zero value is empty; sets can be compared with ==.
@@ -45,13 +43,13 @@ func Of(slots ...Slot) Set {
 	return s
 }
 
-// Add puts a slot into the set.
+// Add adds slot to the set.
 func (s *Set) Add(slot Slot) { s[slot/64] |= 1 << (slot % 64) }
 
-// Remove takes a slot out of the set.
+// Remove removes slot from the set.
 func (s *Set) Remove(slot Slot) { s[slot/64] &^= 1 << (slot % 64) }
 
-// Has tells whether slot is in the set.
+// Has reports whether slot is in the set.
 func (s *Set) Has(slot Slot) bool { return s[slot/64]>>(slot%64)&1 == 1 }
 
 // Len returns the number of slots in the set.
@@ -63,7 +61,7 @@ func (s *Set) Len() int {
 	return n
 }
 
-// Empty tells whether no slot is in the set.
+// Empty reports whether the set is empty.
 func (s *Set) Empty() bool { return *s == Set{} }
 
 // Union returns the slots that are in either set.
@@ -111,11 +109,11 @@ func (s Set) Append(dst []byte) []byte {
 	return dst
 }
 
-// Decode reads what Append wrote.
+// Decode parses the encoding produced by Append.
 func Decode(b []byte) (Set, error) {
 	var s Set
 	if len(b) != SetBytes {
-		return s, fmt.Errorf("a set of slots has %d bytes, not %d", SetBytes, len(b))
+		return s, fmt.Errorf("slot set must be %d bytes, got %d", SetBytes, len(b))
 	}
 	for i := range s {
 		s[i] = binary.LittleEndian.Uint64(b[i*8:])
@@ -123,14 +121,14 @@ func Decode(b []byte) (Set, error) {
 	return s, nil
 }
 
-// MarshalText implements encoding.TextMarshaler: what Append writes, in hexadecimal.
+// MarshalText returns the Append encoding in hexadecimal.
 func (s Set) MarshalText() ([]byte, error) { return hex.AppendEncode(nil, s.Append(nil)), nil }
 
-// UnmarshalText reads what MarshalText wrote.
+// UnmarshalText implements encoding.TextUnmarshaler.
 func (s *Set) UnmarshalText(text []byte) error {
 	bits, err := hex.AppendDecode(nil, text)
 	if err != nil {
-		return fmt.Errorf("a set of slots: %w", err)
+		return fmt.Errorf("decode slot set: %w", err)
 	}
 	*s, err = Decode(bits)
 	return err

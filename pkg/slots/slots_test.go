@@ -43,9 +43,9 @@ func TestSet(t *testing.T) {
 		require.Len(t, listed, n)
 		require.True(t, slices.IsSorted(listed))
 		require.Equal(t, a, Of(listed...))
-		back, err := Decode(a.Append(nil))
+		decoded, err := Decode(a.Append(nil))
 		require.NoError(t, err)
-		require.Equal(t, a, back)
+		require.Equal(t, a, decoded)
 	})
 	all := All()
 	require.Equal(t, Count, all.Len())
@@ -53,65 +53,65 @@ func TestSet(t *testing.T) {
 	require.False(t, all.Has(7))
 	require.Equal(t, Count-1, all.Len())
 	_, err := Decode(make([]byte, 127))
-	require.ErrorContains(t, err, "128 bytes, not 127")
+	require.ErrorContains(t, err, "128 bytes, got 127")
 }
 
-func of(pairs ...string) series.LabelBytes {
+func encodeLabels(pairs ...string) series.LabelBytes {
 	return series.FromStrings(pairs...)
 }
 
-func labelsOf(ls series.LabelBytes) labels.Labels {
+func decodeLabels(ls series.LabelBytes) labels.Labels {
 	builder := labels.NewScratchBuilder(0)
 	return ls.Labels(&builder)
 }
 
-// The hashes stand in the bucket, and two versions of Varve must agree on them.
-func TestHashesNeverChange(t *testing.T) {
+// Slots are persisted in the bucket, so the hashes must be stable across versions.
+func TestHashStability(t *testing.T) {
 	k := DefaultKeys()
-	require.Equal(t, Slot(0xe3), k.Slot("anonymous", of("__name__", "DCGM_FI_DEV_GPU_TEMP", "cluster", "eu-1", "Hostname", "gpu-node-0001", "gpu", "3")))
-	require.Equal(t, Slot(0xdd), k.Slot("anonymous", of("__name__", "up", "cluster", "eu-1", "job", "cdu")))
+	require.Equal(t, Slot(0xe3), k.Slot("anonymous", encodeLabels("__name__", "DCGM_FI_DEV_GPU_TEMP", "cluster", "eu-1", "Hostname", "gpu-node-0001", "gpu", "3")))
+	require.Equal(t, Slot(0xdd), k.Slot("anonymous", encodeLabels("__name__", "up", "cluster", "eu-1", "job", "cdu")))
 	o := Assign([]Member{{Name: "ingester-0"}, {Name: "ingester-1"}, {Name: "ingester-2"}, {Name: "ingester-3"}}, 3)
 	require.Equal(t, []uint16{0, 1, 2}, o.Of(0))
 	require.Equal(t, []uint16{0, 1, 3}, o.Of(1023))
 }
 
-func TestSeriesOfANodeShareASlot(t *testing.T) {
+func TestSlotSharedByNode(t *testing.T) {
 	k := DefaultKeys()
-	want := k.Slot("a", of("__name__", "DCGM_FI_DEV_GPU_TEMP", "cluster", "eu", "Hostname", "n1", "gpu", "0", "replica", "x"))
+	want := k.Slot("a", encodeLabels("__name__", "DCGM_FI_DEV_GPU_TEMP", "cluster", "eu", "Hostname", "n1", "gpu", "0", "replica", "x"))
 	for name, ls := range map[string]series.LabelBytes{
-		"another metric, GPU and pod": of("__name__", "DCGM_FI_DEV_POWER_USAGE", "cluster", "eu", "Hostname", "n1", "gpu", "7", "pod", "p"),
-		"another twin":                of("__name__", "DCGM_FI_DEV_GPU_TEMP", "cluster", "eu", "Hostname", "n1", "gpu", "0", "replica", "y"),
-		"another alias":               of("__name__", "node_load1", "cluster", "eu", "node", "n1"),
-		"the first alias counts":      of("__name__", "x", "cluster", "eu", "node", "n1", "Hostname", "n2", "hostname", "n3"),
+		"another metric, GPU and pod": encodeLabels("__name__", "DCGM_FI_DEV_POWER_USAGE", "cluster", "eu", "Hostname", "n1", "gpu", "7", "pod", "p"),
+		"another HA replica":          encodeLabels("__name__", "DCGM_FI_DEV_GPU_TEMP", "cluster", "eu", "Hostname", "n1", "gpu", "0", "replica", "y"),
+		"another alias":               encodeLabels("__name__", "node_load1", "cluster", "eu", "node", "n1"),
+		"first alias wins":            encodeLabels("__name__", "x", "cluster", "eu", "node", "n1", "Hostname", "n2", "hostname", "n3"),
 	} {
 		require.Equal(t, want, k.Slot("a", ls), name)
-		require.Equal(t, want, k.SlotOfLabels("a", labelsOf(ls)), name)
+		require.Equal(t, want, k.SlotOfLabels("a", decodeLabels(ls)), name)
 	}
-	// Others may share it by chance, but not many.
+	// Allow a few chance collisions.
 	same := 0
 	for i := range 100 {
 		for _, ls := range []series.LabelBytes{
-			of("cluster", "eu", "node", fmt.Sprint("other", i)), of("cluster", fmt.Sprint("us", i), "node", "n1"), of("cluster", "eu", "other", fmt.Sprint(i)),
+			encodeLabels("cluster", "eu", "node", fmt.Sprint("other", i)), encodeLabels("cluster", fmt.Sprint("us", i), "node", "n1"), encodeLabels("cluster", "eu", "other", fmt.Sprint(i)),
 		} {
 			if k.Slot("a", ls) == want {
 				same++
 			}
 		}
-		if k.Slot(fmt.Sprint("tenant", i), of("cluster", "eu", "node", "n1")) == want {
+		if k.Slot(fmt.Sprint("tenant", i), encodeLabels("cluster", "eu", "node", "n1")) == want {
 			same++
 		}
 	}
 	require.Less(t, same, 6)
 }
 
-func TestSeriesOfNoNodeSpread(t *testing.T) {
+func TestSlotWithoutNodeLabel(t *testing.T) {
 	k := DefaultKeys()
 	used := map[Slot]bool{}
 	for i := range 5000 {
-		a := k.Slot("a", of("__name__", "big", "cluster", "eu", "i", fmt.Sprint(i), "prometheus_replica", "a"))
-		twin := of("__name__", "big", "cluster", "eu", "i", fmt.Sprint(i), "prometheus_replica", "b")
-		require.Equal(t, a, k.Slot("a", twin), "twins share a slot")
-		require.Equal(t, a, k.SlotOfLabels("a", labelsOf(twin)))
+		a := k.Slot("a", encodeLabels("__name__", "big", "cluster", "eu", "i", fmt.Sprint(i), "prometheus_replica", "a"))
+		peer := encodeLabels("__name__", "big", "cluster", "eu", "i", fmt.Sprint(i), "prometheus_replica", "b")
+		require.Equal(t, a, k.Slot("a", peer), "HA replicas must share a slot")
+		require.Equal(t, a, k.SlotOfLabels("a", decodeLabels(peer)))
 		used[a] = true
 	}
 	require.Greater(t, len(used), 1000)
@@ -126,27 +126,27 @@ func TestMatching(t *testing.T) {
 		}
 		return ms
 	}
-	node := func(cluster, node string) Slot { return slotOf("a", cluster, node) }
+	node := func(cluster, node string) Slot { return nodeSlot("a", cluster, node) }
 	for name, c := range map[string]struct {
 		matchers []*labels.Matcher
 		want     Set
 	}{
-		"one node":                       {m("cluster", "=", "eu", "node", "=", "n1"), Of(node("eu", "n1"))},
-		"several":                        {m("cluster", "=", "eu", "node", "=~", "n1|n2"), Of(node("eu", "n1"), node("eu", "n2"))},
-		"in several clusters":            {m("cluster", "=~", "eu|us", "node", "=~", "n[12]"), Of(node("eu", "n1"), node("eu", "n2"), node("us", "n1"), node("us", "n2"))},
-		"two matchers, one label":        {m("cluster", "=", "eu", "node", "=~", "n1|n2", "node", "!=", "n2"), Of(node("eu", "n1"))},
-		"nothing can match":              {m("cluster", "=", "eu", "node", "=", "n1", "node", "=", "n2"), Set{}},
-		"no cluster":                     {m("node", "=", "n1"), All()},
-		"no node":                        {m("cluster", "=", "eu"), All()},
-		"a cluster that is not named":    {m("cluster", "!=", "eu", "node", "=", "n1"), All()},
-		"a set that is not finite":       {m("cluster", "=", "eu", "node", "=~", "n.*"), All()},
-		"case folded":                    {m("cluster", "=", "eu", "node", "=~", "(?i)n1"), All()},
-		"the second alias alone":         {m("cluster", "=", "eu", "Hostname", "=", "n1"), All()},
-		"the second alias, no first":     {m("cluster", "=", "eu", "Hostname", "=", "n1", "node", "=", ""), Of(node("eu", "n1"))},
-		"both aliases":                   {m("cluster", "=", "eu", "Hostname", "=", "n1", "node", "=", "n2"), Of(node("eu", "n2"))},
-		"a first alias that may be none": {m("cluster", "=", "eu", "Hostname", "=", "n1", "node", "=~", "n2|"), Of(node("eu", "n1"), node("eu", "n2"))},
-		"no node label at all":           {m("cluster", "=", "eu", "node", "=", "", "Hostname", "=", ""), All()},
-		"no cluster label":               {m("cluster", "=", "", "node", "=", "n1"), Of(node("", "n1"))},
+		"one node":                   {m("cluster", "=", "eu", "node", "=", "n1"), Of(node("eu", "n1"))},
+		"several":                    {m("cluster", "=", "eu", "node", "=~", "n1|n2"), Of(node("eu", "n1"), node("eu", "n2"))},
+		"in several clusters":        {m("cluster", "=~", "eu|us", "node", "=~", "n[12]"), Of(node("eu", "n1"), node("eu", "n2"), node("us", "n1"), node("us", "n2"))},
+		"two matchers, one label":    {m("cluster", "=", "eu", "node", "=~", "n1|n2", "node", "!=", "n2"), Of(node("eu", "n1"))},
+		"nothing can match":          {m("cluster", "=", "eu", "node", "=", "n1", "node", "=", "n2"), Set{}},
+		"no cluster":                 {m("node", "=", "n1"), All()},
+		"no node":                    {m("cluster", "=", "eu"), All()},
+		"negated cluster":            {m("cluster", "!=", "eu", "node", "=", "n1"), All()},
+		"unbounded regexp":           {m("cluster", "=", "eu", "node", "=~", "n.*"), All()},
+		"case folded":                {m("cluster", "=", "eu", "node", "=~", "(?i)n1"), All()},
+		"the second alias alone":     {m("cluster", "=", "eu", "Hostname", "=", "n1"), All()},
+		"the second alias, no first": {m("cluster", "=", "eu", "Hostname", "=", "n1", "node", "=", ""), Of(node("eu", "n1"))},
+		"both aliases":               {m("cluster", "=", "eu", "Hostname", "=", "n1", "node", "=", "n2"), Of(node("eu", "n2"))},
+		"optional first alias":       {m("cluster", "=", "eu", "Hostname", "=", "n1", "node", "=~", "n2|"), Of(node("eu", "n1"), node("eu", "n2"))},
+		"no node label at all":       {m("cluster", "=", "eu", "node", "=", "", "Hostname", "=", ""), All()},
+		"no cluster label":           {m("cluster", "=", "", "node", "=", "n1"), Of(node("", "n1"))},
 	} {
 		require.Equal(t, c.want, k.Matching("a", c.matchers), name)
 	}
@@ -157,8 +157,7 @@ func TestMatching(t *testing.T) {
 	require.Equal(t, All(), k.Matching("a", m("cluster", "=", "eu", "node", "=~", "x"+many)))
 }
 
-// A series is never in a slot that its matchers left out.
-func TestMatchingLeavesNothingOut(t *testing.T) {
+func TestMatchingNoFalseNegatives(t *testing.T) {
 	k := DefaultKeys()
 	values := []string{"", "", "n1", "n2", "n3"}
 	names := []string{"cluster", "node", "Hostname", "hostname", "kubernetes_node", "replica", "x"}
@@ -177,7 +176,7 @@ func TestMatchingLeavesNothingOut(t *testing.T) {
 			name, typ := names[rnd.IntN(len(names)-1)], labels.MatchType(rnd.IntN(4))
 			value := values[rnd.IntN(len(values))]
 			if rnd.IntN(2) == 0 {
-				value = has[name] // one that matches
+				value = has[name] // force a match
 			}
 			if typ == labels.MatchRegexp || typ == labels.MatchNotRegexp {
 				value = patterns[rnd.IntN(len(patterns))]
@@ -186,31 +185,31 @@ func TestMatchingLeavesNothingOut(t *testing.T) {
 		}
 		if !slices.ContainsFunc(matchers, func(m *labels.Matcher) bool { return !m.Matches(has[m.Name]) }) {
 			set := k.Matching("a", matchers)
-			slot := k.Slot("a", of(pairs...))
-			require.True(t, set.Has(slot), "%s is in slot %d, which %v leave out", pairs, slot, matchers)
+			slot := k.Slot("a", encodeLabels(pairs...))
+			require.True(t, set.Has(slot), "%s is in slot %d, which %v excludes", pairs, slot, matchers)
 			if set != All() {
 				narrowed++
 			}
 		}
 	}
-	require.Greater(t, narrowed, 50, "the test proves nothing")
+	require.Greater(t, narrowed, 50, "too few cases pruned any slot")
 }
 
-func TestKeysAreChecked(t *testing.T) {
+func TestKeysValidate(t *testing.T) {
 	k := DefaultKeys()
 	require.NoError(t, k.Validate())
-	for fault, k := range map[string]Keys{
-		"must be named":       {Cluster: []string{"cluster"}},
-		"is empty":            {Cluster: []string{"cluster"}, Node: []string{""}},
-		"cluster is named tw": {Cluster: []string{"cluster"}, Node: []string{"cluster"}},
+	for wantErr, k := range map[string]Keys{
+		"are required":            {Cluster: []string{"cluster"}},
+		"is empty":                {Cluster: []string{"cluster"}, Node: []string{""}},
+		"duplicate label cluster": {Cluster: []string{"cluster"}, Node: []string{"cluster"}},
 	} {
-		require.ErrorContains(t, k.Validate(), fault)
+		require.ErrorContains(t, k.Validate(), wantErr)
 	}
 }
 
 func BenchmarkSlot(b *testing.B) {
 	k := DefaultKeys()
-	ls := of("__name__", "DCGM_FI_DEV_GPU_TEMP", "UUID", "GPU-00000001-1f3a-4c5d-9e7b-000000000001", "Hostname", "gpu-node-0001", "cluster", "eu-1", "device", "nvidia0",
+	ls := encodeLabels("__name__", "DCGM_FI_DEV_GPU_TEMP", "UUID", "GPU-00000001-1f3a-4c5d-9e7b-000000000001", "Hostname", "gpu-node-0001", "cluster", "eu-1", "device", "nvidia0",
 		"gpu", "0", "instance", "10.1.2.3:9400", "job", "dcgm-exporter", "modelName", "NVIDIA H100 80GB HBM3")
 	b.Run("bytes", func(b *testing.B) {
 		b.ReportAllocs()
@@ -219,7 +218,7 @@ func BenchmarkSlot(b *testing.B) {
 		}
 	})
 	b.Run("labels", func(b *testing.B) {
-		ls := labelsOf(ls)
+		ls := decodeLabels(ls)
 		b.ReportAllocs()
 		for b.Loop() {
 			k.SlotOfLabels("anonymous", ls)

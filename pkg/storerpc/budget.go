@@ -1,4 +1,4 @@
-package storewire
+package storerpc
 
 import (
 	"context"
@@ -8,95 +8,91 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Total bounds the bytes of labels and chunks that all queries under way have read from other processes. It is safe for
-// concurrent use.
+// Pool limits the label and chunk bytes fetched by all in-flight queries. It is safe for concurrent use.
 type Total struct {
-	most    int64
+	limit   int64
 	setting string
 
-	mu   sync.Mutex // guards read, and what its budgets have of it
-	read int64
+	mu   sync.Mutex // guards used and the mutable fields of the pool's budgets
+	used int64
 }
 
-// NewTotal returns a total of most bytes. Errors name the setting by which it can be changed.
-func NewTotal(most int64, setting string) *Total { return &Total{most: most, setting: setting} }
+// NewPool returns a pool of limit bytes. setting is the flag name to cite in errors.
+func NewTotal(limit int64, setting string) *Total { return &Total{limit: limit, setting: setting} }
 
-// Read returns how many bytes it is now.
-func (t *Total) Read() int64 {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return t.read
+// Used returns the number of bytes held by in-flight queries.
+func (p *Total) Read() int64 {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.used
 }
 
-// Budget bounds the bytes of labels and chunks that one query reads from other processes, all its selections
-// together: PromQL holds all of them before it evaluates the first. It is safe for concurrent use.
+// Budget limits the label and chunk bytes fetched by one query. It spans all selectors, because PromQL loads them all
+// before evaluating any. It is safe for concurrent use.
 type Budget struct {
-	most    int64
-	setting string
-	total   *Total
-	read    int64
-	ended   bool
+	limit    int64
+	setting  string
+	pool     *Total
+	used     int64
+	released bool
 }
 
-// NewBudget returns a budget of most bytes of the total, for one query, which ends it. Errors name the setting by which
-// it can be changed.
-func (t *Total) NewBudget(most int64, setting string) *Budget {
-	return &Budget{most: most, setting: setting, total: t}
+// NewBudget returns a budget of limit bytes, which the caller must Release. setting is the flag name to cite in errors.
+func (p *Total) NewBudget(limit int64, setting string) *Budget {
+	return &Budget{limit: limit, setting: setting, pool: p}
 }
 
-// End gives back what the query has taken of the total. What still comes for it is kept by nobody.
+// Release returns the budget's bytes to the pool. Bytes that arrive later are not counted.
 func (b *Budget) End() {
-	b.total.mu.Lock()
-	defer b.total.mu.Unlock()
-	b.total.read -= b.read
-	b.read, b.ended = 0, true
+	b.pool.mu.Lock()
+	defer b.pool.mu.Unlock()
+	b.pool.used -= b.used
+	b.used, b.released = 0, true
 }
 
-// ErrBudget is wrapped by errors about queries that would read more than they may, alone (series.Limited) or all
-// together (series.Unavailable). It is no fault of who was asked, and asking others makes it no better.
-var ErrBudget = errors.New("there is no room in memory for what the query reads")
+// ErrBudget indicates that a query exceeded its Budget (series.Limited) or the Pool (series.Unavailable). It is not an
+// ingester failure, so trying another replica does not help.
+var ErrBudget = errors.New("fetched bytes limit exceeded")
 
 type budgetKey struct{}
 
-// WithBudget returns a context whose requests are counted in b; nil is a budget without end, for those who
-// do not keep what they read.
+// WithBudget returns a context whose requests are charged to b. A nil budget is unlimited, which suits streaming
+// callers.
 func WithBudget(ctx context.Context, b *Budget) context.Context {
 	return context.WithValue(ctx, budgetKey{}, b)
 }
 
-func budgetOf(ctx context.Context) *Budget {
+func budgetFromContext(ctx context.Context) *Budget {
 	b, _ := ctx.Value(budgetKey{}).(*Budget)
 	return b
 }
 
-// smallShare: a query that has read no more than one in so many bytes of the total goes on also when that is spent. So
-// a few that are large do not turn away all others.
+// A query that uses at most 1/smallShare of the pool may continue when the pool is exhausted, so that a few large
+// queries cannot starve the rest.
 const smallShare = 200
 
-// take counts bytes that have come.
-func (b *Budget) take(bytes int) error {
+func (b *Budget) charge(bytes int) error {
 	if b == nil {
 		return nil
 	}
-	read, all := b.add(int64(bytes))
-	switch t := b.total; {
-	case read > b.most:
-		return series.Errorf(series.Limited, "%w: %d bytes of labels and chunks have come from other processes, at most %d (%s) are allowed: ask for fewer series or for less time",
-			ErrBudget, read, b.most, b.setting)
-	case all > t.most && read > t.most/smallShare:
-		return series.Errorf(series.Unavailable, "%w: with all others that are under way it has %d bytes of labels and chunks of other processes, at most %d (%s) are allowed: ask again when they have ended",
-			ErrBudget, all, t.most, t.setting)
+	used, poolUsed := b.add(int64(bytes))
+	switch p := b.pool; {
+	case used > b.limit:
+		return series.Errorf(series.Limited, "%w: query fetched %d bytes, limit is %d (%s); select fewer series or a shorter range",
+			ErrBudget, used, b.limit, b.setting)
+	case poolUsed > p.limit && used > p.limit/smallShare:
+		return series.Errorf(series.Unavailable, "%w: in-flight queries fetched %d bytes, limit is %d (%s); retry later",
+			ErrBudget, poolUsed, p.limit, p.setting)
 	}
 	return nil
 }
 
-// add returns what the query has read by now, and what all have.
-func (b *Budget) add(bytes int64) (read, all int64) {
-	b.total.mu.Lock()
-	defer b.total.mu.Unlock()
-	if !b.ended {
-		b.read += bytes
-		b.total.read += bytes
+func (b *Budget) add(bytes int64) (used, poolUsed int64) {
+	b.pool.mu.Lock()
+	defer b.pool.mu.Unlock()
+	if !b.released {
+		b.used += bytes
+		b.pool.used += bytes
 	}
-	return b.read, b.total.read
+	return b.used, b.pool.used
 }

@@ -1,4 +1,4 @@
-package storewire
+package storerpc
 
 import (
 	"context"
@@ -18,27 +18,26 @@ import (
 	"github.com/varvedb/varve/proto/storepb"
 )
 
-// chunkSet is a stream of frames as series with their chunks, sorted by labels, and a storage.ChunkSeriesSet. It
-// decodes one frame at a time; those that wait are bounded by the stream's window. It is not safe for concurrent use.
+// chunkSet decodes a Select stream into a sorted storage.ChunkSeriesSet, one frame at a time. gRPC flow control bounds
+// the buffered frames. It is not safe for concurrent use.
 type chunkSet struct {
 	c       *Client
 	ctx     context.Context
-	stop    func() // ends the stream, and frees what the ingester holds for it
+	stop    func() // cancels the stream, releasing the ingester's resources
 	stream  grpc.ServerStreamingClient[storepb.SelectFrame]
 	builder *labelBuilder
 	budget  *Budget
 
 	frame    frame
-	at       *chunkSeries
-	open     *chunkSeries // the one after at, which may go on
+	cur      *chunkSeries
+	pending  *chunkSeries // next series, which may continue in the next frame
 	warnings annotations.Annotations
 	ended    bool
 	err      error
 }
 
-// Next moves to the next series, and waits for it.
 func (s *chunkSet) Next() bool {
-	s.at = nil
+	s.cur = nil
 	for s.err == nil {
 		switch {
 		case s.frame.more():
@@ -46,8 +45,8 @@ func (s *chunkSet) Next() bool {
 				return true
 			}
 		case s.ended:
-			s.at, s.open = s.open, nil
-			return s.at != nil
+			s.cur, s.pending = s.pending, nil
+			return s.cur != nil
 		default:
 			s.receive()
 		}
@@ -55,33 +54,33 @@ func (s *chunkSet) Next() bool {
 	return false
 }
 
-// At implements storage.ChunkSeriesSet. What it returns stays valid.
-func (s *chunkSet) At() storage.ChunkSeries { return s.at }
+// At returns the current series, which remains valid after Next.
+func (s *chunkSet) At() storage.ChunkSeries { return s.cur }
 
-// Err returns why Next returned false, nil at the end. It carries a series.Kind.
+// Err returns the stream's error, which carries a series.Kind.
 func (s *chunkSet) Err() error { return s.err }
 
-// Warnings returns what has come so far: all of them after Next has returned false.
+// Warnings is complete only after Next has returned false.
 func (s *chunkSet) Warnings() annotations.Annotations { return s.warnings }
 
-// step reads one series of the frame, by which the one before is complete.
+// step decodes one series entry and reports whether that completed the pending series.
 func (s *chunkSet) step() bool {
 	f := &s.frame
-	if f.goesOn() {
-		if s.open == nil {
-			return s.fail(s.c.broken(errors.New("a series goes on that has not begun")))
+	if f.continued() {
+		if s.pending == nil {
+			return s.fail(s.c.invalidResponse(errors.New("continuation frame without a preceding series")))
 		}
-		if err := f.chunks(s.open); err != nil {
-			return s.fail(s.c.broken(err))
+		if err := f.readChunks(s.pending); err != nil {
+			return s.fail(s.c.invalidResponse(err))
 		}
 		return false
 	}
 	next, err := f.next(s)
 	if err != nil {
-		return s.fail(s.c.broken(err))
+		return s.fail(s.c.invalidResponse(err))
 	}
-	s.at, s.open = s.open, next
-	return s.at != nil
+	s.cur, s.pending = s.pending, next
+	return s.cur != nil
 }
 
 func (s *chunkSet) receive() {
@@ -92,21 +91,21 @@ func (s *chunkSet) receive() {
 		s.stop()
 		return
 	case err != nil:
-		s.fail(s.c.fault(s.ctx, err))
+		s.fail(s.c.rpcError(s.ctx, err))
 		return
 	}
-	if err := s.budget.take(len(in.GetLabels()) + len(in.GetData())); err != nil {
+	if err := s.budget.charge(len(in.GetLabels()) + len(in.GetData())); err != nil {
 		s.fail(err)
 		return
 	}
 	s.warnings.Merge(s.c.warnings(in.GetWarnings()))
 	if err := s.frame.reset(in); err != nil {
-		s.fail(s.c.broken(err))
+		s.fail(s.c.invalidResponse(err))
 	}
 }
 
 func (s *chunkSet) fail(err error) bool {
-	s.err, s.at, s.open = err, nil, nil
+	s.err, s.cur, s.pending = err, nil, nil
 	s.stop()
 	return false
 }
@@ -114,82 +113,81 @@ func (s *chunkSet) fail(err error) bool {
 // frame is a position in a SelectFrame.
 type frame struct {
 	in            *storepb.SelectFrame
-	series, chunk int   // what comes next
-	named         int   // series with labels before
-	label, data   int   // bytes before
-	start         int64 // of the chunk before
+	series, chunk int   // next indices to decode
+	labelSets     int   // next index in LabelSizes
+	label, data   int   // byte offsets in Labels and Data
+	start         int64 // MinTime of the previous chunk
 
-	before series.LabelBytes // of the series before, of an earlier frame maybe
+	prev series.LabelBytes // previous series, possibly from an earlier frame
 
-	// The memory of all series and chunks of the frame is one: it is freed with the chunks' bytes anyway.
-	all   []chunkSeries
+	// Series and chunks are allocated once per frame, since they share the lifetime of its data.
+	slab  []chunkSeries
 	metas []chunks.Meta
 }
 
-// reset begins with another frame, whose columns it checks: from then on no index is out of range.
+// reset starts a new frame. It validates the column lengths so that decoding cannot index out of range.
 func (f *frame) reset(in *storepb.SelectFrame) error {
 	n := len(in.GetSizes())
 	if len(in.GetEncodings()) != n || len(in.GetStarts()) != n || len(in.GetSpans()) != n {
-		return fmt.Errorf("%d sizes, %d encodings, %d starts and %d spans of chunks",
+		return fmt.Errorf("chunk column lengths differ: %d sizes, %d encodings, %d starts, %d spans",
 			n, len(in.GetEncodings()), len(in.GetStarts()), len(in.GetSpans()))
 	}
-	named := len(in.GetChunkCounts())
+	labelSets := len(in.GetChunkCounts())
 	if in.GetGoesOn() {
-		named--
+		labelSets--
 	}
 	chunkSum, dataSum, labelSum := sum(in.GetChunkCounts()), sum(in.GetSizes()), sum(in.GetLabelSizes())
-	if chunkSum != uint64(n) || dataSum != uint64(len(in.GetData())) || labelSum != uint64(len(in.GetLabels())) || named != len(in.GetLabelSizes()) {
-		return fmt.Errorf("counts of a frame do not add up: %d of %d chunks, %d of %d bytes of chunks, %d of %d bytes of labels, %d of %d series with labels",
-			chunkSum, n, dataSum, len(in.GetData()), labelSum, len(in.GetLabels()), len(in.GetLabelSizes()), named)
+	if chunkSum != uint64(n) || dataSum != uint64(len(in.GetData())) || labelSum != uint64(len(in.GetLabels())) || labelSets != len(in.GetLabelSizes()) {
+		return fmt.Errorf("inconsistent frame: %d/%d chunks, %d/%d chunk bytes, %d/%d label bytes, %d/%d label sets",
+			chunkSum, n, dataSum, len(in.GetData()), labelSum, len(in.GetLabels()), len(in.GetLabelSizes()), labelSets)
 	}
-	*f = frame{in: in, before: f.before}
+	*f = frame{in: in, prev: f.prev}
 	return nil
 }
 
-func sum(counts []uint32) (all uint64) {
+func sum(counts []uint32) (total uint64) {
 	for _, c := range counts {
-		all += uint64(c)
+		total += uint64(c)
 	}
-	return all
+	return total
 }
 
 func (f *frame) more() bool { return f.in != nil && f.series < len(f.in.ChunkCounts) }
 
-// goesOn tells whether the next series has begun in the frame before.
-func (f *frame) goesOn() bool { return f.series == 0 && f.in.GoesOn }
+// continued reports whether the next entry continues the previous frame's last series.
+func (f *frame) continued() bool { return f.series == 0 && f.in.GoesOn }
 
-// next returns the next series.
 func (f *frame) next(s *chunkSet) (*chunkSeries, error) {
-	size := int(f.in.LabelSizes[f.named])
-	run := series.LabelBytes(f.in.Labels[f.label : f.label+size : f.label+size])
-	f.named++
+	size := int(f.in.LabelSizes[f.labelSets])
+	encoded := series.LabelBytes(f.in.Labels[f.label : f.label+size : f.label+size])
+	f.labelSets++
 	f.label += size
-	if err := run.Check(); err != nil { // what they are is not known to be what they were
-		return nil, fmt.Errorf("labels of a series: %w", err)
+	if err := encoded.Check(); err != nil {
+		return nil, fmt.Errorf("invalid series labels: %w", err)
 	}
-	if f.before.Compare(run) >= 0 {
-		return nil, fmt.Errorf("series %s comes after %s", run, f.before)
+	if f.prev.Compare(encoded) >= 0 {
+		return nil, fmt.Errorf("series out of order: %s after %s", encoded, f.prev)
 	}
-	f.before = run
-	one := f.alloc()
-	one.bytes, one.builder = run, s.builder
-	return one, f.chunks(one)
+	f.prev = encoded
+	cs := f.alloc()
+	cs.bytes, cs.builder = encoded, s.builder
+	return cs, f.readChunks(cs)
 }
 
 func (f *frame) alloc() *chunkSeries {
-	if f.all == nil {
-		f.all = make([]chunkSeries, len(f.in.LabelSizes))
+	if f.slab == nil {
+		f.slab = make([]chunkSeries, len(f.in.LabelSizes))
 		f.metas = make([]chunks.Meta, len(f.in.Sizes)-f.chunk)
 	}
-	one := &f.all[0]
-	f.all = f.all[1:]
+	cs := &f.slab[0]
+	f.slab = f.slab[1:]
 	n := int(f.in.ChunkCounts[f.series])
-	one.chunks, f.metas = f.metas[:0:n], f.metas[n:]
-	return one
+	cs.chunks, f.metas = f.metas[:0:n], f.metas[n:]
+	return cs
 }
 
-// chunks adds the chunks of the next series to s.
-func (f *frame) chunks(s *chunkSeries) error {
+// readChunks appends the next entry's chunks to s.
+func (f *frame) readChunks(s *chunkSeries) error {
 	in := f.in
 	for range in.ChunkCounts[f.series] {
 		i, size := f.chunk, int(in.Sizes[f.chunk])
@@ -205,7 +203,7 @@ func (f *frame) chunks(s *chunkSeries) error {
 		f.chunk++
 		m := chunks.Meta{MinTime: f.start, MaxTime: f.start + in.Spans[i], Chunk: c}
 		if n := len(s.chunks); m.MaxTime < m.MinTime || n > 0 && m.MinTime < s.chunks[n-1].MinTime {
-			return fmt.Errorf("chunk %d of series %s, from %d to %d, ends before it begins or comes before the one before", n, s.bytes, m.MinTime, m.MaxTime)
+			return fmt.Errorf("chunk %d of series %s: range [%d, %d] is inverted or out of order", n, s.bytes, m.MinTime, m.MaxTime)
 		}
 		s.chunks = append(s.chunks, m)
 	}
@@ -213,7 +211,7 @@ func (f *frame) chunks(s *chunkSeries) error {
 	return nil
 }
 
-// headerBytes is what a chunk has at least: its iterator reads that without looking.
+// headerBytes returns the minimum chunk size. Chunk iterators read the header without checking the length.
 func headerBytes(e chunkenc.Encoding) int {
 	if e == chunkenc.EncXOR {
 		return 2
@@ -221,22 +219,20 @@ func headerBytes(e chunkenc.Encoding) int {
 	return 3
 }
 
-// labelBuilder builds labels of one stream, which share their strings. It is safe for concurrent use: series of a
-// stream may be used while the next ones come.
+// labelBuilder lets a stream's label sets share strings. It needs a lock because series may be used concurrently with
+// Next.
 type labelBuilder struct {
 	mu      sync.Mutex
 	builder labels.ScratchBuilder
 }
 
-// chunkSeries is one series with its chunks.
 type chunkSeries struct {
 	bytes   series.LabelBytes
-	labels  labels.Labels // built of bytes when they are asked for
+	labels  labels.Labels // decoded lazily
 	builder *labelBuilder
 	chunks  []chunks.Meta
 }
 
-// Labels implements storage.ChunkSeries.
 func (s *chunkSeries) Labels() labels.Labels {
 	s.builder.mu.Lock()
 	defer s.builder.mu.Unlock()
@@ -246,10 +242,9 @@ func (s *chunkSeries) Labels() labels.Labels {
 	return s.labels
 }
 
-// LabelBytes returns the labels as they came, for those who only compare them. They must not be changed.
+// LabelBytes returns the encoded labels for cheap comparison. The caller must not modify them.
 func (s *chunkSeries) LabelBytes() series.LabelBytes { return s.bytes }
 
-// Iterator implements storage.ChunkSeries.
 func (s *chunkSeries) Iterator(chunks.Iterator) chunks.Iterator {
 	return storage.NewListChunkSeriesIterator(s.chunks...)
 }

@@ -1,4 +1,4 @@
-package storewire
+package storerpc
 
 import (
 	"context"
@@ -18,36 +18,34 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/varvedb/varve/pkg/series"
-	wire "github.com/varvedb/varve/pkg/transport"
+	"github.com/varvedb/varve/pkg/transport"
 	"github.com/varvedb/varve/proto/storepb"
 )
 
-// Client reads from an ingester in another process, by the ingester's own methods. It is safe for concurrent use.
+// Client implements Reader for a remote ingester. It is safe for concurrent use.
 type Client struct {
-	who string
-	rpc storepb.StoreClient
+	peer string
+	rpc  storepb.StoreClient
 }
 
-// NewClient returns the process that answers on conn. who names it in errors: "ingester a".
-func NewClient(who string, conn grpc.ClientConnInterface) *Client {
-	return &Client{who: who, rpc: storepb.NewStoreClient(conn)}
+// NewClient returns a client that uses conn. peer identifies the server in errors, for example "ingester a".
+func NewClient(peer string, conn grpc.ClientConnInterface) *Client {
+	return &Client{peer: peer, rpc: storepb.NewStoreClient(conn)}
 }
 
-// fault is an error of a call with ctx. That the caller has given up can be seen as in one process.
-func (c *Client) fault(ctx context.Context, err error) error {
+// rpcError converts a gRPC error. It wraps context errors so that errors.Is works as it does for local calls.
+func (c *Client) rpcError(ctx context.Context, err error) error {
 	if cause := ctx.Err(); cause != nil {
-		return series.Errorf(series.Unavailable, "%s: %w", c.who, cause)
+		return series.Errorf(series.Unavailable, "%s: %w", c.peer, cause)
 	}
-	return wire.FromStatus(c.who, err)
+	return transport.FromStatus(c.peer, err)
 }
 
-// broken is an answer that cannot be.
-func (c *Client) broken(err error) error {
-	return series.Errorf(series.Internal, "answer of %s: %w", c.who, err)
+func (c *Client) invalidResponse(err error) error {
+	return series.Errorf(series.Internal, "invalid response from %s: %w", c.peer, err)
 }
 
-// ChunkQuerier is the ingester's own. Nothing is asked before one of its methods is called. Series and chunks stay
-// valid after a set has moved on.
+// ChunkQuerier implements Reader. It sends no request itself. Series and chunks remain valid after their set advances.
 func (c *Client) ChunkQuerier(
 	_ context.Context, tenant string, mint, maxt int64, _ series.BlockSet,
 ) (storage.ChunkQuerier, series.BlockSet, error) {
@@ -55,31 +53,31 @@ func (c *Client) ChunkQuerier(
 }
 
 func (c *Client) reader(tenant string, mint, maxt int64) *reader {
-	life, stop := context.WithCancel(context.Background())
-	return &reader{c: c, tenant: tenant, mint: mint, maxt: maxt, life: life, stop: stop}
+	lifetime, stop := context.WithCancel(context.Background())
+	return &reader{c: c, tenant: tenant, mint: mint, maxt: maxt, lifetime: lifetime, stop: stop}
 }
 
-// reader reads a range of a tenant's. It is the ingester's storage.ChunkQuerier.
+// reader is a remote storage.ChunkQuerier.
 type reader struct {
 	c          *Client
 	tenant     string
 	mint, maxt int64
 
-	life context.Context // ends with Close
-	stop context.CancelFunc
+	lifetime context.Context // canceled by Close
+	stop     context.CancelFunc
 }
 
-// Close ends streams that were not read to their end.
+// Close cancels unfinished streams.
 func (r *reader) Close() error {
 	r.stop()
 	return nil
 }
 
-// Uncut returns hints by which chunks of a selection in [mint, maxt] come whole, and which of their samples are to be
-// shown then: to cut chunks costs decoding and encoding where they lie, and to leave samples out costs less.
-func Uncut(mint, maxt int64, hints *storage.SelectHints) (uncut *storage.SelectHints, from, to int64) {
+// DisableTrimming returns hints that request whole chunks, and the range to which the caller must filter their samples.
+// Filtering is cheaper than re-encoding chunks at the source.
+func Uncut(mint, maxt int64, hints *storage.SelectHints) (untrimmed *storage.SelectHints, from, to int64) {
 	h := storage.SelectHints{Start: mint, End: maxt}
-	if hints != nil { // as TSDB has it
+	if hints != nil { // hints override the range, as in the TSDB
 		h = *hints
 	}
 	from, to = h.Start, h.End
@@ -90,14 +88,12 @@ func Uncut(mint, maxt int64, hints *storage.SelectHints) (uncut *storage.SelectH
 	return &h, from, to
 }
 
-// LabelNames implements storage.LabelQuerier.
 func (r *reader) LabelNames(
 	ctx context.Context, hints *storage.LabelHints, matchers ...*labels.Matcher,
 ) ([]string, annotations.Annotations, error) {
 	return r.labels(ctx, r.c.rpc.LabelNames, "", hints, matchers)
 }
 
-// LabelValues implements storage.LabelQuerier.
 func (r *reader) LabelValues(
 	ctx context.Context, name string, hints *storage.LabelHints, matchers ...*labels.Matcher,
 ) ([]string, annotations.Annotations, error) {
@@ -115,63 +111,63 @@ func (r *reader) labels(
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	budget := budgetOf(ctx)
+	budget := budgetFromContext(ctx)
 	stream, err := call(ctx, in)
 	for err == nil {
 		var f *storepb.LabelsFrame
 		if f, err = stream.Recv(); err != nil {
 			break
 		}
-		if err := budget.take(len(f.GetText())); err != nil {
+		if err := budget.charge(len(f.GetText())); err != nil {
 			return nil, nil, err
 		}
 		if values, err = appendStrings(values, f); err != nil {
-			return nil, nil, r.c.broken(err)
+			return nil, nil, r.c.invalidResponse(err)
 		}
 		warnings.Merge(r.c.warnings(f.GetWarnings()))
 	}
 	if !errors.Is(err, io.EOF) {
-		return nil, nil, r.c.fault(ctx, err)
+		return nil, nil, r.c.rpcError(ctx, err)
 	}
 	return values, warnings, nil
 }
 
 func appendStrings(values []string, f *storepb.LabelsFrame) ([]string, error) {
-	text, at := string(f.GetText()), 0 // one string for all
+	text, off := string(f.GetText()), 0 // one allocation for all values
 	for _, n := range f.GetSizes() {
-		if uint64(n) > uint64(len(text)-at) {
-			return nil, fmt.Errorf("the sizes of %d strings add up to more than %d bytes", len(f.GetSizes()), len(text))
+		if uint64(n) > uint64(len(text)-off) {
+			return nil, fmt.Errorf("sizes of %d strings exceed the %d-byte payload", len(f.GetSizes()), len(text))
 		}
-		values = append(values, text[at:at+int(n)])
-		at += int(n)
+		values = append(values, text[off:off+int(n)])
+		off += int(n)
 	}
-	if at != len(text) {
-		return nil, fmt.Errorf("the sizes of %d strings add up to %d of %d bytes", len(f.GetSizes()), at, len(text))
+	if off != len(text) {
+		return nil, fmt.Errorf("sizes of %d strings cover only %d of %d bytes", len(f.GetSizes()), off, len(text))
 	}
 	return values, nil
 }
 
 func (c *Client) warnings(texts []string) (all annotations.Annotations) {
 	for _, t := range texts {
-		all.Add(fmt.Errorf("%s: %s", c.who, t))
+		all.Add(fmt.Errorf("%s: %s", c.peer, t))
 	}
 	return all
 }
 
-// Select implements storage.ChunkQuerier. It sends the request at once, so that several ingesters work side by side;
-// what comes is read when it is asked for.
+// Select implements storage.ChunkQuerier. It sends the request immediately so that ingesters work in parallel, and
+// reads the response lazily.
 func (r *reader) Select(
 	ctx context.Context, _ bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
 ) storage.ChunkSeriesSet {
-	return r.sel(ctx, hints, matchers)
+	return r.selectChunks(ctx, hints, matchers)
 }
 
-func (r *reader) sel(ctx context.Context, hints *storage.SelectHints, matchers []*labels.Matcher) *chunkSet {
+func (r *reader) selectChunks(ctx context.Context, hints *storage.SelectHints, matchers []*labels.Matcher) *chunkSet {
 	ctx, cancel := context.WithCancel(ctx)
-	unwatch := context.AfterFunc(r.life, cancel)
+	unwatch := context.AfterFunc(r.lifetime, cancel)
 	s := &chunkSet{
 		c: r.c, ctx: ctx, stop: func() { unwatch(); cancel() },
-		budget: budgetOf(ctx), builder: &labelBuilder{builder: labels.NewScratchBuilder(16)},
+		budget: budgetFromContext(ctx), builder: &labelBuilder{builder: labels.NewScratchBuilder(16)},
 	}
 	var err error
 	s.stream, err = r.c.rpc.Select(ctx, &storepb.SelectRequest{
@@ -179,7 +175,7 @@ func (r *reader) sel(ctx context.Context, hints *storage.SelectHints, matchers [
 		LabelsOnly: hints != nil && hints.Func == "series",
 	})
 	if err != nil {
-		s.fail(r.c.fault(ctx, err))
+		s.fail(r.c.rpcError(ctx, err))
 	}
 	return s
 }
@@ -202,7 +198,7 @@ func toHints(h *storage.SelectHints) *storepb.Hints {
 	}
 }
 
-// ExemplarQuerier is the ingester's own.
+// ExemplarQuerier implements Reader.
 func (c *Client) ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error) {
 	return exemplarReader{c, ctx, tenant}, nil
 }
@@ -213,7 +209,6 @@ type exemplarReader struct {
 	tenant string
 }
 
-// Select implements storage.ExemplarQuerier.
 func (r exemplarReader) Select(start, end int64, sets ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
 	in := &storepb.ExemplarsRequest{Tenant: r.tenant, Mint: start, Maxt: end}
 	for _, matchers := range sets {
@@ -221,19 +216,19 @@ func (r exemplarReader) Select(start, end int64, sets ...[]*labels.Matcher) ([]e
 	}
 	out, err := r.c.rpc.Exemplars(r.ctx, in)
 	if err != nil {
-		return nil, r.c.fault(r.ctx, err)
+		return nil, r.c.rpcError(r.ctx, err)
 	}
 	b := labels.NewScratchBuilder(8)
-	parse := func(run []byte) (labels.Labels, error) {
-		if err := series.LabelBytes(run).Check(); err != nil && len(run) > 0 { // an exemplar needs none
-			return labels.EmptyLabels(), r.c.broken(fmt.Errorf("labels of exemplars: %w", err))
+	parse := func(encoded []byte) (labels.Labels, error) {
+		if err := series.LabelBytes(encoded).Check(); err != nil && len(encoded) > 0 { // exemplar labels may be empty
+			return labels.EmptyLabels(), r.c.invalidResponse(fmt.Errorf("invalid exemplar labels: %w", err))
 		}
-		return series.LabelBytes(run).Labels(&b), nil
+		return series.LabelBytes(encoded).Labels(&b), nil
 	}
 	var all []exemplar.QueryResult
 	for _, s := range out.GetSeries() {
-		one := exemplar.QueryResult{}
-		if one.SeriesLabels, err = parse(s.GetLabels()); err != nil {
+		res := exemplar.QueryResult{}
+		if res.SeriesLabels, err = parse(s.GetLabels()); err != nil {
 			return nil, err
 		}
 		for _, x := range s.GetExemplars() {
@@ -241,18 +236,18 @@ func (r exemplarReader) Select(start, end int64, sets ...[]*labels.Matcher) ([]e
 			if err != nil {
 				return nil, err
 			}
-			one.Exemplars = append(one.Exemplars, exemplar.Exemplar{Labels: ls, Value: x.GetValue(), Ts: x.GetTime(), HasTs: x.GetHasTime()})
+			res.Exemplars = append(res.Exemplars, exemplar.Exemplar{Labels: ls, Value: x.GetValue(), Ts: x.GetTime(), HasTs: x.GetHasTime()})
 		}
-		all = append(all, one)
+		all = append(all, res)
 	}
 	return all, nil
 }
 
-// Metadata is the ingester's own.
+// Metadata implements Reader.
 func (c *Client) Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error) {
 	out, err := c.rpc.Metadata(ctx, &storepb.MetadataRequest{Tenant: tenant, Family: family})
 	if err != nil {
-		return nil, c.fault(ctx, err)
+		return nil, c.rpcError(ctx, err)
 	}
 	var all map[string][]metadata.Metadata
 	if len(out.GetFacts()) > 0 {
@@ -264,11 +259,11 @@ func (c *Client) Metadata(ctx context.Context, tenant, family string) (map[strin
 	return all, nil
 }
 
-// HeadStats is the ingester's own.
+// HeadStats implements Reader.
 func (c *Client) HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error) {
 	out, err := c.rpc.HeadStats(ctx, &storepb.HeadStatsRequest{Tenant: tenant, Label: label, Limit: int64(limit)})
 	if err != nil {
-		return nil, 0, c.fault(ctx, err)
+		return nil, 0, c.rpcError(ctx, err)
 	}
 	if !out.GetHasHead() {
 		return nil, 0, nil

@@ -1,3 +1,4 @@
-// Package storewire is the wire between queriers and ingesters. It has a gRPC server before an ingester, and a client
-// that offers the ingester's own methods. The messages are in proto/store.proto.
-package storewire
+// Package storerpc implements the gRPC client and server through which queriers read from ingesters. Chunks are
+// transferred unmodified, series stay sorted, and errors keep their series.Kind. The protocol is defined in
+// proto/store.proto.
+package storerpc

@@ -1,4 +1,4 @@
-package storewire
+package storerpc
 
 import (
 	"context"
@@ -19,17 +19,16 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/varvedb/varve/pkg/series"
-	wire "github.com/varvedb/varve/pkg/transport"
+	"github.com/varvedb/varve/pkg/transport"
 	"github.com/varvedb/varve/proto/storepb"
 )
 
-// Register offers an ingester on s.
+// Register registers a store service backed by ingester.
 func Register(s grpc.ServiceRegistrar, ingester Reader) {
-	storepb.RegisterStoreServer(s, NewServer(ingester))
+	storepb.RegisterStoreServer(s, newServer(ingester))
 }
 
-// Reader is an ingester, which the server stands before, and which the client is for others. The
-// contracts are those of querier.Recent.
+// Reader is an ingester's read API. See querier.Recent for the method contracts.
 type Reader interface {
 	ChunkQuerier(ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet) (storage.ChunkQuerier, series.BlockSet, error)
 	ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error)
@@ -37,86 +36,82 @@ type Reader interface {
 	HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error)
 }
 
-// Server answers queriers. It is safe for concurrent use.
-type Server struct {
+// storeServer implements storepb.StoreServer. It is safe for concurrent use.
+type storeServer struct {
 	storepb.UnimplementedStoreServer
 	ingester Reader
 	frames   sync.Pool // of *storepb.SelectFrame
 }
 
-// NewServer returns a server before an ingester.
-func NewServer(ingester Reader) *Server { return &Server{ingester: ingester} }
+func newServer(ingester Reader) *storeServer { return &storeServer{ingester: ingester} }
 
-// frameBytes is from when on a frame is sent. Flow control sees to it that a client which does
-// not read has but a few of them on the way.
+// frameBytes is the target frame size. Flow control limits a stalled client to a few frames in flight.
 const frameBytes = 256 << 10
 
-// Select implements storepb.StoreServer.
-func (s *Server) Select(in *storepb.SelectRequest, stream grpc.ServerStreamingServer[storepb.SelectFrame]) error {
-	matchers, err := wanted(in.GetHints().GetLimit(), in.GetMatchers())
+func (s *storeServer) Select(in *storepb.SelectRequest, stream grpc.ServerStreamingServer[storepb.SelectFrame]) error {
+	matchers, err := parseRequest(in.GetHints().GetLimit(), in.GetMatchers())
 	if err != nil {
-		return wire.ToStatus(series.Errorf(series.Invalid, "select for tenant %s: %w", in.GetTenant(), err))
+		return transport.ToStatus(series.Errorf(series.Invalid, "select for tenant %s: %w", in.GetTenant(), err))
 	}
 	ctx := stream.Context()
 	q, _, err := s.ingester.ChunkQuerier(ctx, in.GetTenant(), in.GetMint(), in.GetMaxt(), nil)
 	if err != nil {
-		return wire.ToStatus(err)
+		return transport.ToStatus(err)
 	}
 	defer q.Close()
-	w := s.frameWriter(stream, q.Select(ctx, true, hintsOf(in.GetHints()), matchers...))
+	w := s.frameWriter(stream, q.Select(ctx, true, fromHints(in.GetHints()), matchers...))
 	defer s.recycle(w)
-	return w.all(ctx, in.GetLabelsOnly())
+	return w.writeAll(ctx, in.GetLabelsOnly())
 }
 
-// all sends all series.
-func (w *frameWriter) all(ctx context.Context, labelsOnly bool) error {
+func (w *frameWriter) writeAll(ctx context.Context, labelsOnly bool) error {
 	var it chunks.Iterator
 	for w.set.Next() {
 		if err := ctx.Err(); err != nil {
-			return wire.ToStatus(err) // nobody waits for it, and not all stores look
+			return transport.ToStatus(err) // not every store checks the context
 		}
-		at := w.set.At()
-		if err := w.begin(at.Labels()); err != nil {
+		cur := w.set.At()
+		if err := w.addSeries(cur.Labels()); err != nil {
 			return err
 		}
 		if labelsOnly {
 			continue
 		}
-		it = at.Iterator(it)
+		it = cur.Iterator(it)
 		for it.Next() {
-			if err := w.chunk(it.At()); err != nil {
+			if err := w.addChunk(it.At()); err != nil {
 				return err
 			}
 		}
 		if err := it.Err(); err != nil {
-			return wire.ToStatus(fmt.Errorf("read chunks of series %s: %w", at.Labels(), err))
+			return transport.ToStatus(fmt.Errorf("read chunks of series %s: %w", cur.Labels(), err))
 		}
 	}
 	if err := w.set.Err(); err != nil {
-		return wire.ToStatus(err)
+		return transport.ToStatus(err)
 	}
-	return w.end()
+	return w.finish()
 }
 
-// wanted returns the matchers of a request that makes sense.
-func wanted(limit int64, matchers []*storepb.Matcher) ([]*labels.Matcher, error) {
+// parseRequest validates the limit and decodes the matchers.
+func parseRequest(limit int64, matchers []*storepb.Matcher) ([]*labels.Matcher, error) {
 	if limit < 0 {
 		return nil, fmt.Errorf("limit %d is negative", limit)
 	}
-	return matchersOf(matchers)
+	return fromMatchers(matchers)
 }
 
-// frameWriter fills one frame after the other. Its errors are the stream's own.
+// frameWriter encodes a series set into frames. Send errors are returned unwrapped.
 type frameWriter struct {
 	set    storage.ChunkSeriesSet
 	stream grpc.ServerStreamingServer[storepb.SelectFrame]
 	frame  *storepb.SelectFrame
-	start  int64 // of the last chunk in the frame
-	sent   bool  // a frame was sent
+	start  int64 // MinTime of the frame's last chunk
+	sent   bool  // at least one frame has been sent
 	warned annotations.Annotations
 }
 
-func (s *Server) frameWriter(
+func (s *storeServer) frameWriter(
 	stream grpc.ServerStreamingServer[storepb.SelectFrame], set storage.ChunkSeriesSet,
 ) *frameWriter {
 	f, _ := s.frames.Get().(*storepb.SelectFrame)
@@ -126,24 +121,23 @@ func (s *Server) frameWriter(
 	return &frameWriter{set: set, stream: stream, frame: f}
 }
 
-func (s *Server) recycle(w *frameWriter) {
+func (s *storeServer) recycle(w *frameWriter) {
 	f := w.frame
 	if cap(f.Data) > 4*frameBytes || cap(f.Labels) > 4*frameBytes {
-		return // an outsized frame's memory is not kept
+		return // do not pool oversized frames
 	}
-	clean(f)
+	resetFrame(f)
 	s.frames.Put(f)
 }
 
-// clean makes an empty frame of f that has its memory.
-func clean(f *storepb.SelectFrame) {
+// resetFrame empties f but keeps its buffers.
+func resetFrame(f *storepb.SelectFrame) {
 	f.Labels, f.LabelSizes, f.ChunkCounts, f.GoesOn = f.Labels[:0], f.LabelSizes[:0], f.ChunkCounts[:0], false
 	f.Encodings, f.Starts, f.Spans, f.Sizes, f.Data = f.Encodings[:0], f.Starts[:0], f.Spans[:0], f.Sizes[:0], f.Data[:0]
 	f.Warnings = nil
 }
 
-// begin adds a series.
-func (w *frameWriter) begin(ls labels.Labels) error {
+func (w *frameWriter) addSeries(ls labels.Labels) error {
 	if w.full(0) {
 		if err := w.flush(); err != nil {
 			return err
@@ -157,8 +151,8 @@ func (w *frameWriter) begin(ls labels.Labels) error {
 	return nil
 }
 
-// chunk adds a chunk to the last series.
-func (w *frameWriter) chunk(m chunks.Meta) error {
+// addChunk appends a chunk to the current series.
+func (w *frameWriter) addChunk(m chunks.Meta) error {
 	f, data := w.frame, m.Chunk.Bytes()
 	if w.full(len(data)) {
 		if err := w.flush(); err != nil {
@@ -177,30 +171,29 @@ func (w *frameWriter) chunk(m chunks.Meta) error {
 	return nil
 }
 
-// full tells whether the frame is to be sent before n bytes are added. The numbers of a chunk and of
-// a series take a dozen bytes at most as a rule.
+// full reports whether to flush before adding n bytes. It assumes 12 bytes of overhead per chunk and per series.
 func (w *frameWriter) full(n int) bool {
 	f := w.frame
 	size := len(f.Labels) + len(f.Data) + 12*(len(f.Sizes)+len(f.ChunkCounts))
 	return size >= frameBytes || size > 0 && size+n > frameBytes
 }
 
-// flush sends the frame, whose memory the next one has: Send encodes before it returns, and we
-// have nothing on the server (tracing, statistics) that would look at the message later.
+// flush sends the frame and reuses its buffers. This is safe because Send marshals synchronously and the server has no
+// tracing or stats handler that retains messages.
 func (w *frameWriter) flush() error {
 	if !w.sent {
-		w.warn()
+		w.addWarnings()
 	}
 	if err := w.stream.Send(w.frame); err != nil {
 		return err
 	}
-	clean(w.frame)
+	resetFrame(w.frame)
 	w.sent, w.start = true, 0
 	return nil
 }
 
-// warn adds the warnings that were not sent yet.
-func (w *frameWriter) warn() {
+// addWarnings adds unsent warnings to the frame.
+func (w *frameWriter) addWarnings() {
 	for text, err := range w.set.Warnings() {
 		if _, ok := w.warned[text]; !ok {
 			w.warned.Add(err)
@@ -210,28 +203,26 @@ func (w *frameWriter) warn() {
 	slices.Sort(w.frame.Warnings)
 }
 
-func (w *frameWriter) end() error {
-	w.warn()
+func (w *frameWriter) finish() error {
+	w.addWarnings()
 	if len(w.frame.ChunkCounts) == 0 && len(w.frame.Warnings) == 0 {
 		return nil
 	}
 	return w.flush()
 }
 
-func texts(warnings annotations.Annotations) (all []string) {
+func warningStrings(warnings annotations.Annotations) (all []string) {
 	for _, err := range warnings.AsErrors() {
 		all = append(all, strings.ToValidUTF8(err.Error(), "\uFFFD"))
 	}
 	return all
 }
 
-// LabelNames implements storepb.StoreServer.
-func (s *Server) LabelNames(in *storepb.LabelsRequest, stream grpc.ServerStreamingServer[storepb.LabelsFrame]) error {
+func (s *storeServer) LabelNames(in *storepb.LabelsRequest, stream grpc.ServerStreamingServer[storepb.LabelsFrame]) error {
 	return s.labels(in, stream, storage.LabelQuerier.LabelNames)
 }
 
-// LabelValues implements storepb.StoreServer.
-func (s *Server) LabelValues(in *storepb.LabelsRequest, stream grpc.ServerStreamingServer[storepb.LabelsFrame]) error {
+func (s *storeServer) LabelValues(in *storepb.LabelsRequest, stream grpc.ServerStreamingServer[storepb.LabelsFrame]) error {
 	return s.labels(in, stream, func(
 		q storage.LabelQuerier, ctx context.Context, hints *storage.LabelHints, matchers ...*labels.Matcher,
 	) ([]string, annotations.Annotations, error) {
@@ -239,31 +230,31 @@ func (s *Server) LabelValues(in *storepb.LabelsRequest, stream grpc.ServerStream
 	})
 }
 
-// askLabels is storage.LabelQuerier.LabelNames, or LabelValues of one label.
-type askLabels = func(
+// labelsFunc abstracts over LabelNames and LabelValues.
+type labelsFunc = func(
 	storage.LabelQuerier, context.Context, *storage.LabelHints, ...*labels.Matcher,
 ) ([]string, annotations.Annotations, error)
 
-func (s *Server) labels(
-	in *storepb.LabelsRequest, stream grpc.ServerStreamingServer[storepb.LabelsFrame], ask askLabels,
+func (s *storeServer) labels(
+	in *storepb.LabelsRequest, stream grpc.ServerStreamingServer[storepb.LabelsFrame], query labelsFunc,
 ) error {
-	matchers, err := wanted(in.GetLimit(), in.GetMatchers())
+	matchers, err := parseRequest(in.GetLimit(), in.GetMatchers())
 	if err != nil {
-		return wire.ToStatus(series.Errorf(series.Invalid, "labels of tenant %s: %w", in.GetTenant(), err))
+		return transport.ToStatus(series.Errorf(series.Invalid, "query labels for tenant %s: %w", in.GetTenant(), err))
 	}
 	q, _, err := s.ingester.ChunkQuerier(stream.Context(), in.GetTenant(), in.GetMint(), in.GetMaxt(), nil)
 	if err != nil {
-		return wire.ToStatus(err)
+		return transport.ToStatus(err)
 	}
 	defer q.Close()
-	values, warnings, err := ask(q, stream.Context(), &storage.LabelHints{Limit: int(in.GetLimit())}, matchers...)
+	values, warnings, err := query(q, stream.Context(), &storage.LabelHints{Limit: int(in.GetLimit())}, matchers...)
 	if err != nil {
-		return wire.ToStatus(err)
+		return transport.ToStatus(err)
 	}
-	return sendLabels(stream, values, texts(warnings))
+	return sendLabels(stream, values, warningStrings(warnings))
 }
 
-// sendLabels sends copies of values, which may be those of a mapped block.
+// sendLabels copies values, which may point into a memory-mapped block.
 func sendLabels(stream grpc.ServerStreamingServer[storepb.LabelsFrame], values, warnings []string) error {
 	f := &storepb.LabelsFrame{}
 	for _, v := range values {
@@ -280,40 +271,38 @@ func sendLabels(stream grpc.ServerStreamingServer[storepb.LabelsFrame], values, 
 	return stream.Send(f)
 }
 
-// Exemplars implements storepb.StoreServer.
-func (s *Server) Exemplars(ctx context.Context, in *storepb.ExemplarsRequest) (*storepb.ExemplarsResponse, error) {
+func (s *storeServer) Exemplars(ctx context.Context, in *storepb.ExemplarsRequest) (*storepb.ExemplarsResponse, error) {
 	var sets [][]*labels.Matcher
 	for i, m := range in.GetAny() {
-		matchers, err := matchersOf(m.GetMatchers())
+		matchers, err := fromMatchers(m.GetMatchers())
 		if err != nil {
-			return nil, wire.ToStatus(series.Errorf(series.Invalid, "exemplars of tenant %s: set %d: %w", in.GetTenant(), i, err))
+			return nil, transport.ToStatus(series.Errorf(series.Invalid, "query exemplars for tenant %s: matcher set %d: %w", in.GetTenant(), i, err))
 		}
 		sets = append(sets, matchers)
 	}
 	q, err := s.ingester.ExemplarQuerier(ctx, in.GetTenant())
 	if err != nil {
-		return nil, wire.ToStatus(err)
+		return nil, transport.ToStatus(err)
 	}
 	found, err := q.Select(in.GetMint(), in.GetMaxt(), sets...)
 	if err != nil {
-		return nil, wire.ToStatus(err)
+		return nil, transport.ToStatus(err)
 	}
 	out := &storepb.ExemplarsResponse{}
 	for _, r := range found {
-		one := &storepb.ExemplarSeries{Labels: series.AppendLabels(nil, r.SeriesLabels)}
+		es := &storepb.ExemplarSeries{Labels: series.AppendLabels(nil, r.SeriesLabels)}
 		for _, x := range r.Exemplars {
-			one.Exemplars = append(one.Exemplars, &storepb.Exemplar{Labels: series.AppendLabels(nil, x.Labels), Value: x.Value, Time: x.Ts, HasTime: x.HasTs})
+			es.Exemplars = append(es.Exemplars, &storepb.Exemplar{Labels: series.AppendLabels(nil, x.Labels), Value: x.Value, Time: x.Ts, HasTime: x.HasTs})
 		}
-		out.Series = append(out.Series, one)
+		out.Series = append(out.Series, es)
 	}
 	return out, nil
 }
 
-// Metadata implements storepb.StoreServer.
-func (s *Server) Metadata(ctx context.Context, in *storepb.MetadataRequest) (*storepb.MetadataResponse, error) {
+func (s *storeServer) Metadata(ctx context.Context, in *storepb.MetadataRequest) (*storepb.MetadataResponse, error) {
 	families, err := s.ingester.Metadata(ctx, in.GetTenant(), in.GetFamily())
 	if err != nil {
-		return nil, wire.ToStatus(err)
+		return nil, transport.ToStatus(err)
 	}
 	out := &storepb.MetadataResponse{}
 	for _, family := range slices.Sorted(maps.Keys(families)) {
@@ -324,14 +313,13 @@ func (s *Server) Metadata(ctx context.Context, in *storepb.MetadataRequest) (*st
 	return out, nil
 }
 
-// HeadStats implements storepb.StoreServer.
-func (s *Server) HeadStats(ctx context.Context, in *storepb.HeadStatsRequest) (*storepb.HeadStatsResponse, error) {
+func (s *storeServer) HeadStats(ctx context.Context, in *storepb.HeadStatsRequest) (*storepb.HeadStatsResponse, error) {
 	if in.GetLimit() < 0 || in.GetLimit() > math.MaxInt32 {
-		return nil, wire.ToStatus(series.Errorf(series.Invalid, "limit %d of head statistics", in.GetLimit()))
+		return nil, transport.ToStatus(series.Errorf(series.Invalid, "invalid head stats limit %d", in.GetLimit()))
 	}
 	stats, n, err := s.ingester.HeadStats(ctx, in.GetTenant(), in.GetLabel(), int(in.GetLimit()))
 	if err != nil {
-		return nil, wire.ToStatus(err)
+		return nil, transport.ToStatus(err)
 	}
 	out := &storepb.HeadStatsResponse{Chunks: n}
 	if stats == nil {
@@ -352,12 +340,11 @@ func toStats(stats []index.Stat) (out []*storepb.Stat) {
 	return out
 }
 
-// matchersOf reads matchers that came over the wire.
-func matchersOf(in []*storepb.Matcher) ([]*labels.Matcher, error) {
+func fromMatchers(in []*storepb.Matcher) ([]*labels.Matcher, error) {
 	all := make([]*labels.Matcher, 0, len(in))
 	for i, m := range in {
 		if m.GetType() > uint32(labels.MatchNotRegexp) {
-			return nil, fmt.Errorf("matcher %d is of type %d, which is unknown", i, m.GetType())
+			return nil, fmt.Errorf("matcher %d: unknown type %d", i, m.GetType())
 		}
 		matcher, err := labels.NewMatcher(labels.MatchType(m.GetType()), string(m.GetName()), string(m.GetValue()))
 		if err != nil {
@@ -368,7 +355,7 @@ func matchersOf(in []*storepb.Matcher) ([]*labels.Matcher, error) {
 	return all, nil
 }
 
-func hintsOf(h *storepb.Hints) *storage.SelectHints {
+func fromHints(h *storepb.Hints) *storage.SelectHints {
 	if h == nil {
 		return nil
 	}

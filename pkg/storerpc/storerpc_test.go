@@ -1,4 +1,4 @@
-package storewire
+package storerpc
 
 import (
 	"context"
@@ -38,7 +38,7 @@ import (
 	"github.com/varvedb/varve/proto/storepb"
 )
 
-// dialStore serves s on loopback and returns a client of it.
+// dialStore serves s on loopback and returns a connected client.
 func dialStore(t testing.TB, s storepb.StoreServer) *Client {
 	t.Helper()
 	server := grpc.NewServer()
@@ -73,10 +73,10 @@ func newIngester(t testing.TB) *ingester.Ingester {
 	return i
 }
 
-// rawSeries is all that a chunk querier tells of a series.
+// rawSeries is a series in comparable form.
 type rawSeries struct {
 	labels string
-	chunks []string // or samples
+	chunks []string
 	resets []histogram.CounterResetHint
 }
 
@@ -101,11 +101,11 @@ func readRaw(t testing.TB, r Reader, hints *storage.SelectHints, ms ...*labels.M
 	return all
 }
 
-var everything = labels.MustNewMatcher(labels.MatchRegexp, "__name__", ".+")
+var matchAll = labels.MustNewMatcher(labels.MatchRegexp, "__name__", ".+")
 
 const fixtureSeries = 10_008
 
-// fill gives r one of everything.
+// fill appends every kind of sample, plus exemplars and metadata.
 func fill(t testing.TB, r *ingester.Ingester) {
 	b := &series.Batch{}
 	put := func(e series.Entry, pairs ...string) {
@@ -129,7 +129,7 @@ func fill(t testing.TB, r *ingester.Ingester) {
 		many = append(many, series.Sample{ST: at(-time.Minute), T: at(time.Duration(i) * time.Second), V: float64(i) * 1.1})
 	}
 	rnd := rand.New(rand.NewPCG(1, 2))
-	for i := range 80_000 { // some 9 bytes each: more than two frames
+	for i := range 80_000 { // about 9 bytes each, spanning more than two frames
 		random = append(random, series.Sample{T: at(time.Duration(i) * 70 * time.Millisecond), V: rnd.NormFloat64()})
 	}
 	put(series.Entry{Samples: floats(many...)}, "__name__", "long")
@@ -156,50 +156,49 @@ func fill(t testing.TB, r *ingester.Ingester) {
 	}
 	for i := range fixtureSeries - len(b.Entries) {
 		put(series.Entry{Samples: floats(series.Sample{T: at(0), V: float64(i)}, series.Sample{T: at(time.Minute), V: float64(-i)})},
-			"__name__", "many", "i", fmt.Sprint(i), "filler", "of a length as labels have it, some hundred bytes for each of the series")
+			"__name__", "many", "i", fmt.Sprint(i), "filler", "padding that brings each label set to a realistic size of over 100 bytes")
 	}
 	b.Metadata = []series.Metadata{{Family: "h"}, {Family: "k"}}
 	b.Metadata[0].Help, b.Metadata[1].Help = "A histogram.", "K."
 	send()
-	// Late samples make chunks that overlap others: alone, in a row, of histograms.
+	// Out-of-order samples create overlapping chunks.
 	put(series.Entry{Samples: floats(series.Sample{T: at(500*time.Millisecond + 10*time.Second), V: 7}, series.Sample{T: at(500*time.Millisecond + 600*time.Second), V: 8})}, "__name__", "long")
-	var late []series.Sample
+	var ooo []series.Sample
 	for i := range 300 {
-		late = append(late, series.Sample{T: at(time.Duration(i)*time.Second + 33*time.Millisecond), V: float64(i)})
+		ooo = append(ooo, series.Sample{T: at(time.Duration(i)*time.Second + 33*time.Millisecond), V: float64(i)})
 	}
-	put(series.Entry{Samples: floats(late...)}, "__name__", "huge")
+	put(series.Entry{Samples: floats(ooo...)}, "__name__", "huge")
 	b.Histograms = []series.Histogram{{T: at(101 * time.Second), H: tsdbutil.GenerateTestHistogram(51)}, {T: at(103 * time.Second), FH: tsdbutil.GenerateTestFloatHistogram(52)}}
 	put(series.Entry{Histograms: series.Range{From: 0, To: 1}}, "__name__", "h")
 	put(series.Entry{Histograms: series.Range{From: 1, To: 2}}, "__name__", "fh")
 	send()
 }
 
-// few matches the series of the fixture that are unlike each other.
-var few = labels.MustNewMatcher(labels.MatchNotRegexp, "__name__", "many|")
+// matchSpecial matches all fixture series except the filler.
+var matchSpecial = labels.MustNewMatcher(labels.MatchNotRegexp, "__name__", "many|")
 
-// Through the wire comes what the ingester itself answers, to the byte.
-func TestStoreAnswersAsTheIngester(t *testing.T) {
+func TestClientMatchesIngester(t *testing.T) {
 	r := newIngester(t)
 	fill(t, r)
-	c := dialStore(t, NewServer(r))
+	c := dialStore(t, newServer(r))
 	ranges := map[string]*storage.SelectHints{
-		"none":     nil,
-		"all":      {Start: math.MinInt64, End: math.MaxInt64},
-		"cut":      {Start: at(90*time.Second + 1), End: at(700 * time.Second), Step: 1000, Func: "rate", Range: 1000, Grouping: []string{"i"}, By: true},
-		"uncut":    {Start: at(90*time.Second + 1), End: at(700 * time.Second), DisableTrimming: true},
-		"a moment": {Start: at(100 * time.Second), End: at(100 * time.Second)},
-		"nothing":  {Start: at(5 * time.Hour), End: at(6 * time.Hour)},
-		"limited":  {Start: at(0), End: at(time.Hour), Limit: 10},
+		"none":      nil,
+		"all":       {Start: math.MinInt64, End: math.MaxInt64},
+		"trimmed":   {Start: at(90*time.Second + 1), End: at(700 * time.Second), Step: 1000, Func: "rate", Range: 1000, Grouping: []string{"i"}, By: true},
+		"untrimmed": {Start: at(90*time.Second + 1), End: at(700 * time.Second), DisableTrimming: true},
+		"instant":   {Start: at(100 * time.Second), End: at(100 * time.Second)},
+		"nothing":   {Start: at(5 * time.Hour), End: at(6 * time.Hour)},
+		"limited":   {Start: at(0), End: at(time.Hour), Limit: 10},
 	}
 	for name, hints := range ranges {
 		t.Run("chunks "+name, func(t *testing.T) {
-			require.Equal(t, readRaw(t, r, hints, everything), readRaw(t, c, hints, everything))
+			require.Equal(t, readRaw(t, r, hints, matchAll), readRaw(t, c, hints, matchAll))
 		})
 	}
-	require.Len(t, readRaw(t, c, nil, everything), fixtureSeries)
+	require.Len(t, readRaw(t, c, nil, matchAll), fixtureSeries)
 	for _, m := range []*labels.Matcher{
 		labels.MustNewMatcher(labels.MatchEqual, "__name__", "none"), labels.MustNewMatcher(labels.MatchNotRegexp, "__name__", ".+"),
-		labels.MustNewMatcher(labels.MatchEqual, "__name__", "\xff"), // is no UTF-8
+		labels.MustNewMatcher(labels.MatchEqual, "__name__", "\xff"), // invalid UTF-8
 	} {
 		require.Empty(t, readRaw(t, c, nil, m), m)
 		require.Equal(t, readRaw(t, r, nil, m), readRaw(t, c, nil, m))
@@ -210,19 +209,19 @@ func TestStoreAnswersAsTheIngester(t *testing.T) {
 		}
 		return names
 	}
-	which := &storage.SelectHints{Start: at(0), End: at(time.Minute), Func: "series"}
-	require.Equal(t, names(readRaw(t, r, which, everything)), names(readRaw(t, c, which, everything)))
+	seriesHints := &storage.SelectHints{Start: at(0), End: at(time.Minute), Func: "series"}
+	require.Equal(t, names(readRaw(t, r, seriesHints, matchAll)), names(readRaw(t, c, seriesHints, matchAll)))
 
-	for name, reader := range map[string]Reader{"in process": r, "through the wire": c} {
-		t.Run(name, func(t *testing.T) { checkRest(t, reader) })
+	for name, reader := range map[string]Reader{"in process": r, "remote": c} {
+		t.Run(name, func(t *testing.T) { checkMetadataAPIs(t, reader) })
 	}
 	xr, err := r.ExemplarQuerier(t.Context(), "a")
 	require.NoError(t, err)
 	xc, err := c.ExemplarQuerier(t.Context(), "a")
 	require.NoError(t, err)
-	want, err := xr.Select(at(0), at(time.Hour), []*labels.Matcher{everything}, []*labels.Matcher{few})
+	want, err := xr.Select(at(0), at(time.Hour), []*labels.Matcher{matchAll}, []*labels.Matcher{matchSpecial})
 	require.NoError(t, err)
-	got, err := xc.Select(at(0), at(time.Hour), []*labels.Matcher{everything}, []*labels.Matcher{few})
+	got, err := xc.Select(at(0), at(time.Hour), []*labels.Matcher{matchAll}, []*labels.Matcher{matchSpecial})
 	require.NoError(t, err)
 	require.Equal(t, fmt.Sprint(want), fmt.Sprint(got))
 	for _, label := range []string{"__name__", "i"} {
@@ -235,8 +234,8 @@ func TestStoreAnswersAsTheIngester(t *testing.T) {
 	}
 }
 
-// checkRest looks at all but Select.
-func checkRest(t *testing.T, reader Reader) {
+// checkMetadataAPIs exercises every method except Select.
+func checkMetadataAPIs(t *testing.T, reader Reader) {
 	ctx := t.Context()
 	q, _, err := reader.ChunkQuerier(ctx, "a", at(0), at(time.Hour), nil)
 	require.NoError(t, err)
@@ -258,45 +257,44 @@ func checkRest(t *testing.T, reader Reader) {
 	require.Empty(t, values)
 	xq, err := reader.ExemplarQuerier(ctx, "a")
 	require.NoError(t, err)
-	found, err := xq.Select(at(0), at(time.Hour), []*labels.Matcher{everything})
+	found, err := xq.Select(at(0), at(time.Hour), []*labels.Matcher{matchAll})
 	require.NoError(t, err)
 	require.Len(t, found, 1)
 	require.Equal(t, `{trace_id="x"}`, found[0].Exemplars[0].Labels.String())
 	require.Equal(t, at(time.Second), found[0].Exemplars[0].Ts)
 	require.Equal(t, `{}`, found[0].Exemplars[1].Labels.String())
-	facts, err := reader.Metadata(ctx, "a", "")
+	meta, err := reader.Metadata(ctx, "a", "")
 	require.NoError(t, err)
-	require.Equal(t, "A histogram.", facts["h"][0].Help)
-	require.Len(t, facts, 2)
-	facts, err = reader.Metadata(ctx, "a", "none")
+	require.Equal(t, "A histogram.", meta["h"][0].Help)
+	require.Len(t, meta, 2)
+	meta, err = reader.Metadata(ctx, "a", "none")
 	require.NoError(t, err)
-	require.Nil(t, facts)
+	require.Nil(t, meta)
 	stats, n, err := reader.HeadStats(ctx, "a", "__name__", 2)
 	require.NoError(t, err)
 	require.EqualValues(t, fixtureSeries, stats.NumSeries)
 	require.EqualValues(t, "many", stats.IndexPostingStats.CardinalityMetricsStats[0].Name)
 	require.Len(t, stats.IndexPostingStats.CardinalityMetricsStats, 2)
 	require.Positive(t, n)
-	stats, _, err = reader.HeadStats(ctx, "nobody", "__name__", 2)
+	stats, _, err = reader.HeadStats(ctx, "unknown", "__name__", 2)
 	require.NoError(t, err)
 	require.Nil(t, stats)
-	nobody, _, err := reader.ChunkQuerier(ctx, "nobody", 0, 1, nil)
+	empty, _, err := reader.ChunkQuerier(ctx, "unknown", 0, 1, nil)
 	require.NoError(t, err)
-	require.False(t, nobody.Select(ctx, true, nil, everything).Next())
-	require.NoError(t, nobody.Close())
+	require.False(t, empty.Select(ctx, true, nil, matchAll).Next())
+	require.NoError(t, empty.Close())
 }
 
-// selectOf begins to read series of tenant a.
-func selectOf(ctx context.Context, c *Client) *chunkSet {
-	return c.reader("a", math.MinInt64, math.MaxInt64).sel(ctx, nil, []*labels.Matcher{everything})
+func selectAll(ctx context.Context, c *Client) *chunkSet {
+	return c.reader("a", math.MinInt64, math.MaxInt64).selectChunks(ctx, nil, []*labels.Matcher{matchAll})
 }
 
-func TestASelectionEndsWithItsQuerier(t *testing.T) {
+func TestCloseCancelsSelect(t *testing.T) {
 	r := newIngester(t)
 	fill(t, r)
-	q, _, err := dialStore(t, NewServer(r)).ChunkQuerier(t.Context(), "a", math.MinInt64, math.MaxInt64, nil)
+	q, _, err := dialStore(t, newServer(r)).ChunkQuerier(t.Context(), "a", math.MinInt64, math.MaxInt64, nil)
 	require.NoError(t, err)
-	set := q.Select(t.Context(), true, nil, everything)
+	set := q.Select(t.Context(), true, nil, matchAll)
 	require.True(t, set.Next())
 	require.NoError(t, q.Close())
 	for set.Next() {
@@ -304,47 +302,46 @@ func TestASelectionEndsWithItsQuerier(t *testing.T) {
 	require.ErrorIs(t, set.Err(), context.Canceled)
 }
 
-// listed is a store of given series.
-type listed struct {
+// fakeReader serves a fixed list of series.
+type fakeReader struct {
 	Reader
 	series   []storage.ChunkSeries
-	warnings []string // the first before the first series, the others after the last
-	err      error    // after the last series
+	warnings []string // the first is reported immediately, the rest at the end
+	err      error    // returned after the last series
 	open     atomic.Int64
 }
 
-func (l *listed) ChunkQuerier(context.Context, string, int64, int64, series.BlockSet) (storage.ChunkQuerier, series.BlockSet, error) {
+func (l *fakeReader) ChunkQuerier(context.Context, string, int64, int64, series.BlockSet) (storage.ChunkQuerier, series.BlockSet, error) {
 	l.open.Add(1)
-	return &listedQuerier{storage.NoopChunkedQuerier(), l}, nil, nil
+	return &fakeQuerier{storage.NoopChunkedQuerier(), l}, nil, nil
 }
 
-type listedQuerier struct {
+type fakeQuerier struct {
 	storage.ChunkQuerier
-	l *listed
+	l *fakeReader
 }
 
-func (q *listedQuerier) Close() error { q.l.open.Add(-1); return nil }
+func (q *fakeQuerier) Close() error { q.l.open.Add(-1); return nil }
 
-func (q *listedQuerier) Select(context.Context, bool, *storage.SelectHints, ...*labels.Matcher) storage.ChunkSeriesSet {
-	return &listedSet{l: q.l, n: -1}
+func (q *fakeQuerier) Select(context.Context, bool, *storage.SelectHints, ...*labels.Matcher) storage.ChunkSeriesSet {
+	return &fakeSet{l: q.l, n: -1}
 }
 
-// seriesOf returns a series with these chunks.
-func seriesOf(ls labels.Labels, all ...chunks.Meta) storage.ChunkSeries {
+func newSeries(ls labels.Labels, all ...chunks.Meta) storage.ChunkSeries {
 	return &storage.ChunkSeriesEntry{Lset: ls, ChunkIteratorFn: func(chunks.Iterator) chunks.Iterator {
 		return storage.NewListChunkSeriesIterator(all...)
 	}}
 }
 
-type listedSet struct {
-	l *listed
+type fakeSet struct {
+	l *fakeReader
 	n int
 }
 
-func (s *listedSet) Next() bool              { s.n++; return s.n < len(s.l.series) }
-func (s *listedSet) At() storage.ChunkSeries { return s.l.series[s.n] }
-func (s *listedSet) Err() error              { return s.l.err }
-func (s *listedSet) Warnings() (w annotations.Annotations) {
+func (s *fakeSet) Next() bool              { s.n++; return s.n < len(s.l.series) }
+func (s *fakeSet) At() storage.ChunkSeries { return s.l.series[s.n] }
+func (s *fakeSet) Err() error              { return s.l.err }
+func (s *fakeSet) Warnings() (w annotations.Annotations) {
 	for i, text := range s.l.warnings {
 		if i == 0 || s.n >= len(s.l.series) {
 			w.Add(errors.New(text))
@@ -353,8 +350,8 @@ func (s *listedSet) Warnings() (w annotations.Annotations) {
 	return w
 }
 
-// Each of Prometheus' encodings passes as it is, also in chunks that overlap or are larger than a frame.
-func TestStoreTakesAllEncodings(t *testing.T) {
+// Chunks pass through unchanged, even if they overlap or exceed the frame size.
+func TestSelectAllEncodings(t *testing.T) {
 	var want []chunks.Meta
 	for e := chunkenc.EncXOR; e <= chunkenc.EncFloatHistogramST; e++ {
 		for k := range 2 {
@@ -380,30 +377,29 @@ func TestStoreTakesAllEncodings(t *testing.T) {
 	slices.SortStableFunc(want, func(a, b chunks.Meta) int { return int(a.MinTime - b.MinTime) })
 	large, err := chunkenc.FromData(chunkenc.EncXOR, make([]byte, 3*frameBytes))
 	require.NoError(t, err)
-	l := &listed{series: []storage.ChunkSeries{
-		seriesOf(labels.FromStrings("a", "b"), want...),
-		seriesOf(labels.FromStrings("a", "c")),
-		seriesOf(labels.FromStrings("a", "d"), chunks.Meta{Chunk: large}, chunks.Meta{Chunk: large}),
-		seriesOf(labels.FromStrings("a", "d", "e", strings.Repeat("f", 2*frameBytes)), want...),
-		seriesOf(labels.FromStrings("b", "a"), chunks.Meta{MinTime: math.MinInt64, MaxTime: math.MaxInt64, Chunk: large}),
+	l := &fakeReader{series: []storage.ChunkSeries{
+		newSeries(labels.FromStrings("a", "b"), want...),
+		newSeries(labels.FromStrings("a", "c")),
+		newSeries(labels.FromStrings("a", "d"), chunks.Meta{Chunk: large}, chunks.Meta{Chunk: large}),
+		newSeries(labels.FromStrings("a", "d", "e", strings.Repeat("f", 2*frameBytes)), want...),
+		newSeries(labels.FromStrings("b", "a"), chunks.Meta{MinTime: math.MinInt64, MaxTime: math.MaxInt64, Chunk: large}),
 	}}
-	c := dialStore(t, NewServer(l))
-	require.Equal(t, readRaw(t, l, nil, everything), readRaw(t, c, nil, everything))
+	c := dialStore(t, newServer(l))
+	require.Equal(t, readRaw(t, l, nil, matchAll), readRaw(t, c, nil, matchAll))
 
 	require.Eventually(t, func() bool { return l.open.Load() == 0 }, time.Minute, time.Millisecond)
 }
 
-// What fails in the middle of a stream fails with its kind, after all that came before.
-func TestStoreFailsInTheMiddle(t *testing.T) {
+func TestSelectMidStreamError(t *testing.T) {
 	for _, kind := range []series.Kind{series.Invalid, series.Limited, series.Unavailable, series.Corrupt, series.Internal} {
-		l := &listed{err: series.Errorf(kind, "the block is on fire")}
+		l := &fakeReader{err: series.Errorf(kind, "the block is on fire")}
 		chunk, err := chunkenc.FromData(chunkenc.EncXOR, make([]byte, 1000))
 		require.NoError(t, err)
 		for i := range 2000 {
-			l.series = append(l.series, seriesOf(labels.FromStrings("n", fmt.Sprintf("%09d", i)), chunks.Meta{Chunk: chunk}))
+			l.series = append(l.series, newSeries(labels.FromStrings("n", fmt.Sprintf("%09d", i)), chunks.Meta{Chunk: chunk}))
 		}
-		c := dialStore(t, NewServer(l))
-		set := selectOf(t.Context(), c)
+		c := dialStore(t, newServer(l))
+		set := selectAll(t.Context(), c)
 		n := 0
 		for set.Next() {
 			n++
@@ -416,13 +412,13 @@ func TestStoreFailsInTheMiddle(t *testing.T) {
 	}
 }
 
-func TestStoreWarns(t *testing.T) {
+func TestSelectWarnings(t *testing.T) {
 	for n := range 4 {
-		l := &listed{warnings: []string{"early", "late \xff"}[:min(n, 2)]}
+		l := &fakeReader{warnings: []string{"early", "late \xff"}[:min(n, 2)]}
 		if n == 3 {
-			l.series = []storage.ChunkSeries{seriesOf(labels.FromStrings("a", "b"))}
+			l.series = []storage.ChunkSeries{newSeries(labels.FromStrings("a", "b"))}
 		}
-		set := selectOf(t.Context(), dialStore(t, NewServer(l)))
+		set := selectAll(t.Context(), dialStore(t, newServer(l)))
 		for set.Next() {
 		}
 		require.NoError(t, set.Err())
@@ -431,22 +427,21 @@ func TestStoreWarns(t *testing.T) {
 	}
 }
 
-// faulty fails where it is told to.
-type faulty struct {
+type failingReader struct {
 	Reader
 	err error
 }
 
-func (f faulty) ChunkQuerier(context.Context, string, int64, int64, series.BlockSet) (storage.ChunkQuerier, series.BlockSet, error) {
+func (f failingReader) ChunkQuerier(context.Context, string, int64, int64, series.BlockSet) (storage.ChunkQuerier, series.BlockSet, error) {
 	return nil, nil, f.err
 }
 
-func TestStoreErrorsKeepTheirKind(t *testing.T) {
+func TestErrorKindPreserved(t *testing.T) {
 	for _, kind := range []series.Kind{series.Invalid, series.Limited, series.Unavailable, series.Corrupt, series.Internal} {
-		c := dialStore(t, NewServer(faulty{err: series.Errorf(kind, "the block is on fire")}))
+		c := dialStore(t, newServer(failingReader{err: series.Errorf(kind, "the block is on fire")}))
 		q, _, err := c.ChunkQuerier(t.Context(), "a", 0, 1, nil)
 		require.NoError(t, err)
-		set := q.Select(t.Context(), true, nil, everything)
+		set := q.Select(t.Context(), true, nil, matchAll)
 		require.False(t, set.Next())
 		require.Equal(t, kind, series.KindOf(set.Err()), kind)
 		require.ErrorContains(t, set.Err(), "ingester ingester-1: the block is on fire")
@@ -459,8 +454,8 @@ func TestStoreErrorsKeepTheirKind(t *testing.T) {
 	}
 }
 
-func TestStoreRefusesWhatCannotBe(t *testing.T) {
-	c := dialStore(t, NewServer(newIngester(t)))
+func TestInvalidRequests(t *testing.T) {
+	c := dialStore(t, newServer(newIngester(t)))
 	for _, m := range []*storepb.Matcher{{Type: 4, Name: []byte("a")}, {Type: 2, Name: []byte("a"), Value: []byte("(")}} {
 		stream, err := c.rpc.Select(t.Context(), &storepb.SelectRequest{Tenant: "a", Matchers: []*storepb.Matcher{m}})
 		require.NoError(t, err)
@@ -486,20 +481,20 @@ func TestStoreRefusesWhatCannotBe(t *testing.T) {
 	require.Equal(t, codes.InvalidArgument, status.Code(err), err)
 }
 
-// endless is a store with as many series as anybody reads; it notes when it was closed.
-type endless struct {
+// endlessReader yields series until its context is canceled.
+type endlessReader struct {
 	Reader
 	closed chan struct{}
 	read   atomic.Int64 // series
 }
 
-func (e *endless) ChunkQuerier(context.Context, string, int64, int64, series.BlockSet) (storage.ChunkQuerier, series.BlockSet, error) {
+func (e *endlessReader) ChunkQuerier(context.Context, string, int64, int64, series.BlockSet) (storage.ChunkQuerier, series.BlockSet, error) {
 	return endlessQuerier{storage.NoopChunkedQuerier(), e}, nil, nil
 }
 
 type endlessQuerier struct {
 	storage.ChunkQuerier
-	e *endless
+	e *endlessReader
 }
 
 func (q endlessQuerier) Close() error { close(q.e.closed); return nil }
@@ -512,7 +507,7 @@ type endlessSet struct {
 	storage.ChunkSeriesSet
 	ctx context.Context
 	n   int
-	e   *endless
+	e   *endlessReader
 }
 
 func (s *endlessSet) Next() bool { s.n++; s.e.read.Add(1); return s.ctx.Err() == nil }
@@ -522,34 +517,34 @@ func (s *endlessSet) At() storage.ChunkSeries {
 	for i := range int64(100) {
 		app.Append(0, i, float64(i)*1.1)
 	}
-	return seriesOf(labels.FromStrings("n", fmt.Sprintf("%09d", s.n)), chunks.Meta{MaxTime: 99, Chunk: c})
+	return newSeries(labels.FromStrings("n", fmt.Sprintf("%09d", s.n)), chunks.Meta{MaxTime: 99, Chunk: c})
 }
 func (s *endlessSet) Err() error { return s.ctx.Err() }
 
-// Whoever stops to read, closes or cancels lets the server's querier go.
-func TestStoreStreamsEnd(t *testing.T) {
+// Abandoning a stream must close the server's querier.
+func TestStreamCleanup(t *testing.T) {
 	for name, end := range map[string]func(cancel func(), q storage.ChunkQuerier){
-		"cancelled": func(cancel func(), _ storage.ChunkQuerier) { cancel() },
-		"closed":    func(_ func(), q storage.ChunkQuerier) { _ = q.Close() },
+		"canceled": func(cancel func(), _ storage.ChunkQuerier) { cancel() },
+		"closed":   func(_ func(), q storage.ChunkQuerier) { _ = q.Close() },
 		"not read": func(cancel func(), _ storage.ChunkQuerier) {
-			time.Sleep(300 * time.Millisecond) // the server waits in Send
+			time.Sleep(300 * time.Millisecond) // let the server block in Send
 			cancel()
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			e := &endless{closed: make(chan struct{})}
-			c := dialStore(t, NewServer(e))
+			e := &endlessReader{closed: make(chan struct{})}
+			c := dialStore(t, newServer(e))
 			ctx, cancel := context.WithCancel(t.Context())
 			defer cancel()
 			q, _, err := c.ChunkQuerier(ctx, "a", 0, 1, nil)
 			require.NoError(t, err)
-			set := q.Select(ctx, true, nil, everything)
+			set := q.Select(ctx, true, nil, matchAll)
 			for range 1000 {
 				require.True(t, set.Next())
 			}
 			end(cancel, q)
-			require.Less(t, e.read.Load(), int64(10_000), "flow control holds the server back")
-			for set.Next() { // what had come
+			require.Less(t, e.read.Load(), int64(10_000), "flow control must throttle the server")
+			for set.Next() { // drain buffered frames
 			}
 			require.Equal(t, series.Unavailable, series.KindOf(set.Err()))
 			require.ErrorIs(t, set.Err(), context.Canceled)
@@ -561,8 +556,8 @@ func TestStoreStreamsEnd(t *testing.T) {
 
 func FuzzFrame(f *testing.F) {
 	f.Add([]byte("\x0a\x06\x0a\x01a\x12\x01b"), []byte{8, 1, 1, 0, 10, 5}, []byte{0, 2, 1, 2}, false)
-	f.Fuzz(func(t *testing.T, ls, numbers, data []byte, goesOn bool) {
-		in := &storepb.SelectFrame{Labels: ls, Data: data, GoesOn: goesOn}
+	f.Fuzz(func(t *testing.T, ls, numbers, data []byte, continued bool) {
+		in := &storepb.SelectFrame{Labels: ls, Data: data, GoesOn: continued}
 		for i, n := range numbers {
 			switch i % 6 {
 			case 0:
@@ -580,32 +575,32 @@ func FuzzFrame(f *testing.F) {
 			}
 		}
 		set := &chunkSet{c: &Client{}, builder: &labelBuilder{}, stop: func() {}, ended: true}
-		if goesOn {
-			set.open = &chunkSeries{}
+		if continued {
+			set.pending = &chunkSeries{}
 		}
 		if set.frame.reset(in) != nil {
 			return
 		}
 		for set.Next() {
-			for _, m := range set.at.chunks {
-				m.Chunk.Iterator(nil) // reads the header without looking
+			for _, m := range set.cur.chunks {
+				m.Chunk.Iterator(nil) // panics on a truncated header
 			}
 		}
 	})
 }
 
-// liar sends frames that do not add up.
-type liar struct {
+// cannedServer sends fixed, possibly malformed frames.
+type cannedServer struct {
 	storepb.UnimplementedStoreServer
 	frames []*storepb.SelectFrame
 	labels *storepb.LabelsFrame
 }
 
-func (l liar) LabelNames(_ *storepb.LabelsRequest, stream grpc.ServerStreamingServer[storepb.LabelsFrame]) error {
+func (l cannedServer) LabelNames(_ *storepb.LabelsRequest, stream grpc.ServerStreamingServer[storepb.LabelsFrame]) error {
 	return stream.Send(l.labels)
 }
 
-func (l liar) Select(_ *storepb.SelectRequest, stream grpc.ServerStreamingServer[storepb.SelectFrame]) error {
+func (l cannedServer) Select(_ *storepb.SelectRequest, stream grpc.ServerStreamingServer[storepb.SelectFrame]) error {
 	for _, f := range l.frames {
 		if err := stream.Send(f); err != nil {
 			return err
@@ -614,43 +609,43 @@ func (l liar) Select(_ *storepb.SelectRequest, stream grpc.ServerStreamingServer
 	return nil
 }
 
-func TestBrokenFramesAreErrors(t *testing.T) {
+func TestMalformedSelectFrames(t *testing.T) {
 	ls := []byte("\x0a\x06\x0a\x01a\x12\x01b")
 	for name, frames := range map[string][]*storepb.SelectFrame{
-		"counts":           {{Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{1}}},
-		"bytes":            {{Labels: ls, LabelSizes: []uint32{7}, ChunkCounts: []uint32{0}}},
-		"labels":           {{Labels: []byte("nonsense"), LabelSizes: []uint32{8}, ChunkCounts: []uint32{0}}},
-		"nothing to go on": {{GoesOn: true, ChunkCounts: []uint32{0}}},
-		"an encoding":      {{Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{1}, Encodings: []uint32{77}, Starts: []int64{0}, Spans: []int64{0}, Sizes: []uint32{2}, Data: []byte{0, 0}}},
-		"no labels":        {{LabelSizes: []uint32{0}, ChunkCounts: []uint32{0}}},
-		"order":            {{Labels: slices.Concat(ls, ls), LabelSizes: []uint32{8, 8}, ChunkCounts: []uint32{0, 0}}},
-		"order of frames":  {{Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{0}}, {Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{0}}},
-		"lengths":          {{Labels: []byte("\x0a\x87\x00\x0a\x01a\x12\x02bb"), LabelSizes: []uint32{10}, ChunkCounts: []uint32{0}}},
-		"a span":           {{Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{1}, Encodings: []uint32{1}, Starts: []int64{0}, Spans: []int64{-1}, Sizes: []uint32{2}, Data: []byte{0, 0}}},
-		"a header":         {{Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{1}, Encodings: []uint32{2}, Starts: []int64{0}, Spans: []int64{0}, Sizes: []uint32{2}, Data: []byte{0, 0}}},
-		"a chunk":          {{Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{1}, Encodings: []uint32{1}, Starts: []int64{0}, Spans: []int64{0}, Sizes: []uint32{1}, Data: []byte{0}}},
+		"counts":              {{Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{1}}},
+		"bytes":               {{Labels: ls, LabelSizes: []uint32{7}, ChunkCounts: []uint32{0}}},
+		"labels":              {{Labels: []byte("nonsense"), LabelSizes: []uint32{8}, ChunkCounts: []uint32{0}}},
+		"orphan continuation": {{GoesOn: true, ChunkCounts: []uint32{0}}},
+		"unknown encoding":    {{Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{1}, Encodings: []uint32{77}, Starts: []int64{0}, Spans: []int64{0}, Sizes: []uint32{2}, Data: []byte{0, 0}}},
+		"no labels":           {{LabelSizes: []uint32{0}, ChunkCounts: []uint32{0}}},
+		"order":               {{Labels: slices.Concat(ls, ls), LabelSizes: []uint32{8, 8}, ChunkCounts: []uint32{0, 0}}},
+		"order of frames":     {{Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{0}}, {Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{0}}},
+		"lengths":             {{Labels: []byte("\x0a\x87\x00\x0a\x01a\x12\x02bb"), LabelSizes: []uint32{10}, ChunkCounts: []uint32{0}}},
+		"negative span":       {{Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{1}, Encodings: []uint32{1}, Starts: []int64{0}, Spans: []int64{-1}, Sizes: []uint32{2}, Data: []byte{0, 0}}},
+		"short header":        {{Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{1}, Encodings: []uint32{2}, Starts: []int64{0}, Spans: []int64{0}, Sizes: []uint32{2}, Data: []byte{0, 0}}},
+		"short chunk":         {{Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{1}, Encodings: []uint32{1}, Starts: []int64{0}, Spans: []int64{0}, Sizes: []uint32{1}, Data: []byte{0}}},
 	} {
-		c := dialStore(t, liar{frames: frames})
+		c := dialStore(t, cannedServer{frames: frames})
 		q, _, err := c.ChunkQuerier(t.Context(), "a", 0, 1, nil)
 		require.NoError(t, err)
-		set := q.Select(t.Context(), true, nil, everything)
+		set := q.Select(t.Context(), true, nil, matchAll)
 		for set.Next() {
 		}
-		require.ErrorContains(t, set.Err(), "answer of ingester ingester-1", name)
+		require.ErrorContains(t, set.Err(), "invalid response from ingester ingester-1", name)
 		require.NoError(t, q.Close())
 	}
 }
 
-func TestBrokenLabelsAreErrors(t *testing.T) {
+func TestMalformedLabelsFrames(t *testing.T) {
 	for _, out := range []*storepb.LabelsFrame{{Sizes: []uint32{1}}, {Text: []byte("ab"), Sizes: []uint32{1}}, {Text: []byte("ab"), Sizes: []uint32{1, math.MaxUint32}}} {
-		q, _, err := dialStore(t, liar{labels: out}).ChunkQuerier(t.Context(), "a", 0, 1, nil)
+		q, _, err := dialStore(t, cannedServer{labels: out}).ChunkQuerier(t.Context(), "a", 0, 1, nil)
 		require.NoError(t, err)
 		_, _, err = q.LabelNames(t.Context(), nil)
-		require.ErrorContains(t, err, "answer of ingester ingester-1", out)
+		require.ErrorContains(t, err, "invalid response from ingester ingester-1", out)
 	}
 }
 
-// Label bytes are compared as labels are.
+// LabelBytes.Compare must agree with labels.Compare.
 func TestCompareLabels(t *testing.T) {
 	all := []labels.Labels{
 		labels.EmptyLabels(), labels.FromStrings("A", "b"), labels.FromStrings("a", "b"), labels.FromStrings("a", "b", "c", "d"),
@@ -659,11 +654,11 @@ func TestCompareLabels(t *testing.T) {
 	sign := func(n int) int { return max(-1, min(n, 1)) }
 	b := labels.NewScratchBuilder(0)
 	for _, x := range all {
-		run := series.LabelBytes(series.AppendLabels(nil, x))
-		require.Equal(t, x.IsEmpty(), run.Check() != nil)
-		require.Equal(t, x.String(), run.Labels(&b).String())
+		encoded := series.LabelBytes(series.AppendLabels(nil, x))
+		require.Equal(t, x.IsEmpty(), encoded.Check() != nil)
+		require.Equal(t, x.String(), encoded.Labels(&b).String())
 		for _, y := range all {
-			require.Equal(t, sign(labels.Compare(x, y)), sign(run.Compare(series.AppendLabels(nil, y))), "%s %s", x, y)
+			require.Equal(t, sign(labels.Compare(x, y)), sign(encoded.Compare(series.AppendLabels(nil, y))), "%s %s", x, y)
 		}
 	}
 }
@@ -683,9 +678,9 @@ func BenchmarkStoreSelect(b *testing.B) {
 		var res series.Appended
 		require.NoError(b, r.Append(context.Background(), "a", batch, &res))
 	}
-	c := dialStore(b, NewServer(r))
+	c := dialStore(b, newServer(r))
 	size := 0
-	stream, err := c.rpc.Select(context.Background(), &storepb.SelectRequest{Tenant: "a", Mint: math.MinInt64, Maxt: math.MaxInt64, Matchers: toMatchers([]*labels.Matcher{everything})})
+	stream, err := c.rpc.Select(context.Background(), &storepb.SelectRequest{Tenant: "a", Mint: math.MinInt64, Maxt: math.MaxInt64, Matchers: toMatchers([]*labels.Matcher{matchAll})})
 	require.NoError(b, err)
 	for f, err := stream.Recv(); err != io.EOF; f, err = stream.Recv() {
 		require.NoError(b, err)
@@ -695,7 +690,7 @@ func BenchmarkStoreSelect(b *testing.B) {
 		q, _, err := reader.ChunkQuerier(context.Background(), "a", math.MinInt64, math.MaxInt64, nil)
 		require.NoError(b, err)
 		defer q.Close()
-		set := q.Select(context.Background(), true, nil, everything)
+		set := q.Select(context.Background(), true, nil, matchAll)
 		var it chunks.Iterator
 		for set.Next() {
 			for it = set.At().Iterator(it); it.Next(); {
@@ -705,20 +700,20 @@ func BenchmarkStoreSelect(b *testing.B) {
 		}
 		return count, set.Err()
 	}
-	for _, way := range []struct {
+	for _, bc := range []struct {
 		name   string
 		wire   bool
 		reader Reader
-	}{{"in process", false, r}, {"through the wire", true, c}} {
-		b.Run(way.name, func(b *testing.B) {
+	}{{"in process", false, r}, {"remote", true, c}} {
+		b.Run(bc.name, func(b *testing.B) {
 			b.ReportAllocs()
 			for b.Loop() {
-				if count, err := read(way.reader); count != n || err != nil {
+				if count, err := read(bc.reader); count != n || err != nil {
 					b.Fatal(count, err)
 				}
 			}
 			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*n*samples), "ns/sample")
-			if way.wire {
+			if bc.wire {
 				b.ReportMetric(float64(size)/float64(n*samples), "wire-B/sample")
 			}
 		})

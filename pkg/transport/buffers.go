@@ -1,4 +1,4 @@
-package wire
+package transport
 
 import (
 	"math/bits"
@@ -8,41 +8,40 @@ import (
 	"google.golang.org/grpc/mem"
 )
 
-// gRPC's codec takes its buffers from the process' pool only, and that can be set before anything runs only.
-func init() { experimental.SetDefaultBufferPool(&buffers{}) }
+// gRPC's codec uses only the default pool, which must be set during initialization.
+func init() { experimental.SetDefaultBufferPool(&bufferPool{}) }
 
-// smallestBuffer and largestBuffer bound, as powers of two, the buffers that are kept for the next message.
+// Bounds on pooled buffer sizes, as powers of two.
 const (
-	smallestBuffer = 8  // 256 bytes
-	largestBuffer  = 23 // 8 MiB
+	minBufferShift = 8  // 256 bytes
+	maxBufferShift = 23 // 8 MiB
 )
 
-// buffers is a pool of buffers of each power of two. gRPC's own has none between 32 KiB and 1 MiB, and clears all of a buffer
-// that it gives away: a message of 40 KiB had both its ends clear a megabyte. Who gets one of these writes it before reading it.
-type buffers struct {
-	pools [largestBuffer + 1]sync.Pool // of *[]byte with a capacity of at least 1<<i
+// bufferPool has one tier per power of two and does not zero buffers, so callers must write before reading. gRPC's
+// default pool has no tier between 32 KiB and 1 MiB and zeroes whole buffers, so a 40 KiB message clears 1 MiB on each
+// side.
+type bufferPool struct {
+	pools [maxBufferShift + 1]sync.Pool // of *[]byte with a capacity of at least 1<<i
 }
 
-// Get implements mem.BufferPool.
-func (b *buffers) Get(length int) *[]byte {
-	size := max(smallestBuffer, bits.Len(uint(max(length, 1)-1)))
-	if size > largestBuffer {
+func (b *bufferPool) Get(length int) *[]byte {
+	shift := max(minBufferShift, bits.Len(uint(max(length, 1)-1)))
+	if shift > maxBufferShift {
 		buf := make([]byte, length)
 		return &buf
 	}
-	if buf, ok := b.pools[size].Get().(*[]byte); ok {
+	if buf, ok := b.pools[shift].Get().(*[]byte); ok {
 		*buf = (*buf)[:length]
 		return buf
 	}
-	buf := make([]byte, length, 1<<size)
+	buf := make([]byte, length, 1<<shift)
 	return &buf
 }
 
-// Put implements mem.BufferPool.
-func (b *buffers) Put(buf *[]byte) {
-	if size := bits.Len(uint(cap(*buf))) - 1; size >= smallestBuffer && size <= largestBuffer {
-		b.pools[size].Put(buf)
+func (b *bufferPool) Put(buf *[]byte) {
+	if shift := bits.Len(uint(cap(*buf))) - 1; shift >= minBufferShift && shift <= maxBufferShift {
+		b.pools[shift].Put(buf)
 	}
 }
 
-var _ mem.BufferPool = &buffers{}
+var _ mem.BufferPool = &bufferPool{}

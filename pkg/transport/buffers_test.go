@@ -1,4 +1,4 @@
-package wire
+package transport
 
 import (
 	"testing"
@@ -8,30 +8,29 @@ import (
 )
 
 func TestBuffers(t *testing.T) {
-	b := &buffers{}
+	b := &bufferPool{}
 	for _, n := range []int{0, 1, 255, 256, 257, 1 << 12, 1<<12 + 1, 40 << 10, 1 << 23, 1<<23 + 1, 64 << 20} {
 		for range 3 {
 			buf := b.Get(n)
 			require.Len(t, *buf, n)
-			require.LessOrEqual(t, cap(*buf), max(256, 2*n), "it is not much larger than it has to be")
+			require.LessOrEqual(t, cap(*buf), max(256, 2*n), "buffer is oversized")
 			b.Put(buf)
 		}
 	}
-	odd := make([]byte, 0, 3000) // not one of ours
-	b.Put(&odd)
+	foreign := make([]byte, 0, 3000) // not allocated by the pool
+	b.Put(&foreign)
 	for range 3 {
 		require.Len(t, *b.Get(2048), 2048)
 		require.Len(t, *b.Get(4096), 4096)
 	}
 }
 
-// gRPC's codec has them too.
-func TestBuffersAreThoseOfTheProcess(t *testing.T) {
-	require.IsType(t, &buffers{}, mem.DefaultBufferPool())
+func TestDefaultBufferPool(t *testing.T) {
+	require.IsType(t, &bufferPool{}, mem.DefaultBufferPool())
 }
 
 func BenchmarkBuffers(b *testing.B) {
-	for name, pool := range map[string]mem.BufferPool{"ours": &buffers{}, "gRPC's": mem.NewTieredBufferPool(256, 4<<10, 16<<10, 32<<10, 1<<20)} {
+	for name, pool := range map[string]mem.BufferPool{"ours": &bufferPool{}, "gRPC's": mem.NewTieredBufferPool(256, 4<<10, 16<<10, 32<<10, 1<<20)} {
 		b.Run(name, func(b *testing.B) {
 			for b.Loop() {
 				pool.Put(pool.Get(40 << 10))

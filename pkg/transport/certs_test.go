@@ -1,4 +1,4 @@
-package wire
+package transport
 
 import (
 	"crypto/ecdsa"
@@ -17,7 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// authority is a CA of a test.
+// authority is a test CA.
 type authority struct {
 	t    *testing.T
 	cert *x509.Certificate
@@ -41,7 +41,7 @@ func newAuthority(t *testing.T, name string) *authority {
 	return a
 }
 
-// member has a certificate in files of its own, for 127.0.0.1 and the names.
+// member returns a config with a new certificate for 127.0.0.1 and names.
 func (a *authority) member(names ...string) TLS {
 	dir := a.t.TempDir()
 	m := TLS{CertFile: filepath.Join(dir, "tls.crt"), KeyFile: filepath.Join(dir, "tls.key"), CAFile: a.file}
@@ -49,12 +49,12 @@ func (a *authority) member(names ...string) TLS {
 	return m
 }
 
-// issue writes a new certificate, with a new key, to the files of m.
-func (a *authority) issue(m TLS, lasts time.Duration, names ...string) {
+// issue writes a new certificate and key to m's files.
+func (a *authority) issue(m TLS, validity time.Duration, names ...string) {
 	key := newKey(a.t)
 	der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{
 		SerialNumber: serial(a.t), Subject: pkix.Name{CommonName: "member"}, DNSNames: names, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
-		NotBefore: time.Now().Add(-2 * time.Hour), NotAfter: time.Now().Add(lasts),
+		NotBefore: time.Now().Add(-2 * time.Hour), NotAfter: time.Now().Add(validity),
 		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
 	}, a.cert, &key.PublicKey, a.key)
 	require.NoError(a.t, err)

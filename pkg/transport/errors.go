@@ -1,4 +1,4 @@
-package wire
+package transport
 
 import (
 	"context"
@@ -10,9 +10,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// codeOf says which status code carries which kind of error over gRPC, and kindOf the same in
-// the other direction.
-var codeOf = map[series.Kind]codes.Code{
+var kindToCode = map[series.Kind]codes.Code{
 	series.Invalid:     codes.InvalidArgument,
 	series.Limited:     codes.ResourceExhausted,
 	series.Unavailable: codes.Unavailable,
@@ -20,8 +18,8 @@ var codeOf = map[series.Kind]codes.Code{
 	series.Internal:    codes.Internal,
 }
 
-func kindOf(c codes.Code) series.Kind {
-	for kind, code := range codeOf {
+func codeToKind(c codes.Code) series.Kind {
+	for kind, code := range kindToCode {
 		if code == c {
 			return kind
 		}
@@ -33,23 +31,23 @@ func kindOf(c codes.Code) series.Kind {
 	return series.Internal
 }
 
-// ToStatus turns an error into a gRPC status of its kind (series.Kind).
+// ToStatus converts err to a gRPC status whose code reflects its series.Kind.
 func ToStatus(err error) error {
 	if err == nil {
 		return nil
 	}
-	return status.Error(codeOf[series.KindOf(err)], err.Error())
+	return status.Error(kindToCode[series.KindOf(err)], err.Error())
 }
 
-// FromStatus turns a gRPC status into an error of its kind. who answered it, such as "ingester a", is
-// told before its text.
-func FromStatus(who string, err error) error {
+// FromStatus converts a gRPC status to an error with the matching series.Kind. The message is prefixed with peer, for
+// example "ingester a".
+func FromStatus(peer string, err error) error {
 	if err == nil {
 		return nil
 	}
 	if errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) {
-		return series.Errorf(series.Unavailable, "%s: %w", who, err)
+		return series.Errorf(series.Unavailable, "%s: %w", peer, err)
 	}
 	s := status.Convert(err)
-	return series.Errorf(kindOf(s.Code()), "%s: %s", who, s.Message())
+	return series.Errorf(codeToKind(s.Code()), "%s: %s", peer, s.Message())
 }

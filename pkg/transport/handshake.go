@@ -1,4 +1,4 @@
-package wire
+package transport
 
 import (
 	"context"
@@ -14,53 +14,51 @@ import (
 	"google.golang.org/grpc/credentials"
 )
 
-// serverCredentials are gRPC's for TLS, with the files as they are at each handshake, and with
-// refusals that arrive.
+// serverCredentials adds certificate reloading and handshake failure reporting to gRPC's TLS credentials.
 type serverCredentials struct {
 	credentials.TransportCredentials
-	refused *refusals
+	rejections *rejectionLog
 }
 
-func newServerCredentials(f *files) serverCredentials {
+func newServerCredentials(f *reloader) serverCredentials {
 	return serverCredentials{credentials.NewTLS(&tls.Config{
 		MinVersion:         tls.VersionTLS12,
 		GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) { return f.latest().server, nil },
-	}), &refusals{log: f.log, last: map[string]time.Time{}}}
+	}), &rejectionLog{log: f.log, last: map[string]time.Time{}}}
 }
 
 func (c serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	held := &lingering{Conn: raw}
-	conn, info, err := c.TransportCredentials.ServerHandshake(held)
+	lc := &lingerConn{Conn: raw}
+	conn, info, err := c.TransportCredentials.ServerHandshake(lc)
 	if err != nil {
-		c.refused.say(raw.RemoteAddr(), err, time.Now())
+		c.rejections.record(raw.RemoteAddr(), err, time.Now())
 		return nil, nil, err
 	}
-	held.accepted = true
+	lc.accepted = true
 	return conn, info, nil
 }
 
 func (c serverCredentials) Clone() credentials.TransportCredentials {
-	return serverCredentials{c.TransportCredentials.Clone(), c.refused}
+	return serverCredentials{c.TransportCredentials.Clone(), c.rejections}
 }
 
-// refusals are said to the log, as gRPC says nothing of them.
-type refusals struct {
+// rejectionLog logs failed handshakes, which gRPC does not report.
+type rejectionLog struct {
 	log func(level slog.Level, message string, args ...any)
 
 	mu   sync.Mutex           // guards last
-	last map[string]time.Time // when something was said
+	last map[string]time.Time // last log time by host and error
 }
 
-// The same is said once in refusalsApart, as who is refused tries again and again; of so many things
-// as mostRefusals.
+// Rejected clients keep retrying, so each host and error is logged once per interval.
 const (
-	refusalsApart = time.Minute
-	mostRefusals  = 1000
+	rejectionLogInterval = time.Minute
+	maxTrackedRejections = 1000
 )
 
-func (r *refusals) say(from net.Addr, err error, now time.Time) {
+func (r *rejectionLog) record(from net.Addr, err error, now time.Time) {
 	if errors.Is(err, io.EOF) {
-		return // somebody looked whether the port is open
+		return // TCP health check or port scan
 	}
 	host, _, splitErr := net.SplitHostPort(from.String())
 	if splitErr != nil {
@@ -68,41 +66,39 @@ func (r *refusals) say(from net.Addr, err error, now time.Time) {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	what := host + " " + err.Error()
-	if at, ok := r.last[what]; ok && now.Sub(at) < refusalsApart {
+	key := host + " " + err.Error()
+	if at, ok := r.last[key]; ok && now.Sub(at) < rejectionLogInterval {
 		return
 	}
-	if len(r.last) >= mostRefusals {
+	if len(r.last) >= maxTrackedRejections {
 		clear(r.last)
 	}
-	r.last[what] = now
-	r.log(slog.LevelWarn, "a connection was refused", "from", host, "err", err)
+	r.last[key] = now
+	r.log(slog.LevelWarn, "rejected TLS connection", "from", host, "err", err)
 }
 
-// lingerFor bounds how long a refused client may take to read why.
-const lingerFor = time.Second
+// lingerTimeout is how long a rejected client has to read the TLS alert.
+const lingerTimeout = time.Second
 
-// lingering is a connection that, unless it was accepted, is closed only once the client has
-// closed it, or had the time to. In TLS 1.3 a client has sent its first request before the
-// server judges its certificate. Closing with that unread resets the connection, and
-// the client may see the reset instead of the reason.
-type lingering struct {
+// lingerConn drains a rejected connection before closing it. In TLS 1.3 the client sends data before the server
+// verifies its certificate. Closing with unread data resets the connection, which can hide the alert from the client.
+type lingerConn struct {
 	net.Conn
-	accepted bool // set before another goroutine has the connection
+	accepted bool // set before the connection is shared
 }
 
-func (l *lingering) Close() error {
+func (l *lingerConn) Close() error {
 	if half, ok := l.Conn.(interface{ CloseWrite() error }); ok && !l.accepted && half.CloseWrite() == nil {
-		_ = l.Conn.SetReadDeadline(time.Now().Add(lingerFor))
-		_, _ = io.Copy(io.Discard, l.Conn) // ends with the client or the deadline; both are fine
+		_ = l.Conn.SetReadDeadline(time.Now().Add(lingerTimeout))
+		_, _ = io.Copy(io.Discard, l.Conn) // until EOF or the deadline
 	}
 	return l.Conn.Close()
 }
 
-// clientCredentials verify servers with the files as they are at each handshake.
+// clientCredentials uses the latest TLS files for each handshake.
 type clientCredentials struct {
-	files *files
-	name  string // empty: the host that is dialled
+	files *reloader
+	name  string // defaults to the dialed host
 }
 
 func (c *clientCredentials) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
@@ -111,16 +107,16 @@ func (c *clientCredentials) ClientHandshake(ctx context.Context, authority strin
 	}
 	conn, info, err := credentials.NewTLS(c.files.latest().client).ClientHandshake(ctx, authority, raw)
 	if err != nil {
-		return nil, nil, fmt.Errorf("TLS with %s, expected to be %s: %w", raw.RemoteAddr(), authority, err)
+		return nil, nil, fmt.Errorf("TLS handshake with %s (server name %s): %w", raw.RemoteAddr(), authority, err)
 	}
 	return conn, info, nil
 }
 
 func (c *clientCredentials) ServerHandshake(net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	return nil, nil, errors.New("BUG: credentials of a client were given to a server")
+	return nil, nil, errors.New("BUG: client credentials used by a server")
 }
 
-// Info has the name, which gRPC then takes for the :authority of requests.
+// Info includes the server name, which gRPC uses as the :authority header.
 func (c *clientCredentials) Info() credentials.ProtocolInfo {
 	return credentials.ProtocolInfo{SecurityProtocol: "tls", ServerName: c.name}
 }
@@ -135,8 +131,8 @@ func (c *clientCredentials) OverrideServerName(name string) error {
 	return nil
 }
 
-// plainCredentials are plaintext. A server with TLS closes such a connection without a word, and
-// "EOF" would not tell what is wrong.
+// plainCredentials wraps plaintext connections in hintConn, because dialing a TLS server otherwise fails with a bare
+// EOF.
 type plainCredentials struct {
 	credentials.TransportCredentials
 }
@@ -146,26 +142,26 @@ func (c plainCredentials) ClientHandshake(ctx context.Context, authority string,
 	if err != nil {
 		return nil, nil, err
 	}
-	return &unanswered{Conn: conn}, info, nil
+	return &hintConn{Conn: conn}, info, nil
 }
 
 func (c plainCredentials) Clone() credentials.TransportCredentials {
 	return plainCredentials{c.TransportCredentials.Clone()}
 }
 
-// unanswered is a connection that explains itself if it ends before the server said anything.
-type unanswered struct {
+// hintConn adds a TLS hint to read errors that occur before the first byte.
+type hintConn struct {
 	net.Conn
-	heard bool // of the one goroutine that reads
+	received bool // accessed only by the reading goroutine
 }
 
-func (u *unanswered) Read(p []byte) (int, error) {
-	n, err := u.Conn.Read(p)
+func (c *hintConn) Read(p []byte) (int, error) {
+	n, err := c.Conn.Read(p)
 	if n > 0 {
-		u.heard = true
+		c.received = true
 	}
-	if err != nil && !u.heard {
-		err = fmt.Errorf("%w before a first byte from %s (plaintext was tried: does it want TLS?)", err, u.RemoteAddr())
+	if err != nil && !c.received {
+		err = fmt.Errorf("%w before first byte from %s (connected in plaintext; the server may require TLS)", err, c.RemoteAddr())
 	}
 	return n, err
 }

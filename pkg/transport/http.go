@@ -1,4 +1,4 @@
-package wire
+package transport
 
 import (
 	"errors"
@@ -10,15 +10,15 @@ import (
 	"github.com/prometheus/exporter-toolkit/web"
 )
 
-// ServeHTTP serves s on l, which it closes, until s is shut down; the error is then
-// http.ErrServerClosed. webConfigFile is Prometheus' web config file: TLS, client certificates,
-// users with bcrypt hashes, headers. It is read again with each connection and request. Without one
-// HTTP is plain and open. With one, s.Handler and s.TLSConfig are replaced: serve s once.
+// ServeHTTP serves s on l and closes l. After a shutdown it returns http.ErrServerClosed.
+//
+// webConfigFile is a Prometheus web configuration file, reloaded for each connection and request. If it is empty, there
+// is no TLS or authentication. Otherwise s.Handler and s.TLSConfig are replaced, so s must be served only once.
 func ServeHTTP(l net.Listener, s *http.Server, webConfigFile string, log *slog.Logger) error {
 	if webConfigFile == "" {
 		return s.Serve(l)
 	}
-	defer l.Close() // a config that is refused leaves it open
+	defer l.Close() // ServeMultiple leaves l open if the config is invalid
 	err := web.ServeMultiple([]net.Listener{l}, s, &web.FlagConfig{WebConfigFile: &webConfigFile}, log)
 	if err == nil || errors.Is(err, http.ErrServerClosed) {
 		return err
@@ -26,8 +26,7 @@ func ServeHTTP(l net.Listener, s *http.Server, webConfigFile string, log *slog.L
 	return fmt.Errorf("serve HTTP on %s with web config %s: %w", l.Addr(), webConfigFile, err)
 }
 
-// ValidateWeb says what is wrong with a web config file, or with the files that it names. No
-// file is fine.
+// ValidateWeb checks a web configuration file and the files it references. An empty path is valid.
 func ValidateWeb(file string) error {
 	if err := web.Validate(file); err != nil {
 		return fmt.Errorf("web config %s: %w", file, err)

@@ -1,4 +1,4 @@
-package wire
+package transport
 
 import (
 	"context"
@@ -15,14 +15,14 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// secret is "geheim" by bcrypt, at the lowest cost.
-const secret = "$2a$04$FXAZ4kB0UpgqGmdsZVLFNe7O21ytfApFTHNVR43RjbQPiUl5nPUVW"
+// passwordHash is the minimum-cost bcrypt hash of "geheim".
+const passwordHash = "$2a$04$FXAZ4kB0UpgqGmdsZVLFNe7O21ytfApFTHNVR43RjbQPiUl5nPUVW"
 
 func TestHTTP(t *testing.T) {
 	ca := newAuthority(t, "ours")
 	m := ca.member()
 	config := filepath.Join(t.TempDir(), "web.yml")
-	write(t, config, fmt.Appendf(nil, "tls_server_config: {cert_file: %s, key_file: %s}\nbasic_auth_users: {varve: %s}\n", m.CertFile, m.KeyFile, secret))
+	write(t, config, fmt.Appendf(nil, "tls_server_config: {cert_file: %s, key_file: %s}\nbasic_auth_users: {varve: %s}\n", m.CertFile, m.KeyFile, passwordHash))
 	pool, err := readCAs(ca.file)
 	require.NoError(t, err)
 
@@ -34,12 +34,12 @@ func TestHTTP(t *testing.T) {
 		if user != "" {
 			r.SetBasicAuth(user, password)
 		}
-		answer, err := (&http.Client{Transport: transport, Timeout: time.Minute}).Do(r)
+		resp, err := (&http.Client{Transport: transport, Timeout: time.Minute}).Do(r)
 		require.NoError(t, err)
-		defer answer.Body.Close()
-		body, err := io.ReadAll(answer.Body)
+		defer resp.Body.Close()
+		body, err := io.ReadAll(resp.Body)
 		require.NoError(t, err)
-		return answer.StatusCode, string(body)
+		return resp.StatusCode, string(body)
 	}
 
 	plain, secured := serveHTTP(t, ""), serveHTTP(t, config)
@@ -51,7 +51,7 @@ func TestHTTP(t *testing.T) {
 		"without a config":              {"http://" + plain, "", "", 200, "hello"},
 		"with a password":               {"https://" + secured, "varve", "geheim", 200, "hello"},
 		"with a wrong password":         {"https://" + secured, "varve", "wrong", 401, "Unauthorized"},
-		"with an unknown user":          {"https://" + secured, "nobody", "geheim", 401, "Unauthorized"},
+		"with an unknown user":          {"https://" + secured, "unknown", "geheim", 401, "Unauthorized"},
 		"without a password":            {"https://" + secured, "", "", 401, "Unauthorized"},
 		"in plaintext, with a password": {"http://" + secured, "varve", "geheim", 400, "HTTP request to an HTTPS server"},
 	} {
@@ -77,26 +77,26 @@ func serveHTTP(t *testing.T, config string) string {
 }
 
 func TestHTTPClientCertificates(t *testing.T) {
-	ours, theirs := newAuthority(t, "ours"), newAuthority(t, "theirs")
-	m := ours.member()
+	ca, otherCA := newAuthority(t, "ours"), newAuthority(t, "theirs")
+	m := ca.member()
 	config := filepath.Join(t.TempDir(), "web.yml")
-	write(t, config, fmt.Appendf(nil, "tls_server_config: {cert_file: %s, key_file: %s, client_ca_file: %s, client_auth_type: RequireAndVerifyClientCert}\n", m.CertFile, m.KeyFile, ours.file))
+	write(t, config, fmt.Appendf(nil, "tls_server_config: {cert_file: %s, key_file: %s, client_ca_file: %s, client_auth_type: RequireAndVerifyClientCert}\n", m.CertFile, m.KeyFile, ca.file))
 	address := serveHTTP(t, config)
 	get := func(client TLS) error {
-		client.CAFile = ours.file
-		c, err := read(client)
+		client.CAFile = ca.file
+		c, err := loadConfigs(client)
 		require.NoError(t, err)
 		transport := &http.Transport{TLSClientConfig: c.client}
 		defer transport.CloseIdleConnections()
-		answer, err := (&http.Client{Transport: transport, Timeout: time.Minute}).Get("https://" + address)
+		resp, err := (&http.Client{Transport: transport, Timeout: time.Minute}).Get("https://" + address)
 		if err == nil {
-			answer.Body.Close()
+			resp.Body.Close()
 		}
 		return err
 	}
 	require.NoError(t, get(m))
 	require.Error(t, get(TLS{}))
-	require.Error(t, get(theirs.member()))
+	require.Error(t, get(otherCA.member()))
 }
 
 func TestBadWebConfig(t *testing.T) {
@@ -109,7 +109,7 @@ func TestBadWebConfig(t *testing.T) {
 	} {
 		file := filepath.Join(dir, "web.yml")
 		write(t, file, []byte(c.content))
-		for _, err := range []error{ValidateWeb(file), serveBad(t, file)} {
+		for _, err := range []error{ValidateWeb(file), serveInvalid(t, file)} {
 			require.ErrorContains(t, err, file, name)
 			require.ErrorContains(t, err, c.want, name)
 		}
@@ -118,8 +118,8 @@ func TestBadWebConfig(t *testing.T) {
 	require.ErrorContains(t, ValidateWeb(filepath.Join(dir, "none.yml")), "none.yml")
 }
 
-// serveBad expects ServeHTTP to refuse the config, and to close the listener.
-func serveBad(t *testing.T, config string) error {
+// serveInvalid returns ServeHTTP's error and checks that it closed the listener.
+func serveInvalid(t *testing.T, config string) error {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	err = ServeHTTP(l, &http.Server{}, config, slog.New(slog.DiscardHandler))

@@ -1,4 +1,4 @@
-package wire
+package transport
 
 import (
 	"encoding/base64"
@@ -7,9 +7,8 @@ import (
 	"strings"
 )
 
-// ParseKeys reads the gossip keys of a key file: AES keys of 16, 24 or 32 bytes in base64, one a
-// line, the one to encrypt with first. Empty lines are skipped, and what follows a #. Errors name
-// the line and never what stands in it.
+// ParseKeys parses a gossip key file: one base64-encoded AES key of 16, 24 or 32 bytes per line, primary key first.
+// Blank lines and # comments are ignored. Errors never include key material.
 func ParseKeys(text []byte) ([][]byte, error) {
 	var keys [][]byte
 	n := 0
@@ -22,18 +21,18 @@ func ParseKeys(text []byte) ([][]byte, error) {
 		}
 		key, err := base64.StdEncoding.DecodeString(line)
 		if err != nil {
-			return nil, fmt.Errorf("gossip keys: line %d is not base64: %w", n, err) // names a position only
+			return nil, fmt.Errorf("gossip keys: line %d is not base64: %w", n, err) // err contains only an offset
 		}
 		switch len(key) {
 		case 16, 24, 32:
 			keys = append(keys, key)
 		default:
-			return nil, fmt.Errorf("gossip keys: line %d has a key of %d bytes; 16, 24 or 32 are possible", n, len(key))
+			return nil, fmt.Errorf("gossip keys: line %d has a key of %d bytes: must be 16, 24 or 32", n, len(key))
 		}
 	}
 	if len(keys) == 0 {
-		// None would mean gossip in plaintext, which nobody asks for with a key file.
-		return nil, errors.New("gossip keys: no key among the lines")
+		// Do not silently fall back to plaintext.
+		return nil, errors.New("gossip keys: no keys found")
 	}
 	return keys, nil
 }

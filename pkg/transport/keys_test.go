@@ -1,4 +1,4 @@
-package wire
+package transport
 
 import (
 	"encoding/base64"
@@ -13,13 +13,13 @@ func TestParseKeys(t *testing.T) {
 	for name, c := range map[string]struct {
 		text  string
 		sizes []int
-		want  string // of the error
+		want  string // error substring
 	}{
 		"one":                          {key(32), []int{32}, ""},
 		"all sizes, the order is kept": {key(24) + "\n" + key(16) + "\r\n" + key(32) + "\n", []int{24, 16, 32}, ""},
 		"comments and empty lines":     {"# new\n\n  " + key(32) + " # since March\n\t\n#" + key(16) + "\n", []int{32}, ""},
-		"no base64":                    {"# gossip\n" + key(32) + "\nnot/a*key\n", nil, "line 3 is not base64"},
-		"a size that AES has not":      {"\n" + key(20), nil, "line 2 has a key of 20 bytes"},
+		"invalid base64":               {"# gossip\n" + key(32) + "\nnot/a*key\n", nil, "line 3 is not base64"},
+		"invalid key size":             {"\n" + key(20), nil, "line 2 has a key of 20 bytes"},
 		"two on a line":                {key(32) + " " + key(32), nil, "line 1 is not base64"},
 		"no padding":                   {strings.TrimRight(key(32), "="), nil, "line 1 is not base64"},
 		"nothing":                      {"", nil, "no key"},

@@ -1,4 +1,4 @@
-package wire
+package transport
 
 import (
 	"context"
@@ -10,20 +10,19 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// An address may belong to another member than a moment ago: the machine, or the pod, that had it is gone. Or the member was restarted, and may not have what
-// it had. So each call says whom it is for. Header compression makes it a byte or two from the second call on.
-
-// memberKey and processKey name the headers; values of "-bin" may have any bytes.
+// These headers identify a call's intended recipient, because an address can be reused by another member and a
+// restarted member may have lost data. HPACK reduces them to a byte or two after the first call. The -bin suffix allows
+// arbitrary bytes.
 const (
 	memberKey  = "varve-member-bin"
 	processKey = "varve-process"
 )
 
-// ForMember are the options of a connection to the member called name, as long as it is that process (0: any): all its calls are for that one only.
+// ForMember returns dial options that address every call to the given member and process. A process of 0 matches any.
 func ForMember(name string, process uint64) []grpc.DialOption {
 	headers := []string{memberKey, name}
 	if process != 0 {
-		headers = append(headers, processKey, number(process))
+		headers = append(headers, processKey, formatProcess(process))
 	}
 	return []grpc.DialOption{
 		grpc.WithChainUnaryInterceptor(func(ctx context.Context, method string, in, out any, conn *grpc.ClientConn, call grpc.UnaryInvoker, opts ...grpc.CallOption) error {
@@ -35,37 +34,37 @@ func ForMember(name string, process uint64) []grpc.DialOption {
 	}
 }
 
-func number(process uint64) string { return strconv.FormatUint(process, 36) }
+func formatProcess(process uint64) string { return strconv.FormatUint(process, 36) }
 
-// AsMember are the options of the server of the member called name: calls that are for another one, or for another process of that name, are answered
-// Unavailable. Those that do not say whom they are for are answered.
+// AsMember returns server options that reject calls addressed to another member or process with codes.Unavailable.
+// Unaddressed calls are accepted.
 func AsMember(name string, process uint64) []grpc.ServerOption {
-	self := number(process)
+	self := formatProcess(process)
 	check := func(ctx context.Context) error {
 		for _, wanted := range metadata.ValueFromIncomingContext(ctx, memberKey) {
 			if wanted != name {
-				return status.Errorf(codes.Unavailable, "%s has this address now, not %s", name, wanted)
+				return status.Errorf(codes.Unavailable, "address now belongs to %s, not %s", name, wanted)
 			}
 		}
 		for _, wanted := range metadata.ValueFromIncomingContext(ctx, processKey) {
 			if wanted != self {
-				return status.Errorf(codes.Unavailable, "%s was restarted a moment ago", name)
+				return status.Errorf(codes.Unavailable, "%s has restarted", name)
 			}
 		}
 		return nil
 	}
 	return []grpc.ServerOption{
-		grpc.ChainUnaryInterceptor(func(ctx context.Context, in any, _ *grpc.UnaryServerInfo, answer grpc.UnaryHandler) (any, error) {
+		grpc.ChainUnaryInterceptor(func(ctx context.Context, in any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 			if err := check(ctx); err != nil {
 				return nil, err
 			}
-			return answer(ctx, in)
+			return handler(ctx, in)
 		}),
-		grpc.ChainStreamInterceptor(func(server any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, answer grpc.StreamHandler) error {
+		grpc.ChainStreamInterceptor(func(server any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
 			if err := check(stream.Context()); err != nil {
 				return err
 			}
-			return answer(server, stream)
+			return handler(server, stream)
 		}),
 	}
 }

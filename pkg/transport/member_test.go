@@ -1,4 +1,4 @@
-package wire
+package transport
 
 import (
 	"context"
@@ -14,8 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Who has the address of a member that is gone does not answer for it.
-func TestAnAddressThatAnotherMemberHas(t *testing.T) {
+func TestMemberIdentityCheck(t *testing.T) {
 	secure, err := ServerOptions(TLS{})
 	require.NoError(t, err)
 	dial, err := DialOptions(TLS{})
@@ -28,7 +27,7 @@ func TestAnAddressThatAnotherMemberHas(t *testing.T) {
 	go func() { done <- server.Serve(l) }()
 	defer func() { server.Stop(); require.NoError(t, <-done) }()
 
-	ask := func(options ...grpc.DialOption) (unary, stream error) {
+	probe := func(options ...grpc.DialOption) (unary, stream error) {
 		conn, err := grpc.NewClient(l.Addr().String(), append(options, dial...)...)
 		require.NoError(t, err)
 		defer conn.Close()
@@ -40,23 +39,23 @@ func TestAnAddressThatAnotherMemberHas(t *testing.T) {
 		_, stream = watch.Recv()
 		return unary, stream
 	}
-	unary, stream := ask(ForMember("ingester dé", 7)...)
+	unary, stream := probe(ForMember("ingester dé", 7)...)
 	require.NoError(t, unary)
 	require.NoError(t, stream)
-	unary, stream = ask()
-	require.NoError(t, unary, "it does not say whom it wants")
+	unary, stream = probe()
+	require.NoError(t, unary, "unaddressed call must be accepted")
 	require.NoError(t, stream)
-	unary, stream = ask(ForMember("ingester dé", 0)...)
-	require.NoError(t, unary, "it does not know of processes, as an older version")
+	unary, stream = probe(ForMember("ingester dé", 0)...)
+	require.NoError(t, unary, "process 0 must match any process")
 	require.NoError(t, stream)
-	for fault, options := range map[string][]grpc.DialOption{
-		"ingester dé has this address now, not a": ForMember("a", 7),
-		"ingester dé was restarted a moment ago":  ForMember("ingester dé", 8),
+	for wantErr, options := range map[string][]grpc.DialOption{
+		"address now belongs to ingester dé, not a": ForMember("a", 7),
+		"ingester dé has restarted":                 ForMember("ingester dé", 8),
 	} {
-		unary, stream = ask(options...)
+		unary, stream = probe(options...)
 		for _, err := range []error{unary, stream} {
 			require.Equal(t, codes.Unavailable, status.Code(err))
-			require.ErrorContains(t, err, fault)
+			require.ErrorContains(t, err, wantErr)
 		}
 	}
 }

@@ -1,4 +1,4 @@
-package wire
+package transport
 
 import (
 	"bytes"
@@ -13,90 +13,89 @@ import (
 	"time"
 )
 
-// checkEvery is how old the last look at the files may be at a handshake. Handshakes come in
-// bursts when a member restarts, and certificates are renewed days before they expire.
-const checkEvery = time.Second
+// reloadInterval is the minimum time between checks for changed files. Handshakes come in bursts after a restart, and
+// certificates are renewed days before they expire.
+const reloadInterval = time.Second
 
-// files are the files of a TLS, as they were when they last could be used.
-type files struct {
-	names TLS
+// reloader caches the last valid configuration loaded from the TLS files.
+type reloader struct {
+	cfg TLS
 
-	mu      sync.Mutex // guards all below
+	mu      sync.Mutex // guards the fields below
 	checked time.Time
-	stamps  []os.FileInfo
+	stats   []os.FileInfo
 	current configs
-	fault   string // of the last try, so that it is logged once
+	lastErr string // suppresses repeated log lines
 }
 
-// configs are what the files say, for both sides. They are not changed once they are made.
+// configs is an immutable pair of TLS configurations.
 type configs struct{ server, client *tls.Config }
 
-func openFiles(t TLS) (*files, error) {
-	f := &files{names: t}
-	// Before reading: a change in between is then seen as one at the next look.
-	f.stamps = stamp(t)
+func newReloader(t TLS) (*reloader, error) {
+	r := &reloader{cfg: t}
+	// Stat before reading, so that the next check detects a concurrent change.
+	r.stats = statFiles(t)
 	var err error
-	if f.current, err = read(t); err != nil {
+	if r.current, err = loadConfigs(t); err != nil {
 		return nil, err
 	}
-	f.checked = time.Now()
-	return f, nil
+	r.checked = time.Now()
+	return r, nil
 }
 
-// latest gives what the files say now, or said when they last could be used.
-func (f *files) latest() configs {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if time.Since(f.checked) < checkEvery {
-		return f.current
+// latest reloads the files if they have changed and returns the last valid configuration.
+func (r *reloader) latest() configs {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if time.Since(r.checked) < reloadInterval {
+		return r.current
 	}
-	f.checked = time.Now()
-	stamps := stamp(f.names)
-	if same(stamps, f.stamps) {
-		return f.current
+	r.checked = time.Now()
+	stats := statFiles(r.cfg)
+	if sameFiles(stats, r.stats) {
+		return r.current
 	}
-	c, err := read(f.names)
+	c, err := loadConfigs(r.cfg)
 	if err != nil {
-		// The certificate may be new while the key is still on its way: the stamps stay, so that
-		// the next look reads again.
-		if err.Error() != f.fault {
-			f.fault = err.Error()
-			f.log(slog.LevelError, "changed TLS files cannot be used, the former ones stay in use", "err", err)
+		// The certificate may have been replaced before its key. Keep the old stats so that the next check retries.
+		if err.Error() != r.lastErr {
+			r.lastErr = err.Error()
+			r.log(slog.LevelError, "failed to reload TLS files, keeping previous configuration", "err", err)
 		}
-		return f.current
+		return r.current
 	}
-	f.stamps, f.current, f.fault = stamps, c, ""
-	f.log(slog.LevelInfo, "TLS files were read again", "cert", f.names.CertFile, "ca", f.names.CAFile)
+	r.stats, r.current, r.lastErr = stats, c, ""
+	r.log(slog.LevelInfo, "reloaded TLS files", "cert", r.cfg.CertFile, "ca", r.cfg.CAFile)
 	return c
 }
 
-func (f *files) log(level slog.Level, message string, args ...any) {
-	if f.names.Log != nil {
-		f.names.Log.Log(context.Background(), level, message, args...)
+func (r *reloader) log(level slog.Level, message string, args ...any) {
+	if r.cfg.Log != nil {
+		r.cfg.Log.Log(context.Background(), level, message, args...)
 	}
 }
 
-// stamp tells versions of the files apart. A file that is not there has no stamp.
-func stamp(t TLS) []os.FileInfo {
-	stamps := make([]os.FileInfo, 0, 3)
+// statFiles returns a nil entry for each missing file.
+func statFiles(t TLS) []os.FileInfo {
+	stats := make([]os.FileInfo, 0, 3)
 	for _, name := range []string{t.CertFile, t.KeyFile, t.CAFile} {
 		info, err := os.Stat(name)
 		if err != nil {
 			info = nil
 		}
-		stamps = append(stamps, info)
+		stats = append(stats, info)
 	}
-	return stamps
+	return stats
 }
 
-func same(a, b []os.FileInfo) bool {
+func sameFiles(a, b []os.FileInfo) bool {
 	for i := range a {
 		switch {
 		case a[i] == nil || b[i] == nil:
 			if a[i] != b[i] {
 				return false
 			}
-		// The file itself, too: one renamed over the other may have its time and size.
+		// A file replaced by a rename may have the same mtime and size.
 		case !a[i].ModTime().Equal(b[i].ModTime()), a[i].Size() != b[i].Size(), !os.SameFile(a[i], b[i]):
 			return false
 		}
@@ -104,11 +103,11 @@ func same(a, b []os.FileInfo) bool {
 	return true
 }
 
-func read(t TLS) (configs, error) {
+func loadConfigs(t TLS) (configs, error) {
 	c := configs{
 		server: &tls.Config{
 			MinVersion: tls.VersionTLS12,
-			// A ticket would let a client in that the CAs no longer vouch for.
+			// Session resumption would admit clients whose CA is no longer trusted.
 			SessionTicketsDisabled: true,
 		},
 		client: &tls.Config{MinVersion: tls.VersionTLS12},
@@ -119,8 +118,8 @@ func read(t TLS) (configs, error) {
 			return configs{}, err
 		}
 		c.server.Certificates = []tls.Certificate{cert}
-		// A list would be searched for a certificate of a CA that the server names, and without
-		// one the server would miss a certificate where it should say that it trusts another CA.
+		// Always send the certificate. With Certificates, the client omits one that does not match the server's CAs,
+		// and the error becomes "certificate required" instead of "unknown authority".
 		c.client.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &cert, nil }
 	}
 	if t.CAFile != "" {
@@ -137,25 +136,25 @@ func read(t TLS) (configs, error) {
 func readPair(certFile, keyFile string) (tls.Certificate, error) {
 	cert, err := os.ReadFile(certFile)
 	if err != nil {
-		return tls.Certificate{}, fmt.Errorf("TLS: read the certificate: %w", err)
+		return tls.Certificate{}, fmt.Errorf("read TLS certificate: %w", err)
 	}
 	key, err := os.ReadFile(keyFile)
 	if err != nil {
-		return tls.Certificate{}, fmt.Errorf("TLS: read the key: %w", err)
+		return tls.Certificate{}, fmt.Errorf("read TLS key: %w", err)
 	}
 	pair, err := tls.X509KeyPair(cert, key)
 	if err != nil {
-		return tls.Certificate{}, fmt.Errorf("TLS: certificate %s with key %s: %w", certFile, keyFile, err)
+		return tls.Certificate{}, fmt.Errorf("load TLS certificate %s with key %s: %w", certFile, keyFile, err)
 	}
 	return pair, nil
 }
 
-// readCAs is stricter than x509.CertPool.AppendCertsFromPEM, which skips what it cannot parse: a
-// CA that is left out shows only when its members are refused.
+// readCAs is stricter than x509.CertPool.AppendCertsFromPEM, which silently skips invalid entries. A skipped CA would
+// go unnoticed until its clients were rejected.
 func readCAs(file string) (*x509.CertPool, error) {
 	rest, err := os.ReadFile(file)
 	if err != nil {
-		return nil, fmt.Errorf("TLS: read the CA file: %w", err)
+		return nil, fmt.Errorf("read TLS CA file: %w", err)
 	}
 	pool, n := x509.NewCertPool(), 0
 	for {
@@ -164,20 +163,20 @@ func readCAs(file string) (*x509.CertPool, error) {
 			break
 		}
 		if block.Type != "CERTIFICATE" {
-			return nil, fmt.Errorf("TLS: CA file %s: a %s among the certificates", file, block.Type)
+			return nil, fmt.Errorf("TLS CA file %s: unexpected %s block", file, block.Type)
 		}
 		cert, err := x509.ParseCertificate(block.Bytes)
 		if err != nil {
-			return nil, fmt.Errorf("TLS: CA file %s: certificate %d: %w", file, n+1, err)
+			return nil, fmt.Errorf("TLS CA file %s: parse certificate %d: %w", file, n+1, err)
 		}
 		pool.AddCert(cert)
 		n++
 	}
 	if bytes.Contains(rest, []byte("-----BEGIN")) {
-		return nil, fmt.Errorf("TLS: CA file %s: what follows certificate %d is damaged or cut off", file, n)
+		return nil, fmt.Errorf("TLS CA file %s: invalid or truncated data after certificate %d", file, n)
 	}
 	if n == 0 {
-		return nil, fmt.Errorf("TLS: CA file %s: no certificate in it", file)
+		return nil, fmt.Errorf("TLS CA file %s: no certificates found", file)
 	}
 	return pool, nil
 }

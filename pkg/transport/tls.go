@@ -1,4 +1,4 @@
-package wire
+package transport
 
 import (
 	"errors"
@@ -9,46 +9,42 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 )
 
-// TLS says how members prove who they are and hide what they say. The zero value is plaintext.
+// TLS configures authentication and encryption between members. The zero value means plaintext.
 //
-// The files are PEM, and are read again when they change, for the next connections; those that
-// are open stay. A change that cannot be used (half written, a key that does not fit) leaves the
-// last good files in use.
+// The PEM files are reloaded when they change, which affects only new connections. If a reload fails, the last valid
+// configuration stays in use.
 type TLS struct {
-	// CertFile and KeyFile are this member's certificate, followed by intermediate ones, and its
-	// key. One certificate serves in both directions: if it names extended key usages, it needs
-	// serverAuth and clientAuth.
+	// CertFile and KeyFile hold the member's certificate chain and key. The certificate is used as both server and
+	// client, so any extended key usage must include serverAuth and clientAuth.
 	CertFile, KeyFile string
-	// CAFile has the certificates of the CAs that sign members' certificates. With it a server
-	// asks for a client's certificate and refuses who has none of these CAs. Without it anyone
-	// may connect to a server, and clients trust the system's CAs.
+	// CAFile holds the CAs that sign member certificates, and enables mutual TLS. If it is empty, servers accept any
+	// client and clients trust the system roots.
 	CAFile string
-	// ServerName is the name that all members' certificates have. Without it a certificate must
-	// have the host that is dialled, which is an IP address where gossip said so.
+	// ServerName is a name shared by all member certificates. If it is empty, a certificate must match the dialed host,
+	// which may be an IP address from gossip.
 	ServerName string
-	// Log hears about files that were read again, or could not be. It may be nil.
+	// Log, if non-nil, receives reload events and handshake failures.
 	Log *slog.Logger `kong:"-" yaml:"-"`
 }
 
-// Validate says what is missing in t or in its files.
+// Validate checks that t is consistent and that its files can be loaded.
 func (t TLS) Validate() error {
 	switch {
 	case t.CertFile != "" && t.KeyFile == "":
-		return fmt.Errorf("TLS: the certificate %s has no key file with it", t.CertFile)
+		return fmt.Errorf("TLS certificate %s has no key file", t.CertFile)
 	case t.KeyFile != "" && t.CertFile == "":
-		return fmt.Errorf("TLS: the key %s has no certificate file with it", t.KeyFile)
+		return fmt.Errorf("TLS key %s has no certificate file", t.KeyFile)
 	case t.ServerName != "" && !t.enabled():
-		// Who names a server expects it to be verified; plaintext would be a surprise.
-		return fmt.Errorf("TLS: the server name %q is set, and neither a certificate nor a CA", t.ServerName)
+		// A server name implies verification, so do not fall back to plaintext.
+		return fmt.Errorf("TLS server name %q requires a certificate or CA file", t.ServerName)
 	}
-	_, err := read(t)
+	_, err := loadConfigs(t)
 	return err
 }
 
 func (t TLS) enabled() bool { return t.CertFile != "" || t.CAFile != "" }
 
-// ServerCredentials are for accepting connections.
-func (t TLS) ServerCredentials() (credentials.TransportCredentials, error) {
+func (t TLS) serverCredentials() (credentials.TransportCredentials, error) {
 	f, err := t.open()
 	if err != nil {
 		return nil, err
@@ -57,13 +53,12 @@ func (t TLS) ServerCredentials() (credentials.TransportCredentials, error) {
 		return insecure.NewCredentials(), nil
 	}
 	if t.CertFile == "" {
-		return nil, errors.New("TLS: a server needs a certificate and a key beside the CA file " + t.CAFile)
+		return nil, errors.New("TLS server needs a certificate and key in addition to CA file " + t.CAFile)
 	}
 	return newServerCredentials(f), nil
 }
 
-// ClientCredentials are for dialling members.
-func (t TLS) ClientCredentials() (credentials.TransportCredentials, error) {
+func (t TLS) clientCredentials() (credentials.TransportCredentials, error) {
 	f, err := t.open()
 	if err != nil {
 		return nil, err
@@ -74,13 +69,13 @@ func (t TLS) ClientCredentials() (credentials.TransportCredentials, error) {
 	return &clientCredentials{files: f, name: t.ServerName}, nil
 }
 
-// open gives nil for plaintext.
-func (t TLS) open() (*files, error) {
+// open returns nil for plaintext.
+func (t TLS) open() (*reloader, error) {
 	if err := t.Validate(); err != nil {
 		return nil, err
 	}
 	if !t.enabled() {
 		return nil, nil
 	}
-	return openFiles(t)
+	return newReloader(t)
 }

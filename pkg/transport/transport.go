@@ -1,6 +1,6 @@
-// Package wire secures what goes between processes: TLS for gRPC between members, TLS and
-// passwords for HTTP, keys for gossip. Kinds of errors survive gRPC by it.
-package wire
+// Package transport configures communication between processes: gRPC options and TLS, HTTP TLS and authentication, and
+// gossip keys. It preserves error kinds across gRPC and never falls back to plaintext on an invalid configuration.
+package transport
 
 import (
 	"time"
@@ -13,64 +13,58 @@ import (
 )
 
 const (
-	// MaxMessage bounds a message in either direction. gRPC's 4 MiB are less than one batch of
-	// series or of chunks may have.
+	// MaxMessage is the maximum message size in bytes. A batch of series or chunks can exceed gRPC's 4 MiB default.
 	MaxMessage = 64 << 20
 
-	// A sender has at most a window under way, so throughput is window by round trip: a stream of
-	// 2 MiB carries 4 GB/s at 0.5 ms. Windows that are set turn off gRPC's own estimate, which
-	// would begin with 64 KiB on each new connection. Only the stream's window costs memory when
-	// a reader is slow; the connection's is granted again as bytes come in.
+	// Throughput is limited to window/RTT: 4 GB/s for 2 MiB at 0.5 ms. Fixed windows disable gRPC's estimator, which
+	// starts each connection at 64 KiB. Only the stream window costs memory with a slow reader; the connection window
+	// is replenished on receipt.
 	streamWindow     = 2 << 20
 	connectionWindow = 8 << 20
 
-	// pingAfter is how long a connection may be silent before it is asked whether it lives: a machine
-	// that lost its power says no goodbye. gRPC's clients ask no oftener than every 10 s.
-	pingAfter = 10 * time.Second
-	// pingTimeout leaves a member that is busy or short of CPU the time for an answer. Linux' limit
-	// for unacknowledged data is set to it too.
+	// pingInterval is the idle time before a keepalive ping, which detects crashed hosts. gRPC's client minimum is 10s.
+	pingInterval = 10 * time.Second
+	// pingTimeout allows for a busy peer. gRPC also uses it as TCP_USER_TIMEOUT.
 	pingTimeout = 3 * time.Second
-	// pingAllowed must stay below pingAfter: a server hangs up on clients that ping oftener.
-	pingAllowed = 5 * time.Second
+	// minPingInterval must be less than pingInterval, because servers disconnect clients that ping more often.
+	minPingInterval = 5 * time.Second
 )
 
-// ServerOptions are the options of a member's gRPC server.
+// ServerOptions returns the options for a member's gRPC server.
 func ServerOptions(t TLS) ([]grpc.ServerOption, error) {
-	creds, err := t.ServerCredentials()
+	creds, err := t.serverCredentials()
 	if err != nil {
 		return nil, err
 	}
 	return []grpc.ServerOption{
 		grpc.Creds(creds),
-		experimental.BufferPool(mem.DefaultBufferPool()), // gRPC's defaults are older than ours: see buffers
+		experimental.BufferPool(mem.DefaultBufferPool()), // gRPC captured its default before init replaced it
 		grpc.MaxRecvMsgSize(MaxMessage),
 		grpc.MaxSendMsgSize(MaxMessage),
 		grpc.InitialWindowSize(streamWindow),
 		grpc.InitialConnWindowSize(connectionWindow),
-		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 2 * pingAfter, Timeout: pingTimeout}),
-		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: pingAllowed, PermitWithoutStream: true}),
+		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 2 * pingInterval, Timeout: pingTimeout}),
+		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: minPingInterval, PermitWithoutStream: true}),
 	}, nil
 }
 
-// DialOptions are the options of a connection to a member that was given ServerOptions.
+// DialOptions returns the options for connecting to a server that uses ServerOptions.
 func DialOptions(t TLS) ([]grpc.DialOption, error) {
-	creds, err := t.ClientCredentials()
+	creds, err := t.clientCredentials()
 	if err != nil {
 		return nil, err
 	}
 	return []grpc.DialOption{
 		grpc.WithTransportCredentials(creds),
 		experimental.WithBufferPool(mem.DefaultBufferPool()),
-		// Members know each other's addresses. HTTPS_PROXY is there for the bucket, and would
-		// take traffic between members out of the cluster.
+		// HTTPS_PROXY is meant for object storage and would route member traffic out of the cluster.
 		grpc.WithNoProxy(),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(MaxMessage), grpc.MaxCallSendMsgSize(MaxMessage)),
 		grpc.WithInitialWindowSize(streamWindow),
 		grpc.WithInitialConnWindowSize(connectionWindow),
-		// Without streams too, so that a dead member is known before the next write needs it.
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: pingAfter, Timeout: pingTimeout, PermitWithoutStream: true}),
-		// Members restart, and are back in seconds; gRPC's pauses of up to two minutes are for
-		// servers that are overrun by clients.
+		// Ping idle connections to detect a dead member before the next write.
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: pingInterval, Timeout: pingTimeout, PermitWithoutStream: true}),
+		// Members restart within seconds, so gRPC's default backoff of up to two minutes is too long.
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff:           backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: 5 * time.Second},
 			MinConnectTimeout: 2 * time.Second,

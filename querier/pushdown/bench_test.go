@@ -1,4 +1,4 @@
-package leaves
+package pushdown
 
 import (
 	"bytes"
@@ -17,40 +17,42 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql/parser"
 
-	"github.com/varvedb/varve/blocks/days"
-	columns "github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/querier/plan"
 )
 
-// inMemory are objects by name.
-type inMemory map[string][]byte
+// memObjects is an in-memory scan.ObjectReader.
+type memObjects map[string][]byte
 
-func (m inMemory) At(_ context.Context, name string, _ int64) io.ReaderAt {
-	return bytes.NewReader(m[strings.TrimPrefix(name, days.FolderOf("t")+"/")])
+func (m memObjects) At(_ context.Context, name string, _ int64) io.ReaderAt {
+	return bytes.NewReader(m[strings.TrimPrefix(name, block.TenantPrefix("t")+"/")])
 }
-func (inMemory) Load(context.Context, string, int64, int64, int64) error { return nil }
-func (inMemory) Forget(string, int64)                                    {}
+func (memObjects) Load(context.Context, string, int64, int64, int64) error { return nil }
+func (memObjects) Forget(string, int64)                                    {}
 
 const (
-	minute = int64(60_000)
-	day    = 24 * 60 * minute
-	begin  = int64(1_749_945_600_000)
+	minute   = int64(60_000)
+	day      = 24 * 60 * minute
+	baseTime = int64(1_749_945_600_000)
 )
 
-// job is one on a GPU: a series of each metric.
+// job is a GPU job, with one series per metric.
 type job struct {
-	id       columns.ID
+	id       encoding.ID
 	labels   labels.Labels
 	from, to int64
 }
 
-// fleet writes so many days of some GPUs, on which jobs of half an hour to some days come and go: the utilisation, and a
-// counter of energy, a sample a minute.
-func fleet(b testing.TB, gpus, n int) (objects inMemory, all []*days.Manifest) {
+// buildBlocks returns n daily blocks with a utilization gauge and an energy counter sampled every minute. Each GPU runs
+// consecutive jobs that last from 30 minutes to a few days.
+func buildBlocks(b testing.TB, gpus, n int) (objects memObjects, blocks []*block.Manifest) {
 	random := rand.New(rand.NewPCG(1, 2))
 	var jobs []job
-	hasher := columns.Hasher{}
+	hasher := encoding.Hasher{}
 	for gpu := range gpus {
-		for at := begin; at < begin+int64(n)*day; {
+		for at := baseTime; at < baseTime+int64(n)*day; {
 			to := at + 30*minute + int64(math.Abs(random.NormFloat64())*float64(10*60*minute))
 			ls := labels.FromStrings("cluster", fmt.Sprint("c", gpu/48), "node", fmt.Sprint("n", gpu/8), "UUID", fmt.Sprint("GPU-", gpu),
 				"namespace", fmt.Sprint("team-", random.IntN(12)), "pod", fmt.Sprint("pod-", len(jobs)))
@@ -59,45 +61,45 @@ func fleet(b testing.TB, gpus, n int) (objects inMemory, all []*days.Manifest) {
 		}
 	}
 	slices.SortFunc(jobs, func(a, b job) int { return a.id.Compare(b.id) })
-	objects = inMemory{}
+	objects = memObjects{}
 	for d := range n {
-		from, to := begin+int64(d)*day, begin+int64(d+1)*day
-		var ids []columns.ID
-		var of []job
+		from, to := baseTime+int64(d)*day, baseTime+int64(d+1)*day
+		var ids []encoding.ID
+		var active []job
 		for _, j := range jobs {
 			if j.from < to && j.to > from {
-				ids, of = append(ids, j.id), append(of, j)
+				ids, active = append(ids, j.id), append(active, j)
 			}
 		}
 		var table, file bytes.Buffer
-		check(b, columns.WriteTable(&table, ids, []string{"cluster", "node", "UUID", "namespace", "pod"}, func(row int) (labels.Labels, error) { return of[row].labels, nil }))
-		w := columns.NewWriter(&file, columns.Kind{})
+		check(b, encoding.WriteTable(&table, ids, []string{"cluster", "node", "UUID", "namespace", "pod"}, func(row int) (labels.Labels, error) { return active[row].labels, nil }))
+		w := encoding.NewWriter(&file, encoding.Kind{})
 		for _, metric := range []string{"energy", "util"} {
 			check(b, w.Begin(metric))
-			for row, j := range of {
+			for row, j := range active {
 				var times, values []int64
 				v := int64(1e9)
 				for at := max(from, j.from); at < min(to, j.to); at += minute {
 					if v += 40_000 + random.Int64N(5000); metric == "util" {
 						v = random.Int64N(101)
 					}
-					times, values = append(times, at+int64(j.id.Place&1023)), append(values, v)
+					times, values = append(times, at+int64(j.id.Locality&1023)), append(values, v)
 				}
 				check(b, w.Write(j.id, uint32(row), times, values, nil))
 			}
 		}
 		check(b, w.Close())
-		object := func(name string, file []byte, metrics ...string) days.Object {
-			sum, err := columns.MetadataSum(bytes.NewReader(file), int64(len(file)))
+		object := func(name string, file []byte, metrics ...string) block.File {
+			sum, err := encoding.MetadataChecksum(bytes.NewReader(file), int64(len(file)))
 			check(b, err)
 			objects[name] = file
-			return days.Object{Name: name, Bytes: int64(len(file)), MetadataSum: sum, Metrics: metrics}
+			return block.File{Name: name, Bytes: int64(len(file)), MetadataChecksum: sum, Metrics: metrics}
 		}
-		m := &days.Manifest{From: from, To: to, Table: object(fmt.Sprint(d, "/table"), table.Bytes())}
-		m.Data = []days.Object{object(fmt.Sprint(d, "/data"), file.Bytes(), "energy", "util")}
-		all = append(all, m)
+		m := &block.Manifest{From: from, To: to, SeriesTable: object(fmt.Sprint(d, "/table"), table.Bytes())}
+		m.Data = []block.File{object(fmt.Sprint(d, "/data"), file.Bytes(), "energy", "util")}
+		blocks = append(blocks, m)
 	}
-	return objects, all
+	return objects, blocks
 }
 
 func check(b testing.TB, err error) {
@@ -107,24 +109,23 @@ func check(b testing.TB, err error) {
 	}
 }
 
-// BenchmarkMoment asks for one moment of a day of 1,500 GPUs.
-func BenchmarkMoment(b *testing.B) {
-	objects, all := fleet(b, 1500, 1)
-	r := days.NewReader(objects, 1<<30, nil)
-	at := begin + day/2
+func BenchmarkInstantQuery(b *testing.B) {
+	objects, blocks := buildBlocks(b, 1500, 1)
+	r := scan.NewReader(objects, 1<<30, nil)
+	at := baseTime + day/2
 	for _, text := range []string{"util", "sum by (cluster) (util)", "sum by (cluster) (avg_over_time(util[1h]))"} {
 		b.Run(text, func(b *testing.B) {
 			expr, err := parser.NewParser(parser.Options{}).ParseExpr(text)
 			check(b, err)
-			o := Options{Grid: Grid{at, at, 1}, Lookback: 5 * minute}
-			q := Question{Leaves: Find(&expr, o), Tenant: "t", Pieces: days.Wholes(all), MaxSamples: math.MaxInt64}
+			o := plan.Options{Steps: plan.Steps{Start: at, End: at, Step: 1}, Lookback: 5 * minute}
+			req := plan.Request{Scans: plan.Find(&expr, o), Tenant: "t", Ranges: scan.FullRanges(blocks), MaxSamples: math.MaxInt64}
 			used := time.Duration(0)
 			for b.Loop() {
-				runtime.GC() // twice, as between the queries of a server: pools are empty
+				runtime.GC() // two cycles empty the sync.Pools, as between queries on a server
 				runtime.GC()
-				before := cpu(b)
-				results, _, err := Evaluate(b.Context(), r, q)
-				used += cpu(b) - before
+				before := cpuTime(b)
+				results, _, err := Evaluate(b.Context(), r, req)
+				used += cpuTime(b) - before
 				check(b, err)
 				if len(results[0]) == 0 {
 					b.Fatal("no result")
@@ -137,8 +138,8 @@ func BenchmarkMoment(b *testing.B) {
 
 func BenchmarkEvaluate(b *testing.B) {
 	const n = 90
-	objects, all := fleet(b, 96, n)
-	r := days.NewReader(objects, 1<<30, nil)
+	objects, blocks := buildBlocks(b, 96, n)
+	r := scan.NewReader(objects, 1<<30, nil)
 	for _, c := range []struct {
 		text string
 		step int64
@@ -160,26 +161,25 @@ func BenchmarkEvaluate(b *testing.B) {
 		b.Run(fmt.Sprintf("%s step %dm", c.text, c.step/minute), func(b *testing.B) {
 			expr, err := parser.NewParser(parser.Options{}).ParseExpr(c.text)
 			check(b, err)
-			o := Options{Grid: Grid{begin + day, begin + n*day, c.step}, Lookback: 5 * minute}
+			o := plan.Options{Steps: plan.Steps{Start: baseTime + day, End: baseTime + n*day, Step: c.step}, Lookback: 5 * minute}
 			if c.step == 0 {
-				o.Grid = Grid{begin + n*day, begin + n*day, 1}
+				o.Steps = plan.Steps{Start: baseTime + n*day, End: baseTime + n*day, Step: 1}
 			}
-			q := Question{Leaves: Find(&expr, o), Tenant: "t", Pieces: days.Wholes(all), MaxSamples: math.MaxInt64}
-			before := cpu(b)
+			req := plan.Request{Scans: plan.Find(&expr, o), Tenant: "t", Ranges: scan.FullRanges(blocks), MaxSamples: math.MaxInt64}
+			before := cpuTime(b)
 			for b.Loop() {
-				results, _, err := Evaluate(b.Context(), r, q)
+				results, _, err := Evaluate(b.Context(), r, req)
 				check(b, err)
 				if len(results[0]) == 0 {
 					b.Fatal("no result")
 				}
 			}
-			b.ReportMetric(float64((cpu(b)-before).Milliseconds())/float64(b.N), "cpu-ms/op")
+			b.ReportMetric(float64((cpuTime(b)-before).Milliseconds())/float64(b.N), "cpu-ms/op")
 		})
 	}
 }
 
-// cpu returns what the process has used so far.
-func cpu(b *testing.B) time.Duration {
+func cpuTime(b *testing.B) time.Duration {
 	var r syscall.Rusage
 	check(b, syscall.Getrusage(syscall.RUSAGE_SELF, &r))
 	return time.Duration(r.Utime.Nano() + r.Stime.Nano())

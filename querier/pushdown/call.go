@@ -1,4 +1,4 @@
-package leaves
+package pushdown
 
 import (
 	"math"
@@ -10,41 +10,41 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/util/annotations"
 
-	levels "github.com/varvedb/varve/blocks/downsample"
-	columns "github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/querier/plan"
 )
 
-// call computes the value of a leaf for one series.
+// call evaluates a scan's function and comparison, one series at a time.
 type call struct {
-	l      *Leaf
-	g      Grid
-	name   string          // of the metric, as the function sees it
-	inner  *call           // computes the samples
-	steps  samples         // which it has computed
-	room   int             // for how many of them, as grown has said
-	params []promql.Vector // the arguments that are numbers
-	matrix promql.Matrix
-	helper promql.EvalNodeHelper
-	notes  annotations.Annotations // of the last series
-	noted  bool                    // a series had the note about names of counters
-	fast   fast
-	sums   sums
+	scan        *plan.Scan
+	steps       plan.Steps
+	name        string          // metric name passed to the function
+	inner       *call           // evaluates the subquery, if any
+	subquery    samples         // output of inner
+	accounted   int             // capacity of subquery already reported by growth
+	params      []promql.Vector // scalar arguments
+	matrix      promql.Matrix
+	helper      promql.EvalNodeHelper
+	annos       annotations.Annotations // for the current series
+	nameChecked bool                    // checkCounterName has run
+	fast        fastPath
+	aggEval     aggEvaluator
 
-	ranges   windows // what days have, and steps of a subquery in others
-	weighted []weighted
-	guesses  []guess
+	subqueryAggs aggregates // subquery results of a threshold scan
+	weighted     []weighted
 }
 
-func newCall(l *Leaf) *call {
-	c := &call{l: l, g: l.Grid, name: l.Metric}
-	if l.inner != nil {
-		if c.inner = newCall(l.inner); !l.inner.named() {
+func newCall(sc *plan.Scan) *call {
+	c := &call{scan: sc, steps: sc.Steps, name: sc.Metric}
+	if sc.Inner != nil {
+		if c.inner = newCall(sc.Inner); !sc.Inner.KeepsName() {
 			c.name = ""
 		}
 	}
 	c.matrix = promql.Matrix{{Metric: labels.FromStrings(labels.MetricName, c.name)}}
-	if l.Call != nil {
-		for _, arg := range l.Call.Args {
+	if sc.Call != nil {
+		for _, arg := range sc.Call.Args {
 			if n, ok := arg.(*parser.NumberLiteral); ok {
 				c.params = append(c.params, promql.Vector{{F: n.Val}})
 			}
@@ -54,107 +54,105 @@ func newCall(l *Leaf) *call {
 	return c
 }
 
-// widen has ranges begin and end with windows at times of which there is nothing finer: see evaluation.widthAt.
+// widen enables rounding of range bounds to aggregate intervals; see evaluation.widthAt.
 func (c *call) widen(widthAt func(t int64) int64) {
-	c.sums.widthAt = widthAt
+	c.aggEval.widthAt = widthAt
 	if c.inner != nil {
 		c.inner.widen(widthAt)
 	}
 }
 
-// grown returns how many more values there is room for than when it was asked before.
-func (c *call) grown() int {
+// growth returns the number of values by which the subquery buffers have grown since the last call.
+func (c *call) growth() int {
 	if c.inner == nil {
 		return 0
 	}
-	n := cap(c.steps.Times) - c.room
-	c.room += n
-	return n + c.inner.grown()
+	n := cap(c.subquery.Times) - c.accounted
+	c.accounted += n
+	return n + c.inner.growth()
 }
 
-// each calls put for each step at which the samples have a value.
-func (c *call) each(s *samples, put func(step int, v float64)) {
-	c.notes = nil
+// evalSamples calls emit for each step that has a result.
+func (c *call) evalSamples(s *samples, emit func(step int, v float64)) {
+	c.annos = nil
 	if c.inner != nil {
-		c.steps.reset(0)
-		c.inner.each(s, c.addStep)
-		c.overSteps(put)
+		c.subquery.reset(0)
+		c.inner.evalSamples(s, c.addStep)
+		c.overSubquery(emit)
 		return
 	}
-	c.over(s, put)
+	c.overSamples(s, emit)
 }
 
-// addStep notes a value of the inner call.
 func (c *call) addStep(step int, v float64) {
-	c.steps.Times = append(c.steps.Times, c.inner.g.at(step))
-	c.steps.Values = append(c.steps.Values, int64(math.Float64bits(v)))
+	c.subquery.Times = append(c.subquery.Times, c.inner.steps.At(step))
+	c.subquery.Values = append(c.subquery.Values, int64(math.Float64bits(v)))
 }
 
-// overSteps is each for the values of the inner call.
-func (c *call) overSteps(put func(step int, v float64)) {
-	c.notes.Merge(c.inner.notes)
-	if c.steps.Scale = columns.Floats; len(c.steps.Times) > 0 {
-		c.over(&c.steps, put)
+// overSubquery applies the function to the output of inner.
+func (c *call) overSubquery(emit func(step int, v float64)) {
+	c.annos.Merge(c.inner.annos)
+	if c.subquery.Scale = encoding.FloatScale; len(c.subquery.Times) > 0 {
+		c.overSamples(&c.subquery, emit)
 	}
 }
 
-// over calls put for each step at which there is a value over these samples.
-func (c *call) over(s *samples, put func(step int, v float64)) {
-	of := c.function(s)
-	if len(s.Times) == 0 { // all are in the window
-		if v, ok := of(0, len(s.Values), c.g.Start); ok {
-			put(0, v)
+// overSamples applies the function and comparison to s at each step.
+func (c *call) overSamples(s *samples, emit func(step int, v float64)) {
+	eval := c.function(s)
+	if len(s.Times) == 0 { // timestamps were skipped because all samples are in range
+		if v, ok := eval(0, len(s.Values), c.steps.Start); ok {
+			emit(0, v)
 		}
 		return
 	}
 	found := false
-	low, high, steps := 0, 0, c.g.steps()
-	wide, far := 0, 0 // how many samples the last window had, and how far its end was from that of the one before
-	for step := c.g.first(s.Times[0] + c.l.offset); step < steps; step++ {
-		at := c.g.at(step)
-		end, before := at-c.l.offset, high
-		high = s.after(end, high, high+far)
-		low = s.after(end-c.l.window, low, high-wide)
-		wide, far = high-low, high-before
+	low, high, steps := 0, 0, c.steps.Len()
+	size, stride := 0, 0 // size and advance of the previous range in samples, used as search hints
+	for step := c.steps.Ceil(s.Times[0] + c.scan.Offset); step < steps; step++ {
+		at := c.steps.At(step)
+		end, prevHigh := at-c.scan.Offset, high
+		high = s.after(end, high, high+stride)
+		low = s.after(end-c.scan.Range, low, high-size)
+		size, stride = high-low, high-prevHigh
 		if low == high {
 			if high == len(s.Times) {
 				break
 			}
-			step = max(step, c.g.first(s.Times[high]+c.l.offset)-1)
+			step = max(step, c.steps.Ceil(s.Times[high]+c.scan.Offset)-1)
 			continue
 		}
-		v, ok := of(low, high, at)
+		v, ok := eval(low, high, at)
 		found = found || ok
-		if ok && c.l.comparison != nil {
-			v, ok = c.l.comparison.of(v)
+		if ok && c.scan.Comparison != nil {
+			v, ok = c.scan.Comparison.Apply(v)
 		}
 		if ok {
-			put(step, v)
+			emit(step, v)
 		}
 	}
 	if found {
-		c.noteName()
+		c.checkCounterName()
 	}
 }
 
-// function returns what computes the value of the samples [low, high) at a time (Unix ms). It is false if there is
-// none.
+// function returns the implementation that evaluates samples [low, high) at a timestamp.
 func (c *call) function(s *samples) func(low, high int, at int64) (float64, bool) {
 	switch {
-	case c.l.Call == nil:
+	case c.scan.Call == nil:
 		return func(_, high int, _ int64) (float64, bool) {
-			return s.At(high - 1), !levels.IsMarker(s.Values[high-1], s.Scale)
+			return s.At(high - 1), !downsample.IsStale(s.Values[high-1], s.Scale)
 		}
 	case c.fast.load(c, s):
-		return c.fast.of
+		return c.fast.fn
 	}
-	function, points := promql.FunctionCalls[c.l.Call.Func.Name], s.floats()
+	function, points := promql.FunctionCalls[c.scan.Call.Func.Name], s.floats()
 	return func(low, high int, at int64) (float64, bool) {
 		c.matrix[0].Floats = points[low:high]
 		c.helper.Ts = at
-		out, notes := function(c.params, c.matrix, c.l.args, &c.helper)
-		if len(notes) > 0 {
-			c.notes.Merge(notes)
+		out, annos := function(c.params, c.matrix, c.scan.Args, &c.helper)
+		if len(annos) > 0 {
+			c.annos.Merge(annos)
 		}
 		c.helper.Out = out[:0]
 		if len(out) == 0 {
@@ -164,19 +162,18 @@ func (c *call) function(s *samples) func(low, high int, at int64) (float64, bool
 	}
 }
 
-// noteName notes once if the metric has no name of a counter, but is used as one.
-func (c *call) noteName() {
-	if c.noted || c.l.Call == nil {
+// checkCounterName adds the engine's "might not be a counter" annotation, at most once.
+func (c *call) checkCounterName() {
+	if c.nameChecked || c.scan.Call == nil {
 		return
 	}
-	c.noted = true
-	if name := c.l.Call.Func.Name; (name == "rate" || name == "increase") && c.name != "" && !isCounter(c.name) {
-		c.notes.Add(annotations.NewPossibleNonCounterInfo(c.name, c.l.args[0].PositionRange()))
+	c.nameChecked = true
+	if name := c.scan.Call.Func.Name; (name == "rate" || name == "increase") && c.name != "" && !hasCounterSuffix(c.name) {
+		c.annos.Add(annotations.NewPossibleNonCounterInfo(c.name, c.scan.Args[0].PositionRange()))
 	}
 }
 
-// isCounter tells whether a metric is named as counters are.
-func isCounter(metric string) bool {
+func hasCounterSuffix(metric string) bool {
 	return slices.ContainsFunc([]string{"_total", "_sum", "_count", "_bucket"}, func(suffix string) bool {
 		return strings.HasSuffix(metric, suffix)
 	})

@@ -1,4 +1,8 @@
-package leaves
+// Package pushdown executes the scans of a query plan directly on Parquet blocks, so that the PromQL engine receives
+// one value per step and group instead of every sample.
+//
+// Results match the engine's up to floating-point rounding, unless they carry an annotation that says otherwise.
+package pushdown
 
 import (
 	"cmp"
@@ -20,66 +24,39 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/varvedb/varve/blocks/days"
-	columns "github.com/varvedb/varve/blocks/encoding"
-	lineage "github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/querier/plan"
 )
 
-// Grid are the steps of an evaluation, in Unix ms. An instant query has one.
-type Grid struct{ Start, End, Step int64 }
+// ErrUnsupported indicates that the caller must fall back to the PromQL engine.
+var ErrUnsupported = errors.New("scan does not support pushdown")
 
-func (g Grid) steps() int        { return int((g.End-g.Start)/g.Step) + 1 }
-func (g Grid) at(step int) int64 { return g.Start + int64(step)*g.Step }
-
-// first returns the first step at or after a time.
-func (g Grid) first(t int64) int {
-	if t <= g.Start {
-		return 0
-	}
-	return int((t - g.Start + g.Step - 1) / g.Step)
-}
-
-// Question are leaves and what they are to be evaluated on. They have the same matchers, so each sample is read once
-// for all of them.
-type Question struct {
-	Leaves []*Leaf
-	Tenant string
-	Pieces []days.Piece // by time
-	Live   []Live       // what is not in them
-	// Others are other names under which the metric is stored, too.
-	Others []lineage.Other
-	// Hidden are labels that no result has: those that tell HA twins apart.
-	Hidden []string
-	// MaxSamples bounds the values that are held in memory at one time.
-	MaxSamples int64
-}
-
-// ErrUnable says that a leaf has to be evaluated by the engine itself.
-var ErrUnable = errors.New("this is no question for columns")
-
-// Evaluate returns, for each leaf, its value at each step, by the labels of the results. Where a result ends, a stale
-// marker follows.
-func Evaluate(ctx context.Context, r *days.Reader, q Question) ([][]promql.Series, annotations.Annotations, error) {
-	mint, maxt := q.Span()
-	sources, err := r.Sources(ctx, q.Tenant, q.Matchers(), q.Pieces, mint, maxt, true)
+// Evaluate executes req and returns each scan's result series, sorted by labels. A staleness marker follows each run of
+// values. It returns promql.ErrTooManySamples if it would exceed req.MaxSamples, and ErrUnsupported if the data
+// requires the engine.
+func Evaluate(ctx context.Context, r *scan.Reader, req plan.Request) ([][]promql.Series, annotations.Annotations, error) {
+	mint, maxt := req.Bounds()
+	sources, err := r.Sources(ctx, req.Tenant, req.Matchers(), req.Ranges, mint, maxt, true)
 	if err != nil {
 		return nil, nil, err
 	}
-	e := &evaluation{Question: q, r: r, sources: sources}
-	for _, p := range q.Pieces {
-		if p.Window > 0 {
-			e.columns, e.level, e.values, e.histograms = p.Columns, p.Manifest, p.Values, p.Histograms
+	e := &evaluation{Request: req, r: r, sources: sources}
+	for _, p := range req.Ranges {
+		if p.Resolution > 0 {
+			e.columns, e.downsampled, e.distributions, e.histograms = p.Columns, p.Manifest, p.Distributions, p.Histograms
 			e.coarse = e.coarse || p.Coarse
 		}
 	}
-	if !e.histograms && slices.ContainsFunc(sources, func(s *days.Source) bool { return s.Scale == columns.Chunks }) {
-		return nil, nil, ErrUnable // the engine reads all samples of histograms as fast
+	if !e.histograms && slices.ContainsFunc(sources, func(s *scan.Source) bool { return s.Scale == encoding.ChunkScale }) {
+		return nil, nil, ErrUnsupported // the engine is just as fast on raw histograms
 	}
-	if err := e.identify(ctx); err != nil {
+	if err := e.assignIDs(ctx); err != nil {
 		return nil, nil, err
 	}
-	e.convert()
+	e.setFactors()
 	tasks := e.tasks(runtime.GOMAXPROCS(0))
 	workers := make([]*worker, min(runtime.GOMAXPROCS(0), len(tasks)))
 	group, groupCtx := errgroup.WithContext(ctx)
@@ -90,8 +67,8 @@ func Evaluate(ctx context.Context, r *days.Reader, q Question) ([][]promql.Serie
 		defer w.close()
 		group.Go(func() (err error) {
 			defer func() {
-				if p := recover(); p != nil { // functions of the engine refuse an argument like this
-					err = fmt.Errorf("evaluate %s on columns: %v", q.Leaves[0].Metric, p)
+				if p := recover(); p != nil { // PromQL functions panic on invalid arguments
+					err = fmt.Errorf("evaluate scan of %s: %v", req.Scans[0].Metric, p)
 					if _, bug := p.(runtime.Error); !bug {
 						err = series.Errorf(series.Invalid, "%v", p)
 					}
@@ -100,9 +77,9 @@ func Evaluate(ctx context.Context, r *days.Reader, q Question) ([][]promql.Serie
 			for {
 				i := int(next.Add(1)) - 1
 				if i >= len(tasks) {
-					return w.nameSingle()
+					return w.setLabels()
 				}
-				if err := w.task(tasks[i]); err != nil {
+				if err := w.run(tasks[i]); err != nil {
 					return err
 				}
 			}
@@ -114,135 +91,124 @@ func Evaluate(ctx context.Context, r *days.Reader, q Question) ([][]promql.Serie
 	return e.result(workers)
 }
 
-// metric returns the name of the metric of a series.
-func (e *evaluation) metric(s stretch) string {
-	if len(e.Others) > 0 {
-		return e.Leaves[0].Metric
+// metric returns a series' metric name, mapping aliases to the queried name.
+func (e *evaluation) metric(s rowRange) string {
+	if len(e.Aliases) > 0 {
+		return e.Scans[0].Metric
 	}
 	if s.Source < 0 {
-		return e.Live[^s.Source].Labels.Get(labels.MetricName)
+		return e.StoreSeries[^s.Source].Labels.Get(labels.MetricName)
 	}
 	return e.sources[s.Source].Metric
 }
 
 type evaluation struct {
-	Question
-	r       *days.Reader
-	sources []*days.Source
-	held    atomic.Int64 // values in memory
+	plan.Request
+	r          *scan.Reader
+	sources    []*scan.Source
+	numSamples atomic.Int64 // values in memory
 
-	columns    []columns.Column // of windows, if any are read
-	level      *days.Manifest   // one of those that have them, nil if only samples are read
-	values     bool             // of whole days, values are read
-	coarse     bool             // somewhere ranges begin or end within windows
-	histograms bool             // of a level, native histograms are read
-	overlaps   atomic.Bool      // a window of a series is there under several names
+	columns       []encoding.Column // aggregate columns to read
+	downsampled   *block.Manifest   // any downsampled block in the plan, or nil
+	distributions bool              // the plan reads value distributions
+	coarse        bool              // some ranges are not aligned with the aggregates
+	histograms    bool              // the plan reads downsampled native histograms
+	overlaps      atomic.Bool       // some interval has data under several aliases
 
-	labels     sync.Map     // columns that name results, by columnOf
-	labelBytes atomic.Int64 // their size
+	labels     sync.Map     // label columns by columnKey
+	labelBytes atomic.Int64 // total size of labels
 }
 
-// result puts together what the workers have of each leaf.
-func (e *evaluation) result(workers []*worker) (results [][]promql.Series, notes annotations.Annotations, err error) {
-	for i, l := range e.Leaves {
-		var all []promql.Series
+// result merges the workers' partial results.
+func (e *evaluation) result(workers []*worker) (results [][]promql.Series, annos annotations.Annotations, err error) {
+	for i, sc := range e.Scans {
+		var out []promql.Series
 		var groups []map[string]*group
 		for _, w := range workers {
-			of := w.results[i]
-			notes.Merge(of.notes)
-			groups = append(groups, of.groups)
-			all = append(all, of.single...)
+			partial := w.results[i]
+			annos.Merge(partial.annos)
+			groups = append(groups, partial.groups)
+			out = append(out, partial.series...)
 		}
-		if l.Aggregation != nil && len(groups) > 0 {
-			operation := aggregations[l.Aggregation.Op]
+		if sc.Aggregation != nil && len(groups) > 0 {
+			operation := aggregations[sc.Aggregation.Op]
 			for _, g := range mergeGroups(groups, operation.merge) {
-				if q, ok := NumberOf(l.Aggregation.Param); ok {
-					operation.value = func(c *cell) float64 { return g.quantile(q.Val, c) }
+				if req, ok := plan.AsNumber(sc.Aggregation.Param); ok {
+					operation.value = func(c *cell) float64 { return g.quantile(req.Val, c) }
 				}
-				if s := g.series(l.Grid, operation.value); len(s.Floats) > 0 { // a sweep makes groups before it has values
-					all = append(all, s)
+				if s := g.series(sc.Steps, operation.value); len(s.Floats) > 0 { // sweep can leave empty groups
+					out = append(out, s)
 				}
 			}
-			if l.Aggregation.Op == parser.AVG && e.level == nil && slices.ContainsFunc(all, overflows) {
-				return nil, nil, ErrUnable
+			if sc.Aggregation.Op == parser.AVG && e.downsampled == nil && slices.ContainsFunc(out, overflows) {
+				return nil, nil, ErrUnsupported
 			}
 		}
-		if l.absent {
-			all = l.invert(all)
+		if sc.Absent {
+			out = invert(sc, out)
 		}
-		slices.SortFunc(all, func(a, b promql.Series) int { return labels.Compare(a.Metric, b.Metric) })
-		results = append(results, all)
+		slices.SortFunc(out, func(a, b promql.Series) int { return labels.Compare(a.Metric, b.Metric) })
+		results = append(results, out)
 	}
-	e.noteImpossible(&notes, workers)
-	e.noteNames(&notes)
-	e.noteCoarse(&notes)
-	return results, notes, nil
+	e.annotateOutOfRange(&annos, workers)
+	e.annotateAliases(&annos)
+	e.annotateCoarse(&annos)
+	return results, annos, nil
 }
 
-// noteImpossible tells how many readings were left out.
-func (e *evaluation) noteImpossible(notes *annotations.Annotations, workers []*worker) {
-	metric, n := cmp.Or(e.Leaves[0].Metric, days.Selector(e.Leaves[0].Matchers).String()), int64(0)
+func (e *evaluation) annotateOutOfRange(annos *annotations.Annotations, workers []*worker) {
+	metric, n := cmp.Or(e.Scans[0].Metric, block.Selector(e.Scans[0].Matchers).String()), int64(0)
 	for _, w := range workers {
-		n += w.impossible
+		n += w.outOfRange
 	}
 	if n > 0 {
-		notes.Add(fmt.Errorf("%w: %d readings of %s are impossible, and were left out; max_source_resolution=0s shows them",
+		annos.Add(fmt.Errorf("%w: excluded %d out-of-range samples of %s; set max_source_resolution=0s to include them",
 			annotations.PromQLInfo, n, metric))
 	}
 }
 
-// ofLevel tells whether a stretch is of a level, not of samples.
-func (e *evaluation) ofLevel(s stretch) bool {
-	return s.Source >= 0 && e.sources[s.Source].Window() > 0
+func (e *evaluation) isDownsampled(s rowRange) bool {
+	return s.Source >= 0 && e.sources[s.Source].Resolution() > 0
 }
 
-// widthAt returns how wide windows are, in ms, within which ranges may begin or end at a time, 0 if there is anything
-// finer.
+// widthAt returns the interval, in ms, that range bounds at t are rounded to, or 0 if they are exact.
 func (e *evaluation) widthAt(t int64) int64 {
-	if p := pieceAt(e.Pieces, t); p != nil && p.Coarse {
-		return widthOf(*p)
+	if p := rangeAt(e.Ranges, t); p != nil && p.Coarse {
+		return plan.Granularity(*p)
 	}
 	return 0
 }
 
-// pieceAt returns the piece that has the window of a time (Unix ms), nil if there is none.
-func pieceAt(all []days.Piece, t int64) *days.Piece {
-	i := sort.Search(len(all), func(i int) bool { return all[i].Span.To >= t })
-	if i == len(all) || t <= all[i].Span.From {
+// rangeAt returns the scan range whose aggregates cover t, or nil.
+func rangeAt(ranges []scan.Range, t int64) *scan.Range {
+	i := sort.Search(len(ranges), func(i int) bool { return ranges[i].TimeRange.To >= t })
+	if i == len(ranges) || t <= ranges[i].TimeRange.From {
 		return nil
 	}
-	return &all[i]
+	return &ranges[i]
 }
 
-// widthOf returns the shortest time, in ms, that can be told apart in a piece of a level.
-func widthOf(p days.Piece) int64 {
-	if p.Values && !p.Hours {
-		return dayLength
-	}
-	return p.Window
-}
-
-// noteCoarse tells of which time there are no samples any more, though the leaves needed them.
-func (e *evaluation) noteCoarse(notes *annotations.Annotations) {
-	var all []days.Piece
-	for _, p := range e.Pieces {
+// annotateCoarse reports the period for which range bounds were rounded.
+func (e *evaluation) annotateCoarse(annos *annotations.Annotations) {
+	var coarse []scan.Range
+	for _, p := range e.Ranges {
 		if p.Coarse {
-			all = append(all, p)
+			coarse = append(coarse, p)
 		}
 	}
-	if len(all) == 0 {
+	if len(coarse) == 0 {
 		return
 	}
-	last := all[len(all)-1]
-	width := widthOf(slices.MaxFunc(all, func(a, b days.Piece) int { return cmp.Compare(widthOf(a), widthOf(b)) }))
-	notes.Add(fmt.Errorf("%w: there are no samples of %s to %s any more: ranges begin and end with windows of %s there",
-		annotations.PromQLInfo, timeOf(all[0].Span.From), timeOf(last.Span.To),
+	last := coarse[len(coarse)-1]
+	width := plan.Granularity(slices.MaxFunc(coarse, func(a, b scan.Range) int { return cmp.Compare(plan.Granularity(a), plan.Granularity(b)) }))
+	annos.Add(fmt.Errorf("%w: raw samples from %s to %s are no longer available; ranges in this period are rounded to intervals of %s",
+		annotations.PromQLInfo, formatTime(coarse[0].TimeRange.From), formatTime(last.TimeRange.To),
 		model.Duration(time.Duration(width)*time.Millisecond)))
 }
 
-func timeOf(ms int64) string { return time.UnixMilli(ms).UTC().Format(time.RFC3339) }
+func formatTime(ms int64) string { return time.UnixMilli(ms).UTC().Format(time.RFC3339) }
 
-// overflows tells whether a value is infinite: a sum may have been too large for a float where the mean is not.
+// overflows reports whether s has an infinite value. A sum can overflow where the mean would not.
 func overflows(s promql.Series) bool {
 	return slices.ContainsFunc(s.Floats, func(p promql.FPoint) bool { return math.IsInf(p.F, 0) })
 }

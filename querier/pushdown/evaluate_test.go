@@ -1,4 +1,4 @@
-package leaves
+package pushdown
 
 import (
 	"bytes"
@@ -14,70 +14,69 @@ import (
 
 	"github.com/prometheus/prometheus/promql/parser"
 
-	"github.com/varvedb/varve/blocks/days"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/querier/plan"
 )
 
-// opened counts how often objects are opened.
-type opened struct {
-	inMemory
+type countingObjects struct {
+	memObjects
 	n atomic.Int64
 }
 
-func (c *opened) At(ctx context.Context, name string, size int64) io.ReaderAt {
+func (c *countingObjects) At(ctx context.Context, name string, size int64) io.ReaderAt {
 	c.n.Add(1)
-	return c.inMemory.At(ctx, name, size)
+	return c.memObjects.At(ctx, name, size)
 }
 
-// A query reads the labels of a day once, however little the reader keeps.
-func TestLabelsAreReadOnce(t *testing.T) {
+// Each block's labels are read once per query, even if they do not fit in the reader's cache.
+func TestLabelsReadOnce(t *testing.T) {
 	const n = 3
-	objects, all := fleet(t, 96, n)
-	c := &opened{inMemory: objects}
+	objects, blocks := buildBlocks(t, 96, n)
+	c := &countingObjects{memObjects: objects}
 	expr, err := parser.NewParser(parser.Options{}).ParseExpr("sum by (namespace, pod) (util)")
 	check(t, err)
-	o := Options{Grid: Grid{begin, begin + n*day, 60 * minute}, Lookback: 5 * minute}
-	q := Question{Leaves: Find(&expr, o), Tenant: "t", Pieces: days.Wholes(all), MaxSamples: math.MaxInt64}
-	results, _, err := Evaluate(t.Context(), days.NewReader(c, 1, nil), q)
+	o := plan.Options{Steps: plan.Steps{Start: baseTime, End: baseTime + n*day, Step: 60 * minute}, Lookback: 5 * minute}
+	req := plan.Request{Scans: plan.Find(&expr, o), Tenant: "t", Ranges: scan.FullRanges(blocks), MaxSamples: math.MaxInt64}
+	results, _, err := Evaluate(t.Context(), scan.NewReader(c, 1, nil), req)
 	check(t, err)
 	workers := int64(runtime.GOMAXPROCS(0))
-	// The table, two labels, which several workers may read at one time, the file, and its samples.
-	if most := n * (2 + 3*workers); c.n.Load() > most || len(results[0]) < 100 {
-		t.Errorf("%d series took %d readings, want %d at most", len(results[0]), c.n.Load(), most)
+	// Per block: the series table and the data file, plus two labels and the samples per worker.
+	if limit := n * (2 + 3*workers); c.n.Load() > limit || len(results[0]) < 100 {
+		t.Errorf("%d series took %d reads, want at most %d", len(results[0]), c.n.Load(), limit)
 	}
 }
 
-// flipped are objects of which a cache has one wrong bit, until it is told to forget them.
-type flipped struct {
-	inMemory
-	name   string
-	at     int
-	forgot bool
+// corruptCache flips one bit of an object until the cached copy is evicted.
+type corruptCache struct {
+	memObjects
+	name    string
+	at      int
+	evicted bool
 }
 
-func (f *flipped) At(ctx context.Context, name string, size int64) io.ReaderAt {
-	if strings.HasSuffix(name, f.name) && !f.forgot {
-		damaged := slices.Clone(f.inMemory[f.name])
-		damaged[f.at] ^= 1 << (f.at % 8)
-		return bytes.NewReader(damaged)
+func (f *corruptCache) At(ctx context.Context, name string, size int64) io.ReaderAt {
+	if strings.HasSuffix(name, f.name) && !f.evicted {
+		corrupt := slices.Clone(f.memObjects[f.name])
+		corrupt[f.at] ^= 1 << (f.at % 8)
+		return bytes.NewReader(corrupt)
 	}
-	return f.inMemory.At(ctx, name, size)
+	return f.memObjects.At(ctx, name, size)
 }
 
-func (f *flipped) Forget(string, int64) { f.forgot = true }
+func (f *corruptCache) Forget(string, int64) { f.evicted = true }
 
-// Whatever bit a cache has wrong, the answer is right: what looks damaged is read once more.
-func TestOneWrongBitIsReadAgain(t *testing.T) {
-	objects, all := fleet(t, 2, 1)
+func TestRetryAfterCacheCorruption(t *testing.T) {
+	objects, blocks := buildBlocks(t, 2, 1)
 	expr, err := parser.NewParser(parser.Options{}).ParseExpr("sum by (pod) (sum_over_time(util[1h]))")
 	check(t, err)
-	o := Options{Grid: Grid{begin, begin + day, 60 * minute}, Lookback: 5 * minute}
-	q := Question{Leaves: Find(&expr, o), Tenant: "t", Pieces: days.Wholes(all), MaxSamples: math.MaxInt64}
-	want, _, err := Evaluate(t.Context(), days.NewReader(objects, 1<<20, nil), q)
+	o := plan.Options{Steps: plan.Steps{Start: baseTime, End: baseTime + day, Step: 60 * minute}, Lookback: 5 * minute}
+	req := plan.Request{Scans: plan.Find(&expr, o), Tenant: "t", Ranges: scan.FullRanges(blocks), MaxSamples: math.MaxInt64}
+	want, _, err := Evaluate(t.Context(), scan.NewReader(objects, 1<<20, nil), req)
 	check(t, err)
 	for name, object := range objects {
-		for i := 0; i < len(object); i += 1 + (len(object)-i)/100 { // most of the places are in the end
-			f := &flipped{inMemory: objects, name: name, at: i}
-			got, _, err := Evaluate(t.Context(), days.NewReader(f, 1<<20, nil), q)
+		for i := 0; i < len(object); i += 1 + (len(object)-i)/100 { // denser toward the footer
+			f := &corruptCache{memObjects: objects, name: name, at: i}
+			got, _, err := Evaluate(t.Context(), scan.NewReader(f, 1<<20, nil), req)
 			if err != nil || fmt.Sprint(got) != fmt.Sprint(want) {
 				t.Errorf("%s, byte %d of %d: got %.300v, %v", name, i, len(object), got, err)
 			}

@@ -1,4 +1,4 @@
-package leaves
+package pushdown
 
 import (
 	"math"
@@ -10,109 +10,109 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/schema"
 	"github.com/prometheus/prometheus/util/kahansum"
+
+	"github.com/varvedb/varve/querier/plan"
 )
 
-// cell is what a group has at one step: what was added up, or the least or greatest value, the error of the sum
-// (Kahan's algorithm, as in Prometheus' engine), and the number of values.
+// cell is a group's state at one step: the running sum, minimum or maximum, the Kahan compensation, and the count.
 type cell struct {
-	value, lost float64
+	value, comp float64
 	n           float64
 }
 
-// operation adds a value to a cell that has one already.
+// operation adds a value to a non-empty cell.
 type operation func(c *cell, v float64)
 
-// aggregations are those that become part of a leaf. value returns the result of a cell.
+// aggregations implements the aggregations that package plan pushes down, except quantile.
 var aggregations = map[parser.ItemType]struct {
-	add   operation
-	merge func(c, other *cell)
-	value func(c *cell) float64
+	addSum operation
+	merge  func(c, other *cell)
+	value  func(c *cell) float64
 }{
-	parser.SUM:   {add, addAll, func(c *cell) float64 { return c.value + c.lost }},
-	parser.AVG:   {add, addAll, func(c *cell) float64 { return c.value/c.n + c.lost/c.n }},
+	parser.SUM:   {addSum, mergeSums, func(c *cell) float64 { return c.value + c.comp }},
+	parser.AVG:   {addSum, mergeSums, func(c *cell) float64 { return c.value/c.n + c.comp/c.n }},
 	parser.COUNT: {func(c *cell, _ float64) { c.n++ }, func(c, o *cell) { c.n += o.n }, func(c *cell) float64 { return c.n }},
 	parser.GROUP: {func(*cell, float64) {}, func(_, _ *cell) {}, func(*cell) float64 { return 1 }},
-	parser.MIN:   {least, func(c, o *cell) { least(c, o.value) }, func(c *cell) float64 { return c.value }},
-	parser.MAX:   {greatest, func(c, o *cell) { greatest(c, o.value) }, func(c *cell) float64 { return c.value }},
+	parser.MIN:   {addMin, func(c, o *cell) { addMin(c, o.value) }, func(c *cell) float64 { return c.value }},
+	parser.MAX:   {addMax, func(c, o *cell) { addMax(c, o.value) }, func(c *cell) float64 { return c.value }},
 }
 
-func add(c *cell, v float64) {
-	c.value, c.lost = kahansum.Inc(v, c.value, c.lost)
+func addSum(c *cell, v float64) {
+	c.value, c.comp = kahansum.Inc(v, c.value, c.comp)
 	c.n++
 }
 
-func addAll(c, o *cell) {
-	c.value, c.lost = kahansum.Inc(o.value, c.value, c.lost)
-	if o.lost != 0 {
-		c.value, c.lost = kahansum.Inc(o.lost, c.value, c.lost)
+func mergeSums(c, o *cell) {
+	c.value, c.comp = kahansum.Inc(o.value, c.value, c.comp)
+	if o.comp != 0 {
+		c.value, c.comp = kahansum.Inc(o.comp, c.value, c.comp)
 	}
 	c.n += o.n
 }
 
-// NaN gives way to any other value.
-func least(c *cell, v float64) {
+// addMin, like addMax, prefers any number to NaN.
+func addMin(c *cell, v float64) {
 	if v < c.value || math.IsNaN(c.value) {
 		c.value = v
 	}
 }
 
-func greatest(c *cell, v float64) {
+func addMax(c *cell, v float64) {
 	if v > c.value || math.IsNaN(c.value) {
 		c.value = v
 	}
 }
 
-// cellsOfPage is how many steps of a group are allocated at one time: groups of jobs have values at few steps.
-const cellsOfPage = 64
+// cellsPerPage is the number of steps allocated at once. Groups of short-lived series have values at only a few steps.
+const cellsPerPage = 64
 
-// group is what series with some labels in common have at each step.
+// group holds the per-step state of one aggregation group.
 type group struct {
 	labels labels.Labels
 	steps  int
-	first  int      // page of the steps that is the first one here: subqueries have thousands
-	pages  [][]cell // nil: no values
+	first  int      // page number of pages[0]
+	pages  [][]cell // nil for pages without values
 
-	kept [][]float64 // for a quantile: all values of a step, whose cell has the number of its list
+	retained [][]float64 // quantile inputs per step, indexed by cell.value
 }
 
-// add adds the values of a series, and returns how many cells were allocated. Without an operation all values are kept.
+// add adds one series and returns the number of cells allocated. A nil op retains every value.
 func (g *group) add(values []stepValue, op operation) (allocated int) {
-	for _, at := range values {
-		c, more := g.at(at.step)
-		allocated += more
+	for _, sv := range values {
+		c, n := g.at(sv.step)
+		allocated += n
 		switch {
 		case op == nil:
-			g.keep(c, at.v)
+			g.retain(c, sv.v)
 			allocated++
 		case c.n == 0:
-			*c = cell{value: at.v, n: 1}
+			*c = cell{value: sv.v, n: 1}
 		default:
-			op(c, at.v)
+			op(c, sv.v)
 		}
 	}
 	return allocated
 }
 
-// keep keeps values of the step of a cell.
-func (g *group) keep(c *cell, values ...float64) {
+func (g *group) retain(c *cell, values ...float64) {
 	if c.n == 0 {
-		*c, g.kept = cell{value: float64(len(g.kept)), n: 1}, append(g.kept, nil)
+		*c, g.retained = cell{value: float64(len(g.retained)), n: 1}, append(g.retained, nil)
 	}
-	g.kept[int(c.value)] = append(g.kept[int(c.value)], values...)
+	g.retained[int(c.value)] = append(g.retained[int(c.value)], values...)
 }
 
-// quantile returns the q-quantile of the values that were kept for a cell, 0 <= q <= 1.
+// quantile returns the q-quantile of a cell's retained values, for 0 <= q <= 1.
 func (g *group) quantile(q float64, c *cell) float64 {
-	all := g.kept[int(c.value)]
-	slices.Sort(all) // NaN is the least, as in the engine
-	below, part := math.Modf(q * float64(len(all)-1))
-	if part == 0 {
+	all := g.retained[int(c.value)]
+	slices.Sort(all) // NaN sorts first, as in the engine
+	below, frac := math.Modf(q * float64(len(all)-1))
+	if frac == 0 {
 		return all[int(below)]
 	}
-	return all[int(below)]*(1-part) + all[int(below)+1]*part
+	return all[int(below)]*(1-frac) + all[int(below)+1]*frac
 }
 
-// page returns the place of a page of the steps.
+// page returns a pointer to page i, growing the page table as needed.
 func (g *group) page(i int) *[]cell {
 	switch {
 	case len(g.pages) == 0:
@@ -126,39 +126,39 @@ func (g *group) page(i int) *[]cell {
 	return &g.pages[i-g.first]
 }
 
-// at returns the cell of a step, and how many cells were allocated for it.
+// at returns a step's cell and the number of cells newly allocated.
 func (g *group) at(step int) (c *cell, allocated int) {
-	page := g.page(step / cellsOfPage)
+	page := g.page(step / cellsPerPage)
 	if *page == nil {
-		allocated = min(cellsOfPage, g.steps-step/cellsOfPage*cellsOfPage)
+		allocated = min(cellsPerPage, g.steps-step/cellsPerPage*cellsPerPage)
 		*page = make([]cell, allocated)
 	}
-	return &(*page)[step%cellsOfPage], allocated
+	return &(*page)[step%cellsPerPage], allocated
 }
 
-// mergeGroups makes one set of groups of those of several workers. Without merge all values are kept.
+// mergeGroups merges the workers' groups. A nil merge retains every value.
 func mergeGroups(all []map[string]*group, merge func(c, other *cell)) map[string]*group {
-	one := all[0]
+	merged := all[0]
 	for _, other := range all[1:] {
 		for key, g := range other {
-			into := one[key]
-			if into == nil {
-				one[key] = g
+			dst := merged[key]
+			if dst == nil {
+				merged[key] = g
 				continue
 			}
 			for i, page := range g.pages {
 				if page == nil {
 					continue
 				}
-				place := into.page(g.first + i)
-				if *place == nil {
-					*place = make([]cell, len(page))
+				dstPage := dst.page(g.first + i)
+				if *dstPage == nil {
+					*dstPage = make([]cell, len(page))
 				}
 				for k := range page {
-					switch c, o := &(*place)[k], &page[k]; {
+					switch c, o := &(*dstPage)[k], &page[k]; {
 					case o.n == 0:
 					case merge == nil:
-						into.keep(c, g.kept[int(o.value)]...)
+						dst.retain(c, g.retained[int(o.value)]...)
 					case c.n == 0:
 						*c = *o
 					default:
@@ -168,72 +168,70 @@ func mergeGroups(all []map[string]*group, merge func(c, other *cell)) map[string
 			}
 		}
 	}
-	return one
+	return merged
 }
 
-var stale = math.Float64frombits(value.StaleNaN)
+var staleNaN = math.Float64frombits(value.StaleNaN)
 
-// output collects the values of one series for the engine. It looks back for the last one, so that a series which has
-// none at a step gets a stale marker there.
+// output builds a result series. It starts each gap with a staleness marker, so that the engine's lookback does not
+// fill the gap.
 type output struct {
 	points []promql.FPoint
 	next   int // step after the last value
 }
 
-func (o *output) add(g Grid, step int, v float64) {
+func (o *output) add(g plan.Steps, step int, v float64) {
 	if step > o.next && len(o.points) > 0 {
-		o.points = append(o.points, promql.FPoint{T: g.at(o.next), F: stale})
+		o.points = append(o.points, promql.FPoint{T: g.At(o.next), F: staleNaN})
 	}
-	o.points, o.next = append(o.points, promql.FPoint{T: g.at(step), F: v}), step+1
+	o.points, o.next = append(o.points, promql.FPoint{T: g.At(step), F: v}), step+1
 }
 
-func (o *output) end(g Grid) []promql.FPoint {
-	if len(o.points) > 0 && o.next < g.steps() {
-		o.points = append(o.points, promql.FPoint{T: g.at(o.next), F: stale})
+func (o *output) end(g plan.Steps) []promql.FPoint {
+	if len(o.points) > 0 && o.next < g.Len() {
+		o.points = append(o.points, promql.FPoint{T: g.At(o.next), F: staleNaN})
 	}
 	return o.points
 }
 
-// series returns the values of the group.
-func (g *group) series(grid Grid, value func(*cell) float64) promql.Series {
+func (g *group) series(steps plan.Steps, value func(*cell) float64) promql.Series {
 	var out output
 	for i, page := range g.pages {
 		for k := range page {
 			if page[k].n > 0 {
-				out.add(grid, (g.first+i)*cellsOfPage+k, value(&page[k]))
+				out.add(steps, (g.first+i)*cellsPerPage+k, value(&page[k]))
 			}
 		}
 	}
-	return promql.Series{Metric: g.labels, Floats: out.end(grid)}
+	return promql.Series{Metric: g.labels, Floats: out.end(steps)}
 }
 
-// naming says which labels the result of a leaf has.
-type naming struct {
-	named bool // with the name of the metric
-	// Of the other labels it has these, or, if by is false, all but these.
+// projection selects the labels of a scan's results.
+type projection struct {
+	keepName bool
+	// labels are kept if by is set, and dropped otherwise.
 	labels []string
 	by     bool
-	// untyped tells that labels with the metric's type and unit are dropped with its name.
-	untyped bool
+	// dropMetadata drops the type and unit labels.
+	dropMetadata bool
 }
 
-// namingOf returns the naming of a leaf. No result has the hidden labels.
-func namingOf(l *Leaf, hidden []string) naming {
-	n := naming{named: l.named(), labels: hidden, untyped: !l.named()}
-	switch a := l.Aggregation; {
+func newProjection(sc *plan.Scan, replicaLabels []string) projection {
+	n := projection{keepName: sc.KeepsName(), labels: replicaLabels, dropMetadata: !sc.KeepsName()}
+	switch a := sc.Aggregation; {
 	case a == nil:
 	case a.Without:
-		n.named, n.labels, n.untyped = false, slices.Concat(hidden, a.Grouping), true
+		n.keepName, n.labels, n.dropMetadata = false, slices.Concat(replicaLabels, a.Grouping), true
 	default:
-		n.named, n.by = n.named && slices.Contains(a.Grouping, labels.MetricName), true
-		n.labels = slices.DeleteFunc(slices.Clone(a.Grouping), func(name string) bool { return slices.Contains(hidden, name) })
+		n.keepName, n.by = n.keepName && slices.Contains(a.Grouping, labels.MetricName), true
+		n.labels = slices.DeleteFunc(slices.Clone(a.Grouping), func(name string) bool { return slices.Contains(replicaLabels, name) })
 	}
 	return n
 }
 
-// has tells whether results have a label, other than the metric's name, if the series has it.
-func (n *naming) has(name string) bool {
-	if name == labels.MetricName || n.untyped && schema.IsMetadataLabel(name) {
+// keeps reports whether results retain a label other than the metric name.
+func (n *projection) keeps(name string) bool {
+	if name == labels.MetricName || n.dropMetadata && schema.IsMetadataLabel(name) {
 		return false
 	}
 	return slices.Contains(n.labels, name) == n.by

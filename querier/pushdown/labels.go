@@ -1,40 +1,27 @@
-package leaves
+package pushdown
 
 import (
 	"context"
 	"math"
 
-	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/storage"
-
-	"github.com/varvedb/varve/blocks/days"
-	columns "github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/querier/plan"
 )
 
-// Live is what a series has outside of the days that are read as columns.
-type Live struct {
-	ID      columns.ID
-	From    int64 // Unix ms: begin of the time that was read, and its end; there may be samples of other times
-	To      int64
-	Labels  labels.Labels
-	Samples storage.Series
-}
+// rowRange locates part of a series. A negative Source refers to StoreSeries[^Source] instead of a file.
+type rowRange = scan.RowRange
 
-// stretch is what one place has of a series: rows of a source, or, if Source is negative, the live series of that
-// number.
-type stretch = days.Stretch
-
-// LabelValues returns the values that a label has in these days among the series that a leaf selects.
+// LabelValues returns the values of a label among the series that sc selects in ranges.
 func LabelValues(
-	ctx context.Context, r *days.Reader, tenant, label string, l *Leaf, all []days.Piece,
+	ctx context.Context, r *scan.Reader, tenant, label string, sc *plan.Scan, ranges []scan.Range,
 ) (map[string]struct{}, error) {
-	sources, found, err := r.Find(ctx, tenant, l.Matchers, all, math.MinInt64, math.MaxInt64, false)
+	sources, found, err := r.Find(ctx, tenant, sc.Matchers, ranges, math.MinInt64, math.MaxInt64, false)
 	if err != nil {
 		return nil, err
 	}
 	values := map[string]struct{}{}
 	for len(found) > 0 {
-		n := 1 // of one source, as they come
+		n := 1 // length of the run from the same source
 		for n < len(found) && found[n].Source == found[0].Source {
 			n++
 		}
@@ -45,7 +32,7 @@ func LabelValues(
 		if column != nil {
 			seen := make([]bool, len(column.Values))
 			for _, s := range found[:n] {
-				seen[column.Of[s.Row]] = true
+				seen[column.Indexes[s.Row]] = true
 			}
 			for i, value := range column.Values {
 				if seen[i] && value != "" {

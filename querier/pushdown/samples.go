@@ -1,25 +1,25 @@
-package leaves
+package pushdown
 
 import (
 	"slices"
 
 	"github.com/prometheus/prometheus/promql"
 
-	levels "github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/downsample"
 )
 
-// samples are those of one series.
+// samples buffers the raw samples of one series.
 type samples struct {
-	levels.Samples
-	points []promql.FPoint // the same, for functions of the engine; made when they are needed
+	downsample.Samples
+	points []promql.FPoint // built on demand by floats
 }
 
-// reset drops all samples, and makes room for the values of so many new ones.
+// reset clears the buffer and reserves space for n values.
 func (s *samples) reset(n int) {
 	s.Times, s.Values, s.points = s.Times[:0], slices.Grow(s.Values[:0], n), s.points[:0]
 }
 
-// floats returns the samples as the engine has them.
+// floats returns the samples in the engine's representation.
 func (s *samples) floats() []promql.FPoint {
 	if len(s.points) != len(s.Values) {
 		s.points = slices.Grow(s.points[:0], len(s.Values))[:len(s.Values)]
@@ -33,13 +33,13 @@ func (s *samples) floats() []promql.FPoint {
 	return s.points
 }
 
-// after returns the index of the first sample after a time, which is from or a later one. It looks first where it would
-// be if samples come in the same distance as the last time.
+// after returns the first index at or after from whose timestamp exceeds t. It tries guess first, which is right for
+// regularly spaced samples, and then a galloping search.
 func (s *samples) after(t int64, from, guess int) int {
 	if n := len(s.Times); guess > from && guess <= n && s.Times[guess-1] <= t && (guess == n || s.Times[guess] > t) {
 		return guess
 	}
-	step, low, high := 1, from, from // times before low are not after t
+	step, low, high := 1, from, from // Times[:low] <= t
 	for high < len(s.Times) && s.Times[high] <= t {
 		low = high + 1
 		high += step

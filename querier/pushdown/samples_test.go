@@ -1,4 +1,4 @@
-package leaves
+package pushdown
 
 import (
 	"math"
@@ -8,56 +8,56 @@ import (
 
 	"github.com/prometheus/prometheus/promql"
 
-	levels "github.com/varvedb/varve/blocks/downsample"
-	columns "github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/encoding"
 )
 
-// Samples come from files of decimals, from files of floats that have the exceptions, and from elsewhere.
-func TestSamplesOfAnyFilesAreJoined(t *testing.T) {
+// A series can mix decimal files of different scales with float files.
+func TestSamplesMergeMixedScales(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	for range 3000 {
 		var s samples
 		var want []promql.FPoint
 		next := int64(0)
 		for range random.IntN(5) { // days
-			for range 1 + random.IntN(2) { // files of one
-				scale, begin, at := random.IntN(4)-1, len(s.Values), next
+			for range 1 + random.IntN(2) { // files per day
+				scale, start, at := random.IntN(4)-1, len(s.Values), next
 				for range random.IntN(5) {
 					at += 2 * (1 + random.Int64N(5))
 					v := random.Int64N(2000) - 1000
-					if scale == columns.Floats {
-						some := []float64{stale, 0.25, 3, 1. / 3, math.Copysign(0, -1)}
-						v = int64(math.Float64bits(some[random.IntN(len(some))]))
+					if scale == encoding.FloatScale {
+						values := []float64{staleNaN, 0.25, 3, 1. / 3, math.Copysign(0, -1)}
+						v = int64(math.Float64bits(values[random.IntN(len(values))]))
 					}
 					s.Times, s.Values = append(s.Times, at), append(s.Values, v)
-					want = append(want, promql.FPoint{T: at, F: columns.Float(v, scale)})
+					want = append(want, promql.FPoint{T: at, F: encoding.Float(v, scale)})
 				}
-				s.Join(begin, scale)
-				next++ // so that no two files have a sample at one time
+				s.MergeTail(start, scale)
+				next++ // avoid equal timestamps across files
 			}
 			next += 100
 		}
 		slices.SortFunc(want, func(a, b promql.FPoint) int { return int(a.T - b.T) })
 		for range 2 { // with and without stale markers
 			if s.points = s.points[:0]; random.IntN(2) == 0 {
-				s.Decimals()
+				s.TryDecimals()
 			}
-			levels.ToFloats(s.Values, s.Scale)
-			s.Scale = columns.Floats
+			downsample.ToFloats(s.Values, s.Scale)
+			s.Scale = encoding.FloatScale
 			same := func(a, b promql.FPoint) bool { return a.T == b.T && math.Float64bits(a.F) == math.Float64bits(b.F) }
 			if !slices.EqualFunc(s.floats(), want, same) {
 				t.Fatalf("%v, want %v", s.floats(), want)
 			}
-			s.DropMarkers(0, s.Scale)
-			want = slices.DeleteFunc(want, func(p promql.FPoint) bool { return math.Float64bits(p.F) == math.Float64bits(stale) })
+			s.DropStale(0, s.Scale)
+			want = slices.DeleteFunc(want, func(p promql.FPoint) bool { return math.Float64bits(p.F) == math.Float64bits(staleNaN) })
 		}
 	}
 }
 
-func TestSamplesAfterATimeAreFound(t *testing.T) {
+func TestSamplesAfter(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	for range 3000 {
-		s := samples{Samples: levels.Samples{Times: make([]int64, random.IntN(30))}}
+		s := samples{Samples: downsample.Samples{Times: make([]int64, random.IntN(30))}}
 		for i := range s.Times {
 			s.Times[i] = random.Int64N(60)
 		}
@@ -69,12 +69,12 @@ func TestSamplesAfterATimeAreFound(t *testing.T) {
 			want++
 		}
 		if got := s.after(at, from, guess); got != want && (from == 0 || s.Times[from-1] <= at) {
-			t.Fatalf("the first of %v after %d from %d on is %d, want %d", s.Times, at, from, got, want)
+			t.Fatalf("times %v: after(%d, %d) = %d, want %d", s.Times, at, from, got, want)
 		}
 	}
 }
 
-func TestChoosePutsOneKeyInPlace(t *testing.T) {
+func TestQuickselect(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	for range 2000 {
 		keys := make([]int64, 1+random.IntN(50))
@@ -82,9 +82,9 @@ func TestChoosePutsOneKeyInPlace(t *testing.T) {
 			keys[i] = random.Int64N(1 + random.Int64N(60))
 		}
 		want, n := slices.Sorted(slices.Values(keys)), random.IntN(len(keys))
-		choose(keys, n)
+		quickselect(keys, n)
 		if keys[n] != want[n] || slices.Max(keys[:n+1]) > want[n] || slices.Min(keys[n:]) < want[n] {
-			t.Fatalf("%v is in place %d of %v, want %v", keys[n], n, keys, want)
+			t.Fatalf("got %v at index %d of %v, want %v", keys[n], n, keys, want)
 		}
 		if slices.Sort(keys); !slices.Equal(keys, want) {
 			t.Fatalf("%v, want %v", keys, want)
@@ -92,33 +92,33 @@ func TestChoosePutsOneKeyInPlace(t *testing.T) {
 	}
 }
 
-func TestStretchesAreSorted(t *testing.T) {
+func TestTaskSeriesOrder(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	for n := range 300 {
-		var all, got []stretch
-		var whole task
+		var all, got []rowRange
+		var tk task
 		for range 1 + n%40 {
-			begin := len(all)
+			start := len(all)
 			from, row := random.Int64N(5), uint64(0)
 			for range 1 + random.IntN(6) {
 				row += random.Uint64N(4)
-				all = append(all, stretch{ID: columns.ID{All: row}, From: from, First: int64(len(all))})
+				all = append(all, rowRange{ID: encoding.ID{Hash: row}, From: from, First: int64(len(all))})
 			}
-			whole.lists = append(whole.lists, all[begin:])
+			tk.lists = append(tk.lists, all[start:])
 		}
 		want := slices.Clone(all)
-		slices.SortStableFunc(want, func(a, b stretch) int {
+		slices.SortStableFunc(want, func(a, b rowRange) int {
 			if a.ID != b.ID {
 				return a.ID.Compare(b.ID)
 			}
 			return int(a.From - b.From)
 		})
-		for _, part := range whole.cut(1 + n%5) {
-			check(t, part.each(func(of []stretch) error {
-				if of[0].ID != of[len(of)-1].ID || len(got) > 0 && got[len(got)-1].ID == of[0].ID {
-					t.Errorf("%v is not one whole series", of)
+		for _, shard := range tk.split(1 + n%5) {
+			check(t, shard.forEachSeries(func(rows []rowRange) error {
+				if rows[0].ID != rows[len(rows)-1].ID || len(got) > 0 && got[len(got)-1].ID == rows[0].ID {
+					t.Errorf("%v is not exactly one series", rows)
 				}
-				got = append(got, of...)
+				got = append(got, rows...)
 				return nil
 			}))
 		}

@@ -1,4 +1,4 @@
-package leaves
+package pushdown
 
 import (
 	"math"
@@ -6,69 +6,71 @@ import (
 
 	"github.com/prometheus/prometheus/promql/parser"
 
-	"github.com/varvedb/varve/blocks/days"
-	levels "github.com/varvedb/varve/blocks/downsample"
-	columns "github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/querier/plan"
 )
 
-// For a sum of sums, or the greatest of the greatest, it does not matter which series a window belongs to. Such leaves
-// sweep through a file and add each window to its group. A year of 10,000 GPUs has five million series with few windows
-// each, and to put these series together takes longer than to read them.
+// A sum of sums or a max of maxes does not depend on which series an aggregate belongs to. Such scans sweep each file
+// sequentially and add rows straight to their groups. A year of 10,000 GPUs has five million short series, and
+// assembling them costs more than reading them.
 
-// swept are these functions: the aggregation around each, and the column that it reads.
-var swept = map[string]struct {
-	around parser.ItemType
-	column columns.Column
+// sweepFuncs maps each eligible function to its required aggregation and the column it reads.
+var sweepFuncs = map[string]struct {
+	op     parser.ItemType
+	column encoding.Column
 }{
-	"sum_over_time":   {parser.SUM, columns.Sum},
-	"count_over_time": {parser.SUM, columns.Count},
-	"min_over_time":   {parser.MIN, columns.Min},
-	"max_over_time":   {parser.MAX, columns.Max},
+	"sum_over_time":   {parser.SUM, encoding.Sum},
+	"count_over_time": {parser.SUM, encoding.Count},
+	"min_over_time":   {parser.MIN, encoding.Min},
+	"max_over_time":   {parser.MAX, encoding.Max},
 }
 
-// sweeps tells whether all leaves can do so: each window lies in one range as a whole, or in none.
-func (e *evaluation) sweeps() bool {
-	for _, l := range e.Leaves {
-		of, ok := swept[l.function()]
-		if !ok || l.Aggregation == nil || l.Aggregation.Op != of.around || l.inner != nil || l.comparison != nil ||
-			l.window > l.Grid.Step && l.Grid.steps() > 1 {
+// canSweep reports whether all scans are eligible. Each aggregate must fall entirely within one step's range, or in
+// none.
+func (e *evaluation) canSweep() bool {
+	for _, sc := range e.Scans {
+		fn, ok := sweepFuncs[sc.FuncName()]
+		if !ok || sc.Aggregation == nil || sc.Aggregation.Op != fn.op || sc.Inner != nil || sc.Comparison != nil ||
+			sc.Range > sc.Steps.Step && sc.Steps.Len() > 1 {
 			return false
 		}
 	}
-	bySeries := func(p days.Piece) bool { return p.Edges || p.Coarse || p.Twins }
-	return len(e.Others) == 0 && !slices.ContainsFunc(e.Pieces, bySeries)
+	bySeries := func(p scan.Range) bool { return p.Boundary || p.Coarse || p.HAReplicas }
+	return len(e.Aliases) == 0 && !slices.ContainsFunc(e.Ranges, bySeries)
 }
 
-// sweptAtOnce is about how many rows are read at one time. They stay in the processor's cache.
-const sweptAtOnce = 2048
+// sweepBatchRows is the approximate batch size, chosen to fit in the CPU cache.
+const sweepBatchRows = 2048
 
-// sweep adds the windows of some stretches of one source to their groups.
-func (w *worker) sweep(all []stretch) error {
+// sweep adds row ranges from a single source to their groups.
+func (w *worker) sweep(rows []rowRange) error {
 	groups := make([]*group, len(w.results))
-	for len(all) > 0 {
+	for len(rows) > 0 {
 		for i, r := range w.results {
 			var err error
-			if groups[i], err = w.group(r, all[0]); err != nil {
+			if groups[i], err = w.group(r, rows[0]); err != nil {
 				return err
 			}
 		}
-		run, n := all[0], 1
-		for n < len(all) && run.N < sweptAtOnce && all[n].First == run.First+int64(run.N) && w.alike(run, all[n].Row) {
-			run.N, n = run.N+all[n].N, n+1
+		run, n := rows[0], 1
+		for n < len(rows) && run.N < sweepBatchRows && rows[n].First == run.First+int64(run.N) && w.sameGroups(run, rows[n].Row) {
+			run.N, n = run.N+rows[n].N, n+1
 		}
 		if err := w.sweepRun(run, groups); err != nil {
 			return err
 		}
-		all = all[n:]
+		rows = rows[n:]
 	}
 	return nil
 }
 
-// alike tells whether it is sure that the series of a row of the table has the same groups as that of a stretch.
-func (w *worker) alike(s stretch, row uint32) bool {
+// sameGroups reports whether a series table row is known to belong to the same groups as s.
+func (w *worker) sameGroups(s rowRange, row uint32) bool {
 	for _, r := range w.results {
-		for _, c := range r.named[s.Source] {
-			if c.Of[s.Row] != c.Of[row] {
+		for _, c := range r.labelColumns[s.Source] {
+			if c.Indexes[s.Row] != c.Indexes[row] {
 				return false
 			}
 		}
@@ -76,41 +78,40 @@ func (w *worker) alike(s stretch, row uint32) bool {
 	return true
 }
 
-// sweepRun adds rows of several series to a group of each leaf.
-func (w *worker) sweepRun(run stretch, groups []*group) error {
-	run.Inside = true // its times are in no order, and are looked at here
-	w.windows.reset(w.e.columns)
-	if err := w.cursor(run).Windows(run, w.mint, w.maxt, &w.windows.Windows); err != nil {
+// sweepRun adds the contiguous rows of several series to one group per scan.
+func (w *worker) sweepRun(run rowRange, groups []*group) error {
+	run.Inside = true // timestamps are unordered, so filter them here
+	w.aggregates.reset(w.e.columns)
+	if err := w.cursor(run).Aggregates(run, w.mint, w.maxt, &w.aggregates.Aggregates); err != nil {
 		return err
 	}
 	first, last := w.e.sources[run.Source].Bounds(w.mint, w.maxt)
-	for i, n := range w.windows.Of[columns.Impossible] {
-		if t := w.windows.Of[columns.Time][i]; t >= first && t <= last {
-			w.impossible += n
+	for i, n := range w.aggregates.Columns[encoding.OutOfRange] {
+		if t := w.aggregates.Columns[encoding.Time][i]; t >= first && t <= last {
+			w.outOfRange += n
 		}
 	}
 	for i, r := range w.results {
-		w.steps = r.fold(&w.windows.Windows, first, last, w.steps[:0])
-		if err := w.hold(groups[i].add(w.steps, r.operation)); err != nil {
+		w.steps = fold(r.Scan, &w.aggregates.Aggregates, first, last, w.steps[:0])
+		if err := w.reserve(groups[i].add(w.steps, r.operation)); err != nil {
 			return err
 		}
 	}
 	return w.ctx.Err()
 }
 
-// fold appends one value for all rows that follow each other and lie in the same range. Only rows with times from first
-// to last count.
-func (l *Leaf) fold(w *levels.Windows, first, last int64, to []stepValue) []stepValue {
-	of, steps, unit := swept[l.function()], l.Grid.steps(), 1.
-	if of.column.Amount() {
+// fold appends one value for each run of rows in the same step, ignoring rows outside [first, last].
+func fold(sc *plan.Scan, w *downsample.Aggregates, first, last int64, dst []stepValue) []stepValue {
+	fn, steps, unit := sweepFuncs[sc.FuncName()], sc.Steps.Len(), 1.
+	if fn.column.IsScaled() {
 		unit = math.Pow10(w.Scale)
 	}
-	times := w.Of[columns.Time]
-	counts, values := w.Of[columns.Count][:len(times)], w.Of[of.column][:len(times)]
+	times := w.Columns[encoding.Time]
+	counts, values := w.Columns[encoding.Count][:len(times)], w.Columns[fn.column][:len(times)]
 	for i := 0; i < len(times); {
-		step := l.Grid.first(levels.End(times[i]) + l.offset)
-		end := l.Grid.at(step) - l.offset
-		low, high := max(first, levels.End(end-l.window)+levels.Midnight+1), min(last, levels.End(end)+levels.Midnight)
+		step := sc.Steps.Ceil(downsample.RowEnd(times[i]) + sc.Offset)
+		end := sc.Steps.At(step) - sc.Offset
+		low, high := max(first, downsample.RowEnd(end-sc.Range)+downsample.MidnightOffset+1), min(last, downsample.RowEnd(end)+downsample.MidnightOffset)
 		if step >= steps || counts[i] == 0 || times[i] < low || times[i] > high {
 			i++
 			continue
@@ -118,13 +119,13 @@ func (l *Leaf) fold(w *levels.Windows, first, last int64, to []stepValue) []step
 		v := float64(values[i])
 		for i++; i < len(times) && uint64(times[i]-low) <= uint64(high-low); i++ {
 			switch next := float64(values[i]); {
-			case of.around == parser.SUM:
+			case fn.op == parser.SUM:
 				v += next
-			case counts[i] > 0 && (next > v) == (of.around == parser.MAX):
+			case counts[i] > 0 && (next > v) == (fn.op == parser.MAX):
 				v = next
 			}
 		}
-		to = append(to, stepValue{step, v / unit})
+		dst = append(dst, stepValue{step, v / unit})
 	}
-	return to
+	return dst
 }

@@ -1,56 +1,55 @@
-package leaves
+package pushdown
 
 import (
 	"cmp"
 	"maps"
 	"slices"
 
-	columns "github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/encoding"
 )
 
-// task are some series of a metric: for each source its stretches, by ID. That is the order in which they lie there.
+// task is a batch of one metric's series. It has one list of row ranges per source, sorted by ID as in the file.
 type task struct {
 	metric string
-	lists  [][]stretch // none is empty
-	swept  bool        // there is one list, whose series need not be put together
+	lists  [][]rowRange // each is non-empty
+	sweep  bool         // sweep the only list instead of assembling series
 }
 
-func byID(a, b stretch) int { return cmp.Or(a.ID.Compare(b.ID), cmp.Compare(a.From, b.From)) }
+func byID(a, b rowRange) int { return cmp.Or(a.ID.Compare(b.ID), cmp.Compare(a.From, b.From)) }
 
-// tasks shares the series among workers.
+// tasks partitions the series for parallel evaluation.
 func (e *evaluation) tasks(workers int) (tasks []task) {
-	lists, live := map[string][][]stretch{}, map[string][]stretch{} // by metric
-	sweeps := e.sweeps()
+	lists, stored := map[string][][]rowRange{}, map[string][]rowRange{} // by metric
+	canSweep := e.canSweep()
 	for _, s := range e.sources {
-		metric := e.metric(s.Found[0])
-		if !sweeps || s.Rows != columns.Windows || s.Scale == columns.Floats || s.Erased() {
-			lists[metric] = append(lists[metric], s.Found)
+		metric := e.metric(s.Series[0])
+		if !canSweep || s.RowType != encoding.AggregateRows || s.Scale == encoding.FloatScale || s.Masked() {
+			lists[metric] = append(lists[metric], s.Series)
 			continue
 		}
-		for some := range slices.Chunk(s.Found, 1<<16) {
-			tasks = append(tasks, task{metric, [][]stretch{some}, true})
+		for batch := range slices.Chunk(s.Series, 1<<16) {
+			tasks = append(tasks, task{metric, [][]rowRange{batch}, true})
 		}
 	}
-	for i, of := range e.Live {
-		s := stretch{ID: of.ID, From: of.From, Source: ^int32(i)}
+	for i, ss := range e.StoreSeries {
+		s := rowRange{ID: ss.ID, From: ss.From, Source: ^int32(i)}
 		metric := e.metric(s)
-		live[metric] = append(live[metric], s)
+		stored[metric] = append(stored[metric], s)
 	}
-	for metric, list := range live {
+	for metric, list := range stored {
 		slices.SortStableFunc(list, byID)
 		lists[metric] = append(lists[metric], list)
 	}
 	for _, metric := range slices.Sorted(maps.Keys(lists)) {
 		all := task{metric: metric, lists: lists[metric]}
-		tasks = append(tasks, all.cut(all.parts(workers))...)
+		tasks = append(tasks, all.split(all.numShards(workers))...)
 	}
 	return tasks
 }
 
-// parts returns into how many parts the work of so many workers is cut: some for each, so that all end at about the
-// same time, but few where there is little. At each cut both sides decode the same page of each column of each source.
-// Pages have some 16,000 rows.
-func (t *task) parts(workers int) int {
+// numShards returns how many shards to split t into. Several per worker balance the load, but every split decodes one
+// page (about 16,000 rows) per column and source twice, so small tasks get few.
+func (t *task) numShards(workers int) int {
 	rows := int64(0)
 	for _, list := range t.lists {
 		for i := range list {
@@ -64,49 +63,49 @@ func (t *task) parts(workers int) int {
 	return min(max(workers, pages/16), 8*workers)
 }
 
-// cut cuts a task into at most n parts with whole series. They have equally many series of the longest list.
-func (t *task) cut(n int) (parts []task) {
-	longest := slices.MaxFunc(t.lists, func(a, b []stretch) int { return len(a) - len(b) })
+// split divides t at series boundaries into at most n shards, with equal shares of the longest list.
+func (t *task) split(n int) (shards []task) {
+	longest := slices.MaxFunc(t.lists, func(a, b []rowRange) int { return len(a) - len(b) })
 	for i := 1; i <= n; i++ {
-		part := task{metric: t.metric}
+		shard := task{metric: t.metric}
 		for k, list := range t.lists {
 			end := len(list)
 			if i < n {
-				end, _ = slices.BinarySearchFunc(list, longest[i*len(longest)/n], func(a, b stretch) int {
+				end, _ = slices.BinarySearchFunc(list, longest[i*len(longest)/n], func(a, b rowRange) int {
 					return a.ID.Compare(b.ID)
 				})
 			}
 			if t.lists[k] = list[end:]; end > 0 {
-				part.lists = append(part.lists, list[:end])
+				shard.lists = append(shard.lists, list[:end])
 			}
 		}
-		if len(part.lists) > 0 {
-			parts = append(parts, part)
+		if len(shard.lists) > 0 {
+			shards = append(shards, shard)
 		}
 	}
-	return parts
+	return shards
 }
 
-// each calls f with the stretches of each series, by time. It merges the lists by a heap of their first stretches.
-func (t *task) each(f func([]stretch) error) error {
+// forEachSeries merges the lists and calls f with each series' row ranges in time order.
+func (t *task) forEachSeries(f func([]rowRange) error) error {
 	heap := make([]head, len(t.lists))
 	for i, list := range t.lists {
-		heap[i] = headOf(list, i)
+		heap[i] = newHead(list, i)
 	}
 	for i := len(heap)/2 - 1; i >= 0; i-- {
-		sink(heap, i)
+		siftDown(heap, i)
 	}
-	var series []stretch
+	var series []rowRange
 	for len(heap) > 0 {
-		least := heap[0]
-		list := t.lists[least.list]
-		series, t.lists[least.list] = append(series, list[0]), list[1:]
+		top := heap[0]
+		list := t.lists[top.list]
+		series, t.lists[top.list] = append(series, list[0]), list[1:]
 		if len(list) > 1 {
-			heap[0] = headOf(list[1:], least.list)
+			heap[0] = newHead(list[1:], top.list)
 		} else {
 			heap[0], heap = heap[len(heap)-1], heap[:len(heap)-1]
 		}
-		if sink(heap, 0); len(heap) == 0 || heap[0].place != least.place || heap[0].all != least.all {
+		if siftDown(heap, 0); len(heap) == 0 || heap[0].locality != top.locality || heap[0].hash != top.hash {
 			if err := f(series); err != nil {
 				return err
 			}
@@ -116,34 +115,34 @@ func (t *task) each(f func([]stretch) error) error {
 	return nil
 }
 
-// head has that by which the first stretch of a list is sorted.
+// head is the sort key of a list's first row range.
 type head struct {
-	place, all uint64 // its ID
-	from       int64
-	list       int
+	locality, hash uint64 // series ID
+	from           int64
+	list           int
 }
 
-func headOf(list []stretch, number int) head {
-	return head{list[0].ID.Place, list[0].ID.All, list[0].From, number}
+func newHead(list []rowRange, index int) head {
+	return head{list[0].ID.Locality, list[0].ID.Hash, list[0].From, index}
 }
 
-func (h *head) before(o *head) bool {
+func (h *head) less(o *head) bool {
 	switch {
-	case h.place != o.place:
-		return h.place < o.place
-	case h.all != o.all:
-		return h.all < o.all
+	case h.locality != o.locality:
+		return h.locality < o.locality
+	case h.hash != o.hash:
+		return h.hash < o.hash
 	}
 	return h.from < o.from || h.from == o.from && h.list < o.list
 }
 
-// sink moves an entry down to its place. container/heap would call through an interface, for millions of series.
-func sink(heap []head, i int) {
+// siftDown restores the heap order. container/heap's interface calls are too slow for millions of series.
+func siftDown(heap []head, i int) {
 	for child := 2*i + 1; child < len(heap); i, child = child, 2*child+1 {
-		if child+1 < len(heap) && heap[child+1].before(&heap[child]) {
+		if child+1 < len(heap) && heap[child+1].less(&heap[child]) {
 			child++
 		}
-		if !heap[child].before(&heap[i]) {
+		if !heap[child].less(&heap[i]) {
 			return
 		}
 		heap[i], heap[child] = heap[child], heap[i]

@@ -1,4 +1,4 @@
-package leaves
+package pushdown
 
 import (
 	"cmp"
@@ -11,74 +11,76 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/util/annotations"
 
-	"github.com/varvedb/varve/blocks/days"
-	levels "github.com/varvedb/varve/blocks/downsample"
-	columns "github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/querier/plan"
 )
 
-// result is what a worker has of a leaf.
+// result is one worker's partial result for a scan.
 type result struct {
-	*Leaf
-	naming    naming
-	named     [][]column // by source: the labels that name results
-	call      *call
-	operation operation // of the aggregation; nil for a quantile
-	groups    map[string]*group
-	single    []promql.Series // without an aggregation; they get their names in the end
-	of        []stretch       // the begin of the series of each
-	notes     annotations.Annotations
+	*plan.Scan
+	projection   projection
+	labelColumns [][]column // projected label columns, by source
+	call         *call
+	operation    operation // nil for quantile
+	groups       map[string]*group
+	series       []promql.Series // unaggregated results; setLabels fills in their labels
+	rows         []rowRange      // parallel to series
+	annos        annotations.Annotations
 
-	// The group of the series before, and its labels: series of a cluster or a node follow each other.
+	// The previous series' group and labels. Series from the same cluster or node are adjacent, so this often saves a
+	// lookup.
 	last          *group
 	names, values []string
 }
 
-// worker evaluates series one after the other.
+// worker evaluates one series at a time, reusing its buffers.
 type worker struct {
 	ctx     context.Context
 	e       *evaluation
-	mint    int64 // Unix ms: the samples that a leaf looks at
+	mint    int64
 	maxt    int64
 	metric  string
-	cursors []*days.Cursor // by source of the metric
-	results []*result      // by leaf
+	cursors []*scan.Cursor // by source
+	results []*result      // by scan
 	builder labels.ScratchBuilder
 
-	samples    samples                    // of the series
-	windows    windows                    // of the series, if any are read
-	counted    counted                    // of the series, if values of whole days are read
-	points     []levels.Point             // of the series, if native histograms are read
-	steps      []stepValue                // of the series and a leaf
-	put        putting                    // appends to steps
-	limits     levels.Limits              // of the metric, for samples that are read beside a level
-	impossible int64                      // readings that were left out
-	doubled    map[string]map[int64]int64 // see noteDoubled
-	markers    bool                       // a leaf needs stale markers: it is a selector alone
-	// timeless tells that only the values are there: all leaves look at all samples at once, and at no time.
-	timeless bool
-	chunks   chunkenc.Iterator
+	samples    samples
+	aggregates aggregates
+	dist       distSeries
+	points     []downsample.Point         // native histograms
+	steps      []stepValue                // output of the current series and scan
+	emit       emitFunc                   // appends to steps
+	validRange downsample.ValidRange      // applied to raw samples that are mixed with downsampled data
+	outOfRange int64                      // number of excluded samples
+	duplicates map[string]map[int64]int64 // see countDuplicates
+	keepStale  bool                       // an instant selector needs staleness markers
+	// valuesOnly skips reading timestamps. It is set if every scan ignores them and covers all samples.
+	valuesOnly bool
+	chunks     chunkenc.Iterator
 
-	names  []string // of the labels that a result has
-	values []string // of these labels
+	names  []string // output of project
+	values []string
 	key    []byte
 }
 
 func newWorker(ctx context.Context, e *evaluation) *worker {
-	w := &worker{ctx: ctx, e: e, cursors: make([]*days.Cursor, len(e.sources)), builder: labels.NewScratchBuilder(16)}
-	w.mint, w.maxt = e.Span()
-	w.put = func(step int, v float64) { w.steps = append(w.steps, stepValue{step, v}) }
-	w.timeless = e.level == nil && !slices.ContainsFunc(e.Leaves, func(l *Leaf) bool {
-		mint, maxt := l.Span()
-		return !l.timeless() || mint != w.mint || maxt != w.maxt
+	w := &worker{ctx: ctx, e: e, cursors: make([]*scan.Cursor, len(e.sources)), builder: labels.NewScratchBuilder(16)}
+	w.mint, w.maxt = e.Bounds()
+	w.emit = func(step int, v float64) { w.steps = append(w.steps, stepValue{step, v}) }
+	w.valuesOnly = e.downsampled == nil && !slices.ContainsFunc(e.Scans, func(sc *plan.Scan) bool {
+		mint, maxt := sc.Bounds()
+		return !valuesOnly(sc) || mint != w.mint || maxt != w.maxt
 	})
-	for _, l := range e.Leaves {
-		w.markers = w.markers || l.bare()
+	for _, sc := range e.Scans {
+		w.keepStale = w.keepStale || sc.IsInstant()
 		r := &result{
-			Leaf: l, naming: namingOf(l, e.Hidden), named: make([][]column, len(e.sources)),
-			call: newCall(l), groups: map[string]*group{},
+			Scan: sc, projection: newProjection(sc, e.ReplicaLabels), labelColumns: make([][]column, len(e.sources)),
+			call: newCall(sc), groups: map[string]*group{},
 		}
-		if l.Aggregation != nil {
-			r.operation = aggregations[l.Aggregation.Op].add
+		if sc.Aggregation != nil {
+			r.operation = aggregations[sc.Aggregation.Op].addSum
 		}
 		if e.coarse {
 			r.call.widen(e.widthAt)
@@ -97,134 +99,133 @@ func (w *worker) close() {
 	}
 }
 
-// task evaluates some series.
-func (w *worker) task(t task) error {
+func (w *worker) run(t task) error {
 	if t.metric != w.metric {
 		w.close()
 		w.metric = t.metric
 	}
-	if t.swept {
+	if t.sweep {
 		return w.sweep(t.lists[0])
 	}
-	load, evaluate := w.load, w.series
+	load, evaluate := w.load, w.evalSamples
 	switch {
 	case w.e.histograms:
-		load, evaluate = w.loadPoints, w.seriesOfPoints
-	case w.e.values:
-		load, evaluate = w.loadCounted, w.seriesOfCounted
-	case w.e.level != nil:
-		load, evaluate = w.loadWindows, w.seriesOfWindows
+		load, evaluate = w.loadPoints, w.evalPoints
+	case w.e.distributions:
+		load, evaluate = w.loadDist, w.evalDist
+	case w.e.downsampled != nil:
+		load, evaluate = w.loadAggregates, w.evalAggregates
 	}
-	if w.e.level != nil {
-		w.limits = w.e.level.LimitsOf(w.metric)
+	if w.e.downsampled != nil {
+		w.validRange = w.e.downsampled.ValidRange(w.metric)
 	}
-	return t.each(func(of []stretch) error {
-		if err := cmp.Or(w.ctx.Err(), load(of)); err != nil {
+	return t.forEachSeries(func(rows []rowRange) error {
+		if err := cmp.Or(w.ctx.Err(), load(rows)); err != nil {
 			return err
 		}
-		return evaluate(w.e.byName(of))
+		return evaluate(w.e.preferredRows(rows))
 	})
 }
 
-// load reads the samples of one series.
-func (w *worker) load(of []stretch) error {
+// load reads the raw samples of one series.
+func (w *worker) load(rows []rowRange) error {
 	n := 0
-	for i, s := range of {
+	for i, s := range rows {
 		n += int(s.N)
-		if i > 0 && s.From == of[i-1].From && s.N > of[i-1].N { // the few exceptions of a day come after its other samples
-			of[i-1], of[i] = s, of[i-1]
+		// read a day's few float exceptions after its other samples
+		if i > 0 && s.From == rows[i-1].From && s.N > rows[i-1].N {
+			rows[i-1], rows[i] = s, rows[i-1]
 		}
 	}
 	w.samples.reset(n)
-	for _, s := range of {
-		begin, scale := len(w.samples.Values), columns.Floats
+	for _, s := range rows {
+		start, scale := len(w.samples.Values), encoding.FloatScale
 		var err error
 		if s.Source < 0 {
-			err = w.live(w.e.Live[^s.Source])
+			err = w.readStoreSeries(w.e.StoreSeries[^s.Source])
 		} else {
 			if err = w.read(s); err == nil {
-				scale = w.e.sources[s.Source].ScaleOf(w.samples.Values[begin:])
+				scale = w.e.sources[s.Source].ApplyFactor(w.samples.Values[start:])
 			}
 		}
 		if err != nil {
 			return err
 		}
-		if w.timeless {
+		if w.valuesOnly {
 			w.samples.Times = w.samples.Times[:0]
 		}
-		if scale == columns.Floats && !w.markers {
-			w.samples.DropMarkers(begin, scale)
+		if scale == encoding.FloatScale && !w.keepStale {
+			w.samples.DropStale(start, scale)
 		}
-		w.samples.Join(begin, scale)
+		w.samples.MergeTail(start, scale)
 	}
 	return nil
 }
 
-// loadWindows reads the windows of one series, and its samples where there are none.
-func (w *worker) loadWindows(of []stretch) error {
-	w.windows.reset(w.e.columns)
-	return eachPiece(of, w.loadPiece)
+// loadAggregates reads one series as aggregates, converting any raw samples.
+func (w *worker) loadAggregates(rows []rowRange) error {
+	w.aggregates.reset(w.e.columns)
+	return forEachRange(rows, w.loadRange)
 }
 
-// eachPiece calls f with what each time has of a series.
-func eachPiece(of []stretch, f func([]stretch) error) error {
-	for len(of) > 0 {
+// forEachRange calls f with a series' rows in each scan range.
+func forEachRange(rows []rowRange, f func([]rowRange) error) error {
+	for len(rows) > 0 {
 		n := 1
-		for n < len(of) && of[n].From == of[0].From {
+		for n < len(rows) && rows[n].From == rows[0].From {
 			n++
 		}
-		if err := f(of[:n]); err != nil {
+		if err := f(rows[:n]); err != nil {
 			return err
 		}
-		of = of[n:]
+		rows = rows[n:]
 	}
 	return nil
 }
 
-// loadPiece is loadWindows for one time.
-func (w *worker) loadPiece(of []stretch) error {
-	if w.e.ofLevel(of[0]) {
-		return w.loadLevel(of)
+func (w *worker) loadRange(rows []rowRange) error {
+	if w.e.isDownsampled(rows[0]) {
+		return w.loadDownsampled(rows)
 	}
-	if err := w.load(of); err != nil {
+	if err := w.load(rows); err != nil {
 		return err
 	}
-	w.impossible += int64(w.windows.addSamples(&w.samples.Samples, w.limits))
+	w.outOfRange += int64(w.aggregates.addSamples(&w.samples.Samples, w.validRange))
 	return nil
 }
 
-// loadLevel appends the windows that a level has of a series, and the samples at their edges.
-func (w *worker) loadLevel(of []stretch) error {
-	begin := w.windows.Len()
-	if w.doubled = nil; len(w.e.Others) > 0 {
-		w.e.sortByName(of)
+// loadDownsampled appends a series' aggregates and boundary samples.
+func (w *worker) loadDownsampled(rows []rowRange) error {
+	start := w.aggregates.Len()
+	if w.duplicates = nil; len(w.e.Aliases) > 0 {
+		w.e.sortByPrecedence(rows)
 	}
-	for _, s := range of {
-		from, more := w.e.sources[s.Source], w.windows.Len()
-		if from.Rows != columns.Windows {
+	for _, s := range rows {
+		src, mid := w.e.sources[s.Source], w.aggregates.Len()
+		if src.RowType != encoding.AggregateRows {
 			continue
 		}
-		if err := w.cursor(s).Windows(s, w.mint, w.maxt, &w.windows.Windows); err != nil {
+		if err := w.cursor(s).Aggregates(s, w.mint, w.maxt, &w.aggregates.Aggregates); err != nil {
 			return err
 		}
-		w.windows.beginAll(from.Window())
-		if more > begin { // days of a month may be in files of different kinds, or have different names
-			if from.Piece().Twins {
-				w.windows.keepFullest(begin, more)
+		w.aggregates.setBounds(src.Resolution())
+		if mid > start { // a series can span several files or aliases within a month
+			if src.Range().HAReplicas {
+				w.aggregates.dedup(start, mid)
 			} else {
-				w.dropDoubled(begin, more, w.e.sources[of[0].Source].Metric, from.Metric)
+				w.dropDuplicates(start, mid, w.e.sources[rows[0].Source].Metric, src.Metric)
 			}
-			w.windows.sort(begin)
+			w.aggregates.sort(start)
 		}
 	}
-	if left := w.windows.Of[columns.Impossible]; len(left) > 0 {
-		for _, n := range left[begin:] {
-			w.impossible += n
+	if excluded := w.aggregates.Columns[encoding.OutOfRange]; len(excluded) > 0 {
+		for _, n := range excluded[start:] {
+			w.outOfRange += n
 		}
 	}
-	for _, s := range of {
-		if w.e.sources[s.Source].Rows == columns.Samples {
-			if err := w.loadEdges(s); err != nil {
+	for _, s := range rows {
+		if w.e.sources[s.Source].RowType == encoding.SampleRows {
+			if err := w.loadBoundary(s); err != nil {
 				return err
 			}
 		}
@@ -232,39 +233,37 @@ func (w *worker) loadLevel(of []stretch) error {
 	return nil
 }
 
-// loadEdges appends the samples at the edges of windows.
-func (w *worker) loadEdges(s stretch) (err error) {
-	from, edges := w.e.sources[s.Source], &w.windows.edges
-	begin := len(edges.Values)
-	if edges.Times, edges.Values, err = w.cursor(s).Samples(s, w.mint, w.maxt, edges.Times, edges.Values); err != nil {
+func (w *worker) loadBoundary(s rowRange) (err error) {
+	src, boundary := w.e.sources[s.Source], &w.aggregates.boundary
+	start := len(boundary.Values)
+	if boundary.Times, boundary.Values, err = w.cursor(s).Samples(s, w.mint, w.maxt, boundary.Times, boundary.Values); err != nil {
 		return err
 	}
-	if doubled := w.doubled[from.Metric]; doubled != nil {
-		n := begin
-		for i, t := range edges.Times[begin:] {
-			if doubled[levels.EndOf(t, from.Window())] == 0 {
-				edges.Times[n], edges.Values[n] = t, edges.Values[begin+i]
+	if duplicates := w.duplicates[src.Metric]; duplicates != nil {
+		n := start
+		for i, t := range boundary.Times[start:] {
+			if duplicates[downsample.IntervalEnd(t, src.Resolution())] == 0 {
+				boundary.Times[n], boundary.Values[n] = t, boundary.Values[start+i]
 				n++
 			}
 		}
-		edges.Times, edges.Values = edges.Times[:n], edges.Values[:n]
+		boundary.Times, boundary.Values = boundary.Times[:n], boundary.Values[:n]
 	}
-	edges.Join(begin, from.ScaleOf(edges.Values[begin:]))
+	boundary.MergeTail(start, src.ApplyFactor(boundary.Values[start:]))
 	return nil
 }
 
-// cursor returns the one of a stretch's source.
-func (w *worker) cursor(s stretch) *days.Cursor {
+func (w *worker) cursor(s rowRange) *scan.Cursor {
 	if w.cursors[s.Source] == nil {
 		w.cursors[s.Source] = w.e.sources[s.Source].Cursor(w.ctx)
 	}
 	return w.cursors[s.Source]
 }
 
-// read appends those samples of a stretch of columns that a leaf looks at.
-func (w *worker) read(s stretch) (err error) {
+// read appends the samples of s within the query bounds.
+func (w *worker) read(s rowRange) (err error) {
 	c := w.cursor(s)
-	if w.timeless && s.Inside {
+	if w.valuesOnly && s.Inside {
 		w.samples.Values, err = c.Values(s, w.samples.Values)
 		return err
 	}
@@ -272,12 +271,11 @@ func (w *worker) read(s stretch) (err error) {
 	return err
 }
 
-// live appends the samples of a series that is not in columns.
-func (w *worker) live(s Live) error {
+func (w *worker) readStoreSeries(s plan.StoreSeries) error {
 	w.chunks = s.Samples.Iterator(w.chunks)
 	for kind := w.chunks.Seek(s.From); kind != chunkenc.ValNone; kind = w.chunks.Next() {
 		if kind != chunkenc.ValFloat {
-			return ErrUnable // histograms
+			return ErrUnsupported // histograms
 		}
 		t, v := w.chunks.At()
 		if t > s.To {
@@ -288,41 +286,41 @@ func (w *worker) live(s Live) error {
 	return w.chunks.Err()
 }
 
-// series evaluates all leaves for the series whose samples are loaded. Selectors go first: functions do not see stale
-// markers.
-func (w *worker) series(s stretch) error {
-	return w.leaves(s, func(r *result, put putting) {
+// evalSamples evaluates all scans on the loaded raw samples.
+func (w *worker) evalSamples(s rowRange) error {
+	return w.evalScans(s, func(r *result, emit emitFunc) {
 		if len(w.samples.Values) > 0 {
-			r.call.each(&w.samples, put)
+			r.call.evalSamples(&w.samples, emit)
 		}
 	}, func() {
-		if w.markers {
-			w.samples.DropMarkers(0, w.samples.Scale)
+		if w.keepStale {
+			w.samples.DropStale(0, w.samples.Scale)
 		}
 	})
 }
 
-// seriesOfWindows is series for one whose windows are loaded.
-func (w *worker) seriesOfWindows(s stretch) error {
-	return w.leaves(s, func(r *result, put putting) { r.call.eachOfWindows(&w.windows, put) }, w.windows.dropEmpty)
+// evalAggregates evaluates all scans on the loaded aggregates.
+func (w *worker) evalAggregates(s rowRange) error {
+	return w.evalScans(s, func(r *result, emit emitFunc) { r.call.evalAggregates(&w.aggregates, emit) }, w.aggregates.dropEmpty)
 }
 
-// putting takes the value of a leaf at a step.
-type putting func(step int, v float64)
+// emitFunc receives a scan's value at a step.
+type emitFunc func(step int, v float64)
 
-// leaves evaluates the leaves by each. clean is called before those that do not see stale markers.
-func (w *worker) leaves(s stretch, each func(r *result, put putting), clean func()) error {
-	dirty := true
-	for _, bare := range []bool{true, false} {
+// evalScans evaluates instant selectors first, then calls dropStale and evaluates range functions, which must not see
+// staleness markers.
+func (w *worker) evalScans(s rowRange, eval func(r *result, emit emitFunc), dropStale func()) error {
+	hasStale := true
+	for _, instant := range []bool{true, false} {
 		for _, r := range w.results {
-			if r.bare() != bare {
+			if r.IsInstant() != instant {
 				continue
 			}
-			if !bare && dirty {
-				clean()
-				dirty = false
+			if !instant && hasStale {
+				dropStale()
+				hasStale = false
 			}
-			if err := w.leaf(r, s, each); err != nil {
+			if err := w.evalScan(r, s, eval); err != nil {
 				return err
 			}
 		}
@@ -330,50 +328,49 @@ func (w *worker) leaves(s stretch, each func(r *result, put putting), clean func
 	return nil
 }
 
-// stepValue is the value of a leaf at a step.
 type stepValue struct {
 	step int
 	v    float64
 }
 
-// leaf evaluates a leaf for the series whose samples are loaded.
-func (w *worker) leaf(r *result, s stretch, each func(r *result, put putting)) error {
+// evalScan evaluates one scan on the loaded series and adds the output to r.
+func (w *worker) evalScan(r *result, s rowRange, eval func(r *result, emit emitFunc)) error {
 	w.steps = w.steps[:0]
-	each(r, w.put)
-	if len(r.call.notes) > 0 {
-		r.notes.Merge(r.call.notes)
+	eval(r, w.emit)
+	if len(r.call.annos) > 0 {
+		r.annos.Merge(r.call.annos)
 	}
-	held := r.call.grown()
+	n := r.call.growth()
 	switch {
 	case len(w.steps) == 0:
 	case r.Aggregation == nil:
-		out := output{points: make([]promql.FPoint, 0, min(len(w.steps)+1, r.Grid.steps()))}
-		for _, at := range w.steps {
-			out.add(r.Grid, at.step, at.v)
+		out := output{points: make([]promql.FPoint, 0, min(len(w.steps)+1, r.Steps.Len()))}
+		for _, sv := range w.steps {
+			out.add(r.Steps, sv.step, sv.v)
 		}
-		held += len(out.points)
-		r.single, r.of = append(r.single, promql.Series{Floats: out.end(r.Grid)}), append(r.of, s)
+		n += len(out.points)
+		r.series, r.rows = append(r.series, promql.Series{Floats: out.end(r.Steps)}), append(r.rows, s)
 	default:
 		g, err := w.group(r, s)
 		if err != nil {
 			return err
 		}
-		held += g.add(w.steps, r.operation)
+		n += g.add(w.steps, r.operation)
 	}
-	return w.hold(held)
+	return w.reserve(n)
 }
 
-// hold counts values that are held in memory.
-func (w *worker) hold(n int) error {
-	if n > 0 && w.e.held.Add(int64(n)) > w.e.MaxSamples {
+// reserve counts n values against the sample limit.
+func (w *worker) reserve(n int) error {
+	if n > 0 && w.e.numSamples.Add(int64(n)) > w.e.MaxSamples {
 		return promql.ErrTooManySamples("query execution")
 	}
 	return nil
 }
 
-// group returns the group of a series.
-func (w *worker) group(r *result, s stretch) (*group, error) {
-	if err := w.name(r, s); err != nil {
+// group returns the series' aggregation group, creating it if needed.
+func (w *worker) group(r *result, s rowRange) (*group, error) {
+	if err := w.project(r, s); err != nil {
 		return nil, err
 	}
 	if r.last != nil && slices.Equal(w.values, r.values) && slices.Equal(w.names, r.names) {
@@ -385,50 +382,50 @@ func (w *worker) group(r *result, s stretch) (*group, error) {
 	}
 	g := r.groups[string(w.key)]
 	if g == nil {
-		g = &group{labels: w.labels(r.naming), steps: r.Grid.steps()}
+		g = &group{labels: w.labels(r.projection), steps: r.Steps.Len()}
 		r.groups[string(w.key)] = g
 	}
 	r.last, r.names, r.values = g, append(r.names[:0], w.names...), append(r.values[:0], w.values...)
 	return g, nil
 }
 
-// nameSingle names the results without an aggregation, day by day: the labels of a day lie together in memory.
-func (w *worker) nameSingle() error {
+// setLabels fills in the labels of unaggregated results, in source order for memory locality.
+func (w *worker) setLabels() error {
 	for _, r := range w.results {
-		order := make([]int, len(r.single))
+		order := make([]int, len(r.series))
 		for i := range order {
 			order[i] = i
 		}
-		slices.SortFunc(order, func(a, b int) int { return cmp.Compare(r.of[a].Source, r.of[b].Source) })
+		slices.SortFunc(order, func(a, b int) int { return cmp.Compare(r.rows[a].Source, r.rows[b].Source) })
 		for _, i := range order {
-			if err := w.name(r, r.of[i]); err != nil {
+			if err := w.project(r, r.rows[i]); err != nil {
 				return err
 			}
-			r.single[i].Metric = w.labels(r.naming)
+			r.series[i].Metric = w.labels(r.projection)
 		}
 	}
 	return nil
 }
 
-type columnOf struct {
-	table *days.Table
+type columnKey struct {
+	table *scan.SeriesTable
 	label string
 }
 
-// column returns the values of a label. The query holds on to them: series of all days are named in turns, and the
-// reader may keep less than all columns. What goes beyond what that keeps counts as samples of 16 bytes.
-func (w *worker) column(t *days.Table, label string) (*columns.Labels, error) {
-	name := columnOf{t, label}
+// column returns a label column and pins it for the query, which alternates between blocks and would thrash the
+// reader's cache. Bytes beyond the cache size count against the sample limit, at 16 per sample.
+func (w *worker) column(t *scan.SeriesTable, label string) (*encoding.LabelColumn, error) {
+	name := columnKey{t, label}
 	if column, ok := w.e.labels.Load(name); ok {
-		return column.(*columns.Labels), nil
+		return column.(*encoding.LabelColumn), nil
 	}
 	column, err := t.Column(w.ctx, label)
 	if err != nil {
 		return nil, err
 	}
-	if _, held := w.e.labels.LoadOrStore(name, column); !held && column != nil {
-		if size := days.SizeOf(column); w.e.labelBytes.Add(size) > w.e.r.Keeps() {
-			if err := w.hold(int(size / 16)); err != nil {
+	if _, loaded := w.e.labels.LoadOrStore(name, column); !loaded && column != nil {
+		if size := scan.ColumnSize(column); w.e.labelBytes.Add(size) > w.e.r.CacheSize() {
+			if err := w.reserve(int(size / 16)); err != nil {
 				return nil, err
 			}
 		}
@@ -436,57 +433,67 @@ func (w *worker) column(t *days.Table, label string) (*columns.Labels, error) {
 	return column, nil
 }
 
-// column is that of a label of a day's series.
 type column struct {
 	name string
-	*columns.Labels
+	*encoding.LabelColumn
 }
 
-// name finds the labels that the result of a series has: w.names and w.values.
-func (w *worker) name(r *result, s stretch) error {
+// project loads a series' result labels into w.names and w.values.
+func (w *worker) project(r *result, s rowRange) error {
 	w.names, w.values = w.names[:0], w.values[:0]
-	if metric := w.e.metric(s); r.naming.named && metric != "" {
+	if metric := w.e.metric(s); r.projection.keepName && metric != "" {
 		w.names, w.values = append(w.names, labels.MetricName), append(w.values, metric)
 	}
 	if s.Source < 0 {
-		w.e.Live[^s.Source].Labels.Range(func(l labels.Label) {
-			if r.naming.has(l.Name) {
+		w.e.StoreSeries[^s.Source].Labels.Range(func(l labels.Label) {
+			if r.projection.keeps(l.Name) {
 				w.names, w.values = append(w.names, l.Name), append(w.values, l.Value)
 			}
 		})
 		return nil
 	}
-	if r.named[s.Source] == nil {
-		all := []column{}
+	if r.labelColumns[s.Source] == nil {
+		columns := []column{}
 		t := w.e.sources[s.Source].Table
 		for _, name := range t.Names() {
-			if !r.naming.has(name) {
+			if !r.projection.keeps(name) {
 				continue
 			}
 			values, err := w.column(t, name)
 			if err != nil {
 				return err
 			}
-			all = append(all, column{name, values})
+			columns = append(columns, column{name, values})
 		}
-		r.named[s.Source] = all
+		r.labelColumns[s.Source] = columns
 	}
-	for _, c := range r.named[s.Source] {
-		if v := c.Values[c.Of[s.Row]]; v != "" {
+	for _, c := range r.labelColumns[s.Source] {
+		if v := c.Values[c.Indexes[s.Row]]; v != "" {
 			w.names, w.values = append(w.names, c.name), append(w.values, v)
 		}
 	}
 	return nil
 }
 
-// labels returns the labels that name has found.
-func (w *worker) labels(n naming) labels.Labels {
+// labels builds a label set from the output of project.
+func (w *worker) labels(n projection) labels.Labels {
 	w.builder.Reset()
 	for i, name := range w.names {
 		w.builder.Add(name, w.values[i])
 	}
-	if n.named { // it came first
+	if n.keepName { // __name__ was added first, possibly out of order
 		w.builder.Sort()
 	}
 	return w.builder.Labels()
+}
+
+// valuesOnly reports whether the scan has a single step and ignores sample timestamps.
+func valuesOnly(sc *plan.Scan) bool {
+	return sc.Call != nil && valueFuncs[sc.Call.Func.Name] && sc.Inner == nil && sc.Comparison == nil && sc.Steps.Len() == 1
+}
+
+// valueFuncs is the set of functions that ignore timestamps.
+var valueFuncs = map[string]bool{
+	"avg_over_time": true, "count_over_time": true, "max_over_time": true, "min_over_time": true,
+	"quantile_over_time": true, "stddev_over_time": true, "stdvar_over_time": true, "sum_over_time": true,
 }

@@ -1,4 +1,4 @@
-package holders
+package quorum
 
 import (
 	"context"
@@ -12,11 +12,11 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/pkg/series"
-	storewire "github.com/varvedb/varve/pkg/storerpc"
+	"github.com/varvedb/varve/pkg/storerpc"
 )
 
-// others are the requests for something else than samples. Each returns what it got, or nil.
-func (r *rig) others(ctx context.Context) map[string]func() (any, error) {
+// metadataCalls returns the read operations other than Select, by name.
+func (r *fixture) metadataCalls(ctx context.Context) map[string]func() (any, error) {
 	return map[string]func() (any, error){
 		"label values": func() (any, error) {
 			q, _, err := r.store.Querier(ctx, "a", 0, 100, nil)
@@ -45,65 +45,64 @@ func (r *rig) others(ctx context.Context) map[string]func() (any, error) {
 	}
 }
 
-// What has no room for warnings is complete or an error, whatever the request allows for.
-func TestAnswersWithoutRoomForWarningsAreNeverPartial(t *testing.T) {
-	r := newRig(t, 3)
+// APIs that cannot return warnings must fail even if partial responses are allowed.
+func TestPartialResultRequiresWarnings(t *testing.T) {
+	r := newFixture(t, 3)
 	down := errors.New("down")
 	for _, f := range r.fakes[1:] {
 		f.err = down
 	}
-	r.fakes[0].facts = map[string][]metadata.Metadata{"m": {{Help: "one"}}}
-	others := r.others(series.AllowPartial(t.Context()))
+	r.fakes[0].meta = map[string][]metadata.Metadata{"m": {{Help: "one"}}}
+	calls := r.metadataCalls(series.AllowPartial(t.Context()))
 	for _, name := range []string{"label values", "label names"} {
-		_, err := others[name]()
+		_, err := calls[name]()
 		require.NoError(t, err, name)
 	}
 	for _, name := range []string{"exemplars", "metadata", "stats"} {
-		got, err := others[name]()
+		got, err := calls[name]()
 		require.ErrorContains(t, err, "ingester-01 (down), ingester-02 (down)", name)
-		require.ErrorIs(t, err, down, "the cause can be found")
+		require.ErrorIs(t, err, down, "cause must be wrapped")
 		if name == "metadata" {
-			require.Equal(t, r.fakes[0].facts, got, "what is known comes with the error")
+			require.Equal(t, r.fakes[0].meta, got, "partial result must accompany the error")
 		} else {
 			require.Empty(t, got, name)
 		}
 	}
 }
 
-// Whose time is over is told so: no ingester is to blame.
-func TestTheEndOfTheTimeIsNoFaultOfIngesters(t *testing.T) {
-	r := newRig(t, 3)
+func TestDeadlineNotAttributedToIngesters(t *testing.T) {
+	r := newFixture(t, 3)
 	for _, f := range r.fakes {
 		f.hang = make(chan struct{})
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
-	for name, ask := range r.others(ctx) {
-		_, err := ask()
+	for name, fetch := range r.metadataCalls(ctx) {
+		_, err := fetch()
 		require.ErrorIs(t, err, context.DeadlineExceeded, name)
 		require.Equal(t, series.Unavailable, series.KindOf(err), name)
 		require.NotContains(t, err.Error(), "ingester-0", name)
 	}
 }
 
-// A query that has read too much ends, also where the answer would be complete without the one that told it so, and may be partial.
-func TestAnEmptyBudgetEndsTheQuery(t *testing.T) {
-	r := newRig(t, 3)
-	r.give("m node-1 0", []point{{1, 7}})
-	over := series.Errorf(series.Limited, "%w: 7 bytes", storewire.ErrBudget)
-	r.fakes[2].err = over
+// Neither a remaining quorum nor partial responses may mask a budget error.
+func TestBudgetErrorAbortsQuery(t *testing.T) {
+	r := newFixture(t, 3)
+	r.addSeries("m node-1 0", []point{{1, 7}})
+	errOverBudget := series.Errorf(series.Limited, "%w: 7 bytes", storerpc.ErrBudget)
+	r.fakes[2].err = errOverBudget
 	for _, ctx := range []context.Context{t.Context(), series.AllowPartial(t.Context())} {
 		_, _, err := r.query(ctx, eq("__name__", "m"))
-		require.ErrorIs(t, err, storewire.ErrBudget)
+		require.ErrorIs(t, err, storerpc.ErrBudget)
 		require.Equal(t, series.Limited, series.KindOf(err))
-		_, err = r.others(ctx)["label values"]()
-		require.ErrorIs(t, err, storewire.ErrBudget)
+		_, err = r.metadataCalls(ctx)["label values"]()
+		require.ErrorIs(t, err, storerpc.ErrBudget)
 	}
 }
 
-// Replicas have the same exemplars, and a time may have several.
-func TestExemplarsOfOneTimeComeOnce(t *testing.T) {
-	r := newRig(t, 3)
+// Distinct exemplars may share a timestamp.
+func TestExemplarsDeduplicated(t *testing.T) {
+	r := newFixture(t, 3)
 	ls := labels.FromStrings("__name__", "m")
 	x := func(value float64) exemplar.Exemplar {
 		return exemplar.Exemplar{Labels: labels.FromStrings("trace_id", "1"), Ts: 1, Value: value}
@@ -111,14 +110,14 @@ func TestExemplarsOfOneTimeComeOnce(t *testing.T) {
 	for i, f := range r.fakes {
 		f.exemplars = []exemplar.QueryResult{{SeriesLabels: ls, Exemplars: []exemplar.Exemplar{x(1), x(2)}[:2-i/2]}}
 	}
-	got, err := r.others(t.Context())["exemplars"]()
+	got, err := r.metadataCalls(t.Context())["exemplars"]()
 	require.NoError(t, err)
 	require.Equal(t, []exemplar.QueryResult{{SeriesLabels: ls, Exemplars: []exemplar.Exemplar{x(1), x(2)}}}, got)
 }
 
-// Prometheus' API answers [] where there are none, which nil would not become.
-func TestNoExemplarsAreAnEmptyList(t *testing.T) {
-	got, err := newRig(t, 3).others(t.Context())["exemplars"]()
+// The Prometheus API returns [], and a nil slice would encode as null.
+func TestExemplarsEmptyResult(t *testing.T) {
+	got, err := newFixture(t, 3).metadataCalls(t.Context())["exemplars"]()
 	require.NoError(t, err)
 	require.Equal(t, []exemplar.QueryResult{}, got)
 }

@@ -1,4 +1,4 @@
-package holders
+package quorum
 
 import (
 	"slices"
@@ -13,8 +13,8 @@ type point struct {
 	v float64
 }
 
-// chunksOf cuts points, sorted by time, into chunks of at most n samples.
-func chunksOf(t require.TestingT, points []point, n int) (metas []chunks.Meta) {
+// encodeChunks encodes sorted points into chunks of at most n samples.
+func encodeChunks(t require.TestingT, points []point, n int) (metas []chunks.Meta) {
 	for part := range slices.Chunk(points, n) {
 		c := chunkenc.NewXORChunk()
 		app, err := c.Appender()
@@ -27,13 +27,13 @@ func chunksOf(t require.TestingT, points []point, n int) (metas []chunks.Meta) {
 	return metas
 }
 
-func pointsOf(t require.TestingT, it chunkenc.Iterator) (points []point) {
+func readPoints(t require.TestingT, it chunkenc.Iterator) (points []point) {
 	for typ := it.Next(); typ != chunkenc.ValNone; typ = it.Next() {
 		at, v := it.At()
 		require.Equal(t, at, it.AtT())
 		points = append(points, point{at, v})
 	}
 	require.NoError(t, it.Err())
-	require.Equal(t, chunkenc.ValNone, it.Next(), "the end is the end")
+	require.Equal(t, chunkenc.ValNone, it.Next(), "iterator must stay exhausted")
 	return points
 }

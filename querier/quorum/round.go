@@ -1,4 +1,4 @@
-package holders
+package quorum
 
 import (
 	"cmp"
@@ -11,65 +11,65 @@ import (
 
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
-	storewire "github.com/varvedb/varve/pkg/storerpc"
+	"github.com/varvedb/varve/pkg/storerpc"
 )
 
-// round asks members for one thing, and reads side by side what each of them has of it, in parts of type T. It asks no more of them than it takes to be
-// sure; the others are called in once one is silent, or lets all wait.
+// round sends one request to a set of members and reads their streams of T concurrently. Standby members are queried
+// only if another member fails or is slow.
 type round[T any] struct {
 	q   *querier
 	ctx context.Context
-	// ask has one member give its parts until it has no more, or give returns false.
-	ask func(ctx context.Context, from Ingester, give func(T) bool) (annotations.Annotations, error)
-	// behind returns what tells, of parts of one that is called in now, those that the others have gone past. nil: there are none.
-	behind func() func(T) bool
-	// goesOn: also if the answer may lack something.
-	goesOn bool
+	// fetch streams one member's values until they are exhausted or yield returns false.
+	fetch func(ctx context.Context, ing Ingester, yield func(T) bool) (annotations.Annotations, error)
+	// skipFilter, if set, returns a predicate that matches values the round has already passed. A hedged read drops
+	// them.
+	skipFilter func() func(T) bool
+	// allowPartial continues the round even if the result may be incomplete.
+	allowPartial bool
 
-	readers  []*reader[T]
-	spare    []int // members that were not asked yet
-	filled   bool  // fill was called before
-	quiet    *silence
-	warnings annotations.Annotations
-	lacks    error // why the answer may lack something, as far as is known
-	err      error // it is over
+	readers   []*reader[T]
+	standby   []int // members not queried yet
+	filled    bool  // fill has been called
+	tracker   *failureTracker
+	warnings  annotations.Annotations
+	quorumErr error // non-nil if the result may be incomplete
+	err       error // terminal error
 }
 
-// reader reads the parts of one member, a few ahead.
+// reader buffers one member's stream.
 type reader[T any] struct {
 	member int
-	began  time.Time // when it was asked
+	start  time.Time
 	items  chan item[T]
 
-	part  T    // the one at hand
-	have  bool // there is one
-	ended bool
+	value T
+	ready bool // value is set and not yet consumed
+	done  bool
 }
 
-// item is a part; in the last one err is set, to errEnd if all went well.
+// item is a stream element. The last item has err set, to errEnd on success.
 type item[T any] struct {
-	part     T
+	value    T
 	warnings annotations.Annotations
 	err      error
 }
 
-// errEnd is after a member's last part.
-var errEnd = errors.New("no more")
+var errEnd = errors.New("end of stream")
 
-// begin asks members, who are enough as long as none of them is silent, and spares others. It does not wait.
-func (r *round[T]) begin(wanted slots.Set, members, spare []int) {
-	r.quiet, r.spare = r.q.silence(r.ctx, wanted), spare
-	r.q.s.metrics.asked.Observe(float64(len(members)))
+// start queries members in the background and keeps standby for hedging.
+func (r *round[T]) start(wanted slots.Set, members, standby []int) {
+	r.tracker, r.standby = r.q.newTracker(r.ctx, wanted), standby
+	r.q.s.metrics.queried.Observe(float64(len(members)))
 	for _, i := range members {
 		r.read(i, nil)
 	}
 }
 
-// read begins to read what a member has, but for those parts of which drop says that they are of no use.
+// read starts streaming from member, discarding values that match drop.
 func (r *round[T]) read(member int, drop func(T) bool) {
-	m := &reader[T]{member: member, began: time.Now(), items: make(chan item[T], 64)}
+	m := &reader[T]{member: member, start: time.Now(), items: make(chan item[T], 64)}
 	r.readers = append(r.readers, m)
-	give := func(i item[T]) bool {
+	yield := func(i item[T]) bool {
 		select {
 		case m.items <- i:
 			return true
@@ -77,208 +77,204 @@ func (r *round[T]) read(member int, drop func(T) bool) {
 			return false
 		}
 	}
-	r.q.done.Go(func() {
-		warnings, err := r.ask(r.ctx, r.q.view.Members[member].Ingester, func(part T) bool {
-			return drop != nil && drop(part) && r.ctx.Err() == nil || give(item[T]{part: part})
+	r.q.wg.Go(func() {
+		warnings, err := r.fetch(r.ctx, r.q.view.Members[member].Ingester, func(value T) bool {
+			return drop != nil && drop(value) && r.ctx.Err() == nil || yield(item[T]{value: value})
 		})
-		give(item[T]{warnings: warnings, err: cmp.Or(err, errEnd)})
+		yield(item[T]{warnings: warnings, err: cmp.Or(err, errEnd)})
 	})
 }
 
-// Why those are called in who were spared.
+// Values of the reason label of varve_querier_hedged_reads_total.
 const (
-	calledSilent   = "silent"
-	calledLate     = "late"
-	calledDisputed = "disputed"
+	hedgeFailure  = "failure"
+	hedgeSlow     = "slow"
+	hedgeConflict = "conflict"
 )
 
-// callIn asks those who were spared.
-func (r *round[T]) callIn(why string) {
-	if len(r.spare) == 0 {
+// hedge queries all standby members.
+func (r *round[T]) hedge(reason string) {
+	if len(r.standby) == 0 {
 		return
 	}
-	r.q.s.metrics.calledIn.WithLabelValues(why).Inc()
+	r.q.s.metrics.hedged.WithLabelValues(reason).Inc()
 	var drop func(T) bool
-	if r.behind != nil {
-		drop = r.behind()
+	if r.skipFilter != nil {
+		drop = r.skipFilter()
 	}
-	for _, i := range r.spare {
+	for _, i := range r.standby {
 		r.read(i, drop)
 	}
-	r.spare = nil
+	r.standby = nil
 }
 
-// fill waits until each reader has a part or has ended. One that lets all wait is given up where the answer is complete without it. Whether it can
-// be complete at all is looked at first.
+// fill blocks until every reader has a value or is done. Slow readers are abandoned if the result is complete without
+// them. The first call also checks that a quorum is possible at all.
 func (r *round[T]) fill() {
 	if !r.filled {
 		r.filled = true
-		r.noteLacking()
+		r.checkQuorum()
 	}
-	var began time.Time                   // when it had to wait first
-	for i := 0; i < len(r.readers); i++ { // more may be called in meanwhile
+	var start time.Time                   // start of the first wait
+	for i := 0; i < len(r.readers); i++ { // hedging may append readers
 		m := r.readers[i]
-		if r.hear(m); r.waitsFor(m) {
-			if began.IsZero() {
-				began = time.Now()
+		if r.poll(m); r.isPending(m) {
+			if start.IsZero() {
+				start = time.Now()
 			}
-			r.await(m, began)
+			r.await(m, start)
 		}
 	}
 }
 
-// waitsFor tells whether a reader has no part at hand and may get one.
-func (r *round[T]) waitsFor(m *reader[T]) bool { return !m.have && !m.ended && r.err == nil }
+func (r *round[T]) isPending(m *reader[T]) bool { return !m.ready && !m.done && r.err == nil }
 
-// hear takes what a reader has said already, up to its next part.
-func (r *round[T]) hear(m *reader[T]) {
-	for r.waitsFor(m) {
+// poll consumes m's next item without blocking.
+func (r *round[T]) poll(m *reader[T]) {
+	for r.isPending(m) {
 		select {
 		case i := <-m.items:
-			r.took(m, i)
+			r.receive(m, i)
 		default:
 			return
 		}
 	}
 }
 
-// lookAgain is how often it is looked at who lets the others wait.
-const lookAgain = 50 * time.Millisecond
+const slowCheckInterval = 50 * time.Millisecond
 
-// await waits until a reader has a part or has ended. All have waited since began.
-func (r *round[T]) await(m *reader[T], began time.Time) {
-	look := time.NewTicker(lookAgain)
-	defer look.Stop()
-	for r.waitsFor(m) {
+// await blocks until m has a value or is done. The round has been blocked since start.
+func (r *round[T]) await(m *reader[T], start time.Time) {
+	ticker := time.NewTicker(slowCheckInterval)
+	defer ticker.Stop()
+	for r.isPending(m) {
 		select {
 		case i := <-m.items:
-			r.took(m, i)
+			r.receive(m, i)
 		case <-r.ctx.Done():
-			r.err = r.over()
-		case <-look.C:
-			r.hurry(began)
+			r.err = r.ctxErr()
+		case <-ticker.C:
+			r.handleSlow(start)
 		}
 	}
 }
 
-// took takes what a reader has said.
-func (r *round[T]) took(m *reader[T], i item[T]) {
+func (r *round[T]) receive(m *reader[T], i item[T]) {
 	r.warnings.Merge(i.warnings)
 	switch {
 	case i.err == errEnd:
-		m.ended = true
+		m.done = true
 	case i.err != nil:
-		m.ended = true
-		r.silent(m, i.err)
+		m.done = true
+		r.markFailed(m, i.err)
 	default:
-		m.part, m.have = i.part, true
-		r.q.s.patience.answered(r.name(m))
+		m.value, m.ready = i.value, true
+		r.q.s.timeouts.markHealthy(r.name(m))
 	}
 }
 
-// patience is how long the others wait for a reader.
-func (r *round[T]) patience(m *reader[T]) time.Duration {
+func (r *round[T]) timeout(m *reader[T]) time.Duration {
 	if r.q.view.Members[m.member].Doubted {
-		return r.q.s.patience.brief()
+		return r.q.s.timeouts.short()
 	}
-	return r.q.s.patience.with(r.name(m))
+	return r.q.s.timeouts.get(r.name(m))
 }
 
-// name is that of the reader's member.
 func (r *round[T]) name(m *reader[T]) string { return r.q.view.Members[m.member].Name }
 
-// silent notes a member that will say no more. The answer goes on if it is complete without it.
-func (r *round[T]) silent(m *reader[T], err error) {
-	if errors.Is(err, storewire.ErrBudget) || r.ctx.Err() != nil {
-		r.err = cmp.Or(r.over(), err)
+// markFailed records a member's failure and hedges if the remaining members are not a quorum.
+func (r *round[T]) markFailed(m *reader[T], err error) {
+	if errors.Is(err, storerpc.ErrBudget) || r.ctx.Err() != nil {
+		r.err = cmp.Or(r.ctxErr(), err)
 		return
 	}
-	r.q.s.metrics.silent.WithLabelValues(r.name(m)).Inc()
-	r.quiet.add(m.member, err)
-	if !r.enoughWithout(nil) {
-		r.callIn(calledSilent)
+	r.q.s.metrics.failures.WithLabelValues(r.name(m)).Inc()
+	r.tracker.add(m.member, err)
+	if !r.activeQuorumWithout(nil) {
+		r.hedge(hedgeFailure)
 	}
-	r.noteLacking()
+	r.checkQuorum()
 }
 
-// noteLacking looks at whether the answer may lack something without the members that are silent so far.
-func (r *round[T]) noteLacking() {
-	r.lacks = r.quiet.check()
-	if r.lacks != nil && !r.goesOn {
-		r.err = cmp.Or(r.err, r.over(), r.lacks)
+// checkQuorum ends the round if too many members have failed, unless partial results are allowed.
+func (r *round[T]) checkQuorum() {
+	r.quorumErr = r.tracker.check()
+	if r.quorumErr != nil && !r.allowPartial {
+		r.err = cmp.Or(r.err, r.ctxErr(), r.quorumErr)
 	}
 }
 
-// over returns an error if the request's time is over, which is no fault of those who were asked.
-func (r *round[T]) over() error {
+// ctxErr wraps the context's error. It takes precedence over member errors, which cancellation also causes.
+func (r *round[T]) ctxErr() error {
 	if r.ctx.Err() == nil {
 		return nil
 	}
-	return fmt.Errorf("ask the ingesters: %w", r.ctx.Err())
+	return fmt.Errorf("query ingesters: %w", r.ctx.Err())
 }
 
-// hurry ends the readers that let the others wait, who have waited since began, once they have had their time, if the answer is complete without them all: one that was late a moment
-// ago may be as well as the others now, and is needed if one of these hangs. Before that it calls in who was spared.
-func (r *round[T]) hurry(began time.Time) {
-	var late []*reader[T]
-	inTime := false
+// handleSlow hedges or abandons the readers that have blocked the round since start. It abandons them only together,
+// once all have timed out and the result is complete without them: a member marked as slow may have recovered, and is
+// needed if another one hangs.
+func (r *round[T]) handleSlow(start time.Time) {
+	var slow []*reader[T]
+	withinTimeout := false
 	for _, m := range r.readers {
-		if r.hear(m); !r.waitsFor(m) { // it may have failed, and nobody has looked at it yet
+		if r.poll(m); !r.isPending(m) { // poll first to notice a queued failure
 			continue
 		}
-		late = append(late, m)
-		waited := min(time.Since(began), time.Since(m.began))
-		inTime = inTime || waited < r.patience(m)
+		slow = append(slow, m)
+		waited := min(time.Since(start), time.Since(m.start))
+		withinTimeout = withinTimeout || waited < r.timeout(m)
 	}
 	switch {
-	case r.err != nil || len(late) == 0:
-	case !inTime && (len(r.spare) == 0 && r.sureWithout(late) || len(r.spare) > 0 && r.enoughWithout(late)):
-		for _, m := range late {
-			m.ended = true
-			r.q.s.patience.noteLate(r.name(m))
-			r.silent(m, errLate)
+	case r.err != nil || len(slow) == 0:
+	case !withinTimeout && (len(r.standby) == 0 && r.completeWithout(slow) || len(r.standby) > 0 && r.activeQuorumWithout(slow)):
+		for _, m := range slow {
+			m.done = true
+			r.q.s.timeouts.markSlow(r.name(m))
+			r.markFailed(m, errTimeout)
 		}
-	case len(late) == len(r.readers): // the request may be one that takes long
-		if time.Since(began) >= r.q.s.cfg.Patience {
-			r.callIn(calledLate)
+	case len(slow) == len(r.readers): // probably an expensive request, so hedge later
+		if time.Since(start) >= r.q.s.cfg.Patience {
+			r.hedge(hedgeSlow)
 		}
-	case len(r.spare) > 0 && time.Since(began) >= r.q.s.cfg.hedge():
-		for _, m := range late {
-			r.q.s.patience.noteLate(r.name(m)) // nobody waits for it once those who are called in have answered
+	case len(r.standby) > 0 && time.Since(start) >= r.q.s.cfg.hedgeDelay():
+		for _, m := range slow {
+			r.q.s.timeouts.markSlow(r.name(m)) // stop waiting as soon as the standbys respond
 		}
-		r.callIn(calledLate)
+		r.hedge(hedgeSlow)
 	}
 }
 
-// enoughWithout tells whether the answer is complete without those, and without who was spared.
-func (r *round[T]) enoughWithout(late []*reader[T]) bool {
-	all := r.quiet.clone()
-	for _, m := range late {
-		all.add(m.member, errLate)
+// activeQuorumWithout reports whether the result is complete without the given readers and without the standbys.
+func (r *round[T]) activeQuorumWithout(slow []*reader[T]) bool {
+	tracker := r.tracker.clone()
+	for _, m := range slow {
+		tracker.add(m.member, errTimeout)
 	}
-	for _, i := range r.spare {
-		all.add(i, errLate)
+	for _, i := range r.standby {
+		tracker.add(i, errTimeout)
 	}
-	unsure := all.unsure()
-	return unsure.Empty()
+	uncovered := tracker.uncovered()
+	return uncovered.Empty()
 }
 
-// sureWithout tells whether the answer is complete without those, too.
-func (r *round[T]) sureWithout(late []*reader[T]) bool {
-	all := r.quiet.clone()
-	for _, m := range late {
-		all.add(m.member, errLate)
+// completeWithout reports whether the result is complete without the given readers. It may consult the bucket.
+func (r *round[T]) completeWithout(slow []*reader[T]) bool {
+	tracker := r.tracker.clone()
+	for _, m := range slow {
+		tracker.add(m.member, errTimeout)
 	}
-	return all.check() == nil
+	return tracker.check() == nil
 }
 
-var errLate = errors.New("it has not answered in time")
+var errTimeout = errors.New("timed out")
 
-// orWarning makes a warning of an error about what an answer may lack, where the request allows for that.
+// orWarning converts a quorum error to a warning if ctx allows partial responses.
 func orWarning(ctx context.Context, err error) (annotations.Annotations, error) {
-	if err == nil || !series.PartialAllowed(ctx) || ctx.Err() != nil || errors.Is(err, storewire.ErrBudget) {
+	if err == nil || !series.PartialAllowed(ctx) || ctx.Err() != nil || errors.Is(err, storerpc.ErrBudget) {
 		return nil, err
 	}
 	var warnings annotations.Annotations
-	return warnings.Add(fmt.Errorf("the answer may lack samples: %w", err)), nil
+	return warnings.Add(fmt.Errorf("result may be incomplete: %w", err)), nil
 }

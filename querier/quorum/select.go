@@ -1,4 +1,4 @@
-package holders
+package quorum
 
 import (
 	"bytes"
@@ -14,83 +14,86 @@ import (
 	"github.com/varvedb/varve/pkg/replicas"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
-	storewire "github.com/varvedb/varve/pkg/storerpc"
+	"github.com/varvedb/varve/pkg/storerpc"
 )
 
 type sampleQuerier struct{ *querier }
 
-// Select implements storage.Querier. Its series come sorted.
+// Select implements storage.Querier. Series are always sorted.
 func (q *sampleQuerier) Select(ctx context.Context, _ bool, hints *storage.SelectHints, matchers ...*labels.Matcher) storage.SeriesSet {
-	return q.sel(ctx, hints, matchers, q.choose)
+	return q.selectSeries(ctx, hints, matchers, q.choose)
 }
 
 type chunkQuerier struct{ *querier }
 
-// Select implements storage.ChunkQuerier. Its series come sorted. It spares nobody: the series go out as they come, and to find out which value is right all copies of all of them
-// would have to be kept.
+// Select implements storage.ChunkQuerier. Series are always sorted. It queries every replica up front because results
+// are streamed, and resolving a conflict later would require buffering all series.
 func (q *chunkQuerier) Select(ctx context.Context, _ bool, hints *storage.SelectHints, matchers ...*labels.Matcher) storage.ChunkSeriesSet {
-	all := func(wanted slots.Set, _ []*labels.Matcher) (asked, spare []int) { return q.view.asked(wanted), nil }
-	return storage.NewSeriesSetToChunkSet(q.sel(ctx, hints, matchers, all))
+	all := func(wanted slots.Set, _ []*labels.Matcher) (queried, standby []int) {
+		return q.view.readSet(wanted), nil
+	}
+	return storage.NewSeriesSetToChunkSet(q.selectSeries(ctx, hints, matchers, all))
 }
 
-// sel begins to read from those members whom choose names of the ones that may hold what matches.
-func (q *querier) sel(ctx context.Context, hints *storage.SelectHints, matchers []*labels.Matcher, choose func(slots.Set, []*labels.Matcher) (asked, spare []int)) *selection {
+// selectSeries starts reading from the members that choose returns.
+func (q *querier) selectSeries(ctx context.Context, hints *storage.SelectHints, matchers []*labels.Matcher, choose func(slots.Set, []*labels.Matcher) (queried, standby []int)) *seriesSet {
 	matchers = slices.Clone(matchers)
 	wanted := q.s.cfg.Keys.Matching(q.tenant, matchers)
-	ctx, _ = q.bound(ctx) // what was read is used until the querier is closed
-	// Whole chunks of replicas are equal as a rule, and cutting them would cost each member more than leaving samples out costs here.
-	hints, from, to := storewire.Uncut(q.mint, q.maxt, hints)
-	ask := func(ctx context.Context, of Ingester, give func(copied) bool) (annotations.Annotations, error) {
-		return q.copies(ctx, of, hints, matchers, give)
+	ctx, _ = q.bindContext(ctx) // results stay in use until the querier is closed
+	// Request untrimmed chunks. They are usually identical across replicas, and filtering samples here is cheaper than
+	// re-encoding on every member.
+	hints, from, to := storerpc.Uncut(q.mint, q.maxt, hints)
+	fetch := func(ctx context.Context, ing Ingester, yield func(seriesReplica) bool) (annotations.Annotations, error) {
+		return q.streamSeries(ctx, ing, hints, matchers, yield)
 	}
-	s := &selection{mint: max(from, q.mint), maxt: min(to, q.maxt)}
-	s.round = round[copied]{q: q, ctx: ctx, ask: ask, behind: s.behind, goesOn: series.PartialAllowed(ctx)}
-	members, spare := choose(wanted, matchers)
-	s.begin(wanted, members, spare)
-	if len(spare) > 0 {
-		s.others = sync.OnceValues(func() (map[string][]chunks.Meta, error) {
-			q.s.metrics.calledIn.WithLabelValues(calledDisputed).Inc()
-			return readAll(&round[copied]{q: q, ctx: ctx, ask: ask, goesOn: true}, wanted, spare)
+	s := &seriesSet{mint: max(from, q.mint), maxt: min(to, q.maxt)}
+	s.round = round[seriesReplica]{q: q, ctx: ctx, fetch: fetch, skipFilter: s.skipFilter, allowPartial: series.PartialAllowed(ctx)}
+	members, standby := choose(wanted, matchers)
+	s.start(wanted, members, standby)
+	if len(standby) > 0 {
+		s.tiebreaker = sync.OnceValues(func() (map[string][]chunks.Meta, error) {
+			q.s.metrics.hedged.WithLabelValues(hedgeConflict).Inc()
+			return readAll(&round[seriesReplica]{q: q, ctx: ctx, fetch: fetch, allowPartial: true}, wanted, standby)
 		})
 	}
 	return s
 }
 
-// copied is what one member has of a series.
-type copied struct {
+// seriesReplica is one member's replica of a series.
+type seriesReplica struct {
 	series storage.ChunkSeries
-	bytes  series.LabelBytes // its labels, to compare: they are built once for all replicas
+	bytes  series.LabelBytes // compared in encoded form, so labels are decoded once per series
 	chunks []chunks.Meta
 }
 
-// copies gives what a member has of the series that match, sorted by their labels. It is valid until the querier is closed.
-func (q *querier) copies(ctx context.Context, of Ingester, hints *storage.SelectHints, matchers []*labels.Matcher, give func(copied) bool) (annotations.Annotations, error) {
-	opened, _, err := of.ChunkQuerier(ctx, q.tenant, q.mint, q.maxt, nil)
+// streamSeries yields a member's matching series in label order. They are valid until the querier is closed.
+func (q *querier) streamSeries(ctx context.Context, ing Ingester, hints *storage.SelectHints, matchers []*labels.Matcher, yield func(seriesReplica) bool) (annotations.Annotations, error) {
+	iq, _, err := ing.ChunkQuerier(ctx, q.tenant, q.mint, q.maxt, nil)
 	if err != nil {
 		return nil, err
 	}
-	q.done.Go(func() {
-		<-q.life.Done()
-		opened.Close() // its errors were told by the series
+	q.wg.Go(func() {
+		<-q.lifetime.Done()
+		iq.Close() // the series set reports errors
 	})
-	set := opened.Select(ctx, true, hints, matchers...)
+	set := iq.Select(ctx, true, hints, matchers...)
 	for set.Next() {
 		s := set.At()
 		metas, err := collect(s)
 		if err != nil {
 			return nil, err
 		}
-		if !give(copied{s, labelBytes(s), metas}) {
+		if !yield(seriesReplica{s, labelBytes(s), metas}) {
 			return nil, ctx.Err()
 		}
 	}
 	return set.Warnings(), set.Err()
 }
 
-// labelBytes returns the labels of a series as bytes, as they are if they came so.
+// labelBytes returns the encoded labels of s, reusing the wire encoding if available.
 func labelBytes(s storage.ChunkSeries) series.LabelBytes {
-	if came, ok := s.(interface{ LabelBytes() series.LabelBytes }); ok {
-		return came.LabelBytes()
+	if enc, ok := s.(interface{ LabelBytes() series.LabelBytes }); ok {
+		return enc.LabelBytes()
 	}
 	return series.AppendLabels(nil, s.Labels())
 }
@@ -103,26 +106,25 @@ func collect(s storage.ChunkSeries) (metas []chunks.Meta, err error) {
 	return metas, it.Err()
 }
 
-// selection merges what the members have. It implements storage.SeriesSet.
-type selection struct {
-	round[copied]
-	mint int64 // of the samples that are shown, Unix ms
+// seriesSet merges the members' streams. It implements storage.SeriesSet.
+type seriesSet struct {
+	round[seriesReplica]
+	mint int64 // inclusive sample range, Unix ms
 	maxt int64
 
-	last    series.LabelBytes // of the current series; nil before the first
-	current *replicas.Series
-	of      [][]chunks.Meta
-	others  others // nil: nobody was spared
+	last       series.LabelBytes // labels of current; nil before the first series
+	current    *replicas.Series
+	chunkSets  [][]chunks.Meta
+	tiebreaker standbyChunks // nil if there are no standbys
 }
 
-// behind returns what tells the series that were merged, or whose place in the order has gone by. Those who had them then were enough.
-func (s *selection) behind() func(copied) bool {
-	last := s.last // it stays so until the one that is called in has a series at hand
-	return func(c copied) bool { return last != nil && c.bytes.Compare(last) <= 0 }
+// skipFilter returns a predicate that matches series up to the current one, which were already read from a quorum.
+func (s *seriesSet) skipFilter() func(seriesReplica) bool {
+	last := s.last // cannot advance until the hedged reader yields a series
+	return func(c seriesReplica) bool { return last != nil && c.bytes.Compare(last) <= 0 }
 }
 
-// Next implements storage.SeriesSet.
-func (s *selection) Next() bool {
+func (s *seriesSet) Next() bool {
 	if s.err != nil {
 		return false
 	}
@@ -130,45 +132,47 @@ func (s *selection) Next() bool {
 	if s.err != nil {
 		return false
 	}
-	var first *copied
+	var first *seriesReplica
 	for _, r := range s.readers {
-		if r.have && (first == nil || r.part.bytes.Compare(first.bytes) < 0) {
-			first = &r.part
+		if r.ready && (first == nil || r.value.bytes.Compare(first.bytes) < 0) {
+			first = &r.value
 		}
 	}
 	if first == nil {
 		return false
 	}
 	s.last = first.bytes
-	of := s.of[:0]
+	chunkSets := s.chunkSets[:0]
 	for _, r := range s.readers {
-		if r.have && bytes.Equal(r.part.bytes, s.last) {
-			of = append(of, r.part.chunks)
-			r.have = false
+		if r.ready && bytes.Equal(r.value.bytes, s.last) {
+			chunkSets = append(chunkSets, r.value.chunks)
+			r.ready = false
 		}
 	}
-	s.current = replicas.Merge(first.series.Labels(), of, s.mint, s.maxt)
-	if len(s.spare) > 0 { // else all who have it were asked
-		s.current.AskWhereDisputed(s.others, s.last)
+	s.current = replicas.Merge(first.series.Labels(), chunkSets, s.mint, s.maxt)
+	if len(s.standby) > 0 { // otherwise every replica has been queried
+		s.current.AskWhereDisputed(s.tiebreaker, s.last)
 	}
-	clear(of)
-	s.of = of
+	clear(chunkSets)
+	s.chunkSets = chunkSets
 	return true
 }
 
-// others returns what those have who were spared, by the labels. They are asked for all of it at once, where the others do not agree on a value: that is rare, but where it happens it may be in each series.
-type others func() (map[string][]chunks.Meta, error)
+// standbyChunks returns the standbys' chunks, keyed by encoded labels. The first conflict fetches all series at once:
+// conflicts are rare, but may affect every series when they occur.
+type standbyChunks func() (map[string][]chunks.Meta, error)
 
-// Copies implements replicas.Others.
-func (o others) Copies(labels series.LabelBytes) ([]chunks.Meta, error) {
+// Chunks implements replicas.Standby.
+func (o standbyChunks) Copies(labels series.LabelBytes) ([]chunks.Meta, error) {
 	all, err := o()
 	return all[string(labels)], err
 }
 
-// readAll returns the chunks of all series that members have, by their labels. One that is silent has none: the answer is sure without it.
-func readAll(r *round[copied], wanted slots.Set, members []int) (map[string][]chunks.Meta, error) {
+// readAll returns the members' chunks, keyed by encoded labels. Failed members are ignored because the result already
+// has a quorum.
+func readAll(r *round[seriesReplica], wanted slots.Set, members []int) (map[string][]chunks.Meta, error) {
 	all := map[string][]chunks.Meta{}
-	r.begin(wanted, members, nil)
+	r.start(wanted, members, nil)
 	for {
 		r.fill()
 		if r.err != nil {
@@ -176,9 +180,9 @@ func readAll(r *round[copied], wanted slots.Set, members []int) (map[string][]ch
 		}
 		more := false
 		for _, m := range r.readers {
-			if m.have {
-				all[string(m.part.bytes)] = append(all[string(m.part.bytes)], m.part.chunks...)
-				m.have, more = false, true
+			if m.ready {
+				all[string(m.value.bytes)] = append(all[string(m.value.bytes)], m.value.chunks...)
+				m.ready, more = false, true
 			}
 		}
 		if !more {
@@ -187,14 +191,11 @@ func readAll(r *round[copied], wanted slots.Set, members []int) (map[string][]ch
 	}
 }
 
-// At implements storage.SeriesSet.
-func (s *selection) At() storage.Series { return s.current }
+func (s *seriesSet) At() storage.Series { return s.current }
 
-// Err implements storage.SeriesSet.
-func (s *selection) Err() error { return s.err }
+func (s *seriesSet) Err() error { return s.err }
 
-// Warnings implements storage.SeriesSet.
-func (s *selection) Warnings() annotations.Annotations {
-	warnings, _ := orWarning(s.ctx, s.lacks)
+func (s *seriesSet) Warnings() annotations.Annotations {
+	warnings, _ := orWarning(s.ctx, s.quorumErr)
 	return warnings.Merge(s.warnings)
 }

@@ -1,4 +1,4 @@
-package holders
+package quorum
 
 import (
 	"cmp"
@@ -28,33 +28,31 @@ import (
 // Config configures a Store.
 type Config struct {
 	Keys slots.Keys
-	// Patience is how long an answer waits for a member without which it is sure to be
-	// complete: one that hangs must not hang the queries.
+	// Timeout is the maximum time to wait for a member that is not needed for a quorum.
 	Patience time.Duration
 }
 
-// hedge is how long it lets the others wait before those are called in who were spared.
-func (c *Config) hedge() time.Duration { return c.Patience / 4 }
+// hedgeDelay returns how long to wait for a slow ingester before also querying the standby replicas.
+func (c *Config) hedgeDelay() time.Duration { return c.Patience / 4 }
 
-// DefaultConfig returns the defaults.
+// DefaultConfig returns the default configuration.
 func DefaultConfig() Config { return Config{Keys: slots.DefaultKeys(), Patience: 2 * time.Second} }
 
-// Store answers for the ingesters of a cluster. It is safe for concurrent use.
+// Store performs quorum reads across a cluster's ingesters. It is safe for concurrent use.
 type Store struct {
-	cfg     Config
-	view    func() *View
-	metrics *metrics
-	// patience is had with members that an answer can do without.
-	patience *patience
+	cfg      Config
+	view     func() *View
+	metrics  *metrics
+	timeouts *timeouts
 }
 
-// New returns a store that asks whom view names at the moment of each query.
+// New returns a Store that calls view at the start of each query.
 func New(cfg Config, view func() *View, reg prometheus.Registerer) *Store {
-	return &Store{cfg: cfg, view: view, metrics: newMetrics(reg), patience: newPatience(cfg.Patience)}
+	return &Store{cfg: cfg, view: view, metrics: newMetrics(reg), timeouts: newTimeouts(cfg.Patience)}
 }
 
-// Querier implements querier.Store. Nobody is asked before the matchers are known. covered is
-// empty: what the bucket has is read there as well.
+// Querier implements querier.Store. No ingester is contacted until the matchers are known. The returned block set is
+// empty, so uploaded data is also read from the bucket.
 func (s *Store) Querier(_ context.Context, tenant string, mint, maxt int64, _ series.BlockSet) (storage.Querier, series.BlockSet, error) {
 	q, err := s.open(tenant, mint, maxt)
 	if err != nil {
@@ -63,7 +61,7 @@ func (s *Store) Querier(_ context.Context, tenant string, mint, maxt int64, _ se
 	return &sampleQuerier{q}, nil, nil
 }
 
-// SeeksByChunk says that iterators pass over chunks without decoding them.
+// SeeksByChunk marks the store's iterators as able to skip chunks without decoding them.
 func (s *Store) SeeksByChunk() {}
 
 // ChunkQuerier implements querier.Store.
@@ -77,134 +75,133 @@ func (s *Store) ChunkQuerier(_ context.Context, tenant string, mint, maxt int64,
 
 func (s *Store) open(tenant string, mint, maxt int64) (*querier, error) {
 	v := s.view()
-	if err := v.known(); err != nil {
+	if err := v.validate(); err != nil {
 		return nil, err
 	}
-	life, stop := context.WithCancel(context.Background())
-	return &querier{s: s, view: v, tenant: tenant, mint: mint, maxt: maxt, life: life, stop: stop, inBucket: map[string]func() bool{}}, nil
+	lifetime, stop := context.WithCancel(context.Background())
+	return &querier{s: s, view: v, tenant: tenant, mint: mint, maxt: maxt, lifetime: lifetime, stop: stop, inBucket: map[string]func() bool{}}, nil
 }
 
-// querier asks the members of one view.
+// querier reads from the members of a single View.
 type querier struct {
 	s          *Store
 	view       *View
 	tenant     string
 	mint, maxt int64
 
-	life context.Context // ends with Close
-	stop context.CancelFunc
-	done sync.WaitGroup // readers of members
+	lifetime context.Context // canceled by Close
+	stop     context.CancelFunc
+	wg       sync.WaitGroup // reader goroutines
 
 	mu       sync.Mutex // guards inBucket
 	inBucket map[string]func() bool
 }
 
-// silence begins an account of who is silent about the wanted slots.
-func (q *querier) silence(ctx context.Context, wanted slots.Set) *silence {
-	return newSilence(q.view, wanted, q.mint, func(member string) bool { return q.spared(ctx, member) })
+func (q *querier) newTracker(ctx context.Context, wanted slots.Set) *failureTracker {
+	return newFailureTracker(q.view, wanted, q.mint, func(member string) bool { return q.isUploaded(ctx, member) })
 }
 
-// spared tells whether all that a member has for this query is in the bucket. What was acknowledged after the query began it need not have, so each
-// member is looked up once.
-func (q *querier) spared(ctx context.Context, member string) bool {
+// isUploaded reports whether all of a member's data for this query is in the bucket. The result is cached, because the
+// query need not see samples acknowledged after it started.
+func (q *querier) isUploaded(ctx context.Context, member string) bool {
 	if q.view.InBucket == nil {
 		return false
 	}
 	q.mu.Lock()
-	is := q.inBucket[member]
-	if is == nil {
-		is = sync.OnceValue(func() bool { return q.view.InBucket(ctx, member, q.maxt) })
-		q.inBucket[member] = is
+	lookup := q.inBucket[member]
+	if lookup == nil {
+		lookup = sync.OnceValue(func() bool { return q.view.InBucket(ctx, member, q.maxt) })
+		q.inBucket[member] = lookup
 	}
 	q.mu.Unlock()
-	return is()
+	return lookup()
 }
 
-// choose returns whom to ask about the wanted slots, and who is spared that as long as the others answer. The same matchers spare the same ones as long as nothing changes,
-// in every querier: what only one ingester has, for it was never acknowledged, does not come and go with each query.
-func (q *querier) choose(wanted slots.Set, matchers []*labels.Matcher) (asked, spare []int) {
+// choose splits the replicas of the wanted slots into members to query and standbys. Every querier makes the same
+// choice for the same matchers and view, so an unacknowledged sample held by one ingester does not flicker between
+// queries.
+func (q *querier) choose(wanted slots.Set, matchers []*labels.Matcher) (queried, standby []int) {
 	hash := xxhash.New()
 	_, _ = hash.WriteString(q.tenant)
 	for _, m := range matchers {
 		_, _ = hash.WriteString(m.String())
 	}
-	return q.view.fewest(wanted, newSilence(q.view, wanted, q.mint, nil), hash.Sum64(), func(i int) bool {
-		return !q.view.Members[i].Doubted && !q.s.patience.isLate(q.view.Members[i].Name)
+	return q.view.minimalReadSet(wanted, newFailureTracker(q.view, wanted, q.mint, nil), hash.Sum64(), func(i int) bool {
+		return !q.view.Members[i].Doubted && !q.s.timeouts.isSlow(q.view.Members[i].Name)
 	})
 }
 
-// Close implements storage.Querier. What was answered is valid until then.
+// Close implements storage.Querier. It invalidates all results.
 func (q *querier) Close() error {
 	q.stop()
-	q.done.Wait()
+	q.wg.Wait()
 	return nil
 }
 
-// bound is ctx that ends with the querier, too.
-func (q *querier) bound(ctx context.Context) (context.Context, context.CancelFunc) {
+// bindContext derives a context that is also canceled by Close.
+func (q *querier) bindContext(ctx context.Context) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancel(ctx)
-	unwatch := context.AfterFunc(q.life, cancel)
+	unwatch := context.AfterFunc(q.lifetime, cancel)
 	return ctx, func() { unwatch(); cancel() }
 }
 
-// gather asks members for something and calls take with what each of them has, one after the other. It returns an error if that may not be all there is.
-func gather[T any](ctx context.Context, q *querier, wanted slots.Set, members, spare []int, ask func(context.Context, Ingester) (T, error), take func(T)) error {
-	ctx, cancel := q.bound(ctx)
+// gather calls fetch on members concurrently and passes the responses to merge sequentially. It returns an error if the
+// result may be incomplete.
+func gather[T any](ctx context.Context, q *querier, wanted slots.Set, members, standby []int, fetch func(context.Context, Ingester) (T, error), merge func(T)) error {
+	ctx, cancel := q.bindContext(ctx)
 	defer cancel()
-	r := &round[T]{q: q, ctx: ctx, goesOn: true, ask: func(ctx context.Context, from Ingester, give func(T) bool) (annotations.Annotations, error) {
-		got, err := ask(ctx, from)
+	r := &round[T]{q: q, ctx: ctx, allowPartial: true, fetch: func(ctx context.Context, ing Ingester, yield func(T) bool) (annotations.Annotations, error) {
+		resp, err := fetch(ctx, ing)
 		if err == nil {
-			give(got)
+			yield(resp)
 		}
 		return nil, err
 	}}
-	r.begin(wanted, members, spare)
+	r.start(wanted, members, standby)
 	r.fill()
 	for _, m := range r.readers {
-		if m.have {
-			take(m.part)
+		if m.ready {
+			merge(m.value)
 		}
 	}
-	if r.lacks != nil {
-		return cmp.Or(r.err, r.over(), r.lacks)
+	if r.quorumErr != nil {
+		return cmp.Or(r.err, r.ctxErr(), r.quorumErr)
 	}
 	return r.err
 }
 
-// LabelValues implements storage.LabelQuerier.
 func (q *querier) LabelValues(ctx context.Context, name string, hints *storage.LabelHints, matchers ...*labels.Matcher) ([]string, annotations.Annotations, error) {
-	return q.labels(ctx, matchers, func(ctx context.Context, from storage.LabelQuerier) ([]string, annotations.Annotations, error) {
-		return from.LabelValues(ctx, name, hints, matchers...)
+	return q.labels(ctx, matchers, func(ctx context.Context, ing storage.LabelQuerier) ([]string, annotations.Annotations, error) {
+		return ing.LabelValues(ctx, name, hints, matchers...)
 	}, hints)
 }
 
-// LabelNames implements storage.LabelQuerier.
 func (q *querier) LabelNames(ctx context.Context, hints *storage.LabelHints, matchers ...*labels.Matcher) ([]string, annotations.Annotations, error) {
-	return q.labels(ctx, matchers, func(ctx context.Context, from storage.LabelQuerier) ([]string, annotations.Annotations, error) {
-		return from.LabelNames(ctx, hints, matchers...)
+	return q.labels(ctx, matchers, func(ctx context.Context, ing storage.LabelQuerier) ([]string, annotations.Annotations, error) {
+		return ing.LabelNames(ctx, hints, matchers...)
 	}, hints)
 }
 
-func (q *querier) labels(ctx context.Context, matchers []*labels.Matcher, ask func(context.Context, storage.LabelQuerier) ([]string, annotations.Annotations, error), hints *storage.LabelHints) ([]string, annotations.Annotations, error) {
-	type answer struct {
+func (q *querier) labels(ctx context.Context, matchers []*labels.Matcher, fetch func(context.Context, storage.LabelQuerier) ([]string, annotations.Annotations, error), hints *storage.LabelHints) ([]string, annotations.Annotations, error) {
+	type response struct {
 		values   []string
 		warnings annotations.Annotations
 	}
 	all := map[string]struct{}{}
-	var told annotations.Annotations
+	var annos annotations.Annotations
 	wanted := q.s.cfg.Keys.Matching(q.tenant, matchers)
-	members, spare := q.choose(wanted, matchers)
-	err := gather(ctx, q, wanted, members, spare, func(ctx context.Context, from Ingester) (a answer, err error) {
-		opened, _, err := from.ChunkQuerier(ctx, q.tenant, q.mint, q.maxt, nil)
+	members, standby := q.choose(wanted, matchers)
+	err := gather(ctx, q, wanted, members, standby, func(ctx context.Context, ing Ingester) (a response, err error) {
+		iq, _, err := ing.ChunkQuerier(ctx, q.tenant, q.mint, q.maxt, nil)
 		if err != nil {
 			return a, err
 		}
-		defer opened.Close()
-		a.values, a.warnings, err = ask(ctx, opened)
+		defer iq.Close()
+		a.values, a.warnings, err = fetch(ctx, iq)
 		a.values = slices.Clone(a.values)
 		return a, err
-	}, func(a answer) {
-		told.Merge(a.warnings)
+	}, func(a response) {
+		annos.Merge(a.warnings)
 		for _, v := range a.values {
 			all[v] = struct{}{}
 		}
@@ -217,8 +214,8 @@ func (q *querier) labels(ctx context.Context, matchers []*labels.Matcher, ask fu
 	if hints != nil && hints.Limit > 0 && len(values) > hints.Limit {
 		values = values[:hints.Limit]
 	}
-	told.Merge(warnings)
-	return values, told, nil
+	annos.Merge(warnings)
+	return values, annos, nil
 }
 
 // ExemplarQuerier implements querier.Recent.
@@ -232,9 +229,9 @@ type exemplarQuerier struct {
 	tenant string
 }
 
-// Select implements storage.ExemplarQuerier. There is no room for warnings: what may lack something is an error.
+// Select implements storage.ExemplarQuerier. The interface has no warnings, so a partial result is an error.
 func (e exemplarQuerier) Select(start, end int64, matchers ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
-	q, err := e.s.open(e.tenant, start, math.MaxInt64) // they are in no bucket, whatever their time
+	q, err := e.s.open(e.tenant, start, math.MaxInt64) // exemplars are never uploaded
 	if err != nil {
 		return nil, err
 	}
@@ -244,17 +241,17 @@ func (e exemplarQuerier) Select(start, end int64, matchers ...[]*labels.Matcher)
 		wanted = wanted.Union(e.s.cfg.Keys.Matching(e.tenant, set))
 	}
 	found := map[string]*exemplar.QueryResult{}
-	err = gather(e.ctx, q, wanted, q.view.asked(wanted), nil, func(ctx context.Context, from Ingester) ([]exemplar.QueryResult, error) {
-		opened, err := from.ExemplarQuerier(ctx, e.tenant)
+	err = gather(e.ctx, q, wanted, q.view.readSet(wanted), nil, func(ctx context.Context, ing Ingester) ([]exemplar.QueryResult, error) {
+		iq, err := ing.ExemplarQuerier(ctx, e.tenant)
 		if err != nil {
 			return nil, err
 		}
-		return opened.Select(start, end, matchers...)
+		return iq.Select(start, end, matchers...)
 	}, func(results []exemplar.QueryResult) {
 		for _, r := range results {
 			key := string(r.SeriesLabels.Bytes(nil))
 			if labels.ImplementationName == "dedupelabels" {
-				key = r.SeriesLabels.String() // bytes differ from table to table
+				key = r.SeriesLabels.String() // Bytes depends on the symbol table
 			}
 			if old := found[key]; old != nil {
 				old.Exemplars = append(old.Exemplars, r.Exemplars...)
@@ -266,7 +263,7 @@ func (e exemplarQuerier) Select(start, end int64, matchers ...[]*labels.Matcher)
 	if err != nil {
 		return nil, err
 	}
-	all := make([]exemplar.QueryResult, 0, len(found)) // none are [] in JSON, not null
+	all := make([]exemplar.QueryResult, 0, len(found)) // non-nil, to encode as [] in JSON
 	for _, r := range found {
 		r.Exemplars = exemplars.Merge(r.Exemplars)
 		all = append(all, *r)
@@ -275,7 +272,8 @@ func (e exemplarQuerier) Select(start, end int64, matchers ...[]*labels.Matcher)
 	return all, nil
 }
 
-// Metadata implements querier.Recent: what any member was told. With an error comes what those said who have answered.
+// Metadata implements querier.Recent. It returns the union of all members' metadata. On a quorum error it also returns
+// the partial result.
 func (s *Store) Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error) {
 	q, err := s.open(tenant, 0, math.MaxInt64)
 	if err != nil {
@@ -283,29 +281,29 @@ func (s *Store) Metadata(ctx context.Context, tenant, family string) (map[string
 	}
 	defer q.Close()
 	all := map[string][]metadata.Metadata{}
-	err = gather(ctx, q, slots.All(), q.view.asked(slots.All()), nil, func(ctx context.Context, from Ingester) (map[string][]metadata.Metadata, error) {
-		return from.Metadata(ctx, tenant, family)
-	}, func(got map[string][]metadata.Metadata) {
-		for name, facts := range got {
-			for _, f := range facts {
+	err = gather(ctx, q, slots.All(), q.view.readSet(slots.All()), nil, func(ctx context.Context, ing Ingester) (map[string][]metadata.Metadata, error) {
+		return ing.Metadata(ctx, tenant, family)
+	}, func(resp map[string][]metadata.Metadata) {
+		for name, meta := range resp {
+			for _, f := range meta {
 				if !slices.Contains(all[name], f) {
 					all[name] = append(all[name], f)
 				}
 			}
 		}
 	})
-	for _, facts := range all { // the order of the answers is chance
-		slices.SortFunc(facts, func(a, b metadata.Metadata) int {
+	for _, meta := range all { // make the order deterministic
+		slices.SortFunc(meta, func(a, b metadata.Metadata) int {
 			return strings.Compare(string(a.Type)+a.Unit+a.Help, string(b.Type)+b.Unit+b.Help)
 		})
 	}
 	return all, err
 }
 
-// HeadStats implements querier.Recent: the sum over all members, divided by the number of copies that
-// there are of each series. That is an estimate where copies are missing.
+// HeadStats implements querier.Recent. It divides the sum over all members by the replica count, so the result is an
+// estimate if replicas are missing.
 func (s *Store) HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error) {
-	type answer struct {
+	type response struct {
 		stats  *tsdb.Stats
 		chunks int64
 	}
@@ -314,11 +312,11 @@ func (s *Store) HeadStats(ctx context.Context, tenant, label string, limit int) 
 		return nil, 0, err
 	}
 	defer q.Close()
-	var all []answer
-	err = gather(ctx, q, slots.All(), q.view.asked(slots.All()), nil, func(ctx context.Context, from Ingester) (a answer, err error) {
-		a.stats, a.chunks, err = from.HeadStats(ctx, tenant, label, limit)
+	var all []response
+	err = gather(ctx, q, slots.All(), q.view.readSet(slots.All()), nil, func(ctx context.Context, ing Ingester) (a response, err error) {
+		a.stats, a.chunks, err = ing.HeadStats(ctx, tenant, label, limit)
 		return a, err
-	}, func(a answer) {
+	}, func(a response) {
 		if a.stats != nil {
 			all = append(all, a)
 		}
@@ -326,7 +324,7 @@ func (s *Store) HeadStats(ctx context.Context, tenant, label string, limit int) 
 	if err != nil || len(all) == 0 {
 		return nil, 0, err
 	}
-	copies := uint64(min(q.view.ReplicationFactor, len(q.view.Members)))
+	numReplicas := uint64(min(q.view.ReplicationFactor, len(q.view.Members)))
 	sum := &tsdb.Stats{MinTime: all[0].stats.MinTime, MaxTime: all[0].stats.MaxTime, IndexPostingStats: &index.PostingsStats{}}
 	chunks := int64(0)
 	var postings []*index.PostingsStats
@@ -339,17 +337,17 @@ func (s *Store) HeadStats(ctx context.Context, tenant, label string, limit int) 
 			sum.IndexPostingStats.NumLabelPairs = max(sum.IndexPostingStats.NumLabelPairs, p.NumLabelPairs)
 		}
 	}
-	sum.NumSeries /= copies
-	table := func(of func(*index.PostingsStats) []index.Stat, copies uint64) []index.Stat {
+	sum.NumSeries /= numReplicas
+	mergeStats := func(field func(*index.PostingsStats) []index.Stat, numReplicas uint64) []index.Stat {
 		counts := map[string]uint64{}
 		for _, p := range postings {
-			for _, s := range of(p) {
+			for _, s := range field(p) {
 				counts[s.Name] += s.Count
 			}
 		}
 		var stats []index.Stat
 		for name, n := range counts {
-			stats = append(stats, index.Stat{Name: name, Count: max(1, n/copies)})
+			stats = append(stats, index.Stat{Name: name, Count: max(1, n/numReplicas)})
 		}
 		slices.SortFunc(stats, func(a, b index.Stat) int {
 			return cmp.Or(cmp.Compare(b.Count, a.Count), strings.Compare(a.Name, b.Name))
@@ -357,40 +355,40 @@ func (s *Store) HeadStats(ctx context.Context, tenant, label string, limit int) 
 		return stats[:min(len(stats), limit)]
 	}
 	p := sum.IndexPostingStats
-	p.CardinalityMetricsStats = table(func(p *index.PostingsStats) []index.Stat { return p.CardinalityMetricsStats }, copies)
-	p.CardinalityLabelStats = table(func(p *index.PostingsStats) []index.Stat { return p.CardinalityLabelStats }, copies)
-	p.LabelValueStats = table(func(p *index.PostingsStats) []index.Stat { return p.LabelValueStats }, copies)
-	p.LabelValuePairsStats = table(func(p *index.PostingsStats) []index.Stat { return p.LabelValuePairsStats }, copies)
-	return sum, chunks / int64(copies), nil
+	p.CardinalityMetricsStats = mergeStats(func(p *index.PostingsStats) []index.Stat { return p.CardinalityMetricsStats }, numReplicas)
+	p.CardinalityLabelStats = mergeStats(func(p *index.PostingsStats) []index.Stat { return p.CardinalityLabelStats }, numReplicas)
+	p.LabelValueStats = mergeStats(func(p *index.PostingsStats) []index.Stat { return p.LabelValueStats }, numReplicas)
+	p.LabelValuePairsStats = mergeStats(func(p *index.PostingsStats) []index.Stat { return p.LabelValuePairsStats }, numReplicas)
+	return sum, chunks / int64(numReplicas), nil
 }
 
 type metrics struct {
-	asked    prometheus.Histogram
-	silent   *prometheus.CounterVec
-	calledIn *prometheus.CounterVec
+	queried  prometheus.Histogram
+	failures *prometheus.CounterVec
+	hedged   *prometheus.CounterVec
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
 	m := &metrics{
-		asked: prometheus.NewHistogram(prometheus.HistogramOpts{
-			Name:    "varve_querier_ingesters_asked",
-			Help:    "Ingesters asked by one selection.",
+		queried: prometheus.NewHistogram(prometheus.HistogramOpts{
+			Name:    "varve_querier_ingesters_queried",
+			Help:    "Number of ingesters initially queried per read.",
 			Buckets: []float64{1, 2, 3, 4, 6, 9, 12, 24, 48, 96, 300},
 		}),
-		silent: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "varve_querier_ingester_silences_total",
-			Help: "Times that an ingester did not answer, answered with an error, or too late.",
+		failures: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "varve_querier_ingester_failures_total",
+			Help: "Total number of ingester reads that failed or timed out.",
 		}, []string{"ingester"}),
-		calledIn: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "varve_querier_ingesters_called_in_total",
-			Help: "Times that more ingesters were asked than it takes to be sure: another was silent, or late, or two had different values.",
+		hedged: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "varve_querier_hedged_reads_total",
+			Help: "Total number of reads extended to standby ingesters because of a failure, a slow response or conflicting values.",
 		}, []string{"reason"}),
 	}
-	for _, reason := range []string{calledSilent, calledLate, calledDisputed} {
-		m.calledIn.WithLabelValues(reason)
+	for _, reason := range []string{hedgeFailure, hedgeSlow, hedgeConflict} {
+		m.hedged.WithLabelValues(reason)
 	}
 	if reg != nil {
-		reg.MustRegister(m.asked, m.silent, m.calledIn)
+		reg.MustRegister(m.queried, m.failures, m.hedged)
 	}
 	return m
 }

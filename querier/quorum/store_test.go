@@ -1,4 +1,4 @@
-package holders
+package quorum
 
 import (
 	"context"
@@ -26,44 +26,43 @@ import (
 
 func TestMain(m *testing.M) { leaks.Main(m) }
 
-// fake is an ingester in a few lines.
-type fake struct {
-	series    map[string][]point // by the labels' text
-	err       error              // of everything
-	failAfter int                // series that come before err, if it is not 0
-	hang      chan struct{}      // before the first series
-	stalls    int                // how many series come before it hangs
-	asked     atomic.Int64
+type fakeIngester struct {
+	series    map[string][]point // keyed by "name node gpu"
+	err       error              // injected error
+	failAfter int                // if nonzero, number of series to return before err
+	hang      chan struct{}      // if non-nil, reads block until it is closed
+	hangAfter int                // number of series to return before blocking
+	calls     atomic.Int64
 	exemplars []exemplar.QueryResult
-	facts     map[string][]metadata.Metadata
+	meta      map[string][]metadata.Metadata
 }
 
-func (f *fake) parse(text string) labels.Labels {
+func (f *fakeIngester) parse(text string) labels.Labels {
 	var name, node, gpu string
 	_, _ = fmt.Sscanf(text, "%s %s %s", &name, &node, &gpu)
 	return labels.FromStrings("__name__", name, "cluster", "c", "node", node, "gpu", gpu)
 }
 
-func (f *fake) ChunkQuerier(context.Context, string, int64, int64, series.BlockSet) (storage.ChunkQuerier, series.BlockSet, error) {
-	f.asked.Add(1)
+func (f *fakeIngester) ChunkQuerier(context.Context, string, int64, int64, series.BlockSet) (storage.ChunkQuerier, series.BlockSet, error) {
+	f.calls.Add(1)
 	if f.err != nil && f.failAfter == 0 {
 		return nil, nil, f.err
 	}
 	return &fakeQuerier{f: f}, nil, nil
 }
 
-func (f *fake) ExemplarQuerier(ctx context.Context, _ string) (storage.ExemplarQuerier, error) {
+func (f *fakeIngester) ExemplarQuerier(ctx context.Context, _ string) (storage.ExemplarQuerier, error) {
 	return fakeExemplars{f, ctx}, f.err
 }
 
-func (f *fake) Metadata(ctx context.Context, _, _ string) (map[string][]metadata.Metadata, error) {
+func (f *fakeIngester) Metadata(ctx context.Context, _, _ string) (map[string][]metadata.Metadata, error) {
 	if err := f.wait(ctx); err != nil {
 		return nil, err
 	}
-	return f.facts, f.err
+	return f.meta, f.err
 }
 
-func (f *fake) HeadStats(ctx context.Context, _, _ string, _ int) (*tsdb.Stats, int64, error) {
+func (f *fakeIngester) HeadStats(ctx context.Context, _, _ string, _ int) (*tsdb.Stats, int64, error) {
 	if err := f.wait(ctx); err != nil {
 		return nil, 0, err
 	}
@@ -71,7 +70,7 @@ func (f *fake) HeadStats(ctx context.Context, _, _ string, _ int) (*tsdb.Stats, 
 }
 
 type fakeExemplars struct {
-	f   *fake
+	f   *fakeIngester
 	ctx context.Context
 }
 
@@ -79,8 +78,7 @@ func (e fakeExemplars) Select(int64, int64, ...[]*labels.Matcher) ([]exemplar.Qu
 	return e.f.exemplars, e.f.wait(e.ctx)
 }
 
-// wait waits as long as the fake hangs.
-func (f *fake) wait(ctx context.Context) error {
+func (f *fakeIngester) wait(ctx context.Context) error {
 	if f.hang == nil {
 		return nil
 	}
@@ -92,7 +90,7 @@ func (f *fake) wait(ctx context.Context) error {
 	}
 }
 
-type fakeQuerier struct{ f *fake }
+type fakeQuerier struct{ f *fakeIngester }
 
 func (*fakeQuerier) Close() error { return nil }
 
@@ -124,7 +122,7 @@ func (q *fakeQuerier) Select(ctx context.Context, _ bool, _ *storage.SelectHints
 }
 
 type fakeSet struct {
-	f   *fake
+	f   *fakeIngester
 	ctx context.Context
 	all []*fakeSeries
 	at  int
@@ -132,7 +130,7 @@ type fakeSet struct {
 }
 
 func (s *fakeSet) Next() bool {
-	if s.at >= s.f.stalls {
+	if s.at >= s.f.hangAfter {
 		if s.err = s.f.wait(s.ctx); s.err != nil {
 			return false
 		}
@@ -155,27 +153,27 @@ type fakeSeries struct {
 
 func (s *fakeSeries) Labels() labels.Labels { return s.ls }
 func (s *fakeSeries) Iterator(chunks.Iterator) chunks.Iterator {
-	return storage.NewListChunkSeriesIterator(chunksOf(panics{}, s.points, 2)...)
+	return storage.NewListChunkSeriesIterator(encodeChunks(panicT{}, s.points, 2)...)
 }
 
-type panics struct{}
+type panicT struct{}
 
-func (panics) Errorf(format string, args ...any) { panic(fmt.Sprintf(format, args...)) }
-func (panics) FailNow()                          { panic("failed") }
+func (panicT) Errorf(format string, args ...any) { panic(fmt.Sprintf(format, args...)) }
+func (panicT) FailNow()                          { panic("failed") }
 
-// rig is a store over fakes.
-type rig struct {
+// fixture is a Store backed by fake ingesters.
+type fixture struct {
 	t     testing.TB
-	fakes []*fake
+	fakes []*fakeIngester
 	view  View
 	store *Store
 }
 
-func newRig(t testing.TB, n int) *rig {
-	r := &rig{t: t, view: View{ReplicationFactor: 3}}
+func newFixture(t testing.TB, n int) *fixture {
+	r := &fixture{t: t, view: View{ReplicationFactor: 3}}
 	var members []slots.Member
 	for i := range n {
-		r.fakes = append(r.fakes, &fake{series: map[string][]point{}})
+		r.fakes = append(r.fakes, &fakeIngester{series: map[string][]point{}})
 		members = append(members, slots.Member{Name: fmt.Sprintf("ingester-%02d", i)})
 	}
 	owned := slots.Assign(members, 3).Slots()
@@ -183,21 +181,19 @@ func newRig(t testing.TB, n int) *rig {
 		r.view.Members = append(r.view.Members, Member{Name: members[i].Name, Holds: owned[i], Ingester: r.fakes[i]})
 	}
 	r.store = New(DefaultConfig(), func() *View { return &r.view }, prometheus.NewRegistry())
-	r.patience(time.Minute) // who is late on a slow machine is not silent
+	r.setTimeout(time.Minute) // avoid timeouts on slow machines
 	return r
 }
 
-// patience is how long one that hangs is waited for.
-func (r *rig) patience(p time.Duration) {
-	r.store.cfg.Patience, r.store.patience = p, newPatience(p)
+func (r *fixture) setTimeout(p time.Duration) {
+	r.store.cfg.Patience, r.store.timeouts = p, newTimeouts(p)
 }
 
-// gone makes a member one that cannot be asked.
-func (r *rig) gone(i int) {
-	r.view.Members[i].Ingester, r.view.Members[i].Fault = nil, "it does not answer since noon"
+func (r *fixture) setUnavailable(i int) {
+	r.view.Members[i].Ingester, r.view.Members[i].Fault = nil, "unreachable since noon"
 }
 
-func (r *rig) query(ctx context.Context, ms ...*labels.Matcher) (map[string][]point, annotations.Annotations, error) {
+func (r *fixture) query(ctx context.Context, ms ...*labels.Matcher) (map[string][]point, annotations.Annotations, error) {
 	q, _, err := r.store.Querier(ctx, "a", 0, 100, nil)
 	if err != nil {
 		return nil, nil, err
@@ -207,7 +203,7 @@ func (r *rig) query(ctx context.Context, ms ...*labels.Matcher) (map[string][]po
 	got := map[string][]point{}
 	for set.Next() {
 		ls := set.At().Labels()
-		got[ls.Get("__name__")+" "+ls.Get("node")+" "+ls.Get("gpu")] = pointsOf(r.t, set.At().Iterator(nil))
+		got[ls.Get("__name__")+" "+ls.Get("node")+" "+ls.Get("gpu")] = readPoints(r.t, set.At().Iterator(nil))
 	}
 	return got, set.Warnings(), set.Err()
 }
@@ -216,9 +212,9 @@ func eq(name, value string) *labels.Matcher {
 	return labels.MustNewMatcher(labels.MatchEqual, name, value)
 }
 
-// give puts a series on the owners of its node but those missing it.
-func (r *rig) give(text string, points []point, missing ...int) {
-	ls := (&fake{}).parse(text)
+// addSeries stores a series on its slot's replicas, except those indexed by missing.
+func (r *fixture) addSeries(text string, points []point, missing ...int) {
+	ls := (&fakeIngester{}).parse(text)
 	keys := slots.DefaultKeys()
 	slot := keys.Slot("a", series.AppendLabels(nil, ls))
 	k := 0
@@ -232,14 +228,13 @@ func (r *rig) give(text string, points []point, missing ...int) {
 	}
 }
 
-// One that was too late a moment ago is not waited for again, wherever it stands among the others.
-func TestWhoWasLateIsNotWaitedFor(t *testing.T) {
+func TestSlowMemberAbandoned(t *testing.T) {
 	for i := range 3 {
-		r := newRig(t, 3)
-		r.patience(time.Hour)
-		r.give("m node-1 0", []point{{1, 7}})
+		r := newFixture(t, 3)
+		r.setTimeout(time.Hour)
+		r.addSeries("m node-1 0", []point{{1, 7}})
 		r.fakes[i].hang = make(chan struct{})
-		r.store.patience.noteLate(r.view.Members[i].Name)
+		r.store.timeouts.markSlow(r.view.Members[i].Name)
 		for range 2 {
 			got, warnings, err := r.query(t.Context())
 			require.NoError(t, err)
@@ -255,16 +250,15 @@ func TestWhoWasLateIsNotWaitedFor(t *testing.T) {
 	}
 }
 
-// One that was late a moment ago, and is as slow as others may be now, is needed where another one hangs.
-func TestWhoWasLateIsNeededWhereAnotherHangs(t *testing.T) {
-	for late := range 3 {
-		r := newRig(t, 3)
-		r.patience(time.Second)
-		r.give("m node-1 0", []point{{1, 7}})
+func TestSlowMemberAwaitedIfPeerHangs(t *testing.T) {
+	for slowIdx := range 3 {
+		r := newFixture(t, 3)
+		r.setTimeout(time.Second)
+		r.addSeries("m node-1 0", []point{{1, 7}})
 		slow := make(chan struct{})
-		r.fakes[late].hang, r.fakes[(late+1)%3].hang = slow, make(chan struct{})
-		r.store.patience.noteLate(r.view.Members[late].Name)
-		time.AfterFunc(300*time.Millisecond, func() { close(slow) }) // longer than one that was late is waited for
+		r.fakes[slowIdx].hang, r.fakes[(slowIdx+1)%3].hang = slow, make(chan struct{})
+		r.store.timeouts.markSlow(r.view.Members[slowIdx].Name)
+		time.AfterFunc(300*time.Millisecond, func() { close(slow) }) // longer than shortTimeout
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		got, warnings, err := r.query(ctx, eq("__name__", "m"))
 		cancel()
@@ -274,19 +268,19 @@ func TestWhoWasLateIsNeededWhereAnotherHangs(t *testing.T) {
 	}
 }
 
-// So is one that is late where another one has failed, whichever of them is looked at first.
-func TestWhoIsLateIsNeededWhereAnotherHasFailed(t *testing.T) {
-	for late := range 3 {
-		for _, sure := range []bool{false, true} {
-			r := newRig(t, 3)
-			if sure {
-				r.sure()
+// The outcome must not depend on the order in which readers are polled.
+func TestSlowMemberAwaitedIfPeerFails(t *testing.T) {
+	for slowIdx := range 3 {
+		for _, current := range []bool{false, true} {
+			r := newFixture(t, 3)
+			if current {
+				r.withCurrentView()
 			}
-			r.patience(200 * time.Millisecond)
-			r.give("m node-1 0", []point{{1, 7}})
+			r.setTimeout(200 * time.Millisecond)
+			r.addSeries("m node-1 0", []point{{1, 7}})
 			slow := make(chan struct{})
-			r.fakes[late].hang, r.fakes[(late+1)%3].err = slow, errors.New("its disk is on fire")
-			time.AfterFunc(time.Second, func() { close(slow) }) // longer than it is waited for
+			r.fakes[slowIdx].hang, r.fakes[(slowIdx+1)%3].err = slow, errors.New("its disk is on fire")
+			time.AfterFunc(time.Second, func() { close(slow) }) // longer than the timeout
 			got, warnings, err := r.query(t.Context(), eq("__name__", "m"))
 			require.NoError(t, err)
 			require.Empty(t, warnings)
@@ -295,37 +289,36 @@ func TestWhoIsLateIsNeededWhereAnotherHasFailed(t *testing.T) {
 	}
 }
 
-// A query that names its nodes asks those who may hold them and nobody else.
-func TestOnlyHoldersAreAsked(t *testing.T) {
-	r := newRig(t, 12)
+func TestMatchersPruneReadSet(t *testing.T) {
+	r := newFixture(t, 12)
 	want := map[string][]point{}
 	for node := range 40 {
 		text := fmt.Sprintf("m node-%d 0", node)
 		want[text] = []point{{1, float64(node)}}
-		r.give(text, want[text])
+		r.addSeries(text, want[text])
 	}
-	asked := func() (n int) {
+	calls := func() (n int) {
 		for _, f := range r.fakes {
-			n += int(f.asked.Swap(0))
+			n += int(f.calls.Swap(0))
 		}
 		return n
 	}
 	got, _, err := r.query(t.Context(), eq("__name__", "m"))
 	require.NoError(t, err)
 	require.Equal(t, want, got)
-	require.Equal(t, 12, asked())
+	require.Equal(t, 12, calls())
 
 	got, _, err = r.query(t.Context(), eq("cluster", "c"), eq("node", "node-7"))
 	require.NoError(t, err)
 	require.Equal(t, map[string][]point{"m node-7 0": {{1, 7}}}, got)
-	require.Equal(t, 3, asked())
+	require.Equal(t, 3, calls())
 
 	got, _, err = r.query(t.Context(), eq("cluster", "c"), labels.MustNewMatcher(labels.MatchRegexp, "node", "node-7|node-8"))
 	require.NoError(t, err)
 	require.Len(t, got, 2)
-	require.LessOrEqual(t, asked(), 6)
+	require.LessOrEqual(t, calls(), 6)
 
-	// One that held the node before is asked as well.
+	// A former owner is also queried.
 	keys := slots.DefaultKeys()
 	slot := keys.Slot("a", series.AppendLabels(nil, r.fakes[0].parse("m node-7 0")))
 	i := slices.IndexFunc(r.view.Members, func(m Member) bool { return !m.Holds.Has(slot) })
@@ -334,45 +327,45 @@ func TestOnlyHoldersAreAsked(t *testing.T) {
 	got, _, err = r.query(t.Context(), eq("cluster", "c"), eq("node", "node-7"))
 	require.NoError(t, err)
 	require.Equal(t, map[string][]point{"m node-7 0": {{0, 1}, {1, 7}}}, got)
-	require.Equal(t, 4, asked())
+	require.Equal(t, 4, calls())
 }
 
-func TestSilentMembers(t *testing.T) {
+func TestMemberFailures(t *testing.T) {
 	fail := errors.New("its disk is on fire")
-	silences := map[string]func(*rig, int){
-		"gone":           func(r *rig, i int) { r.gone(i) },
-		"fails":          func(r *rig, i int) { r.fakes[i].err = fail },
-		"fails half-way": func(r *rig, i int) { r.fakes[i].err, r.fakes[i].failAfter = fail, 3 },
-		"hangs":          func(r *rig, i int) { r.fakes[i].hang = make(chan struct{}) },
+	faults := map[string]func(*fixture, int){
+		"unavailable":      func(r *fixture, i int) { r.setUnavailable(i) },
+		"fails":            func(r *fixture, i int) { r.fakes[i].err = fail },
+		"fails mid-stream": func(r *fixture, i int) { r.fakes[i].err, r.fakes[i].failAfter = fail, 3 },
+		"hangs":            func(r *fixture, i int) { r.fakes[i].hang = make(chan struct{}) },
 	}
-	for name, silence := range silences {
+	for name, inject := range faults {
 		t.Run(name, func(t *testing.T) {
-			r := newRig(t, 4)
+			r := newFixture(t, 4)
 			want := map[string][]point{}
 			for node := range 30 {
 				text := fmt.Sprintf("m node-%d 0", node)
 				want[text] = []point{{1, float64(node)}, {2, 2}, {3, 3}}
-				r.give(text, want[text])
+				r.addSeries(text, want[text])
 			}
 			if name == "hangs" {
-				r.patience(100 * time.Millisecond)
+				r.setTimeout(100 * time.Millisecond)
 			}
-			silence(r, 2)
+			inject(r, 2)
 			got, warnings, err := r.query(t.Context(), eq("__name__", "m"))
 			require.NoError(t, err)
-			require.Equal(t, want, got, "any one may be silent")
+			require.Equal(t, want, got, "one failure must be tolerated")
 			require.Empty(t, warnings)
 
-			silence(r, 1)
-			patience := time.Minute
+			inject(r, 1)
+			timeout := time.Minute
 			if name == "hangs" {
-				patience = time.Second
+				timeout = time.Second
 			}
-			ctx, cancel := context.WithTimeout(t.Context(), patience)
+			ctx, cancel := context.WithTimeout(t.Context(), timeout)
 			defer cancel()
 			_, _, err = r.query(ctx, eq("__name__", "m"))
 			require.Error(t, err)
-			if name == "hangs" { // they may yet answer: the query waits
+			if name == "hangs" { // the query waits for members it needs
 				require.ErrorIs(t, err, context.DeadlineExceeded)
 				return
 			}
@@ -385,15 +378,15 @@ func TestSilentMembers(t *testing.T) {
 			require.NoError(t, err)
 			require.NotEmpty(t, got)
 			require.Len(t, warnings, 1, "%v", warnings)
-			require.ErrorContains(t, warnings.AsErrors()[0], "may lack samples")
+			require.ErrorContains(t, warnings.AsErrors()[0], "may be incomplete")
 
-			// A node that neither of them may hold is not touched by that.
+			// Slots that still have a quorum are unaffected.
 			keys := slots.DefaultKeys()
 			for node := range 30 {
 				slot := keys.Slot("a", series.AppendLabels(nil, r.fakes[0].parse(fmt.Sprintf("m node-%d 0", node))))
 				both := r.view.Members[1].Holds.Has(slot) && r.view.Members[2].Holds.Has(slot)
 				got, _, err := r.query(t.Context(), eq("cluster", "c"), eq("node", fmt.Sprintf("node-%d", node)))
-				if name != "fails half-way" { // there is but one series
+				if name != "fails mid-stream" { // a single series never reaches failAfter
 					require.Equal(t, both, err != nil, "node %d: %v", node, err)
 				}
 				if err == nil {
@@ -404,98 +397,95 @@ func TestSilentMembers(t *testing.T) {
 	}
 }
 
-// Who has lost its disk is asked, but is no copy: what a second silent one has may be nowhere else.
-// What was acknowledged is on a majority: of two copies on both, of five on three.
-func TestHowManyMayBeSilent(t *testing.T) {
-	for copies, silent := range map[int]int{1: 0, 2: 1, 3: 1, 4: 2, 5: 2} {
-		r := newRig(t, copies)
-		r.view.ReplicationFactor = copies
+func TestMaxFailures(t *testing.T) {
+	for rf, tolerated := range map[int]int{1: 0, 2: 1, 3: 1, 4: 2, 5: 2} {
+		r := newFixture(t, rf)
+		r.view.ReplicationFactor = rf
 		for i := range r.view.Members {
 			r.view.Members[i].Holds = slots.All()
 		}
-		for i := range silent {
-			r.gone(i)
+		for i := range tolerated {
+			r.setUnavailable(i)
 		}
 		_, _, err := r.query(t.Context(), eq("__name__", "m"))
-		require.NoError(t, err, "%d of %d", silent, copies)
-		r.gone(silent)
+		require.NoError(t, err, "%d of %d", tolerated, rf)
+		r.setUnavailable(tolerated)
 		_, _, err = r.query(t.Context(), eq("__name__", "m"))
-		require.Error(t, err, "%d of %d", silent+1, copies)
+		require.Error(t, err, "%d of %d", tolerated+1, rf)
 	}
 }
 
-func TestLostDisksCountAsSilent(t *testing.T) {
-	r := newRig(t, 4)
+func TestDataLossCountsAsFailure(t *testing.T) {
+	r := newFixture(t, 4)
 	want := map[string][]point{}
 	for node := range 30 {
 		text := fmt.Sprintf("m node-%d 0", node)
 		want[text] = []point{{1, float64(node)}}
-		r.give(text, want[text])
+		r.addSeries(text, want[text])
 	}
 	r.fakes[2].series = map[string][]point{}
-	r.view.Members[2].Lost, r.view.Members[2].Fault = r.view.Members[2].Holds, "it has lost samples"
+	r.view.Members[2].Lost, r.view.Members[2].Fault = r.view.Members[2].Holds, "data loss"
 	got, _, err := r.query(t.Context(), eq("__name__", "m"))
 	require.NoError(t, err)
 	require.Equal(t, want, got)
-	require.NotZero(t, r.fakes[2].asked.Load(), "it has what came since")
+	require.NotZero(t, r.fakes[2].calls.Load(), "member must be queried for newer samples")
 
-	r.gone(2)
+	r.setUnavailable(2)
 	_, _, err = r.query(t.Context(), eq("__name__", "m"))
-	require.NoError(t, err, "it is one that is silent, not two")
-	r.view.Members[2].Ingester, r.view.Members[2].Fault = r.fakes[2], "it has lost samples"
+	require.NoError(t, err, "member must count as one failure")
+	r.view.Members[2].Ingester, r.view.Members[2].Fault = r.fakes[2], "data loss"
 
-	r.gone(1)
+	r.setUnavailable(1)
 	_, _, err = r.query(t.Context(), eq("__name__", "m"))
 	require.Equal(t, series.Unavailable, series.KindOf(err), err)
-	require.ErrorContains(t, err, "ingester-02 (it has lost samples)")
+	require.ErrorContains(t, err, "ingester-02 (data loss)")
 	require.ErrorContains(t, err, "ingester-01 (")
 }
 
-// Two of three have lost their disks. The third one has all that is left, and the bucket has a copy: answers are
-// complete as long as the third one answers.
-func TestMostDisksAreLost(t *testing.T) {
-	r := newRig(t, 3)
-	r.give("m n 0", []point{{1, 1}})
+// After two of three members lose their disks and recovery finishes, reads succeed as long as the third responds.
+func TestDataLossOnMajority(t *testing.T) {
+	r := newFixture(t, 3)
+	r.addSeries("m n 0", []point{{1, 1}})
 	lost := r.view.Members[:2]
 	for i := range lost {
 		r.fakes[i].series = map[string][]point{}
-		lost[i].Lost, lost[i].Fault = lost[i].Holds, "it has lost samples"
+		lost[i].Lost, lost[i].Fault = lost[i].Holds, "data loss"
 	}
 	_, _, err := r.query(t.Context(), eq("__name__", "m"))
-	require.ErrorContains(t, err, "ingester-00 (it has lost samples), ingester-01 (it has lost samples)")
+	require.ErrorContains(t, err, "ingester-00 (data loss), ingester-01 (data loss)")
 	lost[0].Recovered = true
 	_, _, err = r.query(t.Context(), eq("__name__", "m"))
-	require.Error(t, err, "the bucket may not have what only the other one and the third had")
+	require.Error(t, err, "second member has not recovered")
 	lost[1].Recovered = true
 	got, _, err := r.query(t.Context(), eq("__name__", "m"))
 	require.NoError(t, err)
 	require.Equal(t, map[string][]point{"m n 0": {{1, 1}}}, got)
-	r.gone(2)
+	r.setUnavailable(2)
 	_, _, err = r.query(t.Context(), eq("__name__", "m"))
-	require.Error(t, err, "not every querier finds it in the bucket yet")
+	require.Error(t, err, "recovery upload may not be visible yet")
 }
 
-// Who died, or lost its disk, has nothing that is newer: for a query of later samples it is nobody to wait for.
-func TestWhoIsGoneLacksNothingNewer(t *testing.T) {
-	r := newRig(t, 3)
-	r.give("m n 0", []point{{60, 1}})
-	r.gone(0)
-	r.gone(1)
+// An outage or data loss does not affect queries that start after Member.Newest.
+func TestFailureBeforeQueryRange(t *testing.T) {
+	r := newFixture(t, 3)
+	r.addSeries("m n 0", []point{{60, 1}})
+	r.setUnavailable(0)
+	r.setUnavailable(1)
 	_, _, err := r.query(t.Context(), eq("__name__", "m"))
 	require.Error(t, err)
 	r.view.Members[1].Newest = 49
 	_, _, err = r.query(t.Context(), eq("__name__", "m"))
-	require.Error(t, err, "it is about what is older, too")
+	require.Error(t, err, "query overlaps the missing range")
 	read := func(mint int64) error {
 		q, _, err := r.store.Querier(t.Context(), "a", mint, 100, nil)
 		require.NoError(t, err)
 		defer func() { require.NoError(t, q.Close()) }()
 		set := q.Select(t.Context(), true, nil, eq("__name__", "m"))
 		if set.Next() {
-			require.Equal(t, []point{{60, 1}}, pointsOf(t, set.At().Iterator(nil)))
+			require.Equal(t, []point{{60, 1}}, readPoints(t, set.At().Iterator(nil)))
 		}
-		_, _, byLabels := q.LabelValues(t.Context(), "node", nil)
-		require.Equal(t, set.Err() == nil, byLabels == nil)
+		_, _, labelsErr := q.LabelValues(t.Context(), "node", nil)
+		require.Equal(t, set.Err() == nil, labelsErr == nil)
 		return set.Err()
 	}
 	require.NoError(t, read(50))
@@ -505,9 +495,8 @@ func TestWhoIsGoneLacksNothingNewer(t *testing.T) {
 	require.Error(t, read(49))
 }
 
-// Replicas that missed something fill each other's holes.
-func TestHolesAreFilled(t *testing.T) {
-	r := newRig(t, 3)
+func TestReplicaGapsFilled(t *testing.T) {
+	r := newFixture(t, 3)
 	r.fakes[0].series["m n 0"] = []point{{1, 1}, {2, 2}, {5, 5}}
 	r.fakes[1].series["m n 0"] = []point{{2, 2}, {3, 3}, {4, 4}}
 	r.fakes[1].series["m n 1"] = []point{{1, 1}}
@@ -517,19 +506,19 @@ func TestHolesAreFilled(t *testing.T) {
 	require.Equal(t, map[string][]point{"m n 0": {{1, 1}, {2, 2}, {3, 3}, {4, 4}, {5, 5}, {6, 6}}, "m n 1": {{1, 1}}}, got)
 }
 
-func TestNobodyIsKnown(t *testing.T) {
-	r := newRig(t, 0)
+func TestUnknownMembership(t *testing.T) {
+	r := newFixture(t, 0)
 	_, _, err := r.query(t.Context(), eq("__name__", "m"))
 	require.Equal(t, series.Unavailable, series.KindOf(err))
-	require.ErrorContains(t, err, "no ingester is known")
-	r = newRig(t, 3)
+	require.ErrorContains(t, err, "no known ingesters")
+	r = newFixture(t, 3)
 	r.view.Fault = errors.New("the registry cannot be read")
 	_, _, err = r.query(t.Context(), eq("__name__", "m"))
 	require.ErrorContains(t, err, "the registry cannot be read")
 }
 
 func TestLabelsExemplarsMetadataStats(t *testing.T) {
-	r := newRig(t, 3)
+	r := newFixture(t, 3)
 	ls := labels.FromStrings("__name__", "m")
 	one := exemplar.Exemplar{Labels: labels.FromStrings("trace_id", "1"), Ts: 1, Value: 1}
 	two := exemplar.Exemplar{Labels: labels.FromStrings("trace_id", "2"), Ts: 2, Value: 1}
@@ -537,10 +526,10 @@ func TestLabelsExemplarsMetadataStats(t *testing.T) {
 		f.series["m n 0"] = []point{{1, 1}}
 		f.series[fmt.Sprintf("m n%d 0", i)] = []point{{1, 1}}
 		f.exemplars = []exemplar.QueryResult{{SeriesLabels: ls, Exemplars: []exemplar.Exemplar{one}}}
-		f.facts = map[string][]metadata.Metadata{"m": {{Help: "one"}}}
+		f.meta = map[string][]metadata.Metadata{"m": {{Help: "one"}}}
 	}
 	r.fakes[1].exemplars[0].Exemplars = append(r.fakes[1].exemplars[0].Exemplars, two)
-	r.fakes[2].facts = map[string][]metadata.Metadata{"m": {{Help: "another"}, {Help: "one"}}, "k": {{Help: "k"}}}
+	r.fakes[2].meta = map[string][]metadata.Metadata{"m": {{Help: "another"}, {Help: "one"}}, "k": {{Help: "k"}}}
 	ctx := t.Context()
 	check := func() (errs []error) {
 		q, _, err := r.store.Querier(ctx, "a", 0, 100, nil)
@@ -560,9 +549,9 @@ func TestLabelsExemplarsMetadataStats(t *testing.T) {
 		if errs = append(errs, err); err == nil {
 			require.Equal(t, []exemplar.QueryResult{{SeriesLabels: ls, Exemplars: []exemplar.Exemplar{one, two}}}, found)
 		}
-		facts, err := r.store.Metadata(ctx, "a", "")
+		meta, err := r.store.Metadata(ctx, "a", "")
 		if errs = append(errs, err); err == nil {
-			require.Equal(t, map[string][]metadata.Metadata{"m": {{Help: "another"}, {Help: "one"}}, "k": {{Help: "k"}}}, facts)
+			require.Equal(t, map[string][]metadata.Metadata{"m": {{Help: "another"}, {Help: "one"}}, "k": {{Help: "k"}}}, meta)
 		}
 		stats, chunks, err := r.store.HeadStats(ctx, "a", "__name__", 10)
 		if errs = append(errs, err); err == nil && r.fakes[0].err == nil {
@@ -576,19 +565,19 @@ func TestLabelsExemplarsMetadataStats(t *testing.T) {
 	}
 	r.fakes[0].err = errors.New("down")
 	for _, err := range check() {
-		require.NoError(t, err, "one may be silent")
+		require.NoError(t, err, "one failure must be tolerated")
 	}
-	r.gone(1)
+	r.setUnavailable(1)
 	for _, err := range check() {
 		require.ErrorContains(t, err, "ingester-00 (down)")
 	}
 }
 
-// Whoever gives up in the middle leaves nothing behind.
-func TestClosedHalfWay(t *testing.T) {
-	r := newRig(t, 3)
+// TestMain verifies that abandoned reads leak no goroutines.
+func TestCloseMidStream(t *testing.T) {
+	r := newFixture(t, 3)
 	for i := range 500 {
-		r.give(fmt.Sprintf("m node-%d 0", i), []point{{1, 1}})
+		r.addSeries(fmt.Sprintf("m node-%d 0", i), []point{{1, 1}})
 	}
 	q, _, err := r.store.Querier(t.Context(), "a", 0, 100, nil)
 	require.NoError(t, err)

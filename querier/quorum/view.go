@@ -1,7 +1,9 @@
-// Package holders is the recent store of a cluster: it asks the ingesters that may hold what
-// a query wants, merges their replicas, and answers only if that is sure to be complete. It
-// offers what the querier expects of one ingester.
-package holders
+// Package quorum reads recent data from a cluster's ingesters and presents them to the querier as a single store.
+//
+// A write is acknowledged by RF/2+1 replicas, so a read sees every acknowledged sample as long as at most RF/2 replicas
+// of each slot are missing. Otherwise the read fails, or returns a warning if partial responses are allowed. See
+// docs/design/replication.md.
+package quorum
 
 import (
 	"cmp"
@@ -22,7 +24,7 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// Ingester is what is asked: an ingester of this process, or a client of another.
+// Ingester is the read API of a local or remote ingester.
 type Ingester interface {
 	ChunkQuerier(ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet) (storage.ChunkQuerier, series.BlockSet, error)
 	ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error)
@@ -30,269 +32,264 @@ type Ingester interface {
 	HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error)
 }
 
-// Member is an ingester as it is known at one moment.
+// Member is a snapshot of an ingester's state.
 type Member struct {
 	Name string
 	Zone string
-	// Holds are the slots of which it may have samples that are not in the bucket: what it says
-	// it holds, what it owns now, and for one that is gone what it was last known to hold.
+	// Holds is the set of slots for which the member may have unshipped samples: the slots it advertises or owns, or
+	// its last known slots if it is unreachable.
 	Holds slots.Set
-	// Lost are slots of which it had samples and lost them. It is asked, and has what came since; but it is no copy of what
-	// others have, so that for these slots it counts as silent.
+	// Lost is the set of slots affected by data loss. The member is still queried for newer samples, but does not count
+	// toward the quorum of these slots.
 	Lost slots.Set
-	// Recovered: all that is left of what it has lost is in the bucket or with members that can be asked. So an
-	// answer is complete if these answer, however many have lost their copies. It is not if one of them is silent, as
-	// not every querier finds it in the bucket yet.
+	// Recovered is set once all surviving replicas of the lost data are in the bucket or on reachable members. A read
+	// is then complete if all those members respond, however many have lost data. They are required because not every
+	// querier sees the upload yet.
 	Recovered bool
-	// Newest, unless it is 0, is the time (Unix ms) of the newest sample that may be missing because Ingester is nil, or as it was lost.
+	// Newest, if nonzero, is the timestamp (Unix ms) of the newest sample that may be missing because of unavailability
+	// or data loss.
 	Newest int64
-	// Ingester is nil while it cannot be asked; Fault then says why. Of one that has lost samples Fault says what
-	// becomes of them.
+	// Ingester is nil while the member is unavailable. Reason describes the unavailability or data loss.
 	Ingester Ingester
 	Fault    string
-	// Doubted is one that did not answer to gossip a moment ago. It is asked all the same.
+	// Suspect is set if the member recently stopped responding to gossip. It is still queried.
 	Doubted bool
 }
 
-// View is who holds what at one moment. It is never changed.
+// View is an immutable snapshot of the ingesters and their slots.
 type View struct {
-	// Members are all ingesters that were not told to be gone for good, by name.
+	// Members lists all ingesters that have not been permanently removed, sorted by name.
 	Members []Member
-	// ReplicationFactor is how many ingesters get each sample; a majority has those that were
-	// acknowledged.
+	// ReplicationFactor is the number of ingesters each sample is sent to.
 	ReplicationFactor int
-	// Fault, if there is one, is why the list may lack members.
+	// Err is non-nil if Members may be incomplete.
 	Fault error
-	// InBucket, if it is set, tells whether all that a member has acknowledged until now, up to a time (Unix ms), is in the bucket for all to see: what it
-	// has of that it needs not be asked for. It may take a while.
+	// InBucket, if set, reports whether every sample the member has acknowledged with a timestamp up to upTo (Unix ms)
+	// is visible in the bucket to all queriers. It may block.
 	InBucket func(ctx context.Context, member string, upTo int64) bool
-	// Sure, if it is set, tells whether Members has by now everybody who has acknowledged a sample until now, with its slot: then not all who have
-	// copies of it need to be asked.
+	// Current, if set, reports whether Members accounts for every sample acknowledged so far. Only then is a minimal
+	// read set safe.
 	Sure func() bool
 }
 
-// tolerated is how many of those who may hold a slot may be silent: one less than have each sample that was acknowledged.
-func (v *View) tolerated() int { return v.ReplicationFactor / 2 }
+// maxFailures returns how many replicas of a slot may be missing: one less than the write quorum.
+func (v *View) maxFailures() int { return v.ReplicationFactor / 2 }
 
-// known returns an error if it is not known who is in the cluster.
-func (v *View) known() error {
+// validate returns an error if cluster membership is unknown.
+func (v *View) validate() error {
 	switch {
 	case v.Fault != nil:
-		return series.Errorf(series.Unavailable, "it is not known yet which ingesters there are: %w", v.Fault)
+		return series.Errorf(series.Unavailable, "ingester membership is not known yet: %w", v.Fault)
 	case len(v.Members) == 0:
-		return series.Errorf(series.Unavailable, "no ingester is known")
+		return series.Errorf(series.Unavailable, "no known ingesters")
 	}
 	return nil
 }
 
-// asked returns the members to ask about the wanted slots, as indices: those who may hold them.
-// If one of these cannot be asked, all are: what is known of who holds what may be late, and
-// then there is less to make up for it.
-func (v *View) asked(wanted slots.Set) []int {
-	var holders, reachable []int
-	silent := false
+// readSet returns the indices of the members that may hold the wanted slots. If any of them is unavailable, it returns
+// all reachable members, because there is less redundancy to compensate for stale slot information.
+func (v *View) readSet(wanted slots.Set) []int {
+	var matching, reachable []int
+	failed := false
 	for i, m := range v.Members {
 		common := m.Holds.Intersection(wanted)
 		holds := !common.Empty()
 		if m.Ingester == nil {
-			silent = silent || holds
+			failed = failed || holds
 			continue
 		}
 		reachable = append(reachable, i)
 		if holds {
-			holders = append(holders, i)
+			matching = append(matching, i)
 		}
 	}
-	if silent {
+	if failed {
 		return reachable
 	}
-	return holders
+	return matching
 }
 
-// fewest returns members enough to be sure of the wanted slots as long as they answer, and spares the others: of each slot as many as may be
-// silent, less those who are. Of a slot of which one may have to be given up, as reliable says, nobody is spared. turn says who is spared where others could be as well.
-func (v *View) fewest(wanted slots.Set, quiet *silence, turn uint64, reliable func(i int) bool) (asked, spare []int) {
-	asked = v.asked(wanted)
+// minimalReadSet splits the read set into members to query and standbys. Each slot gets at most maxFailures standbys,
+// minus its failed and unreliable replicas. The seed selects among equivalent splits.
+func (v *View) minimalReadSet(wanted slots.Set, tracker *failureTracker, seed uint64, reliable func(i int) bool) (queried, standby []int) {
+	queried = v.readSet(wanted)
 	if v.Sure == nil || !v.Sure() {
-		return asked, nil
+		return queried, nil
 	}
-	var silent, copies [slots.Count]uint8
-	for _, f := range quiet.faults {
-		of := f.slots.Intersection(wanted)
-		for slot := range of.Slots() {
-			silent[slot]++
+	var failed, available [slots.Count]uint8
+	for _, f := range tracker.failures {
+		affected := f.slots.Intersection(wanted)
+		for slot := range affected.Slots() {
+			failed[slot]++
 		}
 	}
-	type holder struct {
+	type candidate struct {
 		member     int
 		holds      slots.Set
 		zone, name uint64
 	}
-	var order []holder
-	for _, i := range asked {
+	var order []candidate
+	for _, i := range queried {
 		m := &v.Members[i]
-		h := holder{i, m.Holds.Intersection(wanted), draw(m.Zone, turn), draw(m.Name, turn)}
+		h := candidate{i, m.Holds.Intersection(wanted), seededHash(m.Zone, seed), seededHash(m.Name, seed)}
 		if h.holds.Empty() {
 			continue
 		}
 		order = append(order, h)
-		doubtful := !reliable(i)
+		unreliable := !reliable(i)
 		for slot := range h.holds.Slots() {
 			if !m.Lost.Has(slot) {
-				copies[slot]++
+				available[slot]++
 			}
-			if doubtful {
-				silent[slot]++
+			if unreliable {
+				failed[slot]++
 			}
 		}
 	}
-	// Those of one zone have no slot in common, as a rule, so that all of them can be spared together.
-	slices.SortFunc(order, func(a, b holder) int { return cmp.Or(cmp.Compare(a.zone, b.zone), cmp.Compare(a.name, b.name)) })
-	asked = asked[:0]
+	// Members of a zone usually share no slots, so sorting by zone lets a whole zone stand by.
+	slices.SortFunc(order, func(a, b candidate) int { return cmp.Or(cmp.Compare(a.zone, b.zone), cmp.Compare(a.name, b.name)) })
+	queried = queried[:0]
 	for _, h := range order {
-		dispensable := true
+		redundant := true
 		for slot := range h.holds.Slots() {
-			if int(silent[slot]) >= v.tolerated() || int(copies[slot]) <= v.ReplicationFactor-v.tolerated() {
-				dispensable = false
+			if int(failed[slot]) >= v.maxFailures() || int(available[slot]) <= v.ReplicationFactor-v.maxFailures() {
+				redundant = false
 				break
 			}
 		}
-		if !dispensable {
-			asked = append(asked, h.member)
+		if !redundant {
+			queried = append(queried, h.member)
 			continue
 		}
-		spare = append(spare, h.member)
+		standby = append(standby, h.member)
 		for slot := range h.holds.Slots() {
-			silent[slot]++
-			copies[slot]--
+			failed[slot]++
+			available[slot]--
 		}
 	}
-	return asked, spare
+	return queried, standby
 }
 
-// draw returns a name's number in a turn: each turn has another order.
-func draw(name string, turn uint64) uint64 {
-	return xxhash.Sum64(binary.LittleEndian.AppendUint64(append(make([]byte, 0, 64), name...), turn))
+func seededHash(name string, seed uint64) uint64 {
+	return xxhash.Sum64(binary.LittleEndian.AppendUint64(append(make([]byte, 0, 64), name...), seed))
 }
 
-// silence keeps account of the members that did not answer.
-type silence struct {
-	view   *View
-	wanted slots.Set
-	faults []fault
-	// spared tells whether the answer can do without what a member has, since the bucket has it.
-	spared func(member string) bool
+// failureTracker records failed members and decides whether the rest form a quorum.
+type failureTracker struct {
+	view     *View
+	wanted   slots.Set
+	failures []failure
+	// isUploaded reports whether the bucket has all of a member's data for the query.
+	isUploaded func(member string) bool
 }
 
-type fault struct {
+type failure struct {
 	member int
-	slots  slots.Set // that it is silent about
+	slots  slots.Set
 	err    error
-	// recovered: see Member
+	// See Member.Recovered.
 	recovered bool
 }
 
-// newSilence is about samples since mint (Unix ms).
-func newSilence(v *View, wanted slots.Set, mint int64, spared func(member string) bool) *silence {
-	s := &silence{view: v, wanted: wanted, spared: spared}
+// newFailureTracker returns a tracker seeded with the outages and data losses in v that affect samples at or after mint
+// (Unix ms).
+func newFailureTracker(v *View, wanted slots.Set, mint int64, isUploaded func(member string) bool) *failureTracker {
+	s := &failureTracker{view: v, wanted: wanted, isUploaded: isUploaded}
 	for i, m := range v.Members {
 		switch {
 		case m.Newest != 0 && m.Newest < mint:
 		case m.Ingester == nil:
 			s.add(i, fmt.Errorf("%s", m.Fault))
 		case !m.Lost.Empty():
-			s.faults = append(s.faults, fault{i, m.Lost, errors.New(m.Fault), m.Recovered})
+			s.failures = append(s.failures, failure{i, m.Lost, errors.New(m.Fault), m.Recovered})
 		}
 	}
 	return s
 }
 
-// add notes a member that says nothing, about whatever it may hold.
-func (s *silence) add(member int, err error) {
+// add records a failure for all of the member's slots.
+func (s *failureTracker) add(member int, err error) {
 	m := &s.view.Members[member]
-	s.faults = slices.DeleteFunc(s.faults, func(f fault) bool { return f.member == member })
-	s.faults = append(s.faults, fault{member: member, slots: m.Holds.Union(m.Lost), err: err})
+	s.failures = slices.DeleteFunc(s.failures, func(f failure) bool { return f.member == member })
+	s.failures = append(s.failures, failure{member: member, slots: m.Holds.Union(m.Lost), err: err})
 }
 
-// clone returns an account of its own.
-func (s *silence) clone() *silence {
+func (s *failureTracker) clone() *failureTracker {
 	c := *s
-	c.faults = slices.Clone(s.faults)
+	c.failures = slices.Clone(s.failures)
 	return &c
 }
 
-// check returns an error that names the silent members if, without them, an acknowledged sample
-// could be missing.
-func (s *silence) check() error {
-	unsure := s.unsure()
-	if !unsure.Empty() {
-		s.spare(unsure)
-		unsure = s.unsure()
+// check returns an error naming the failed members if an acknowledged sample could be missing.
+func (s *failureTracker) check() error {
+	uncovered := s.uncovered()
+	if !uncovered.Empty() {
+		s.dropUploaded(uncovered)
+		uncovered = s.uncovered()
 	}
-	if unsure.Empty() {
+	if uncovered.Empty() {
 		return nil
 	}
-	var silent causes
-	for _, f := range s.faults {
-		if common := f.slots.Intersection(unsure); !common.Empty() {
-			silent = append(silent, fmt.Errorf("%s (%w)", s.view.Members[f.member].Name, f.err))
+	var failed multiError
+	for _, f := range s.failures {
+		if common := f.slots.Intersection(uncovered); !common.Empty() {
+			failed = append(failed, fmt.Errorf("%s (%w)", s.view.Members[f.member].Name, f.err))
 		}
 	}
-	slices.SortFunc(silent, func(a, b error) int { return strings.Compare(a.Error(), b.Error()) })
+	slices.SortFunc(failed, func(a, b error) int { return strings.Compare(a.Error(), b.Error()) })
 	kind := series.Unavailable
-	for _, f := range s.faults {
+	for _, f := range s.failures {
 		if k := series.KindOf(f.err); k == series.Corrupt || k == series.Invalid || k == series.Limited {
 			kind = k
 		}
 	}
-	return series.Errorf(kind, "for %d of %d slots more ingesters are silent than the %d of %d copies that may be missing: %w",
-		unsure.Len(), s.wanted.Len(), s.view.tolerated(), s.view.ReplicationFactor, silent)
+	return series.Errorf(kind, "no read quorum for %d of %d slots (at most %d of %d replicas may be missing): %w",
+		uncovered.Len(), s.wanted.Len(), s.view.maxFailures(), s.view.ReplicationFactor, failed)
 }
 
-// spare leaves those out of the account who may have samples of these slots, but none that the bucket has not.
-func (s *silence) spare(of slots.Set) {
-	spared := make([]bool, len(s.faults))
-	var asked sync.WaitGroup
-	for i, f := range s.faults {
-		if common := f.slots.Intersection(of); !common.Empty() {
-			asked.Go(func() { spared[i] = s.spared(s.view.Members[f.member].Name) })
+// dropUploaded discards failures in the affected slots if the member's data is already in the bucket.
+func (s *failureTracker) dropUploaded(affected slots.Set) {
+	isUploaded := make([]bool, len(s.failures))
+	var wg sync.WaitGroup
+	for i, f := range s.failures {
+		if common := f.slots.Intersection(affected); !common.Empty() {
+			wg.Go(func() { isUploaded[i] = s.isUploaded(s.view.Members[f.member].Name) })
 		}
 	}
-	asked.Wait()
-	var left []fault
-	for i, f := range s.faults {
-		if !spared[i] {
-			left = append(left, f)
+	wg.Wait()
+	var remaining []failure
+	for i, f := range s.failures {
+		if !isUploaded[i] {
+			remaining = append(remaining, f)
 		}
 	}
-	s.faults = left
+	s.failures = remaining
 }
 
-// unsure returns the slots of which an acknowledged sample could be with silent members only.
-func (s *silence) unsure() (unsure slots.Set) {
-	var missing, silent [slots.Count]uint8
-	for _, f := range s.faults {
+// uncovered returns the slots in which an acknowledged sample may exist only on failed members.
+func (s *failureTracker) uncovered() (uncovered slots.Set) {
+	var missing, failed [slots.Count]uint8
+	for _, f := range s.failures {
 		holds := f.slots.Intersection(s.wanted)
 		for slot := range holds.Slots() {
 			missing[slot]++
 			if !f.recovered {
-				silent[slot]++
+				failed[slot]++
 			}
 		}
 	}
 	for slot := range slots.Slot(slots.Count) {
-		if silent[slot] > 0 && int(missing[slot]) > s.view.tolerated() {
-			unsure.Add(slot)
+		if failed[slot] > 0 && int(missing[slot]) > s.view.maxFailures() {
+			uncovered.Add(slot)
 		}
 	}
-	return unsure
+	return uncovered
 }
 
-// causes are errors in one line.
-type causes []error
+// multiError is like errors.Join, but formats as a single line.
+type multiError []error
 
-// Error implements error.
-func (c causes) Error() string {
+func (c multiError) Error() string {
 	texts := make([]string, 0, len(c))
 	for _, err := range c {
 		texts = append(texts, err.Error())
@@ -300,5 +297,4 @@ func (c causes) Error() string {
 	return strings.Join(texts, ", ")
 }
 
-// Unwrap lets each of them be found.
-func (c causes) Unwrap() []error { return c }
+func (c multiError) Unwrap() []error { return c }

@@ -1,4 +1,4 @@
-// Package blocktest makes TSDB blocks and buckets for tests of those who read and write them.
+// Package blocktest provides TSDB block fixtures and a fake S3 server for tests.
 package blocktest
 
 import (
@@ -14,12 +14,11 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
-	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/pkg/bucket"
 )
 
-// Write makes a block of what fill appends and returns its folder.
+// Write creates a TSDB block from the samples that fill appends and returns its directory.
 func Write(t testing.TB, fill func(storage.AppenderV2)) string {
 	t.Helper()
 	opts := tsdb.DefaultHeadOptions()
@@ -40,35 +39,27 @@ func Write(t testing.TB, fill func(storage.AppenderV2)) string {
 	ids, err := compactor.Write(parent, head, head.MinTime(), head.MaxTime()+1, nil)
 	check(t, err)
 	if len(ids) != 1 {
-		t.Fatalf("%d blocks were made", len(ids))
+		t.Fatalf("wrote %d blocks, want 1", len(ids))
 	}
 	return filepath.Join(parent, ids[0].String())
 }
 
-// Upload puts the block into the bucket as ingesters do.
-func Upload(t testing.TB, bkt objstore.Bucket, tenant, dir string) ulid.ULID {
-	t.Helper()
-	meta, err := bucket.UploadBlock(context.Background(), bkt, tenant, dir)
-	check(t, err)
-	return meta.ULID
-}
-
-// Twin copies the block to one with another identity and returns its folder.
-func Twin(t testing.TB, dir string) string {
+// Clone copies the TSDB block in dir under a new ULID and returns the new directory.
+func Clone(t testing.TB, dir string) string {
 	t.Helper()
 	id := ulid.MustNew(ulid.Now(), ulid.DefaultEntropy())
-	twin := filepath.Join(t.TempDir(), id.String())
-	check(t, os.CopyFS(twin, os.DirFS(dir)))
-	name := filepath.Join(twin, bucket.MetaFile)
-	document, err := os.ReadFile(name)
+	clone := filepath.Join(t.TempDir(), id.String())
+	check(t, os.CopyFS(clone, os.DirFS(dir)))
+	name := filepath.Join(clone, bucket.MetaFile)
+	data, err := os.ReadFile(name)
 	check(t, err)
 	var meta map[string]any
-	check(t, json.Unmarshal(document, &meta))
+	check(t, json.Unmarshal(data, &meta))
 	meta["ulid"] = id.String()
-	document, err = json.Marshal(meta)
+	data, err = json.Marshal(meta)
 	check(t, err)
-	check(t, os.WriteFile(name, document, 0o666))
-	return twin
+	check(t, os.WriteFile(name, data, 0o666))
+	return clone
 }
 
 func check(t testing.TB, err error) {

@@ -18,16 +18,16 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 )
 
-// S3 is a bucket of an S3 server in this process.
+// S3 is a bucket backed by an in-process S3 server.
 type S3 struct {
-	*bucket.Opened
-	// Document is its configuration, as bucket.Open takes it.
-	Document []byte
+	*bucket.Client
+	// Config is the YAML configuration for bucket.Open.
+	Config []byte
 
-	server http.Handler
-	mu     sync.Mutex     // guards short
-	short  map[string]int // see Shorten
-	first  atomic.Pointer[func(http.ResponseWriter, *http.Request) bool]
+	server      http.Handler
+	mu          sync.Mutex     // guards truncations
+	truncations map[string]int // remaining count by object name suffix
+	interceptor atomic.Pointer[func(http.ResponseWriter, *http.Request) bool]
 }
 
 // NewS3 starts a server with an empty bucket.
@@ -35,13 +35,13 @@ func NewS3(t testing.TB) *S3 {
 	t.Helper()
 	backend := s3mem.New()
 	check(t, backend.CreateBucket("varve"))
-	s := &S3{server: gofakes3.New(backend).Server(), short: map[string]int{}}
+	s := &S3{server: gofakes3.New(backend).Server(), truncations: map[string]int{}}
 	server := httptest.NewServer(s)
 	t.Cleanup(func() {
 		server.CloseClientConnections()
 		server.Close()
 	})
-	s.Document = fmt.Appendf(nil, `
+	s.Config = fmt.Appendf(nil, `
 type: S3
 prefix: some/where
 config:
@@ -54,36 +54,35 @@ config:
   bucket_lookup_type: path
 `, server.Listener.Addr())
 	var err error
-	s.Opened, err = bucket.Open(context.Background(), s.Document)
+	s.Client, err = bucket.Open(context.Background(), s.Config)
 	check(t, err)
 	return s
 }
 
-// Intercept shows f each request first. If it returns true, it has answered it.
-func (s *S3) Intercept(f func(http.ResponseWriter, *http.Request) bool) { s.first.Store(&f) }
+// Intercept calls f before serving each request. If f returns true, the request is considered handled.
+func (s *S3) Intercept(f func(http.ResponseWriter, *http.Request) bool) { s.interceptor.Store(&f) }
 
-// Shorten lets the next answers that have (a part of) an object whose name ends like this lack their second half.
-// They look like good ones.
-func (s *S3) Shorten(object string, answers int) {
+// TruncateResponses drops the second half of the next n GET responses for objects with the given name suffix.
+// Content-Length is adjusted so that the responses look valid.
+func (s *S3) TruncateResponses(suffix string, n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.short[object] = answers
+	s.truncations[suffix] = n
 }
 
-// Shortened returns how many of these answers are still to come.
-func (s *S3) Shortened(object string) int {
+// PendingTruncations returns the number of responses that remain to be truncated for suffix.
+func (s *S3) PendingTruncations(suffix string) int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.short[object]
+	return s.truncations[suffix]
 }
 
-// shortens tells whether this answer has to lack something.
-func (s *S3) shortens(r *http.Request) bool {
+func (s *S3) shouldTruncate(r *http.Request) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for object, left := range s.short {
-		if left > 0 && r.Method == http.MethodGet && strings.HasSuffix(r.URL.Path, object) {
-			s.short[object]--
+	for suffix, remaining := range s.truncations {
+		if remaining > 0 && r.Method == http.MethodGet && strings.HasSuffix(r.URL.Path, suffix) {
+			s.truncations[suffix]--
 			return true
 		}
 	}
@@ -92,18 +91,18 @@ func (s *S3) shortens(r *http.Request) bool {
 
 // ServeHTTP implements http.Handler.
 func (s *S3) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	if first := s.first.Load(); first != nil && (*first)(w, r) {
+	if interceptor := s.interceptor.Load(); interceptor != nil && (*interceptor)(w, r) {
 		return
 	}
-	if !s.shortens(r) {
+	if !s.shouldTruncate(r) {
 		s.server.ServeHTTP(w, r)
 		return
 	}
-	whole := httptest.NewRecorder()
-	s.server.ServeHTTP(whole, r)
-	half := whole.Body.Bytes()[:whole.Body.Len()/2]
-	maps.Copy(w.Header(), whole.Header())
+	rec := httptest.NewRecorder()
+	s.server.ServeHTTP(rec, r)
+	half := rec.Body.Bytes()[:rec.Body.Len()/2]
+	maps.Copy(w.Header(), rec.Header())
 	w.Header().Set("Content-Length", strconv.Itoa(len(half)))
-	w.WriteHeader(whole.Code)
+	w.WriteHeader(rec.Code)
 	_, _ = w.Write(half)
 }

@@ -1,4 +1,4 @@
-// Package exemplars makes one list of what several have of a series' exemplars.
+// Package exemplars merges the exemplars of a series from several replicas.
 package exemplars
 
 import (
@@ -9,8 +9,8 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 )
 
-// Merge sorts exemplars by time and keeps each once: replicas have the same ones, and twins scrape the
-// same ones. all is changed. The order is total, so that equal ones are neighbours also where several have one time.
+// Merge sorts exemplars by timestamp and removes duplicates, in place. Ties are ordered by value and labels so that
+// duplicates are adjacent.
 func Merge(all []exemplar.Exemplar) []exemplar.Exemplar {
 	slices.SortStableFunc(all, compare)
 	return slices.CompactFunc(all, func(a, b exemplar.Exemplar) bool { return compare(a, b) == 0 })

@@ -13,8 +13,8 @@ import (
 	"github.com/varvedb/varve/querier/internal/exemplars"
 )
 
-// Of one time there may be several, in any order, and a value may be NaN.
-func TestEachExemplarOnce(t *testing.T) {
+// The input includes equal timestamps and NaN values, in random order.
+func TestMergeRemovesDuplicates(t *testing.T) {
 	x := func(ts int64, value float64, id string) exemplar.Exemplar {
 		return exemplar.Exemplar{Labels: labels.FromStrings("trace_id", id), Value: value, Ts: ts, HasTs: true}
 	}

@@ -1,0 +1,181 @@
+package block
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql/parser"
+)
+
+// Filter selects series to hide. The first matching clause decides; series that match no clause are visible.
+type Filter []Clause
+
+// Clause marks the series that match a selector as hidden or visible.
+type Clause struct {
+	Series Selector `json:"series"`
+	Hidden bool     `json:"hidden,omitempty"`
+}
+
+// Selector is a conjunction of label matchers.
+type Selector []*labels.Matcher
+
+func (s Selector) String() string {
+	texts := make([]string, 0, len(s))
+	for _, m := range s {
+		texts = append(texts, m.String())
+	}
+	return "{" + strings.Join(texts, ",") + "}"
+}
+
+// MarshalText implements encoding.TextMarshaler, using PromQL syntax.
+func (s Selector) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
+
+// UnmarshalText implements encoding.TextUnmarshaler.
+func (s *Selector) UnmarshalText(text []byte) error {
+	matchers, err := parser.NewParser(parser.Options{}).ParseMetricSelector(string(text))
+	if err != nil {
+		return fmt.Errorf("parse selector %s: %w", text, err)
+	}
+	*s = matchers
+	return nil
+}
+
+// Restrict simplifies f for series known to satisfy matchers. An empty result means that all of them are visible.
+func (f Filter) Restrict(matchers []*labels.Matcher) (restricted Filter) {
+	for _, c := range f {
+		undecided, disjoint := c.Series, false
+		for _, q := range matchers {
+			disjoint = disjoint || slices.ContainsFunc(c.Series, func(m *labels.Matcher) bool { return excludes(m, q) })
+			if q.Type == labels.MatchEqual {
+				undecided = slices.DeleteFunc(slices.Clone(undecided), func(m *labels.Matcher) bool { return m.Name == q.Name })
+			}
+		}
+		if disjoint {
+			continue
+		}
+		restricted = append(restricted, Clause{undecided, c.Hidden})
+		if len(undecided) == 0 {
+			break
+		}
+	}
+	for len(restricted) > 0 && !restricted[len(restricted)-1].Hidden {
+		restricted = restricted[:len(restricted)-1]
+	}
+	return restricted
+}
+
+// excludes reports whether a and b provably cannot match the same series.
+func excludes(a, b *labels.Matcher) bool {
+	return a.Name == b.Name &&
+		(a.Type == labels.MatchEqual && !b.Matches(a.Value) || b.Type == labels.MatchEqual && !a.Matches(b.Value))
+}
+
+func (f Filter) hidesAll() bool {
+	visible := func(c Clause) bool { return !c.Hidden }
+	return len(f) > 0 && len(f[len(f)-1].Series) == 0 && !slices.ContainsFunc(f, visible)
+}
+
+// Equal reports whether f and o have the same clauses in the same order.
+func (f Filter) Equal(o Filter) bool {
+	return slices.EqualFunc(f, o, func(a, b Clause) bool {
+		return a.Hidden == b.Hidden && a.Series.String() == b.Series.String()
+	})
+}
+
+// MetricSelector returns matchers that select all series of a metric.
+func MetricSelector(metric string) []*labels.Matcher {
+	return []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, labels.MetricName, metric)}
+}
+
+// Without returns a reader's view of m in which the series hidden by filters have expired. It returns m itself if there
+// are no new filters. The view must not be published.
+func (m *Manifest) Without(filters ...Filter) *Manifest {
+	view := *m
+	view.Expired = UnionFilters(m.Expired, filters)
+	if len(view.Expired) == len(m.Expired) {
+		return m
+	}
+	view.Data = nil
+	for _, o := range m.Data {
+		o.Metrics = slices.DeleteFunc(slices.Clone(o.Metrics), view.hidesMetric)
+		if len(o.Metrics) > 0 {
+			view.Data = append(view.Data, o)
+		}
+	}
+	return &view
+}
+
+// hidesMetric reports whether all series of a metric are hidden.
+func (m *Manifest) hidesMetric(metric string) bool { return !m.MayContain(MetricSelector(metric)) }
+
+// UnionFilters returns a copy of filters, extended by the non-empty filters in extra that it does not already contain.
+func UnionFilters(filters, extra []Filter) []Filter {
+	filters = slices.Clone(filters)
+	for _, f := range extra {
+		if len(f) > 0 && !slices.ContainsFunc(filters, f.Equal) {
+			filters = append(filters, f)
+		}
+	}
+	return filters
+}
+
+func restrictAll(filters []Filter, matchers []*labels.Matcher) (restricted []Filter) {
+	for _, f := range filters {
+		restricted = UnionFilters(restricted, []Filter{f.Restrict(matchers)})
+	}
+	return restricted
+}
+
+// Hidden returns the Expired filters, restricted to the matching series.
+func (m *Manifest) Hidden(matchers []*labels.Matcher) []Filter {
+	return restrictAll(m.Expired, matchers)
+}
+
+// Missing is like Hidden but also includes the PartiallyExpired filters.
+func (m *Manifest) Missing(matchers []*labels.Matcher) []Filter {
+	return UnionFilters(m.Hidden(matchers), restrictAll(m.PartiallyExpired, matchers))
+}
+
+// FullyRetained reports whether none of the block's data has expired.
+func (m *Manifest) FullyRetained() bool { return len(m.Expired)+len(m.PartiallyExpired) == 0 }
+
+// AffectedBy reports whether f may hide series that are still visible in the block.
+func (m *Manifest) AffectedBy(f Filter) bool {
+	for _, o := range m.Data {
+		for _, metric := range o.Metrics {
+			restricted := f.Restrict(MetricSelector(metric))
+			if len(restricted) > 0 && !slices.ContainsFunc(m.Hidden(MetricSelector(metric)), restricted.Equal) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// Covers reports whether every matching series with expired data in m provably also has expired data in o.
+func (m *Manifest) Covers(o *Manifest, matchers []*labels.Matcher) bool {
+	return allWithin(m.Missing(matchers), o.Missing(matchers))
+}
+
+// Exceeds reports whether m covers o and may retain more of the matching series.
+func (m *Manifest) Exceeds(o *Manifest, matchers []*labels.Matcher) bool {
+	return m.Covers(o, matchers) && !(o.Covers(m, matchers) && allWithin(o.Hidden(matchers), m.Hidden(matchers)))
+}
+
+func allWithin(filters, others []Filter) bool {
+	return !slices.ContainsFunc(filters, func(f Filter) bool { return !slices.ContainsFunc(others, f.within) })
+}
+
+// within reports whether o provably hides every series that f hides.
+func (f Filter) within(o Filter) bool {
+	return o.hidesAll() || len(f) <= len(o) && slices.EqualFunc(f, o[:len(f)], func(a, b Clause) bool {
+		return (!a.Hidden || b.Hidden) && a.Series.String() == b.Series.String()
+	})
+}
+
+// MayContain reports whether any matching series may have survived retention.
+func (m *Manifest) MayContain(matchers []*labels.Matcher) bool {
+	return !slices.ContainsFunc(m.Hidden(matchers), Filter.hidesAll)
+}

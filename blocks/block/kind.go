@@ -1,0 +1,61 @@
+package block
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/blocks/downsample"
+)
+
+// AggregateKind describes how a metric was downsampled on a given day.
+type AggregateKind string
+
+const (
+	// KindExact metrics have aggregates and, if the resolution supports it, an exact value distribution.
+	KindExact AggregateKind = ""
+	// KindRounded is like KindExact, but some series had so many distinct values that they were rounded.
+	KindRounded AggregateKind = "rounded"
+	// KindEstimated is like KindRounded, but the distribution's counts are estimates because backfill overlapped
+	// expired samples.
+	KindEstimated AggregateKind = "estimated"
+	// KindCounter metrics have aggregates but no value distribution.
+	KindCounter AggregateKind = "counter"
+	// KindHistogram metrics contain native histograms; see downsample.Point.
+	KindHistogram AggregateKind = "histograms"
+)
+
+// Kind returns the aggregate kind of a metric.
+func (m *Manifest) Kind(metric string) AggregateKind {
+	if kind, ok := m.Kinds[metric]; ok {
+		return kind
+	}
+	return m.Stored().Kinds[metric]
+}
+
+// AllKinds returns the kinds of all metrics that are not KindExact, including those inherited from a monthly block.
+func (m *Manifest) AllKinds() map[string]AggregateKind {
+	kinds := map[string]AggregateKind{}
+	maps.Copy(kinds, m.Stored().Kinds)
+	maps.Copy(kinds, m.Kinds)
+	maps.DeleteFunc(kinds, func(_ string, kind AggregateKind) bool { return kind == KindExact })
+	return kinds
+}
+
+// HasHistograms reports whether a downsampled block contains native histograms for a matching metric name.
+func (m *Manifest) HasHistograms(matchers []*labels.Matcher) bool {
+	isHistogram := func(metric string) bool { return m.Kind(metric) == KindHistogram }
+	return slices.ContainsFunc(m.Data, func(f File) bool {
+		return f.RowType == HistogramRows && slices.ContainsFunc(f.MatchingMetrics(matchers), isHistogram)
+	})
+}
+
+// ValidRange returns the range that was applied when the metric was downsampled.
+func (m *Manifest) ValidRange(metric string) downsample.ValidRange {
+	valid := m.ValidRanges.ForMetric(metric)
+	if _, unbounded := slices.BinarySearch(m.UnboundedMetrics, metric); unbounded {
+		return valid.WithoutBounds()
+	}
+	return valid
+}

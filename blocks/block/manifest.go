@@ -1,0 +1,268 @@
+package block
+
+import (
+	"cmp"
+	"encoding/json"
+	"io"
+	"path"
+	"slices"
+	"strings"
+
+	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Version identifies the block format, including the rules for merging replicas and deduplicating HA replicas. A block
+// may be the only copy of its data, so future releases must continue to read this version.
+const Version = 1
+
+// Manifest describes a block. It is uploaded after the block's files and is immutable: backfill, retention and
+// compaction write new blocks that supersede old ones. See catalog.Live.
+type Manifest struct {
+	Version int `json:"version,omitzero"`
+	// From and To are the half-open time range in Unix milliseconds.
+	//
+	// INVARIANT: the time ranges of any two blocks are nested or disjoint.
+	From int64 `json:"from"`
+	To   int64 `json:"to"`
+	// Sources lists the TSDB blocks whose samples in this time range are included, and the tombstones that have been
+	// applied.
+	//
+	// INVARIANT: sorted.
+	Sources []ulid.ULID `json:"sources,omitzero"`
+	// ReplicaLabels are the sorted labels that HA deduplication removed. If empty, series are stored as received.
+	ReplicaLabels []string `json:"replica_labels,omitempty"`
+	// SingleReplicaLabels are the sorted replica labels of a block in which no series has a second HA replica. They are
+	// stored but excluded from series IDs, so the block serves queries with and without deduplication.
+	SingleReplicaLabels []string `json:"single_replica_labels,omitempty"`
+	// Labels lists all label names except __name__, sorted.
+	Labels []string `json:"labels,omitzero"`
+	// Expired describes the series removed by retention. A series is hidden if any filter hides it.
+	Expired []Filter `json:"expired,omitempty"`
+	// PartiallyExpired describes series that expired and were then backfilled. They are visible but incomplete.
+	PartiallyExpired []Filter `json:"partially_expired,omitempty"`
+
+	// Resolution is the aggregation interval in milliseconds, or 0 for a raw block.
+	Resolution int64 `json:"resolution,omitempty"`
+	// Kinds holds the aggregate kind by metric. A day of a monthly block lists only its differences from the month.
+	Kinds map[string]AggregateKind `json:"aggregate_kinds,omitempty"`
+	// ValidRanges are the rules applied during downsampling, and OutOfRange counts the excluded samples by metric.
+	// UnboundedMetrics, sorted, exceeded their bounds so often that the bounds were ignored.
+	ValidRanges      downsample.ValidRanges `json:"valid_ranges,omitempty"`
+	OutOfRange       map[string]int64       `json:"out_of_range,omitempty"`
+	UnboundedMetrics []string               `json:"unbounded_metrics,omitempty"`
+	// Days holds the per-day metadata of a monthly block; see SplitDays. Revision is 1 for a new monthly block and
+	// increases with each rewrite.
+	Days     []*Manifest `json:"days,omitempty"`
+	Revision int         `json:"revision,omitempty"`
+
+	Series      int    `json:"series,omitzero"`  // Distinct label sets, ignoring __name__.
+	Samples     int64  `json:"samples,omitzero"` // Raw samples stored or represented.
+	SeriesTable File   `json:"series_table,omitzero"`
+	Data        []File `json:"data,omitzero"`
+
+	name       string    // Object name in the bucket.
+	month      *Manifest // Monthly block that stores this day, or nil.
+	err        error     // See Err.
+	tombstones []*Tombstone
+}
+
+// Name returns the manifest's object name. It is empty until the manifest has been encoded or decoded.
+func (m *Manifest) Name() string { return m.name }
+
+// Err returns a non-nil error if the manifest is corrupt, in which case only its name and time range are known.
+func (m *Manifest) Err() error { return m.err }
+
+// File describes one Parquet file of a block. Its base name starts with a hash of its content.
+type File struct {
+	Name             string `json:"name"` // Relative to TenantPrefix.
+	Bytes            int64  `json:"bytes"`
+	MetadataChecksum uint32 `json:"metadata_crc32c"`        // See encoding.MetadataChecksum.
+	FooterBytes      int64  `json:"footer_bytes,omitempty"` // Lets readers fetch the footer in one request.
+	// Metrics lists the metric names in a data file, sorted. A metric may span several files of different
+	// encoding.Kind.
+	Metrics []string `json:"metrics,omitempty"`
+	// RowType is empty in raw blocks.
+	RowType string `json:"row_type,omitempty"`
+}
+
+// Values of File.RowType in downsampled blocks.
+const (
+	AggregateRows    = "aggregates"
+	BoundaryRows     = "boundary_samples"
+	DistributionRows = "distributions"
+	HistogramRows    = "histograms"
+)
+
+// VerifyMetadata checks the Parquet metadata in r against the recorded checksum. The metadata maps rows to series, so
+// one flipped bit could attribute samples to the wrong series.
+func (f *File) VerifyMetadata(r io.ReaderAt) error {
+	sum, err := encoding.MetadataChecksum(r, f.Bytes)
+	if err == nil && sum != f.MetadataChecksum {
+		err = series.Errorf(series.Corrupt, "metadata checksum mismatch: got %08x, want %08x", sum, f.MetadataChecksum)
+	}
+	return err
+}
+
+// MatchingMetrics returns the file's metric names that satisfy the __name__ matchers. The caller must not modify the
+// result.
+func (f *File) MatchingMetrics(matchers []*labels.Matcher) []string {
+	names := f.Metrics
+	for _, m := range matchers {
+		switch {
+		case m.Name != labels.MetricName:
+		case m.Type == labels.MatchEqual:
+			i, ok := slices.BinarySearch(names, m.Value)
+			if !ok {
+				return nil
+			}
+			names = names[i : i+1]
+		default:
+			names = slices.DeleteFunc(slices.Clone(names), func(name string) bool { return !m.Matches(name) })
+		}
+	}
+	return names
+}
+
+// Files returns the series table followed by the data files.
+func (m *Manifest) Files() []File { return append([]File{m.SeriesTable}, m.Data...) }
+
+// Bytes returns the total size of the block's files.
+func (m *Manifest) Bytes() (sum int64) {
+	for _, f := range m.Files() {
+		sum += f.Bytes
+	}
+	return sum
+}
+
+// Encode returns the manifest's JSON and sets its object name, which includes a hash of that JSON.
+func (m *Manifest) Encode(tenant string) ([]byte, error) {
+	data, err := json.MarshalIndent(m, "", "\t")
+	if err != nil {
+		return nil, err
+	}
+	dir, name := RawDir, m.Dir()
+	if res, ok := downsample.ByWidth(m.Resolution); ok {
+		dir, name = DownsampledDir, name+"-"+res.Name
+	}
+	if len(m.Days) > 0 {
+		name += monthTag
+	}
+	m.name = path.Join(TenantPrefix(tenant), dir, name+hashSuffix(data))
+	return data, nil
+}
+
+// DecodeManifest parses the manifest object with the given name. All errors are of kind series.Corrupt.
+func DecodeManifest(name string, data []byte) (*Manifest, error) {
+	if !strings.HasSuffix(name, hashSuffix(data)) {
+		return nil, series.Errorf(series.Corrupt, "read %s: content hash mismatch (%d bytes)", name, len(data))
+	}
+	m := &Manifest{name: name}
+	if err := json.Unmarshal(data, m); err != nil {
+		return nil, series.Errorf(series.Corrupt, "parse %s: %w", name, err)
+	}
+	if m.Version != Version || m.From >= m.To {
+		return nil, series.Errorf(series.Corrupt, "parse %s: unsupported version %d or invalid time range [%d, %d)", name, m.Version, m.From, m.To)
+	}
+	return m, nil
+}
+
+// CorruptManifest returns a placeholder for an unreadable manifest. It covers the whole day or month given by the name.
+func CorruptManifest(name string, err error) *Manifest {
+	firstDay, _ := ParseStartDay(name)
+	m := &Manifest{From: firstDay.From, To: firstDay.To, name: name, err: err}
+	if path.Base(path.Dir(name)) == DownsampledDir {
+		m.Resolution = -1 // Downsampled, at an unknown resolution.
+	}
+	if strings.Contains(path.Base(name), monthTag) {
+		m.To = MonthRange(m.From).To
+		for from, day := m.From, firstDay.To-firstDay.From; from < m.To; from += day {
+			m.Days = append(m.Days, &Manifest{From: from, To: from + day})
+		}
+	}
+	return m
+}
+
+// Sort orders blocks by start time, with the preferred block first among those that start together.
+func Sort(blocks []*Manifest) { slices.SortFunc(blocks, compareBlocks) }
+
+// compareBlocks breaks ties in favor of the longer block, then the one with more sources. A purged block thus precedes
+// its original, because the tombstone counts as a source.
+func compareBlocks(a, b *Manifest) int {
+	return cmp.Or(
+		cmp.Compare(a.From, b.From), cmp.Compare(b.To, a.To), cmp.Compare(len(b.Sources), len(a.Sources)),
+		CompareVersions(a, b),
+	)
+}
+
+// CompareVersions orders blocks with the same sources from newest to oldest: by most Expired filters, then by highest
+// Revision, then by name.
+func CompareVersions(a, b *Manifest) int {
+	return cmp.Or(cmp.Compare(len(b.Expired), len(a.Expired)), cmp.Compare(b.Revision, a.Revision),
+		strings.Compare(a.name, b.name))
+}
+
+// Overlapping returns the blocks that overlap [from, to). blocks must be sorted by start time.
+func Overlapping(blocks []*Manifest, from, to int64) (out []*Manifest) {
+	for _, m := range blocks {
+		if m.From >= to {
+			break
+		}
+		if m.To > from {
+			out = append(out, m)
+		}
+	}
+	return out
+}
+
+// HasSource reports whether a TSDB block or tombstone is among the block's sources.
+func (m *Manifest) HasSource(source ulid.ULID) bool {
+	_, ok := slices.BinarySearchFunc(m.Sources, source, ulid.ULID.Compare)
+	return ok
+}
+
+// Supersedes reports whether m covers o's time range and has all of its sources.
+func (m *Manifest) Supersedes(o *Manifest) bool {
+	return m.From <= o.From && m.To >= o.To && !slices.ContainsFunc(o.Sources, func(id ulid.ULID) bool { return !m.HasSource(id) })
+}
+
+// SupersedesAll reports whether m supersedes every overlapping block in live, which must be sorted by start time. A
+// corrupt manifest is never superseded.
+func (m *Manifest) SupersedesAll(live []*Manifest) bool {
+	notSuperseded := func(n *Manifest) bool { return n.err != nil || !m.Supersedes(n) }
+	return !slices.ContainsFunc(Overlapping(live, m.From, m.To), notSuperseded)
+}
+
+// NewestSourceTime returns the creation time of the newest source in Unix milliseconds, by its creator's clock. It
+// approximates when that data first reached the bucket.
+func (m *Manifest) NewestSourceTime() (newest int64) {
+	for _, id := range m.Sources {
+		newest = max(newest, int64(id.Time()))
+	}
+	return newest
+}
+
+// Deduplicated reports whether the block can directly serve queries that deduplicate by replicaLabels.
+func (m *Manifest) Deduplicated(replicaLabels []string) bool {
+	unknown := func(name string) bool { return !slices.Contains(replicaLabels, name) }
+	return m.err == nil && !m.HasHAReplicas(replicaLabels) &&
+		!slices.ContainsFunc(m.ReplicaLabels, unknown) && !slices.ContainsFunc(m.SingleReplicaLabels, unknown)
+}
+
+// HasHAReplicas reports whether the block may contain series that differ only in replicaLabels.
+func (m *Manifest) HasHAReplicas(replicaLabels []string) bool {
+	return slices.ContainsFunc(m.Labels, func(name string) bool {
+		return slices.Contains(replicaLabels, name) && !slices.Contains(m.SingleReplicaLabels, name)
+	})
+}
+
+// NeedsDeduplication reports whether the block is not yet deduplicated by replicaLabels, but can be.
+func (m *Manifest) NeedsDeduplication(replicaLabels []string) bool {
+	return m.err == nil && !m.Deduplicated(replicaLabels) && !slices.ContainsFunc(m.ReplicaLabels, func(name string) bool {
+		return !slices.Contains(replicaLabels, name)
+	})
+}

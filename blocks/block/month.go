@@ -1,0 +1,74 @@
+package block
+
+import (
+	"slices"
+	"time"
+)
+
+// After a month ends, its 1h blocks are combined into a monthly block, so that a one-year query reads 12 series tables
+// instead of 365. The catalog still lists one manifest per day, pointing at the shared files, so each day can expire or
+// be superseded independently.
+
+// MonthRange returns the UTC month that contains t, in Unix milliseconds.
+func MonthRange(t int64) TimeRange {
+	year, month, _ := time.UnixMilli(t).UTC().Date()
+	first := time.Date(year, month, 1, 0, 0, 0, 0, time.UTC)
+	return TimeRange{first.UnixMilli(), first.AddDate(0, 1, 0).UnixMilli()}
+}
+
+// monthTag appears in the name of a monthly manifest, so that its time range is known even if it is corrupt.
+const monthTag = "-month"
+
+// Stored returns the manifest as stored in the bucket: the monthly manifest if m is one of its days, otherwise m.
+func (m *Manifest) Stored() *Manifest {
+	if m.month != nil {
+		return m.month
+	}
+	return m
+}
+
+// InMonth reports whether m is a day of a monthly block.
+func (m *Manifest) InMonth() bool { return m.month != nil }
+
+// SplitDays returns one manifest per day of a monthly block. For other blocks it returns only m.
+func (m *Manifest) SplitDays() (days []*Manifest) {
+	if len(m.Days) == 0 {
+		return []*Manifest{m}
+	}
+	for _, day := range m.Days {
+		d := *day
+		d.Version, d.Resolution, d.Revision, d.Labels, d.Series = m.Version, m.Resolution, m.Revision, m.Labels, m.Series
+		d.SeriesTable, d.Data, d.name, d.err, d.month = m.SeriesTable, m.Data, m.name, m.err, m
+		days = append(days, &d)
+	}
+	return days
+}
+
+// Join returns a copy of m extended to the end of next, so that both can be read in one scan. It returns nil unless
+// they are adjacent in the same monthly block and have the same retention filters and tombstones.
+func (m *Manifest) Join(next *Manifest) *Manifest {
+	if m.month == nil || m.month != next.month || m.To != next.From ||
+		!slices.EqualFunc(m.Expired, next.Expired, Filter.Equal) || !slices.EqualFunc(m.PartiallyExpired, next.PartiallyExpired, Filter.Equal) {
+		return nil
+	}
+	combined := *m
+	combined.To = next.To
+	if masking := m.MaskingTombstones(nil); !slices.Equal(masking, next.MaskingTombstones(nil)) || !slices.Equal(masking, combined.MaskingTombstones(nil)) {
+		return nil
+	}
+	return &combined
+}
+
+// JoinAll applies Join to consecutive blocks wherever possible. blocks must be sorted by start time.
+func JoinAll(blocks []*Manifest) (joined []*Manifest) {
+	for _, m := range blocks {
+		if n := len(joined); n > 0 {
+			if combined := joined[n-1].Join(m); combined != nil {
+				joined[n-1] = combined
+				continue
+			}
+		}
+		joined = append(joined, m)
+	}
+	return joined
+}

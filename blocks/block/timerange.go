@@ -1,0 +1,31 @@
+package block
+
+import (
+	"github.com/prometheus/prometheus/tsdb"
+)
+
+// TimeRange is the half-open interval [From, To) in Unix milliseconds.
+type TimeRange struct{ From, To int64 }
+
+// Overlaps reports whether r and o intersect.
+func (r TimeRange) Overlaps(o TimeRange) bool { return r.From < o.To && o.From < r.To }
+
+// TSDBRange returns the time range of a TSDB block, extended to at least one millisecond.
+func TSDBRange(b tsdb.BlockMeta) TimeRange { return TimeRange{b.MinTime, max(b.MaxTime, b.MinTime+1)} }
+
+// Ranges defines how blocks are aligned. Its value is the base range in milliseconds, normally 2h. A daily block spans
+// 12 base ranges.
+type Ranges int64
+
+const baseRangesPerDay = 12
+
+// Base returns the base range that contains t.
+func (r Ranges) Base(t int64) TimeRange { return alignedRange(t, int64(r)) }
+
+// Day returns the range of the daily block that contains t.
+func (r Ranges) Day(t int64) TimeRange { return alignedRange(t, baseRangesPerDay*int64(r)) }
+
+func alignedRange(t, width int64) TimeRange {
+	from := t - (t%width+width)%width
+	return TimeRange{from, from + width}
+}

@@ -1,0 +1,154 @@
+package build
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/encoding"
+)
+
+// Backfill may arrive for a day whose raw samples have expired. A series can then appear in two versions of a
+// downsampled block: the old one, and a new one built from the backfill. Their overlap is unknown, so for each interval
+// the version with more samples wins, and the old version wins ties.
+
+// dropSupersededRows removes the old versions of series whose raw samples are still complete. ranges must be sorted by
+// series and version.
+func (w *rewriter) dropSupersededRows(
+	ctx context.Context, metric string, ranges []inputRange,
+) (kept []inputRange, err error) {
+	var complete []bool // Indexed by the new version's table row; nil means all.
+	if i := slices.IndexFunc(ranges, func(r inputRange) bool { return r.input == 0 }); i >= 0 {
+		if complete, err = ranges[i].source.Table.FilterRows(ctx, nil, w.in.Blocks[0].Missing(block.MetricSelector(metric))); err != nil {
+			return nil, err
+		}
+	}
+	var first inputRange // First range of the current series.
+	for i, r := range ranges {
+		if i == 0 || r.ID != first.ID {
+			first = r
+		}
+		if r.input == 0 || first.input > 0 || complete != nil && !complete[first.Row] {
+			kept = append(kept, r)
+		}
+	}
+	mixed := func(r inputRange) bool { return r.hasHistograms() != kept[0].hasHistograms() }
+	if slices.ContainsFunc(kept, mixed) {
+		return nil, errors.New("cannot merge backfill into downsampled data: floats and native histograms are mixed; " +
+			"the backfilled samples remain raw until they are deleted")
+	}
+	return kept, nil
+}
+
+func (r inputRange) hasHistograms() bool { return r.source.Scale == encoding.ChunkScale }
+
+// mergeVersions replaces copyRows for a series that appears in several versions of a day.
+func (w *rewriter) mergeVersions(sections *sectionWriter, ranges []inputRange) error {
+	if ranges[0].hasHistograms() {
+		return w.mergeHistograms(sections, ranges)
+	}
+	bufs, best := make([]*rowBuffer, len(ranges)), intervalWinners{}
+	values := make([][]*int64, len(w.in.Blocks)) // Distribution counts, by version.
+	for i, r := range ranges {
+		bufs[i] = newRowBuffer(r.source.Kind)
+		if err := bufs[i].read(r); err != nil {
+			return err
+		}
+		if bufs[i].kind.RowType == encoding.AggregateRows {
+			best.add(r.input, bufs[i])
+		}
+		for row, t := range bufs[i].columns[0] {
+			// The midnight row is excluded because it follows its aggregate.
+			if bufs[i].kind.RowType == encoding.DistributionRows && t == downsample.RowEnd(t) {
+				values[r.input] = append(values[r.input], &bufs[i].counts()[row])
+			}
+		}
+	}
+	if !best.apportion(values) && w.m.Kinds[sections.metric] != block.KindCounter {
+		w.m.Kinds[sections.metric] = block.KindEstimated
+	}
+	for i, r := range ranges {
+		buf := bufs[i]
+		for row, t := range buf.columns[0] {
+			if buf.kind.RowType == encoding.SampleRows { // Boundary sample.
+				t = downsample.IntervalEnd(t, w.m.Resolution)
+			}
+			keep := best[t].version == r.input
+			if buf.kind.RowType == encoding.DistributionRows && t == downsample.RowEnd(t) {
+				keep = buf.counts()[row] > 0
+			}
+			if keep {
+				w.buffer(buf.kind).insert(buf, row)
+			}
+		}
+	}
+	return nil
+}
+
+func (w *rewriter) mergeHistograms(sections *sectionWriter, ranges []inputRange) error {
+	var merged []downsample.Point
+	for _, r := range ranges {
+		points, err := r.cursor.Histograms(*r.RowRange, nil)
+		if err != nil {
+			return err
+		}
+		merged = downsample.MergePoints(points, merged, w.m.Resolution)
+	}
+	return sections.writePoints(ranges[0].ID, w.rows[ranges[0].ID], merged)
+}
+
+// intervalWinners maps an aggregate's timestamp to the version with the most samples.
+type intervalWinners map[int64]struct {
+	version int
+	samples int64
+}
+
+func (iw intervalWinners) add(version int, aggs *rowBuffer) {
+	for row, n := range aggs.counts() {
+		t := aggs.columns[0][row]
+		if best, ok := iw[t]; !ok || n >= best.samples {
+			best.version, best.samples = version, n
+			iw[t] = best
+		}
+	}
+}
+
+// apportion reduces each version's distribution counts so that every sample is counted once. The result is exact if one
+// version contains all samples, or if each version is kept or dropped entirely. Otherwise the counts are scaled
+// proportionally.
+func (iw intervalWinners) apportion(counts [][]*int64) (exact bool) {
+	have, keep, total := make([]int64, len(counts)), make([]int64, len(counts)), int64(0)
+	for t, best := range iw {
+		if t == downsample.RowEnd(t) {
+			keep[best.version], total = keep[best.version]+best.samples, total+best.samples
+		}
+	}
+	for version, cells := range counts {
+		for _, n := range cells {
+			have[version] += *n
+		}
+	}
+	if only := slices.Index(have, total); only >= 0 && !slices.Contains(keep, total) {
+		clear(keep)
+		keep[only] = total
+	}
+	exact = true
+	for version, cells := range counts {
+		have, keep, before := have[version], keep[version], int64(0)
+		for i := 0; have > keep && i < len(cells); i++ {
+			after := before + *cells[i]
+			*cells[i], before, exact = after*keep/have-before*keep/have, after, exact && keep == 0
+		}
+	}
+	return exact
+}
+
+// insert copies a row from src, preserving time order.
+func (buf *rowBuffer) insert(src *rowBuffer, row int) {
+	i, _ := slices.BinarySearch(buf.columns[0], src.columns[0][row]+1)
+	for c := range buf.columns {
+		buf.columns[c] = slices.Insert(buf.columns[c], i, src.columns[c][row])
+	}
+}

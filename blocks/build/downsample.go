@@ -1,0 +1,213 @@
+package build
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/scan"
+)
+
+// Downsample writes a downsampled version of a raw block into dir and returns its manifest. The result has the same
+// sources and deduplication state, and excludes out-of-range samples. previous lists earlier versions at this
+// resolution, from which partially expired metrics inherit their aggregate kind.
+func Downsample(
+	ctx context.Context, dir string, b Block, res downsample.Resolution, valid downsample.ValidRanges, previous ...*block.Manifest,
+) (*block.Manifest, error) {
+	q := b.Reader.Querier(b.Tenant, []*block.Manifest{b.Manifest}, b.From, b.To-1)
+	m, err := writeDownsampled(ctx, dir, &rawBlockInput{Block: b, q: q}, &block.Manifest{
+		From: b.From, To: b.To, Resolution: res.Width, Sources: b.Sources, Labels: b.Labels, Series: b.Series,
+		ReplicaLabels: b.ReplicaLabels, SingleReplicaLabels: b.SingleReplicaLabels, ValidRanges: valid, Expired: b.Expired, PartiallyExpired: b.PartiallyExpired,
+	}, previous...)
+	return m, errors.Join(err, q.Close())
+}
+
+// downsampleInput supplies the raw samples to downsample.
+type downsampleInput interface {
+	writeTable(ctx context.Context, w *writer) error
+	metrics() []string
+	// eachSeries calls f for each series of a metric in ID order. f must not retain the samples. If the metric has
+	// native histograms, eachSeries returns false without calling f.
+	eachSeries(ctx context.Context, metric string, f func(id encoding.ID, row uint32, s *downsample.Samples) error) (bool, error)
+	// eachHistogram is like eachSeries for a metric with native histograms.
+	eachHistogram(ctx context.Context, metric string, f func(id encoding.ID, row uint32, points []downsample.Point) error) error
+}
+
+// writeDownsampled writes the block described by m and fills in the rest of m.
+func writeDownsampled(ctx context.Context, dir string, src downsampleInput, m *block.Manifest, previous ...*block.Manifest) (_ *block.Manifest, err error) {
+	res, _ := downsample.ByWidth(m.Resolution)
+	if !res.HasDistribution(m.From, m.To) {
+		res.DistributionWidth = 0
+	}
+	m.Version, m.Kinds, m.OutOfRange = block.Version, map[string]block.AggregateKind{}, map[string]int64{}
+	w := &downsampleWriter{
+		writer: newWriter(dir, m, Input{TargetFileSize: defaultFileSize}), src: src, res: res, previous: previous,
+		builder: downsample.Builder{Resolution: res, From: m.From, To: m.To},
+	}
+	defer func() { err = errors.Join(err, w.close()) }()
+	if err := src.writeTable(ctx, w.writer); err != nil {
+		return nil, fmt.Errorf("write series table: %w", err)
+	}
+	return m, w.writeAll(ctx, src.metrics(), w.writeMetric)
+}
+
+// rawBlockInput is a downsampleInput backed by a raw block.
+type rawBlockInput struct {
+	Block
+	q       *scan.Querier
+	samples downsample.Samples // Reused for each series.
+}
+
+func (b *rawBlockInput) metrics() (names []string) {
+	for _, o := range b.Data {
+		names = append(names, o.Metrics...)
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
+}
+
+// writeTable copies the raw block's series table, so that row numbers stay valid.
+func (b *rawBlockInput) writeTable(ctx context.Context, w *writer) error {
+	f, err := w.create()
+	if err != nil {
+		return err
+	}
+	table := b.SeriesTable
+	src := b.Reader.Open(ctx, b.Tenant, table)
+	var dst io.Writer = struct{ io.Writer }{f} // Hide os.File.ReadFrom, which would bypass the hash.
+	if _, err = io.Copy(dst, io.NewSectionReader(src, 0, table.Bytes)); err == nil {
+		w.m.SeriesTable, err = f.finish(w.fileName, func(r io.ReaderAt, _ int64) error { return table.VerifyMetadata(r) })
+	}
+	return errors.Join(err, f.Close())
+}
+
+func (b *rawBlockInput) eachSeries(
+	ctx context.Context, metric string, f func(id encoding.ID, row uint32, s *downsample.Samples) error,
+) (bool, error) {
+	if err := b.q.Close(); err != nil { // Release the previous metric.
+		return false, err
+	}
+	selected, err := b.q.SelectMetric(ctx, metric)
+	if err != nil || selected.HasHistograms() {
+		return false, err
+	}
+	for i := range selected.Len() {
+		id, row := selected.At(i)
+		if err := selected.Samples(i, &b.samples); err != nil {
+			return false, err
+		}
+		if err := f(id, row, &b.samples); err != nil {
+			return false, err
+		}
+	}
+	return true, ctx.Err()
+}
+
+func (b *rawBlockInput) eachHistogram(
+	ctx context.Context, metric string, f func(id encoding.ID, row uint32, points []downsample.Point) error,
+) error {
+	selected, err := b.q.SelectMetric(ctx, metric)
+	if err != nil {
+		return err
+	}
+	var points []downsample.Point
+	for i := range selected.Len() {
+		id, row := selected.At(i)
+		points, err = downsample.AppendPoints(points[:0], selected.Chunk(i).Chunk.Iterator(nil), b.From, b.To-1)
+		if err == nil {
+			err = f(id, row, points)
+		}
+		if err = errors.Join(err, ctx.Err()); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+type downsampleWriter struct {
+	*writer
+	src      downsampleInput
+	res      downsample.Resolution
+	builder  downsample.Builder
+	previous []*block.Manifest // See Downsample.
+	gauge    bool              // The current metric is a gauge and is never stored as monotonic.
+}
+
+// writeMetric reads a metric twice: first to profile it, then to downsample it.
+func (w *downsampleWriter) writeMetric(ctx context.Context, metric string) error {
+	var profile downsample.Profile
+	valid := w.m.ValidRanges.ForMetric(metric)
+	floats, err := w.src.eachSeries(ctx, metric, func(_ encoding.ID, _ uint32, s *downsample.Samples) error {
+		profile.Add(s, valid)
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	// If some series have expired, the remaining ones may misrepresent the metric's kind.
+	partial := len(w.m.Missing(block.MetricSelector(metric))) > 0
+	hadKind := func(f block.AggregateKind) bool {
+		return slices.ContainsFunc(w.previous, func(old *block.Manifest) bool { return old.Kind(metric) == f })
+	}
+	if !floats || partial && hadKind(block.KindHistogram) {
+		return w.writeHistograms(ctx, metric)
+	}
+	if profile.RangeTooNarrow() {
+		w.m.UnboundedMetrics = append(w.m.UnboundedMetrics, metric)
+		valid = valid.WithoutBounds()
+	}
+	w.builder.DistributionWidth = w.res.DistributionWidth
+	if w.res.DistributionWidth > 0 && profile.IsCounter() && (!partial || hadKind(block.KindCounter)) {
+		w.builder.DistributionWidth, w.m.Kinds[metric] = 0, block.KindCounter
+	}
+	w.gauge = profile.IsGauge()
+	sections := sectionWriter{w: w.writer, metric: metric}
+	_, err = w.src.eachSeries(ctx, metric, func(id encoding.ID, row uint32, s *downsample.Samples) error {
+		profile.NormalizeScale(s)
+		return w.writeSeries(&sections, id, row, s, valid)
+	})
+	return errors.Join(err, sections.end())
+}
+
+func (w *downsampleWriter) writeHistograms(ctx context.Context, metric string) error {
+	w.m.Kinds[metric] = block.KindHistogram
+	sections := sectionWriter{w: w.writer, metric: metric}
+	err := w.src.eachHistogram(ctx, metric, func(id encoding.ID, row uint32, points []downsample.Point) error {
+		kept, err := w.res.DownsampleHistograms(points)
+		if err != nil {
+			return err
+		}
+		return sections.writePoints(id, row, kept)
+	})
+	return errors.Join(err, sections.end())
+}
+
+func (w *downsampleWriter) writeSeries(sections *sectionWriter, id encoding.ID, row uint32, s *downsample.Samples, valid downsample.ValidRange) error {
+	if !w.builder.Build(s, valid) {
+		downsample.ToFloats(s.Values, s.Scale)
+		s.Scale = encoding.FloatScale
+		w.builder.Build(s, valid)
+	}
+	w.m.Samples += int64(len(s.Values))
+	b := &w.builder
+	for _, n := range b.Aggregates.Columns[encoding.OutOfRange] {
+		if n > 0 {
+			w.m.OutOfRange[sections.metric] += n
+		}
+	}
+	if b.Distribution.Rounded {
+		w.m.Kinds[sections.metric] = block.KindRounded
+	}
+	aggKind := encoding.Kind{Scale: s.Scale, RowType: encoding.AggregateRows, Monotonic: !w.gauge && b.Aggregates.Monotonic()}
+	return errors.Join(
+		sections.writeRows(aggKind, id, row, b.Aggregates.Project(aggKind.Columns())...),
+		sections.writeRows(encoding.Kind{Scale: s.Scale}, id, row, b.Boundary.Times, b.Boundary.Values),
+		sections.writeRows(encoding.Kind{Scale: s.Scale, RowType: encoding.DistributionRows}, id, row,
+			b.Distribution.Ends, b.Distribution.Values, b.Distribution.Counts, b.Distribution.Intervals),
+	)
+}

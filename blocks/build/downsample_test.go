@@ -1,0 +1,85 @@
+package build
+
+import (
+	"testing"
+
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/tsdb"
+
+	"github.com/varvedb/varve/benchmarks/fleet"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// scrapeSink collects scraped float samples by series.
+type scrapeSink map[string]*testSeries
+
+func (c scrapeSink) Sample(ls series.LabelBytes, _, t int64, v float64) {
+	s := c[string(ls)]
+	if s == nil {
+		b := labels.NewScratchBuilder(20)
+		s = &testSeries{labels: ls.Labels(&b).Copy()}
+		c[string(ls)] = s
+	}
+	s.points = append(s.points, promql.FPoint{T: t, F: v})
+}
+
+func (scrapeSink) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
+func (scrapeSink) Exemplar(series.LabelBytes, int64, float64)                      {}
+
+// simulateDay returns one day of GPU metrics, scraped every 15s.
+func simulateDay(tb testing.TB, nodes int, profile fleet.Profile) []testSeries {
+	tb.Helper()
+	cfg := fleet.DefaultConfig()
+	cfg.Nodes, cfg.Profile = nodes, profile
+	cfg.Cooling, cfg.Training, cfg.VLLM = false, false, false
+	f, err := fleet.New(cfg)
+	if err != nil {
+		tb.Fatal(err)
+	}
+	c := scrapeSink{}
+	for i := range f.Targets() {
+		for s := f.NewScraper(&f.Targets()[i], 0, from); s.At() < from+24*hour; {
+			s.Scrape(c)
+		}
+	}
+	var all []testSeries
+	for _, s := range c {
+		all = append(all, *s)
+	}
+	return all
+}
+
+// BenchmarkDownsample writes one day of 64 GPUs at each resolution. The "share" metric is the size relative to the raw
+// block. Run with -cpu=1 to measure CPU time.
+func BenchmarkDownsample(b *testing.B) {
+	const nodes = 8
+	for _, profile := range []fleet.Profile{fleet.Default25, fleet.H100Full} {
+		blocks := []tsdb.BlockReader{createTSDBBlock(b, simulateDay(b, nodes, profile))}
+		in := Input{From: from, To: from + 24*hour, TSDBBlocks: blocks, Now: from + 48*hour}
+		m, dir := mustWrite(b, in)
+		measure := func(name string, write func() (*block.Manifest, error)) {
+			b.Run(string(profile)+"/"+name, func(b *testing.B) {
+				var out *block.Manifest
+				for b.Loop() {
+					var err error
+					if out, err = write(); err != nil {
+						b.Fatal(err)
+					}
+				}
+				b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/float64(m.Samples), "ns/sample")
+				b.ReportMetric(float64(out.Bytes())*365/(8*nodes)/1e6, "MB/GPU-year")
+				b.ReportMetric(float64(out.Bytes())/float64(m.Bytes()), "share")
+			})
+		}
+		measure("raw", func() (*block.Manifest, error) { return Write(b.Context(), dir, in) })
+		for _, res := range downsample.Resolutions {
+			measure(res.Name, func() (*block.Manifest, error) {
+				return Downsample(b.Context(), dir, Block{m, newDirReader(dir), "t"}, res, downsample.DefaultValidRanges())
+			})
+		}
+	}
+}

@@ -1,0 +1,252 @@
+package build
+
+import (
+	"bufio"
+	"cmp"
+	"crypto/sha256"
+	"encoding/hex"
+	"fmt"
+	"hash"
+	"io"
+	"maps"
+	"os"
+	"path"
+	"path/filepath"
+	"slices"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/encoding"
+)
+
+// sectionWriter writes one metric, adding a section to the file of each encoding.Kind that the metric needs.
+type sectionWriter struct {
+	w      *writer
+	metric string
+	scale  int
+	open   map[encoding.Kind]*file
+}
+
+// writeSamples writes the series that writer.merge has buffered.
+func (s *sectionWriter) writeSamples(id encoding.ID) error {
+	row := s.w.rows[id]
+	for _, group := range []struct {
+		buf   *samples
+		scale int
+	}{{&s.w.decimals, s.scale}, {&s.w.floats, encoding.FloatScale}} {
+		if len(group.buf.times) == 0 {
+			continue
+		}
+		f, err := s.file(encoding.Kind{Scale: group.scale, HasStarts: group.buf.hasStarts})
+		if err == nil {
+			err = f.w.Write(id, row, group.buf.times, group.buf.values, group.buf.starts)
+		}
+		if err != nil {
+			return err
+		}
+		s.w.m.Samples += int64(len(group.buf.times))
+	}
+	for _, c := range s.w.histograms {
+		f, err := s.file(encoding.Kind{Scale: encoding.ChunkScale})
+		if err == nil {
+			err = f.w.WriteChunk(id, row, c.MinTime, c.MaxTime, append([]byte{byte(c.Chunk.Encoding())}, c.Chunk.Bytes()...))
+		}
+		if err != nil {
+			return err
+		}
+		s.w.m.Samples += int64(c.Chunk.NumSamples())
+	}
+	return nil
+}
+
+// writePoints writes the downsampled histograms of a series as a single row.
+func (s *sectionWriter) writePoints(id encoding.ID, row uint32, points []downsample.Point) error {
+	if len(points) == 0 {
+		return nil
+	}
+	for _, point := range points {
+		s.w.m.Samples += int64(1 + point.Skipped)
+	}
+	b, err := downsample.EncodePoints(points)
+	if err != nil {
+		return err
+	}
+	f, err := s.file(encoding.Kind{Scale: encoding.ChunkScale})
+	if err != nil {
+		return err
+	}
+	return f.w.WriteChunk(id, row, points[0].T, points[len(points)-1].T, b)
+}
+
+func (s *sectionWriter) writeRows(kind encoding.Kind, id encoding.ID, row uint32, columns ...[]int64) error {
+	if len(columns[0]) == 0 {
+		return nil
+	}
+	f, err := s.file(kind)
+	if err != nil {
+		return err
+	}
+	return f.w.Write(id, row, columns...)
+}
+
+// file returns the open file of a kind, starting the metric's section on first use.
+func (s *sectionWriter) file(kind encoding.Kind) (*file, error) {
+	if f := s.open[kind]; f != nil {
+		return f, nil
+	}
+	f, err := s.w.file(kind)
+	if err == nil {
+		err = f.w.Begin(s.metric)
+	}
+	if err != nil {
+		return nil, err
+	}
+	if s.open == nil {
+		s.open = map[encoding.Kind]*file{}
+	}
+	f.metrics = append(f.metrics, s.metric)
+	s.open[kind] = f
+	return f, nil
+}
+
+// end finishes the metric and closes the files that exceed the target size.
+func (s *sectionWriter) end() error {
+	for _, kind := range s.w.kinds() {
+		if err := s.w.files[kind].w.End(); err != nil {
+			return err
+		}
+		if s.w.files[kind].w.Size() > s.w.in.TargetFileSize {
+			if err := s.w.finish(kind); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// file is a Parquet file being written under a temporary name.
+type file struct {
+	*os.File
+	out     *bufio.Writer
+	hash    hash.Hash
+	w       *encoding.Writer // Nil for the series table.
+	metrics []string
+}
+
+func (w *writer) create() (*file, error) {
+	f, err := os.CreateTemp(w.dir, "writing-*")
+	if err != nil {
+		return nil, err
+	}
+	return &file{File: f, out: bufio.NewWriterSize(f, 1<<20), hash: sha256.New()}, nil
+}
+
+// Write implements io.Writer.
+func (f *file) Write(s []byte) (int, error) {
+	f.hash.Write(s)
+	return f.out.Write(s)
+}
+
+// kinds returns the kinds of the open files in a deterministic order, so that two compactors produce the same manifest.
+func (w *writer) kinds() []encoding.Kind {
+	return slices.SortedFunc(maps.Keys(w.files), func(a, b encoding.Kind) int {
+		return cmp.Or(cmp.Compare(a.Scale, b.Scale), cmp.Compare(fmt.Sprint(a), fmt.Sprint(b)))
+	})
+}
+
+// file returns the open file of a kind, creating it if necessary.
+func (w *writer) file(kind encoding.Kind) (*file, error) {
+	if f := w.files[kind]; f != nil {
+		return f, nil
+	}
+	f, err := w.create()
+	if err != nil {
+		return nil, err
+	}
+	if w.m.Resolution > 0 {
+		f.w = encoding.NewDownsampledWriter(f, kind)
+	} else {
+		f.w = encoding.NewWriter(f, kind)
+	}
+	if len(w.m.Days) > 0 {
+		f.w.MaxRowGroupRows = monthlyRowGroupRows
+	}
+	w.files[kind] = f
+	return f, nil
+}
+
+// finish closes the open file of a kind and adds it to the manifest.
+func (w *writer) finish(kind encoding.Kind) error {
+	f := w.files[kind]
+	delete(w.files, kind)
+	defer f.Close()
+	if err := f.w.Close(); err != nil {
+		return err
+	}
+	footer := int64(0)
+	o, err := f.finish(w.fileName, func(r io.ReaderAt, size int64) error {
+		written, err := encoding.Open(r, size)
+		if err != nil {
+			return err
+		}
+		footer = written.FooterSize()
+		return written.Verify(r)
+	})
+	if err != nil {
+		return err
+	}
+	o.Metrics, o.RowType, o.FooterBytes = f.metrics, w.rowType(kind), footer
+	w.m.Data = append(w.m.Data, o)
+	return w.notify(o)
+}
+
+func (w *writer) rowType(kind encoding.Kind) string {
+	switch {
+	case w.m.Resolution == 0:
+		return ""
+	case kind.Scale == encoding.ChunkScale:
+		return block.HistogramRows
+	case kind.RowType == encoding.AggregateRows:
+		return block.AggregateRows
+	case kind.RowType == encoding.DistributionRows:
+		return block.DistributionRows
+	}
+	return block.BoundaryRows
+}
+
+func (w *writer) notify(o block.File) error {
+	if w.in.OnFile == nil {
+		return nil
+	}
+	return w.in.OnFile(o)
+}
+
+// fileName derives a name from the content hash and the block's inputs. Blocks must not share files even if the content
+// is identical, because one block may be deleted while the other is being uploaded.
+func (w *writer) fileName(hash []byte) string {
+	inputs := fmt.Append(nil, w.in.ReplicaLabels, w.m.Resolution, w.m.Revision)
+	for _, d := range w.m.SplitDays() {
+		inputs = fmt.Append(inputs, d.Sources, d.Expired)
+	}
+	inputHash := sha256.Sum256(inputs)
+	return path.Join(w.m.Dir(), hex.EncodeToString(hash[:16])+"."+hex.EncodeToString(inputHash[:4])+".parquet")
+}
+
+// finish flushes the file, verifies it and moves it to its final name.
+func (f *file) finish(name func(hash []byte) string, verify func(r io.ReaderAt, size int64) error) (o block.File, err error) {
+	if err := f.out.Flush(); err != nil {
+		return o, err
+	}
+	info, err := f.Stat()
+	if err != nil {
+		return o, err
+	}
+	o = block.File{Name: name(f.hash.Sum(nil)), Bytes: info.Size()}
+	if err := verify(f, o.Bytes); err != nil {
+		return o, fmt.Errorf("verify %s: %w", o.Name, err)
+	}
+	if o.MetadataChecksum, err = encoding.MetadataChecksum(f, o.Bytes); err != nil {
+		return o, fmt.Errorf("verify %s: %w", o.Name, err)
+	}
+	return o, os.Rename(f.Name(), filepath.Join(filepath.Dir(f.Name()), path.Base(o.Name)))
+}

@@ -1,0 +1,223 @@
+package build
+
+import (
+	"context"
+	"errors"
+	"math"
+	"slices"
+	"strings"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/chunks"
+	"github.com/prometheus/prometheus/tsdb/index"
+
+	"github.com/varvedb/varve/blocks/scan"
+)
+
+// inputReader reads an input block in either format. Series references are specific to the reader.
+type inputReader interface {
+	// eachLabelSet calls f for each label set that may have samples in [from, to). f returns the series key and must
+	// not retain the labels.
+	eachLabelSet(ctx context.Context, from, to int64, f func(ref uint64, ls labels.Labels) seriesKey) error
+	// labels resolves a reference from eachLabelSet. The result is valid until the next call.
+	labels(ref uint64) (labels.Labels, error)
+	// metrics returns all metric names, including "" if there are unnamed series. eachLabelSet must be called first.
+	metrics(ctx context.Context) ([]string, error)
+	// selectMetric calls f for each series of a metric. The references are valid until the next call.
+	selectMetric(ctx context.Context, name string, makeKey func(labels.Labels) seriesKey, f func(ref uint64, k seriesKey)) error
+	// chunks returns the chunks that overlap [from, to] for a reference from selectMetric. Each Ref holds the chunk's
+	// weight for replicas.MergeWeighted.
+	chunks(ref uint64, from, to int64) ([]chunks.Meta, error)
+	close() error
+}
+
+// tsdbReader is the inputReader for a TSDB block.
+type tsdbReader struct {
+	ix   tsdb.IndexReader
+	data tsdb.ChunkReader
+
+	hasUnnamed bool // Some series have no metric name.
+	builder    labels.ScratchBuilder
+	metas      []chunks.Meta
+}
+
+func newTSDBReader(b tsdb.BlockReader) (inputReader, error) {
+	ix, err := b.Index()
+	if err != nil {
+		return nil, err
+	}
+	data, err := b.Chunks()
+	if err != nil {
+		return nil, errors.Join(err, ix.Close())
+	}
+	return &tsdbReader{ix: ix, data: data}, nil
+}
+
+func (b *tsdbReader) close() error { return errors.Join(b.ix.Close(), b.data.Close()) }
+
+func (b *tsdbReader) eachLabelSet(ctx context.Context, from, to int64, f func(uint64, labels.Labels) seriesKey) error {
+	name, value := index.AllPostingsKey()
+	return b.eachPosting(ctx, name, value, func(ref uint64, ls labels.Labels) {
+		b.hasUnnamed = b.hasUnnamed || !ls.Has(labels.MetricName)
+		if slices.ContainsFunc(b.metas, func(m chunks.Meta) bool { return m.MinTime < to && m.MaxTime >= from }) {
+			f(ref, ls)
+		}
+	})
+}
+
+func (b *tsdbReader) selectMetric(
+	ctx context.Context, name string, makeKey func(labels.Labels) seriesKey, f func(uint64, seriesKey),
+) error {
+	label, value := labels.MetricName, name
+	if name == "" { // There are no postings for an absent label.
+		label, value = index.AllPostingsKey()
+	}
+	return b.eachPosting(ctx, label, value, func(ref uint64, ls labels.Labels) {
+		if name != "" || !ls.Has(labels.MetricName) {
+			f(ref, makeKey(ls))
+		}
+	})
+}
+
+// eachPosting calls f for each series with the given label, after loading its chunk metadata into b.metas.
+func (b *tsdbReader) eachPosting(ctx context.Context, name, value string, f func(uint64, labels.Labels)) error {
+	p, err := b.ix.Postings(ctx, name, value)
+	if err != nil {
+		return err
+	}
+	for p.Next() {
+		ls, err := b.labels(uint64(p.At()))
+		if err != nil {
+			return err
+		}
+		f(uint64(p.At()), ls)
+	}
+	return errors.Join(p.Err(), ctx.Err())
+}
+
+func (b *tsdbReader) labels(ref uint64) (labels.Labels, error) {
+	if err := b.ix.Series(storage.SeriesRef(ref), &b.builder, &b.metas); err != nil {
+		return labels.EmptyLabels(), err
+	}
+	return b.builder.Labels(), nil
+}
+
+func (b *tsdbReader) metrics(ctx context.Context) (all []string, err error) {
+	names, err := b.ix.LabelValues(ctx, labels.MetricName, nil)
+	for _, name := range names {
+		all = append(all, strings.Clone(name))
+	}
+	if b.hasUnnamed {
+		all = append(all, "")
+	}
+	return all, err
+}
+
+func (b *tsdbReader) chunks(ref uint64, from, to int64) ([]chunks.Meta, error) {
+	if err := b.ix.Series(storage.SeriesRef(ref), &b.builder, &b.metas); err != nil {
+		return nil, err
+	}
+	metas := make([]chunks.Meta, 0, len(b.metas))
+	for _, m := range b.metas {
+		if m.MinTime > to || m.MaxTime < from {
+			continue
+		}
+		c, _, err := b.data.ChunkOrIterable(m)
+		if err != nil {
+			return nil, err
+		}
+		m.Chunk, m.Ref = c, 1
+		metas = append(metas, m)
+	}
+	return metas, nil
+}
+
+// parquetReader is the inputReader for a Parquet block.
+type parquetReader struct {
+	Block
+	q *scan.Querier
+
+	keys      []seriesKey     // Indexed by series table row.
+	labelSets *scan.LabelSets // Held only while the output's series table is written.
+	builder   labels.ScratchBuilder
+	built     int                // Counts uses of builder, which retains strings and is replaced periodically.
+	selected  *scan.MetricSeries // Series of the current metric.
+}
+
+func (p *parquetReader) close() error { return p.q.Close() }
+
+func (p *parquetReader) eachLabelSet(ctx context.Context, from, to int64, f func(uint64, labels.Labels) seriesKey) error {
+	if p.From >= to || p.To <= from {
+		return nil
+	}
+	t, err := p.Reader.SeriesTable(ctx, p.Tenant, p.Manifest)
+	if err != nil {
+		return err
+	}
+	sets, err := t.LabelSets(ctx)
+	if err != nil {
+		return err
+	}
+	var used []bool // Nil means all rows.
+	if len(p.Expired)+len(p.Tombstones()) > 0 || p.InMonth() {
+		if used, err = t.UsedRows(ctx, nil, math.MinInt64, scan.MaxTime); err != nil {
+			return err
+		}
+	}
+	p.labelSets, p.keys = &sets, make([]seriesKey, len(t.IDs))
+	for row := range p.keys {
+		if used == nil || used[row] {
+			ls, _ := p.labels(uint64(row))
+			p.keys[row] = f(uint64(row), ls)
+		}
+	}
+	return ctx.Err()
+}
+
+func (p *parquetReader) labels(ref uint64) (labels.Labels, error) {
+	if p.built%10_000 == 0 {
+		p.builder = labels.NewScratchBuilder(32)
+	}
+	p.built++
+	return p.labelSets.Labels(&p.builder, "", uint32(ref)), nil
+}
+
+func (p *parquetReader) metrics(context.Context) (all []string, err error) {
+	for _, o := range p.Data {
+		all = append(all, o.Metrics...)
+	}
+	return all, nil
+}
+
+func (p *parquetReader) selectMetric(
+	ctx context.Context, name string, makeKey func(labels.Labels) seriesKey, f func(uint64, seriesKey),
+) error {
+	if p.keys == nil { // Adjacent blocks are skipped when the series table is written.
+		err := p.eachLabelSet(ctx, p.From, p.To, func(_ uint64, ls labels.Labels) seriesKey { return makeKey(ls) })
+		if err != nil {
+			return err
+		}
+	}
+	p.labelSets = nil // Free the label columns.
+	if err := p.q.Close(); err != nil {
+		return err
+	}
+	var err error
+	if p.selected, err = p.q.SelectMetric(ctx, name); err != nil {
+		return err
+	}
+	for i := range p.selected.Len() {
+		_, row := p.selected.At(i)
+		f(uint64(i), p.keys[row])
+	}
+	return nil
+}
+
+func (p *parquetReader) chunks(ref uint64, from, to int64) (all []chunks.Meta, err error) {
+	if m := p.selected.Chunk(int(ref)); m.MinTime <= to && m.MaxTime >= from {
+		all = append(all, m)
+	}
+	return all, nil
+}

@@ -1,0 +1,253 @@
+package build
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/scan"
+)
+
+// RewriteDownsampled rewrites one day of downsampled data into dir, dropping expired and masked data. If several blocks
+// are given, the first must be built from the remaining raw samples; the others supply data whose raw samples have
+// expired.
+func RewriteDownsampled(ctx context.Context, dir string, blocks ...Block) (*block.Manifest, error) {
+	m := mergeManifests(blocks)
+	if len(blocks) > 1 {
+		m.PartiallyExpired = nil
+		for _, b := range blocks[1:] {
+			m.PartiallyExpired = block.UnionFilters(m.PartiallyExpired, slices.Concat(b.PartiallyExpired, b.Expired))
+		}
+	}
+	m.Version, m.Resolution = block.Version, blocks[0].Resolution
+	in := Input{Blocks: blocks, TargetFileSize: defaultFileSize}
+	for _, b := range blocks { // Each version may hold a different HA replica of the same series.
+		in.ReplicaLabels = union(in.ReplicaLabels, b.SingleReplicaLabels)
+	}
+	in.ReplicaLabels = droppableLabels(in.ReplicaLabels, blocks)
+	return m, rewrite(ctx, dir, m, in)
+}
+
+// droppableLabels returns the replica labels that distinguish no series within any of the blocks. The others must stay:
+// the configuration may be wrong, and merged aggregates cannot be separated again.
+func droppableLabels(replicaLabels []string, blocks []Block) []string {
+	return slices.DeleteFunc(replicaLabels, func(name string) bool {
+		return slices.ContainsFunc(blocks, func(b Block) bool { return b.HasHAReplicas([]string{name}) })
+	})
+}
+
+// In a monthly block, each large metric gets its own file, with a single row group for up to about 15,000 GPUs.
+const (
+	monthlyFileSize     = 4 << 20
+	monthlyRowGroupRows = 12 << 20
+)
+
+// WriteMonth combines downsampled daily blocks into a monthly block in dir, dropping expired and masked data. The
+// blocks must be sorted, lie in one month and share a Reader. Either all or none of them must be deduplicated.
+func WriteMonth(ctx context.Context, dir string, blocks []Block) (*block.Manifest, error) {
+	month := block.MonthRange(blocks[0].From)
+	m := &block.Manifest{Version: block.Version, From: month.From, To: month.To, Resolution: blocks[0].Resolution, Kinds: blocks[0].AllKinds()}
+	in := Input{TargetFileSize: monthlyFileSize}
+	var manifests []*block.Manifest
+	for _, b := range blocks {
+		day := mergeManifests([]Block{b})
+		day.ReplicaLabels = union(b.ReplicaLabels, b.SingleReplicaLabels) // The only HA replica may differ from day to day.
+		day.Kinds = kindOverrides(m.Kinds, day.Kinds)
+		m.Days, m.Revision = append(m.Days, day), max(m.Revision, b.Revision+1)
+		in.ReplicaLabels, manifests = union(in.ReplicaLabels, b.SingleReplicaLabels), append(manifests, b.Manifest)
+	}
+	in.ReplicaLabels = droppableLabels(in.ReplicaLabels, blocks)
+	for _, b := range block.JoinAll(manifests) {
+		in.Blocks = append(in.Blocks, Block{b, blocks[0].Reader, blocks[0].Tenant})
+	}
+	return m, rewrite(ctx, dir, m, in)
+}
+
+// kindOverrides returns the aggregate kinds in which a day differs from its month.
+func kindOverrides(month, day map[string]block.AggregateKind) map[string]block.AggregateKind {
+	changed := map[string]block.AggregateKind{}
+	for _, kinds := range []map[string]block.AggregateKind{month, day} {
+		for metric := range kinds {
+			if month[metric] != day[metric] {
+				changed[metric] = day[metric]
+			}
+		}
+	}
+	return changed
+}
+
+// mergeManifests combines the metadata, other than files, of several versions of a downsampled day.
+func mergeManifests(blocks []Block) *block.Manifest {
+	first := blocks[0]
+	m := &block.Manifest{
+		From: first.From, To: first.To, ValidRanges: first.ValidRanges,
+		Kinds: map[string]block.AggregateKind{}, OutOfRange: map[string]int64{},
+	}
+	// Any version may list a since-removed tombstone as a source. The result needs it to supersede that version.
+	for _, b := range blocks {
+		m.Sources = append(m.Sources, b.Sources...)
+	}
+	inherit(m, blocks, true)
+	for _, b := range blocks {
+		for metric, kind := range b.AllKinds() {
+			if known := m.Kinds[metric]; known == block.KindExact || known == block.KindRounded {
+				m.Kinds[metric] = kind
+			}
+		}
+		maps.Copy(m.OutOfRange, b.OutOfRange)
+		m.UnboundedMetrics = union(m.UnboundedMetrics, b.UnboundedMetrics)
+	}
+	return m
+}
+
+// union returns the sorted, distinct strings of a and b.
+func union(a, b []string) []string {
+	return slices.Compact(slices.Sorted(slices.Values(slices.Concat(a, b))))
+}
+
+// rewrite copies the input rows into new files and fills in the rest of m.
+func rewrite(ctx context.Context, dir string, m *block.Manifest, in Input) (err error) {
+	in.From, in.To = m.From, m.To
+	w := &rewriter{writer: newWriter(dir, m, in)}
+	defer func() { err = errors.Join(err, w.close()) }()
+	metrics, err := w.begin(ctx)
+	if err != nil {
+		return err
+	}
+	for _, o := range w.inputs {
+		o.(*parquetReader).labelSets = nil // Free the label columns.
+	}
+	return w.writeAll(ctx, metrics, w.writeMetric)
+}
+
+type rewriter struct {
+	*writer
+	buffers []*rowBuffer // Rows of the current series, one buffer per kind.
+}
+
+// rowBuffer holds the rows of one series for one file kind.
+type rowBuffer struct {
+	kind    encoding.Kind
+	columns [][]int64
+}
+
+// inputRange locates the rows of a series in an input file.
+type inputRange struct {
+	*scan.RowRange
+	input  int // Index into Input.Blocks.
+	source *scan.Source
+	cursor *scan.Cursor
+}
+
+func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
+	var ranges []inputRange
+	for i, b := range w.in.Blocks {
+		full := scan.FullRanges([]*block.Manifest{b.Manifest})
+		sources, err := b.Reader.Sources(ctx, b.Tenant, block.MetricSelector(metric), full, math.MinInt64, scan.MaxTime, true)
+		if err != nil {
+			return err
+		}
+		for _, src := range sources {
+			cursor := src.Cursor(ctx)
+			defer cursor.Close()
+			for k := range src.Series {
+				s := &src.Series[k]
+				s.ID = w.inputs[i].(*parquetReader).keys[s.Row].id
+				ranges = append(ranges, inputRange{s, i, src, cursor})
+			}
+		}
+	}
+	slices.SortFunc(ranges, func(a, b inputRange) int {
+		return cmp.Or(a.ID.Compare(b.ID), cmp.Compare(a.input, b.input), cmp.Compare(a.Source, b.Source))
+	})
+	if len(w.m.Days) == 0 && len(w.in.Blocks) > 1 {
+		var err error
+		if ranges, err = w.dropSupersededRows(ctx, metric, ranges); err != nil {
+			return err
+		}
+	}
+	sections := sectionWriter{w: w.writer, metric: metric}
+	for len(ranges) > 0 && ctx.Err() == nil {
+		n := 1
+		for n < len(ranges) && ranges[n].ID == ranges[0].ID {
+			n++
+		}
+		if err := w.writeSeries(&sections, ranges[:n]); err != nil {
+			return err
+		}
+		ranges = ranges[n:]
+	}
+	return errors.Join(sections.end(), ctx.Err())
+}
+
+func (w *rewriter) writeSeries(sections *sectionWriter, ranges []inputRange) (err error) {
+	id := ranges[0].ID
+	fromOtherInput := func(r inputRange) bool { return r.input != ranges[0].input }
+	if len(w.m.Days) == 0 && slices.ContainsFunc(ranges, fromOtherInput) {
+		err = w.mergeVersions(sections, ranges)
+	} else {
+		err = w.copyRows(sections, ranges)
+	}
+	if err != nil {
+		return fmt.Errorf("copy series %x: %w", id.Bytes(), err)
+	}
+	for _, buf := range w.buffers {
+		if err := sections.writeRows(buf.kind, id, w.rows[id], buf.columns...); err != nil {
+			return err
+		}
+		if buf.kind.RowType == encoding.AggregateRows {
+			for _, n := range buf.counts() {
+				w.m.Samples += n
+			}
+		}
+		for i := range buf.columns {
+			buf.columns[i] = buf.columns[i][:0]
+		}
+	}
+	return nil
+}
+
+// copyRows writes histograms directly and buffers all other rows.
+func (w *rewriter) copyRows(sections *sectionWriter, ranges []inputRange) (err error) {
+	for _, r := range ranges {
+		var points []downsample.Point
+		if kind := r.source.Kind; kind.Scale == encoding.ChunkScale {
+			points, err = r.cursor.Histograms(*r.RowRange, nil)
+		} else {
+			err = w.buffer(kind).read(r)
+		}
+		if err == nil && len(points) > 0 {
+			err = sections.writePoints(r.ID, w.rows[r.ID], points)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (w *rewriter) buffer(kind encoding.Kind) *rowBuffer {
+	i := slices.IndexFunc(w.buffers, func(buf *rowBuffer) bool { return buf.kind == kind })
+	if i < 0 {
+		i, w.buffers = len(w.buffers), append(w.buffers, newRowBuffer(kind))
+	}
+	return w.buffers[i]
+}
+
+func newRowBuffer(kind encoding.Kind) *rowBuffer {
+	return &rowBuffer{kind, make([][]int64, len(kind.Columns()))}
+}
+
+func (buf *rowBuffer) counts() []int64 {
+	return buf.columns[slices.Index(buf.kind.Columns(), encoding.Count)]
+}
+
+// read appends the unmasked rows of r.
+func (buf *rowBuffer) read(r inputRange) error { return r.cursor.Rows(*r.RowRange, buf.columns) }

@@ -1,0 +1,63 @@
+package build
+
+import (
+	"context"
+	"os"
+	"path"
+	"path/filepath"
+
+	"github.com/prometheus/prometheus/tsdb"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+)
+
+// Shipper converts TSDB blocks to Parquet blocks and uploads them.
+type Shipper struct {
+	Ranges            block.Ranges
+	KeepReplicaLabels []string // See Input.
+	TargetFileSize    int64
+}
+
+// Ship converts and uploads b and returns the published manifests. dir must be empty. To limit disk usage, each file is
+// uploaded and removed as soon as it is complete.
+func (s Shipper) Ship(
+	ctx context.Context, bkt objstore.Bucket, tenant, dir string, b tsdb.BlockReader,
+) (written []*block.Manifest, err error) {
+	meta := b.Meta()
+	in := Input{
+		TSDBBlocks: []tsdb.BlockReader{b}, Sources: meta.Compaction.Sources, KeepReplicaLabels: s.KeepReplicaLabels, TargetFileSize: s.TargetFileSize,
+		OnFile: func(o block.File) error {
+			if err := catalog.UploadFile(ctx, bkt, tenant, dir, o); err != nil {
+				return err
+			}
+			return os.Remove(filepath.Join(dir, path.Base(o.Name)))
+		},
+	}
+	for _, tr := range split(s.Ranges, meta) {
+		in.From, in.To = tr.From, tr.To
+		m, err := Write(ctx, dir, in)
+		if err != nil {
+			return written, err
+		}
+		if err := catalog.Publish(ctx, bkt, tenant, m); err != nil {
+			return written, err
+		}
+		written = append(written, m)
+	}
+	return written, nil
+}
+
+// split returns the time ranges of the blocks to write for b: the base range that contains it or, failing that, every
+// day that it overlaps.
+func split(ranges block.Ranges, b tsdb.BlockMeta) (out []block.TimeRange) {
+	tr := block.TSDBRange(b)
+	if base := ranges.Base(tr.From); tr.To <= base.To {
+		return []block.TimeRange{base}
+	}
+	for day := ranges.Day(tr.From); day.From < tr.To; day = ranges.Day(day.To) {
+		out = append(out, day)
+	}
+	return out
+}

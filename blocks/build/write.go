@@ -1,0 +1,324 @@
+package build
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/tsdb/chunks"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/pkg/dedup"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Input describes a raw block to write.
+type Input struct {
+	From, To int64 // Half-open time range in Unix milliseconds.
+	// TSDBBlocks and Blocks supply the samples. For deduplication they must also cover the margin given by
+	// dedup.Around. If values conflict at a timestamp, the one backed by the most sources wins.
+	TSDBBlocks []tsdb.BlockReader
+	Blocks     []Block
+	// Sources are recorded in the manifest. They need not be sorted.
+	Sources []ulid.ULID
+	// ReplicaLabels are the labels by which to deduplicate HA replicas. If empty, series are written unchanged.
+	ReplicaLabels []string
+	// KeepReplicaLabels are the HA replica labels of a block that is not to be deduplicated. If no series has a second
+	// HA replica, they are recorded as SingleReplicaLabels, which saves writing a deduplicated block later.
+	KeepReplicaLabels []string
+	Now               int64 // Unix milliseconds.
+	// OnFile, if set, is called for each completed file and may delete it.
+	OnFile func(block.File) error
+	// TargetFileSize is the size in bytes above which no more metrics are added to a file. The default is 128 MiB.
+	TargetFileSize int64
+}
+
+// Block is an existing Parquet block used as input.
+type Block struct {
+	*block.Manifest
+	Reader *scan.Reader
+	Tenant string
+}
+
+const defaultFileSize = 128 << 20
+
+// Write writes a raw block into the existing directory dir, verifies its files and returns its manifest. It holds all
+// label sets and a few megabytes of samples in memory.
+func Write(ctx context.Context, dir string, in Input) (m *block.Manifest, err error) {
+	defer func() {
+		if p := recover(); p != nil { // TSDB index readers can panic on corrupt input.
+			m, err = nil, series.Errorf(series.Corrupt, "read blocks: %v", p)
+		}
+	}()
+	if in.TargetFileSize == 0 {
+		in.TargetFileSize = defaultFileSize
+	}
+	m = &block.Manifest{Version: block.Version, From: in.From, To: in.To, Sources: slices.Clone(in.Sources)}
+	overlapping := slices.DeleteFunc(slices.Clone(in.Blocks), func(b Block) bool { return b.From >= m.To || b.To <= m.From })
+	// A deduplicated block must not list more tombstones than its non-deduplicated counterpart, or it would supersede
+	// it.
+	isDeduplicated := func(b Block) bool { return len(b.ReplicaLabels) > 0 }
+	inherit(m, overlapping, len(in.ReplicaLabels) == 0 || slices.ContainsFunc(overlapping, isDeduplicated))
+	w := newWriter(dir, m, in)
+	defer func() { err = errors.Join(err, w.close()) }()
+	metrics, err := w.begin(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return m, w.writeAll(ctx, metrics, w.writeMetric)
+}
+
+func newWriter(dir string, m *block.Manifest, in Input) *writer {
+	return &writer{
+		in: in, dir: dir, m: m, hasher: encoding.Hasher{Without: union(in.ReplicaLabels, in.KeepReplicaLabels)},
+		haReplicaIndex: map[string]int32{}, rows: map[encoding.ID]uint32{}, files: map[encoding.Kind]*file{},
+	}
+}
+
+// begin opens the inputs, writes the series table and returns the sorted metric names.
+func (w *writer) begin(ctx context.Context) ([]string, error) {
+	if err := w.open(ctx); err != nil {
+		return nil, err
+	}
+	if err := w.writeTable(ctx); err != nil {
+		return nil, fmt.Errorf("write series table: %w", err)
+	}
+	return w.metrics(ctx)
+}
+
+// writeAll calls write for each metric and then finishes all open files.
+func (w *writer) writeAll(
+	ctx context.Context, metrics []string, write func(ctx context.Context, metric string) error,
+) error {
+	for _, metric := range metrics {
+		if err := write(ctx, metric); err != nil {
+			return fmt.Errorf("write %s: %w", metric, err)
+		}
+	}
+	for _, kind := range w.kinds() {
+		if err := w.finish(kind); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// inherit copies the inputs' retention state to m and, if addTombstones is set, adds their tombstones to its sources. A
+// filter stays in Expired only if every input has it: only retention may drop visible data, after checking that it has
+// been downsampled.
+func inherit(m *block.Manifest, inputs []Block, addTombstones bool) {
+	for _, b := range inputs {
+		m.PartiallyExpired = block.UnionFilters(m.PartiallyExpired, b.PartiallyExpired)
+		for _, f := range b.Expired {
+			if slices.ContainsFunc(inputs, func(o Block) bool { return !slices.ContainsFunc(o.Expired, f.Equal) }) {
+				m.PartiallyExpired = block.UnionFilters(m.PartiallyExpired, []block.Filter{f})
+			} else {
+				m.Expired = block.UnionFilters(m.Expired, []block.Filter{f})
+			}
+		}
+		for i := 0; addTombstones && i < len(b.Tombstones()); i++ {
+			m.Sources = append(m.Sources, b.Tombstones()[i].ID)
+		}
+	}
+	slices.SortFunc(m.Sources, ulid.ULID.Compare)
+	m.Sources = slices.Compact(m.Sources)
+}
+
+type writer struct {
+	in             Input
+	dir            string
+	m              *block.Manifest
+	inputs         []inputReader
+	hasher         encoding.Hasher
+	haReplicas     []string                // Joined replica label values of each HA replica.
+	haReplicaIndex map[string]int32        // Inverse of haReplicas.
+	rows           map[encoding.ID]uint32  // Series table row by ID.
+	files          map[encoding.Kind]*file // Open files.
+
+	// Buffers reused across series.
+	values     []string
+	iterator   chunkenc.Iterator
+	joined     scan.FloatIterator
+	scratch    scan.FloatIterator
+	decimals   samples
+	floats     samples
+	histograms []chunks.Meta
+}
+
+// samples buffers one series in the representation that encoding.Writer accepts.
+type samples struct {
+	times, values, starts []int64
+	hasStarts             bool
+}
+
+func (s *samples) clear() {
+	*s = samples{times: s.times[:0], values: s.values[:0], starts: s.starts[:0]}
+}
+
+func (s *samples) add(t, v, start int64) {
+	s.times, s.values, s.starts = append(s.times, t), append(s.values, v), append(s.starts, start)
+	s.hasStarts = s.hasStarts || start != 0
+}
+
+func (w *writer) open(ctx context.Context) error {
+	for _, b := range w.in.TSDBBlocks {
+		o, err := newTSDBReader(b)
+		if err != nil {
+			return err
+		}
+		w.inputs = append(w.inputs, o)
+	}
+	from, to := w.in.From, w.in.To-1
+	if len(w.in.ReplicaLabels) > 0 {
+		from, to = dedup.Around(from, to, w.in.Now)
+	}
+	for _, b := range w.in.Blocks {
+		q := b.Reader.Querier(b.Tenant, []*block.Manifest{b.Manifest}, max(from, b.From), min(to, b.To-1))
+		w.inputs = append(w.inputs, &parquetReader{Block: b, q: q})
+	}
+	return ctx.Err()
+}
+
+func (w *writer) close() error {
+	var errs []error
+	for _, o := range w.inputs {
+		errs = append(errs, o.close())
+	}
+	for _, f := range w.files { // Files remain open only after an error.
+		errs = append(errs, f.Close())
+	}
+	return errors.Join(errs...)
+}
+
+// seriesKey identifies a series within a metric. haReplica is an index into writer.haReplicas.
+type seriesKey struct {
+	id        encoding.ID
+	haReplica int32
+}
+
+func (w *writer) key(ls labels.Labels) seriesKey {
+	haReplica := ""
+	if len(w.hasher.Without) > 0 {
+		w.values = w.values[:0]
+		for _, name := range w.hasher.Without {
+			w.values = append(w.values, ls.Get(name))
+		}
+		haReplica = strings.Join(w.values, "\xff")
+	}
+	idx, ok := w.haReplicaIndex[haReplica]
+	if !ok {
+		idx = int32(len(w.haReplicas))
+		haReplica = strings.Clone(haReplica)
+		w.haReplicaIndex[haReplica], w.haReplicas = idx, append(w.haReplicas, haReplica)
+	}
+	return seriesKey{w.hasher.ID(ls), idx}
+}
+
+// labelSetRef locates a label set in one of the inputs.
+type labelSetRef struct {
+	ref       uint64
+	input     int32
+	haReplica int32
+}
+
+// labelSets collects the inputs' label sets and label names, and reports whether any series has several HA replicas.
+func (w *writer) labelSets(
+	ctx context.Context,
+) (seen map[encoding.ID]labelSetRef, names map[string]bool, hasHAReplicas bool, err error) {
+	seen, names = map[encoding.ID]labelSetRef{}, map[string]bool{}
+	for i, o := range w.inputs {
+		err := o.eachLabelSet(ctx, w.in.From, w.in.To, func(ref uint64, ls labels.Labels) seriesKey {
+			k := w.key(ls)
+			prev, ok := seen[k.id]
+			if !ok {
+				seen[k.id] = labelSetRef{ref, int32(i), k.haReplica}
+			}
+			if other := ok && prev.haReplica != k.haReplica; !ok || other { // One HA replica may lack the replica label.
+				hasHAReplicas = hasHAReplicas || other
+				ls.Range(func(l labels.Label) { names[l.Name] = true })
+			}
+			return k
+		})
+		if err != nil {
+			return nil, nil, false, err
+		}
+	}
+	delete(names, labels.MetricName)
+	return seen, names, hasHAReplicas, nil
+}
+
+func (w *writer) writeTable(ctx context.Context) error {
+	seen, names, hasHAReplicas, err := w.labelSets(ctx)
+	if err == nil && hasHAReplicas && len(w.in.KeepReplicaLabels) > 0 {
+		w.hasher.Without = nil
+		seen, names, _, err = w.labelSets(ctx)
+	}
+	if err != nil {
+		return err
+	}
+	for _, name := range w.hasher.Without {
+		switch {
+		case !names[name]:
+		case slices.Contains(w.in.KeepReplicaLabels, name):
+			w.m.SingleReplicaLabels = append(w.m.SingleReplicaLabels, name)
+		default:
+			delete(names, name)
+			w.m.ReplicaLabels = append(w.m.ReplicaLabels, name)
+		}
+	}
+	for _, b := range w.in.Blocks {
+		w.m.ReplicaLabels = append(w.m.ReplicaLabels, b.ReplicaLabels...)
+	}
+	slices.Sort(w.m.ReplicaLabels)
+	w.m.ReplicaLabels = slices.Compact(w.m.ReplicaLabels)
+	w.m.Labels = slices.Sorted(maps.Keys(names))
+	ids := slices.SortedFunc(maps.Keys(seen), encoding.ID.Compare)
+	for row, id := range ids {
+		w.rows[id] = uint32(row)
+	}
+	w.m.Series = len(ids)
+	f, err := w.create()
+	if err != nil {
+		return err
+	}
+	err = encoding.WriteTable(f, ids, w.m.Labels, func(row int) (labels.Labels, error) {
+		loc := seen[ids[row]]
+		return w.inputs[loc.input].labels(loc.ref)
+	})
+	if err == nil {
+		w.m.SeriesTable, err = f.finish(w.fileName, func(r io.ReaderAt, size int64) error {
+			table, err := encoding.OpenTable(r, size)
+			if err == nil && !slices.Equal(table.IDs, ids) {
+				err = errors.New("series IDs differ from those written")
+			}
+			return err
+		})
+	}
+	if err == nil {
+		err = w.notify(w.m.SeriesTable)
+	}
+	return errors.Join(err, f.Close())
+}
+
+// metrics returns the sorted metric names of all inputs.
+func (w *writer) metrics(ctx context.Context) (all []string, err error) {
+	for _, o := range w.inputs {
+		names, err := o.metrics(ctx)
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, names...)
+	}
+	slices.Sort(all)
+	return slices.Compact(all), nil
+}

@@ -1,0 +1,519 @@
+package build
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"math"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/value"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/tsdb/tsdbutil"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/pkg/bucket/blocktest"
+	"github.com/varvedb/varve/pkg/dedup"
+)
+
+const (
+	from = int64(1_749_945_600_000) // Midnight UTC.
+	hour = int64(3_600_000)
+)
+
+type testSeries struct {
+	labels labels.Labels
+	points []promql.FPoint
+}
+
+func createTSDBBlock(t testing.TB, all []testSeries) tsdb.BlockReader {
+	t.Helper()
+	var series []storage.Series
+	for _, s := range all {
+		series = append(series, promql.NewStorageSeries(promql.Series{Metric: s.labels, Floats: s.points}))
+	}
+	return openTSDBBlock(t, series)
+}
+
+func openTSDBBlock(t testing.TB, series []storage.Series) tsdb.BlockReader {
+	t.Helper()
+	dir, err := tsdb.CreateBlock(series, t.TempDir(), 1000*hour, slog.New(slog.DiscardHandler))
+	if err != nil {
+		t.Fatal(err)
+	}
+	b, err := tsdb.OpenBlock(nil, dir, nil, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { b.Close() })
+	return b
+}
+
+// mustWrite writes a block and returns its manifest and directory.
+func mustWrite(t testing.TB, in Input) (*block.Manifest, string) {
+	t.Helper()
+	dir := t.TempDir()
+	m, err := Write(t.Context(), dir, in)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return m, dir
+}
+
+// readBack decodes a metric's samples directly from the block's files, keyed by seriesName.
+func readBack(t testing.TB, m *block.Manifest, dir, metric string) map[string][]promql.FPoint {
+	t.Helper()
+	file := func(o block.File) *os.File {
+		f, err := os.Open(filepath.Join(dir, filepath.Base(o.Name)))
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { f.Close() })
+		return f
+	}
+	tableFile := file(m.SeriesTable)
+	table, err := encoding.OpenTable(tableFile, m.SeriesTable.Bytes)
+	if err != nil {
+		t.Fatal(err)
+	}
+	names := make([]string, len(table.IDs))
+	for _, label := range table.Names() {
+		column, err := table.ReadLabel(tableFile, label)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for row := range names {
+			if v := column.Values[column.Indexes[row]]; v != "" {
+				names[row] += fmt.Sprintf("%s=%q ", label, v)
+			}
+		}
+	}
+	found := map[string][]promql.FPoint{}
+	for _, o := range m.Data {
+		if !slices.Contains(o.Metrics, metric) {
+			continue
+		}
+		r := file(o)
+		f, err := encoding.Open(r, o.Bytes)
+		if err != nil {
+			t.Fatal(err)
+		}
+		section, err := f.Section(metric)
+		if err != nil {
+			t.Fatal(err)
+		}
+		cursor, first := f.Cursor(r), section.First
+		for _, run := range section.Series {
+			times, err := cursor.Read(encoding.Time, nil, first, int64(run.N))
+			if err != nil {
+				t.Fatal(err)
+			}
+			values, err := cursor.Read(encoding.Value, nil, first, int64(run.N))
+			if err != nil {
+				t.Fatal(err)
+			}
+			for i, ts := range times {
+				found[names[run.Row]] = append(found[names[run.Row]], promql.FPoint{T: ts, F: encoding.Float(values[i], f.Scale)})
+			}
+			first += int64(run.N)
+		}
+	}
+	for _, points := range found {
+		slices.SortFunc(points, func(a, b promql.FPoint) int { return int(a.T - b.T) })
+	}
+	return found
+}
+
+func seriesName(ls labels.Labels, without ...string) string {
+	var b strings.Builder
+	ls.Range(func(l labels.Label) {
+		if l.Name != labels.MetricName && !slices.Contains(without, l.Name) {
+			fmt.Fprintf(&b, "%s=%q ", l.Name, l.Value)
+		}
+	})
+	return b.String()
+}
+
+func equalPoints(a, b []promql.FPoint) bool {
+	return slices.EqualFunc(a, b, func(a, b promql.FPoint) bool { return a.T == b.T && math.Float64bits(a.F) == math.Float64bits(b.F) })
+}
+
+func TestWriteLossless(t *testing.T) {
+	rng := rand.New(rand.NewPCG(1, 2))
+	special := []float64{math.NaN(), math.Float64frombits(value.StaleNaN), math.Inf(1), math.Inf(-1), math.Copysign(0, -1), 1 << 63, math.Pi, math.SmallestNonzeroFloat64}
+	kinds := map[string]func() float64{
+		"util":  func() float64 { return float64(rng.IntN(101)) },
+		"power": func() float64 { return math.Round(rng.Float64()*700_000) / 1000 },
+		"ratio": rng.Float64,
+		"mixed": func() float64 {
+			return []float64{special[rng.IntN(len(special))], float64(rng.IntN(5))}[min(1, rng.IntN(50))]
+		},
+		"silent": nil,
+	}
+	var blocks []tsdb.BlockReader
+	want := map[string][]testSeries{}
+	for n := range int64(2) { // Two TSDB blocks within one day.
+		var all []testSeries
+		for name, next := range kinds {
+			for i := range 30 {
+				s := testSeries{labels: labels.FromStrings("__name__", name, "cluster", fmt.Sprint("c", i%3), "gpu", fmt.Sprint(i), "k8s.pod/name", fmt.Sprint("pod-", i/2))}
+				ts := from + n*6*hour
+				for next != nil && i%5 != int(n) && len(s.points) < 300 {
+					s.points = append(s.points, promql.FPoint{T: ts, F: next()})
+					ts += 1 + rng.Int64N(60_000)
+				}
+				if len(s.points) > 0 {
+					all = append(all, s)
+					want[name] = append(want[name], s)
+				}
+			}
+		}
+		blocks = append(blocks, createTSDBBlock(t, all))
+	}
+	m, dir := mustWrite(t, Input{From: from, To: from + 24*hour, TSDBBlocks: blocks, ReplicaLabels: []string{"replica"}, Now: from + 48*hour})
+	if m.Series != 30 || m.Samples == 0 {
+		t.Errorf("%d label sets, %d samples", m.Series, m.Samples)
+	}
+	for name, all := range want {
+		got := readBack(t, m, dir, name)
+		points := map[string][]promql.FPoint{}
+		for _, s := range all {
+			points[seriesName(s.labels)] = append(points[seriesName(s.labels)], s.points...)
+		}
+		if len(got) != len(points) {
+			t.Errorf("%s: %d series, want %d", name, len(got), len(points))
+		}
+		for series, want := range points {
+			if !equalPoints(got[series], want) {
+				t.Errorf("%s{%s}: got %.300v\nwant %.300v", name, series, got[series], want)
+			}
+		}
+	}
+}
+
+func TestWriteClipsToTimeRange(t *testing.T) {
+	s := testSeries{labels: labels.FromStrings("__name__", "up", "job", "x")}
+	for ts := from - 2*hour; ts < from+26*hour; ts += hour / 4 {
+		s.points = append(s.points, promql.FPoint{T: ts, F: 1})
+	}
+	after := testSeries{labels: labels.FromStrings("__name__", "up", "job", "y"), points: []promql.FPoint{{T: from + 24*hour, F: 1}}}
+	m, dir := mustWrite(t, Input{From: from, To: from + 24*hour, TSDBBlocks: []tsdb.BlockReader{createTSDBBlock(t, []testSeries{s, after})}, Now: from + 48*hour})
+	got := readBack(t, m, dir, "up")
+	if points := got[`job="x" `]; len(got) != 1 || len(points) != 96 || points[0].T != from || points[95].T != from+24*hour-hour/4 {
+		t.Errorf("got %v", got)
+	}
+}
+
+// appendTSDBBlock returns a TSDB block with the samples that add appends.
+func appendTSDBBlock(t testing.TB, add func(app storage.AppenderV2)) tsdb.BlockReader {
+	t.Helper()
+	b, err := tsdb.OpenBlock(nil, blocktest.Write(t, add), nil, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { b.Close() })
+	return b
+}
+
+// selectSamples returns the matching samples as text, keyed by series.
+func selectSamples(t testing.TB, q storage.Querier, matchers ...*labels.Matcher) map[string][]string {
+	t.Helper()
+	if len(matchers) == 0 {
+		matchers = append(matchers, labels.MustNewMatcher(labels.MatchRegexp, labels.MetricName, ".+"))
+	}
+	found := map[string][]string{}
+	set := q.Select(t.Context(), true, nil, matchers...)
+	for set.Next() {
+		s := set.At()
+		it := s.Iterator(nil)
+		for kind := it.Next(); kind != chunkenc.ValNone; kind = it.Next() {
+			sample := fmt.Sprint(it.AtT(), " from ", it.AtST(), ": ")
+			if kind == chunkenc.ValFloat {
+				_, v := it.At()
+				sample += fmt.Sprintf("%x", math.Float64bits(v))
+			} else {
+				_, h := it.AtFloatHistogram(nil)
+				sample += h.String()
+			}
+			found[s.Labels().String()] = append(found[s.Labels().String()], sample)
+		}
+		if it.Err() != nil {
+			t.Fatal(it.Err())
+		}
+	}
+	if set.Err() != nil {
+		t.Fatal(set.Err())
+	}
+	return found
+}
+
+func newDirReader(dir string) *scan.Reader { return scan.NewReader(scan.Dir(dir), 1<<20, nil) }
+
+// Integer and float histograms, type changes within a series, start timestamps and special floats must read back as
+// they do from TSDB, even after the block is rewritten.
+func TestWriteMatchesTSDB(t *testing.T) {
+	rng := rand.New(rand.NewPCG(11, 12))
+	b := appendTSDBBlock(t, func(app storage.AppenderV2) {
+		for i := range 20 {
+			ts, started := from, from-hour
+			for n := range 400 {
+				ts += 1 + rng.Int64N(60_000)
+				if rng.IntN(100) == 0 {
+					started = ts
+				}
+				start := started * int64(i%2)
+				ls := labels.FromStrings("__name__", fmt.Sprint("metric_", i/5), "gpu", fmt.Sprint(i), "job", "x")
+				var err error
+				switch kind := (i + n/150) % 4; kind {
+				case 0, 1:
+					v := float64(rng.IntN(100))
+					if rng.IntN(50) == 0 {
+						v = []float64{math.Pi, math.Inf(1), math.Float64frombits(value.StaleNaN)}[rng.IntN(3)]
+					}
+					_, err = app.Append(0, ls, start, ts, v, nil, nil, storage.AppendV2Options{})
+				case 2:
+					_, err = app.Append(0, ls, start, ts, 0, tsdbutil.GenerateTestHistogram(int64(n)), nil, storage.AppendV2Options{})
+				case 3:
+					_, err = app.Append(0, ls, start, ts, 0, nil, tsdbutil.GenerateTestFloatHistogram(int64(n)), storage.AppendV2Options{})
+				}
+				if err != nil {
+					t.Fatal(err)
+				}
+			}
+		}
+	})
+	to := from + 24*hour
+	q, err := tsdb.NewBlockQuerier(b, from, to-1)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer q.Close()
+	want := selectSamples(t, q)
+	if len(want) != 20 {
+		t.Fatalf("%d series", len(want))
+	}
+	m, dir := mustWrite(t, Input{From: from, To: to, TSDBBlocks: []tsdb.BlockReader{b}, ReplicaLabels: []string{"replica"}, Now: to + hour})
+	rewritten, rewrittenDir := mustWrite(t, Input{From: from, To: to, Blocks: []Block{{m, newDirReader(dir), "t"}}, Now: to + hour})
+	if rewritten.Samples != m.Samples || m.Samples != 20*400 || rewritten.SeriesTable.MetadataChecksum != m.SeriesTable.MetadataChecksum || !slices.Equal(m.Labels, []string{"gpu", "job"}) {
+		t.Errorf("original: %+v\nrewritten: %+v", m, rewritten)
+	}
+	for _, written := range []struct {
+		*block.Manifest
+		dir string
+	}{{m, dir}, {rewritten, rewrittenDir}} {
+		querier := newDirReader(written.dir).Querier("t", []*block.Manifest{written.Manifest}, from, to-1)
+		got := selectSamples(t, querier)
+		for name, samples := range want {
+			for i := range samples {
+				if i >= len(got[name]) || got[name][i] != samples[i] {
+					t.Errorf("%s: sample %d is %q, want %q", name, i, got[name][min(i, len(got[name])-1):], samples[i])
+					break
+				}
+			}
+		}
+		if len(got) != len(want) {
+			t.Errorf("%d series, want %d", len(got), len(want))
+		}
+		if err := querier.Close(); err != nil {
+			t.Error(err)
+		}
+	}
+}
+
+// A lone Prometheus may change its replica label between days. Its blocks count as deduplicated but still expose the
+// label.
+func TestWriteSingleReplica(t *testing.T) {
+	series := func(day int64, replica, gpu string) testSeries {
+		ls := labels.FromStrings("__name__", "util", "gpu", gpu, "replica", replica)
+		return testSeries{labels: ls, points: []promql.FPoint{{T: from + day*24*hour, F: float64(day)}}}
+	}
+	dir, replica := t.TempDir(), []string{"other", "replica"}
+	var written []*block.Manifest
+	for day, input := range [][]testSeries{
+		{series(0, "a", "0"), series(0, "a", "1")}, {series(1, "b", "0")}, {series(2, "a", "0"), series(2, "b", "0")},
+	} {
+		from := from + int64(day)*24*hour
+		m, err := Write(t.Context(), dir, Input{From: from, To: from + 24*hour, TSDBBlocks: []tsdb.BlockReader{createTSDBBlock(t, input)}, KeepReplicaLabels: replica, Now: from + 48*hour})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if m.Deduplicated(replica) != (day < 2) || m.Deduplicated(nil) != (day == 2) {
+			t.Errorf("day %d: %+v", day, m)
+		}
+		if _, err := m.Encode("t"); err != nil { // Assigns the name.
+			t.Fatal(err)
+		}
+		written = append(written, m)
+	}
+	got := selectSamples(t, newDirReader(dir).Querier("t", written, from, from+72*hour))
+	want := map[string]int{
+		`{__name__="util", gpu="0", replica="a"}`: 2, `{__name__="util", gpu="0", replica="b"}`: 2, `{__name__="util", gpu="1", replica="a"}`: 1,
+	}
+	for name, n := range want {
+		if len(got[name]) != n || len(got) != len(want) {
+			t.Errorf("%s has %d samples, want %d; there are %d series", name, len(got[name]), n, len(got))
+		}
+	}
+}
+
+// Backfill adds samples but does not overwrite existing ones.
+func TestWriteBackfill(t *testing.T) {
+	series := func(v float64, gpu string, hours ...int64) testSeries {
+		s := testSeries{labels: labels.FromStrings("__name__", "util", "gpu", gpu)}
+		for _, h := range hours {
+			s.points = append(s.points, promql.FPoint{T: from + h*hour, F: v})
+		}
+		return s
+	}
+	first, dir := mustWrite(t, Input{From: from, To: from + 24*hour, TSDBBlocks: []tsdb.BlockReader{createTSDBBlock(t, []testSeries{series(1, "a", 1, 3, 5)})}, Now: from + 48*hour})
+	backfill := createTSDBBlock(t, []testSeries{series(2, "a", 2, 3, 6, 30), series(2, "b", 4)})
+	second, dir := mustWrite(t, Input{
+		From: from, To: from + 24*hour, TSDBBlocks: []tsdb.BlockReader{backfill}, Blocks: []Block{{first, newDirReader(dir), "t"}}, Now: from + 48*hour,
+	})
+	got := readBack(t, second, dir, "util")
+	want := []promql.FPoint{{T: from + hour, F: 1}, {T: from + 2*hour, F: 2}, {T: from + 3*hour, F: 1}, {T: from + 5*hour, F: 1}, {T: from + 6*hour, F: 2}}
+	if !equalPoints(got[`gpu="a" `], want) || len(got[`gpu="b" `]) != 1 {
+		t.Errorf("got %v", got)
+	}
+}
+
+// Ingester replicas collapse into one series, and HA replicas are deduplicated as they are at query time.
+func TestWriteDeduplicates(t *testing.T) {
+	rng := rand.New(rand.NewPCG(3, 4))
+	var all []testSeries
+	for haReplica := range 2 {
+		for gpu := range 5 {
+			s := testSeries{labels: labels.FromStrings("__name__", "util", "gpu", fmt.Sprint(gpu), "replica", fmt.Sprint(haReplica))}
+			for ts := from + int64(haReplica)*7000; ts < from+25*hour; ts += 15_000 {
+				if rng.IntN(500) > 0 {
+					s.points = append(s.points, promql.FPoint{T: ts, F: float64(rng.IntN(100))})
+				}
+			}
+			all = append(all, s)
+		}
+	}
+	now := from + 48*hour
+	b := createTSDBBlock(t, all)
+	m, dir := mustWrite(t, Input{From: from, To: from + 24*hour, TSDBBlocks: []tsdb.BlockReader{b, b}, ReplicaLabels: []string{"replica"}, Now: now})
+	if !slices.Equal(m.ReplicaLabels, []string{"replica"}) || !slices.Equal(m.Labels, []string{"gpu"}) {
+		t.Errorf("replica labels %v, labels %v", m.ReplicaLabels, m.Labels)
+	}
+	got := readBack(t, m, dir, "util")
+	for gpu := range 5 {
+		var haReplicas []dedup.Twin
+		for haReplica := range 2 {
+			haReplicas = append(haReplicas, dedup.Twin{ID: fmt.Sprint(haReplica), Samples: promql.NewStorageSeries(promql.Series{Floats: all[haReplica*5+gpu].points})})
+		}
+		var want []promql.FPoint
+		for it := dedup.Iterate(nil, dedup.Series{Twins: haReplicas, From: from, To: from + 24*hour - 1, Now: now}); it.Next() != chunkenc.ValNone; {
+			ts, v := it.At()
+			want = append(want, promql.FPoint{T: ts, F: v})
+		}
+		if name := fmt.Sprintf("gpu=%q ", fmt.Sprint(gpu)); len(want) < 5000 || !equalPoints(got[name], want) {
+			t.Errorf("%s: %d samples, want %d", name, len(got[name]), len(want))
+		}
+	}
+}
+
+// BenchmarkWrite writes 2h and daily blocks for 100 GPUs scraped every 15s.
+func BenchmarkWrite(b *testing.B) {
+	for name, hours := range map[string]int64{"2h": 2, "day": 24} {
+		b.Run(name, func(b *testing.B) {
+			var all []testSeries
+			rng := rand.New(rand.NewPCG(5, 6))
+			for m := range 480 / hours / 6 {
+				for gpu := range 100 {
+					s := testSeries{labels: labels.FromStrings("__name__", fmt.Sprint("DCGM_", m), "cluster", "c", "node", fmt.Sprint(gpu/8), "UUID", fmt.Sprint("GPU-", gpu))}
+					v := 0.
+					for ts := from; ts < from+hours*hour; ts += 15_000 {
+						if rng.IntN(3) == 0 {
+							v = float64(rng.IntN(100_000)) / []float64{1, 1000}[m%2]
+						}
+						s.points = append(s.points, promql.FPoint{T: ts, F: v})
+					}
+					all = append(all, s)
+				}
+			}
+			in := Input{From: from, To: from + hours*hour, TSDBBlocks: []tsdb.BlockReader{createTSDBBlock(b, all)}, Now: from + 48*hour}
+			var m *block.Manifest
+			b.ResetTimer()
+			for b.Loop() {
+				var err error
+				if m, err = Write(context.Background(), b.TempDir(), in); err != nil {
+					b.Fatal(err)
+				}
+			}
+			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/float64(m.Samples), "ns/sample")
+			b.ReportMetric(float64(m.Bytes())/float64(m.Samples), "B/sample")
+		})
+	}
+}
+
+// The manifest records the replica label even if only one of the HA replicas has it.
+func TestWriteMissingReplicaLabel(t *testing.T) {
+	var blocks []tsdb.BlockReader
+	for _, ls := range []labels.Labels{labels.FromStrings("__name__", "up"), labels.FromStrings("__name__", "up", "replica", "b")} {
+		blocks = append(blocks, createTSDBBlock(t, []testSeries{{ls, []promql.FPoint{{T: from, F: 1}}}}))
+	}
+	m, _ := mustWrite(t, Input{From: from, To: from + 24*hour, TSDBBlocks: blocks, ReplicaLabels: []string{"other", "replica"}, Now: from + 48*hour})
+	if !slices.Equal(m.ReplicaLabels, []string{"replica"}) || len(m.Labels) > 0 {
+		t.Errorf("replica labels %q, labels %q", m.ReplicaLabels, m.Labels)
+	}
+}
+
+func TestQueryUnboundedRange(t *testing.T) {
+	m, dir := mustWrite(t, Input{From: from, To: from + 24*hour, TSDBBlocks: []tsdb.BlockReader{
+		createTSDBBlock(t, []testSeries{{labels.FromStrings("__name__", "up"), []promql.FPoint{{T: from, F: 1}}}}),
+	}})
+	q := scan.NewReader(scan.Dir(dir), 1<<20, nil).Querier("t", []*block.Manifest{m}, math.MinInt64, math.MaxInt64)
+	defer q.Close()
+	if got := selectSamples(t, q); len(got) != 1 {
+		t.Errorf("got %v", got)
+	}
+}
+
+// Imported TSDB blocks may contain series without a metric name.
+func TestWriteUnnamedSeries(t *testing.T) {
+	point := []promql.FPoint{{T: from, F: 1}}
+	first, dir := mustWrite(t, Input{From: from, To: from + 24*hour, TSDBBlocks: []tsdb.BlockReader{
+		createTSDBBlock(t, []testSeries{{labels.FromStrings("job", "x"), point}, {labels.FromStrings("__name__", "up", "job", "x"), point}}),
+	}})
+	reader := scan.NewReader(scan.Dir(dir), 1<<20, nil)
+	rewritten, dir := mustWrite(t, Input{From: from, To: from + 24*hour, Blocks: []Block{{first, reader, "t"}}})
+	q := scan.NewReader(scan.Dir(dir), 1<<20, nil).Querier("t", []*block.Manifest{rewritten}, from, from)
+	defer q.Close()
+	if got := selectSamples(t, q, labels.MustNewMatcher(labels.MatchEqual, "job", "x")); len(got) != 2 {
+		t.Errorf("got %v", got)
+	}
+	if names, _, err := q.LabelValues(t.Context(), labels.MetricName, nil); !slices.Equal(names, []string{"up"}) {
+		t.Errorf("metrics are %q, %v", names, err)
+	}
+}
+
+// Ingesters often write identical data. Their file names must still differ, because one block may be deleted while
+// another is being uploaded.
+func TestFileNamesUniquePerBlock(t *testing.T) {
+	b := createTSDBBlock(t, []testSeries{{labels.FromStrings("__name__", "up"), []promql.FPoint{{T: from, F: 1}}}})
+	names := map[string]bool{}
+	for ingester := range byte(2) {
+		m, _ := mustWrite(t, Input{From: from, To: from + 2*hour, TSDBBlocks: []tsdb.BlockReader{b}, Sources: []ulid.ULID{{ingester}}})
+		for _, o := range m.Files() {
+			names[o.Name] = true
+		}
+	}
+	if len(names) != 4 {
+		t.Errorf("got files %v, want 4 distinct names", names)
+	}
+}

@@ -1,0 +1,141 @@
+package catalog
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/prometheus/prometheus/tsdb"
+	"github.com/thanos-io/objstore"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Fetch downloads a block's files into dir, for use with scan.Dir, and verifies their hashes. If dir is empty, it only
+// verifies them. A missing or corrupt file yields a series.Corrupt error.
+func Fetch(ctx context.Context, bkt objstore.BucketReader, tenant, dir string, m *block.Manifest) error {
+	if m.Err() != nil {
+		return m.Err()
+	}
+	group, groupCtx := errgroup.WithContext(ctx)
+	group.SetLimit(4)
+	for _, file := range m.Files() {
+		group.Go(func() error {
+			err := fetchFile(groupCtx, bkt, path.Join(block.TenantPrefix(tenant), file.Name), dir, file)
+			if bkt.IsObjNotFoundErr(err) {
+				err = series.Errorf(series.Corrupt, "%w", err)
+			}
+			return err
+		})
+	}
+	return group.Wait()
+}
+
+func fetchFile(ctx context.Context, bkt objstore.BucketReader, object, dir string, file block.File) (err error) {
+	r, err := bkt.Get(ctx, object)
+	if err != nil {
+		return fmt.Errorf("read %s: %w", object, err)
+	}
+	defer r.Close()
+	hash := sha256.New()
+	var dst io.Writer = hash
+	if dir != "" {
+		f, err := os.Create(filepath.Join(dir, path.Base(file.Name)))
+		if err != nil {
+			return err
+		}
+		defer func() { err = errors.Join(err, f.Close()) }()
+		dst = io.MultiWriter(hash, f)
+	}
+	n, err := io.Copy(dst, r)
+	if err != nil {
+		return fmt.Errorf("read %s: %w", object, err)
+	}
+	if !strings.HasPrefix(path.Base(file.Name), hex.EncodeToString(hash.Sum(nil)[:16])+".") {
+		return series.Errorf(series.Corrupt, "read %s: content hash mismatch (read %d bytes, wrote %d)",
+			object, n, file.Bytes)
+	}
+	return nil
+}
+
+// MissingTSDBBlocks returns the TSDB blocks whose samples are not fully present in the bucket. It checks file sizes but
+// not content. Call it before deleting a local copy, because uploaded data may since have disappeared.
+func MissingTSDBBlocks(
+	ctx context.Context, bkt objstore.BucketReader, tenant string, blocks []tsdb.BlockMeta,
+) (series.BlockSet, error) {
+	if len(blocks) == 0 {
+		return nil, nil
+	}
+	bounds := block.TSDBRange(blocks[0])
+	for _, b := range blocks {
+		tr := block.TSDBRange(b)
+		bounds = block.TimeRange{From: min(bounds.From, tr.From), To: max(bounds.To, tr.To)}
+	}
+	bounds.From -= 24 * time.Hour.Milliseconds() // A daily block can start this long before one of its sources.
+	all, err := listRange(ctx, bkt, tenant, block.RawDir, nil, bounds)
+	if err != nil && series.KindOf(err) != series.Corrupt {
+		return nil, err
+	}
+	present, err := filterPresent(ctx, bkt, tenant, Live(all))
+	if err != nil {
+		return nil, err
+	}
+	missing := series.BlockSet{}
+	for _, b := range blocks {
+		if !containsTSDBBlock(present, b) {
+			missing[b.ULID] = struct{}{}
+		}
+	}
+	return missing, nil
+}
+
+// filterPresent returns the blocks for which filesPresent is true.
+func filterPresent(
+	ctx context.Context, bkt objstore.BucketReader, tenant string, all []*block.Manifest,
+) (present []*block.Manifest, err error) {
+	ok := make([]bool, len(all))
+	group, groupCtx := errgroup.WithContext(ctx)
+	group.SetLimit(maxConcurrentReads)
+	for i, m := range all {
+		group.Go(func() (err error) {
+			ok[i], err = filesPresent(groupCtx, bkt, tenant, m)
+			return err
+		})
+	}
+	err = group.Wait()
+	for i, m := range all {
+		if ok[i] {
+			present = append(present, m)
+		}
+	}
+	return present, err
+}
+
+// filesPresent reports whether all of a block's files exist with the expected sizes.
+func filesPresent(ctx context.Context, bkt objstore.BucketReader, tenant string, m *block.Manifest) (bool, error) {
+	if m.Err() != nil {
+		return false, nil
+	}
+	for _, file := range m.Files() {
+		attributes, err := bkt.Attributes(ctx, path.Join(block.TenantPrefix(tenant), file.Name))
+		switch {
+		case bkt.IsObjNotFoundErr(err):
+			return false, nil
+		case err != nil:
+			return false, fmt.Errorf("stat object %s: %w", file.Name, err)
+		case attributes.Size != file.Bytes:
+			return false, nil
+		}
+	}
+	return true, nil
+}

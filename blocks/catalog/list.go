@@ -1,0 +1,139 @@
+package catalog
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"path"
+
+	"github.com/thanos-io/objstore"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Tenants returns the tenants that have data in the bucket.
+func Tenants(ctx context.Context, bkt objstore.BucketReader) (tenants []string, err error) {
+	err = bkt.Iter(ctx, block.RootPrefix+"/", func(name string) error {
+		tenants = append(tenants, path.Base(name))
+		return nil
+	})
+	if err != nil {
+		return nil, fmt.Errorf("list %s: %w", block.RootPrefix, err)
+	}
+	return tenants, nil
+}
+
+// maxConcurrentReads limits parallel bucket requests. A year of data has about 750 raw manifests.
+const maxConcurrentReads = 64
+
+// List returns a tenant's raw blocks, sorted by start time and with tombstones attached. Manifests in known are not
+// downloaded again.
+//
+// On error, List also returns the manifests that it could read. The error is of kind series.Corrupt only if the list is
+// otherwise complete; corrupt manifests then appear as placeholders with a non-nil Err.
+func List(
+	ctx context.Context, bkt objstore.BucketReader, tenant string, known []*block.Manifest,
+) (all []*block.Manifest, err error) {
+	return listRange(ctx, bkt, tenant, block.RawDir, known, block.TimeRange{From: math.MinInt64, To: math.MaxInt64})
+}
+
+// ListDownsampled is like List for downsampled blocks. Monthly blocks are split into days.
+func ListDownsampled(
+	ctx context.Context, bkt objstore.BucketReader, tenant string, known []*block.Manifest,
+) (all []*block.Manifest, err error) {
+	return listRange(ctx, bkt, tenant, block.DownsampledDir, known, block.TimeRange{From: math.MinInt64, To: math.MaxInt64})
+}
+
+// listRange is like List for the manifests in dir whose start day overlaps tr.
+func listRange(
+	ctx context.Context, bkt objstore.BucketReader, tenant, dir string, known []*block.Manifest, tr block.TimeRange,
+) (all []*block.Manifest, err error) {
+	for range 5 {
+		if all, err = listOnce(ctx, bkt, path.Join(block.TenantPrefix(tenant), dir), known, tr); !errors.Is(err, errListChanged) {
+			break
+		}
+		known = all
+	}
+	if err != nil && series.KindOf(err) != series.Corrupt {
+		return all, err
+	}
+	// List tombstones after manifests, so that a reader that sees a block written after a tombstone also sees the
+	// tombstone.
+	tombstones, tombstoneErr := ListTombstones(ctx, bkt, tenant)
+	if tombstoneErr != nil && series.KindOf(tombstoneErr) != series.Corrupt {
+		return all, tombstoneErr
+	}
+	return block.AttachTombstones(all, tombstones), errors.Join(err, tombstoneErr)
+}
+
+// errListChanged means that the listing must be repeated: a listed manifest was deleted, and its replacement may be
+// missing from the list.
+var errListChanged = errors.New("manifest deleted during listing")
+
+func listOnce(
+	ctx context.Context, bkt objstore.BucketReader, dir string, known []*block.Manifest, tr block.TimeRange,
+) ([]*block.Manifest, error) {
+	byName := make(map[string]*block.Manifest, len(known))
+	for _, m := range known {
+		byName[m.Name()] = m.Stored()
+	}
+	var names []string
+	err := bkt.Iter(ctx, dir+"/", func(name string) error {
+		if day, ok := block.ParseStartDay(name); ok && day.Overlaps(tr) {
+			names = append(names, name)
+		}
+		return nil
+	})
+	if err != nil {
+		return known, fmt.Errorf("list %s: %w", dir, err)
+	}
+	all, corrupt := make([]*block.Manifest, len(names)), make([]error, len(names))
+	var group errgroup.Group // No shared context: one failure must not cancel the other reads.
+	group.SetLimit(maxConcurrentReads)
+	for i, name := range names {
+		if all[i] = byName[name]; all[i] != nil && all[i].Err() == nil {
+			continue
+		}
+		group.Go(func() (err error) {
+			all[i], err = readManifest(ctx, bkt, name)
+			switch {
+			case err == nil:
+				return nil
+			case bkt.IsObjNotFoundErr(err):
+				return fmt.Errorf("%w: %w", errListChanged, err)
+			case series.KindOf(err) == series.Corrupt:
+				all[i], corrupt[i] = block.CorruptManifest(name, err), err
+				return nil
+			default:
+				return err
+			}
+		})
+	}
+	err = group.Wait()
+	var blocks []*block.Manifest
+	for _, m := range all {
+		if m != nil {
+			blocks = append(blocks, m.SplitDays()...)
+		}
+	}
+	block.Sort(blocks)
+	return blocks, cmp.Or(err, errors.Join(corrupt...))
+}
+
+func readManifest(ctx context.Context, bkt objstore.BucketReader, name string) (*block.Manifest, error) {
+	r, err := bkt.Get(ctx, name)
+	if err != nil {
+		return nil, fmt.Errorf("read %s: %w", name, err)
+	}
+	defer r.Close()
+	data, err := bucket.ReadAllLimited(r, bucket.MaxMetadataBytes)
+	if err != nil {
+		return nil, fmt.Errorf("read %s: %w", name, err)
+	}
+	return block.DecodeManifest(name, data)
+}

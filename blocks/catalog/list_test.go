@@ -1,0 +1,135 @@
+package catalog
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"io"
+	"path"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/oklog/ulid/v2"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+const (
+	from = int64(1_749_945_600_000) // Midnight UTC.
+	hour = int64(3_600_000)
+)
+
+// failingBucket fails reads of objects whose name contains object.
+type failingBucket struct {
+	objstore.Bucket
+	object string
+}
+
+func (f *failingBucket) Get(ctx context.Context, name string) (io.ReadCloser, error) {
+	if f.object != "" && strings.Contains(name, f.object) {
+		return nil, errors.New("injected network error")
+	}
+	return f.Bucket.Get(ctx, name)
+}
+
+// A transient error must not be reported as corruption. Cleanup treats the list as complete after a Corrupt error and
+// deletes unreferenced files.
+func TestListTransientError(t *testing.T) {
+	inner := objstore.NewInMemBucket()
+	upload := func(name, data string) {
+		t.Helper()
+		hash := sha256.Sum256([]byte(data))
+		object := path.Join(block.TenantPrefix("t"), block.RawDir, fmt.Sprintf("%s-%x.json", name, hash[:8]))
+		if err := inner.Upload(t.Context(), object, strings.NewReader(data)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for day := range 40 {
+		upload(time.UnixMilli(from+int64(day)*24*hour).UTC().Format(time.DateOnly), fmt.Sprintf(`{"version": 1, "from": %d, "to": %d}`, 40-day, 41-day))
+	}
+	upload("2026-01-01", `{"version`)
+	bkt := &failingBucket{Bucket: inner, object: "/2025-06-20-"}
+	all, err := List(t.Context(), bkt, "t", nil)
+	if len(all) != 40 || err == nil || series.KindOf(err) == series.Corrupt {
+		t.Fatalf("during the failure: got %d blocks and error %v", len(all), err)
+	}
+	bkt.object = ""
+	all, err = List(t.Context(), bkt, "t", all)
+	if len(all) != 41 || series.KindOf(err) != series.Corrupt {
+		t.Fatalf("after recovery: got %d blocks and error %v", len(all), err)
+	}
+	if !slices.IsSortedFunc(all, func(a, b *block.Manifest) int { return int(a.From - b.From) }) {
+		t.Error("blocks are not sorted by start time")
+	}
+}
+
+// replacingBucket calls replace before the first read.
+type replacingBucket struct {
+	objstore.Bucket
+	replace func()
+}
+
+func (r *replacingBucket) Get(ctx context.Context, name string) (io.ReadCloser, error) {
+	if r.replace != nil {
+		r.replace()
+		r.replace = nil
+	}
+	return r.Bucket.Get(ctx, name)
+}
+
+func TestListConcurrentReplacement(t *testing.T) {
+	inner := objstore.NewInMemBucket()
+	old, next := &block.Manifest{Version: 1, To: 24 * hour}, &block.Manifest{Version: 1, To: 24 * hour, Samples: 1}
+	if err := Publish(t.Context(), inner, "t", old); err != nil {
+		t.Fatal(err)
+	}
+	bkt := &replacingBucket{inner, func() {
+		if err := errors.Join(Publish(t.Context(), inner, "t", next), inner.Delete(t.Context(), old.Name())); err != nil {
+			t.Error(err)
+		}
+	}}
+	all, err := List(t.Context(), bkt, "t", nil)
+	if err != nil || len(all) != 1 || all[0].Name() != next.Name() {
+		t.Errorf("got %v, %v", all, err)
+	}
+}
+
+// A bit flip in any byte of a manifest must be detected.
+func TestListCorruptManifest(t *testing.T) {
+	bkt := objstore.NewInMemBucket()
+	m := &block.Manifest{
+		Version: 1, From: from, To: from + 24*hour, Sources: []ulid.ULID{{1}}, ReplicaLabels: []string{"replica"},
+		SeriesTable: block.File{Name: "a", Bytes: 7}, Data: []block.File{{Name: "b", Bytes: 9, Metrics: []string{"util"}}},
+	}
+	if err := Publish(t.Context(), bkt, "t", m); err != nil {
+		t.Fatal(err)
+	}
+	if all, err := List(t.Context(), bkt, "t", nil); err != nil || len(all) != 1 || !reflect.DeepEqual(all[0], m) {
+		t.Fatalf("got %v, %v", all, err)
+	}
+	r, err := bkt.Get(t.Context(), m.Name())
+	if err != nil {
+		t.Fatal(err)
+	}
+	data, err := io.ReadAll(r)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for i := range data {
+		corrupt := bytes.Clone(data)
+		corrupt[i] ^= 1
+		if err := bkt.Upload(t.Context(), m.Name(), bytes.NewReader(corrupt)); err != nil {
+			t.Fatal(err)
+		}
+		if all, err := List(t.Context(), bkt, "t", nil); err == nil || len(all) != 1 || all[0].Err() == nil {
+			t.Fatalf("byte %d is %q: got %+v", i, corrupt[i], all)
+		}
+	}
+}

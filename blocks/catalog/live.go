@@ -1,0 +1,187 @@
+package catalog
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/tsdb"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/downsample"
+)
+
+// Live returns the blocks that are not superseded, sorted by start time. A block is superseded if live blocks that
+// cover its time range contain all of its sources. Among blocks with the same sources, Live prefers one that is not
+// deduplicated, then the newest version. Corrupt manifests are always live because their sources are unknown.
+func Live(all []*block.Manifest) (live []*block.Manifest) {
+	all = slices.Clone(all)
+	slices.SortFunc(all, func(a, b *block.Manifest) int {
+		return cmp.Or(
+			cmp.Compare(a.From, b.From), cmp.Compare(b.To, a.To), cmp.Compare(len(b.Sources), len(a.Sources)),
+			cmp.Compare(len(a.ReplicaLabels), len(b.ReplicaLabels)), block.CompareVersions(a, b),
+		)
+	})
+	var covering []*block.Manifest // Live blocks that extend past the start of m.
+	for _, m := range all {
+		covering = slices.DeleteFunc(covering, func(o *block.Manifest) bool { return o.To <= m.From })
+		if m.Err() != nil || !containSources(covering, m.From, m.To, m.Sources) {
+			covering, live = append(covering, m), append(live, m)
+		}
+	}
+	block.Sort(live)
+	return live
+}
+
+// LiveSet classifies a tenant's blocks. Each list is sorted by start time.
+type LiveSet struct {
+	Intact []*block.Manifest // Blocks with no known corruption.
+	Live   []*block.Manifest // Intact blocks that are not superseded.
+	// Unreadable lists the corrupt blocks whose samples are not all available from Live.
+	Unreadable []*block.Manifest
+}
+
+// NewLiveSet classifies blocks, which must be sorted by start time. isCorrupt reports whether a block has a missing or
+// corrupt file. Such a block supersedes nothing, so its inputs become live again if they still exist.
+func NewLiveSet(all []*block.Manifest, isCorrupt func(*block.Manifest) bool) (s LiveSet) {
+	var corrupt []*block.Manifest
+	for _, m := range all {
+		if m.Err() != nil || isCorrupt(m) {
+			corrupt = append(corrupt, m)
+		} else {
+			s.Intact = append(s.Intact, m)
+		}
+	}
+	s.Live = Live(s.Intact)
+	for _, m := range corrupt {
+		inLive := func(id ulid.ULID) bool {
+			// One match suffices: build.Shipper never splits a source within a day.
+			return slices.ContainsFunc(block.Overlapping(s.Live, m.From, m.To), func(o *block.Manifest) bool { return o.HasSource(id) })
+		}
+		if m.Err() != nil || slices.ContainsFunc(m.Sources, func(id ulid.ULID) bool { return !inLive(id) }) {
+			s.Unreadable = append(s.Unreadable, m)
+		}
+	}
+	return s
+}
+
+// Queryable returns the live and unreadable blocks. The latter are included so that queries fail instead of silently
+// omitting data.
+func (s *LiveSet) Queryable() []*block.Manifest {
+	all := slices.Concat(s.Live, s.Unreadable)
+	block.Sort(all)
+	return all
+}
+
+// containSources reports whether every source appears in some block that covers [from, to).
+func containSources(all []*block.Manifest, from, to int64, sources []ulid.ULID) bool {
+	return len(all) > 0 && !slices.ContainsFunc(sources, func(id ulid.ULID) bool {
+		return !slices.ContainsFunc(all, func(m *block.Manifest) bool { return m.From <= from && m.To >= to && m.HasSource(id) })
+	})
+}
+
+// containsTSDBBlock reports whether live, sorted by start time, contains all samples of b.
+func containsTSDBBlock(live []*block.Manifest, b tsdb.BlockMeta) bool {
+	if len(b.Compaction.Sources) == 0 {
+		return false
+	}
+	for t, to := b.MinTime, max(b.MaxTime, b.MinTime+1); t < to; {
+		candidates, next := block.Overlapping(live, t, t+1), to
+		if !containSources(candidates, t, t+1, b.Compaction.Sources) {
+			return false
+		}
+		for _, m := range candidates {
+			next = min(next, m.To)
+		}
+		t = next
+	}
+	return true
+}
+
+// FullyCompacted returns non-overlapping blocks that are deduplicated by replicaLabels and each hold all live data of
+// their time range. The inputs and the result are sorted by start time.
+func FullyCompacted(all, live []*block.Manifest, replicaLabels []string) (compacted []*block.Manifest) {
+	for _, m := range all {
+		if n := len(compacted); n > 0 && compacted[n-1].To > m.From || !m.Deduplicated(replicaLabels) {
+			continue
+		}
+		for len(live) > 0 && live[0].To <= m.From {
+			live = live[1:]
+		}
+		if m.SupersedesAll(live) {
+			compacted = append(compacted, m)
+		}
+	}
+	return compacted
+}
+
+// Compacted holds a tenant's fully compacted blocks at each resolution, sorted by start time.
+type Compacted struct {
+	Raw         []*block.Manifest
+	Downsampled [][]*block.Manifest // Indexed like downsample.Resolutions.
+
+	// Live lists all raw blocks that queries read, whether fully compacted or not.
+	Live []*block.Manifest
+	// Fallback is used for days whose raw data has expired and that are missing from Downsampled; see Fallbacks.
+	Fallback [][]*block.Manifest
+}
+
+// Fallbacks returns the best available block for each resolution and day, even if it lacks backfill. It prefers blocks
+// without HA replicas. As a last resort it returns a corrupt block, so that queries for that day fail. Both inputs must
+// be sorted by start time.
+func Fallbacks(intact, corrupt []*block.Manifest, replicaLabels []string) (all [][]*block.Manifest) {
+	deduplicated := slices.DeleteFunc(slices.Clone(intact), func(m *block.Manifest) bool { return m.HasHAReplicas(replicaLabels) })
+	for _, res := range downsample.Resolutions {
+		candidates := slices.DeleteFunc(slices.Concat(deduplicated, intact, corrupt), func(m *block.Manifest) bool {
+			return m.Err() == nil && m.Resolution != res.Width
+		})
+		slices.SortStableFunc(candidates, func(a, b *block.Manifest) int { return cmp.Compare(a.From, b.From) })
+		all = append(all, slices.CompactFunc(candidates, func(a, b *block.Manifest) bool { return a.From == b.From }))
+	}
+	return all
+}
+
+// DownsampledOnly returns the downsampled blocks that may contain series missing from the live raw blocks, sorted by
+// start time. It prefers the coarsest resolution.
+func DownsampledOnly(live, downsampled []*block.Manifest) (out []*block.Manifest) {
+	compacted, coarser := Compacted{Live: live}, map[int64]*block.Manifest{}
+	for _, blocks := range slices.Backward(Fallbacks(downsampled, nil, nil)) {
+		for _, m := range blocks {
+			raw, expired := compacted.Expired(block.TimeRange{From: m.From, To: m.To}, nil)
+			covers := func(o *block.Manifest) bool { return o != nil && o.Covers(m, nil) && !m.Exceeds(o, nil) }
+			if expired && !covers(raw) && !covers(coarser[m.From]) {
+				out, coarser[m.From] = append(out, m), m
+			}
+		}
+	}
+	block.Sort(out)
+	return out
+}
+
+// Expired reports whether raw samples of matching series in tr have expired, or no raw block overlaps tr. In the first
+// case it also returns the affected block.
+func (c *Compacted) Expired(tr block.TimeRange, matchers []*labels.Matcher) (*block.Manifest, bool) {
+	all := block.Overlapping(c.Live, tr.From, tr.To)
+	for _, m := range all {
+		if len(m.Missing(matchers)) > 0 {
+			return m, true
+		}
+	}
+	return nil, len(all) == 0
+}
+
+// NewCompacted selects the fully compacted raw and downsampled blocks. It leaves Fallback unset.
+func NewCompacted(all, live, downsampled []*block.Manifest, replicaLabels []string) Compacted {
+	c := Compacted{Raw: FullyCompacted(all, live, replicaLabels), Live: live}
+	for _, res := range downsample.Resolutions {
+		var candidates []*block.Manifest
+		for _, m := range downsampled {
+			if m.Resolution == res.Width {
+				candidates = append(candidates, m)
+			}
+		}
+		c.Downsampled = append(c.Downsampled, FullyCompacted(candidates, live, replicaLabels))
+	}
+	return c
+}

@@ -1,0 +1,57 @@
+package catalog
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/cockroachdb/datadriven"
+	"github.com/oklog/ulid/v2"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/block"
+)
+
+// TestLiveSet runs the cases in testdata/live_set, which documents their syntax. Use -rewrite to update the results.
+func TestLiveSet(t *testing.T) {
+	datadriven.RunTest(t, "testdata/live_set", func(t *testing.T, d *datadriven.TestData) string {
+		require.Equal(t, "classify", d.Cmd, d.Pos)
+		var blocks []*block.Manifest
+		names, corrupt := map[*block.Manifest]string{}, map[*block.Manifest]bool{}
+		for line := range strings.SplitSeq(d.Input, "\n") {
+			name, spec, _ := strings.Cut(line, ": ")
+			spec, corruptFile := strings.CutSuffix(spec, " corrupt-file")
+			m := parseBlock(t, spec)
+			blocks = append(blocks, m)
+			names[m], corrupt[m] = name, corruptFile
+		}
+		block.Sort(blocks)
+		set := NewLiveSet(blocks, func(m *block.Manifest) bool { return corrupt[m] })
+
+		format := func(blocks []*block.Manifest) (out []string) {
+			for _, m := range blocks {
+				out = append(out, names[m])
+			}
+			return out
+		}
+		return fmt.Sprintf("live: %v\nunreadable: %v\nfully compacted: %v\n",
+			format(set.Live), format(set.Unreadable), format(FullyCompacted(set.Intact, set.Queryable(), nil)))
+	})
+}
+
+func parseBlock(t *testing.T, spec string) *block.Manifest {
+	t.Helper()
+	if spec == "corrupt-manifest" {
+		return block.CorruptManifest("1970-01-01.json", errors.New("content hash mismatch"))
+	}
+	var start, end int64
+	var sources string
+	_, err := fmt.Sscanf(spec, "%dh-%dh sources=%s", &start, &end, &sources)
+	require.NoError(t, err, spec)
+	m := &block.Manifest{From: start * hour, To: end * hour}
+	for source := range strings.SplitSeq(sources, ",") {
+		m.Sources = append(m.Sources, ulid.ULID{source[0]})
+	}
+	return m
+}

@@ -1,0 +1,332 @@
+package downsample
+
+import (
+	"math"
+	"time"
+
+	"github.com/prometheus/prometheus/util/kahansum"
+
+	"github.com/varvedb/varve/blocks/encoding"
+)
+
+// Resolution describes one granularity of downsampled data. All widths are in milliseconds.
+type Resolution struct {
+	Name string
+	// Width is the length of an aggregation interval. Intervals are left-open, like PromQL ranges, and aligned to the
+	// Unix epoch.
+	Width int64
+	// BoundaryWidth is the length of the tail of each interval in which raw samples are kept, except for the last
+	// sample, which is in the aggregate. Grafana's $__rate_interval exceeds the step by one scrape interval, so its
+	// ranges start within this tail.
+	BoundaryWidth int64
+	// DistributionWidth is the period covered by a value distribution, or 0 if the resolution has none.
+	DistributionWidth int64
+}
+
+// Resolutions lists the supported resolutions, finest first.
+var Resolutions = []Resolution{
+	{Name: "5m", Width: 5 * time.Minute.Milliseconds(), BoundaryWidth: 30_000},
+	{Name: "1h", Width: time.Hour.Milliseconds(), BoundaryWidth: 60_000, DistributionWidth: 24 * time.Hour.Milliseconds()},
+}
+
+// Coarsest returns the resolution with the widest intervals.
+func Coarsest() Resolution { return Resolutions[len(Resolutions)-1] }
+
+// ByWidth returns the resolution with the given width in milliseconds, or false if there is none.
+func ByWidth(width int64) (Resolution, bool) {
+	for _, r := range Resolutions {
+		if r.Width == width {
+			return r, true
+		}
+	}
+	return Resolution{}, false
+}
+
+// HasDistribution reports whether a block that covers [from, to) has value distributions at this resolution. With a
+// shortened block range, blocks may not span whole days.
+func (r Resolution) HasDistribution(from, to int64) bool {
+	return r.DistributionWidth > 0 && from%r.DistributionWidth == 0 && to%r.DistributionWidth == 0
+}
+
+// IntervalEnd returns the inclusive end of the interval of the given width that contains t.
+func IntervalEnd(t, width int64) int64 {
+	end := t - t%width
+	if end < t {
+		end += width
+	}
+	return end
+}
+
+// MidnightOffset is added to the timestamp of the row for a sample exactly at the start of a block. That sample belongs
+// to the previous day's last interval but is stored with its own day. The offset keeps each day's rows within (From,
+// To], so that the days of a monthly block can be separated.
+const MidnightOffset = 1
+
+// RowEnd returns the interval end for a row timestamp by removing any MidnightOffset.
+func RowEnd(t int64) int64 { return t &^ MidnightOffset }
+
+// Aggregates holds the time-ordered aggregates of one series in columnar form.
+type Aggregates struct {
+	Scale   int // See encoding.Float.
+	Columns [encoding.ColumnCount][]int64
+}
+
+// Len returns the number of aggregates.
+func (a *Aggregates) Len() int { return len(a.Columns[encoding.Time]) }
+
+// Project returns the given columns in the form that encoding.Writer accepts.
+func (a *Aggregates) Project(columns []encoding.Column) (rows [][]int64) {
+	for _, c := range columns {
+		rows = append(rows, a.Columns[c])
+	}
+	return rows
+}
+
+// Monotonic reports whether the series never decreases; see encoding.Kind.
+func (a *Aggregates) Monotonic() bool {
+	resets, last := a.Columns[encoding.Resets], a.Columns[encoding.Last]
+	for i, first := range a.Columns[encoding.First] {
+		extremaAtEnds := a.Columns[encoding.Min][i] == first && a.Columns[encoding.Max][i] == last[i] // May be false because of NaN.
+		if resets[i] > 0 || !extremaAtEnds || i > 0 && encoding.Float(first, a.Scale) < encoding.Float(last[i-1], a.Scale) {
+			return false
+		}
+	}
+	return true
+}
+
+// MergeTail converts the given columns to a common scale after aggregates in another scale were appended at index
+// start.
+func (a *Aggregates) MergeTail(start, scale int, columns []encoding.Column) {
+	switch {
+	case start == 0:
+		a.Scale = scale
+		return
+	case start == a.Len() || scale == a.Scale:
+		return
+	}
+	var head, tail [][]int64
+	for _, c := range columns {
+		if c.IsScaled() {
+			head, tail = append(head, a.Columns[c][:start]), append(tail, a.Columns[c][start:])
+		}
+	}
+	common := max(a.Scale, scale)
+	headFactor, tailFactor := int64(math.Pow10(common-a.Scale)), int64(math.Pow10(common-scale))
+	if min(a.Scale, scale) == encoding.FloatScale || !canMultiply(head, headFactor) || !canMultiply(tail, tailFactor) {
+		toFloats(head, a.Scale)
+		toFloats(tail, scale)
+		a.Scale = encoding.FloatScale
+		return
+	}
+	multiplyAll(head, headFactor)
+	multiplyAll(tail, tailFactor)
+	a.Scale = common
+}
+
+func toFloats(columns [][]int64, scale int) {
+	for _, values := range columns {
+		ToFloats(values, scale)
+	}
+}
+
+func (a *Aggregates) reset(scale int) {
+	a.Scale = scale
+	for c := range a.Columns {
+		a.Columns[c] = a.Columns[c][:0]
+	}
+}
+
+// Builder downsamples one series at a time. Each call to Build overwrites the previous results.
+type Builder struct {
+	Resolution
+	From, To int64 // Time range of the block in Unix milliseconds.
+
+	Aggregates   Aggregates
+	Boundary     Samples
+	Distribution Distribution // Empty if DistributionWidth is 0.
+	acc          accumulator
+	pending      []int64 // Values not yet added to Distribution.
+	pendingEnd   int64
+	covered      coverage // Time covered by the pending values.
+}
+
+// accumulator is the aggregate of the current interval.
+type accumulator struct {
+	end                              int64
+	count                            int64
+	sum, min, max                    int64
+	first, firstTime, last, lastTime int64
+	correction                       int64
+	resets, changes                  int64
+	stale, outOfRange                int64
+	magnitude                        int64 // OR of all magnitudes, for overflow detection.
+	floatSum, sumComp                float64
+	floatCorrection, correctionComp  float64
+}
+
+// Build downsamples a series. Out-of-range samples are counted but otherwise ignored. If a decimal sum might overflow,
+// Build returns false, and the caller must retry with floats.
+func (b *Builder) Build(s *Samples, valid ValidRange) bool {
+	b.Aggregates.reset(s.Scale)
+	b.Boundary = Samples{b.Boundary.Times[:0], b.Boundary.Values[:0], s.Scale}
+	b.Distribution.Reset()
+	b.Distribution.Scale = s.Scale
+	b.acc, b.pending, b.pendingEnd = accumulator{end: math.MinInt64}, b.pending[:0], math.MinInt64
+	b.covered = coverage{}
+	isValid := valid.Predicate(s.Scale)
+	for i, t := range s.Times {
+		v := s.Values[i]
+		if t > b.acc.end {
+			if !b.flush() {
+				return false
+			}
+			b.acc = accumulator{end: IntervalEnd(t, b.Width)}
+		}
+		switch {
+		case IsStale(v, s.Scale):
+			b.acc.stale = 1
+			b.covered.closeAt(t)
+		case !isValid(v):
+			b.acc.outOfRange++
+		default:
+			if s.Scale == encoding.FloatScale {
+				b.acc.addFloat(t, v)
+			} else {
+				b.acc.addDecimal(t, v)
+			}
+			if b.acc.end-t < b.BoundaryWidth {
+				b.Boundary.add(t, v)
+			}
+			if b.DistributionWidth > 0 {
+				b.observe(t, v)
+			}
+		}
+	}
+	b.covered.endDay(b.To)
+	b.flushDistribution()
+	return b.flush()
+}
+
+// observe records a sample for the value distribution.
+func (b *Builder) observe(t, v int64) {
+	b.covered.closeAt(t)
+	if t > b.pendingEnd {
+		b.flushDistribution()
+		b.pendingEnd = IntervalEnd(t, b.DistributionWidth)
+	}
+	b.covered.lastTime, b.covered.open = t, true
+	b.pending = append(b.pending, v)
+}
+
+func (b *Builder) flushDistribution() {
+	if len(b.pending) > 0 {
+		n := int64(len(b.pending))
+		b.Distribution.add(b.rowTime(b.pendingEnd), (b.covered.sum+n/2)/n, b.pending)
+		b.pending, b.covered.sum = b.pending[:0], 0
+	}
+}
+
+// rowTime is the inverse of RowEnd.
+func (b *Builder) rowTime(end int64) int64 {
+	if end == b.From {
+		return end + MidnightOffset
+	}
+	return end
+}
+
+func (a *accumulator) addDecimal(t, v int64) {
+	if a.count == 0 {
+		a.first, a.firstTime, a.min, a.max, a.last = v, t, v, v, v
+	}
+	if v < a.last {
+		a.correction += a.last
+		a.resets++
+		a.magnitude |= a.last ^ a.last>>63
+	}
+	if v != a.last {
+		a.changes++
+	}
+	a.min, a.max = min(a.min, v), max(a.max, v)
+	a.sum += v
+	a.magnitude |= v ^ v>>63
+	a.count++
+	a.last, a.lastTime, a.stale = v, t, 0
+}
+
+// addFloat adds a value given as float64 bits. As in PromQL, min and max are NaN only if all values are.
+func (a *accumulator) addFloat(t, bits int64) {
+	v := math.Float64frombits(uint64(bits))
+	last, lo, hi := fromBits(a.last), fromBits(a.min), fromBits(a.max)
+	if a.count == 0 {
+		a.first, a.firstTime, a.min, a.max = bits, t, bits, bits
+		last, lo, hi = v, v, v
+	}
+	if v < last {
+		a.floatCorrection, a.correctionComp = kahansum.Inc(last, a.floatCorrection, a.correctionComp)
+		a.resets++
+	}
+	if v != last && !(math.IsNaN(v) && math.IsNaN(last)) {
+		a.changes++
+	}
+	if v < lo || math.IsNaN(lo) {
+		a.min = bits
+	}
+	if v > hi || math.IsNaN(hi) {
+		a.max = bits
+	}
+	a.floatSum, a.sumComp = kahansum.Inc(v, a.floatSum, a.sumComp)
+	a.count++
+	a.last, a.lastTime, a.stale = bits, t, 0
+}
+
+// fillEmpty sets the unused fields of an empty aggregate close to those of the previous one, which compresses better
+// than zeros.
+func (a *accumulator) fillEmpty(prev *Aggregates) {
+	a.firstTime, a.lastTime = a.end, a.end
+	if n := prev.Len(); n > 0 {
+		last := prev.Columns[encoding.Last][n-1]
+		a.first, a.last, a.min, a.max = last, last, last, last
+	}
+}
+
+func fromBits(bits int64) float64 { return math.Float64frombits(uint64(bits)) }
+
+// maxDecimal is the exclusive bound of a stored decimal.
+const maxDecimal = 1e18
+
+// flush appends the current aggregate. It returns false if a sum might overflow its column.
+func (b *Builder) flush() bool {
+	a := &b.acc
+	if b.Aggregates.Scale == encoding.FloatScale {
+		a.sum = int64(math.Float64bits(a.floatSum + a.sumComp))
+		a.correction = int64(math.Float64bits(a.floatCorrection + a.correctionComp))
+	} else if float64(a.magnitude)*2*float64(a.count) >= maxDecimal {
+		return false
+	}
+	if a.count == 0 && a.outOfRange == 0 && a.stale == 0 {
+		return true // No interval has started yet.
+	}
+	if a.count == 0 {
+		a.fillEmpty(&b.Aggregates)
+	}
+	if n := len(b.Boundary.Times); n > 0 && a.count > 0 && b.Boundary.Times[n-1] == a.lastTime {
+		b.Boundary.Times, b.Boundary.Values = b.Boundary.Times[:n-1], b.Boundary.Values[:n-1]
+	}
+	dst := &b.Aggregates.Columns
+	put := func(c encoding.Column, v int64) { dst[c] = append(dst[c], v) }
+	put(encoding.Time, b.rowTime(a.end))
+	put(encoding.Count, a.count)
+	put(encoding.Sum, a.sum)
+	put(encoding.Min, a.min)
+	put(encoding.Max, a.max)
+	put(encoding.First, a.first)
+	put(encoding.FirstTime, a.firstTime)
+	put(encoding.Last, a.last)
+	put(encoding.LastTime, a.lastTime)
+	put(encoding.ResetCorrection, a.correction)
+	put(encoding.Resets, a.resets)
+	put(encoding.Changes, a.changes)
+	put(encoding.Stale, a.stale)
+	put(encoding.OutOfRange, a.outOfRange)
+	return true
+}

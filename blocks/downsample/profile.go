@@ -1,0 +1,65 @@
+package downsample
+
+import "github.com/varvedb/varve/blocks/encoding"
+
+// Profile records the observed behavior of a metric. It is used instead of the declared type, which exporters often get
+// wrong.
+type Profile struct {
+	samples, outOfRange, increases, decreases int
+
+	scale       int // Scale of the decimal series.
+	hasDecimals bool
+}
+
+// NormalizeScale converts a float series to the metric's decimal scale if possible. Otherwise a series with only a
+// stale marker would need a separate file.
+func (p *Profile) NormalizeScale(series *Samples) {
+	if p.hasDecimals && series.Scale == encoding.FloatScale && toDecimals(series.Values, p.scale) {
+		series.Scale = p.scale
+	}
+}
+
+// Add records the samples of one series.
+func (p *Profile) Add(series *Samples, valid ValidRange) {
+	if series.Scale != encoding.FloatScale {
+		p.scale, p.hasDecimals = series.Scale, true
+	}
+	isValid := valid.Predicate(series.Scale)
+	last, hasLast := 0., false
+	for _, v := range series.Values {
+		if IsStale(v, series.Scale) {
+			continue
+		}
+		p.samples++
+		f := encoding.Float(v, series.Scale)
+		if !isValid(v) {
+			if !isBlank(f) { // Blank values are no evidence that the bounds are wrong.
+				p.outOfRange++
+			}
+			continue
+		}
+		switch {
+		case !hasLast:
+		case f > last:
+			p.increases++
+		case f < last:
+			p.decreases++
+		}
+		last, hasLast = f, true
+	}
+}
+
+// RangeTooNarrow reports whether more than 0.1% of the samples are out of range, which suggests a misconfigured range.
+func (p *Profile) RangeTooNarrow() bool { return p.outOfRange > p.samples/1000 }
+
+// An event is frequent if it occurs in more than one in frequentEventRatio samples.
+const frequentEventRatio = 50
+
+// IsCounter reports whether values increase frequently and almost never decrease. The threshold excludes gauges that
+// fill slowly and drain a few times a day. Counters need no value distribution.
+func (p *Profile) IsCounter() bool {
+	return p.increases > p.samples/frequentEventRatio && p.decreases < p.increases/2000
+}
+
+// IsGauge reports whether values decrease frequently.
+func (p *Profile) IsGauge() bool { return p.decreases > p.samples/frequentEventRatio }

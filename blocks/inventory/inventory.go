@@ -1,0 +1,101 @@
+// Package inventory implements the reports behind "varve bucket": block listings, space usage, retention and tombstone
+// status, and verification. It never modifies the bucket.
+package inventory
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Inventory is a point-in-time listing of a tenant's blocks.
+type Inventory struct {
+	Tenant    string
+	Manifests []*block.Manifest // sorted by start time; includes corrupt manifests
+
+	withTombstones []*block.Manifest // split into days, with unapplied tombstones attached
+}
+
+// Load lists a tenant's blocks. If prev is not nil, its manifests are reused instead of being read again.
+func Load(ctx context.Context, bkt objstore.BucketReader, tenant string, prev *Inventory) (*Inventory, error) {
+	if prev == nil {
+		prev = &Inventory{}
+	}
+	inv := &Inventory{Tenant: tenant}
+	var err error
+	inv.Manifests, err = catalog.List(ctx, bkt, tenant, prev.Manifests)
+	if err != nil && series.KindOf(err) != series.Corrupt { // corrupt manifests are still listed
+		return nil, err
+	}
+	downsampled, err := catalog.ListDownsampled(ctx, bkt, tenant, prev.Manifests)
+	if err != nil && series.KindOf(err) != series.Corrupt {
+		return nil, err
+	}
+	inv.withTombstones = slices.Concat(inv.Manifests, downsampled)
+	for _, m := range downsampled {
+		if !slices.Contains(inv.Manifests, m.Stored()) {
+			inv.Manifests = append(inv.Manifests, m.Stored())
+		}
+	}
+	slices.SortStableFunc(inv.Manifests, func(a, b *block.Manifest) int { return cmp.Compare(a.From, b.From) })
+	return inv, nil
+}
+
+// splitDays returns all blocks sorted by time, with monthly blocks split into days.
+func (inv *Inventory) splitDays() (blocks []*block.Manifest) {
+	for _, m := range inv.Manifests {
+		blocks = append(blocks, m.SplitDays()...)
+	}
+	block.Sort(blocks)
+	return blocks
+}
+
+// Raw is the resolution name of blocks that are not downsampled.
+const Raw = "raw"
+
+func resolutionName(m *block.Manifest) string {
+	if m.Resolution == 0 {
+		return Raw
+	}
+	res, _ := downsample.ByWidth(m.Resolution)
+	return cmp.Or(res.Name, "unknown")
+}
+
+// LiveSet returns the live set of the named resolution.
+func (inv *Inventory) LiveSet(resolution string) catalog.LiveSet {
+	blocks := slices.DeleteFunc(inv.splitDays(), func(m *block.Manifest) bool { return resolutionName(m) != resolution })
+	return catalog.NewLiveSet(blocks, func(*block.Manifest) bool { return false })
+}
+
+// Values of Block.State.
+const (
+	stateLive       = "live"
+	stateSuperseded = "superseded"
+	stateCorrupt    = "corrupt"
+)
+
+// states returns the state of each block. The deduplicated version of a live block is also live.
+func (inv *Inventory) states(replicaLabels []string) map[*block.Manifest]string {
+	states, seen := map[*block.Manifest]string{}, map[string]bool{}
+	for _, m := range inv.Manifests {
+		states[m] = stateSuperseded
+		seen[resolutionName(m)] = true
+	}
+	for resolution := range seen {
+		set := inv.LiveSet(resolution)
+		for _, m := range slices.Concat(set.Live, catalog.FullyCompacted(set.Intact, set.Live, replicaLabels)) {
+			states[m.Stored()] = stateLive
+		}
+		for _, m := range set.Unreadable {
+			states[m.Stored()] = stateCorrupt
+		}
+	}
+	return states
+}

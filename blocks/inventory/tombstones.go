@@ -1,0 +1,66 @@
+package inventory
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/pkg/cliutil"
+)
+
+// TombstoneHeaders are the table headers for Tombstone rows.
+var TombstoneHeaders = []string{"CREATED", "SERIES", "FROM", "TO", "STATE"}
+
+// Tombstone describes a tombstone and the progress of purging it.
+type Tombstone struct {
+	Created time.Time `json:"created"`
+	Series  string    `json:"series"`
+	From    time.Time `json:"from,omitzero"` // zero if unbounded
+	To      time.Time `json:"to"`
+	// Live and Superseded count the blocks in each state that still contain matching data.
+	Live       int `json:"live_blocks"`
+	Superseded int `json:"superseded_blocks"`
+}
+
+// Cells formats the row for table output.
+func (t Tombstone) Cells() []string {
+	state := "purged"
+	if t.Live > 0 {
+		state = "masked; " + cliutil.Many(t.Live, "block") + " to rewrite"
+	} else if t.Superseded > 0 {
+		state = "rewritten; superseded blocks remain until --compactor.deletion-delay elapses"
+	}
+	return []string{timeCell(t.Created), t.Series, timeCell(t.From), timeCell(t.To), state}
+}
+
+// Tombstone returns the purge status of t. It reads block metadata from the bucket.
+func (inv *Inventory) Tombstone(
+	ctx context.Context, r *scan.Reader, t *block.Tombstone, replicaLabels []string,
+) (Tombstone, error) {
+	row := Tombstone{Created: utcTime(int64(t.ID.Time())), Series: t.Series.String(), To: utcTime(max(0, t.To-1))}
+	if t.From > 0 {
+		row.From = utcTime(t.From)
+	}
+	affected := map[string]bool{}
+	for _, m := range inv.withTombstones {
+		if affected[m.Name()] || !slices.ContainsFunc(m.MaskingTombstones(nil), func(o *block.Tombstone) bool { return o.ID == t.ID }) {
+			continue
+		}
+		matches, err := r.MatchesTombstone(ctx, inv.Tenant, m, t)
+		if err != nil {
+			return row, err
+		}
+		if matches {
+			affected[m.Name()] = true
+		}
+	}
+	for m, state := range inv.states(replicaLabels) {
+		if affected[m.Name()] && state == stateSuperseded {
+			row.Superseded++
+		}
+	}
+	row.Live = len(affected) - row.Superseded
+	return row, nil
+}

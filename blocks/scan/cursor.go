@@ -1,0 +1,201 @@
+package scan
+
+import (
+	"context"
+	"math"
+	"slices"
+
+	"github.com/prometheus/prometheus/promql"
+
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/encoding"
+)
+
+// Cursor reads rows from a Source. It is not safe for concurrent use. Time bounds are inclusive Unix milliseconds.
+type Cursor struct {
+	ctx     context.Context
+	src     *Source
+	columns *encoding.Cursor
+	times   []int64
+	values  []int64
+	starts  []int64
+	first   int64 // The last readTimes call selected rows [first, first+n).
+	n       int
+}
+
+// Cursor returns a new cursor over the source.
+func (s *Source) Cursor(ctx context.Context) *Cursor {
+	c := &Cursor{ctx: ctx, src: s}
+	if c.columns, _ = s.r.cursors.Get().(*encoding.Cursor); c.columns == nil {
+		c.columns = &encoding.Cursor{}
+	}
+	c.columns.Reset(s.File, s.readerAt)
+	return c
+}
+
+// Close releases the cursor's buffers for reuse. Calling it is optional.
+func (c *Cursor) Close() {
+	c.columns.Reset(c.src.File, nil)
+	c.src.r.cursors.Put(c.columns)
+	c.columns = nil
+}
+
+// read appends a column's values in rows [first, first+n) to dst, retrying once on corruption.
+func (c *Cursor) read(column encoding.Column, dst []int64, first int64, n int) ([]int64, error) {
+	values, err := c.columns.Read(column, dst, first, int64(n))
+	if err == nil {
+		return values, nil
+	}
+	isRetry := false
+	return values, c.src.readError(c.ctx, c.src.r.retryCorrupt(c.src.object, c.src.Bytes, func() error {
+		if isRetry {
+			// Discard page locations, which may be corrupt.
+			c.columns.Reset(c.src.File, c.src.r.objects.At(c.ctx, c.src.object, c.src.Bytes))
+			values, err = c.columns.Read(column, dst, first, int64(n))
+		}
+		isRetry = true
+		return err
+	}))
+}
+
+// Samples appends the timestamps and encoded values of rr in [mint, maxt]; see encoding.Float. It does not apply
+// tombstones.
+func (c *Cursor) Samples(rr RowRange, mint, maxt int64, times, values []int64) (_, _ []int64, err error) {
+	if times, err = c.readTimes(rr, mint, maxt, times); err != nil {
+		return times, values, err
+	}
+	values, err = c.read(encoding.Value, values, c.first, c.n)
+	return times, values, err
+}
+
+// readTimes appends the timestamps of rr in [mint, maxt] and records their rows in c.first and c.n.
+func (c *Cursor) readTimes(rr RowRange, mint, maxt int64, times []int64) (_ []int64, err error) {
+	start := len(times)
+	c.n = 0
+	if times, err = c.read(encoding.Time, times, rr.First, int(rr.N)); err != nil {
+		return times[:start], err
+	}
+	selected, from := times[start:], 0
+	if !rr.Inside {
+		mint, maxt = c.src.Bounds(mint, maxt)
+		from, _ = slices.BinarySearch(selected, mint)
+		end, _ := slices.BinarySearch(selected, maxt+1)
+		selected = selected[:copy(selected, selected[from:max(from, end)])]
+	}
+	c.first, c.n = rr.First+int64(from), len(selected)
+	return times[:start+len(selected)], nil
+}
+
+// Aggregates appends the unmasked aggregates of rr that overlap [mint, maxt] to dst. It reads only Range.Columns.
+func (c *Cursor) Aggregates(rr RowRange, mint, maxt int64, dst *downsample.Aggregates) (err error) {
+	start := dst.Len()
+	if dst.Columns[encoding.Time], err = c.readTimes(rr, mint, maxt, dst.Columns[encoding.Time]); err != nil {
+		return err
+	}
+	for _, column := range c.src.scanRange.Columns {
+		switch physical := c.src.PhysicalColumn(column); {
+		case physical < 0:
+			dst.Columns[column] = append(dst.Columns[column], make([]int64, c.n)...)
+		// Copy instead of rewinding to decode the column again.
+		case physical != column && slices.Contains(c.src.scanRange.Columns, physical):
+			dst.Columns[column] = append(dst.Columns[column], dst.Columns[physical][start:]...)
+		default:
+			if dst.Columns[column], err = c.read(physical, dst.Columns[column], c.first, c.n); err != nil {
+				return err
+			}
+		}
+	}
+	c.src.dropMasked(rr.Row, start, dst.Columns[:])
+	scale := c.src.Scale
+	if c.src.Factor != 0 {
+		var scaled [][]int64
+		for _, column := range c.src.scanRange.Columns {
+			if column.IsScaled() {
+				scaled = append(scaled, dst.Columns[column][start:])
+			}
+		}
+		scale = downsample.Convert(scaled, scale, c.src.Factor)
+	}
+	dst.MergeTail(start, scale, c.src.scanRange.Columns)
+	return nil
+}
+
+// Distribution replaces dst with the unmasked value distributions of rr that overlap [mint, maxt]. Unless intervals is
+// set, dst.Intervals is filled with zeros.
+func (c *Cursor) Distribution(rr RowRange, mint, maxt int64, intervals bool, dst *downsample.Distribution) (err error) {
+	cols := [][]int64{dst.Ends[:0], dst.Values[:0], dst.Counts[:0], dst.Intervals[:0]}
+	cols[0], err = c.readTimes(rr, mint, maxt, cols[0])
+	for i, column := range []encoding.Column{encoding.Value, encoding.Count, encoding.Interval} {
+		if err == nil && column == encoding.Interval && !intervals {
+			cols[i+1] = append(cols[i+1], make([]int64, c.n)...)
+		} else if err == nil {
+			cols[i+1], err = c.read(column, cols[i+1], c.first, c.n)
+		}
+	}
+	if err != nil {
+		return err
+	}
+	c.src.dropMasked(rr.Row, 0, cols)
+	*dst = downsample.Distribution{Ends: cols[0], Values: cols[1], Counts: cols[2], Intervals: cols[3], Scale: c.src.ApplyFactor(cols[1])}
+	return nil
+}
+
+// Histograms appends the unmasked downsampled histograms of rr within the scan range to dst.
+func (c *Cursor) Histograms(rr RowRange, dst []downsample.Point) ([]downsample.Point, error) {
+	s, start := c.src, len(dst)
+	err := s.r.retryCorrupt(s.object, s.Bytes, func() error {
+		dst = dst[:start]
+		return s.EachChunk(s.readerAt, rr.First, int64(rr.N), func(b []byte) (err error) {
+			dst, err = downsample.DecodePoints(dst, b)
+			return err
+		})
+	})
+	gaps := s.gaps(rr.Row)
+	kept := slices.DeleteFunc(dst[start:], func(p downsample.Point) bool {
+		return p.T < s.scanRange.TimeRange.From || p.T >= s.scanRange.TimeRange.To ||
+			slices.ContainsFunc(gaps, s.rowInterval(downsample.IntervalEnd(p.T, s.width())).Overlaps)
+	})
+	return dst[:start+len(kept)], s.readError(c.ctx, err)
+}
+
+// Values appends all encoded values of rr to dst without reading timestamps or applying tombstones.
+func (c *Cursor) Values(rr RowRange, dst []int64) ([]int64, error) {
+	return c.read(encoding.Value, dst, rr.First, int(rr.N))
+}
+
+// points is like Samples but decodes the values.
+func (c *Cursor) points(rr RowRange, mint, maxt int64, dst []promql.FPoint) (_ []promql.FPoint, err error) {
+	if c.times, c.values, err = c.Samples(rr, mint, maxt, c.times[:0], c.values[:0]); err != nil {
+		return dst, err
+	}
+	dst = slices.Grow(dst, len(c.times))
+	for i, t := range c.times {
+		dst = append(dst, promql.FPoint{T: t, F: encoding.Float(c.values[i], c.src.Scale)})
+	}
+	return dst, nil
+}
+
+// startTimestamps returns the start timestamps for the last points call, or nil if there are none. The result is valid
+// until the next call.
+func (c *Cursor) startTimestamps() (_ []int64, err error) {
+	if !c.src.HasStarts || c.n == 0 {
+		return nil, nil
+	}
+	c.starts, err = c.read(encoding.Start, c.starts[:0], c.first, c.n)
+	return c.starts, err
+}
+
+// Rows appends the unmasked rows of a series to dst, which has one slice per column of the file.
+func (c *Cursor) Rows(rr RowRange, dst [][]int64) (err error) {
+	start := len(dst[0])
+	dst[0], err = c.readTimes(rr, math.MinInt64, MaxTime, dst[0])
+	for i, column := range c.src.Kind.Columns() {
+		if i > 0 && err == nil {
+			dst[i], err = c.read(column, dst[i], c.first, c.n)
+		}
+	}
+	if err == nil {
+		c.src.dropMasked(rr.Row, start, dst)
+	}
+	return err
+}

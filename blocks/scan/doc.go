@@ -1,0 +1,7 @@
+// Package scan reads series and rows from blocks, either through storage.Querier or column by column with a Cursor.
+//
+// Lookups exclude expired series, and reads apply tombstones unless documented otherwise. Data that fails a checksum
+// is fetched a second time before its block is reported as corrupt.
+//
+// A row mask is a []bool indexed by series table row. A nil mask selects all rows.
+package scan

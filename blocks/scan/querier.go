@@ -1,0 +1,232 @@
+package scan
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Querier implements storage.Querier over blocks. It serves all reads that are not pushed down.
+type Querier struct {
+	r           *Reader
+	tenant      string
+	blocks      []*block.Manifest
+	downsampled []*block.Manifest // See WithDownsampled.
+	mint, maxt  int64             // Inclusive, in Unix milliseconds.
+
+	mu   sync.Mutex // Guards open.
+	open []*selection
+}
+
+// MaxTime is the largest supported inclusive end time. Adding 1 to it does not overflow.
+const MaxTime = math.MaxInt64 - 1
+
+// Querier returns a querier for [mint, maxt], in Unix milliseconds. The blocks must be sorted by start time and may
+// contain duplicate samples.
+func (r *Reader) Querier(tenant string, blocks []*block.Manifest, mint, maxt int64) *Querier {
+	return &Querier{r: r, tenant: tenant, blocks: blocks, mint: mint, maxt: min(maxt, MaxTime)}
+}
+
+// WithDownsampled adds downsampled blocks, sorted by start time, to series and label lookups. This keeps series
+// discoverable after their raw samples have expired.
+func (q *Querier) WithDownsampled(blocks []*block.Manifest) *Querier {
+	q.downsampled = block.JoinAll(block.Overlapping(blocks, q.mint, q.maxt+1))
+	return q
+}
+
+// labelBlocks returns the blocks used for series and label lookups, sorted by start time.
+func (q *Querier) labelBlocks() []*block.Manifest {
+	if len(q.downsampled) == 0 {
+		return q.blocks
+	}
+	blocks := slices.Concat(q.blocks, q.downsampled)
+	block.Sort(blocks)
+	return blocks
+}
+
+// Close implements storage.LabelQuerier.
+func (q *Querier) Close() error {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for _, s := range q.open {
+		s.close()
+	}
+	q.open = nil
+	return nil
+}
+
+// Select implements storage.Querier. It always sorts, so that users see series in the same order as with TSDB.
+func (q *Querier) Select(
+	ctx context.Context, _ bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
+) storage.SeriesSet {
+	s, err := q.newSelection(ctx, true, hints, matchers)
+	if err != nil {
+		return storage.ErrSeriesSet(err)
+	}
+	return seriesSet{s}
+}
+
+// Chunks returns q as a storage.ChunkQuerier. The chunks must be read through Iterator, because Bytes returns only an
+// identifier.
+func (q *Querier) Chunks() storage.ChunkQuerier { return chunkQuerier{q} }
+
+type chunkQuerier struct{ *Querier }
+
+// Select implements storage.ChunkQuerier.
+func (q chunkQuerier) Select(
+	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
+) storage.ChunkSeriesSet {
+	s, err := q.newSelection(ctx, sorted, hints, matchers)
+	if err != nil {
+		return storage.ErrChunkSeriesSet(err)
+	}
+	return chunkSeriesSet{s}
+}
+
+// LabelValues implements storage.LabelQuerier. The result may include values from any part of an overlapping block.
+func (q *Querier) LabelValues(
+	ctx context.Context, name string, hints *storage.LabelHints, matchers ...*labels.Matcher,
+) ([]string, annotations.Annotations, error) {
+	found := map[string]struct{}{}
+	add := func(value string) { found[value] = struct{}{} }
+	_, annos, err := readPartial(ctx, q.labelBlocks(), func(blocks []*block.Manifest) error {
+		if name == labels.MetricName {
+			defer delete(found, "") // Series without a metric name.
+			return q.metrics(ctx, blocks, matchers, add)
+		}
+		return q.eachTable(ctx, blocks, matchers, func(t *SeriesTable, rows []bool) error { return t.eachValue(ctx, name, rows, add) })
+	})
+	if err != nil {
+		return nil, nil, err
+	}
+	return applyLimit(slices.Sorted(maps.Keys(found)), hints), annos.Merge(q.dedupWarnings(matchers)), nil
+}
+
+// LabelNames implements storage.LabelQuerier. The result may include names from any part of an overlapping block.
+func (q *Querier) LabelNames(
+	ctx context.Context, hints *storage.LabelHints, matchers ...*labels.Matcher,
+) ([]string, annotations.Annotations, error) {
+	found := map[string]struct{}{}
+	_, annos, err := readPartial(ctx, q.labelBlocks(), func(blocks []*block.Manifest) error {
+		return q.eachTable(ctx, blocks, matchers, func(t *SeriesTable, rows []bool) error {
+			found[labels.MetricName] = struct{}{}
+			for _, name := range t.Names() {
+				if _, ok := found[name]; ok {
+					continue
+				}
+				if err := t.eachValue(ctx, name, rows, func(string) { found[name] = struct{}{} }); err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+	})
+	if err != nil {
+		return nil, nil, err
+	}
+	return applyLimit(slices.Sorted(maps.Keys(found)), hints), annos.Merge(q.dedupWarnings(matchers)), nil
+}
+
+// readPartial calls read for all blocks at once. If that fails and ctx allows partial responses, it retries block by
+// block and returns the readable ones, with a warning for each failure.
+func readPartial(
+	ctx context.Context, blocks []*block.Manifest, read func([]*block.Manifest) error,
+) (readable []*block.Manifest, annos annotations.Annotations, err error) {
+	err = read(blocks)
+	if err == nil || !series.PartialAllowed(ctx) || ctx.Err() != nil {
+		return blocks, nil, err
+	}
+	for _, m := range blocks {
+		if err := read([]*block.Manifest{m}); err != nil {
+			annos.Add(fmt.Errorf("partial response: skipped unreadable block: %w", err))
+		} else {
+			readable = append(readable, m)
+		}
+	}
+	return readable, annos, ctx.Err()
+}
+
+func applyLimit(values []string, hints *storage.LabelHints) []string {
+	if hints != nil && hints.Limit > 0 && len(values) > hints.Limit {
+		return values[:hints.Limit]
+	}
+	return values
+}
+
+func isNameMatcher(m *labels.Matcher) bool { return m.Name == labels.MetricName }
+
+func isLabelMatcher(m *labels.Matcher) bool { return !isNameMatcher(m) }
+
+// metrics calls add with the name of each metric that has a matching series, possibly more than once.
+func (q *Querier) metrics(
+	ctx context.Context, blocks []*block.Manifest, matchers []*labels.Matcher, add func(string),
+) error {
+	overlapping := block.Overlapping(blocks, q.mint, q.maxt+1)
+	if slices.ContainsFunc(matchers, isLabelMatcher) {
+		sources, ranges, err := q.r.Find(ctx, q.tenant, matchers, FullRanges(overlapping), q.mint, q.maxt, false)
+		for _, p := range ranges {
+			add(sources[p.Source].Metric)
+		}
+		return err
+	}
+	for _, m := range overlapping {
+		for _, o := range m.Data {
+			for _, name := range o.MatchingMetrics(matchers) {
+				add(name)
+			}
+		}
+	}
+	return nil
+}
+
+// eachTable calls f with the series table and row mask of each block that has matching series.
+func (q *Querier) eachTable(
+	ctx context.Context, blocks []*block.Manifest, matchers []*labels.Matcher, f func(t *SeriesTable, rows []bool) error,
+) error {
+	for _, m := range block.Overlapping(blocks, q.mint, q.maxt+1) {
+		if len(m.Data) == 0 && m.Err() == nil {
+			continue // Fully expired.
+		}
+		t, err := q.r.SeriesTable(ctx, q.tenant, m)
+		if err != nil {
+			return err
+		}
+		var rows []bool
+		if slices.ContainsFunc(matchers, isNameMatcher) || len(m.Hidden(nil))+len(m.MaskingTombstones(nil)) > 0 {
+			rows, err = t.UsedRows(ctx, matchers, q.mint, q.maxt)
+		} else {
+			rows, err = t.matchRows(ctx, matchers)
+		}
+		if err == nil && (rows == nil || slices.Contains(rows, true)) {
+			err = f(t, rows)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// dedupWarnings returns a warning if a matcher uses a replica label that deduplication has removed.
+func (q *Querier) dedupWarnings(matchers []*labels.Matcher) (annos annotations.Annotations) {
+	for _, m := range slices.Backward(block.Overlapping(q.blocks, q.mint, q.maxt+1)) {
+		for _, matcher := range matchers {
+			if slices.Contains(m.ReplicaLabels, matcher.Name) {
+				end := time.UnixMilli(m.To).UTC().Format(time.RFC3339)
+				return annos.Add(fmt.Errorf("HA replicas are stored deduplicated before %s and have no label %s", end, matcher.Name))
+			}
+		}
+	}
+	return nil
+}

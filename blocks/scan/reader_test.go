@@ -1,0 +1,35 @@
+package scan
+
+import (
+	"context"
+	"errors"
+	"testing"
+)
+
+// A canceled query must not wait for another query's load of the same entry.
+func TestGetOrLoadCanceledWaiter(t *testing.T) {
+	r := NewReader(nil, 1, nil)
+	loading, done, first := make(chan struct{}), make(chan struct{}), make(chan int)
+	go func() {
+		value, _ := getOrLoad(t.Context(), r, "table", func() (int, int64, error) {
+			close(loading)
+			<-done
+			return 7, 1, nil
+		})
+		first <- value
+	}()
+	<-loading
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	reload := func() (int, int64, error) { return 8, 1, nil }
+	if value, err := getOrLoad(ctx, r, "table", reload); !errors.Is(err, context.Canceled) {
+		t.Errorf("got %d, %v", value, err)
+	}
+	close(done)
+	if value := <-first; value != 7 {
+		t.Errorf("first query: got %d, want 7", value)
+	}
+	if value, err := getOrLoad(t.Context(), r, "table", reload); value != 7 || err != nil {
+		t.Errorf("later query: got %d, %v, want the cached 7", value, err)
+	}
+}

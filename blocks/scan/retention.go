@@ -1,0 +1,100 @@
+package scan
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/blocks/block"
+)
+
+// RetentionAnnotations returns an info annotation for the latest block in which matching series have expired, if any.
+// blocks must be sorted by start time.
+func RetentionAnnotations(blocks []*block.Manifest, matchers []*labels.Matcher) (annos annotations.Annotations) {
+	for _, m := range slices.Backward(blocks) {
+		if len(m.Missing(matchers)) > 0 {
+			return annos.Add(fmt.Errorf("%w: some or all samples of %s before %s have expired (--retention)",
+				annotations.PromQLInfo, block.Selector(matchers), time.UnixMilli(m.To).UTC().Format(time.RFC3339)))
+		}
+	}
+	return nil
+}
+
+// retainedRows returns the row mask without the rows that have expired for a metric.
+func (t *SeriesTable) retainedRows(ctx context.Context, rows []bool, metric string) ([]bool, error) {
+	if len(t.manifest.Expired) == 0 {
+		return rows, nil
+	}
+	return t.FilterRows(ctx, rows, t.manifest.Hidden(block.MetricSelector(metric)))
+}
+
+// FilterRows returns the row mask without the rows that any filter hides. It does not modify rows.
+func (t *SeriesTable) FilterRows(ctx context.Context, rows []bool, filters []block.Filter) ([]bool, error) {
+	for _, f := range filters {
+		visible := slices.Clone(rows)
+		if rows == nil {
+			visible = slices.Repeat([]bool{true}, len(t.IDs))
+		}
+		decided := make([]bool, len(t.IDs))
+		for _, c := range f {
+			matched, err := t.matchRows(ctx, c.Series)
+			if err != nil {
+				return nil, err
+			}
+			for row := range decided {
+				if !decided[row] && (matched == nil || matched[row]) {
+					decided[row], visible[row] = true, visible[row] && !c.Hidden
+				}
+			}
+		}
+		rows = visible
+	}
+	return rows, nil
+}
+
+// UsedRows returns a mask of the matching rows that have visible data in [mint, maxt].
+func (t *SeriesTable) UsedRows(ctx context.Context, matchers []*labels.Matcher, mint, maxt int64) ([]bool, error) {
+	used := make([]bool, len(t.IDs))
+	return used, t.r.eachSource(ctx, t.tenant, t.manifest, matchers, mint, maxt, func(src *Source) {
+		for _, s := range src.Series {
+			used[s.Row] = true
+		}
+	})
+}
+
+// ReclaimableBytes estimates how much storage would be freed by removing the series that f hides.
+func (r *Reader) ReclaimableBytes(ctx context.Context, tenant string, m *block.Manifest, f block.Filter) (bytes int64, err error) {
+	after := m.Without(f)
+	if after == m {
+		return 0, nil
+	}
+	remaining := map[string]bool{}
+	for _, o := range after.Data {
+		remaining[o.Name] = true
+	}
+	before := *m
+	before.Data = nil
+	for _, o := range m.Data {
+		if remaining[o.Name] {
+			before.Data = append(before.Data, o)
+		} else {
+			bytes += o.Bytes
+		}
+	}
+	for sign, view := range map[int64]*block.Manifest{1: &before, -1: after} {
+		err := r.eachSource(ctx, tenant, view, nil, math.MinInt64, MaxTime, func(src *Source) {
+			for _, s := range src.Series {
+				bytes += sign * src.Size(s.First, int64(s.N))
+			}
+		})
+		if err != nil {
+			return 0, err
+		}
+	}
+	return bytes, nil
+}

@@ -1,0 +1,323 @@
+package scan
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"path"
+	"slices"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/tsdb/chunks"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/pkg/dedup"
+)
+
+// Range is a block and the time range to read from it.
+type Range struct {
+	block.TimeRange
+	*block.Manifest
+	// For a downsampled block, Columns lists the aggregate columns to read, sorted, and the flags enable the other row
+	// types.
+	Columns                             []encoding.Column
+	Boundary, Distributions, Histograms bool
+	// Coarse is set if query ranges are not aligned to the resolution and no finer data is available.
+	Coarse bool
+	// HAReplicas is set if the block has separate aggregates for each HA replica.
+	HAReplicas bool
+
+	allFiles bool // Read files of every row type.
+}
+
+// FullRanges returns ranges that read the given blocks in full.
+func FullRanges(blocks []*block.Manifest) (ranges []Range) {
+	for _, m := range blocks {
+		ranges = append(ranges, Range{TimeRange: block.TimeRange{From: m.From, To: m.To}, Manifest: m, allFiles: true})
+	}
+	return ranges
+}
+
+func (sr *Range) needsFile(o block.File) bool {
+	switch o.RowType {
+	case block.AggregateRows:
+		return len(sr.Columns) > 0 || sr.allFiles
+	case block.BoundaryRows:
+		return sr.Boundary || sr.allFiles
+	case block.DistributionRows:
+		return sr.Distributions || sr.allFiles
+	case block.HistogramRows:
+		return sr.Histograms || sr.allFiles
+	}
+	return true
+}
+
+// RowRange locates the rows of one series in a Source.
+type RowRange struct {
+	ID     encoding.ID
+	From   int64 // Start of the scan range in Unix milliseconds.
+	First  int64 // First row in the data file.
+	N      uint32
+	Row    uint32 // Row in the series table.
+	Source int32  // Index into the result of Reader.Sources.
+	Inside bool   // All rows lie within the requested time range.
+}
+
+// Source is one metric's section of a data file, narrowed to the series that match a query.
+type Source struct {
+	*encoding.File
+	Metric string
+	Table  *SeriesTable
+	Bytes  int64
+	// Series holds the matching row ranges, sorted by ID.
+	Series []RowRange
+	// Factor converts values to another unit as they are read. Zero means no conversion.
+	Factor float64
+
+	scanRange Range
+	masks     []mask
+	manifest  *block.Manifest
+	object    string
+	r         *Reader
+	readerAt  io.ReaderAt // Shared by all cursors; opening it costs as much as reading a page.
+}
+
+func (s *Source) readError(ctx context.Context, err error) error {
+	return s.r.readError(ctx, s.Table.tenant, s.manifest, s.object, err)
+}
+
+// maxConcurrentLookups limits the number of blocks searched in parallel.
+const maxConcurrentLookups = 16
+
+// Sources finds the matching series with data in [mint, maxt], in Unix milliseconds. If load is set, it also prefetches
+// their pages.
+func (r *Reader) Sources(
+	ctx context.Context, tenant string, matchers []*labels.Matcher, ranges []Range, mint, maxt int64, load bool,
+) ([]*Source, error) {
+	perRange := make([][]*Source, len(ranges))
+	group, groupCtx := errgroup.WithContext(ctx)
+	group.SetLimit(maxConcurrentLookups)
+	for i, sr := range ranges {
+		if sr.TimeRange.From > maxt || sr.TimeRange.To <= mint {
+			continue
+		}
+		group.Go(func() (err error) {
+			perRange[i], err = r.findInBlock(groupCtx, tenant, matchers, sr, mint, maxt, load)
+			return err
+		})
+	}
+	if err := group.Wait(); err != nil {
+		return nil, err
+	}
+	sources := slices.Concat(perRange...)
+	for i, s := range sources {
+		if i > 0 && s.object == sources[i-1].object {
+			s.readerAt = sources[i-1].readerAt
+		} else {
+			s.readerAt = r.objects.At(ctx, s.object, s.Bytes)
+		}
+		for k := range s.Series {
+			s.Series[k].Source = int32(i)
+		}
+	}
+	return sources, nil
+}
+
+// Find is like Sources but moves the Series of all sources into a single list.
+func (r *Reader) Find(
+	ctx context.Context, tenant string, matchers []*labels.Matcher, ranges []Range, mint, maxt int64, load bool,
+) ([]*Source, []RowRange, error) {
+	sources, err := r.Sources(ctx, tenant, matchers, ranges, mint, maxt, load)
+	lists := make([][]RowRange, len(sources))
+	for i, s := range sources {
+		lists[i], s.Series = s.Series, nil
+	}
+	return sources, slices.Concat(lists...), err
+}
+
+// eachSource calls f for each matching source in a block. It works one file at a time, because the row ranges of a
+// whole monthly block may not fit in memory.
+func (r *Reader) eachSource(
+	ctx context.Context, tenant string, m *block.Manifest, matchers []*labels.Matcher, mint, maxt int64, f func(*Source),
+) error {
+	if m.Err() != nil {
+		return r.readError(ctx, tenant, m, m.Name(), m.Err())
+	}
+	for i := range m.Data {
+		view := *m
+		view.Data = m.Data[i : i+1]
+		sources, err := r.Sources(ctx, tenant, matchers, FullRanges([]*block.Manifest{&view}), mint, maxt, false)
+		if err != nil {
+			return err
+		}
+		for _, s := range sources {
+			f(s)
+		}
+	}
+	return nil
+}
+
+func (r *Reader) findInBlock(
+	ctx context.Context, tenant string, matchers []*labels.Matcher, sr Range, mint, maxt int64, load bool,
+) (sources []*Source, err error) {
+	m := sr.Manifest
+	var t *SeriesTable
+	var rows []bool
+	if m.Err() != nil {
+		return nil, r.readError(ctx, tenant, m, m.Name(), m.Err())
+	}
+	for _, o := range m.Data {
+		names := o.MatchingMetrics(matchers)
+		if len(names) == 0 || !sr.needsFile(o) {
+			continue
+		}
+		if t == nil {
+			if t, err = r.SeriesTable(ctx, tenant, m); err == nil {
+				rows, err = t.matchRows(ctx, matchers)
+			}
+			if err != nil {
+				return nil, err
+			}
+		}
+		object := path.Join(block.TenantPrefix(tenant), o.Name)
+		file, err := r.openFile(ctx, object, o)
+		for i := 0; i < len(names) && err == nil; i++ {
+			s := &Source{File: file, Metric: names[i], Table: t, Bytes: o.Bytes, scanRange: sr, manifest: m, object: object, r: r}
+			var retained []bool
+			if retained, err = t.retainedRows(ctx, rows, names[i]); err == nil {
+				s.masks, err = t.masks(ctx, names[i])
+			}
+			if err != nil {
+				return nil, err
+			}
+			if s.Series, err = s.find(ctx, retained, mint, maxt, load); len(s.Series) > 0 {
+				sources = append(sources, s)
+			}
+		}
+		if err != nil {
+			return nil, r.readError(ctx, tenant, m, object, err)
+		}
+	}
+	return sources, nil
+}
+
+// ApplyFactor multiplies values in place by the source's Factor, if any, and returns their resulting scale.
+func (s *Source) ApplyFactor(values []int64) int {
+	if s.Factor == 0 {
+		return s.Scale
+	}
+	return downsample.Convert([][]int64{values}, s.Scale, s.Factor)
+}
+
+// width returns the duration in milliseconds that one row represents.
+func (s *Source) width() int64 {
+	switch {
+	case s.RowType == encoding.DistributionRows:
+		res, _ := downsample.ByWidth(s.manifest.Resolution)
+		return res.DistributionWidth
+	case s.RowType == encoding.AggregateRows || s.Scale == encoding.ChunkScale:
+		return max(1, s.manifest.Resolution)
+	}
+	return 1
+}
+
+// Range returns the scan range that the source belongs to.
+func (s *Source) Range() *Range { return &s.scanRange }
+
+// Resolution returns the block's resolution in milliseconds, or 0 for a raw block.
+func (s *Source) Resolution() int64 { return s.manifest.Resolution }
+
+// prefetchColumns returns the physical columns to prefetch, or nil for all.
+func (s *Source) prefetchColumns() []encoding.Column {
+	if s.RowType != encoding.AggregateRows {
+		return nil
+	}
+	cols := []encoding.Column{encoding.Time}
+	for _, c := range s.scanRange.Columns {
+		if c = s.PhysicalColumn(c); c >= 0 {
+			cols = append(cols, c)
+		}
+	}
+	return cols
+}
+
+// Bounds converts the sample range [mint, maxt] to inclusive bounds on row timestamps, clipped to the scan range.
+// Downsampled rows are stamped with the end of their interval, up to a day after their samples.
+func (s *Source) Bounds(mint, maxt int64) (int64, int64) {
+	from, to := s.scanRange.TimeRange.From, s.scanRange.TimeRange.To
+	if s.RowType == encoding.SampleRows {
+		return max(mint, from), min(maxt, to-1)
+	}
+	return max(mint, from+downsample.MidnightOffset), min(downsample.IntervalEnd(min(maxt, to), s.width())+downsample.MidnightOffset, to)
+}
+
+// find returns the row ranges that overlap [mint, maxt] for the series in the row mask.
+func (s *Source) find(ctx context.Context, rows []bool, mint, maxt int64, load bool) (found []RowRange, err error) {
+	mint, maxt = s.Bounds(mint, maxt)
+	section, err := s.Section(s.Metric)
+	if err == nil && section == nil {
+		err = fmt.Errorf("no section for metric %s", s.Metric)
+	}
+	if err != nil {
+		return nil, err
+	}
+	first, n := section.First, int64(0)
+	if rows == nil {
+		found = make([]RowRange, 0, len(section.Series))
+	}
+	for _, run := range section.Series {
+		if int(run.Row) >= len(s.Table.IDs) {
+			return nil, fmt.Errorf("series row %d out of range: table has %d rows", run.Row, len(s.Table.IDs))
+		}
+		overlap := block.TimeRange{From: max(run.From, mint), To: min(run.To, maxt) + 1}
+		if (rows == nil || rows[run.Row]) && overlap.From < overlap.To &&
+			(len(s.masks) == 0 || !s.fullyMasked(run.Row, overlap)) {
+			found = append(found, RowRange{
+				ID: s.Table.IDs[run.Row], From: s.scanRange.TimeRange.From, First: first, N: run.N, Row: run.Row,
+				Inside: run.From >= mint && run.To <= maxt,
+			})
+			n += int64(run.N)
+		}
+		first += int64(run.N)
+	}
+	if load && n > (first-section.First)/8 { // Sparse selections read their pages on demand.
+		for _, byteRange := range s.ByteRanges(section, s.prefetchColumns()...) {
+			if err := s.r.objects.Load(ctx, s.object, s.Bytes, byteRange[0], byteRange[1]); err != nil {
+				return nil, err
+			}
+		}
+	}
+	return found, nil
+}
+
+// histograms returns the TSDB chunks of a raw native histogram series.
+func (s *Source) histograms(ctx context.Context, rr RowRange) (chks dedup.Chunks, err error) {
+	err = s.r.retryCorrupt(s.object, s.Bytes, func() error {
+		chks = nil
+		return s.EachChunk(s.r.objects.At(ctx, s.object, s.Bytes), rr.First, int64(rr.N), func(b []byte) error {
+			if len(b) < 3 { // Encoding byte and sample count.
+				return fmt.Errorf("truncated chunk of %d bytes", len(b))
+			}
+			c, err := chunkenc.FromData(chunkenc.Encoding(b[0]), b[1:])
+			chks = append(chks, chunks.Meta{Chunk: c, MinTime: s.manifest.From, MaxTime: s.manifest.To - 1})
+			return err
+		})
+	})
+	return chks, s.readError(ctx, err)
+}
+
+// CountSamples returns the number of samples in rr. For native histograms, it has to read the chunks.
+func (s *Source) CountSamples(ctx context.Context, rr RowRange) (n int64, err error) {
+	if s.Scale != encoding.ChunkScale {
+		return int64(rr.N), nil
+	}
+	chks, err := s.histograms(ctx, rr)
+	for _, c := range chks {
+		n += int64(c.Chunk.NumSamples())
+	}
+	return n, err
+}

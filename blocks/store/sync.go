@@ -1,0 +1,301 @@
+package store
+
+import (
+	"context"
+	"log/slog"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/retention"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// snapshot is an immutable view of a tenant's blocks and tombstones. Raw blocks are sorted by time.
+type snapshot struct {
+	syncedAt           time.Time
+	raw                []*block.Manifest // as listed, before retention is applied
+	intactRaw          []*block.Manifest
+	queryableRaw       []*block.Manifest // live or unreadable
+	numUnreadable      int               // within queryableRaw
+	downsampled        []*block.Manifest // as listed, before retention is applied
+	intactDownsampled  []*block.Manifest
+	corruptDownsampled []*block.Manifest
+	downsampledOnly    []*block.Manifest // have series whose raw data has expired
+
+	tombstones     []*block.Tombstone
+	compactedCache sync.Map // joined replica labels -> catalog.Compacted
+}
+
+func (s *snapshot) empty() bool {
+	return len(s.raw)+len(s.downsampled)+len(s.tombstones) == 0
+}
+
+// compacted returns the blocks that are eligible for pushdown when deduplicating by replicaLabels.
+func (s *snapshot) compacted(replicaLabels []string) catalog.Compacted {
+	key := strings.Join(replicaLabels, "\xff")
+	if cached, ok := s.compactedCache.Load(key); ok {
+		return cached.(catalog.Compacted)
+	}
+	compacted := catalog.NewCompacted(s.intactRaw, s.queryableRaw, s.intactDownsampled, replicaLabels)
+	compacted.Fallback = catalog.Fallbacks(s.intactDownsampled, s.corruptDownsampled, replicaLabels)
+	s.compactedCache.Store(key, compacted)
+	return compacted
+}
+
+// newSnapshot computes the live set and masks expired series. Quarantined blocks do not supersede others, so queries
+// fall back to their inputs if those still exist.
+func newSnapshot(
+	syncedAt time.Time, raw, downsampled []*block.Manifest, quarantined map[string]time.Time,
+	rules retention.Rules,
+) *snapshot {
+	isCorrupt := func(m *block.Manifest) bool {
+		_, ok := quarantined[m.Name()]
+		return ok || m.Resolution < 0
+	}
+	set := catalog.NewLiveSet(raw, isCorrupt)
+	intact := slices.DeleteFunc(slices.Clone(downsampled), isCorrupt)
+	applyRetention := func(blocks []*block.Manifest) []*block.Manifest { return rules.Apply(blocks, intact, syncedAt) }
+	next := &snapshot{
+		syncedAt: syncedAt, raw: raw, intactRaw: applyRetention(set.Intact), queryableRaw: applyRetention(set.Queryable()), numUnreadable: len(set.Unreadable),
+		downsampled: downsampled, intactDownsampled: applyRetention(intact),
+		corruptDownsampled: applyRetention(slices.DeleteFunc(slices.Clone(downsampled), func(m *block.Manifest) bool { return !isCorrupt(m) })),
+	}
+	next.downsampledOnly = catalog.DownsampledOnly(next.queryableRaw, next.intactDownsampled)
+	return next
+}
+
+// syncer maintains the snapshots of recently queried tenants.
+type syncer struct {
+	cfg         Config
+	bucket      objstore.BucketReader
+	log         *slog.Logger
+	now         func() time.Time
+	retention   func(tenant string) retention.Rules
+	failures    prometheus.Counter
+	corruptions prometheus.Counter
+
+	ctx   context.Context // parent of all syncs; canceled by stop
+	stop  context.CancelFunc
+	tasks sync.WaitGroup // running syncs
+	sem   chan struct{}  // limits concurrent syncs across tenants
+
+	mu      sync.Mutex // guards tenants and orders tasks.Go before close
+	tenants map[string]*tenantState
+}
+
+const maxConcurrentSyncs = 16
+
+func newSyncer(cfg Config, opts Options, m *counters) *syncer {
+	s := &syncer{
+		cfg: cfg, bucket: opts.Bucket, log: opts.Logger, now: opts.Now, retention: opts.Retention.ForTenant,
+		failures: m.syncFailures, corruptions: m.corruptions,
+		sem: make(chan struct{}, maxConcurrentSyncs), tenants: map[string]*tenantState{},
+	}
+	s.ctx, s.stop = context.WithCancel(context.Background())
+	return s
+}
+
+// close cancels all syncs and waits for them to return.
+func (s *syncer) close() {
+	s.mu.Lock()
+	s.stop()
+	s.mu.Unlock()
+	s.tasks.Wait()
+}
+
+// tenantState holds a tenant's current snapshot and sync state.
+type tenantState struct {
+	name    string
+	current atomic.Pointer[snapshot]
+	lastUse atomic.Int64 // Unix ms
+	// syncLock is a cancelable mutex held during a sync. It guards the four fields below. The manifests are kept after
+	// a failure so that the next sync does not read them again.
+	syncLock    chan struct{}
+	failedAt    time.Time
+	lastErr     error
+	raw         []*block.Manifest
+	downsampled []*block.Manifest
+
+	mu          sync.Mutex           // guards quarantined and stores to current
+	quarantined map[string]time.Time // manifest name -> time of quarantine
+}
+
+// empty reports whether the tenant has no known data. Such a tenant may not exist at all.
+func (t *tenantState) empty() bool {
+	current := t.current.Load()
+	return current == nil || current.empty()
+}
+
+// retryAfter is how long a sync error is cached, so that successive queries do not each wait for a stalled bucket.
+const retryAfter = 5 * time.Second
+
+// get returns the tenant's snapshot, syncing first if it is missing or stale. If the sync fails, it returns the
+// previous snapshot unless that is older than MaxSnapshotAge.
+func (s *syncer) get(ctx context.Context, tenant string) (*snapshot, error) {
+	t := s.tenant(tenant)
+	current := t.current.Load()
+	if current != nil && s.now().Sub(current.syncedAt) <= s.staleAfter(current) {
+		return current, nil
+	}
+	err := s.sync(ctx, t, false)
+	current = t.current.Load()
+	switch {
+	case err == nil:
+		return current, nil
+	case current != nil && s.now().Sub(current.syncedAt) <= s.cfg.MaxSnapshotAge:
+		return current, nil
+	case current != nil:
+		return nil, series.Errorf(series.Unavailable,
+			"sync stale block list for tenant %s (last sync %s, max age %s): %w",
+			tenant, current.syncedAt.UTC().Format(time.RFC3339), s.cfg.MaxSnapshotAge, err)
+	default:
+		return nil, series.Errorf(series.Unavailable, "sync block list for tenant %s: %w", tenant, err)
+	}
+}
+
+// staleAfter returns the age at which a query must sync snap. It is shorter for empty snapshots, which are not synced
+// in the background.
+func (s *syncer) staleAfter(snap *snapshot) time.Duration {
+	if snap.empty() {
+		return s.cfg.SyncInterval
+	}
+	return 2 * s.cfg.SyncInterval
+}
+
+// sync updates the tenant's snapshot. Unless force is set, it reuses the result of a concurrent sync or a recent
+// failure. If ctx is canceled, the sync continues in the background for the benefit of later callers.
+func (s *syncer) sync(ctx context.Context, t *tenantState, force bool) error {
+	before := t.current.Load()
+	if err := acquire(ctx, t.syncLock); err != nil {
+		return err
+	}
+	if !force {
+		if current := t.current.Load(); current != nil && (before == nil || current.syncedAt.After(before.syncedAt)) {
+			<-t.syncLock
+			return nil
+		}
+		if err := t.lastErr; err != nil && s.now().Sub(t.failedAt) < retryAfter {
+			<-t.syncLock
+			return err
+		}
+	}
+	if err := acquire(ctx, s.sem); err != nil {
+		<-t.syncLock
+		return err
+	}
+	done := make(chan error, 1)
+	s.start(func() {
+		done <- s.syncLocked(t)
+		<-s.sem
+		<-t.syncLock
+	})
+	select {
+	case err := <-done:
+		return err
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+func acquire(ctx context.Context, c chan struct{}) error {
+	select {
+	case c <- struct{}{}:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+// start runs f in a goroutine. After close it runs f inline, where it fails fast on the canceled context.
+func (s *syncer) start(f func()) {
+	s.mu.Lock()
+	closed := s.ctx.Err() != nil
+	if !closed {
+		s.tasks.Go(f)
+	}
+	s.mu.Unlock()
+	if closed {
+		f()
+	}
+}
+
+// syncLocked runs one sync with a timeout and records its outcome. The caller must hold t.syncLock.
+func (s *syncer) syncLocked(t *tenantState) error {
+	ctx, cancel := context.WithTimeout(s.ctx, s.cfg.SyncTimeout)
+	defer cancel()
+	err := s.loadSnapshot(ctx, t)
+	switch {
+	case s.ctx.Err() != nil:
+		return series.Errorf(series.Unavailable, "sync block list: store is closing")
+	case err != nil:
+		s.failures.Inc()
+		t.failedAt, t.lastErr = s.now(), err
+		return err
+	}
+	t.lastErr = nil
+	return nil
+}
+
+// loadSnapshot lists the bucket and installs a new snapshot. It never installs a partial listing.
+func (s *syncer) loadSnapshot(ctx context.Context, t *tenantState) error {
+	syncedAt := s.now()
+	raw, err := catalog.List(ctx, s.bucket, t.name, t.raw)
+	t.raw = raw
+	if err != nil && series.KindOf(err) != series.Corrupt {
+		return err
+	}
+	if err != nil { // only queries that need those blocks will fail
+		s.log.Error("failed to read raw block manifests", "tenant", t.name, "err", err)
+	}
+	t.downsampled, err = catalog.ListDownsampled(ctx, s.bucket, t.name, t.downsampled)
+	if err != nil && series.KindOf(err) != series.Corrupt {
+		return err
+	}
+	if err != nil { // queries fall back to raw blocks
+		s.log.Error("failed to read downsampled block manifests", "tenant", t.name, "err", err)
+	}
+	tombstones, err := catalog.ListTombstones(ctx, s.bucket, t.name)
+	if err != nil && series.KindOf(err) != series.Corrupt { // corruption was logged above
+		return err
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	maps.DeleteFunc(t.quarantined, func(_ string, since time.Time) bool { return syncedAt.Sub(since) >= quarantineDuration })
+	next := newSnapshot(syncedAt, raw, t.downsampled, t.quarantined, s.retention(t.name))
+	next.tombstones = tombstones
+	t.current.Store(next)
+	return nil
+}
+
+const quarantineDuration = 15 * time.Minute
+
+// quarantine removes a corrupt block from the live set for quarantineDuration. Queries still try to read it if no other
+// blocks cover its data.
+func (s *syncer) quarantine(tenant string, m *block.Manifest, err error) {
+	t := s.tenant(tenant)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if _, known := t.quarantined[m.Name()]; known {
+		return
+	}
+	if t.quarantined == nil {
+		t.quarantined = map[string]time.Time{}
+	}
+	t.quarantined[m.Name()] = s.now()
+	s.corruptions.Inc()
+	s.log.Error("quarantined corrupt block", "tenant", tenant, "block", m.Name(), "err", err)
+	if last := t.current.Load(); last != nil {
+		next := newSnapshot(last.syncedAt, last.raw, last.downsampled, t.quarantined, s.retention(tenant))
+		next.tombstones = last.tombstones
+		t.current.Store(next)
+	}
+}

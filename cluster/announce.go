@@ -1,0 +1,90 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/varvedb/varve/cluster/state"
+	"github.com/varvedb/varve/pkg/disk"
+	"github.com/varvedb/varve/pkg/slots"
+)
+
+// Quorum reads are only correct if queriers know every ingester that may hold a slot, even when gossip is delayed or
+// partitioned. An ingester therefore accepts the first series of a slot only after the slot has been in its registry
+// entry for the propagation delay. In a stable cluster, the entry already lists all owned slots, so writes continue
+// during a bucket outage.
+
+// announcedFile caches a subset of the entry's slots, so that the ingester can restart during a bucket outage.
+func (r *registration) announcedFile() string { return filepath.Join(r.cfg.Dir, "announced-slots") }
+
+// prepareSlots returns the slots for the next version of the entry and stops accepting new series for all other slots.
+// The caller must hold writeLock.
+func (r *registration) prepareSlots(active bool) (slots.Set, error) {
+	if !active {
+		return slots.All(), nil
+	}
+	announced, held := r.ingester.Announced(), r.requiredSlots()
+	if since := r.activeSince.Load(); since != nil && r.cfg.Now().Sub(*since) < state.HandoverPeriod {
+		held = held.Union(announced) // Ownership may not have converged yet.
+	}
+	if dropped := announced.Without(held); dropped.Empty() {
+		return held, nil
+	}
+	if err := r.announce(announced.Intersection(held)); err != nil {
+		return held, err
+	}
+	return held.Union(r.requiredSlots()), nil
+}
+
+// announce lets the ingester accept new series for the registered slots s. Added slots take effect after the
+// propagation delay.
+func (r *registration) announce(s slots.Set) error {
+	if stored, err := readAnnounced(r.announcedFile()); err != nil || stored != s {
+		text, _ := s.MarshalText()
+		if err := disk.WriteFile(r.announcedFile(), text); err != nil {
+			return fmt.Errorf("persist announced slots: %w", err)
+		}
+	}
+	r.ingester.Announce(s, r.cfg.Now().Add(r.cfg.propagationDelay()))
+	return nil
+}
+
+// awaitPropagation blocks until queriers have had time to read the announced slots.
+func (r *registration) awaitPropagation(ctx context.Context) error {
+	return sleep(ctx, r.ingester.AnnouncedIn())
+}
+
+// restoreAnnounced loads the announced slots from disk at startup.
+func (r *registration) restoreAnnounced() {
+	stored, err := readAnnounced(r.announcedFile())
+	if err != nil {
+		r.log.Warn("failed to read announced slots, rejecting new series until registered", "err", err)
+	}
+	from := r.cfg.Now()
+	if info, err := os.Stat(r.announcedFile()); err == nil { // The propagation delay may not have elapsed yet.
+		const mtimeLag = 10 * time.Millisecond // File times lag by up to one kernel tick.
+		from = from.Add(r.cfg.propagationDelay() - max(0, time.Since(info.ModTime())-mtimeLag))
+	}
+	r.ingester.Announce(stored, from)
+}
+
+// readAnnounced returns the empty set if file does not exist.
+func readAnnounced(file string) (slots.Set, error) {
+	content, err := os.ReadFile(file)
+	if errors.Is(err, fs.ErrNotExist) {
+		return slots.Set{}, nil
+	}
+	var s slots.Set
+	if err == nil {
+		err = s.UnmarshalText(content)
+	}
+	if err != nil {
+		return slots.Set{}, fmt.Errorf("%s: %w", file, err)
+	}
+	return s, nil
+}

@@ -1,0 +1,143 @@
+package cluster
+
+import (
+	"os"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/registry"
+	"github.com/varvedb/varve/cluster/state"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
+)
+
+func (c *testMember) setOwned(partitioned bool, owned slots.Set) {
+	v := *c.current.Load()
+	v.Owned, v.PartitionedSince = map[string]slots.Set{"i": owned}, time.Time{}
+	if partitioned {
+		v.PartitionedSince = noon
+	}
+	c.current.Store(&v)
+}
+
+// accepts writes a series for tenant and reports whether it was accepted. Each tenant maps to a different slot.
+func (c *testMember) accepts(t *testing.T, tenant string) bool {
+	err := c.writeAt(tenant, time.Now())
+	if err != nil {
+		require.Equal(t, series.Unavailable, series.KindOf(err), err)
+		require.ErrorContains(t, err, "registry in the bucket does not say so yet")
+	}
+	return err == nil
+}
+
+// During a bucket outage, an ingester accepts only the slots it has already registered, even after a restart.
+func TestUnregisteredSlotsRejected(t *testing.T) {
+	t.Parallel()
+	c, ctx := newMember(t), t.Context()
+	tenantSlot := func(tenant string) slots.Slot {
+		keys := slots.DefaultKeys()
+		return keys.Slot(tenant, seriesX)
+	}
+	c.setOwned(false, slots.Of(tenantSlot("a"), tenantSlot("b")))
+	require.NoError(t, c.ensureRegistered(ctx))
+	require.NoError(t, c.markActive())
+	require.True(t, c.accepts(t, "z"), "all slots are accepted right after startup")
+	c.clockOffset = state.HandoverPeriod
+	require.NoError(t, c.registration.syncEntry(ctx))
+	require.Equal(t, slots.Of(tenantSlot("a"), tenantSlot("b"), tenantSlot("z")), c.entry(t).Held)
+	require.True(t, c.accepts(t, "a"))
+
+	healthy := c.bucket.Bucket
+	c.bucket.Bucket = failingBucket{healthy}
+	c.setOwned(true, slots.All())
+	require.True(t, c.registration.needsWrite())
+	require.Error(t, c.registration.syncEntry(ctx))
+	for range 2 { // The second iteration follows a restart.
+		require.True(t, c.accepts(t, "a"))
+		require.False(t, c.accepts(t, "c"))
+		require.NoError(t, c.ensureRegistered(ctx))
+	}
+	require.True(t, c.accepts(t, "b"), "first series of a registered slot")
+
+	c.bucket.Bucket = healthy
+	require.NoError(t, c.registration.syncEntry(ctx))
+	require.Equal(t, slots.All(), c.entry(t).Held)
+	require.False(t, c.accepts(t, "c"), "slot has not propagated yet")
+	c.clockOffset += c.cfg.propagationDelay()
+	require.NoError(t, c.registration.writeEntry(ctx))
+	require.True(t, c.accepts(t, "c"))
+}
+
+// A joining ingester waits out the propagation delay, even if it restarts in the meantime.
+func TestJoinWaitsForPropagation(t *testing.T) {
+	t.Parallel()
+	c := newMember(t)
+	c.cfg.FastGossip = false // The longer delay tolerates slow machines.
+	c.setOwned(false, slots.All())
+	c.registration.restoreAnnounced()
+	start := time.Now()
+	require.NoError(t, c.registration.writeEntry(t.Context()))
+	require.False(t, c.accepts(t, "a"))
+	c.registration.restoreAnnounced()
+	require.False(t, c.accepts(t, "a"), "a restart must not skip the delay")
+	require.NoError(t, c.ensureRegistered(t.Context()))
+	require.GreaterOrEqual(t, time.Since(start), c.cfg.propagationDelay())
+	require.True(t, c.accepts(t, "a"))
+}
+
+// A dropped slot is rejected before the entry is updated, and must propagate again when it is added back.
+func TestSlotDroppedAndReadded(t *testing.T) {
+	t.Parallel()
+	c, ctx := newMember(t), t.Context()
+	require.NoError(t, c.ensureRegistered(ctx))
+	c.activeSince.Store(new(time.Time))
+	c.setOwned(false, slots.Set{})
+	c.bucket.Bucket = failingBucket{c.bucket.Bucket}
+	require.Error(t, c.registration.syncEntry(ctx))
+	require.False(t, c.accepts(t, "a"), "the failed write may still take effect")
+	require.True(t, c.registration.needsWrite())
+
+	c.bucket.Bucket = c.bucket.Bucket.(failingBucket).Bucket
+	require.NoError(t, c.registration.syncEntry(ctx))
+	held := c.entry(t).Held
+	require.Equal(t, 1, held.Len(), "the rejected write requested the slot")
+	require.False(t, c.accepts(t, "a"), "slot has not propagated yet")
+	c.clockOffset += c.cfg.propagationDelay()
+	require.True(t, c.accepts(t, "a"))
+
+	require.NoError(t, os.WriteFile(c.registration.announcedFile(), []byte("zz"), 0o666))
+	c.registration.restoreAnnounced()
+	require.False(t, c.accepts(t, "b"))
+}
+
+// A partitioned querier with a stale registry must assume that unreachable ingesters hold every slot.
+func TestPartitionWithStaleRegistry(t *testing.T) {
+	c := newMember(t)
+	c.cfg.FastGossip = false // The longer delay tolerates slow machines.
+	c.cfg.Roles, c.peers, c.startedAt, c.cfg.RestartTimeout = gossip.Ingester|gossip.Querier, map[string]*peer{}, time.Now(), 10*time.Minute
+	entries := []registry.Entry{{Name: "a"}, {Name: "b"}}
+	c.lastSync.Store(&registrySync{entries, time.Now()})
+	snapshot := func(numDown int) *gossip.Snapshot {
+		s := &gossip.Snapshot{}
+		for k, name := range []string{"a", "b", "c", "d", "i"} {
+			s.Members = append(s.Members, ingesterMember(name, k >= numDown, gossip.Active, time.Now().Add(-time.Minute)))
+		}
+		return s
+	}
+	heldSlots := func(numDown int, after time.Duration) int {
+		c.clockOffset += after
+		c.updateViews(snapshot(numDown))
+		return c.current.Load().read.Members[0].Holds.Len()
+	}
+	require.Less(t, heldSlots(1, 0), slots.Count)
+	require.Less(t, heldSlots(1, time.Minute), slots.Count, "one unreachable ingester cannot form a quorum")
+	require.Less(t, heldSlots(2, 0), slots.Count, "partition just started")
+	const margin = 3 * time.Second
+	require.Less(t, heldSlots(2, c.cfg.propagationDelay()-margin), slots.Count)
+	require.Equal(t, slots.Count, heldSlots(2, margin))
+	c.lastSync.Store(&registrySync{entries, c.cfg.Now()})
+	require.Less(t, heldSlots(2, time.Second), slots.Count)
+}

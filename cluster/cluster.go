@@ -1,0 +1,333 @@
+// Package cluster manages a process's membership in a Varve cluster: joining and leaving, the ingester's registry
+// entry, data loss recovery and the connections to peers. It feeds gossip and the registry to package state and
+// publishes the result as views for distributors, queriers and compactors.
+//
+// An ingester's registry entry covers every sample that it has acknowledged and that is not yet visible in the bucket,
+// so queriers can determine when a result may be incomplete. See docs/design/replication.md.
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math"
+	"math/rand/v2"
+	"net"
+	"net/netip"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/thanos-io/objstore"
+	"google.golang.org/grpc"
+
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/state"
+	"github.com/varvedb/varve/distributor/replicate"
+	"github.com/varvedb/varve/ingester"
+	"github.com/varvedb/varve/ingester/remote"
+	"github.com/varvedb/varve/pkg/slots"
+	"github.com/varvedb/varve/pkg/storerpc"
+	"github.com/varvedb/varve/pkg/transport"
+	"github.com/varvedb/varve/proto/ingesterpb"
+	"github.com/varvedb/varve/querier/quorum"
+)
+
+// Cluster is the local process's membership in a cluster. Its lifecycle is New, Start, Activate, Close.
+type Cluster struct {
+	cfg      *Config
+	bucket   objstore.Bucket
+	ingester *ingester.Ingester
+	httpAddr net.Addr
+	shutdown func()
+	log      *slog.Logger
+
+	process uint64 // See gossip.Meta.Process.
+
+	gossip   *gossip.Gossip
+	grpc     *grpc.Server // The server and listener are nil without an ingester.
+	listener net.Listener
+	dialOpts []grpc.DialOption
+
+	peers    map[string]*peer // By node name. Accessed only by viewLoop.
+	current  atomic.Pointer[views]
+	refresh  chan struct{} // Wakes viewLoop.
+	reread   chan struct{} // Wakes registryReadLoop.
+	rewrite  chan struct{} // Wakes registryWriteLoop.
+	lastSync atomic.Pointer[registrySync]
+
+	lifecycle
+	registration   *registration             // Nil without an ingester.
+	firstContact   atomic.Pointer[time.Time] // When another live ingester was first seen.
+	peersSynced    atomic.Bool               // All peers know that this member is active.
+	sawWritable    atomic.Bool               // A writable ingester has been seen.
+	leaveRequested atomic.Bool
+	left           chan struct{}
+
+	recoveredAt map[state.Loss]time.Time // When all recovery uploads were first seen. Used by resolveLosses.
+
+	metaMu   sync.Mutex
+	readOnly state.Debouncer // Guarded by metaMu.
+
+	startedAt time.Time
+	ctx       context.Context // Canceled by Close.
+	cancel    context.CancelFunc
+	wg        sync.WaitGroup
+}
+
+// lifecycle is the state that a Cluster shares with its registration.
+type lifecycle struct {
+	activeSince  atomic.Pointer[time.Time]   // Nil while starting.
+	deregistered atomic.Bool                 // All data is uploaded, and the entry must not be written again.
+	successor    atomic.Pointer[gossip.Meta] // The newer process with the same node name, if any.
+}
+
+func (s *lifecycle) isActive() bool { return s.activeSince.Load() != nil }
+
+// New returns a Cluster that has not joined yet. For an ingester, it opens the gRPC listener.
+func New(cfg Config, opts Options) (*Cluster, error) {
+	c := &Cluster{
+		cfg: &cfg, bucket: opts.Bucket, ingester: opts.Ingester, httpAddr: opts.HTTPAddr, shutdown: opts.Shutdown,
+		log: opts.Logger, process: rand.Uint64(), peers: map[string]*peer{},
+		refresh: make(chan struct{}, 1), reread: make(chan struct{}, 1), rewrite: make(chan struct{}, 1), left: make(chan struct{}),
+	}
+	c.lastSync.Store(&registrySync{})
+	initial := state.Initial(cfg.ReplicationFactor)
+	c.current.Store(&views{State: *initial, write: &replicate.View{Owners: initial.Owners}, read: &quorum.View{Fault: errors.New("cluster state not initialized")}})
+	if c.ingester != nil {
+		c.registration = newRegistration(c)
+	}
+	var err error
+	if c.dialOpts, err = transport.DialOptions(cfg.TLS); err != nil {
+		return nil, err
+	}
+	if !c.cfg.Roles.Has(gossip.Ingester) {
+		return c, nil
+	}
+	options, err := transport.ServerOptions(cfg.TLS)
+	if err != nil {
+		return nil, err
+	}
+	if c.listener, err = net.Listen("tcp", cfg.GRPCListenAddress); err != nil {
+		return nil, fmt.Errorf("listen for gRPC: %w", err)
+	}
+	c.grpc = grpc.NewServer(append(options, transport.AsMember(cfg.NodeName, c.process)...)...)
+	return c, nil
+}
+
+func (c *Cluster) registerServices(reg prometheus.Registerer) {
+	ingesterpb.RegisterIngesterServer(c.grpc, remote.NewServer(c.ingester, c.cfg.MaxInflightBytes, reg))
+	storerpc.Register(c.grpc, c.ingester)
+}
+
+// Start joins the cluster in the starting state. Peers send the member no requests until it calls Activate.
+func (c *Cluster) Start(reg prometheus.Registerer) error {
+	cfg := c.cfg
+	gossipCfg := gossip.DefaultConfig()
+	gossipCfg.Cluster, gossipCfg.Listen, gossipCfg.Join = cfg.gossipLabel(), cfg.GossipListenAddress, cfg.Join
+	if cfg.AdvertiseAddress != "" {
+		_, port, err := net.SplitHostPort(cfg.GossipListenAddress)
+		if err != nil {
+			return fmt.Errorf("invalid --gossip.listen-address %q: %w", cfg.GossipListenAddress, err)
+		}
+		gossipCfg.Advertise = net.JoinHostPort(cfg.AdvertiseAddress, port)
+	}
+	keys, err := cfg.gossipKeys()
+	if err != nil {
+		return err
+	}
+	gossipCfg.Keys, gossipCfg.Fast = keys, cfg.FastGossip
+	gossipCfg.Self = gossip.Meta{Name: cfg.NodeName, Zone: cfg.Zone, Host: cfg.Host, Roles: c.cfg.Roles, State: gossip.Starting, Version: cfg.Version, Process: c.process}
+	gossipCfg.Self.Fresh = c.registration != nil && !c.registration.registered()
+	if len(gossipCfg.Self.Version) > 24 {
+		gossipCfg.Self.Version = gossipCfg.Self.Version[:24] // Gossip metadata is limited to 512 bytes.
+	}
+	if c.gossip, err = gossip.Start(gossipCfg, c.log, reg, cfg.Now); err != nil {
+		return err
+	}
+	host, _, err := net.SplitHostPort(c.gossip.Address())
+	if err != nil {
+		return errors.Join(err, c.gossip.Close())
+	}
+	err = c.gossip.Update(func(s *gossip.Meta) {
+		s.HTTP = advertisedAddr(c.httpAddr, host)
+		if c.listener != nil {
+			s.GRPC = advertisedAddr(c.listener.Addr(), host)
+		}
+	})
+	if err != nil {
+		return errors.Join(err, c.gossip.Close())
+	}
+	if c.grpc != nil {
+		c.registerServices(reg)
+		c.wg.Go(func() {
+			if err := c.grpc.Serve(c.listener); err != nil {
+				c.log.Error("gRPC server failed", "err", err)
+			}
+		})
+	}
+	c.registerMetrics(reg)
+	c.startedAt = cfg.Now()
+	c.ctx, c.cancel = context.WithCancel(context.Background())
+	c.wg.Go(func() { c.viewLoop(c.ctx) })
+	c.wg.Go(func() { c.registryReadLoop(c.ctx) })
+	c.wg.Go(func() { c.nameConflictLoop(c.ctx) })
+	if c.ingester != nil {
+		c.wg.Go(func() { c.registryWriteLoop(c.ctx) })
+		c.wg.Go(func() { c.recoveryLoop(c.ctx) })
+	}
+	return nil
+}
+
+func (c *Cluster) registerMetrics(reg prometheus.Registerer) {
+	count := func(name, help string, match func(*state.Replica) bool) prometheus.Collector {
+		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, func() float64 {
+			n, replicas := 0, c.current.Load().Replicas
+			for i := range replicas {
+				if match(&replicas[i]) {
+					n++
+				}
+			}
+			return float64(n)
+		})
+	}
+	reg.MustRegister(
+		count("varve_cluster_ingesters_unreachable", "Number of unreachable ingesters that may hold unshipped samples.", func(r *state.Replica) bool { return r.Unreachable }),
+		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+			Name: "varve_cluster_clock_behind_seconds", Help: "How far the local clock is behind the cluster median. Negative if it is ahead.",
+		}, func() float64 { return c.gossip.ClockLag().Seconds() }),
+		count("varve_cluster_ingesters_with_data_loss", "Number of ingesters with data loss whose recovery has not completed.", func(r *state.Replica) bool { return !r.Lost.Empty() }),
+	)
+}
+
+// advertisedAddr returns a, with a wildcard IP replaced by host.
+func advertisedAddr(a net.Addr, host string) string {
+	addr, err := netip.ParseAddrPort(a.String())
+	if err != nil || !addr.Addr().IsUnspecified() {
+		return a.String()
+	}
+	return net.JoinHostPort(host, fmt.Sprint(addr.Port()))
+}
+
+// markActive gossips the active state and the held slots in one update, because peers trust the slots that an active
+// member reports.
+func (c *Cluster) markActive() error {
+	err := c.updateMeta(func(s *gossip.Meta) {
+		if s.State < gossip.Active {
+			s.State = gossip.Active
+		}
+	})
+	if err != nil {
+		return fmt.Errorf("announce active state: %w", err)
+	}
+	now := c.cfg.Now()
+	c.activeSince.Store(&now)
+	c.refreshViews()
+	c.wg.Go(func() { c.syncPeers(c.ctx) })
+	return nil
+}
+
+// syncPeers pushes the active state to each peer until no new peer has appeared for gossipDelay, which also gives the
+// peers time to update their views.
+func (c *Cluster) syncPeers(ctx context.Context) {
+	synced := map[uint64]bool{}
+	c.gossip.SyncNewPeers(synced)
+	for sleep(ctx, gossipDelay) == nil {
+		if !c.gossip.SyncNewPeers(synced) && c.checkDiscovery() == nil {
+			c.peersSynced.Store(true)
+			return
+		}
+	}
+}
+
+// updateMeta gossips the ingester's current status along with change.
+func (c *Cluster) updateMeta(change func(*gossip.Meta)) error {
+	c.metaMu.Lock() // Prevents an older status from overwriting a newer one.
+	defer c.metaMu.Unlock()
+	if c.ingester == nil {
+		return c.gossip.Update(change)
+	}
+	held, pending, lost := c.ingester.Held(), uint16(min(c.ingester.Pending(), math.MaxUint16)), c.registration.lost.Load() != nil
+	readOnly := c.readOnly.Update(c.ingester.DiskFault() != nil, c.cfg.Now())
+	return c.gossip.Update(func(s *gossip.Meta) {
+		s.Held, s.Pending, s.DataLoss, s.ReadOnly = held, pending, lost, readOnly
+		change(s)
+	})
+}
+
+func (c *Cluster) refreshViews() { notify(c.refresh) }
+
+// notify signals c, which must have a buffer of one, without blocking.
+func notify(c chan struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}
+
+func sleep(ctx context.Context, d time.Duration) error {
+	select {
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-time.After(d):
+		return nil
+	}
+}
+
+// Close stops the member. An ingester that has not left the cluster is expected to restart and keeps its slots; any
+// other member leaves. In-flight RPCs are aborted when ctx is done.
+func (c *Cluster) Close(ctx context.Context) error {
+	if c.gossip == nil {
+		if c.listener != nil {
+			return c.listener.Close()
+		}
+		return nil
+	}
+	var errs []error
+	// A superseded process must not announce a departure, because the name now belongs to its successor.
+	permanent := (c.deregistered.Load() || c.ingester == nil) && c.successor.Load() == nil
+	if permanent {
+		errs = append(errs, c.gossip.Leave(ctx))
+	} else {
+		// Peers do not send requests to a starting member, so this avoids failed requests during the restart.
+		errs = append(errs, c.gossip.Update(func(s *gossip.Meta) { s.State, s.Fresh = gossip.Starting, false }))
+	}
+	time.Sleep(shutdownDelay)
+	if c.grpc != nil {
+		stopped := make(chan struct{})
+		go func() { c.grpc.GracefulStop(); close(stopped) }()
+		select {
+		case <-stopped:
+		case <-ctx.Done():
+			c.grpc.Stop()
+			<-stopped
+		}
+	}
+	c.cancel()
+	c.wg.Wait()
+	if !permanent {
+		errs = append(errs, c.gossip.Close())
+	}
+	return errors.Join(errs...)
+}
+
+// shutdownDelay is how long a stopping member keeps serving while its new state propagates.
+const shutdownDelay = 500 * time.Millisecond
+
+// Left returns a channel that is closed when the member has left the cluster and the process should exit.
+func (c *Cluster) Left() <-chan struct{} { return c.left }
+
+// Err returns an error if the member shut down because a newer process has the same node name.
+func (c *Cluster) Err() error { return c.conflictErr() }
+
+// SetIngesterHooks connects an ingester's callbacks to its Cluster. The ingester has to be created first, so the
+// callbacks look the Cluster up through get, which must return it by the time the ingester starts.
+func SetIngesterHooks(opts *ingester.Options, get func() *Cluster) {
+	opts.HeldGrew = func() { get().refreshViews() }
+	opts.Damaged = func() error { return get().registration.reportCorruption() }
+	opts.Owned = func() slots.Set { return get().ownedSlots() }
+	opts.Elsewhere = func() slots.Set { return get().slotsHeldByPeers() }
+	opts.LowerFloor = func(ctx context.Context, oldest int64) error { return get().registration.lowerWatermark(ctx, oldest) }
+}

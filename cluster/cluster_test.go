@@ -1,0 +1,386 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/registry"
+	"github.com/varvedb/varve/cluster/state"
+	"github.com/varvedb/varve/ingester"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
+	"github.com/varvedb/varve/querier/quorum"
+)
+
+// testMember is a Cluster whose clock and bucket a test can manipulate.
+type testMember struct {
+	*Cluster
+	bucket      *swappableBucket
+	clockOffset time.Duration
+}
+
+type swappableBucket struct{ objstore.Bucket }
+
+// newMember returns a member with a running ingester named "i" and no background loops.
+func newMember(t *testing.T) *testMember {
+	keys, log := slots.DefaultKeys(), slog.New(slog.DiscardHandler)
+	cfg := ingester.DefaultConfig()
+	cfg.Dir, cfg.MaintenanceInterval, cfg.HeadStripes = t.TempDir(), time.Hour, 64
+	c := &testMember{bucket: &swappableBucket{objstore.NewInMemBucket()}}
+	memberCfg := &Config{NodeName: "i", Roles: gossip.Ingester, Dir: t.TempDir(), ReplicationFactor: 3, FastGossip: true}
+	memberCfg.Now = func() time.Time { return time.Now().Add(c.clockOffset) }
+	i, err := ingester.New(cfg, ingester.Options{Bucket: objstore.NewInMemBucket(), Logger: log, Now: memberCfg.Now, Slots: &keys, LowerFloor: func(ctx context.Context, oldest int64) error { return c.registration.lowerWatermark(ctx, oldest) }})
+	require.NoError(t, err)
+	require.NoError(t, i.Start(context.Background()))
+	i.SetFloor(0) // A new ingester has no watermark.
+	t.Cleanup(func() { require.NoError(t, i.Close()) })
+
+	gossipCfg := gossip.DefaultConfig()
+	gossipCfg.Self = gossip.Meta{Name: "i", Roles: gossip.Ingester}
+	gossipCfg.Listen, gossipCfg.Fast = "127.0.0.1:0", true
+	g, err := gossip.Start(gossipCfg, log, nil, time.Now)
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, g.Close()) })
+	c.Cluster = &Cluster{cfg: memberCfg, ingester: i, bucket: c.bucket, log: log, gossip: g, refresh: make(chan struct{}, 1), reread: make(chan struct{}, 1)}
+	c.registration = newRegistration(c.Cluster)
+	c.ctx = t.Context()
+	t.Cleanup(c.wg.Wait)
+	c.lastSync.Store(&registrySync{})
+	c.current.Store(newViews(state.State{Owned: map[string]slots.Set{"i": slots.All()}}))
+	return c
+}
+
+var seriesX = series.FromStrings("__name__", "x")
+
+func (c *testMember) write() error { return c.writeAt("a", time.Now()) }
+
+func (c *testMember) writeAt(tenant string, at time.Time) error {
+	return c.send(context.Background(), tenant, at)
+}
+
+func (c *testMember) send(ctx context.Context, tenant string, at time.Time) error {
+	b := &series.Batch{Samples: []series.Sample{{T: at.UnixMilli(), V: 1}}}
+	b.Entries = []series.Entry{{Labels: seriesX, Samples: series.Range{To: 1}}}
+	var res series.Appended
+	return errors.Join(c.ingester.Append(ctx, tenant, b, &res), res.ShedBy)
+}
+
+// awaitState returns the first gossiped metadata with the wanted state.
+func (c *testMember) awaitState(t *testing.T, want gossip.State) gossip.Meta {
+	t.Helper()
+	for deadline := time.Now().Add(time.Minute); time.Now().Before(deadline); {
+		s := c.gossip.Snapshot()
+		if m := s.Get("i"); m != nil && m.State == want {
+			return m.Meta
+		}
+		select {
+		case <-s.Superseded():
+		case <-time.After(10 * time.Millisecond):
+		}
+	}
+	t.Fatalf("timed out waiting for state %s", want)
+	return gossip.Meta{}
+}
+
+func TestActiveStateIncludesHeldSlots(t *testing.T) {
+	c := newMember(t)
+	require.NoError(t, c.write())
+	held := c.ingester.Held()
+	require.Equal(t, 1, held.Len())
+	initial := c.awaitState(t, gossip.Starting).Held
+	require.True(t, initial.Empty())
+	require.NoError(t, c.markActive())
+	require.Equal(t, held, c.awaitState(t, gossip.Active).Held)
+}
+
+func TestReadiness(t *testing.T) {
+	c := newMember(t)
+	require.NoError(t, c.ingester.Ready())
+	err := c.Ready()
+	require.Equal(t, series.Unavailable, series.KindOf(err))
+	require.ErrorContains(t, err, "joining the cluster")
+	peerCfg := gossip.DefaultConfig()
+	peerCfg.Self = gossip.Meta{Name: "other", Roles: gossip.Distributor}
+	peerCfg.Listen, peerCfg.Join, peerCfg.Fast = "127.0.0.1:0", []string{c.gossip.Address()}, true
+	other, err := gossip.Start(peerCfg, c.log, nil, time.Now)
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, other.Close()) })
+	for c.gossip.Snapshot().Get("other") == nil {
+		time.Sleep(time.Millisecond)
+	}
+	require.NoError(t, c.markActive())
+	require.ErrorContains(t, c.Ready(), "waiting for peers")
+	for c.Ready() != nil {
+		time.Sleep(time.Millisecond)
+	}
+	require.Equal(t, gossip.Active, other.Snapshot().Get("i").State)
+	require.NoError(t, c.ReadyForNext())
+	c.registration.lost.Store(&localLoss{slots: slots.Of(1), at: c.cfg.Now()})
+	require.NoError(t, c.Ready(), "data loss does not prevent serving")
+	require.ErrorContains(t, c.ReadyForNext(), "data loss")
+	v := *c.current.Load()
+	v.Losses, v.Entries = []state.Loss{{Name: "i", Time: 1, Slots: slots.Of(1)}}, []registry.Entry{{Name: "unavailable", Held: slots.Of(1)}}
+	c.current.Store(&v)
+	require.NoError(t, c.ReadyForNext(), "must not wait for a peer that is down")
+	v.Entries = nil
+	require.ErrorContains(t, c.ReadyForNext(), "data loss")
+	c.clockOffset = 2 * time.Hour
+	require.NoError(t, c.ReadyForNext(), "recovery timed out")
+	c.clockOffset = 0
+	c.registration.lost.Store(nil)
+	c.ingester.StopWrites()
+	require.ErrorContains(t, c.ReadyForNext(), "leaving")
+}
+
+// A member is not ready until it finds its cluster, unless it is the first. It then stays ready if its peers fail.
+func TestCheckDiscovery(t *testing.T) {
+	me, other := ingesterMember("me", true, gossip.Active, noon), ingesterMember("other", true, gossip.Starting, noon)
+	querier, dead := ingesterMember("querier", true, gossip.Active, noon), ingesterMember("other", false, gossip.Active, noon)
+	querier.Roles = gossip.Querier
+	unread, ingesters := &quorum.View{Fault: errors.New("the registry was not read")}, &quorum.View{Members: make([]quorum.Member, 1)}
+	writable, down := []slots.Member{{Name: "x"}}, []slots.Member{{Name: "x", Down: true}}
+	for name, s := range map[string]struct {
+		roles   gossip.Role
+		seen    []gossip.Member
+		views   views
+		wantErr string
+	}{
+		"first ingester":               {gossip.Ingester, []gossip.Member{me}, views{read: ingesters, State: state.State{Candidates: writable}}, ""},
+		"first member with all roles":  {gossip.Ingester | gossip.Distributor | gossip.Querier, []gossip.Member{me}, views{read: ingesters, State: state.State{Candidates: writable}}, ""},
+		"ingester without the bucket":  {gossip.Ingester, []gossip.Member{me}, views{read: unread}, "was not read"},
+		"ingester with a peer":         {gossip.Ingester, []gossip.Member{me, other}, views{read: unread}, ""},
+		"isolated ingester":            {gossip.Ingester, []gossip.Member{me, dead, querier}, views{read: ingesters, State: state.State{OtherIngesters: []string{"other"}, Candidates: writable}}, "none of the registered ingesters (other)"},
+		"full restart":                 {gossip.Ingester, []gossip.Member{me, other}, views{read: ingesters, State: state.State{OtherIngesters: []string{"other"}}}, ""},
+		"isolated distributor":         {gossip.Distributor, []gossip.Member{querier}, views{read: ingesters, State: state.State{OtherIngesters: []string{"other"}, Candidates: down}}, "cluster not found"},
+		"distributor before ingesters": {gossip.Distributor, []gossip.Member{other}, views{read: ingesters, State: state.State{Candidates: down}}, "no writable ingester"},
+		"distributor":                  {gossip.Distributor, []gossip.Member{other}, views{read: unread, State: state.State{Candidates: writable}}, ""},
+		"querier before ingesters":     {gossip.Querier, []gossip.Member{querier}, views{read: &quorum.View{}}, "no ingester found"},
+		"querier without the bucket":   {gossip.Querier, []gossip.Member{querier, other}, views{read: unread}, "was not read"},
+		"querier":                      {gossip.Querier, []gossip.Member{querier, other}, views{read: ingesters, State: state.State{OtherIngesters: []string{"other"}}}, ""},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := &Cluster{cfg: &Config{NodeName: "me", Now: time.Now, Roles: s.roles}}
+			s.views.Gossip = &gossip.Snapshot{Members: s.seen}
+			c.recordContact(s.views.Gossip)
+			c.recordWritable(s.views.Candidates)
+			c.current.Store(&s.views)
+			err := c.checkDiscovery()
+			if s.wantErr != "" {
+				require.ErrorContains(t, err, s.wantErr)
+				return
+			}
+			require.NoError(t, err)
+			if s.roles != gossip.Querier || len(s.views.read.Members) > 0 {
+				c.recordContact(&gossip.Snapshot{})
+				c.recordWritable(nil)
+				require.NoError(t, c.checkDiscovery(), "must stay ready without peers")
+			}
+		})
+	}
+}
+
+func TestAbortedLeaveResumesWrites(t *testing.T) {
+	c := newMember(t)
+	require.NoError(t, c.markActive())
+	c.awaitState(t, gossip.Active)
+	require.NoError(t, c.gossip.Update(func(s *gossip.Meta) { s.State = gossip.Leaving }))
+	c.awaitState(t, gossip.Leaving)
+	c.ingester.StopWrites()
+	require.Error(t, c.write())
+
+	ctx, cancel := context.WithCancel(context.Background())
+	cancel()
+	require.ErrorIs(t, c.leave(ctx, false), context.Canceled)
+	require.NoError(t, c.write())
+	c.awaitState(t, gossip.Active)
+
+	require.NoError(t, c.gossip.Update(func(s *gossip.Meta) { s.State = gossip.Starting }))
+	require.NoError(t, c.abortLeave())
+	require.Equal(t, gossip.Starting, c.awaitState(t, gossip.Starting).State, "aborting must not override a shutdown")
+}
+
+func TestLeaveRequiresWriteQuorum(t *testing.T) {
+	c := newMember(t)
+	require.NoError(t, c.markActive())
+	var cancel context.CancelFunc
+	c.ctx, cancel = context.WithCancel(t.Context())
+	cancel() // Makes every accepted leave abort.
+	postLeave := func(query string) *httptest.ResponseRecorder {
+		w := httptest.NewRecorder()
+		c.serveLeave(w, httptest.NewRequest(http.MethodPost, "/cluster/leave"+query, nil))
+		c.wg.Wait()
+		return w
+	}
+	member := func(name string) slots.Member { return slots.Member{Name: name, Host: name} }
+	c.current.Store(newViews(state.State{Candidates: []slots.Member{member("a"), member("i")}}))
+	w := postLeave("")
+	require.Equal(t, http.StatusConflict, w.Code)
+	require.Contains(t, w.Body.String(), "1024 of 1024 slots would have fewer than the 2 ingesters needed")
+	require.Equal(t, http.StatusAccepted, postLeave("?force=true").Code)
+	c.current.Store(newViews(state.State{Candidates: []slots.Member{member("a"), member("b"), member("i")}}))
+	require.Equal(t, http.StatusAccepted, postLeave("").Code)
+}
+
+// When several ingesters start leaving at once, enough of them abort to preserve the write quorum.
+func TestConcurrentLeave(t *testing.T) {
+	c := newMember(t)
+	c.cfg.FastGossip = true
+	require.NoError(t, c.markActive())
+	leaver := func(name string) gossip.Member {
+		return gossip.Member{Meta: gossip.Meta{Name: name, Roles: gossip.Ingester, State: gossip.Leaving}, Alive: true}
+	}
+	member := func(name string) slots.Member { return slots.Member{Name: name, Host: name} }
+	all := []gossip.Member{leaver("g"), leaver("h"), leaver("i")}
+	c.current.Store(newViews(state.State{Gossip: &gossip.Snapshot{Members: all}, Candidates: []slots.Member{member("a")}}))
+	require.ErrorContains(t, c.leave(t.Context(), false), "other ingesters are leaving: 1024 of 1024 slots")
+	c.awaitState(t, gossip.Active)
+	require.NoError(t, c.write())
+
+	// An ingester with an earlier name waits for the later ones to abort, and can then leave.
+	later := slices.Repeat([]gossip.Member{leaver("j")}, 60) // Enough rounds for a slow machine.
+	c.current.Store(newViews(state.State{Gossip: &gossip.Snapshot{Members: append(later, all...)}, Candidates: []slots.Member{member("a")}}))
+	done := make(chan error, 1)
+	go func() { done <- c.checkCanLeave(t.Context()) }()
+	c.current.Store(newViews(state.State{Gossip: &gossip.Snapshot{Members: all}, Candidates: []slots.Member{member("a"), member("j")}}))
+	require.NoError(t, <-done)
+}
+
+// An ingester rejects requests meant for a previous user of its address.
+func TestConnectionBoundToProcess(t *testing.T) {
+	c := newMember(t)
+	c.cfg.Roles, c.cfg.GRPCListenAddress = gossip.Ingester, "127.0.0.1:0"
+	server, err := New(*c.cfg, Options{Bucket: c.bucket, Ingester: c.ingester, Logger: c.log})
+	require.NoError(t, err)
+	server.registerServices(nil)
+	done := make(chan error, 1)
+	go func() { done <- server.grpc.Serve(server.listener) }()
+	defer func() { server.grpc.Stop(); require.NoError(t, <-done) }()
+
+	c.peers, c.dialOpts = map[string]*peer{}, server.dialOpts
+	address := server.listener.Addr().String()
+	seen := func(name string, process uint64) gossip.Member {
+		return gossip.Member{Meta: gossip.Meta{Name: name, Process: process}}
+	}
+	s := &gossip.Snapshot{Members: []gossip.Member{seen("gone", 1), seen("i", server.process)}}
+	replicas := []state.Replica{{Name: "i", GRPC: address}, {Name: "gone", GRPC: address}}
+	c.connect(s, replicas)
+	defer func() {
+		for _, p := range c.peers {
+			p.conn.Close()
+		}
+	}()
+	_, err = c.peers["i"].store.Metadata(t.Context(), "a", "")
+	require.NoError(t, err)
+	_, err = c.peers["gone"].store.Metadata(t.Context(), "a", "")
+	require.ErrorContains(t, err, "i has this address now, not gone")
+	require.Equal(t, series.Unavailable, series.KindOf(err))
+
+	// Requests meant for another process with the same name are also rejected.
+	before := c.peers["i"]
+	s.Members[1].Process++
+	c.connect(s, replicas)
+	_, err = c.peers["i"].store.Metadata(t.Context(), "a", "")
+	require.ErrorContains(t, err, "i was restarted a moment ago")
+	require.Equal(t, series.Unavailable, series.KindOf(err))
+	_, err = before.store.Metadata(t.Context(), "a", "")
+	require.NoError(t, err, "the old connection stays open for in-flight requests")
+	before.conn.Close()
+}
+
+// Peers may remove the entry of an ingester that was only suspended.
+func TestReregisterAfterPause(t *testing.T) {
+	c, ctx := newMember(t), t.Context()
+	require.NoError(t, c.markActive())
+	require.NoError(t, c.registration.syncEntry(ctx))
+	readEntry := func() *registry.Entry {
+		e, err := registry.Read(ctx, c.bucket, "i")
+		require.NoError(t, err)
+		return e
+	}
+	require.NotNil(t, readEntry())
+	require.NoError(t, registry.Remove(ctx, c.bucket, "i"))
+	now := c.cfg.Now()
+	c.detectPause(now.Add(-time.Second))
+	require.NoError(t, c.registration.syncEntry(ctx))
+	require.Nil(t, readEntry(), "a short pause triggers no write")
+	c.detectPause(now.Add(-10 * time.Second))
+	require.NoError(t, c.registration.syncEntry(ctx))
+	require.NotNil(t, readEntry())
+}
+
+func TestStaleSlotsUnregistered(t *testing.T) {
+	t.Parallel()
+	c, ctx := newMember(t), t.Context()
+	held := func() slots.Set {
+		e, err := registry.Read(ctx, c.bucket, "i")
+		require.NoError(t, err)
+		return e.Held
+	}
+	require.NoError(t, c.ensureRegistered(ctx))
+	c.activeSince.Store(new(time.Time))
+	before := map[string]slots.Set{"i": slots.Of(1, 2, 3)}
+	c.current.Store(newViews(state.State{Owned: before}))
+	require.NoError(t, c.registration.syncEntry(ctx))
+	require.Equal(t, slots.Of(1, 2, 3), held())
+
+	v := newViews(state.State{Owned: map[string]slots.Set{"i": slots.Of(1)}, FormerOwners: []state.Ownership{{Owned: before}}})
+	c.current.Store(v)
+	c.clockOffset = state.HandoverPeriod
+	require.NoError(t, c.registration.syncEntry(ctx))
+	require.Equal(t, slots.Of(1, 2, 3), held(), "still in the handover period")
+	v.FormerOwners = nil
+	require.NoError(t, c.registration.syncEntry(ctx))
+	require.Equal(t, slots.Of(1), held())
+}
+
+// Slots are registered before a takeover, because partitioned queriers can only learn of it from the registry.
+func TestSlotsRegisteredBeforeTakeover(t *testing.T) {
+	t.Parallel()
+	c, ctx := newMember(t), t.Context()
+	c.peers, c.startedAt, c.cfg.RestartTimeout = map[string]*peer{}, time.Now(), 10*time.Minute
+	require.NoError(t, c.ensureRegistered(ctx))
+	c.activeSince.Store(new(time.Time))
+	all, partitioned := &gossip.Snapshot{}, &gossip.Snapshot{}
+	for k, name := range []string{"a", "b", "c", "i", "j"} {
+		all.Members = append(all.Members, ingesterMember(name, true, gossip.Active, time.Now()))
+		partitioned.Members = append(partitioned.Members, ingesterMember(name, k >= 3, gossip.Active, time.Now()))
+	}
+	owned := func() slots.Set { return c.current.Load().Owned["i"] }
+	c.updateViews(all)
+	require.NoError(t, c.registration.syncEntry(ctx))
+	before := owned()
+	c.updateViews(partitioned)
+	require.Equal(t, before, owned(), "suspects keep their slots")
+	require.NoError(t, c.registration.syncEntry(ctx))
+	c.clockOffset = 10 * time.Second // The suspect period.
+	c.updateViews(partitioned)
+	require.Equal(t, slots.All(), owned())
+	require.Equal(t, slots.All(), c.entry(t).Held)
+	require.False(t, c.registration.needsWrite())
+}
+
+var noon = time.Date(2026, 12, 9, 12, 0, 0, 0, time.UTC)
+
+func ingesterMember(name string, alive bool, st gossip.State, since time.Time) gossip.Member {
+	return gossip.Member{
+		Meta:  gossip.Meta{Name: name, Zone: "z", Host: "host-" + name, Roles: gossip.Ingester, State: st, GRPC: name + ":9434", Held: slots.Of(1)},
+		Alive: alive, Since: since,
+	}
+}
+
+func newViews(s state.State) *views {
+	if s.Gossip == nil {
+		s.Gossip = &gossip.Snapshot{}
+	}
+	return &views{State: s, read: &quorum.View{}}
+}

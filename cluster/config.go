@@ -1,0 +1,134 @@
+package cluster
+
+import (
+	"fmt"
+	"log/slog"
+	"net"
+	"os"
+	"slices"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/state"
+	"github.com/varvedb/varve/ingester"
+	"github.com/varvedb/varve/pkg/slots"
+	"github.com/varvedb/varve/pkg/transport"
+)
+
+// Config configures a cluster member.
+type Config struct {
+	NodeName string // Unique in the cluster and stable across restarts.
+	Zone     string // Failure domain; may be empty.
+	Host     string // Physical machine; may be empty.
+	Roles    gossip.Role
+	Version  string // Build version shown on the status page.
+	Dir      string // Directory for an ingester's state files.
+
+	// ClusterName, ReplicationFactor and SlotKeys must be the same on all members.
+	ClusterName       string
+	ReplicationFactor int
+	SlotKeys          slots.Keys
+
+	GRPCListenAddress   string
+	GossipListenAddress string
+	AdvertiseAddress    string   // IP address without a port; detected if empty.
+	Join                []string // Gossip addresses of seed members.
+	GossipKeyFile       string   // If empty, gossip is not encrypted.
+	FastGossip          bool     // Shortens protocol intervals, for tests.
+	TLS                 transport.TLS
+	MaxInflightBytes    int64 // Limit on in-flight writes in the ingester's gRPC server.
+
+	RestartTimeout       time.Duration // How long an unreachable ingester keeps its slots.
+	CreationGracePeriod  time.Duration // How far in the future a sample may be.
+	OutOfOrderTimeWindow time.Duration
+	VisibleAfter         time.Duration // How long until all queriers see an uploaded block.
+	QueryTimeout         time.Duration
+
+	// Now returns the current time. It must not be nil.
+	Now func() time.Time
+}
+
+// Options holds the dependencies of a Cluster. All but Ingester are required.
+type Options struct {
+	Bucket   objstore.Bucket
+	Ingester *ingester.Ingester // Nil unless the member has the ingester role.
+	Logger   *slog.Logger
+	HTTPAddr net.Addr // Address of the process's HTTP listener.
+	Shutdown func()   // Called to stop the process when a newer one has the same node name.
+}
+
+func (cfg *Config) gossipKeys() ([][]byte, error) {
+	if cfg.GossipKeyFile == "" {
+		return nil, nil
+	}
+	text, err := os.ReadFile(cfg.GossipKeyFile)
+	if err != nil {
+		return nil, fmt.Errorf("read gossip keys: %w", err)
+	}
+	keys, err := transport.ParseKeys(text)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", cfg.GossipKeyFile, err)
+	}
+	return keys, nil
+}
+
+// clusterID identifies the cluster in the registry. It includes the replication factor, on which quorum reads depend.
+func (cfg *Config) clusterID() string {
+	if cfg.ReplicationFactor != 3 {
+		return fmt.Sprintf("%s, replication factor %d", cfg.ClusterName, cfg.ReplicationFactor)
+	}
+	return cfg.ClusterName
+}
+
+// gossipLabel returns the label that members must share in order to gossip. It covers the slot keys, because a querier
+// with different keys would skip ingesters that it needs.
+func (cfg *Config) gossipLabel() string {
+	if k, defaults := cfg.SlotKeys, slots.DefaultKeys(); !slices.Equal(k.Cluster, defaults.Cluster) || !slices.Equal(k.Node, defaults.Node) {
+		return fmt.Sprintf("%s, slot keys %016x", cfg.clusterID(), xxhash.Sum64String(fmt.Sprintf("%q %q", k.Cluster, k.Node)))
+	}
+	return cfg.clusterID()
+}
+
+// propagationDelay is how long an ingester waits for queriers to see a registry update. A querier whose last read is
+// older than this cannot rely on its view.
+func (cfg *Config) propagationDelay() time.Duration {
+	if cfg.FastGossip {
+		return 3 * time.Second
+	}
+	return 8 * time.Second
+}
+
+// registryPollInterval must be shorter than propagationDelay.
+func (cfg *Config) registryPollInterval(partitioned bool) time.Duration {
+	switch {
+	case cfg.FastGossip:
+		return time.Second
+	case partitioned:
+		return 2 * time.Second
+	}
+	return 5 * time.Second
+}
+
+// maxWriteDelay is how long a write can remain in flight to one replica after another has acknowledged it.
+func (cfg *Config) maxWriteDelay() time.Duration {
+	if cfg.FastGossip {
+		return time.Second
+	}
+	return 15 * time.Second // Matches replicate.Config.Timeout.
+}
+
+func (cfg *Config) stateConfig() state.Config {
+	return state.Config{
+		NodeName:            cfg.NodeName,
+		Roles:               cfg.Roles,
+		ReplicationFactor:   cfg.ReplicationFactor,
+		RestartTimeout:      cfg.RestartTimeout,
+		CreationGracePeriod: cfg.CreationGracePeriod,
+		VisibleAfter:        cfg.VisibleAfter,
+		ClusterID:           cfg.clusterID(),
+		PropagationDelay:    cfg.propagationDelay(),
+	}
+}

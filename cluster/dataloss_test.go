@@ -1,0 +1,177 @@
+package cluster
+
+import (
+	"os"
+	"path/filepath"
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/registry"
+	"github.com/varvedb/varve/cluster/state"
+	"github.com/varvedb/varve/pkg/slots"
+)
+
+// A loss that cannot be written to a full disk is still kept in memory and in the registry.
+func TestDataLossWithFullDisk(t *testing.T) {
+	c, ctx := newMember(t), t.Context()
+	require.NoError(t, new(registry.Writer).Write(ctx, c.bucket, registry.Entry{Name: "i", Held: slots.Of(1, 2)}, time.Now()))
+	require.NoError(t, os.WriteFile(c.registration.registeredFile(), nil, 0o666))
+	tmpPath := c.registration.registeredFile() + ".tmp"
+	require.NoError(t, os.Mkdir(tmpPath, 0o777)) // Makes writes to the file fail.
+	require.Error(t, c.registration.reportCorruption())
+	require.NoError(t, c.registration.restoreLoss(ctx))
+	require.NotNil(t, c.registration.lost.Load(), "the loss is kept in memory")
+	require.Equal(t, slots.Of(1, 2), c.registration.lost.Load().slots)
+
+	require.NoError(t, c.markActive())
+	require.Error(t, c.registration.writeEntry(ctx))
+	require.True(t, c.registration.needsWrite(), "the write must be retried")
+	c.registration.lost.Store(nil)
+	require.NoError(t, c.registration.restoreLoss(ctx), "after a restart")
+	require.NotNil(t, c.registration.lost.Load(), "restored from the registry")
+	require.Equal(t, slots.Of(1, 2), c.registration.lost.Load().slots)
+
+	require.NoError(t, os.Remove(tmpPath))
+	require.NoError(t, c.registration.writeEntry(ctx))
+	require.False(t, c.registration.needsWrite())
+	stored, err := readLoss(c.registration.registeredFile())
+	require.NoError(t, err)
+	require.Equal(t, slots.Of(1, 2), stored.slots)
+}
+
+func TestCombineLosses(t *testing.T) {
+	stored, detected := &localLoss{slots.Of(1), noon, 3}, &localLoss{slots.Of(2), noon.Add(time.Hour), 4}
+	entry := &registry.Entry{Held: slots.Of(3), Lost: slots.Of(4), LostAt: noon.Add(time.Minute), LostWatermark: 2}
+	require.Nil(t, combineLosses(nil, nil, nil))
+	require.Nil(t, combineLosses(&registry.Entry{Held: slots.Of(3)}, nil, nil))
+	require.Equal(t, &localLoss{slots.Of(1, 2), noon.Add(time.Hour), 3}, combineLosses(nil, stored, detected))
+	require.Equal(t, &localLoss{slots.Of(1, 4), noon.Add(time.Minute), 2}, combineLosses(entry, stored, nil))
+	require.Equal(t, &localLoss{slots.Of(4), noon.Add(time.Minute), 2}, combineLosses(entry, nil, nil))
+	require.Equal(t, &localLoss{slots.Of(3, 4), noon.Add(time.Hour), 1}, combineLosses(entry, nil, &localLoss{slots.All(), noon.Add(time.Hour), 1}), "narrowed to the registered slots")
+	require.Equal(t, slots.All(), combineLosses(nil, stored, &localLoss{slots: slots.All(), at: noon}).slots, "without the registry")
+}
+
+func TestRepeatedDataLossAccumulates(t *testing.T) {
+	c := newMember(t)
+	first := c.cfg.Now().Add(-time.Hour)
+	c.registration.lost.Store(&localLoss{slots.Of(1, 2), first, 1})
+	held := slots.Of(2, 3)
+	c.registration.written.Store(&held)
+	require.NoError(t, c.registration.reportCorruption())
+	require.Equal(t, slots.Of(1, 2, 3), c.registration.lost.Load().slots)
+	require.True(t, c.registration.lost.Load().at.After(first))
+	require.Zero(t, c.registration.lost.Load().watermark, "the second loss has no watermark")
+}
+
+// A process that yields its name misses all of its successor's writes until it restarts.
+func TestDataLossAfterYieldingName(t *testing.T) {
+	c, ctx, stopped := newMember(t), t.Context(), false
+	c.shutdown = func() { stopped = true }
+	held := slots.Of(1, 2)
+	c.registration.written.Store(&held)
+	require.NoError(t, os.WriteFile(c.registration.registeredFile(), nil, 0o666))
+	c.yieldName(gossip.Meta{Name: "i", Process: 2, Started: noon})
+	require.True(t, stopped)
+	require.ErrorContains(t, c.conflictErr(), "has the same node name")
+	require.ErrorContains(t, c.registration.writeEntry(ctx), "has the same node name", "the entry belongs to the successor")
+	require.Error(t, c.write(), "writes are stopped")
+
+	require.NoError(t, new(registry.Writer).Write(ctx, c.bucket, registry.Entry{Name: "i", Held: slots.Of(2, 3)}, time.Now()))
+	c.successor.Store(nil)
+	c.registration.lost.Store(nil)
+	restartedAt := time.Now()
+	require.NoError(t, c.registration.restoreLoss(ctx))
+	require.Equal(t, slots.Of(1, 2, 3), c.registration.lost.Load().slots)
+	require.False(t, c.registration.lost.Load().at.Before(restartedAt))
+	stored, err := readLoss(c.registration.registeredFile())
+	require.NoError(t, err)
+	require.Equal(t, slots.All(), stored.closeAt(noon, nil).slots, "without the registry")
+}
+
+// A restored disk is detected as data loss, and a crash during startup is not mistaken for one.
+func TestRestoredDiskDetected(t *testing.T) {
+	t.Parallel()
+	c, ctx := newMember(t), t.Context()
+	restart := func() {
+		c.registration.generation = 0
+		c.registration.lost.Store(nil)
+		c.registration.written.Store(nil)
+	}
+	entry := func() *registry.Entry {
+		e, err := registry.Read(ctx, c.bucket, "i")
+		require.NoError(t, err)
+		return e
+	}
+	require.NoError(t, new(registry.Writer).Write(ctx, c.bucket, registry.Entry{Name: "i", Held: slots.Of(1, 2)}, time.Now()))
+	require.NoError(t, os.WriteFile(c.registration.registeredFile(), nil, 0o666))
+	for n := range uint64(3) {
+		restart()
+		require.NoError(t, c.ensureRegistered(ctx))
+		require.Nil(t, c.registration.lost.Load())
+		require.Equal(t, n+1, entry().DiskGeneration, "registered before activation")
+	}
+	restart()
+	require.NoError(t, c.registration.initGeneration(entry())) // Crash before the registry write.
+	restart()
+	require.NoError(t, c.ensureRegistered(ctx))
+	require.Nil(t, c.registration.lost.Load())
+	require.Equal(t, uint64(5), entry().DiskGeneration)
+
+	restart()
+	require.NoError(t, os.WriteFile(c.registration.generationFile(), []byte("4"), 0o666))
+	require.NoError(t, c.registration.initGeneration(entry())) // Crash after detecting the loss.
+	restart()
+	require.NoError(t, c.ensureRegistered(ctx))
+	require.NotNil(t, c.registration.lost.Load(), "restored from disk")
+	require.Equal(t, slots.Of(1, 2), c.registration.lost.Load().slots)
+	require.Equal(t, uint64(7), entry().DiskGeneration)
+
+	// If the bucket is unavailable at startup, the next registry write detects the restore.
+	restart()
+	require.NoError(t, os.WriteFile(c.registration.registeredFile(), nil, 0o666))
+	require.NoError(t, os.WriteFile(c.registration.generationFile(), []byte("6"), 0o666))
+	require.NoError(t, c.markActive())
+	require.NoError(t, c.registration.writeEntry(ctx))
+	require.Equal(t, slots.Of(1, 2), entry().Lost)
+
+	// The heartbeat detects a snapshot taken while the process was running.
+	require.NoError(t, c.registration.clearLoss(ctx))
+	copied := entry().DiskGeneration
+	require.NoError(t, c.registration.heartbeat(ctx))
+	require.Equal(t, copied, entry().DiskGeneration, "heartbeat is not due")
+	c.clockOffset = state.HeartbeatInterval
+	require.NoError(t, c.registration.heartbeat(ctx))
+	require.Equal(t, copied+1, entry().DiskGeneration)
+	require.NoError(t, c.registration.heartbeat(ctx))
+	require.Equal(t, copied+1, entry().DiskGeneration)
+	restart()
+	require.NoError(t, os.WriteFile(c.registration.registeredFile(), nil, 0o666))
+	require.NoError(t, os.WriteFile(c.registration.generationFile(), strconv.AppendUint(nil, copied, 10), 0o666))
+	require.NoError(t, c.ensureRegistered(ctx))
+	require.NotNil(t, c.registration.lost.Load())
+}
+
+func TestEmptyDiskLoss(t *testing.T) {
+	require.Nil(t, emptyDiskLoss(nil, noon), "not registered")
+	require.Nil(t, emptyDiskLoss(&registry.Entry{Held: slots.All(), Joining: true}, noon), "never active")
+	require.Nil(t, emptyDiskLoss(&registry.Entry{}, noon))
+	twice := emptyDiskLoss(&registry.Entry{Held: slots.Of(1), Watermark: 6, Lost: slots.Of(2), LostAt: noon.Add(-time.Hour), LostWatermark: 5}, noon)
+	require.Equal(t, &localLoss{slots.Of(1, 2), noon, 5}, twice)
+
+	file := filepath.Join(t.TempDir(), "registered")
+	for _, l := range []*localLoss{nil, twice} {
+		require.NoError(t, l.save(file))
+		got, err := readLoss(file)
+		require.NoError(t, err)
+		require.Equal(t, l, got)
+	}
+	for _, content := range []string{"{", `{"lost":"zz"}`, `{"lost":"00"}`} {
+		require.NoError(t, os.WriteFile(file, []byte(content), 0o666))
+		_, err := readLoss(file)
+		require.ErrorContains(t, err, file)
+	}
+}

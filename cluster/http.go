@@ -1,0 +1,185 @@
+package cluster
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"html/template"
+	"net/http"
+	"strings"
+	"time"
+
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/state"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
+)
+
+// Register adds the /cluster endpoints to mux. The status page calls ready to show the readiness of the process.
+func (c *Cluster) Register(mux *http.ServeMux, ready func() error) {
+	mux.HandleFunc("GET /cluster", func(w http.ResponseWriter, r *http.Request) { serveStatus(w, r, c.status(ready)) })
+	mux.HandleFunc("POST /cluster/leave", c.serveLeave)
+	mux.HandleFunc("POST /cluster/forget", c.serveForget)
+}
+
+// clusterStatus is the response of GET /cluster.
+type clusterStatus struct {
+	Name              string         `json:"name"`
+	Self              string         `json:"self"`
+	ReplicationFactor int            `json:"replicationFactor"`
+	NotReady          string         `json:"notReady,omitempty"`
+	Slots             slotStatus     `json:"slots"`
+	Members           []memberStatus `json:"members"`
+}
+
+// slotStatus counts slots by the number of writable owners.
+type slotStatus struct {
+	Total       int `json:"total"`
+	Healthy     int `json:"healthy"`     // All owners.
+	Degraded    int `json:"degraded"`    // A quorum, but not all owners.
+	Unavailable int `json:"unavailable"` // No quorum.
+}
+
+type memberStatus struct {
+	Name       string    `json:"name"`
+	Roles      string    `json:"roles"`
+	State      string    `json:"state"`
+	Alive      bool      `json:"alive"`
+	Since      time.Time `json:"since"`
+	Zone       string    `json:"zone,omitempty"`
+	Host       string    `json:"host,omitempty"`
+	Started    time.Time `json:"started"`
+	Version    string    `json:"version"`
+	HTTP       string    `json:"http,omitempty"`
+	GRPC       string    `json:"grpc,omitempty"`
+	SlotsOwned int       `json:"slotsOwned"`
+	SlotsHeld  int       `json:"slotsHeld"`
+	Pending    int       `json:"blocksPendingUpload"`
+	Error      string    `json:"error,omitempty"` // Why the ingester is unhealthy.
+}
+
+func (c *Cluster) status(ready func() error) clusterStatus {
+	v, cfg := c.current.Load(), c.cfg
+	s := clusterStatus{Name: cfg.ClusterName, Self: cfg.NodeName, ReplicationFactor: cfg.ReplicationFactor}
+	if err := ready(); err != nil {
+		s.NotReady = err.Error()
+	}
+	s.Slots = countSlots(v, cfg.ReplicationFactor)
+	replicas := map[string]state.Replica{}
+	for _, r := range v.Replicas {
+		if r.Reason == "" && !r.Lost.Empty() {
+			r.Reason = fmt.Sprintf("data loss in %d slots", r.Lost.Len())
+		}
+		replicas[r.Name] = r
+	}
+	for _, m := range v.Gossip.Members {
+		r, owned := replicas[m.Name], v.Owned[m.Name]
+		delete(replicas, m.Name)
+		if r.Reason == "" && m.ReadOnly {
+			r.Reason = "read-only: disk is full or its free space is unknown"
+		}
+		s.Members = append(s.Members, memberStatus{
+			Name: m.Name, Roles: m.Roles.String(), State: m.State.String(), Alive: m.Alive, Since: m.Since.UTC(), Zone: m.Zone, Host: m.Host,
+			Started: m.Started.UTC(), Version: m.Version, HTTP: m.HTTP, GRPC: m.GRPC, SlotsOwned: owned.Len(), SlotsHeld: m.Held.Len(), Pending: int(m.Pending), Error: r.Reason,
+		})
+	}
+	for _, r := range v.Replicas { // Ingesters known only from the registry.
+		if _, ok := replicas[r.Name]; ok {
+			s.Members = append(s.Members, memberStatus{Name: r.Name, Roles: gossip.Ingester.String(), State: "unreachable", SlotsHeld: r.Held.Len(), Error: r.Reason})
+		}
+	}
+	return s
+}
+
+func countSlots(v *views, rf int) slotStatus {
+	s := slotStatus{Total: slots.Count}
+	for slot := range slots.Slot(slots.Count) {
+		switch n := len(v.Owners.Of(slot)); {
+		case n >= rf:
+			s.Healthy++
+		case n > rf/2:
+			s.Degraded++
+		default:
+			s.Unavailable++
+		}
+	}
+	return s
+}
+
+func serveStatus(w http.ResponseWriter, r *http.Request, s clusterStatus) {
+	if r.FormValue("format") == "json" || strings.Contains(r.Header.Get("Accept"), "application/json") {
+		w.Header().Set("Content-Type", "application/json")
+		_ = json.NewEncoder(w).Encode(s) // Fails only if the client disconnected.
+		return
+	}
+	w.Header().Set("Content-Type", "text/html; charset=utf-8")
+	_ = statusTemplate.Execute(w, s)
+}
+
+// serveLeave starts leaving the cluster in the background. With wait=true, the process keeps running afterward, so that
+// a supervisor such as Kubernetes does not restart it and make it rejoin.
+func (c *Cluster) serveLeave(w http.ResponseWriter, r *http.Request) {
+	if !c.isActive() {
+		http.Error(w, "cannot leave while starting", http.StatusServiceUnavailable)
+		return
+	}
+	cfg := c.cfg
+	force := r.FormValue("force") == "true"
+	if n := state.UnwritableWithout(c.current.Load().Candidates, cfg.NodeName, cfg.ReplicationFactor); n > 0 && c.ingester != nil && !force {
+		http.Error(w, noQuorumMessage(n, cfg.ReplicationFactor)+"; add ingesters first, or use /cluster/leave?force=true to shut down the cluster", http.StatusConflict)
+		return
+	}
+	if !c.leaveRequested.CompareAndSwap(false, true) {
+		http.Error(w, "already leaving", http.StatusConflict)
+		return
+	}
+	wait := r.FormValue("wait") == "true"
+	c.wg.Go(func() {
+		if err := c.leave(c.ctx, force); err != nil {
+			c.log.Error("failed to leave cluster", "err", err)
+			c.leaveRequested.Store(false)
+			return
+		}
+		c.deregistered.Store(true)
+		if wait {
+			c.log.Info("left the cluster, waiting to be stopped")
+			return
+		}
+		close(c.left)
+	})
+	w.WriteHeader(http.StatusAccepted)
+	next := "exit; see /cluster for progress"
+	if wait {
+		next = "wait to be stopped; see /-/ready for progress"
+	}
+	fmt.Fprintln(w, "leaving: the process will upload its data and "+next)
+}
+
+func (c *Cluster) serveForget(w http.ResponseWriter, r *http.Request) {
+	name := r.FormValue("name")
+	if name == "" {
+		http.Error(w, "missing parameter: use /cluster/forget?name=<ingester>", http.StatusBadRequest)
+		return
+	}
+	ctx, cancel := context.WithTimeout(r.Context(), time.Minute)
+	defer cancel()
+	if err := c.forget(ctx, name); err != nil {
+		http.Error(w, err.Error(), series.KindOf(err).HTTPStatus())
+		return
+	}
+	fmt.Fprintf(w, "forgot ingester %s; unshipped samples without another replica are lost\n", name)
+}
+
+var statusTemplate = template.Must(template.New("cluster").Parse(`<!doctype html>
+<html lang="en"><title>Varve cluster {{.Name}}</title>
+<style>body{font:15px/1.5 system-ui,sans-serif;margin:2rem auto;padding:0 1rem;max-width:80rem}table{border-collapse:collapse;width:100%}td,th{text-align:left;padding:.2rem .6rem;border-bottom:1px solid #8884}.bad{color:#c22}</style>
+<h1>Cluster {{.Name}}</h1>
+<p>Viewed from {{.Self}}. Replication factor: {{.ReplicationFactor}}.
+{{.Slots.Healthy}} of {{.Slots.Total}} slots healthy{{if .Slots.Degraded}}, {{.Slots.Degraded}} degraded{{end}}{{if .Slots.Unavailable}}, <span class="bad">{{.Slots.Unavailable}} without a write quorum</span>{{end}}.</p>
+{{if .NotReady}}<p class="bad">{{.NotReady}}</p>{{end}}
+<table><tr><th>member<th>roles<th>state<th>zone<th>host<th>slots owned<th>slots held<th>blocks pending upload<th>up since<th>version<th>HTTP
+{{range .Members}}<tr><td>{{.Name}}<td>{{.Roles}}<td>{{if .Error}}<span class="bad">{{.Error}}</span>{{else}}{{.State}}{{end}}<td>{{.Zone}}<td>{{.Host}}<td>{{.SlotsOwned}}<td>{{.SlotsHeld}}<td>{{.Pending}}<td>{{if not .Started.IsZero}}{{.Started.Format "2006-01-02 15:04:05"}}{{end}}<td>{{.Version}}<td>{{if .HTTP}}<a href="http://{{.HTTP}}/">{{.HTTP}}</a>{{end}}
+{{end}}</table>
+<p>Failures can take about 20 s to appear here. Writes and queries fail over immediately. <a href="?format=json">JSON</a></p>
+</html>
+`))

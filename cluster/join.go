@@ -1,0 +1,205 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/registry"
+	"github.com/varvedb/varve/cluster/state"
+	"github.com/varvedb/varve/distributor"
+	"github.com/varvedb/varve/distributor/replicate"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
+)
+
+// Activate registers the ingester, if there is one, and marks the member active. Call it after Start, once the
+// ingester has replayed its WAL.
+func (c *Cluster) Activate(ctx context.Context) error {
+	if c.ingester != nil {
+		if err := c.ensureRegistered(ctx); err != nil {
+			return err
+		}
+		c.registration.reportHostCrash(ctx)
+	}
+	return c.markActive()
+}
+
+// ensureRegistered blocks until the ingester is in the registry and queriers have had time to see it. It must complete
+// before the ingester accepts samples.
+func (c *Cluster) ensureRegistered(ctx context.Context) error {
+	c.registration.restoreAnnounced()
+	if !c.registration.registered() {
+		c.awaitPeer(ctx)
+	}
+	for backoff := time.Second; ; backoff = min(2*backoff, 30*time.Second) {
+		if c.registration.registered() {
+			if err := c.registration.restoreLoss(ctx); err != nil {
+				return err
+			}
+			return c.registration.awaitPropagation(ctx)
+		}
+		err := c.checkCanRegister(ctx)
+		if err == nil {
+			err = c.registration.detectEmptyDisk(ctx)
+		}
+		if err == nil {
+			err = c.registration.writeEntry(ctx)
+		}
+		if err == nil {
+			return c.registration.awaitPropagation(ctx)
+		}
+		c.log.Error("failed to register ingester, retrying", "err", err)
+		if err := sleep(ctx, backoff); err != nil {
+			return err
+		}
+	}
+}
+
+// awaitPeer waits briefly for gossip to find another ingester.
+func (c *Cluster) awaitPeer(ctx context.Context) {
+	timeout := 2 * gossipDelay
+	if c.cfg.FastGossip {
+		timeout = gossipDelay / 4
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	for !state.HasPeerIngester(c.gossip.Snapshot(), c.cfg.NodeName) && sleep(ctx, 10*time.Millisecond) == nil {
+	}
+}
+
+// checkCanRegister returns an error if this new ingester may be using another cluster's bucket. A stray entry there
+// would count as an unreachable ingester and fail that cluster's queries.
+func (c *Cluster) checkCanRegister(ctx context.Context) error {
+	cfg, s := c.cfg, c.gossip.Snapshot()
+	ctx, cancel := context.WithTimeout(ctx, time.Minute)
+	defer cancel()
+	entries, err := registry.NewReader(c.bucket).List(ctx)
+	if err != nil {
+		return err
+	}
+	entries, _ = state.SplitMarkers(entries)
+	rejoining := state.WasActive(cfg.NodeName, entries) && c.isAlone() // New disk after a full outage.
+	if others := state.OtherIngesters(cfg.NodeName, entries); len(others) > 0 && !state.HasPeerIngester(s, cfg.NodeName) && !rejoining {
+		return clusterNotFoundError(others)
+	}
+	return state.CheckBucket(s, entries, cfg.NodeName, cfg.clusterID())
+}
+
+func clusterNotFoundError(others []string) error {
+	return series.Errorf(series.Unavailable, "cluster not found: gossip has seen none of the registered ingesters (%s); "+
+		"check --cluster.join, --cluster.name, --slots.node-labels and --gossip.key-file, "+
+		"or use /cluster/forget if they were permanently removed", state.FormatNames(others))
+}
+
+// isAlone reports whether this ingester has waited long enough to conclude that no other is running. After a full
+// outage, the first ingester must become ready on its own, because an ordered rollout starts the others only then.
+func (c *Cluster) isAlone() bool {
+	wait := time.Minute // Running members try to rejoin every 15 s.
+	if c.cfg.FastGossip {
+		wait = 5 * time.Second
+	}
+	if c.registration == nil || c.gossip.SawIncompatiblePeer() || state.HasPeerIngester(c.gossip.Snapshot(), c.cfg.NodeName) {
+		return false
+	}
+	return c.cfg.Now().Sub(c.startedAt) >= wait
+}
+
+// gossipDelay is how long an update takes to reach almost all members.
+const gossipDelay = time.Second
+
+// Ready returns nil if the member can serve requests and all its peers know that it is active.
+func (c *Cluster) Ready() error {
+	if c.deregistered.Load() {
+		return series.Errorf(series.Unavailable, "left the cluster, waiting to be stopped")
+	}
+	if !c.isActive() {
+		if err := c.checkDiscovery(); err != nil {
+			return err
+		}
+		return series.Errorf(series.Unavailable, "still joining the cluster")
+	}
+	if err := c.current.Load().ClockErr; err != nil {
+		return err
+	}
+	if err := c.checkDiscovery(); err != nil {
+		return err
+	}
+	if !c.peersSynced.Load() {
+		return series.Errorf(series.Unavailable, "waiting for peers to see this member")
+	}
+	return nil
+}
+
+// ReadyForNext returns an error if a rolling restart must not proceed although this member is Ready, because its
+// ingester is recovering from data loss or rejecting writes.
+func (c *Cluster) ReadyForNext() error {
+	if c.ingester == nil {
+		return nil
+	}
+	if err := c.checkRecovered(); err != nil {
+		return err
+	}
+	return c.ingester.Admit()
+}
+
+// checkDiscovery returns an error until the member has found its cluster and the peers that its roles need. With a
+// wrong gossip key or join address, it never sees any of the registered ingesters.
+func (c *Cluster) checkDiscovery() error {
+	v := c.current.Load()
+	unread := v.read.Fault != nil
+	switch {
+	case v.BucketErr != nil:
+		return v.BucketErr
+	case unread && (c.cfg.Roles.Has(gossip.Querier) || c.firstContact.Load() == nil && !c.isAlone()):
+		return series.Errorf(series.Unavailable, "member is starting: %w", v.read.Fault)
+	case len(v.OtherIngesters) > 0 && c.firstContact.Load() == nil && !c.isAlone():
+		return clusterNotFoundError(v.OtherIngesters)
+	case c.cfg.Roles.Has(gossip.Distributor) && !c.sawWritable.Load():
+		return series.Errorf(series.Unavailable, "distributor is starting: no writable ingester found")
+	case c.cfg.Roles.Has(gossip.Querier) && len(v.read.Members) == 0:
+		return series.Errorf(series.Unavailable, "querier is starting: no ingester found")
+	}
+	return nil
+}
+
+// recordContact and recordWritable latch the progress of discovery. A ready member stays ready when its peers fail;
+// otherwise an ingester outage would remove every member from the load balancer.
+func (c *Cluster) recordContact(s *gossip.Snapshot) {
+	if state.HasPeerIngester(s, c.cfg.NodeName) {
+		now := c.cfg.Now()
+		c.firstContact.CompareAndSwap(nil, &now)
+	}
+}
+
+func (c *Cluster) recordWritable(candidates []slots.Member) {
+	if slices.ContainsFunc(candidates, func(m slots.Member) bool { return !m.Down }) {
+		c.sawWritable.Store(true)
+	}
+}
+
+// clockSkewGuard rejects writes with a retryable error while the local clock is skewed.
+type clockSkewGuard struct {
+	*replicate.Replicator
+	c *Cluster
+}
+
+// Admit implements distributor.Admitter.
+func (g clockSkewGuard) Admit() error {
+	if err := g.c.current.Load().ClockErr; err != nil {
+		return fmt.Errorf("cannot validate sample timestamps: %w", err)
+	}
+	return g.Replicator.Admit()
+}
+
+var (
+	_ distributor.Admitter  = clockSkewGuard{}
+	_ distributor.Forgetter = clockSkewGuard{}
+)
+
+// GuardClockSkew wraps r in an appender that rejects writes while the local clock is skewed.
+func (c *Cluster) GuardClockSkew(r *replicate.Replicator) distributor.Appender {
+	return clockSkewGuard{r, c}
+}

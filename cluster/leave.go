@@ -1,0 +1,150 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"time"
+
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/state"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
+)
+
+// leaveGrace is how long a leaving ingester keeps accepting writes while distributors learn of the change. A write
+// rejected after that either reaches quorum on the other replicas or is retried by the client.
+const (
+	leaveGrace     = 5 * time.Second
+	leaveGraceFast = time.Second
+)
+
+// leave permanently removes the member. An ingester gives up its slots, stops writes, uploads all data and deregisters;
+// if any step fails, it returns to service. Unless force is set, it does not leave if that would break a write quorum,
+// and it waits for its own data loss to be recovered.
+func (c *Cluster) leave(ctx context.Context, force bool) error {
+	if err := c.gossip.Update(func(s *gossip.Meta) { s.State = gossip.Leaving }); err != nil {
+		return fmt.Errorf("announce leaving state: %w", err)
+	}
+	if c.ingester == nil {
+		return nil
+	}
+	grace := leaveGrace
+	if c.cfg.FastGossip {
+		grace = leaveGraceFast
+	}
+	err := sleep(ctx, grace)
+	if err == nil && !force {
+		err = c.checkCanLeave(ctx)
+	}
+	if err == nil {
+		c.ingester.StopWrites()
+		err = c.flushToBucket(ctx)
+	}
+	if err == nil && !force {
+		err = c.awaitRecovery(ctx)
+	}
+	if err == nil {
+		err = c.registration.deregister(ctx)
+	}
+	if err != nil {
+		return errors.Join(err, c.abortLeave())
+	}
+	return nil
+}
+
+// checkCanLeave returns an error if leaving would break a write quorum, taking into account other ingesters that
+// started leaving at the same time. They decide in reverse name order, gossipDelay apart, so that only as many abort as
+// necessary.
+func (c *Cluster) checkCanLeave(ctx context.Context) error {
+	cfg := c.cfg
+	for rounds := state.LeavingAfter(c.current.Load().Gossip, cfg.NodeName); ; rounds-- {
+		n := state.UnwritableWithout(c.current.Load().Candidates, cfg.NodeName, cfg.ReplicationFactor)
+		if n == 0 {
+			return nil
+		}
+		if rounds <= 0 {
+			return series.Errorf(series.Unavailable, "leave aborted because other ingesters are leaving: %s", noQuorumMessage(n, cfg.ReplicationFactor))
+		}
+		if err := sleep(ctx, gossipDelay); err != nil {
+			return err
+		}
+	}
+}
+
+func noQuorumMessage(n, rf int) string {
+	return fmt.Sprintf("%d of %d slots would have fewer than the %d ingesters needed for a write quorum", n, slots.Count, rf/2+1)
+}
+
+// flushToBucket uploads all data and waits until it is visible to every querier. Writes must already be stopped.
+func (c *Cluster) flushToBucket(ctx context.Context) error {
+	flush := func() error { return retry(ctx, c.log, "flush ingester", c.ingester.Flush) }
+	if err := flush(); err != nil {
+		return err
+	}
+	for {
+		uploads := c.ingester.Uploads()
+		c.log.Info("flushed all samples, waiting for queriers to sync", "wait", c.cfg.VisibleAfter)
+		if err := sleep(ctx, c.cfg.VisibleAfter); err != nil {
+			return err
+		}
+		if err := flush(); err != nil {
+			return err
+		}
+		if c.ingester.Uploads() == uploads {
+			break
+		}
+	}
+	if quarantined, err := c.ingester.SetAside(); len(quarantined) > 0 || err != nil {
+		c.log.Warn("quarantined data was not uploaded, keep it if other replicas may be missing", "dirs", quarantined, "err", err)
+	}
+	return nil
+}
+
+// awaitRecovery blocks until this ingester's data loss is resolved. Leaving earlier would delete the only record of the
+// loss, and queriers could mistake an incomplete result for a complete one.
+func (c *Cluster) awaitRecovery(ctx context.Context) error {
+	logged := false
+	for c.registration.lost.Load() != nil && c.cfg.ReplicationFactor > 1 {
+		if !logged {
+			c.log.Warn("waiting for data loss recovery before leaving, use /cluster/forget to skip")
+			logged = true
+		}
+		notify(c.reread)
+		notify(c.rewrite)
+		if err := sleep(ctx, 5*gossipDelay); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// abortLeave returns the ingester to service.
+func (c *Cluster) abortLeave() error {
+	c.registration.invalidate() // The entry may have been removed.
+	c.deregistered.Store(false)
+	c.ingester.TakeWrites()
+	return c.gossip.Update(func(s *gossip.Meta) {
+		if s.State == gossip.Leaving { // Otherwise the process is shutting down.
+			s.State = gossip.Active
+		}
+	})
+}
+
+// retry calls f until it succeeds or ctx is done.
+func retry(ctx context.Context, log *slog.Logger, op string, f func(context.Context) error) error {
+	for {
+		err := f(ctx)
+		if err == nil {
+			return nil
+		}
+		if ctx.Err() != nil {
+			return ctx.Err()
+		}
+		log.Error("operation failed, retrying", "op", op, "err", err)
+		if err := sleep(ctx, 5*time.Second); err != nil {
+			return err
+		}
+	}
+}

@@ -1,0 +1,22 @@
+package cluster
+
+import (
+	"time"
+
+	"github.com/varvedb/varve/cluster/state"
+	"github.com/varvedb/varve/pkg/slots"
+)
+
+// Tenant limits are cluster-wide. Each member derives its local share from the values below.
+
+func (c *Cluster) ownedSlots() slots.Set { return c.current.Load().Owned[c.cfg.NodeName] }
+
+func (c *Cluster) slotsHeldByPeers() slots.Set {
+	v := c.current.Load()
+	return state.HeldByPeers(c.cfg.NodeName, v.Gossip, v.Entries)
+}
+
+// Distributors returns the number of active distributors.
+func (c *Cluster) Distributors() int {
+	return state.CountDistributors(c.current.Load().Gossip, time.Now())
+}

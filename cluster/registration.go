@@ -1,0 +1,214 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/thanos-io/objstore"
+	"golang.org/x/sync/semaphore"
+
+	"github.com/varvedb/varve/cluster/registry"
+	"github.com/varvedb/varve/cluster/state"
+	"github.com/varvedb/varve/ingester"
+	"github.com/varvedb/varve/pkg/slots"
+)
+
+// registration maintains the local ingester's registry entry and the related state files. Only this process writes the
+// entry, but peers may remove it. Updates are ordered so that the entry remains correct after a crash at any point:
+//
+//   - A slot is registered and propagated before its first series is accepted, and new series are rejected before the
+//     slot is unregistered.
+//   - The watermark is lowered in the entry before older samples are accepted, and raised only after the ingester
+//     enforces the higher value.
+//   - The disk generation is incremented on disk before it is registered.
+//   - Data loss stays recorded on disk or in the entry until recovery completes.
+//
+// Lock order: writeLock, then lossMu.
+type registration struct {
+	*lifecycle
+	cfg        *Config
+	log        *slog.Logger
+	bucket     objstore.Bucket
+	ingester   *ingester.Ingester
+	current    *atomic.Pointer[views]
+	refresh    chan struct{} // Wakes viewLoop, which gossips the data loss flag.
+	bootMarker BootMarker
+
+	writeLock    *semaphore.Weighted       // A cancelable mutex, since a write can block for a minute.
+	writer       registry.Writer           // Guarded by writeLock, as are the next three fields.
+	writtenAt    time.Time                 // When written was last set.
+	generation   uint64                    // Disk generation; 0 until loaded.
+	generationAt time.Time                 // When generation was last incremented.
+	written      atomic.Pointer[slots.Set] // Slots in the entry; nil forces a rewrite.
+	watermark    atomic.Int64              // Watermark for the next write. Modified under writeLock.
+
+	uploads atomic.Pointer[map[string]int64] // See registry.Entry.RecoveryUploads.
+
+	lossMu sync.Mutex                // Serializes extending and persisting lost.
+	lost   atomic.Pointer[localLoss] // Nil unless there is unrecovered data loss.
+}
+
+func newRegistration(c *Cluster) *registration {
+	return &registration{
+		lifecycle: &c.lifecycle, cfg: c.cfg, log: c.log, bucket: c.bucket, ingester: c.ingester,
+		current: &c.current, refresh: c.refresh, bootMarker: NewBootMarker(c.cfg.Dir), writeLock: semaphore.NewWeighted(1),
+	}
+}
+
+// invalidate forces the next syncEntry to rewrite the entry.
+func (r *registration) invalidate() { r.written.Store(nil) }
+
+// syncEntry rewrites the entry if it is out of date.
+func (r *registration) syncEntry(ctx context.Context) error {
+	if !r.isActive() || r.deregistered.Load() || !r.needsWrite() && !r.hasStaleSlots() {
+		return nil
+	}
+	err := r.writeEntry(ctx)
+	if err != nil && ctx.Err() == nil {
+		r.log.Warn("failed to update registry entry", "err", err)
+	}
+	return err
+}
+
+// needsWrite reports whether the entry is invalidated or lacks slots. It is false until the ingester is active, because
+// the held slots are not known before then.
+func (r *registration) needsWrite() bool {
+	if !r.isActive() {
+		return false
+	}
+	if r.written.Load() == nil {
+		return true
+	}
+	missing := r.requiredSlots().Without(r.ingester.Announced())
+	return !missing.Empty()
+}
+
+// hasStaleSlots reports whether the entry lists slots that the ingester no longer holds. Stale slots reduce
+// availability, because they count against the read quorum if the ingester becomes unreachable.
+func (r *registration) hasStaleSlots() bool {
+	if !r.writeLock.TryAcquire(1) {
+		return false // A write is in progress.
+	}
+	defer r.writeLock.Release(1)
+	written := r.written.Load()
+	if written == nil || r.cfg.Now().Sub(r.writtenAt) < state.HandoverPeriod {
+		return false
+	}
+	dropped := written.Without(r.requiredSlots())
+	return !dropped.Empty()
+}
+
+// requiredSlots returns the slots for which the ingester has samples or may soon receive some.
+func (r *registration) requiredSlots() slots.Set {
+	return r.ingester.Held().Union(r.current.Load().IncomingSlots(r.cfg.NodeName))
+}
+
+// writeEntry stores the entry with the current watermark.
+func (r *registration) writeEntry(ctx context.Context) error {
+	if err := r.writeLock.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer r.writeLock.Release(1)
+	return r.writeLocked(ctx, r.watermark.Load())
+}
+
+// writeLocked stores the entry. The caller must hold writeLock. If the watermark is being raised, the ingester must
+// already enforce it.
+func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
+	if r.deregistered.Load() {
+		return nil
+	}
+	if err := r.conflictErr(); err != nil {
+		return err // The entry belongs to the successor.
+	}
+	cfg := r.cfg
+	active := r.isActive()
+	held, err := r.prepareSlots(active)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, time.Minute)
+	defer cancel()
+	if r.generation == 0 {
+		existing, err := registry.Read(ctx, r.bucket, cfg.NodeName)
+		if err == nil {
+			err = r.initGeneration(existing)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	e := registry.Entry{DiskGeneration: r.generation, Cluster: cfg.clusterID(), Name: cfg.NodeName, Zone: cfg.Zone, Host: cfg.Host, Held: held, Written: cfg.Now(), Joining: !active, Watermark: watermark, RecoveryUploads: r.recoveryUploads()}
+	lost := r.lost.Load()
+	if lost != nil {
+		e.Lost, e.LostAt, e.LostWatermark, e.Joining = lost.slots, lost.at, lost.watermark, false
+	}
+	if err := r.writer.Write(ctx, r.bucket, e, cfg.Now()); err != nil {
+		return err
+	}
+	r.lossMu.Lock()
+	defer r.lossMu.Unlock()
+	if r.lost.Load() != lost {
+		return errors.New("data loss changed during registry write")
+	}
+	if err := lost.save(r.registeredFile()); err != nil {
+		return fmt.Errorf("persist registration: %w", err)
+	}
+	if err := r.announce(held); err != nil {
+		return err
+	}
+	r.watermark.Store(watermark)
+	r.ingester.SetFloor(watermark)
+	if active {
+		r.written.Store(&held)
+		r.writtenAt = cfg.Now()
+	}
+	return nil
+}
+
+func (r *registration) recoveryUploads() map[string]int64 {
+	if a := r.uploads.Load(); a != nil {
+		return *a
+	}
+	return nil
+}
+
+// registeredFile exists once the ingester is in the registry. It is empty or holds a lossRecord.
+func (r *registration) registeredFile() string {
+	return filepath.Join(r.cfg.Dir, "registered")
+}
+
+func (r *registration) registered() bool {
+	_, err := os.Stat(r.registeredFile())
+	return err == nil
+}
+
+// deregister removes the entry. Once it succeeds, leaving can no longer be aborted.
+func (r *registration) deregister(ctx context.Context) error {
+	if err := r.writeLock.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	r.deregistered.Store(true)
+	err := r.announce(slots.Set{}) // If leaving is aborted, the entry may already be gone.
+	r.writeLock.Release(1)
+	if err != nil {
+		return err
+	}
+	err = retry(ctx, r.log, "remove registry entry", func(ctx context.Context) error {
+		return registry.Remove(ctx, r.bucket, r.cfg.NodeName)
+	})
+	if err != nil {
+		return err
+	}
+	if err := os.Remove(r.registeredFile()); err != nil && !errors.Is(err, os.ErrNotExist) {
+		r.log.Warn("failed to remove registration file, do not reuse this data directory", "err", err)
+	}
+	return nil
+}

@@ -1,0 +1,143 @@
+package cluster
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/registry"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
+)
+
+// registryInterval is the period of entry maintenance and of read retries. idleReadInterval applies to members that do
+// not need a fresh registry; the others use Config.registryPollInterval.
+const (
+	registryInterval = 15 * time.Second
+	idleReadInterval = 5 * time.Minute
+)
+
+// registrySync is the result of a registry read that started at the given time. It is zero before the first read.
+type registrySync struct {
+	entries []registry.Entry
+	at      time.Time
+}
+
+// registryReadLoop polls the registry, frequently on queriers and during data loss recovery.
+func (c *Cluster) registryReadLoop(ctx context.Context) {
+	reader := registry.NewReader(c.bucket)
+	for {
+		interval := idleReadInterval
+		err := c.readRegistry(ctx, reader)
+		switch v := c.current.Load(); {
+		case c.cfg.Roles.Has(gossip.Querier) || v.HasDataLoss():
+			interval = c.cfg.registryPollInterval(!v.PartitionedSince.IsZero())
+		case err != nil || c.firstContact.Load() == nil:
+			interval = registryInterval
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(interval):
+		case <-c.reread:
+		}
+	}
+}
+
+func sameVersion(a, b registry.Entry) bool { return a.Name == b.Name && a.Written.Equal(b.Written) }
+
+func (c *Cluster) readRegistry(ctx context.Context, reader *registry.Reader) error {
+	ctx, cancel := context.WithTimeout(ctx, time.Minute)
+	defer cancel()
+	start := c.cfg.Now()
+	entries, err := reader.List(ctx)
+	if err != nil {
+		if ctx.Err() == nil {
+			c.log.Warn("failed to read registry, using cached entries", "err", err)
+		}
+		return err
+	}
+	last := c.lastSync.Swap(&registrySync{entries, start})
+	changed := last.at.IsZero() || !slices.EqualFunc(entries, last.entries, sameVersion)
+	self := func(e registry.Entry) bool { return e.Name == c.cfg.NodeName }
+	if c.registration != nil && c.isActive() && !slices.ContainsFunc(entries, self) {
+		c.registration.invalidate() // A peer removed the entry while this ingester was unreachable.
+		changed = true
+	}
+	if changed || c.cfg.Roles.Has(gossip.Querier) { // The read view also depends on the time of the sync.
+		c.refreshViews()
+	}
+	return nil
+}
+
+// registryWriteLoop maintains the local ingester's entry. New slots are registered immediately, and all other changes
+// periodically.
+func (c *Cluster) registryWriteLoop(ctx context.Context) {
+	tick := time.NewTicker(registryInterval)
+	defer tick.Stop()
+	for {
+		rewrite := c.rewrite
+		if c.registration.syncEntry(ctx) != nil {
+			rewrite = nil // Back off until the next tick.
+		} else if err := c.registration.raiseWatermark(ctx); err != nil && ctx.Err() == nil {
+			c.log.Warn("failed to raise upload watermark", "err", err)
+		} else if err := c.registration.heartbeat(ctx); err != nil && ctx.Err() == nil {
+			c.log.Warn("failed to update disk generation", "err", err)
+		}
+		c.resolveLosses(ctx)
+		if c.isActive() { // Activate makes the first attempt.
+			c.registration.reportHostCrash(ctx)
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick.C:
+		case <-rewrite:
+		}
+	}
+}
+
+// forget gives up on the unshipped data of a dead ingester, or on the data lost by the local one, so that queries no
+// longer require it.
+func (c *Cluster) forget(ctx context.Context, name string) error {
+	if c.lastSync.Load().at.IsZero() {
+		return series.Errorf(series.Unavailable, "member is starting: registry has not been read yet")
+	}
+	m := c.gossip.Snapshot().Get(name)
+	switch {
+	case m != nil && m.Alive && name == c.cfg.NodeName && c.registration != nil && c.registration.lost.Load() != nil:
+		c.log.Warn("clearing data loss at operator request")
+		if err := c.cfg.markUnderReplicated(ctx, c.bucket, name, c.registration.lost.Load().slots); err != nil {
+			return err
+		}
+		if err := sleep(ctx, c.cfg.propagationDelay()); err != nil { // Queriers must see the marker first.
+			return err
+		}
+		return c.registration.clearLoss(ctx)
+	case m != nil && m.Alive && m.DataLoss:
+		return series.Errorf(series.Invalid, "member %s is alive and has data loss: send this request directly to it at %s", name, m.HTTP)
+	case m != nil && m.Alive:
+		return series.Errorf(series.Invalid, "member %s is alive: use /cluster/leave instead", name)
+	}
+	e, err := registry.Read(ctx, c.bucket, name)
+	if err != nil {
+		return err
+	}
+	held := slots.All()
+	if e != nil {
+		held = e.HeldOrLost()
+	}
+	if e == nil && m == nil {
+		return series.Errorf(series.Invalid, "unknown ingester %q", name)
+	}
+	if err := c.cfg.markUnderReplicated(ctx, c.bucket, name, held); err != nil {
+		return err
+	}
+	if err := registry.Remove(ctx, c.bucket, name); err != nil {
+		return err
+	}
+	c.log.Warn("forgot ingester at operator request", "member", name)
+	notify(c.reread)
+	return nil
+}

@@ -1,0 +1,102 @@
+package state
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/registry"
+	"github.com/varvedb/varve/pkg/slots"
+)
+
+// HeartbeatInterval is how often an ingester increments its disk generation and rewrites its registry entry. Restoring
+// a disk snapshot taken within the current interval is not detected.
+const HeartbeatInterval = time.Hour
+
+// abandonAfter is how long an ingester must be both unreachable and without a heartbeat before its data is considered
+// lost. A partitioned ingester keeps writing heartbeats.
+const abandonAfter = 3 * HeartbeatInterval
+
+// Loss is unresolved data loss: an ingester with lost slots, an under-replication marker or an abandoned ingester.
+type Loss struct {
+	Name        string    // Name of the registry entry.
+	Time        int64     // Unix ms on the clock of the entry's writer. Orders losses with the same name.
+	Slots       slots.Set // Slots that may be affected.
+	RemoveEntry bool      // Resolving the loss deletes the entry.
+}
+
+// Losses returns the losses recorded in the registry. abandoned names the ingesters that are not expected to return.
+func Losses(ingesters, markers []registry.Entry, abandoned []string) (losses []Loss) {
+	for _, e := range ingesters {
+		switch {
+		case slices.Contains(abandoned, e.Name):
+			losses = append(losses, Loss{e.Name, e.Written.UnixMilli(), e.HeldOrLost(), true})
+		case !e.Lost.Empty():
+			losses = append(losses, Loss{e.Name, e.LostAt.UnixMilli(), e.Lost, false})
+		}
+	}
+	for _, e := range markers {
+		losses = append(losses, Loss{e.Name, e.Written.UnixMilli(), e.Held, true})
+	}
+	return losses
+}
+
+// PendingUploaders returns the ingesters that share a slot with l and have not completed a recovery upload for it.
+func (l *Loss) PendingUploaders(ingesters []registry.Entry) (names []string) {
+	for _, e := range ingesters {
+		common := e.HeldOrLost().Intersection(l.Slots)
+		if e.Name != l.Name && !common.Empty() && e.RecoveryUploads[l.Name] < l.Time {
+			names = append(names, e.Name)
+		}
+	}
+	return names
+}
+
+// AlsoLostBy returns the other ingesters with data loss in any of l's slots.
+func (l *Loss) AlsoLostBy(ingesters []registry.Entry) (names []string) {
+	for _, e := range ingesters {
+		if common := e.Lost.Intersection(l.Slots); e.Name != l.Name && !common.Empty() {
+			names = append(names, e.Name)
+		}
+	}
+	return names
+}
+
+func abandonedIngesters(s *gossip.Snapshot, entries []registry.Entry, start, now time.Time) (names []string) {
+	for _, e := range entries {
+		downSince := start
+		if m := s.Get(e.Name); m != nil {
+			if m.Alive {
+				continue
+			}
+			downSince = m.Since
+		}
+		if now.Sub(downSince) >= abandonAfter && now.Sub(e.Written) >= abandonAfter {
+			names = append(names, e.Name)
+		}
+	}
+	return names
+}
+
+// HasDataLoss reports whether the registry or gossip shows unresolved data loss.
+func (s *State) HasDataLoss() bool {
+	lost := func(m gossip.Member) bool { return m.Alive && m.DataLoss }
+	return len(s.Losses) > 0 || slices.ContainsFunc(s.Gossip.Members, lost)
+}
+
+// RecoveryStatus reports whether all recovery uploads for r's data loss are complete, and describes the progress for
+// use in query errors.
+func (s *State) RecoveryStatus(r *Replica, cfg Config) (uploaded bool, status string) {
+	if cfg.ReplicationFactor < 2 {
+		return false, "data loss with no other replicas; use /cluster/forget to accept the loss"
+	}
+	i := slices.IndexFunc(s.Losses, func(l Loss) bool { return l.Name == r.Name && l.Time == r.since.UnixMilli() })
+	if i < 0 {
+		return false, "data loss; recovery uploads will start shortly and take a few minutes"
+	}
+	if pending := s.Losses[i].PendingUploaders(s.Entries); len(pending) > 0 {
+		return false, "data loss; recovery uploads take a few minutes and are pending on " + FormatNames(pending)
+	}
+	return true, fmt.Sprintf("data loss; recovery uploads are complete and become visible within %s", cfg.VisibleAfter)
+}

@@ -1,0 +1,149 @@
+package state
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/registry"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
+)
+
+// suspectPeriod is how long a member is still used after gossip declares it dead. The failure detector has false
+// positives under load, and requests to a dead member fail over anyway.
+const suspectPeriod = 10 * time.Second
+
+// maxClockSkew is the assumed bound on clock differences between members.
+const maxClockSkew = 5 * time.Minute
+
+func isSuspect(m *gossip.Member, now time.Time) bool {
+	return !m.Alive && now.Sub(m.Since) < suspectPeriod
+}
+
+// Debouncer delays changes to a flag, so that a briefly full disk does not move slots. The zero value reports false.
+type Debouncer struct {
+	value bool
+	since time.Time // When the input started to differ from value; zero if it does not.
+}
+
+// Update returns the debounced value, which follows input once that has been stable for 10 seconds.
+func (d *Debouncer) Update(input bool, now time.Time) bool {
+	switch {
+	case input == d.value:
+		d.since = time.Time{}
+	case d.since.IsZero():
+		d.since = now
+	case now.Sub(d.since) >= suspectPeriod:
+		d.value, d.since = input, time.Time{}
+	}
+	return d.value
+}
+
+// WasActive reports whether the registry shows that the named ingester has ever been active.
+func WasActive(name string, entries []registry.Entry) bool {
+	return slices.ContainsFunc(entries, func(e registry.Entry) bool { return e.Name == name && !e.Joining })
+}
+
+// OtherIngesters returns the registered ingesters that have been active, except the named one.
+func OtherIngesters(name string, entries []registry.Entry) (others []string) {
+	for _, e := range entries {
+		if e.Name != name && !e.Joining {
+			others = append(others, e.Name)
+		}
+	}
+	return others
+}
+
+// HasPeerIngester reports whether an ingester other than self is alive, in any state.
+func HasPeerIngester(s *gossip.Snapshot, self string) bool {
+	return slices.ContainsFunc(s.Members, func(m gossip.Member) bool { return m.Alive && m.Roles.Has(gossip.Ingester) && m.Name != self })
+}
+
+// LeavingAfter returns the number of leaving ingesters whose names sort after name.
+func LeavingAfter(s *gossip.Snapshot, name string) (n int) {
+	for _, m := range s.Members {
+		if m.Alive && m.Roles.Has(gossip.Ingester) && m.State == gossip.Leaving && m.Name > name {
+			n++
+		}
+	}
+	return n
+}
+
+// CountDistributors returns the number of active distributors. It includes suspects, so that rate limits do not
+// fluctuate when a distributor is overloaded.
+func CountDistributors(s *gossip.Snapshot, now time.Time) int {
+	n := 0
+	for i := range s.Members {
+		m := &s.Members[i]
+		if m.Roles.Has(gossip.Distributor) && m.State == gossip.Active && (m.Alive || isSuspect(m, now)) {
+			n++
+		}
+	}
+	return n
+}
+
+// HeldByPeers returns the slots held by ingesters other than the named one. It uses the registry only for ingesters
+// unknown to gossip, because entries also list owned slots that have no samples.
+func HeldByPeers(name string, s *gossip.Snapshot, entries []registry.Entry) (held slots.Set) {
+	for i := range s.Members {
+		if m := &s.Members[i]; m.Name != name {
+			held = held.Union(m.Held)
+		}
+	}
+	for _, e := range entries {
+		if e.Name != name && s.Get(e.Name) == nil {
+			held = held.Union(e.Held)
+		}
+	}
+	return held
+}
+
+// checkClock returns an error if the local clock is too far from the cluster median. A slow clock would reject valid
+// samples as too far in the future, and clients do not retry those.
+func checkClock(lag, gracePeriod time.Duration) error {
+	if lag.Abs() <= max(gracePeriod/2, time.Minute) {
+		return nil
+	}
+	direction := "behind"
+	if lag < 0 {
+		direction = "ahead of"
+	}
+	return series.Errorf(series.Unavailable, "local clock is %s %s the cluster median", lag.Abs().Round(time.Second), direction)
+}
+
+// CheckBucket returns an error if the registry belongs to another cluster or lists none of the active peers. Ingesters
+// register before becoming active, so such peers must be using a different bucket.
+func CheckBucket(s *gossip.Snapshot, entries []registry.Entry, self, clusterID string) error {
+	var active, registered []string
+	for _, m := range s.Members {
+		if m.Name != self && m.Alive && m.State == gossip.Active && m.Roles.Has(gossip.Ingester) {
+			active = append(active, m.Name)
+		}
+	}
+	for _, e := range entries {
+		// A corrupt entry has no cluster ID and is not evidence of a mismatch.
+		if e.Cluster != "" && e.Cluster != clusterID && e.Name != self {
+			return series.Errorf(series.Unavailable, "bucket belongs to another cluster: ingester %s is registered for %q, expected %q; "+
+				"check --objstore.config-file, --cluster.name and --replication-factor", e.Name, e.Cluster, clusterID)
+		}
+		if slices.Contains(active, e.Name) {
+			registered = append(registered, e.Name)
+		}
+	}
+	if len(active) > 0 && len(registered) == 0 {
+		return series.Errorf(series.Unavailable, "bucket mismatch: active ingesters %s are not in its registry; check --objstore.config-file", FormatNames(active))
+	}
+	return nil
+}
+
+// FormatNames joins names for a message, abbreviating long lists.
+func FormatNames(names []string) string {
+	const limit = 5
+	if len(names) > limit {
+		return fmt.Sprintf("%s and %d more", strings.Join(names[:limit], ", "), len(names)-limit)
+	}
+	return strings.Join(names, ", ")
+}

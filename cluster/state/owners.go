@@ -1,0 +1,148 @@
+package state
+
+import (
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/registry"
+	"github.com/varvedb/varve/pkg/slots"
+)
+
+// HandoverPeriod is how long former owners are still read after a slot moves. It allows for distributors with a stale
+// view, and for the former owners to gossip that they hold the slot.
+const HandoverPeriod = 30 * time.Second
+
+// takeoverLeadTime is how far in advance an ingester registers the slots it would take over from unreachable peers.
+// Queriers on the other side of a partition can learn of the takeover only from the registry.
+const takeoverLeadTime = 2 * suspectPeriod
+
+// Ownership is a past assignment of slots to node names.
+type Ownership struct {
+	Owned map[string]slots.Set
+	ended time.Time
+}
+
+func (s *State) deriveOwners(prev *State, cfg Config, in Input) {
+	s.Candidates = candidates(s.Gossip, s.Entries, in.StartedAt, in.Now, cfg.RestartTimeout)
+	s.FormerOwners, s.movedAt = inHandover(prev.FormerOwners, in.Now), prev.movedAt
+	if slices.Equal(s.Candidates, prev.Candidates) {
+		s.Owners, s.Owned = prev.Owners, prev.Owned
+	} else {
+		s.Owners = slots.Assign(s.Candidates, cfg.ReplicationFactor)
+		s.Owned = slotsByOwner(s.Owners)
+		if !maps.Equal(s.Owned, prev.Owned) {
+			s.FormerOwners, s.movedAt = append(s.FormerOwners, Ownership{prev.Owned, in.Now}), in.Now
+		}
+	}
+	if !cfg.Roles.Has(gossip.Ingester) {
+		return
+	}
+	s.nextCandidates = candidates(s.Gossip, s.Entries, in.StartedAt, in.Now.Add(takeoverLeadTime), cfg.RestartTimeout)
+	switch {
+	case slices.Equal(s.nextCandidates, s.Candidates):
+		s.nextOwned = s.Owned[cfg.NodeName]
+	case slices.Equal(s.nextCandidates, prev.nextCandidates):
+		s.nextOwned = prev.nextOwned
+	default:
+		s.nextOwned = slotsByOwner(slots.Assign(s.nextCandidates, cfg.ReplicationFactor))[cfg.NodeName]
+	}
+}
+
+// IncomingSlots returns the slots for which the local ingester, named self, may receive writes: those it owns,
+// recently owned or is about to take over.
+func (s *State) IncomingSlots(self string) slots.Set {
+	return recentlyOwned(s.Owned, s.FormerOwners)[self].Union(s.nextOwned)
+}
+
+// candidates returns the ingesters eligible to own slots. Unreachable ingesters keep their slots for restartTimeout,
+// and read-only ones indefinitely. Leaving ingesters and those starting for the first time own none. Ingesters that
+// died before startedAt are unknown to gossip, so they are taken from the registry.
+func candidates(s *gossip.Snapshot, entries []registry.Entry, startedAt, now time.Time, restartTimeout time.Duration) []slots.Member {
+	var members []slots.Member
+	for _, m := range s.Members {
+		if !m.Roles.Has(gossip.Ingester) || m.State >= gossip.Leaving || m.State == gossip.Starting && m.Fresh && !WasActive(m.Name, entries) {
+			continue
+		}
+		if !m.Alive && now.Sub(m.Since) > restartTimeout {
+			continue
+		}
+		members = append(members, slots.Member{Name: m.Name, Zone: m.Zone, Host: m.Host, Down: m.State != gossip.Active || m.ReadOnly || !m.Alive && !isSuspect(&m, now)})
+	}
+	if now.Sub(startedAt) > restartTimeout {
+		return members
+	}
+	for _, e := range expectedBack(entries, restartTimeout) {
+		if s.Get(e.Name) == nil {
+			members = append(members, slots.Member{Name: e.Name, Zone: e.Zone, Host: e.Host, Down: true})
+		}
+	}
+	slices.SortFunc(members, func(a, b slots.Member) int { return strings.Compare(a.Name, b.Name) })
+	return members
+}
+
+// expectedBack returns the entries of ingesters that may still own slots, based on their last heartbeat. Age is
+// measured from the newest entry rather than the current time, because all heartbeats stop during a bucket outage.
+func expectedBack(entries []registry.Entry, restartTimeout time.Duration) []registry.Entry {
+	newest := time.Time{}
+	for _, e := range entries {
+		if e.Written.After(newest) {
+			newest = e.Written
+		}
+	}
+	return slices.DeleteFunc(slices.Clone(entries), func(e registry.Entry) bool {
+		return e.Joining || newest.Sub(e.Written) > HeartbeatInterval+restartTimeout+maxClockSkew
+	})
+}
+
+func slotsByOwner(r *slots.Owners) map[string]slots.Set {
+	owned := map[string]slots.Set{}
+	sets := r.Slots()
+	for i, m := range r.Members() {
+		owned[m.Name] = sets[i]
+	}
+	return owned
+}
+
+func inHandover(former []Ownership, now time.Time) []Ownership {
+	return slices.DeleteFunc(slices.Clone(former), func(o Ownership) bool { return now.Sub(o.ended) > HandoverPeriod })
+}
+
+// recentlyOwned returns the union of current and former slots by node name.
+func recentlyOwned(owned map[string]slots.Set, former []Ownership) map[string]slots.Set {
+	all := maps.Clone(owned)
+	for _, o := range former {
+		for name, set := range o.Owned {
+			all[name] = all[name].Union(set)
+		}
+	}
+	return all
+}
+
+// UnwritableWithout returns the number of slots that would lack a write quorum if the named member left.
+func UnwritableWithout(members []slots.Member, name string, rf int) (n int) {
+	owners := slots.Assign(slices.DeleteFunc(slices.Clone(members), func(m slots.Member) bool { return m.Name == name }), rf)
+	for slot := range slots.Slot(slots.Count) {
+		if len(owners.Of(slot)) <= rf/2 {
+			n++
+		}
+	}
+	return n
+}
+
+// compactors returns the names of the active compactors or, if there are none, of the active ingesters.
+func compactors(s *gossip.Snapshot) (names []string) {
+	for _, role := range []gossip.Role{gossip.Compactor, gossip.Ingester} {
+		for _, m := range s.Members {
+			if m.Roles.Has(role) && m.Alive && m.State == gossip.Active {
+				names = append(names, m.Name)
+			}
+		}
+		if len(names) > 0 {
+			return names
+		}
+	}
+	return nil
+}

@@ -1,0 +1,193 @@
+package state
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/registry"
+	"github.com/varvedb/varve/pkg/slots"
+)
+
+// Replica is an ingester that may hold unshipped samples. It does not necessarily own any slots.
+type Replica struct {
+	Name        string
+	Held        slots.Set // Slots for which it may have samples.
+	Lost        slots.Set // Slots affected by data loss.
+	Unreachable bool      // Dead according to gossip, or known only from the registry.
+	Suspect     bool      // Recently declared dead, but still queried.
+	GRPC        string    // Empty if it cannot be queried.
+	Reason      string    // Why it cannot be queried.
+	// MaxMissingTime is the newest timestamp (Unix ms) that its unavailability or data loss can affect, or 0 if unbounded.
+	MaxMissingTime int64
+
+	since      time.Time // When it died or lost data; zero if unknown.
+	reporting  bool      // It is serving and gossips its held slots.
+	reported   slots.Set // The slots it last gossiped while serving.
+	reportedBy uint64    // The process that gossiped them.
+}
+
+func (s *State) deriveReplicas(prev *State, cfg Config, in Input) {
+	s.Replicas = findReplicas(s.Gossip, s.Entries, s.RegistryReadAt, recentlyOwned(s.Owned, s.FormerOwners), in.Now)
+	s.PartitionedSince = partitionedSince(s.Replicas, cfg.ReplicationFactor, prev.PartitionedSince, in.Now)
+	if cfg.Roles.Has(gossip.Querier) && !s.PartitionedSince.IsZero() &&
+		in.Now.Sub(s.PartitionedSince) > cfg.PropagationDelay && in.Now.Sub(s.RegistryReadAt) > cfg.PropagationDelay {
+		assumeAllSlots(s.Replicas)
+	}
+	boundMissingData(s.Replicas, in.FirstContact, cfg)
+	s.CompleteSince = completeSince(prev.Replicas, s.Replicas, prev.CompleteSince, s.movedAt, in.Now)
+}
+
+// AllowsMinimalReads reports whether every sample acknowledged by now is known to be on a quorum of s.Replicas.
+// Otherwise, a query must read all replicas.
+func (s *State) AllowsMinimalReads(cfg Config, now time.Time) bool {
+	// Also check the wall clock, because the monotonic clock stops while the host is suspended.
+	age := max(now.Sub(s.RegistryReadAt), now.Round(0).Sub(s.RegistryReadAt.Round(0)))
+	joining := slices.ContainsFunc(s.Entries, func(e registry.Entry) bool { return e.Joining })
+	return s.PartitionedSince.IsZero() && age < cfg.PropagationDelay && len(s.Markers) == 0 && !joining
+}
+
+// findReplicas combines gossip with the registry entries, which were read at readAt.
+func findReplicas(s *gossip.Snapshot, entries []registry.Entry, readAt time.Time, owned map[string]slots.Set, now time.Time) []Replica {
+	var replicas []Replica
+	inRegistry := map[string]registry.Entry{}
+	for _, e := range entries {
+		inRegistry[e.Name] = e
+	}
+	for _, m := range s.Members {
+		if !m.Roles.Has(gossip.Ingester) || m.State == gossip.Left {
+			continue
+		}
+		e, registered := inRegistry[m.Name]
+		delete(inRegistry, m.Name)
+		r := Replica{Name: m.Name, Held: m.Held.Union(owned[m.Name])}
+		r.Lost, r.since = lostSlots(m, e)
+		switch {
+		case m.State == gossip.Starting && m.Alive && m.Fresh && (!registered || e.Joining):
+			if r.Held = r.Lost; r.Held.Empty() {
+				continue // A new ingester has no data.
+			}
+			r.Reason = "ingester is starting"
+		case !m.Alive && !registered && !isSuspect(&m, now) && readAt.After(m.Since):
+			continue // It has left or was forgotten.
+		case isSuspect(&m, now) && m.State != gossip.Starting:
+			r.Held = r.Held.Union(e.Held)
+			r.GRPC, r.Suspect = m.GRPC, true
+		case !m.Alive:
+			r.Held = r.Held.Union(e.Held)
+			r.Reason = "unreachable since " + m.Since.UTC().Format(time.RFC3339)
+			r.Unreachable, r.since = true, m.Since
+		case m.State == gossip.Starting:
+			// The gossiped slots are incomplete during WAL replay.
+			r.Held = r.Held.Union(e.Held)
+			r.Reason = "ingester is starting"
+		default:
+			// It accepts any registered slot, even from a distributor with a stale view.
+			r.Held = r.Held.Union(e.Held)
+			r.GRPC, r.reporting, r.reported, r.reportedBy = m.GRPC, true, m.Held, m.Process
+		}
+		replicas = append(replicas, r)
+	}
+	for _, e := range inRegistry {
+		replicas = append(replicas, Replica{Name: e.Name, Held: e.Held.Union(e.Lost), Unreachable: true, Reason: fmt.Sprintf("unreachable and unknown to gossip, last registered at %s", e.Written.UTC().Format(time.RFC3339))})
+	}
+	slices.SortFunc(replicas, func(a, b Replica) int { return strings.Compare(a.Name, b.Name) })
+	return replicas
+}
+
+// completeSince advances prevSince when a replica drops data, which may then exist only in the bucket. It also carries
+// the last reported slots over to the replicas in after that are not reporting.
+func completeSince(before, after []Replica, prevSince, movedAt, now time.Time) time.Time {
+	since := prevSince
+	if prevSince.IsZero() {
+		since = now
+	}
+	byName := map[string]*Replica{}
+	for i := range after {
+		byName[after[i].Name] = &after[i]
+	}
+	for i := range before {
+		b, a := &before[i], byName[before[i].Name]
+		if a == nil {
+			since = now
+			continue
+		}
+		if !a.reporting {
+			a.reported, a.reportedBy = b.reported, b.reportedBy
+		}
+		dropped := b.reported.Without(a.reported)
+		switch {
+		case !b.Lost.Empty() && a.Lost.Empty(): // Lost data was recovered to the bucket only.
+			since = now
+		case dropped.Empty():
+		case a.reportedBy != b.reportedBy: // Restarted with fewer slots.
+			since = now
+		case movedAt.Add(HandoverPeriod).After(since):
+			// A running ingester only drops slots that have moved, and their new owners have all later samples.
+			since = movedAt.Add(HandoverPeriod)
+		}
+	}
+	return since
+}
+
+// lostSlots returns the slots affected by m's data loss and the time of the loss, if known. Gossip determines whether
+// there is a loss, and the registry supplies the details. If the entry is out of date, any slot may be affected.
+func lostSlots(m gossip.Member, e registry.Entry) (slots.Set, time.Time) {
+	switch {
+	case m.Alive && m.State != gossip.Starting && !m.DataLoss:
+		return slots.Set{}, time.Time{}
+	case m.DataLoss && (e.Lost.Empty() || e.Written.Before(m.Started)):
+		return slots.All(), time.Time{}
+	}
+	return e.Lost, e.LostAt
+}
+
+// boundMissingData sets MaxMissingTime. A replica that gossip has never seen is assumed to have died at firstContact.
+// During a possible partition, unreachable replicas get no bound, because they may still be accepting writes.
+func boundMissingData(replicas []Replica, firstContact *time.Time, cfg Config) {
+	partitioned := mayBePartitioned(replicas, cfg.ReplicationFactor)
+	for i := range replicas {
+		r := &replicas[i]
+		since := r.since
+		if r.Unreachable && since.IsZero() && firstContact != nil {
+			since = *firstContact
+		}
+		if since.IsZero() || r.Unreachable && partitioned {
+			continue
+		}
+		r.MaxMissingTime = since.Add(cfg.CreationGracePeriod + maxClockSkew).UnixMilli()
+	}
+}
+
+// mayBePartitioned reports whether the unreachable and suspect replicas could form a write quorum.
+func mayBePartitioned(replicas []Replica, rf int) bool {
+	down := 0
+	for _, r := range replicas {
+		if r.Unreachable || r.Suspect {
+			down++
+		}
+	}
+	return down > rf/2
+}
+
+func partitionedSince(replicas []Replica, rf int, prev, now time.Time) time.Time {
+	switch {
+	case !mayBePartitioned(replicas, rf):
+		return time.Time{}
+	case prev.IsZero():
+		return now
+	}
+	return prev
+}
+
+// assumeAllSlots marks unreachable and suspect replicas as holding every slot, because they may have taken over any
+// slot since the registry was last read.
+func assumeAllSlots(replicas []Replica) {
+	for i := range replicas {
+		if r := &replicas[i]; r.Unreachable || r.Suspect {
+			r.Held = slots.All()
+		}
+	}
+}

@@ -1,0 +1,145 @@
+// Package state derives slot owners, read sets and data loss from gossip and the registry. It performs no I/O and
+// takes the current time as an argument, so members with the same inputs reach the same decisions without coordination.
+//
+// The read set is conservative: an ingester that may hold unshipped samples remains a Replica until it leaves or its
+// registry entry is removed. See docs/design/replication.md.
+package state
+
+import (
+	"slices"
+	"time"
+
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/registry"
+	"github.com/varvedb/varve/pkg/slots"
+)
+
+// Config holds the settings of the local member.
+type Config struct {
+	NodeName            string
+	ClusterID           string // Expected value of registry.Entry.Cluster.
+	Roles               gossip.Role
+	ReplicationFactor   int
+	RestartTimeout      time.Duration // How long an unreachable ingester keeps its slots.
+	CreationGracePeriod time.Duration // How far in the future a sample may be.
+	PropagationDelay    time.Duration // How long ingesters wait before using a newly registered slot.
+	VisibleAfter        time.Duration // How long until all queriers see an uploaded block.
+}
+
+// Input is a member's observation of the cluster at time Now.
+type Input struct {
+	Now            time.Time
+	Gossip         *gossip.Snapshot
+	Registry       []registry.Entry
+	RegistryReadAt time.Time     // When the read started; zero before the first read.
+	StartedAt      time.Time     // When the member started gossiping.
+	FirstContact   *time.Time    // When it first saw another ingester; nil if it has not.
+	ClockLag       time.Duration // See gossip.Gossip.ClockLag.
+}
+
+// State is one member's view of the cluster. It must not be modified.
+type State struct {
+	Gossip         *gossip.Snapshot
+	Entries        []registry.Entry // Registered ingesters, except those that have since left.
+	Markers        []registry.Entry // Under-replication markers.
+	RegistryReadAt time.Time
+	OtherIngesters []string // Registered peers that have been active.
+
+	Candidates   []slots.Member // Ingesters eligible to own slots.
+	Owners       *slots.Owners
+	Owned        map[string]slots.Set // By node name.
+	FormerOwners []Ownership          // Assignments that ended within HandoverPeriod.
+	Compactors   slots.Names          // Members that share the compaction jobs.
+
+	Replicas         []Replica // INVARIANT: sorted by name.
+	Losses           []Loss    // Unresolved data loss.
+	CompleteSince    time.Time // Earlier samples may exist only in the bucket.
+	PartitionedSince time.Time // Zero unless the unreachable ingesters could form a write quorum.
+
+	ClockErr  error // Set if the local clock is skewed.
+	BucketErr error // Set if the member appears to use the wrong bucket.
+
+	movedAt        time.Time      // Last change of ownership.
+	mismatchSince  time.Time      // When CheckBucket started failing.
+	nextCandidates []slots.Member // Candidates after takeoverLeadTime, if no member recovers.
+	nextOwned      slots.Set      // Local slots under nextCandidates.
+}
+
+// Initial returns the state of a member that has not observed the cluster yet.
+func Initial(replicationFactor int) *State {
+	return &State{Gossip: &gossip.Snapshot{}, Owners: slots.Assign(nil, replicationFactor)}
+}
+
+// Next returns the state that follows prev, given a new observation.
+func Next(prev *State, cfg Config, in Input) *State {
+	ingesters, markers := SplitMarkers(in.Registry)
+	entries := withoutDeparted(ingesters, in.RegistryReadAt, in.Gossip)
+	s := &State{
+		Gossip:         in.Gossip,
+		Entries:        entries,
+		Markers:        markers,
+		RegistryReadAt: in.RegistryReadAt,
+		OtherIngesters: OtherIngesters(cfg.NodeName, entries),
+		Compactors:     slots.NewNames(compactors(in.Gossip)...),
+		Losses:         Losses(entries, markers, abandonedIngesters(in.Gossip, entries, in.StartedAt, in.Now)),
+		ClockErr:       checkClock(in.ClockLag, cfg.CreationGracePeriod),
+	}
+	if err := CheckBucket(in.Gossip, entries, cfg.NodeName, cfg.ClusterID); err != nil && !in.RegistryReadAt.IsZero() {
+		if s.mismatchSince = prev.mismatchSince; s.mismatchSince.IsZero() {
+			s.mismatchSince = in.Now
+		}
+		// Confirm with a later read, because the peers may have registered since the last one.
+		if in.RegistryReadAt.After(s.mismatchSince) {
+			s.BucketErr = err
+		}
+	}
+	s.deriveOwners(prev, cfg, in)
+	s.deriveReplicas(prev, cfg, in)
+	return s
+}
+
+// NeedsRegistryRead reports whether the change from prev to s calls for reading the registry immediately. That
+// includes the end of a partition, during which peers may have removed the local entry.
+func (s *State) NeedsRegistryRead(prev *State) bool {
+	return registryChanged(prev.Gossip, s.Gossip) ||
+		prev.mismatchSince.IsZero() && !s.mismatchSince.IsZero() ||
+		prev.PartitionedSince.IsZero() != s.PartitionedSince.IsZero()
+}
+
+// registryChanged reports whether gossip implies a registry update: a member left, or an ingester became active,
+// restarted or changed its data loss flag.
+func registryChanged(prev, s *gossip.Snapshot) bool {
+	for _, m := range prev.Members {
+		if s.Get(m.Name) == nil {
+			return true
+		}
+	}
+	return slices.ContainsFunc(s.Members, func(m gossip.Member) bool {
+		if !m.Roles.Has(gossip.Ingester) || m.State != gossip.Active {
+			return false
+		}
+		before := prev.Get(m.Name)
+		return before == nil || before.State != m.State || before.Process != m.Process || before.DataLoss != m.DataLoss
+	})
+}
+
+// SplitMarkers separates ingester entries from under-replication markers.
+func SplitMarkers(entries []registry.Entry) (ingesters, markers []registry.Entry) {
+	for _, e := range entries {
+		if e.UnderReplicated {
+			markers = append(markers, e)
+		} else {
+			ingesters = append(ingesters, e)
+		}
+	}
+	return ingesters, markers
+}
+
+// withoutDeparted drops the entries of ingesters that left after the registry was read. An ingester always deregisters
+// before it announces its departure.
+func withoutDeparted(entries []registry.Entry, readAt time.Time, s *gossip.Snapshot) []registry.Entry {
+	return slices.DeleteFunc(slices.Clone(entries), func(e registry.Entry) bool {
+		left, ok := s.Left[e.Name]
+		return ok && !readAt.After(left)
+	})
+}

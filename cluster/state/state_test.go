@@ -1,0 +1,149 @@
+package state
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/registry"
+	"github.com/varvedb/varve/pkg/slots"
+)
+
+var noon = time.Date(2026, 12, 9, 12, 0, 0, 0, time.UTC)
+
+func ingesterMember(name string, alive bool, st gossip.State, since time.Time) gossip.Member {
+	return gossip.Member{
+		Meta:  gossip.Meta{Name: name, Zone: "z", Host: "host-" + name, Roles: gossip.Ingester, State: st, GRPC: name + ":9434", Held: slots.Of(1)},
+		Alive: alive, Since: since,
+	}
+}
+
+func TestDebouncer(t *testing.T) {
+	d := Debouncer{}
+	at := func(second int, input bool) bool {
+		return d.Update(input, noon.Add(time.Duration(second)*time.Second))
+	}
+	for second := range 20 {
+		require.False(t, at(second, second%3 > 0), second)
+	}
+	require.False(t, at(20, true)) // The input has been true since second 19.
+	require.False(t, at(28, true))
+	require.True(t, at(29, true))
+	require.True(t, at(30, false))
+	require.True(t, at(35, true))
+	require.True(t, at(41, false))
+	require.True(t, at(50, false))
+	require.False(t, at(51, false))
+}
+
+func TestHandoverPeriod(t *testing.T) {
+	start := time.Unix(1_000_000, 0)
+	owned := map[string]slots.Set{"b": slots.Of(1), "c": slots.Of(2)}
+	former := []Ownership{
+		{map[string]slots.Set{"a": slots.Of(1), "b": slots.Of(2)}, start},
+		{map[string]slots.Set{"b": slots.Of(2, 3), "d": slots.Of(1)}, start.Add(10 * time.Second)},
+	}
+	require.Equal(t, map[string]slots.Set{"a": slots.Of(1), "b": slots.Of(1, 2, 3), "c": slots.Of(2), "d": slots.Of(1)}, recentlyOwned(owned, inHandover(former, start.Add(30*time.Second))))
+	require.Equal(t, map[string]slots.Set{"b": slots.Of(1, 2, 3), "c": slots.Of(2), "d": slots.Of(1)}, recentlyOwned(owned, inHandover(former, start.Add(31*time.Second))))
+	require.Equal(t, owned, recentlyOwned(owned, inHandover(former, start.Add(time.Minute))))
+	require.Len(t, owned, 2, "inputs must not be modified")
+	require.Len(t, former, 2)
+}
+
+func TestUnwritableWithout(t *testing.T) {
+	member := func(name string) slots.Member { return slots.Member{Name: name, Host: name} }
+	members := []slots.Member{member("a"), member("b"), member("c")}
+	require.Zero(t, UnwritableWithout(members, "a", 3))
+	members[1].Down = true
+	require.Equal(t, slots.Count, UnwritableWithout(members, "a", 3))
+	require.Equal(t, slots.Count, UnwritableWithout(members[:1], "a", 1))
+	require.Zero(t, UnwritableWithout(members, "b", 2))
+}
+
+func TestWithoutDeparted(t *testing.T) {
+	s := &gossip.Snapshot{Left: map[string]time.Time{"a": noon}}
+	entries := []registry.Entry{{Name: "a", Held: slots.Of(1)}, {Name: "b", Held: slots.Of(1)}}
+	require.Equal(t, entries[1:], withoutDeparted(entries, noon.Add(-time.Second), s))
+	require.Equal(t, entries, withoutDeparted(entries, noon.Add(time.Second), s), "registered again after leaving")
+}
+
+func TestCompleteSince(t *testing.T) {
+	ab, b := []Replica{{Name: "a"}, {Name: "b"}}, []Replica{{Name: "b"}}
+	later, moved := noon.Add(time.Hour), noon.Add(-time.Hour)
+	require.Equal(t, noon, completeSince(nil, ab, time.Time{}, moved, noon), "first observation")
+	require.Equal(t, noon, completeSince(ab, ab, noon, moved, later))
+	require.Equal(t, noon, completeSince(b, ab, noon, moved, later), "replica added")
+	require.Equal(t, later, completeSince(ab, b, noon, moved, later), "replica removed")
+
+	holds := func(process uint64, held ...slots.Slot) []Replica {
+		return []Replica{{Name: "a", reporting: process != 0, reported: slots.Of(held...), reportedBy: process}}
+	}
+	restarting := holds(0)
+	require.Equal(t, noon, completeSince(holds(1, 1, 2), restarting, noon, moved, later), "restarting")
+	require.Equal(t, noon, completeSince(restarting, holds(2, 1, 2, 3), noon, moved, later), "restarted with all slots")
+	require.Equal(t, later, completeSince(restarting, holds(2, 1), noon, moved, later), "restarted with fewer slots")
+
+	// It goes on, and holds a slot no longer that moved to others: these have what came since.
+	// A running ingester drops a slot that has moved.
+	require.Equal(t, noon, completeSince(holds(1, 1, 2), holds(1, 1), noon, moved, later), "slot moved before the previous value")
+	moved = noon.Add(time.Minute)
+	require.Equal(t, moved.Add(HandoverPeriod), completeSince(holds(1, 1, 2), holds(1, 1), noon, moved, later))
+	require.Equal(t, noon, completeSince(holds(1, 1), holds(1, 1, 2), noon, moved, later))
+}
+
+func TestCountDistributors(t *testing.T) {
+	member := func(roles gossip.Role, alive bool, state gossip.State, since time.Duration) gossip.Member {
+		return gossip.Member{Meta: gossip.Meta{Roles: roles, State: state}, Alive: alive, Since: noon.Add(-since)}
+	}
+	both := gossip.Distributor | gossip.Ingester
+	for name, c := range map[string]struct {
+		members []gossip.Member
+		want    int
+	}{
+		"no members":          {nil, 0},
+		"mixed roles":         {[]gossip.Member{member(gossip.Ingester, true, gossip.Active, 0), member(both, true, gossip.Active, 0), member(gossip.Distributor, true, gossip.Active, 0)}, 2},
+		"unreachable":         {[]gossip.Member{member(both, false, gossip.Active, time.Minute), member(both, true, gossip.Active, 0)}, 1},
+		"suspect":             {[]gossip.Member{member(both, false, gossip.Active, time.Second), member(both, true, gossip.Active, 0)}, 2},
+		"starting or leaving": {[]gossip.Member{member(both, true, gossip.Starting, 0), member(both, true, gossip.Leaving, 0), member(both, true, gossip.Active, 0)}, 1},
+	} {
+		require.Equal(t, c.want, CountDistributors(&gossip.Snapshot{Members: c.members}, noon), name)
+	}
+}
+
+func TestHeldByPeers(t *testing.T) {
+	holds := func(name string, held slots.Set) gossip.Member {
+		m := ingesterMember(name, true, gossip.Active, noon)
+		m.Held = held
+		return m
+	}
+	s := &gossip.Snapshot{Members: []gossip.Member{holds("a", slots.Of(1)), holds("b", slots.Of(2)), holds("new", slots.Set{})}}
+	entries := []registry.Entry{{Name: "a", Held: slots.All()}, {Name: "gone", Held: slots.Of(3)}, {Name: "new", Held: slots.All()}}
+	require.Equal(t, slots.Of(2, 3), HeldByPeers("a", s, entries), "gossip takes precedence over the registry")
+	require.Equal(t, slots.Of(1, 2, 3), HeldByPeers("new", s, entries))
+}
+
+func TestBoundMissingData(t *testing.T) {
+	cfg := Config{ReplicationFactor: 3}
+	newest := func(at time.Time) int64 { return at.Add(maxClockSkew).UnixMilli() }
+	dead, unseen := Replica{Name: "dead", Unreachable: true, since: noon}, Replica{Name: "unseen", Unreachable: true}
+	lost, alive := Replica{Name: "lost", Lost: slots.Of(1), since: noon}, Replica{Name: "alive"}
+	firstContact := noon.Add(-time.Hour)
+
+	all := []Replica{alive, dead, lost}
+	boundMissingData(all, &firstContact, cfg)
+	require.Equal(t, []int64{0, newest(noon), newest(noon)}, []int64{all[0].MaxMissingTime, all[1].MaxMissingTime, all[2].MaxMissingTime})
+	all = []Replica{unseen}
+	boundMissingData(all, &firstContact, cfg)
+	require.Equal(t, newest(firstContact), all[0].MaxMissingTime)
+	all = []Replica{unseen}
+	boundMissingData(all, nil, cfg)
+	require.Zero(t, all[0].MaxMissingTime)
+	all = []Replica{dead, lost, unseen}
+	boundMissingData(all, &firstContact, cfg)
+	require.Equal(t, []int64{0, newest(noon), 0}, []int64{all[0].MaxMissingTime, all[1].MaxMissingTime, all[2].MaxMissingTime})
+	all = []Replica{alive, dead, {Name: "suspect", Suspect: true}}
+	boundMissingData(all, &firstContact, cfg)
+	require.Zero(t, all[1].MaxMissingTime, "the suspect may be in the same partition")
+}

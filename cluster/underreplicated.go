@@ -1,0 +1,46 @@
+package cluster
+
+import (
+	"context"
+	"time"
+
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/cluster/registry"
+	"github.com/varvedb/varve/pkg/slots"
+)
+
+func markerName(name string) string { return name + " (under-replicated)" }
+
+// markUnderReplicated records that the named ingester's replicas of the affected slots may be missing, after a host
+// crash or /cluster/forget. Some samples may then have a single replica, which a quorum read could miss, so queriers
+// read all replicas while the marker exists. Peers recover from it like from any other data loss.
+func (cfg *Config) markUnderReplicated(ctx context.Context, bkt objstore.Bucket, name string, affected slots.Set) error {
+	if cfg.ReplicationFactor < 2 || affected.Empty() {
+		return nil
+	}
+	now := cfg.Now()
+	e := registry.Entry{Name: markerName(name), Cluster: cfg.clusterID(), Held: affected, Written: now, UnderReplicated: true}
+	return new(registry.Writer).Write(ctx, bkt, e, now)
+}
+
+// reportHostCrash writes an under-replication marker if the host crashed, and waits for it to propagate. On failure, it
+// leaves the boot marker unchanged so that the next call retries.
+func (r *registration) reportHostCrash(ctx context.Context) {
+	crashed, err := r.bootMarker.HostCrashed()
+	if err == nil && crashed {
+		r.log.Warn("host crash detected, unsynced WAL records may be missing")
+		writeCtx, cancel := context.WithTimeout(ctx, 10*time.Second)
+		err = r.cfg.markUnderReplicated(writeCtx, r.bucket, r.cfg.NodeName, r.ingester.Announced())
+		cancel()
+		if err == nil {
+			err = sleep(ctx, r.cfg.propagationDelay())
+		}
+	}
+	if err == nil {
+		err = r.bootMarker.Set()
+	}
+	if err != nil && ctx.Err() == nil {
+		r.log.Warn("failed to check for or report host crash, will retry", "err", err)
+	}
+}

@@ -1,0 +1,63 @@
+package cluster
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/cluster/registry"
+	"github.com/varvedb/varve/cluster/state"
+	"github.com/varvedb/varve/pkg/slots"
+)
+
+// After a host crash, queriers read all replicas until the recovery uploads complete.
+func TestUnderReplicatedAfterHostCrash(t *testing.T) {
+	t.Parallel()
+	c, ctx := newMember(t), t.Context()
+	c.ingester.Announce(slots.Of(1, 2), time.Time{})
+	markers := func() []registry.Entry {
+		entries, err := registry.NewReader(c.bucket).List(ctx)
+		require.NoError(t, err)
+		_, markers := state.SplitMarkers(entries)
+		return markers
+	}
+	start := func(boot string) {
+		c.registration.bootMarker.boot = []byte(boot)
+		c.registration.reportHostCrash(ctx)
+	}
+	start("monday")
+	start("monday") // Process crash without a reboot.
+	require.NoError(t, c.registration.bootMarker.Remove())
+	start("tuesday") // Reboot after a clean shutdown.
+	require.Empty(t, markers())
+
+	healthy := c.bucket.Bucket
+	c.bucket.Bucket = failingBucket{healthy}
+	start("friday")
+	c.bucket.Bucket = healthy
+	require.NoError(t, c.registration.bootMarker.Remove(), "the unreported crash must be preserved")
+	start("friday")
+	require.Len(t, markers(), 1)
+	require.Equal(t, slots.Of(1, 2), markers()[0].Held)
+	start("friday")
+	require.NoError(t, c.registration.bootMarker.Remove())
+
+	require.NoError(t, c.markActive())
+	refresh := func(uploads map[string]int64) *views {
+		entries := []registry.Entry{{Name: "i", Held: slots.Of(1)}, {Name: "other", Held: slots.Of(2)}}
+		for i := range entries {
+			entries[i].RecoveryUploads = uploads
+		}
+		v := newViews(state.State{Entries: entries, Markers: markers(), Losses: state.Losses(entries, markers(), nil), RegistryReadAt: c.cfg.Now()})
+		c.current.Store(v)
+		return v
+	}
+	require.False(t, refresh(nil).AllowsMinimalReads(c.cfg.stateConfig(), c.cfg.Now()))
+	c.resolveLosses(ctx)
+	require.Len(t, markers(), 1, "recovery uploads are pending")
+	refresh(map[string]int64{markerName("i"): markers()[0].Written.UnixMilli()})
+	c.resolveLosses(ctx)
+	require.Empty(t, markers())
+	require.True(t, refresh(nil).AllowsMinimalReads(c.cfg.stateConfig(), c.cfg.Now()))
+}

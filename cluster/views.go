@@ -1,0 +1,136 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/state"
+	"github.com/varvedb/varve/distributor/replicate"
+	"github.com/varvedb/varve/querier/quorum"
+)
+
+// views is an immutable cluster state combined with the connections to its ingesters.
+type views struct {
+	state.State
+	write *replicate.View
+	read  *quorum.View
+}
+
+// WriteView returns the current slot owners, for distributors.
+func (c *Cluster) WriteView() *replicate.View { return c.current.Load().write }
+
+// ReadView returns the ingesters that may hold unshipped samples, for queriers.
+func (c *Cluster) ReadView() *quorum.View { return c.current.Load().read }
+
+// HoldsSince returns the time since which the current ingesters hold every acknowledged sample, subject to their local
+// retention. Earlier samples may exist only in the bucket.
+func (c *Cluster) HoldsSince() time.Time { return c.current.Load().CompleteSince }
+
+// OwnsCompaction reports whether the compaction job with the given key is assigned to this member. While members' views
+// differ, a job may briefly have two owners or none.
+func (c *Cluster) OwnsCompaction(key string) bool {
+	return c.current.Load().Compactors.Of(key) == c.cfg.NodeName
+}
+
+// viewLoop rebuilds the views whenever their inputs change.
+func (c *Cluster) viewLoop(ctx context.Context) {
+	defer c.closePeers(nil)
+	ticker := time.NewTicker(time.Second) // Timeouts expire without an event.
+	defer ticker.Stop()
+	last := c.cfg.Now()
+	for {
+		last = c.detectPause(last)
+		if err := c.updateMeta(func(*gossip.Meta) {}); err != nil {
+			c.log.Error("failed to update gossip metadata", "err", err)
+		}
+		s := c.gossip.Snapshot()
+		c.updateViews(s)
+		select {
+		case <-ctx.Done():
+			return
+		case <-s.Superseded():
+		case <-c.refresh:
+		case <-ticker.C:
+		}
+	}
+}
+
+// maxPause is how long the process can be suspended before peers may declare it dead.
+const maxPause = 5 * time.Second
+
+// detectPause invalidates the registry entry if the process was suspended since last, because peers may have removed
+// the entry. It returns the current time.
+func (c *Cluster) detectPause(last time.Time) time.Time {
+	now := c.cfg.Now()
+	if c.registration != nil && now.Sub(last) > maxPause {
+		c.registration.invalidate()
+	}
+	return now
+}
+
+func (c *Cluster) updateViews(s *gossip.Snapshot) {
+	c.recordContact(s)
+	prev, synced := &c.current.Load().State, c.lastSync.Load()
+	next := state.Next(prev, c.cfg.stateConfig(), state.Input{
+		Now:            c.cfg.Now(),
+		Gossip:         s,
+		Registry:       synced.entries,
+		RegistryReadAt: synced.at,
+		StartedAt:      c.startedAt,
+		FirstContact:   c.firstContact.Load(),
+		ClockLag:       c.gossip.ClockLag(),
+	})
+	c.recordWritable(next.Candidates)
+	c.connect(s, next.Replicas)
+	c.current.Store(&views{State: *next, write: c.buildWriteView(next), read: c.buildReadView(next)})
+	if c.ingester != nil {
+		c.ingester.NoteOwned()
+		if c.registration.needsWrite() {
+			notify(c.rewrite)
+		}
+	}
+	if next.NeedsRegistryRead(prev) {
+		notify(c.reread)
+	}
+}
+
+func (c *Cluster) buildWriteView(s *state.State) *replicate.View {
+	v := &replicate.View{Owners: s.Owners}
+	for _, m := range s.Owners.Members() {
+		owner := replicate.NewOwner(m.Name, nil) // Writes to an owner without a connection fail.
+		if p := c.peers[m.Name]; p != nil {
+			owner = p.owner
+		}
+		v.Ingesters = append(v.Ingesters, owner)
+	}
+	return v
+}
+
+func (c *Cluster) buildReadView(s *state.State) *quorum.View {
+	cfg := c.cfg.stateConfig()
+	v := &quorum.View{ReplicationFactor: c.cfg.ReplicationFactor, InBucket: c.inBucket, Fault: s.BucketErr, Sure: func() bool { return s.AllowsMinimalReads(cfg, c.cfg.Now()) }}
+	if s.RegistryReadAt.IsZero() {
+		v.Fault = errors.New("registry has not been read yet")
+	}
+	for _, r := range s.Replicas {
+		m := quorum.Member{Name: r.Name, Holds: r.Held, Lost: r.Lost, Newest: r.MaxMissingTime, Fault: r.Reason, Doubted: r.Suspect}
+		if member := s.Gossip.Get(r.Name); member != nil {
+			m.Zone = member.Zone
+		}
+		if p := c.peers[r.Name]; p != nil && r.GRPC != "" {
+			m.Ingester, m.Fault = p.store, ""
+			if !r.Lost.Empty() {
+				m.Recovered, m.Fault = s.RecoveryStatus(&r, cfg)
+			}
+		} else if m.Fault == "" {
+			m.Fault = "no valid gRPC address"
+		}
+		if m.Ingester == nil && !r.Unreachable {
+			m.Newest = 0 // The ingester is alive and may accept samples at any time.
+		}
+		v.Members = append(v.Members, m)
+	}
+	return v
+}

@@ -1,0 +1,210 @@
+package cluster
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"os"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/cluster/registry"
+	"github.com/varvedb/varve/cluster/state"
+	"github.com/varvedb/varve/ingester"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
+)
+
+func (c *testMember) entry(t *testing.T) *registry.Entry {
+	t.Helper()
+	e, err := registry.Read(t.Context(), c.bucket, "i")
+	require.NoError(t, err)
+	require.NotNil(t, e)
+	return e
+}
+
+// The registered watermark must never be above an acknowledged, unshipped sample.
+func TestWatermarkLoweredBeforeOldSample(t *testing.T) {
+	t.Parallel()
+	c, ctx := newMember(t), t.Context()
+	c.ingester.SetFloor(1 << 62)
+	require.ErrorContains(t, c.writeAt("a", time.Now()), "joining", "the previous watermark is not loaded yet")
+	require.NoError(t, c.ensureRegistered(ctx))
+	require.NoError(t, c.markActive())
+	require.NoError(t, c.writeAt("a", time.Now()))
+	require.Zero(t, c.entry(t).Watermark)
+	require.NoError(t, c.registration.raiseWatermark(ctx))
+	watermark := c.entry(t).Watermark
+	require.Equal(t, c.ingester.NextFloor(), watermark)
+	require.Positive(t, watermark)
+
+	// The watermark survives a restart.
+	c.ingester.SetFloor(1 << 62)
+	c.registration.watermark.Store(0)
+	require.NoError(t, c.ensureRegistered(ctx))
+	require.Greater(t, c.ingester.Floor(), watermark, "a higher watermark may be in flight")
+	require.NoError(t, c.registration.writeEntry(ctx))
+	require.Equal(t, watermark, c.ingester.Floor())
+	require.Equal(t, watermark, c.entry(t).Watermark)
+
+	healthy := c.bucket.Bucket
+	c.bucket.Bucket = failingBucket{healthy}
+	old := time.UnixMilli(watermark).Add(-24 * time.Hour)
+	err := c.writeAt("new", old)
+	require.Equal(t, series.Unavailable, series.KindOf(err), err)
+	require.NoError(t, c.writeAt("new", time.Now()), "recent samples do not need the bucket")
+	require.Error(t, c.writeAt("newer", old))
+	c.bucket.Bucket = healthy
+	require.NoError(t, c.writeAt("newer", old))
+	lowered := c.entry(t).Watermark
+	require.LessOrEqual(t, lowered, old.UnixMilli())
+	require.Positive(t, lowered, "the watermark is lowered, not cleared")
+	require.NoError(t, c.registration.raiseWatermark(ctx))
+	require.Equal(t, lowered, c.entry(t).Watermark, "the old sample is unshipped")
+}
+
+// Without the registry, a restarted ingester must assume the highest watermark it could have published.
+func TestWatermarkUnknownAfterRestart(t *testing.T) {
+	t.Parallel()
+	c, ctx := newMember(t), t.Context()
+	require.NoError(t, errors.Join(os.WriteFile(c.registration.registeredFile(), nil, 0o666), c.registration.announce(slots.All())))
+	c.bucket.Bucket = failingBucket{c.bucket.Bucket}
+	require.NoError(t, c.ensureRegistered(ctx))
+	require.NoError(t, c.markActive())
+	require.NoError(t, c.writeAt("a", time.Now()))
+	require.Error(t, c.writeAt("b", time.Now().Add(-ingester.FloorAge-time.Minute)))
+}
+
+type failingBucket struct{ objstore.Bucket }
+
+func (b failingBucket) Get(context.Context, string) (io.ReadCloser, error) {
+	return nil, errors.New("unavailable")
+}
+func (b failingBucket) Iter(context.Context, string, func(string) error, ...objstore.IterOption) error {
+	return errors.New("unavailable")
+}
+func (b failingBucket) Upload(context.Context, string, io.Reader, ...objstore.ObjectUploadOption) error {
+	return errors.New("unavailable")
+}
+
+// delayedBucket fails uploads but queues them for the test to complete later.
+type delayedBucket struct {
+	objstore.Bucket
+	pending *[]func() error
+}
+
+func (b delayedBucket) Upload(_ context.Context, name string, r io.Reader, _ ...objstore.ObjectUploadOption) error {
+	content, err := io.ReadAll(r)
+	if err != nil {
+		return err
+	}
+	*b.pending = append(*b.pending, func() error { return b.Bucket.Upload(context.Background(), name, bytes.NewReader(content)) })
+	return errors.New("timeout")
+}
+
+// An abandoned registry write that completes late must not raise the watermark above samples accepted since.
+func TestWatermarkDelayedWrite(t *testing.T) {
+	t.Parallel()
+	c, ctx := newMember(t), t.Context()
+	require.NoError(t, c.ensureRegistered(ctx))
+	require.NoError(t, c.markActive())
+	require.NoError(t, c.writeAt("a", time.Now()))
+	healthy, pending := c.bucket.Bucket, []func() error{}
+	c.bucket.Bucket = delayedBucket{healthy, &pending}
+	require.Error(t, c.registration.raiseWatermark(ctx))
+	c.bucket.Bucket = healthy
+	for _, tenant := range []string{"this-process", "next-process"} {
+		old := time.Now().Add(-24 * time.Hour)
+		require.NoError(t, c.writeAt(tenant, old))
+		require.Len(t, pending, 1)
+		require.NoError(t, pending[0]())
+		require.LessOrEqual(t, c.entry(t).Watermark, old.UnixMilli())
+
+		c.registration.writer = registry.Writer{}
+		c.registration.generation = 0
+		require.NoError(t, c.ensureRegistered(ctx))
+		require.NoError(t, c.registration.writeEntry(ctx))
+		c.ingester.SetFloor(time.Now().UnixMilli())
+	}
+}
+
+// hangingBucket blocks uploads until they are canceled.
+type hangingBucket struct {
+	objstore.Bucket
+	started chan struct{}
+}
+
+func (h hangingBucket) Upload(ctx context.Context, _ string, _ io.Reader, _ ...objstore.ObjectUploadOption) error {
+	h.started <- struct{}{}
+	<-ctx.Done()
+	return ctx.Err()
+}
+
+// A request that lowers the watermark must honor its deadline while another registry write is stuck.
+func TestLowerWatermarkWithHangingBucket(t *testing.T) {
+	t.Parallel()
+	c := newMember(t)
+	require.NoError(t, c.ensureRegistered(t.Context()))
+	require.NoError(t, c.markActive())
+	require.NoError(t, c.writeAt("a", time.Now()))
+	require.NoError(t, c.registration.raiseWatermark(t.Context()))
+	healthy := c.bucket.Bucket
+	defer func() { c.bucket.Bucket = healthy }()
+	hanging := hangingBucket{healthy, make(chan struct{}, 1)}
+	c.bucket.Bucket = hanging
+	writeCtx, cancelWrite := context.WithCancel(t.Context())
+	written := make(chan error, 1)
+	go func() { written <- c.registration.writeEntry(writeCtx) }()
+	<-hanging.started
+
+	reqCtx, cancelReq := context.WithTimeout(t.Context(), 10*time.Millisecond)
+	defer cancelReq()
+	err := c.send(reqCtx, "new", time.Now().Add(-24*time.Hour))
+	require.Equal(t, series.Unavailable, series.KindOf(err), err)
+	require.ErrorContains(t, err, "wait for registry write")
+	require.Empty(t, written, "the first write is still blocked")
+	require.NoError(t, c.writeAt("new", time.Now()))
+	cancelWrite()
+	require.Error(t, <-written)
+}
+
+// inBucket requires both the cached and the current entry to cover the query.
+func TestInBucket(t *testing.T) {
+	c, ctx := newMember(t), t.Context()
+	for name, s := range map[string]struct {
+		cached, current *registry.Entry
+		want            bool
+	}{
+		"below the watermark":     {&registry.Entry{Watermark: 11}, &registry.Entry{Watermark: 11}, true},
+		"at the watermark":        {&registry.Entry{Watermark: 10}, &registry.Entry{Watermark: 10}, false},
+		"lowered since the sync":  {&registry.Entry{Watermark: 11}, &registry.Entry{Watermark: 5}, false},
+		"no watermark":            {&registry.Entry{}, &registry.Entry{}, false},
+		"loss affects the query":  {&registry.Entry{Watermark: 11}, &registry.Entry{Watermark: 11, Lost: slots.Of(1), LostWatermark: 10}, false},
+		"loss is after the query": {&registry.Entry{Watermark: 11}, &registry.Entry{Watermark: 12, Lost: slots.Of(1), LostWatermark: 11}, true},
+		"entry removed":           {&registry.Entry{Watermark: 11}, nil, false},
+		"entry not cached":        {nil, &registry.Entry{Watermark: 11}, false},
+		"raised since the sync":   {&registry.Entry{Watermark: 5}, &registry.Entry{Watermark: 11}, false},
+	} {
+		v := newViews(state.State{Entries: []registry.Entry{{Name: "other", Watermark: 100}}})
+		if s.cached != nil {
+			s.cached.Name = "x"
+			v.Entries = append(v.Entries, *s.cached)
+		}
+		c.current.Store(v)
+		require.NoError(t, registry.Remove(ctx, c.bucket, "x"))
+		if s.current != nil {
+			s.current.Name = "x"
+			require.NoError(t, new(registry.Writer).Write(ctx, c.bucket, *s.current, time.Now()))
+		}
+		require.Equal(t, s.want, c.inBucket(ctx, "x", 10), name)
+	}
+	c.current.Store(newViews(state.State{Entries: []registry.Entry{{Name: "x", Watermark: 11}}}))
+	require.NoError(t, new(registry.Writer).Write(ctx, c.bucket, registry.Entry{Name: "x", Watermark: 11}, time.Now()))
+	require.True(t, c.inBucket(ctx, "x", 10))
+	c.bucket.Bucket = failingBucket{c.bucket.Bucket}
+	require.False(t, c.inBucket(ctx, "x", 10))
+}

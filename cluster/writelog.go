@@ -1,0 +1,60 @@
+package cluster
+
+import (
+	"context"
+	"log/slog"
+	"sync/atomic"
+	"time"
+
+	"github.com/varvedb/varve/distributor/replicate"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// loggingIngester logs write failures, which would otherwise be visible only to clients, if at all.
+type loggingIngester struct {
+	replicate.Ingester
+	name       string
+	log        *slog.Logger
+	lastLogged atomic.Int64 // Time of the last logged failure (Unix ms); 0 while healthy.
+}
+
+func newLoggingIngester(name string, i replicate.Ingester, log *slog.Logger) *loggingIngester {
+	return &loggingIngester{Ingester: i, name: name, log: log}
+}
+
+// Begin implements replicate.Ingester.
+func (w *loggingIngester) Begin(tenant string, b *series.Batch) replicate.Call {
+	return loggingCall{w.Ingester.Begin(tenant, b), w}
+}
+
+// Again implements replicate.Ingester.
+func (w *loggingIngester) Again(tenant string, b *series.Batch, entries []int) replicate.Call {
+	return loggingCall{w.Ingester.Again(tenant, b, entries), w}
+}
+
+type loggingCall struct {
+	replicate.Call
+	w *loggingIngester
+}
+
+// Do implements replicate.Call.
+func (c loggingCall) Do(ctx context.Context) error {
+	err := c.Call.Do(ctx)
+	c.w.observe(err, time.Now())
+	return err
+}
+
+const failureLogInterval = time.Minute
+
+// observe logs the first failure, at most one more per failureLogInterval, and the recovery.
+func (w *loggingIngester) observe(err error, now time.Time) {
+	lastLogged := w.lastLogged.Load()
+	switch {
+	case err == nil || series.KindOf(err) == series.Invalid: // A validation error is not the ingester's fault.
+		if lastLogged != 0 && w.lastLogged.CompareAndSwap(lastLogged, 0) {
+			w.log.Info("ingester is accepting writes again", "member", w.name)
+		}
+	case now.UnixMilli()-lastLogged >= failureLogInterval.Milliseconds() && w.lastLogged.CompareAndSwap(lastLogged, now.UnixMilli()):
+		w.log.Warn("failed to write to ingester", "member", w.name, "err", err)
+	}
+}

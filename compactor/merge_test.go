@@ -1,0 +1,411 @@
+package compactor
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build/buildtest"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/bucket/blocktest"
+)
+
+// shipRange uploads one series for the given 2h range of testDay.
+func (env *testEnv) shipRange(rangeIdx int, gpu string) {
+	buildtest.Ship(env.t, env.bucket, tenant, blocktest.Write(env.t, func(app storage.AppenderV2) {
+		for k := range 24 {
+			at := testDay.Add(time.Duration(rangeIdx)*2*time.Hour + time.Duration(k)*5*time.Minute).UnixMilli()
+			_, err := app.Append(0, labels.FromStrings("__name__", "util", "gpu", gpu), 0, at, float64(k), nil, nil, storage.AppendV2Options{})
+			require.NoError(env.t, err)
+		}
+	}))
+}
+
+// dailyBlock returns the fully compacted block for testDay, or nil if there is none.
+func (env *testEnv) dailyBlock(replicaLabels ...string) *block.Manifest {
+	env.t.Helper()
+	blocks, err := catalog.List(env.t.Context(), env.bucket, tenant, nil)
+	require.NoError(env.t, err)
+	found := catalog.FullyCompacted(blocks, catalog.Live(blocks), replicaLabels)
+	if len(found) == 0 || found[0].From != testDay.UnixMilli() || found[0].To != testDay.Add(24*time.Hour).UnixMilli() {
+		return nil
+	}
+	return found[0]
+}
+
+func (env *testEnv) downsampledBlocks() []*block.Manifest {
+	env.t.Helper()
+	all, err := catalog.ListDownsampled(env.t.Context(), env.bucket, tenant, nil)
+	require.NoError(env.t, err)
+	return all
+}
+
+// countRawObjects counts the tenant's objects, excluding those of downsampled blocks.
+func (env *testEnv) countRawObjects() (n int) {
+	isDownsampled := map[string]bool{}
+	for _, m := range env.downsampledBlocks() {
+		for _, name := range m.Objects(tenant) {
+			isDownsampled[name] = true
+		}
+	}
+	require.NoError(env.t, env.bucket.Iter(env.t.Context(), block.TenantPrefix(tenant)+"/", func(name string) error {
+		if !strings.HasSuffix(name, "/") && !isDownsampled[name] {
+			n++
+		}
+		return nil
+	}, objstore.WithRecursiveIter()))
+	return n
+}
+
+// compactAt sets the clock of c to now and runs it until it is idle.
+func (env *testEnv) compactAt(c *Compactor, now time.Time) {
+	c.now = func() time.Time { return now }
+	for i := 0; c.RunOnce(env.t.Context()); i++ {
+		require.Less(env.t, i, 100, "compaction does not converge")
+	}
+}
+
+// Backfill produces a new version of the daily block after BackfillWaitPeriod.
+func TestDailyBlockLifecycle(t *testing.T) {
+	bkt, err := bucket.OpenDir(t.TempDir())
+	require.NoError(t, err)
+	env := &testEnv{t: t, bucket: bkt}
+	for rangeIdx := range 12 {
+		env.shipRange(rangeIdx, "0")
+	}
+	c := env.newCompactor(afterWait)
+	env.compactAt(c, testDay.Add(25*time.Hour))
+	require.Nil(t, env.dailyBlock(), "within the upload grace period")
+	soon := time.Now().Add(time.Hour)
+	env.compactAt(c, soon)
+	first := env.dailyBlock()
+	require.NotNil(t, first)
+	require.EqualValues(t, 12*24, first.Samples)
+	require.Len(t, first.Sources, 12)
+	require.Equal(t, 13*3, env.countRawObjects(), "12 inputs and one output, with three objects each")
+
+	env.shipRange(3, "1")
+	require.Nil(t, env.dailyBlock(), "backfill is not merged yet")
+	env.compactAt(c, soon)
+	require.Nil(t, env.dailyBlock(), "within the backfill wait period")
+	later := soon.Add(c.cfg.BackfillWaitPeriod)
+	env.compactAt(c, later)
+	second := env.dailyBlock()
+	require.NotNil(t, second)
+	require.EqualValues(t, 13*24, second.Samples)
+	require.GreaterOrEqual(t, env.countRawObjects(), 6, "queries may still read the first version")
+	env.compactAt(c, later.Add(3*time.Hour))
+	require.Equal(t, 3, env.countRawObjects(), "first version must be deleted")
+}
+
+// The non-deduplicated block is deleted after HAReplicaRetention, while the deduplicated one is kept.
+func TestHAReplicaRetention(t *testing.T) {
+	env := &testEnv{t: t, bucket: newMemBucket()}
+	for rangeIdx := range 13 {
+		buildtest.Ship(env.t, env.bucket, tenant, blocktest.Write(env.t, func(app storage.AppenderV2) {
+			for k := range 24 {
+				for haReplica := range 2 {
+					at := testDay.Add(time.Duration(rangeIdx)*2*time.Hour + time.Duration(k)*5*time.Minute).UnixMilli()
+					ls := labels.FromStrings("__name__", "util", "replica", fmt.Sprint(haReplica))
+					_, err := app.Append(0, ls, 0, at+int64(haReplica), float64(k), nil, nil, storage.AppendV2Options{})
+					require.NoError(env.t, err)
+				}
+			}
+		}))
+	}
+	c := env.newCompactor(afterWait)
+	c.replicaLabels = func(string) []string { return []string{"other", "replica"} }
+	now := time.Now().Add(time.Hour)
+	env.compactAt(c, now)
+	deduplicated := env.dailyBlock("other", "replica")
+	require.NotNil(t, deduplicated)
+	require.Equal(t, []string{"replica"}, deduplicated.ReplicaLabels)
+	require.EqualValues(t, 12*24, deduplicated.Samples)
+	require.EqualValues(t, 2*12*24, env.dailyBlock().Samples)
+	env.compactAt(c, now.Add(4*time.Hour))
+	require.Equal(t, 12, env.countRawObjects(), "two days with two versions each")
+
+	env.compactAt(c, testDay.Add(24*time.Hour+c.cfg.HAReplicaRetention+1))
+	env.compactAt(c, testDay.Add(24*time.Hour+c.cfg.HAReplicaRetention+3*time.Hour))
+	require.Nil(t, env.dailyBlock())
+	require.Equal(t, 11, env.countRawObjects(), "files must outlive their manifest")
+	env.compactAt(c, testDay.Add(24*time.Hour+c.cfg.HAReplicaRetention+3*time.Hour+1))
+	env.compactAt(c, testDay.Add(24*time.Hour+c.cfg.HAReplicaRetention+6*time.Hour))
+	require.Equal(t, deduplicated, env.dailyBlock("other", "replica"))
+	require.Equal(t, 9, env.countRawObjects())
+	c.replicaLabels = func(string) []string { return []string{"other"} } // no effect once the HA replicas are deleted
+	env.compactAt(c, testDay.Add(24*time.Hour+c.cfg.HAReplicaRetention+7*time.Hour))
+	require.Equal(t, 9, env.countRawObjects())
+}
+
+func TestRebuildBlockWithMissingFile(t *testing.T) {
+	bkt, err := bucket.OpenDir(t.TempDir())
+	require.NoError(t, err)
+	env := &testEnv{t: t, bucket: bkt}
+	env.shipRange(0, "0")
+	env.shipRange(1, "0")
+	c := env.newCompactor(afterWait)
+	now := time.Now().Add(time.Hour)
+	env.compactAt(c, now)
+	first := env.dailyBlock()
+	require.NotNil(t, first)
+
+	require.NoError(t, env.bucket.Delete(t.Context(), first.Objects(tenant)[1]))
+	for hours := 1; hours < 6; hours++ {
+		env.compactAt(c, now.Add(time.Duration(hours)*time.Hour))
+	}
+	require.NoError(t, catalog.Fetch(t.Context(), env.bucket, tenant, "", env.dailyBlock()))
+	require.Equal(t, 3, env.countRawObjects())
+}
+
+// compactWithBackfill builds a daily block, lets its inputs be deleted, then merges backfill into a second version.
+func (env *testEnv) compactWithBackfill(c *Compactor, now time.Time) (first, second *block.Manifest) {
+	env.shipRange(0, "0")
+	env.shipRange(1, "0")
+	env.compactAt(c, now)
+	env.compactAt(c, now.Add(4*time.Hour))
+	first = env.dailyBlock()
+	require.NotNil(env.t, first)
+	require.Equal(env.t, 3, env.countRawObjects())
+	env.shipRange(2, "1")
+	env.compactAt(c, now.Add(48*time.Hour))
+	second = env.dailyBlock()
+	require.EqualValues(env.t, 3*24, second.Samples)
+	return first, second
+}
+
+func TestCorruptBlockDoesNotSupersede(t *testing.T) {
+	for name, corrupt := range map[string]func(env *testEnv, object string){
+		"missing": func(env *testEnv, object string) { require.NoError(env.t, env.bucket.Delete(env.t.Context(), object)) },
+		"bit flip": func(env *testEnv, object string) {
+			env.modifyObject(object, func(b []byte) []byte { b[len(b)/2] ^= 1; return b })
+		},
+		"truncated": func(env *testEnv, object string) {
+			env.modifyObject(object, func(b []byte) []byte { return b[:len(b)/2] })
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			env := &testEnv{t: t, bucket: newMemBucket()}
+			now := time.Now().Add(time.Hour)
+			c := env.newCompactor(now)
+			_, second := env.compactWithBackfill(c, now)
+			corrupt(env, second.Objects(tenant)[1])
+			c = env.newCompactor(now)
+			for hours := 49; hours < 60; hours++ {
+				env.compactAt(c, now.Add(time.Duration(hours)*time.Hour))
+			}
+			rebuilt := env.dailyBlock()
+			require.NotNil(t, rebuilt)
+			require.EqualValues(t, 3*24, rebuilt.Samples)
+			require.NoError(t, catalog.Fetch(t.Context(), env.bucket, tenant, "", rebuilt))
+			require.Equal(t, 3, env.countRawObjects())
+		})
+	}
+}
+
+// The file list of a corrupt or newer-format manifest is unknown, so cleanup must keep all files of its day.
+func TestCleanupKeepsFilesOfCorruptManifest(t *testing.T) {
+	env := &testEnv{t: t, bucket: newMemBucket()}
+	now := time.Now().Add(time.Hour)
+	c := env.newCompactor(now)
+	_, second := env.compactWithBackfill(c, now)
+	env.compactAt(c, now.Add(49*time.Hour))
+	env.compactAt(c, now.Add(52*time.Hour))
+	require.Equal(t, 3, env.countRawObjects())
+	r, err := env.bucket.Get(t.Context(), second.Name())
+	require.NoError(t, err)
+	original, err := io.ReadAll(r)
+	require.NoError(t, err)
+	require.NoError(t, env.bucket.Upload(t.Context(), second.Name(), bytes.NewReader(original[1:])))
+
+	env.shipRange(3, "2")
+	c = env.newCompactor(now)
+	for hours := 100; hours < 110; hours++ {
+		env.compactAt(c, now.Add(time.Duration(hours)*time.Hour))
+	}
+	require.NoError(t, env.bucket.Upload(t.Context(), second.Name(), bytes.NewReader(original)))
+	for hours := 110; hours < 120; hours++ {
+		env.compactAt(c, now.Add(time.Duration(hours)*time.Hour))
+	}
+	require.EqualValues(t, 4*24, env.dailyBlock().Samples)
+}
+
+func TestRestoredFileIsReused(t *testing.T) {
+	env := &testEnv{t: t, bucket: newMemBucket()}
+	now := time.Now().Add(time.Hour)
+	c := env.newCompactor(now)
+	_, second := env.compactWithBackfill(c, now)
+	env.compactAt(c, now.Add(49*time.Hour))
+	env.compactAt(c, now.Add(52*time.Hour))
+	object := second.Objects(tenant)[1]
+	r, err := env.bucket.Get(t.Context(), object)
+	require.NoError(t, err)
+	content, err := io.ReadAll(r)
+	require.NoError(t, err)
+	require.NoError(t, env.bucket.Delete(t.Context(), object))
+	env.shipRange(3, "2")
+	env.compactAt(c, now.Add(100*time.Hour))
+	require.NoError(t, env.bucket.Upload(t.Context(), object, bytes.NewReader(content)))
+	for hours := 101; hours < 140; hours += 3 {
+		env.compactAt(c, now.Add(time.Duration(hours)*time.Hour))
+	}
+	require.EqualValues(t, 4*24, env.dailyBlock().Samples)
+	require.Equal(t, 3, env.countRawObjects())
+}
+
+// A compactor that marked a block as corrupt must not delete it after another one rebuilds it under the same name.
+func TestBlockRepairedByPeer(t *testing.T) {
+	env := &testEnv{t: t, bucket: newMemBucket()}
+	buildtest.Ship(t, env.bucket, tenant, blocktest.Write(t, func(app storage.AppenderV2) {
+		for _, haReplica := range []string{"a", "b"} {
+			ls := labels.FromStrings("__name__", "util", "replica", haReplica)
+			_, err := app.Append(0, ls, 0, testDay.UnixMilli(), 1, nil, nil, storage.AppendV2Options{})
+			require.NoError(t, err)
+		}
+	}))
+	now := time.Now().Add(time.Hour)
+	cleaner, writer := env.newCompactor(now), env.newCompactor(now)
+	cleaner.owns = func(key string) bool { return key == tenant }
+	writer.owns = func(key string) bool { return key != tenant }
+	replicaLabels := func(string) []string { return []string{"replica"} }
+	cleaner.replicaLabels, writer.replicaLabels = replicaLabels, replicaLabels
+	env.compactAt(writer, now)
+	deduplicated := env.dailyBlock("replica")
+	require.NotNil(t, deduplicated)
+	require.NoError(t, env.bucket.Delete(t.Context(), deduplicated.Objects(tenant)[0]))
+	for hours := 1; hours < 20; hours++ {
+		env.compactAt(cleaner, now.Add(time.Duration(hours)*time.Hour))
+		env.compactAt(writer, now.Add(time.Duration(hours)*time.Hour))
+		if hours > 5 {
+			require.Equal(t, deduplicated, env.dailyBlock("replica"))
+			require.NoError(t, catalog.Fetch(t.Context(), env.bucket, tenant, "", deduplicated))
+		}
+	}
+	require.Empty(t, cleaner.corrupt)
+}
+
+// Uploading an orphaned object again restarts its deletion delay.
+func TestCleanupOfRetriedUpload(t *testing.T) {
+	env := &testEnv{t: t, bucket: newMemBucket()}
+	now := time.Now().Add(time.Hour)
+	c := env.newCompactor(now)
+	env.shipRange(0, "0")
+	env.compactAt(c, now)
+	object := block.TenantPrefix(tenant) + "/" + testDay.Format(time.DateOnly) + "/orphan.parquet"
+	upload := func() { require.NoError(t, env.bucket.Upload(t.Context(), object, strings.NewReader("x"))) }
+	upload()
+	env.compactAt(c, now.Add(time.Hour))
+	upload()
+	env.compactAt(c, now.Add(4*time.Hour))
+	require.Equal(t, 4, env.countRawObjects())
+	env.compactAt(c, now.Add(7*time.Hour))
+	require.Equal(t, 3, env.countRawObjects())
+}
+
+func TestRetryAfterUploadFailure(t *testing.T) {
+	inner := objstore.NewInMemBucket()
+	env := &testEnv{t: t, bucket: &bucket.Client{Bucket: inner}}
+	for rangeIdx := range 2 {
+		env.shipRange(rangeIdx, fmt.Sprint(rangeIdx))
+	}
+	bkt := &rejectingBucket{Bucket: inner, reject: true}
+	env.bucket.Bucket = bkt
+	c := env.newCompactor(afterWait)
+	env.compactAt(c, afterWait)
+	require.Nil(t, env.dailyBlock())
+	require.Positive(t, bkt.rejected)
+	bkt.reject = false
+	env.compactAt(c, afterWait.Add(time.Minute))
+	require.NotNil(t, env.dailyBlock())
+}
+
+// rejectingBucket fails block uploads while reject is set.
+type rejectingBucket struct {
+	objstore.Bucket
+	reject   bool
+	rejected int
+}
+
+func (b *rejectingBucket) Upload(
+	ctx context.Context, name string, r io.Reader, options ...objstore.ObjectUploadOption,
+) error {
+	if b.reject && strings.HasPrefix(name, "__varve__/blocks/") {
+		b.rejected++
+		return fmt.Errorf("upload %s: quota exceeded", name)
+	}
+	return b.Bucket.Upload(ctx, name, r, options...)
+}
+
+// If two inputs share a source, the deduplicated block must not end up with more sources than the non-deduplicated one,
+// or it would supersede it.
+func TestMergeWithSharedSource(t *testing.T) {
+	env := &testEnv{t: t, bucket: newMemBucket()}
+	for ingester := range byte(2) {
+		dir := blocktest.Write(t, func(app storage.AppenderV2) {
+			for _, haReplica := range []string{"a", "b"} {
+				ls := labels.FromStrings("__name__", "util", "replica", haReplica)
+				_, err := app.Append(0, ls, 0, testDay.UnixMilli()+int64(ingester), 1, nil, nil, storage.AppendV2Options{})
+				require.NoError(t, err)
+			}
+		})
+		data, err := os.ReadFile(filepath.Join(dir, bucket.MetaFile))
+		require.NoError(t, err)
+		meta, err := bucket.ParseMeta(data)
+		require.NoError(t, err)
+		meta.Compaction.Sources = []ulid.ULID{{0, 1, ingester}, {0, 2}}
+		require.NoError(t, bucket.WriteMeta(meta, dir))
+		buildtest.Ship(t, env.bucket, tenant, dir, "replica")
+	}
+	c := env.newCompactor(afterWait)
+	c.replicaLabels = func(string) []string { return []string{"replica"} }
+	env.compactAt(c, afterWait)
+	require.NotNil(t, env.dailyBlock("replica"))
+	live := env.liveBlocks()
+	require.Len(t, live, 1)
+	require.Empty(t, live[0].ReplicaLabels)
+	require.Len(t, live[0].Sources, 3)
+}
+
+// Downsampled blocks are built with the daily block and rebuilt after backfill or if they are missing.
+func TestDownsampling(t *testing.T) {
+	env := &testEnv{t: t, bucket: newMemBucket()}
+	now := time.Now().Add(time.Hour)
+	c := env.newCompactor(now)
+	resolutions := func(samples int64) (all []time.Duration) {
+		for _, m := range env.downsampledBlocks() {
+			require.NoError(t, catalog.Fetch(t.Context(), env.bucket, tenant, "", m))
+			if m.Samples == samples {
+				all = append(all, time.Duration(m.Resolution)*time.Millisecond)
+			}
+		}
+		return all
+	}
+	both := []time.Duration{time.Hour, 5 * time.Minute}
+	_, second := env.compactWithBackfill(c, now)
+	require.Equal(t, both, resolutions(second.Samples))
+	env.compactAt(c, now.Add(52*time.Hour))
+	require.Len(t, env.downsampledBlocks(), 2, "first versions must be deleted")
+
+	for _, m := range env.downsampledBlocks() {
+		for _, name := range m.Objects(tenant) {
+			require.NoError(t, env.bucket.Delete(t.Context(), name))
+		}
+	}
+	env.compactAt(c, now.Add(53*time.Hour))
+	require.Equal(t, both, resolutions(second.Samples))
+	require.Equal(t, second.Name(), env.dailyBlock().Name())
+}

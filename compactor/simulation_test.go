@@ -1,0 +1,383 @@
+package compactor
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"hash/fnv"
+	"io"
+	"math/rand/v2"
+	"os"
+	"path"
+	"path/filepath"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/tsdb/tsdbutil"
+	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build/buildtest"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/store"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/bucket/blocktest"
+	"github.com/varvedb/varve/pkg/rangecache"
+)
+
+// chaosBucket injects faults into one compactor pass: failed requests, dropped responses, spurious not-found errors, a
+// crash, and concurrent activity.
+type chaosBucket struct {
+	objstore.Bucket
+	seed      uint64
+	failReads bool
+
+	mu         sync.Mutex // guards the fields below
+	calls      map[string]uint64
+	writes     int
+	crashAfter int // number of writes
+	onWrite    map[int]func()
+}
+
+// roll returns a pseudo-random number in [0, sides). It depends only on the seed, the name and the number of earlier
+// calls for that name, so it is independent of goroutine scheduling.
+func (m *chaosBucket) roll(name string, sides uint64) uint64 {
+	name = path.Base(name) // directory names may be random
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.calls[name]++
+	h := fnv.New64a()
+	fmt.Fprint(h, m.seed, name, m.calls[name])
+	return rand.New(rand.NewPCG(h.Sum64(), 0)).Uint64N(sides)
+}
+
+func (m *chaosBucket) readFault(name string) error {
+	m.mu.Lock()
+	crashed := m.writes > m.crashAfter
+	m.mu.Unlock()
+	switch {
+	case crashed:
+		return errInjected
+	case m.failReads && m.roll(name, 50) == 0:
+		_, err := m.Bucket.Attributes(context.Background(), "nonexistent")
+		return err
+	case m.failReads && m.roll(name, 50) == 0:
+		return errInjected
+	}
+	return nil
+}
+
+// mutate runs the write op, possibly injecting an error before or after it.
+func (m *chaosBucket) mutate(name string, op func() error) error {
+	m.mu.Lock()
+	m.writes++
+	hook := m.onWrite[m.writes]
+	crashed := m.writes > m.crashAfter
+	m.mu.Unlock()
+	if hook != nil {
+		hook()
+	}
+	if crashed {
+		return errInjected
+	}
+	switch m.roll(name, 40) {
+	case 0:
+		return errInjected
+	case 1:
+		if err := op(); err != nil {
+			return err
+		}
+		return errInjected
+	}
+	return op()
+}
+
+func (m *chaosBucket) Upload(ctx context.Context, name string, r io.Reader, options ...objstore.ObjectUploadOption) error {
+	return m.mutate(name, func() error { return m.Bucket.Upload(ctx, name, r, options...) })
+}
+
+func (m *chaosBucket) Delete(ctx context.Context, name string) error {
+	return m.mutate(name, func() error { return m.Bucket.Delete(ctx, name) })
+}
+
+func (m *chaosBucket) Get(ctx context.Context, name string) (io.ReadCloser, error) {
+	if err := m.readFault(name); err != nil {
+		return nil, err
+	}
+	return m.Bucket.Get(ctx, name)
+}
+
+func (m *chaosBucket) Attributes(ctx context.Context, name string) (objstore.ObjectAttributes, error) {
+	if err := m.readFault(name); err != nil {
+		return objstore.ObjectAttributes{}, err
+	}
+	return m.Bucket.Attributes(ctx, name)
+}
+
+// simStart is fixed for reproducibility and is later than any modification time in the bucket.
+var simStart = time.Date(2100, 1, 1, 0, 0, 0, 0, time.UTC)
+
+// simulation runs compactors against a faulty bucket and checks query results against a model.
+type simulation struct {
+	*testEnv
+	rng       *rand.Rand
+	ids       *rand.ChaCha8
+	now       time.Time
+	reader    *store.Store
+	corrupted bool     // a block file has been deleted
+	events    []string // logged on failure
+
+}
+
+func newSimulation(t *testing.T, seed uint64) *simulation {
+	sim := &simulation{
+		testEnv: &testEnv{t: t, bucket: newMemBucket(), want: map[string]string{}},
+		rng:     rand.New(rand.NewPCG(seed, 1)), ids: rand.NewChaCha8([32]byte{byte(seed)}),
+		now: simStart.Add(72 * time.Hour),
+	}
+	cache, err := rangecache.New(rangecache.Config{}, sim.bucket, nil, nil)
+	require.NoError(t, err)
+	sim.reader, err = store.Open(store.DefaultConfig(), store.Options{Bucket: sim.bucket, Objects: cache, Now: func() time.Time { return sim.now }})
+	require.NoError(t, err)
+	t.Cleanup(func() {
+		require.NoError(t, sim.reader.Close())
+		require.NoError(t, cache.Close())
+	})
+	return sim
+}
+
+func (sim *simulation) logf(format string, args ...any) {
+	sim.events = append(sim.events, sim.now.UTC().Format("01-02 15:04 ")+fmt.Sprintf(format, args...))
+}
+
+// writeTSDBBlock creates a TSDB block, adds its samples to the model and returns its directory.
+func (sim *simulation) writeTSDBBlock(from time.Time, length time.Duration, backfill bool) string {
+	offset := time.Duration(0)
+	if backfill {
+		offset = time.Duration(1+sim.rng.IntN(1e6)) * time.Millisecond
+	}
+	dir := blocktest.Write(sim.t, func(app storage.AppenderV2) {
+		add := func(ls labels.Labels, k int, h bool) {
+			at := from.Add(length*time.Duration(k)/3 + offset).UnixMilli()
+			v, hist, text := float64(at/1000), (*histogram.Histogram)(nil), fmt.Sprint(float64(at/1000))
+			if h {
+				v, hist = 0, tsdbutil.GenerateTestHistogram(at/1000%50)
+				text = fmt.Sprint(hist.Count)
+			}
+			_, err := app.Append(0, ls, 0, at, v, hist, nil, storage.AppendV2Options{})
+			require.NoError(sim.t, err)
+			sim.want[sampleKey(ls, at)] = text
+		}
+		for k := range 3 {
+			add(labels.FromStrings("__name__", "x", "gpu", fmt.Sprint(sim.rng.IntN(3))), k, false)
+			add(labels.FromStrings("__name__", "mixed"), k, (from.Hour()+k)%4 == 0)
+			if !backfill {
+				add(labels.FromStrings("__name__", "ha", "replica", "a"), k, false)
+				add(labels.FromStrings("__name__", "ha", "replica", "b"), k, false)
+			}
+		}
+	})
+	name := filepath.Join(dir, bucket.MetaFile)
+	document, err := os.ReadFile(name)
+	require.NoError(sim.t, err)
+	var meta tsdb.BlockMeta
+	require.NoError(sim.t, json.Unmarshal(document, &meta))
+	meta.ULID = ulid.MustNew(ulid.Timestamp(sim.now), sim.ids)
+	meta.Compaction.Sources = []ulid.ULID{meta.ULID}
+	document, err = json.Marshal(meta)
+	require.NoError(sim.t, err)
+	require.NoError(sim.t, os.WriteFile(name, document, 0o666))
+	sim.logf("created block %s covering %s from %s", meta.ULID, length, from.UTC().Format("01-02 15:04"))
+	return dir
+}
+
+func sampleKey(ls labels.Labels, at int64) string {
+	return fmt.Sprint(labels.NewBuilder(ls).Del("replica").Labels(), at)
+}
+
+// upload ships a block for a random range within two days.
+func (sim *simulation) upload(backfill bool) {
+	from, length := simStart.Add(time.Duration(sim.rng.IntN(24))*2*time.Hour), 2*time.Hour
+	if sim.rng.IntN(20) == 0 { // an ingester with a different block duration
+		from, length = simStart.Add(21*time.Hour), 6*time.Hour
+	}
+	buildtest.Ship(sim.t, sim.bucket, tenant, sim.writeTSDBBlock(from, length, backfill), "replica")
+}
+
+// runPass runs one pass of c with random faults. If other is not nil, it may run a pass in the middle.
+func (sim *simulation) runPass(c, other *Compactor) {
+	skew := time.Duration(sim.rng.IntN(3)-1) * time.Hour
+	c.now = func() time.Time { return sim.now.Add(skew) }
+	m := &chaosBucket{
+		Bucket: sim.bucket.Bucket, seed: sim.rng.Uint64(), failReads: sim.rng.IntN(2) == 0,
+		calls: map[string]uint64{}, crashAfter: 1e6, onWrite: map[int]func(){},
+	}
+	if sim.rng.IntN(3) == 0 {
+		m.crashAfter = sim.rng.IntN(12)
+	}
+	if sim.rng.IntN(4) == 0 {
+		m.onWrite[1+sim.rng.IntN(12)] = func() { sim.upload(true) }
+	}
+	if other != nil && sim.rng.IntN(4) == 0 {
+		m.onWrite[1+sim.rng.IntN(12)] = func() { sim.runPass(other, nil) }
+	}
+	sim.logf("compactor %p: pass started, clock skew %s, crash after %d writes", c, skew, m.crashAfter)
+	c.bucket = &bucket.Client{Bucket: m}
+	c.RunOnce(sim.t.Context())
+	sim.logf("compactor %p: pass finished after %d writes", c, m.writes)
+}
+
+// corruptBlock deletes a file of a random block that other blocks fully cover.
+func (sim *simulation) corruptBlock() {
+	blocks, err := catalog.List(sim.t.Context(), sim.bucket, tenant, nil)
+	require.NoError(sim.t, err)
+	intact := slices.DeleteFunc(blocks, func(m *block.Manifest) bool {
+		return catalog.Fetch(sim.t.Context(), sim.bucket, tenant, "", m) != nil
+	})
+	for _, i := range sim.rng.Perm(len(intact)) {
+		victim := intact[i]
+		if len(catalog.NewLiveSet(intact, func(m *block.Manifest) bool { return m == victim }).Unreadable) > 0 {
+			continue
+		}
+		object := victim.Objects(tenant)[0]
+		if slices.ContainsFunc(intact, func(m *block.Manifest) bool {
+			return m != victim && slices.Contains(m.Objects(tenant), object)
+		}) {
+			continue
+		}
+		sim.logf("deleted %s of block %s", object, victim.Name())
+		sim.corrupted = true
+		require.NoError(sim.t, sim.bucket.Delete(sim.t.Context(), object))
+		return
+	}
+}
+
+// verify checks the bucket store as a whole, and each fully compacted block on its own, against the model.
+func (sim *simulation) verify() {
+	sim.t.Helper()
+	require.NoError(sim.t, sim.reader.Sync(sim.t.Context(), tenant))
+	for tries := 0; ; tries++ {
+		q, _, err := sim.reader.Querier(sim.t.Context(), tenant, minTime, maxTime, nil)
+		require.NoError(sim.t, err)
+		if err = sim.compare(q, minTime, maxTime, "all"); err == nil {
+			break
+		}
+		if !sim.corrupted || tries > 5 { // each failure quarantines a block, so retry
+			sim.fail("%v", err)
+		}
+	}
+	for _, replica := range [][]string{nil, {"replica"}} {
+		all, err := sim.reader.Compacted(sim.t.Context(), tenant, replica)
+		require.NoError(sim.t, err)
+		for _, m := range all.Raw {
+			q := sim.reader.Reader().Querier(tenant, []*block.Manifest{m}, m.From, m.To-1)
+			if err := sim.compare(q, m.From, m.To-1, m.Name()); err != nil && !sim.corrupted {
+				sim.fail("%v", err)
+			}
+		}
+	}
+}
+
+func (sim *simulation) fail(format string, args ...any) {
+	sim.t.Helper()
+	for _, line := range sim.events {
+		sim.t.Log(line)
+	}
+	sim.t.Fatalf(format, args...)
+}
+
+// compare fails the test unless q returns exactly the expected samples in [mint, maxt]. It returns read errors.
+func (sim *simulation) compare(q storage.Querier, mint, maxt int64, desc string) error {
+	sim.t.Helper()
+	defer q.Close()
+	got := map[string]string{}
+	set := q.Select(sim.t.Context(), true, nil, labels.MustNewMatcher(labels.MatchRegexp, "__name__", ".+"))
+	for set.Next() {
+		it, prev := set.At().Iterator(nil), int64(0)
+		for typ := it.Next(); typ != chunkenc.ValNone; typ = it.Next() {
+			require.Greater(sim.t, it.AtT(), prev)
+			prev = it.AtT()
+			text := ""
+			if typ == chunkenc.ValFloat {
+				_, v := it.At()
+				text = fmt.Sprint(v)
+			} else {
+				_, h := it.AtFloatHistogram(nil)
+				text = fmt.Sprint(h.Count)
+			}
+			got[sampleKey(set.At().Labels(), it.AtT())] = text
+		}
+		if it.Err() != nil {
+			return it.Err()
+		}
+	}
+	if set.Err() != nil {
+		return set.Err()
+	}
+	n := 0
+	for key, text := range sim.want {
+		var at int64
+		_, err := fmt.Sscan(key[len(key)-13:], &at)
+		require.NoError(sim.t, err)
+		if at < mint || at > maxt {
+			continue
+		}
+		n++
+		if got[key] != text {
+			sim.fail("%s: sample %s: got %q, want %q", desc, key, got[key], text)
+		}
+	}
+	require.Len(sim.t, got, n)
+	return nil
+}
+
+func TestNoDataLossUnderFaults(t *testing.T) {
+	for seed := range uint64(numSeeds) {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			sim := newSimulation(t, seed)
+			for range 12 {
+				sim.upload(false)
+			}
+			compactors := [2]*Compactor{}
+			for range 30 {
+				for i := range compactors {
+					if compactors[i] == nil || sim.rng.IntN(10) == 0 {
+						compactors[i] = sim.startCompactor()
+					}
+				}
+				i := sim.rng.IntN(2)
+				sim.runPass(compactors[i], compactors[1-i])
+				sim.verify()
+				sim.now = sim.now.Add([]time.Duration{time.Minute, 5 * time.Minute, time.Hour, 3 * time.Hour, 30 * time.Hour}[sim.rng.IntN(5)])
+				if sim.rng.IntN(30) == 0 {
+					sim.now = sim.now.Add(30 * 24 * time.Hour)
+				}
+				if sim.rng.IntN(5) == 0 {
+					sim.upload(true)
+				}
+				if seed%2 == 1 && sim.rng.IntN(10) == 0 {
+					sim.corruptBlock()
+				}
+				sim.verify()
+			}
+		})
+	}
+}
+
+const numSeeds = 5
+
+func (sim *simulation) startCompactor() *Compactor {
+	c := sim.newCompactor(sim.now)
+	c.replicaLabels = func(string) []string { return []string{"replica"} }
+	sim.logf("compactor %p: restarted", c)
+	return c
+}

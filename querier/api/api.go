@@ -1,0 +1,211 @@
+// Package api serves the Prometheus HTTP API and /federate on top of a querier.
+//
+// It wraps Prometheus' own handlers with tenant resolution and limits on concurrency, size and duration, and replaces
+// those that cannot be made tenant-aware. Endpoints that cannot carry warnings never return partial responses.
+package api
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"net/http"
+	"os"
+	"runtime"
+	"runtime/debug"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/common/route"
+	promconfig "github.com/prometheus/prometheus/config"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/util/features"
+	"github.com/prometheus/prometheus/util/notifications"
+	v1 "github.com/prometheus/prometheus/web/api/v1"
+
+	"github.com/varvedb/varve/pkg/storerpc"
+	"github.com/varvedb/varve/querier"
+)
+
+// prometheusVersion is the Prometheus version whose HTTP API and PromQL are implemented. Clients use it for feature
+// detection.
+const prometheusVersion = "3.16.0"
+
+// BuildInfo describes the Varve binary.
+type BuildInfo struct {
+	Version   string
+	Revision  string
+	Branch    string
+	BuildUser string
+	BuildDate string
+}
+
+// Options configures the admin and status endpoints.
+type Options struct {
+	// Gatherer backs /api/v1/status/self_metrics. It may be nil.
+	Gatherer prometheus.Gatherer
+	// Delete deletes a tenant's matching samples in [mint, maxt] (Unix ms). If nil, the admin API is disabled.
+	Delete func(ctx context.Context, tenant string, mint, maxt int64, matchers []*labels.Matcher) error
+	// AcceptsWrites advertises the remote write and OTLP receivers in /api/v1/features.
+	AcceptsWrites bool
+	// Build, Flags and ConfigYAML are served under /api/v1/status.
+	Build      BuildInfo
+	Flags      map[string]string
+	ConfigYAML string
+}
+
+// API is an http.Handler that serves the Prometheus HTTP API.
+type API struct {
+	querier  *querier.Querier
+	cfg      querier.Config
+	deps     querier.Options
+	opts     Options
+	log      *slog.Logger
+	started  time.Time
+	metrics  *metrics
+	upstream *v1.API
+
+	queryGate      *gate
+	remoteReadGate *gate
+	fetchPool      *storerpc.Total
+	endpoints      map[string]*endpoint
+	compress       func(http.Handler) http.Handler
+}
+
+// New returns an API backed by q, sharing its configuration, logger, clock and metrics registerer.
+func New(q *querier.Querier, opts Options) (*API, error) {
+	if opts.Gatherer == nil {
+		opts.Gatherer = prometheus.NewRegistry()
+	}
+	cfg, deps := q.Config(), q.Options()
+	a := &API{
+		querier: q, cfg: cfg, deps: deps, opts: opts,
+		log: deps.Logger, started: deps.Now(), metrics: newMetrics(deps.Registerer),
+	}
+	a.queryGate = newGate("queries", cfg.MaxConcurrent, cfg.MaxWait, a.metrics)
+	a.remoteReadGate = newGate("remote_reads", cfg.RemoteReadConcurrent, cfg.MaxWait, a.metrics)
+	a.fetchPool = storerpc.NewTotal(cfg.MaxTotalFetchedBytes, "--memory.limit")
+	registerFetchedBytes(deps.Registerer, a.fetchPool.Read)
+	var err error
+	if a.upstream, err = a.newUpstream(a.features()); err != nil {
+		return nil, err
+	}
+	if a.compress, err = newCompressor(); err != nil {
+		return nil, err
+	}
+	router := route.New()
+	a.upstream.Register(router)
+	a.endpoints = a.routes(router)
+	return a, nil
+}
+
+// newUpstream builds Prometheus' API. Its metadata and TSDB status handlers do not pass on the context that carries the
+// tenant, so routes replaces them.
+func (a *API) newUpstream(registry features.Collector) (*v1.API, error) {
+	origin, err := a.cfg.CORSRegexp()
+	if err != nil {
+		return nil, fmt.Errorf("parse CORS origin: %w", err)
+	}
+	upstream := v1.NewAPI(
+		a.querier.Engine(),
+		a.querier.Queryable(),
+		nil, // appendable: the distributor handles writes
+		a.querier.Queryable(),
+		func(context.Context) v1.ScrapePoolsRetriever { return noopRetriever{} },
+		func(context.Context) v1.TargetRetriever { return noopRetriever{} },
+		func(context.Context) v1.AlertmanagerRetriever { return noopRetriever{} },
+		func() promconfig.Config { return promconfig.DefaultConfig },
+		a.flags(),
+		v1.GlobalURLOptions{},
+		func(h http.HandlerFunc) http.HandlerFunc { return h }, // the stores report their own readiness
+		admin{a.opts.Delete},
+		"",
+		a.opts.Delete != nil, // admin API
+		true,                 // search API
+		0,                    // search limit: Config.MaxLabels applies instead
+		a.log,
+		func(context.Context) v1.RulesRetriever { return noopRetriever{} },
+		a.cfg.RemoteReadSamples,
+		a.cfg.RemoteReadConcurrent,
+		a.cfg.RemoteReadFrameBytes,
+		false, // agent
+		origin,
+		a.runtimeInfo,
+		&v1.PrometheusVersion{Version: prometheusVersion},
+		func() []notifications.Notification { return []notifications.Notification{} },
+		func() (<-chan notifications.Notification, func(), bool) { return nil, nil, false },
+		a.opts.Gatherer,
+		a.deps.Registerer,
+		renderStats,
+		false, // remote write
+		nil,
+		false, false, false, // OTLP
+		a.cfg.LookbackDelta,
+		false, // type and unit labels
+		false, // append metadata
+		overrideStatus,
+		registry,
+		v1.OpenAPIOptions{Version: prometheusVersion},
+		a.querier.Parser(),
+		false, // query cost
+		a.cfg.Timeout,
+	)
+	upstream.ClearCodecs()
+	upstream.InstallCodec(jsonCodec{})
+	return upstream, nil
+}
+
+// features adds the server's features to those of the engine.
+func (a *API) features() features.Collector {
+	r := a.querier.Features()
+	for _, name := range []string{
+		"search", "label_values_match", "query_warnings", "query_stats", "time_range_series", "time_range_labels",
+		"exclude_alerts", "openapi_3.1", "openapi_3.2",
+	} {
+		r.Enable(features.API, name)
+	}
+	for _, algorithm := range v1.FuzzAlgorithms() {
+		r.Enable(features.API, "search_fuzz_alg_"+algorithm)
+	}
+	for _, name := range []string{"remote_write_receiver", "otlp_write_receiver"} {
+		r.Set(features.API, name, a.opts.AcceptsWrites)
+	}
+	for _, name := range []string{"lifecycle", "query_cost"} {
+		r.Disable(features.API, name)
+	}
+	r.Set(features.API, "admin", a.opts.Delete != nil)
+	for _, name := range []string{"exemplar_storage", "native_histograms", "st_storage"} {
+		r.Enable(features.TSDB, name)
+	}
+	return r
+}
+
+func (a *API) flags() map[string]string {
+	if a.opts.Flags == nil {
+		return map[string]string{}
+	}
+	return a.opts.Flags
+}
+
+func (a *API) runtimeInfo() (v1.RuntimeInfo, error) {
+	dir, err := os.Getwd()
+	if err != nil {
+		return v1.RuntimeInfo{}, fmt.Errorf("get working directory: %w", err)
+	}
+	host, err := os.Hostname()
+	if err != nil {
+		return v1.RuntimeInfo{}, fmt.Errorf("get hostname: %w", err)
+	}
+	return v1.RuntimeInfo{
+		StartTime:           a.started,
+		CWD:                 dir,
+		Hostname:            host,
+		ServerTime:          a.deps.Now().UTC(),
+		ReloadConfigSuccess: true,
+		LastConfigTime:      a.started,
+		GoroutineCount:      runtime.NumGoroutine(),
+		GOMAXPROCS:          runtime.GOMAXPROCS(0),
+		GOMEMLIMIT:          debug.SetMemoryLimit(-1),
+		GOGC:                os.Getenv("GOGC"),
+		GODEBUG:             os.Getenv("GODEBUG"),
+	}, nil
+}

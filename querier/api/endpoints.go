@@ -1,0 +1,181 @@
+package api
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"net/http"
+	"runtime"
+	"slices"
+	"strconv"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/metadata"
+	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/index"
+	"github.com/prometheus/prometheus/util/annotations"
+	v1 "github.com/prometheus/prometheus/web/api/v1"
+
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// intParam parses an integer parameter, returning fallback if it is absent.
+func intParam(r *http.Request, name string, fallback int) (int, error) {
+	s := r.FormValue(name)
+	if s == "" {
+		return fallback, nil
+	}
+	n, err := strconv.Atoi(s)
+	if err != nil {
+		return 0, series.Errorf(series.Invalid, "%s must be a number, not %.40q", name, s)
+	}
+	return n, nil
+}
+
+// serveMetadata serves /api/v1/metadata. The limit applies to families sorted by name. As in Prometheus, a negative
+// limit or a limit_per_metric below 1 means no limit.
+func (a *API) serveMetadata(w http.ResponseWriter, r *http.Request) {
+	limit, err := intParam(r, "limit", -1)
+	if err != nil {
+		a.respondError(w, r, err)
+		return
+	}
+	perMetric, err := intParam(r, "limit_per_metric", -1)
+	if err != nil {
+		a.respondError(w, r, err)
+		return
+	}
+	var warnings annotations.Annotations
+	byFamily, err := a.metadata(r, r.FormValue("metric"))
+	if err != nil && series.PartialAllowed(r.Context()) && r.Context().Err() == nil {
+		warnings.Add(fmt.Errorf("partial response: failed to query ingesters: %w", err))
+	} else if err != nil {
+		a.respondError(w, r, err)
+		return
+	}
+	families := slices.Sorted(maps.Keys(byFamily))
+	if limit >= 0 && len(families) > limit {
+		families = families[:limit]
+	}
+	result := make(map[string][]metadata.Metadata, len(families))
+	for _, f := range families {
+		entries := byFamily[f]
+		if perMetric > 0 && len(entries) > perMetric {
+			entries = entries[:perMetric]
+		}
+		result[f] = entries
+	}
+	a.respond(w, result, warnings)
+}
+
+// metadata returns the metadata of a metric family, or of all families if family is empty.
+func (a *API) metadata(r *http.Request, family string) (map[string][]metadata.Metadata, error) {
+	name, err := tenant.FromContext(r.Context())
+	if err != nil {
+		return nil, err
+	}
+	return a.deps.Ingesters.Metadata(r.Context(), name, family)
+}
+
+// maxTSDBStats matches Prometheus' limit.
+const maxTSDBStats = 10_000
+
+// serveTSDBStatus serves /api/v1/status/tsdb for the tenant's head.
+func (a *API) serveTSDBStatus(w http.ResponseWriter, r *http.Request) {
+	limit, err := intParam(r, "limit", 10)
+	switch {
+	case err != nil:
+	case limit < 1:
+		err = series.Errorf(series.Invalid, "limit must be a positive number")
+	case limit > maxTSDBStats:
+		err = series.Errorf(series.Invalid, "limit must not exceed %d", maxTSDBStats)
+	}
+	if err != nil {
+		a.respondError(w, r, err)
+		return
+	}
+	name, err := tenant.FromContext(r.Context())
+	if err != nil {
+		a.respondError(w, r, err)
+		return
+	}
+	stats, chunks, err := a.deps.Ingesters.HeadStats(r.Context(), name, labels.MetricName, limit)
+	if err != nil {
+		a.respondError(w, r, err)
+		return
+	}
+	if stats == nil {
+		stats = &tsdb.Stats{}
+	}
+	if stats.IndexPostingStats == nil {
+		stats.IndexPostingStats = &index.PostingsStats{}
+	}
+	p := stats.IndexPostingStats
+	a.respond(w, v1.TSDBStatus{
+		HeadStats: v1.HeadStats{
+			NumSeries:     stats.NumSeries,
+			NumLabelPairs: p.NumLabelPairs,
+			ChunkCount:    chunks,
+			MinTime:       stats.MinTime,
+			MaxTime:       stats.MaxTime,
+		},
+		SeriesCountByMetricName:     v1.TSDBStatsFromIndexStats(p.CardinalityMetricsStats),
+		LabelValueCountByLabelName:  v1.TSDBStatsFromIndexStats(p.CardinalityLabelStats),
+		MemoryInBytesByLabelName:    v1.TSDBStatsFromIndexStats(p.LabelValueStats),
+		SeriesCountByLabelValuePair: v1.TSDBStatsFromIndexStats(p.LabelValuePairsStats),
+	}, nil)
+}
+
+// blockLister is a querier.Store that can list its blocks.
+type blockLister interface {
+	Blocks(ctx context.Context, tenant string) ([]tsdb.BlockMeta, error)
+}
+
+// serveBlocks serves /api/v1/status/tsdb/blocks from the tenant's blocks in the bucket.
+func (a *API) serveBlocks(w http.ResponseWriter, r *http.Request) {
+	metas := []tsdb.BlockMeta{}
+	if lister, ok := a.deps.Bucket.(blockLister); ok {
+		name, err := tenant.FromContext(r.Context())
+		if err == nil {
+			metas, err = lister.Blocks(r.Context(), name)
+		}
+		if err != nil {
+			a.respondError(w, r, err)
+			return
+		}
+	}
+	a.respond(w, map[string][]tsdb.BlockMeta{"blocks": metas}, nil)
+}
+
+// VersionResponse extends Prometheus' build information with Varve's name and version. It must not have a "features"
+// key, or Grafana would treat the data source as Mimir.
+type VersionResponse struct {
+	v1.PrometheusVersion
+	Application        string `json:"application"`
+	ApplicationVersion string `json:"applicationVersion"`
+}
+
+// Response returns the payload of /version and /api/v1/status/buildinfo.
+func (b BuildInfo) Response() VersionResponse {
+	return VersionResponse{
+		PrometheusVersion: v1.PrometheusVersion{
+			Version:   prometheusVersion,
+			Revision:  b.Revision,
+			Branch:    b.Branch,
+			BuildUser: b.BuildUser,
+			BuildDate: b.BuildDate,
+			GoVersion: runtime.Version(),
+		},
+		Application:        "Varve",
+		ApplicationVersion: b.Version,
+	}
+}
+
+func (a *API) serveBuildInfo(w http.ResponseWriter, _ *http.Request) {
+	a.respond(w, a.opts.Build.Response(), nil)
+}
+
+func (a *API) serveConfig(w http.ResponseWriter, _ *http.Request) {
+	a.respond(w, map[string]string{"yaml": a.opts.ConfigYAML}, nil)
+}

@@ -1,0 +1,185 @@
+package api
+
+import (
+	"cmp"
+	"context"
+	"net/http"
+	"slices"
+
+	dto "github.com/prometheus/client_model/go"
+	"github.com/prometheus/common/expfmt"
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/value"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/querier"
+)
+
+// federateFormats lists the supported exposition formats in order of preference.
+var federateFormats = []expfmt.Format{
+	expfmt.NewFormat(expfmt.TypeProtoDelim), expfmt.NewFormat(expfmt.TypeProtoText),
+	expfmt.NewFormat(expfmt.TypeProtoCompact), expfmt.NewFormat(expfmt.TypeTextPlain),
+}
+
+// serveFederate serves /federate: the latest sample of each series selected by match[], with its original timestamp.
+func (a *API) serveFederate(w http.ResponseWriter, r *http.Request) {
+	selectors, err := a.querier.Parser().ParseMetricSelectors(r.Form["match[]"])
+	if err != nil {
+		a.respondError(w, r, series.Errorf(series.Invalid, "invalid parameter %q: %w", "match[]", err))
+		return
+	}
+	samples, err := a.latestSamples(r.Context(), selectors)
+	if err != nil {
+		a.respondError(w, r, err)
+		return
+	}
+	format := expfmt.NegotiateAccept(r.Header, federateFormats...)
+	w.Header().Set("Content-Type", string(format))
+	encoder := expfmt.NewEncoder(w, format)
+	for len(samples) > 0 {
+		family, n := sampleFamily(samples[0]), 1
+		for n < len(samples) && sampleFamily(samples[n]) == family {
+			n++
+		}
+		if format.FormatType() != expfmt.TypeTextPlain || !family.native { // the text format has no native histograms
+			if err := encoder.Encode(family.toProto(samples[:n])); err != nil {
+				a.log.Debug("failed to write response", "err", err)
+				return
+			}
+		}
+		samples = samples[n:]
+	}
+}
+
+// latestSamples returns the latest sample of each matching series within the lookback delta, sorted by family. It omits
+// stale series.
+func (a *API) latestSamples(ctx context.Context, selectors [][]*labels.Matcher) (promql.Vector, error) {
+	now, lookback := a.deps.Now().UnixMilli(), a.cfg.LookbackDelta.Milliseconds()
+	q, err := a.querier.Queryable().Querier(now-lookback, now)
+	if err != nil {
+		return nil, err
+	}
+	defer q.Close()
+	var sets []storage.SeriesSet
+	for _, matchers := range selectors {
+		sets = append(sets, q.Select(ctx, true, &storage.SelectHints{Start: now - lookback, End: now}, matchers...))
+	}
+	set := querier.LimitSeries(storage.NewMergeSeriesSet(sets, 0, storage.ChainedSeriesMerge), a.cfg.MaxSeries)
+	var samples promql.Vector
+	var chunks chunkenc.Iterator
+	it := storage.NewMemoizedEmptyIterator(lookback)
+	for set.Next() {
+		cur := set.At()
+		chunks = cur.Iterator(chunks)
+		it.Reset(chunks)
+		if s, ok := latestSample(it, now); ok && cur.Labels().Has(model.MetricNameLabel) {
+			s.Metric = cur.Labels()
+			samples = append(samples, s)
+		}
+		if it.Err() != nil {
+			return nil, it.Err()
+		}
+	}
+	slices.SortStableFunc(samples, func(a, b promql.Sample) int {
+		x, y := sampleFamily(a), sampleFamily(b)
+		return cmp.Or(cmp.Compare(x.name, y.name), cmp.Compare(x.kind, y.kind))
+	})
+	return samples, set.Err()
+}
+
+// latestSample returns the last sample at or before now, or false if there is none or it is a staleness marker.
+func latestSample(it *storage.MemoizedSeriesIterator, now int64) (s promql.Sample, ok bool) {
+	switch it.Seek(now) {
+	case chunkenc.ValFloat:
+		s.T, s.F = it.At()
+		ok = true
+	case chunkenc.ValHistogram, chunkenc.ValFloatHistogram:
+		s.T, s.H = it.AtFloatHistogram()
+		ok = true
+	}
+	if !ok || s.T > now {
+		_, s.T, s.F, s.H, ok = it.PeekPrev()
+	}
+	return s, ok && !value.IsStaleNaN(s.F) && (s.H == nil || !value.IsStaleNaN(s.H.Sum))
+}
+
+// family identifies a metric family in the exposition.
+type family struct {
+	name string
+	kind dto.MetricType
+	// native is set for native histograms, except those with custom buckets, which are exposed as classic histograms.
+	native bool
+}
+
+func sampleFamily(s promql.Sample) family {
+	f := family{name: s.Metric.Get(model.MetricNameLabel), kind: dto.MetricType_UNTYPED}
+	if s.H != nil {
+		f.kind, f.native = dto.MetricType_HISTOGRAM, !s.H.UsesCustomBuckets()
+		if s.H.CounterResetHint == histogram.GaugeType {
+			f.kind = dto.MetricType_GAUGE_HISTOGRAM
+		}
+	}
+	return f
+}
+
+func (f family) toProto(samples promql.Vector) *dto.MetricFamily {
+	out := &dto.MetricFamily{Name: &f.name, Type: &f.kind}
+	for _, s := range samples {
+		m := &dto.Metric{TimestampMs: &s.T}
+		switch {
+		case s.H == nil:
+			m.Untyped = &dto.Untyped{Value: &s.F}
+		case f.native:
+			m.Histogram = nativeHistogram(s.H)
+		default:
+			m.Histogram = classicHistogram(s.H)
+		}
+		s.Metric.Range(func(l labels.Label) {
+			if l.Name != model.MetricNameLabel {
+				m.Label = append(m.Label, &dto.LabelPair{Name: &l.Name, Value: &l.Value})
+			}
+		})
+		if !s.Metric.Has(model.InstanceLabel) {
+			// An empty instance label keeps the scraper from attaching this server's address.
+			instance, empty := model.InstanceLabel, ""
+			m.Label = append(m.Label, &dto.LabelPair{Name: &instance, Value: &empty})
+		}
+		out.Metric = append(out.Metric, m)
+	}
+	return out
+}
+
+func nativeHistogram(h *histogram.FloatHistogram) *dto.Histogram {
+	spans := func(all []histogram.Span) (spans []*dto.BucketSpan) {
+		for _, s := range all {
+			spans = append(spans, &dto.BucketSpan{Offset: &s.Offset, Length: &s.Length})
+		}
+		return spans
+	}
+	return &dto.Histogram{
+		SampleCountFloat: &h.Count, SampleSum: &h.Sum,
+		Schema: &h.Schema, ZeroThreshold: &h.ZeroThreshold, ZeroCountFloat: &h.ZeroCount,
+		PositiveSpan: spans(h.PositiveSpans), PositiveCount: h.PositiveBuckets,
+		NegativeSpan: spans(h.NegativeSpans), NegativeCount: h.NegativeBuckets,
+	}
+}
+
+func classicHistogram(h *histogram.FloatHistogram) *dto.Histogram {
+	counts := make([]float64, len(h.CustomValues)+1) // the last bucket, +Inf, is implicit in the output
+	for it := h.PositiveBucketIterator(); it.Next(); {
+		counts[it.At().Index] = it.At().Count
+	}
+	out := &dto.Histogram{SampleCountFloat: &h.Count, SampleSum: &h.Sum}
+	sum := 0.
+	for i, bound := range h.CustomValues {
+		sum += counts[i]
+		cumulative := sum
+		out.Bucket = append(out.Bucket, &dto.Bucket{UpperBound: &bound, CumulativeCountFloat: &cumulative})
+	}
+	return out
+}

@@ -1,0 +1,142 @@
+package api
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"os"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/prometheus/util/annotations"
+	v1 "github.com/prometheus/prometheus/web/api/v1"
+
+	"github.com/varvedb/varve/querier"
+)
+
+// response is the Prometheus API's JSON envelope.
+type response struct {
+	Status    string   `json:"status"`
+	Data      any      `json:"data,omitempty"`
+	ErrorType string   `json:"errorType,omitempty"`
+	Error     string   `json:"error,omitempty"`
+	Warnings  []string `json:"warnings,omitempty"`
+}
+
+func (a *API) respond(w http.ResponseWriter, data any, warnings annotations.Annotations) {
+	texts, _ := warnings.AsStrings("", 10, 10)
+	a.write(w, http.StatusOK, response{Status: "success", Data: data, Warnings: texts})
+}
+
+func (a *API) respondError(w http.ResponseWriter, r *http.Request, err error) {
+	code, errorType := querier.ClassifyError(r.Context(), err)
+	if errorType == "unavailable" {
+		w.Header().Set("Retry-After", "5")
+	}
+	a.writeError(w, code, errorType, err.Error())
+}
+
+func (a *API) writeError(w http.ResponseWriter, code int, errorType, message string) {
+	a.write(w, code, response{Status: "error", ErrorType: errorType, Error: message})
+}
+
+func (a *API) write(w http.ResponseWriter, code int, resp response) {
+	body, err := json.Marshal(resp)
+	if err != nil {
+		a.log.Error("failed to encode response", "err", err)
+		http.Error(w, err.Error(), http.StatusInternalServerError)
+		return
+	}
+	w.Header().Set("Content-Type", "application/json")
+	w.WriteHeader(code)
+	if _, err := w.Write(body); err != nil {
+		a.log.Debug("failed to write response", "err", err)
+	}
+}
+
+// deadlineWriter extends the write deadline as long as the client keeps reading, up to a hard limit. Without a
+// deadline, a stalled client would block the handler indefinitely.
+type deadlineWriter struct {
+	http.ResponseWriter
+	control   *http.ResponseController
+	timeout   time.Duration
+	end       time.Time // hard limit; zero means none
+	code      int
+	errStatus *errorStatus // set for remote read, whose handler reports every store error as 500
+}
+
+// writeSize is the number of bytes a client must read per timeout.
+const writeSize = 64 << 10
+
+func newDeadlineWriter(w http.ResponseWriter, timeout time.Duration) *deadlineWriter {
+	return &deadlineWriter{ResponseWriter: w, control: http.NewResponseController(w), timeout: timeout}
+}
+
+func (w *deadlineWriter) WriteHeader(code int) {
+	if code == http.StatusInternalServerError && w.errStatus != nil {
+		code = cmp.Or(int(w.errStatus.Load()), code)
+	}
+	if w.code == 0 {
+		w.code = code
+	}
+	w.ResponseWriter.WriteHeader(code)
+}
+
+func (w *deadlineWriter) Write(p []byte) (int, error) {
+	if w.code == 0 {
+		w.code = http.StatusOK
+	}
+	written := 0
+	for {
+		chunk := p[written:min(written+writeSize, len(p))]
+		if w.extend(); !w.end.IsZero() && !time.Now().Before(w.end) {
+			return written, fmt.Errorf("write response: %w", os.ErrDeadlineExceeded)
+		}
+		n, err := w.ResponseWriter.Write(chunk)
+		written += n
+		if err != nil || written == len(p) {
+			return written, err
+		}
+	}
+}
+
+// Flush implements http.Flusher, which streamed remote reads need.
+func (w *deadlineWriter) Flush() {
+	w.extend()
+	// The next write reports any error.
+	_ = w.control.Flush()
+}
+
+// extend resets the write deadline. It has no effect on writers that do not support deadlines.
+func (w *deadlineWriter) extend() {
+	deadline := time.Now().Add(w.timeout)
+	if !w.end.IsZero() && w.end.Before(deadline) {
+		deadline = w.end
+	}
+	_ = w.control.SetWriteDeadline(deadline)
+}
+
+// Unwrap exposes the underlying writer to http.ResponseController.
+func (w *deadlineWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
+
+// errorStatus holds the status code of a remote read's first store error, or 0.
+type errorStatus struct{ atomic.Int32 }
+
+func (f *errorStatus) record(ctx context.Context, err error) {
+	code, _ := querier.ClassifyError(ctx, err)
+	f.CompareAndSwap(0, int32(code))
+}
+
+// overrideStatus chooses the status code for an API error. It is generic because Prometheus does not export the type
+// of errNum.
+func overrideStatus[N comparable](errNum N, err error) (code int, override bool) {
+	if code, ok := querier.StatusCode(err); ok {
+		return code, true
+	}
+	if any(errNum) == any(v1.ErrorUnavailable) {
+		return http.StatusServiceUnavailable, true
+	}
+	return 0, false
+}

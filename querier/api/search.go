@@ -1,0 +1,99 @@
+package api
+
+import (
+	"encoding/json"
+	"net/http"
+	"slices"
+	"strings"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/metadata"
+	"github.com/prometheus/prometheus/util/httputil"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// withMetadata implements include_metadata for metric name searches. Prometheus' handler takes metadata from scrape
+// targets and would cache it across tenants.
+func (a *API) withMetadata(search http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		include, err := boolParam(r.Form, "include_metadata", false)
+		if err == nil && include {
+			families, err := a.metadata(r, "")
+			if err != nil && !series.PartialAllowed(r.Context()) {
+				httputil.SetCORS(w, a.upstream.CORSOrigin, r)
+				a.respondError(w, r, err)
+				return
+			}
+			w = &metadataWriter{w, http.NewResponseController(w), families}
+		}
+		search.ServeHTTP(w, r) // also reports invalid parameters
+	})
+}
+
+// metadataWriter adds metadata to streamed search results.
+type metadataWriter struct {
+	http.ResponseWriter
+	control  *http.ResponseController
+	families map[string][]metadata.Metadata // by family
+}
+
+// searchBatch mirrors one line of Prometheus' search response.
+type searchBatch struct {
+	Results []struct {
+		Name  string           `json:"name"`
+		Score *float64         `json:"score,omitempty"`
+		Type  model.MetricType `json:"type,omitempty"`
+		Help  string           `json:"help,omitempty"`
+		Unit  string           `json:"unit,omitempty"`
+	} `json:"results"`
+	Warnings []string `json:"warnings,omitempty"`
+}
+
+// Write expects exactly one line per call, which is how Prometheus' handler writes.
+func (mw *metadataWriter) Write(line []byte) (int, error) {
+	var batch searchBatch
+	if err := json.Unmarshal(line, &batch); err != nil || len(batch.Results) == 0 {
+		return mw.ResponseWriter.Write(line) // trailer or error
+	}
+	for i := range batch.Results {
+		m := &batch.Results[i]
+		meta := lookupMetadata(mw.families, m.Name)
+		m.Type, m.Help, m.Unit = meta.Type, meta.Help, meta.Unit
+	}
+	encoded, err := json.Marshal(batch)
+	if err != nil {
+		return 0, err
+	}
+	if _, err := mw.ResponseWriter.Write(append(encoded, '\n')); err != nil {
+		return 0, err
+	}
+	return len(line), nil
+}
+
+// Flush implements http.Flusher.
+func (mw *metadataWriter) Flush() { _ = mw.control.Flush() } // the next write reports any error
+
+// suffixes lists the suffixes that each metric type appends to its family name.
+var suffixes = map[model.MetricType][]string{
+	model.MetricTypeCounter:        {"_total"},
+	model.MetricTypeInfo:           {"_info"},
+	model.MetricTypeSummary:        {"_sum", "_count"},
+	model.MetricTypeHistogram:      {"_bucket", "_sum", "_count"},
+	model.MetricTypeGaugeHistogram: {"_bucket", "_sum", "_count", "_gsum", "_gcount"},
+}
+
+// lookupMetadata returns the metadata of a metric or its family, or the zero value.
+func lookupMetadata(families map[string][]metadata.Metadata, metric string) metadata.Metadata {
+	if exact := families[metric]; len(exact) > 0 {
+		return exact[0]
+	}
+	if i := strings.LastIndexByte(metric, '_'); i > 0 {
+		for _, m := range families[metric[:i]] {
+			if slices.Contains(suffixes[m.Type], metric[i:]) {
+				return m
+			}
+		}
+	}
+	return metadata.Metadata{}
+}

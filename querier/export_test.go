@@ -1,4 +1,0 @@
-package querier
-
-// WithCoarsest is max_source_resolution, for tests that call the engine.
-var WithCoarsest = withCoarsest

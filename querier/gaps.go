@@ -1,0 +1,153 @@
+package querier
+
+import (
+	"context"
+	"math"
+
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/value"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+)
+
+// gapQueryable speeds up range selectors by inserting a staleness marker after the end of each series and into long
+// gaps.
+//
+// The engine evicts samples from a range selector's buffer only when a newer sample arrives, so it rescans the tail of
+// an ended series at every later step. With high churn, this dominates long queries. The marker flushes the buffer, and
+// range functions ignore it. Instant selectors buffer a single sample and get no markers.
+type gapQueryable struct{ storage.Queryable }
+
+func (g gapQueryable) Querier(mint, maxt int64) (storage.Querier, error) {
+	q, err := g.Queryable.Querier(mint, maxt)
+	if err != nil {
+		return nil, err
+	}
+	return gapQuerier{q}, nil
+}
+
+type gapQuerier struct{ storage.Querier }
+
+func (g gapQuerier) Select(ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher) storage.SeriesSet {
+	if isPrecomputed(matchers) {
+		return storage.EmptySeriesSet()
+	}
+	set := g.Querier.Select(ctx, sorted, hints, matchers...)
+	if hints == nil || hints.Range == 0 {
+		return set
+	}
+	// A marker one full range later evicts all earlier samples.
+	m := markers{delay: hints.Range + 1, maxGap: hints.Range + 1}
+	if hints.Step > hints.Range {
+		// The engine would seek past a mid-series marker and lose the preceding histogram, which it needs to detect
+		// counter resets.
+		m.maxGap = math.MaxInt64
+	}
+	return gapSet{set, m}
+}
+
+// markers controls where staleness markers are inserted. Durations are in milliseconds.
+type markers struct {
+	delay  int64 // from a sample to its marker
+	maxGap int64 // longest gap that gets no marker
+}
+
+type gapSet struct {
+	storage.SeriesSet
+	markers markers
+}
+
+func (s gapSet) At() storage.Series { return &gapSeries{s.SeriesSet.At(), s.markers} }
+
+type gapSeries struct {
+	storage.Series
+	markers markers
+}
+
+func (s *gapSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
+	g, ok := it.(*gapIterator)
+	if !ok {
+		g = &gapIterator{}
+	}
+	*g = gapIterator{Iterator: s.Series.Iterator(g.Iterator), markers: s.markers}
+	return g
+}
+
+// gapIterator inserts a staleness marker after the last sample and into long gaps.
+type gapIterator struct {
+	chunkenc.Iterator
+	markers
+
+	kind   chunkenc.ValueType // current sample's type
+	t      int64              // current sample's timestamp
+	marker bool               // the current sample is a marker, and Iterator is one sample ahead
+	next   chunkenc.ValueType // type of the sample after the marker
+}
+
+func (g *gapIterator) Next() chunkenc.ValueType {
+	if g.marker {
+		return g.sync(g.next)
+	}
+	next := g.Iterator.Next()
+	if g.kind == chunkenc.ValNone {
+		return g.sync(next) // first sample, or exhausted
+	}
+	if next == chunkenc.ValNone && g.Iterator.Err() == nil || next != chunkenc.ValNone && g.Iterator.AtT()-g.t > g.maxGap {
+		g.marker, g.next = true, next
+		g.t += g.delay
+		return g.kind // keep the type: the engine's mixed-type buffer is slower
+	}
+	return g.sync(next)
+}
+
+func (g *gapIterator) Seek(t int64) chunkenc.ValueType {
+	switch {
+	case g.kind != chunkenc.ValNone && t <= g.t:
+		return g.kind
+	case g.marker && (g.next == chunkenc.ValNone || t <= g.Iterator.AtT()):
+		return g.sync(g.next)
+	}
+	return g.sync(g.Iterator.Seek(t))
+}
+
+// sync moves to the underlying iterator's current sample.
+func (g *gapIterator) sync(kind chunkenc.ValueType) chunkenc.ValueType {
+	g.marker, g.kind = false, kind
+	if kind != chunkenc.ValNone {
+		g.t = g.Iterator.AtT()
+	}
+	return kind
+}
+
+func (g *gapIterator) AtT() int64 { return g.t }
+
+func (g *gapIterator) AtST() int64 {
+	if g.marker {
+		return 0
+	}
+	return g.Iterator.AtST()
+}
+
+var staleNaN = math.Float64frombits(value.StaleNaN)
+
+func (g *gapIterator) At() (int64, float64) {
+	if g.marker {
+		return g.t, staleNaN
+	}
+	return g.Iterator.At()
+}
+
+func (g *gapIterator) AtHistogram(h *histogram.Histogram) (int64, *histogram.Histogram) {
+	if g.marker {
+		return g.t, &histogram.Histogram{Sum: staleNaN}
+	}
+	return g.Iterator.AtHistogram(h)
+}
+
+func (g *gapIterator) AtFloatHistogram(h *histogram.FloatHistogram) (int64, *histogram.FloatHistogram) {
+	if g.marker {
+		return g.t, &histogram.FloatHistogram{Sum: staleNaN}
+	}
+	return g.Iterator.AtFloatHistogram(h)
+}

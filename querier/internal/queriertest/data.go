@@ -1,0 +1,91 @@
+package queriertest
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+)
+
+// Tenant is the tenant that holds the test data.
+const Tenant = "fleet"
+
+const (
+	Base = int64(1_760_047_200_000) // 22:00 of a day, Unix ms
+	Hour = int64(3_600_000)
+	Step = int64(30_000)
+)
+
+func TSDBOptions(enc chunkenc.Encoding) *tsdb.Options {
+	opts := tsdb.DefaultOptions()
+	opts.IsolationDisabled = true // as the ingester has it
+	opts.FloatChunkEncoding = enc
+	opts.EnableSTStorage = enc == chunkenc.EncXOR2
+	opts.EnableHistogramSTEncoding = enc == chunkenc.EncXOR2
+	opts.EnableExemplarStorage, opts.MaxExemplars = true, 1000
+	opts.MinBlockDuration = (1000 * time.Hour).Milliseconds()
+	opts.MaxBlockDuration = opts.MinBlockDuration
+	opts.RetentionDuration = 0
+	opts.StripeSize = 64
+	return opts
+}
+
+func OpenDB(t testing.TB, enc chunkenc.Encoding) *tsdb.DB {
+	t.Helper()
+	db, err := tsdb.Open(t.TempDir(), slog.New(slog.DiscardHandler), nil, TSDBOptions(enc), nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		if err := db.Close(); err != nil {
+			t.Error(err)
+		}
+	})
+	return db
+}
+
+func Fill(t testing.TB, db *tsdb.DB, f func(storage.AppenderV2)) {
+	t.Helper()
+	app := db.AppenderV2(context.Background())
+	f(app)
+	if err := app.Commit(); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// gauge fills a series with a sample each 30 s in [from, to), of value 1.
+func Gauge(name string, from, to int64, pairs ...string) func(storage.AppenderV2) {
+	ls := labels.FromStrings(append([]string{"__name__", name}, pairs...)...)
+	return func(app storage.AppenderV2) {
+		for at := from; at < to; at += Step {
+			if _, err := app.Append(0, ls, 0, at, 1, nil, nil, storage.AppendV2Options{}); err != nil {
+				panic(fmt.Sprintf("append %s at %d: %v", ls, at, err))
+			}
+		}
+	}
+}
+
+func Combine(fills ...func(storage.AppenderV2)) func(storage.AppenderV2) {
+	return func(app storage.AppenderV2) {
+		for _, f := range fills {
+			f(app)
+		}
+	}
+}
+
+// one appends a sample.
+func Sample(at int64, v float64, h *histogram.Histogram, name string, pairs ...string) func(storage.AppenderV2) {
+	return func(app storage.AppenderV2) {
+		ls := labels.FromStrings(append([]string{"__name__", name}, pairs...)...)
+		if _, err := app.Append(0, ls, 0, at, v, h, nil, storage.AppendV2Options{}); err != nil {
+			panic(fmt.Sprintf("append %s at %d: %v", ls, at, err))
+		}
+	}
+}

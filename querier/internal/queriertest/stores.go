@@ -1,0 +1,146 @@
+package queriertest
+
+import (
+	"context"
+	"io"
+	"path/filepath"
+	"sync/atomic"
+
+	"github.com/prometheus/prometheus/model/exemplar"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/metadata"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb"
+
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/querier"
+)
+
+// recent is an ingester of one tenant: a plain TSDB.
+type Ingester struct {
+	DB       *tsdb.DB
+	Families map[string][]metadata.Metadata
+	Err      atomic.Pointer[error]
+	// stuck, if set, makes queriers wait until their context ends; each says so first.
+	Hang  atomic.Pointer[chan struct{}]
+	Calls atomic.Int64
+}
+
+func (r *Ingester) ready(ctx context.Context) error {
+	r.Calls.Add(1)
+	if entered := r.Hang.Load(); entered != nil {
+		select {
+		case *entered <- struct{}{}:
+		case <-ctx.Done():
+		}
+		<-ctx.Done()
+		return ctx.Err()
+	}
+	if err := r.Err.Load(); err != nil {
+		return *err
+	}
+	return nil
+}
+
+func (r *Ingester) FailWith(err error) { r.Err.Store(&err) }
+
+func (r *Ingester) covered() series.BlockSet {
+	set := series.BlockSet{}
+	for _, b := range r.DB.Blocks() {
+		set[b.Meta().ULID] = struct{}{}
+	}
+	return set
+}
+
+func (r *Ingester) Querier(ctx context.Context, tenant string, mint, maxt int64, _ series.BlockSet) (storage.Querier, series.BlockSet, error) {
+	if err := r.ready(ctx); err != nil {
+		return nil, nil, err
+	}
+	if tenant != Tenant || r.DB == nil {
+		return storage.NoopQuerier(), nil, nil
+	}
+	q, err := r.DB.Querier(mint, maxt)
+	return q, r.covered(), err
+}
+
+func (r *Ingester) ChunkQuerier(ctx context.Context, tenant string, mint, maxt int64, _ series.BlockSet) (storage.ChunkQuerier, series.BlockSet, error) {
+	if err := r.ready(ctx); err != nil {
+		return nil, nil, err
+	}
+	if tenant != Tenant || r.DB == nil {
+		return storage.NoopChunkedQuerier(), nil, nil
+	}
+	q, err := r.DB.ChunkQuerier(mint, maxt)
+	return q, r.covered(), err
+}
+
+func (r *Ingester) ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error) {
+	if err := r.ready(ctx); err != nil {
+		return nil, err
+	}
+	if tenant != Tenant {
+		return noExemplars{}, nil
+	}
+	return r.DB.ExemplarQuerier(ctx)
+}
+
+func (r *Ingester) Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error) {
+	if err := r.ready(ctx); err != nil || tenant != Tenant {
+		return nil, err
+	}
+	if family == "" {
+		return r.Families, nil
+	}
+	if m, ok := r.Families[family]; ok {
+		return map[string][]metadata.Metadata{family: m}, nil
+	}
+	return nil, nil
+}
+
+func (r *Ingester) HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error) {
+	if err := r.ready(ctx); err != nil || tenant != Tenant {
+		return nil, 0, err
+	}
+	return r.DB.Head().Stats(label, limit), 42, nil
+}
+
+// noExemplars answers for a tenant that the ingester does not know.
+type noExemplars struct{}
+
+func (noExemplars) Select(int64, int64, ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
+	return nil, nil
+}
+
+// down is a bucket that cannot be listed.
+type UnavailableStore struct{ querier.Store }
+
+func (UnavailableStore) Querier(context.Context, string, int64, int64, series.BlockSet) (storage.Querier, series.BlockSet, error) {
+	return nil, nil, series.Errorf(series.Unavailable, "the bucket is down")
+}
+
+func (UnavailableStore) ChunkQuerier(context.Context, string, int64, int64, series.BlockSet) (storage.ChunkQuerier, series.BlockSet, error) {
+	return nil, nil, series.Errorf(series.Unavailable, "the bucket is down")
+}
+
+// inFolder reads objects of a bucket that is a folder.
+type Objects struct {
+	dir   string
+	Opens atomic.Int64
+}
+
+func (f *Objects) At(ctx context.Context, name string, size int64) io.ReaderAt {
+	f.Opens.Add(1)
+	return scan.Dir(filepath.Join(f.dir, filepath.Dir(name))).At(ctx, name, size)
+}
+
+func (*Objects) Load(context.Context, string, int64, int64, int64) error { return nil }
+
+func (*Objects) Forget(string, int64) {}
+
+type HangingChunkQuerier struct{ storage.ChunkQuerier }
+
+func (HangingChunkQuerier) Select(ctx context.Context, _ bool, _ *storage.SelectHints, _ ...*labels.Matcher) storage.ChunkSeriesSet {
+	<-ctx.Done()
+	return storage.ErrChunkSeriesSet(ctx.Err())
+}

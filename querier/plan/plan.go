@@ -1,0 +1,406 @@
+package plan
+
+import (
+	"fmt"
+	"slices"
+	"sort"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/scan"
+)
+
+// SplitRanges returns the block-covered time ranges that overlap [mint, maxt] (Unix ms), split at every block boundary
+// and UTC midnight.
+func SplitRanges(blocks catalog.Compacted, mint, maxt int64) (ranges []block.TimeRange) {
+	lists := append(slices.Concat(blocks.Downsampled, blocks.Fallback), blocks.Raw)
+	var cuts []int64
+	for _, manifests := range lists {
+		for _, m := range manifests {
+			if m.From > maxt || m.To <= mint {
+				continue
+			}
+			cuts = append(cuts, m.From, m.To)
+			for at := downsample.IntervalEnd(m.From+1, DayMillis); at < m.To; at += DayMillis {
+				cuts = append(cuts, at)
+			}
+		}
+	}
+	slices.Sort(cuts)
+	cuts = slices.Compact(cuts)
+	for i := 1; i < len(cuts); i++ {
+		tr := block.TimeRange{From: cuts[i-1], To: cuts[i]}
+		covered := slices.ContainsFunc(lists, func(manifests []*block.Manifest) bool { return covering(manifests, tr) != nil })
+		if covered && tr.From <= maxt && tr.To > mint {
+			ranges = append(ranges, tr)
+		}
+	}
+	return ranges
+}
+
+// covering returns the block that contains tr, or nil. The manifests must be sorted and disjoint.
+func covering(manifests []*block.Manifest, tr block.TimeRange) *block.Manifest {
+	i := sort.Search(len(manifests), func(i int) bool { return manifests[i].From > tr.From }) - 1
+	if i < 0 || manifests[i].To < tr.To {
+		return nil
+	}
+	return manifests[i]
+}
+
+// candidates holds the blocks usable for a time range. They all contain the same matching series, and no other block
+// contains more.
+type candidates struct {
+	block.TimeRange
+	raw             *block.Manifest   // nil if expired, or if the stores must read the range
+	downsampled     []*block.Manifest // finest resolution first
+	downsampledOnly bool              // some series' raw samples have expired
+	fallback        bool              // the downsampled blocks may lack backfilled samples
+}
+
+// candidates returns the blocks usable for s. A range is clean if compacted blocks hold all of its samples and no
+// tombstone applies. Otherwise only the stores read it correctly, but they cannot read downsampled blocks.
+func (req *Request) candidates(blocks catalog.Compacted, s block.TimeRange, clean bool) candidates {
+	c, selectors := candidates{TimeRange: s}, req.selectors()
+	var best *block.Manifest // the block with the most series
+	expired := slices.ContainsFunc(selectors, func(matchers []*labels.Matcher) (ok bool) {
+		best, ok = blocks.Expired(s, matchers)
+		return ok
+	})
+	covers := func(m, other *block.Manifest) bool {
+		return !slices.ContainsFunc(selectors, func(matchers []*labels.Matcher) bool { return !m.Covers(other, matchers) })
+	}
+	exceeds := func(m, other *block.Manifest) bool {
+		return covers(m, other) &&
+			slices.ContainsFunc(selectors, func(matchers []*labels.Matcher) bool { return m.Exceeds(other, matchers) })
+	}
+	if !expired {
+		best = &block.Manifest{}
+	}
+	var fallback []*block.Manifest
+	for i := range blocks.Downsampled {
+		m := covering(blocks.Downsampled[i], s)
+		if m == nil || !clean {
+			m = covering(blocks.Fallback[i], s)
+			fallback = append(fallback, m)
+		}
+		// A corrupt monthly block might cover any day, but each day it does cover still has a raw manifest.
+		if m == nil || m.Resolution < 0 && best == nil || !slices.ContainsFunc(selectors, m.MayContain) {
+			continue
+		}
+		if c.downsampled = append(c.downsampled, m); best == nil || exceeds(m, best) {
+			best, c.downsampledOnly = m, true
+		}
+	}
+	c.downsampled = slices.DeleteFunc(c.downsampled, func(m *block.Manifest) bool {
+		return !covers(m, best) || c.downsampledOnly && exceeds(best, m)
+	})
+	current := slices.DeleteFunc(slices.Clone(c.downsampled), func(m *block.Manifest) bool { return slices.Contains(fallback, m) })
+	if c.fallback = c.downsampledOnly && len(current) == 0; !c.fallback {
+		c.downsampled = current
+	}
+	// Raw samples stored under several aliases are merged by the stores.
+	if m := covering(blocks.Raw, s); m != nil && clean && !c.downsampledOnly && len(metricsIn(m, req.metricNames())) < 2 {
+		c.raw = m
+	}
+	return c
+}
+
+// NeedsDownsampled reports whether any of the ranges has matching series whose raw samples have expired. Falling back
+// to the engine would omit them.
+func (req *Request) NeedsDownsampled(blocks catalog.Compacted, ranges []block.TimeRange) bool {
+	return slices.ContainsFunc(ranges, func(s block.TimeRange) bool { return req.candidates(blocks, s, true).downsampledOnly })
+}
+
+// Plan sets req.Ranges by choosing a block for each range from SplitRanges. clean lists the ranges whose samples are
+// all compacted and unaffected by tombstones. For native histograms, Plan also reduces req.Scans to their selectors and
+// functions. It returns annotations for any approximations.
+func (req *Request) Plan(blocks catalog.Compacted, ranges, clean []block.TimeRange) (annos annotations.Annotations) {
+	cands := make([]candidates, len(ranges))
+	downsampledOnly, histograms, matchers := false, false, req.Matchers()
+	for i, s := range ranges {
+		cands[i] = req.candidates(blocks, s, slices.Contains(clean, s))
+		downsampledOnly = downsampledOnly || cands[i].downsampledOnly
+		histograms = histograms ||
+			slices.ContainsFunc(cands[i].downsampled, func(m *block.Manifest) bool { return m.HasHistograms(matchers) })
+	}
+	choose := req.chooseAggregates
+	switch {
+	case histograms:
+		req.Scans, choose = baseScans(req.Scans), req.chooseHistograms
+	case req.usesDistributions(cands):
+		choose = req.chooseDistribution
+	}
+	var chosen []scan.Range
+	for _, c := range cands {
+		if r := choose(c); r.Manifest != nil {
+			r.HAReplicas = r.HasHAReplicas(req.ReplicaLabels)
+			chosen = append(chosen, r)
+			req.annotate(&annos, r, c)
+		}
+	}
+	if !downsampledOnly && !req.worthDownsampling(chosen) {
+		chosen, annos = nil, nil
+		for _, c := range cands {
+			chosen = append(chosen, scan.Range{TimeRange: c.TimeRange, Manifest: c.raw})
+		}
+	}
+	req.Ranges = nil
+	needed := req.columnsFor(chosen)
+	for _, r := range chosen {
+		r.Columns = needed
+		req.Ranges = appendRange(req.Ranges, r)
+	}
+	return annos
+}
+
+// annotate describes how results from r may be inexact. Package pushdown annotates coarse ranges.
+func (req *Request) annotate(annos *annotations.Annotations, r scan.Range, c candidates) {
+	sc := req.Scans[0]
+	if c.fallback {
+		annos.Add(fmt.Errorf("%w: raw samples of %s have expired, and some downsampled data predates "+
+			"a backfill, a deletion or a change to --deduplication.replica-label", annotations.PromQLInfo, block.Selector(sc.Matchers)))
+	}
+	if r.HAReplicas {
+		annos.Add(fmt.Errorf("%w: HA replicas of %s were not deduplicated before raw samples expired; "+
+			"using the replica with the most samples per interval", annotations.PromQLInfo, block.Selector(sc.Matchers)))
+	}
+	if !r.Distributions {
+		return
+	}
+	if sc.isThreshold() {
+		annos.Add(fmt.Errorf("%w: time above or below the threshold for %s is computed from daily value distributions; "+
+			"set max_source_resolution=0s to evaluate each subquery step", annotations.PromQLInfo, sc.Metric))
+	}
+	if req.hasKind(r.Manifest, block.KindEstimated) {
+		annos.Add(fmt.Errorf("%w: the value distribution of %s is estimated on days where "+
+			"backfilled samples overlap expired ones", annotations.PromQLInfo, sc.Metric))
+	}
+	if req.hasKind(r.Manifest, block.KindRounded) {
+		annos.Add(fmt.Errorf("%w: daily value distributions of %s are rounded by up to 0.13%%; "+
+			"set max_source_resolution=0s to read raw samples", annotations.PromQLInfo, sc.Metric))
+	}
+}
+
+// hasKind reports whether m stores the metric or one of its aliases with the given aggregate kind.
+func (req *Request) hasKind(m *block.Manifest, f block.AggregateKind) bool {
+	return slices.ContainsFunc(req.metricNames(), func(name string) bool { return m.Kind(name) == f })
+}
+
+// RawRanges maps time ranges to the raw blocks that cover them.
+func RawRanges(blocks []*block.Manifest, ranges []block.TimeRange) (scanRanges []scan.Range) {
+	for _, s := range ranges {
+		scanRanges = appendRange(scanRanges, scan.Range{TimeRange: s, Manifest: covering(blocks, s)})
+	}
+	return scanRanges
+}
+
+// chooseAggregates returns the coarsest exact resolution. If there is none, it returns the raw block, or the finest
+// resolution if raw samples have expired.
+func (req *Request) chooseAggregates(c candidates) scan.Range {
+	if slices.ContainsFunc(req.Scans, func(sc *Scan) bool { return !sc.supportsAggregates() }) {
+		return scan.Range{TimeRange: c.TimeRange, Manifest: c.raw}
+	}
+	for _, m := range slices.Backward(c.downsampled) {
+		res, ok := downsample.ByWidth(m.Resolution)
+		if !ok { // corrupt block: reading it reports the error
+			return scan.Range{TimeRange: c.TimeRange, Manifest: m}
+		}
+		if exact, needsBoundary := isExact(req.Scans, res, c.TimeRange); exact && !(needsBoundary && m.HasHAReplicas(req.ReplicaLabels)) {
+			return scan.Range{TimeRange: c.TimeRange, Manifest: m, Boundary: needsBoundary}
+		}
+	}
+	if c.downsampledOnly {
+		return scan.Range{TimeRange: c.TimeRange, Manifest: c.downsampled[0], Coarse: true}
+	}
+	return scan.Range{TimeRange: c.TimeRange, Manifest: c.raw}
+}
+
+// columnsFor returns the sorted aggregate columns that the scans need from ranges.
+func (req *Request) columnsFor(scanRanges []scan.Range) (columns []encoding.Column) {
+	var need [encoding.ColumnCount]bool
+	add := func(cond bool, cols ...encoding.Column) {
+		for _, c := range cols {
+			need[c] = need[c] || cond
+		}
+	}
+	for _, r := range scanRanges {
+		if r.Manifest == nil || r.Resolution == 0 || r.Histograms {
+			continue
+		}
+		for _, sc := range req.Scans {
+			add(!r.Distributions, encoding.Count)
+			add(!r.Distributions, AggregateColumns[sc.innermost().FuncName()]...)
+			add(!r.Distributions && r.Coarse && sc.IsInstant(), encoding.First)
+		}
+		add(!r.Distributions && r.Coarse, encoding.FirstTime, encoding.LastTime)
+		add(r.Boundary, encoding.Last, encoding.LastTime) // the last boundary sample is stored in the aggregate
+		add(r.HAReplicas, encoding.Count)
+		// Needed to merge aliases.
+		add(len(req.Aliases) > 0, encoding.Count, encoding.FirstTime, encoding.LastTime)
+		for name := range r.OutOfRange {
+			add(req.Scans[0].Metric == "" || slices.Contains(req.metricNames(), name), encoding.OutOfRange)
+		}
+	}
+	for c, needed := range need {
+		if needed {
+			columns = append(columns, encoding.Column(c))
+		}
+	}
+	return columns
+}
+
+// appendRange appends r unless it has no block. It extends the previous range instead if both are adjacent and read the
+// same files.
+func appendRange(scanRanges []scan.Range, r scan.Range) []scan.Range {
+	if r.Manifest == nil {
+		return scanRanges
+	}
+	if n := len(scanRanges); n > 0 && scanRanges[n-1].TimeRange.To == r.TimeRange.From && sameMode(scanRanges[n-1], r) {
+		last, merged := &scanRanges[n-1], r.Manifest
+		if last.Manifest != r.Manifest {
+			merged = last.Join(r.Manifest)
+		}
+		if merged != nil {
+			last.Manifest, last.TimeRange.To, last.Boundary = merged, r.TimeRange.To, last.Boundary || r.Boundary
+			return scanRanges
+		}
+	}
+	return append(scanRanges, r)
+}
+
+func sameMode(a, b scan.Range) bool {
+	return a.Coarse == b.Coarse && a.HAReplicas == b.HAReplicas
+}
+
+// isExact reports whether res gives the same results as raw samples within s, and whether that requires boundary
+// samples.
+func isExact(scans []*Scan, res downsample.Resolution, s block.TimeRange) (exact, needsBoundary bool) {
+	var innermost []*Scan
+	for _, sc := range scans {
+		innermost = append(innermost, sc.innermost())
+	}
+	return isAligned(innermost, res.Width, res.BoundaryWidth, s)
+}
+
+// isAligned reports whether all selector ranges start and end on multiples of width within s. A range may also start up
+// to boundaryWidth earlier, in which case needsBoundary is true.
+func isAligned(scans []*Scan, width, boundaryWidth int64, s block.TimeRange) (exact, needsBoundary bool) {
+	for _, sc := range scans {
+		endsAligned := allSteps(sc.Steps, sc.Offset, s, width, func(end int64) bool { return end%width == 0 })
+		if !endsAligned {
+			return false, false
+		}
+		if sc.Call == nil {
+			continue
+		}
+		startsAligned := allSteps(sc.Steps, sc.Offset+sc.Range, s, width, func(start int64) bool {
+			rest := downsample.IntervalEnd(start, width) - start
+			needsBoundary = needsBoundary || rest > 0
+			return rest <= boundaryWidth
+		})
+		if !startsAligned {
+			return false, false
+		}
+	}
+	return true, needsBoundary
+}
+
+// allSteps reports whether f holds for each step timestamp, less offset, that falls in s. If the step is a multiple of
+// width, checking one is enough.
+func allSteps(steps Steps, offset int64, s block.TimeRange, width int64, f func(t int64) bool) bool {
+	for step := steps.Ceil(s.From + offset); step < steps.Len(); step++ {
+		t := steps.At(step) - offset
+		if t >= s.To {
+			return true
+		}
+		if !f(t) {
+			return false
+		}
+		if steps.Step%width == 0 {
+			return true
+		}
+	}
+	return true
+}
+
+// worthDownsampling reports whether downsampled blocks cover more than two thirds of the data's time range. Otherwise
+// reading only raw samples is faster, because a mixed read converts each sample to an aggregate.
+func (req *Request) worthDownsampling(scanRanges []scan.Range) bool {
+	if len(scanRanges) == 0 {
+		return false
+	}
+	mint, maxt := req.Bounds()
+	downsampled, raw := int64(0), min(max(0, maxt-scanRanges[len(scanRanges)-1].TimeRange.To), DayMillis) // the current day
+	for _, r := range scanRanges {
+		if length := min(r.TimeRange.To, maxt+1) - max(r.TimeRange.From, mint); r.Resolution > 0 {
+			downsampled += length
+		} else {
+			raw += length
+		}
+	}
+	return downsampled > 2*raw
+}
+
+// AggregateColumns maps each function that can use aggregates to the columns it needs. The empty name stands for an
+// instant selector. Other functions need raw samples.
+var AggregateColumns = map[string][]encoding.Column{
+	"":                  {encoding.Last, encoding.LastTime, encoding.Stale},
+	"avg_over_time":     {encoding.Sum},
+	"changes":           {encoding.First, encoding.Last, encoding.Changes},
+	"count_over_time":   {},
+	"delta":             {encoding.First, encoding.FirstTime, encoding.Last, encoding.LastTime},
+	"first_over_time":   {encoding.First},
+	"increase":          {encoding.First, encoding.FirstTime, encoding.Last, encoding.LastTime, encoding.ResetCorrection},
+	"last_over_time":    {encoding.Last},
+	"max_over_time":     {encoding.Max},
+	"min_over_time":     {encoding.Min},
+	"present_over_time": {},
+	"rate":              {encoding.First, encoding.FirstTime, encoding.Last, encoding.LastTime, encoding.ResetCorrection},
+	"resets":            {encoding.First, encoding.Last, encoding.Resets},
+	"sum_over_time":     {encoding.Sum},
+}
+
+func (s *Scan) supportsAggregates() bool {
+	_, ok := AggregateColumns[s.innermost().FuncName()]
+	return ok
+}
+
+// Granularity returns the smallest interval, in ms, that a downsampled range can distinguish.
+func Granularity(r scan.Range) int64 {
+	if r.Distributions {
+		return DayMillis
+	}
+	return r.Resolution
+}
+
+// baseScans strips each scan down to its selector and function.
+func baseScans(scans []*Scan) (bases []*Scan) {
+	for _, sc := range scans {
+		if sc.base != nil {
+			sc = sc.base
+		}
+		sc := *sc
+		sc.Aggregation = nil // added for absent
+		bases = append(bases, &sc)
+	}
+	return bases
+}
+
+// chooseHistograms chooses a downsampled block for native histograms. Raw histograms are left to the stores.
+func (req *Request) chooseHistograms(c candidates) scan.Range {
+	c.downsampled = slices.DeleteFunc(c.downsampled, func(m *block.Manifest) bool {
+		return m.Resolution > 0 && m.Kind(req.Scans[0].Metric) != block.KindHistogram
+	})
+	unsupported := func(sc *Scan) bool { return sc.FuncName() == "changes" } // needs every sample
+	if c.raw = nil; len(c.downsampled) == 0 || len(req.Aliases) > 0 || slices.ContainsFunc(req.Scans, unsupported) {
+		return scan.Range{}
+	}
+	r := req.chooseAggregates(c)
+	r.Boundary, r.Histograms = false, true
+	return r
+}

@@ -1,0 +1,37 @@
+package pushdown
+
+import (
+	"slices"
+
+	"github.com/varvedb/varve/blocks/encoding"
+)
+
+// Downsampling normally follows deduplication. If a replica label is configured after the raw samples have expired,
+// each HA replica has its own aggregates, which cannot be merged. The replica with the most samples then wins each
+// interval.
+
+// dedup deduplicates the aggregates of two HA replicas, stored in [start, mid) and from mid on.
+func (w *aggregates) dedup(start, mid int) {
+	counts := w.Columns[encoding.Count]
+	w.drop(mid, func(i int) bool {
+		k, found := slices.BinarySearch(w.starts[start:mid], w.starts[i])
+		if k += start; found && counts[i] > counts[k] {
+			for _, c := range w.active {
+				w.Columns[c][k] = w.Columns[c][i]
+			}
+		}
+		return found
+	})
+}
+
+// dedupDays does the same for daily distributions, in place.
+func dedupDays(days []distDay) []distDay {
+	samples, best := map[[2]int64]int64{}, map[int64][2]int64{} // by time and replica; by time
+	for _, d := range days {
+		replica := [2]int64{d.time, int64(d.row)}
+		if samples[replica] += d.samples; samples[replica] > samples[best[d.time]] {
+			best[d.time] = replica
+		}
+	}
+	return slices.DeleteFunc(days, func(d distDay) bool { return best[d.time][1] != int64(d.row) })
+}

@@ -1,0 +1,42 @@
+package quorum
+
+import (
+	"sync"
+	"time"
+)
+
+const (
+	slowTTL      = 30 * time.Second       // how long a member stays marked as slow
+	shortTimeout = 100 * time.Millisecond // timeout for slow and suspect members
+)
+
+// timeouts tracks per-member read timeouts, which are shorter for recently slow members. It is safe for concurrent use.
+type timeouts struct {
+	base time.Duration
+	slow sync.Map // member name -> time.Time when it was last slow
+}
+
+func newTimeouts(base time.Duration) *timeouts { return &timeouts{base: base} }
+
+func (t *timeouts) get(name string) time.Duration {
+	if t.isSlow(name) {
+		return t.short()
+	}
+	return t.base
+}
+
+func (t *timeouts) short() time.Duration { return min(shortTimeout, t.base) }
+
+// isSlow reports whether the member was slow recently and has not responded in time since.
+func (t *timeouts) isSlow(name string) bool {
+	at, ok := t.slow.Load(name)
+	return ok && time.Since(at.(time.Time)) < slowTTL
+}
+
+func (t *timeouts) markHealthy(name string) {
+	if _, ok := t.slow.Load(name); ok { // avoid a write in the common case
+		t.slow.Delete(name)
+	}
+}
+
+func (t *timeouts) markSlow(name string) { t.slow.Store(name, time.Now()) }

@@ -1,0 +1,45 @@
+package querier
+
+import (
+	"context"
+	"time"
+)
+
+// RequestOptions are per-request settings. They travel in the context because Prometheus' API and engine sit between
+// the HTTP handler and the querier. The zero value gives the default behavior.
+type RequestOptions struct {
+	// NoDedup returns HA replicas as separate series.
+	NoDedup bool
+	// NoAliases disables metric aliases.
+	NoAliases bool
+	// NoWarnings indicates that the response cannot carry warnings, so an unavailable bucket must fail the request.
+	NoWarnings bool
+	// MaxResolution is the coarsest resolution to read. Nil allows all resolutions; zero allows only raw samples.
+	MaxResolution *time.Duration
+	// OnError, if set, is called with each store error. It must be safe for concurrent use.
+	OnError func(context.Context, error)
+}
+
+type requestOptionsKey struct{}
+
+// WithRequestOptions returns a context that applies opts to the queries run with it.
+func WithRequestOptions(ctx context.Context, opts RequestOptions) context.Context {
+	return context.WithValue(ctx, requestOptionsKey{}, opts)
+}
+
+func requestOptions(ctx context.Context) RequestOptions {
+	opts, _ := ctx.Value(requestOptionsKey{}).(RequestOptions)
+	return opts
+}
+
+func reportError(ctx context.Context, err error) {
+	if onError := requestOptions(ctx).OnError; onError != nil {
+		onError(ctx, err)
+	}
+}
+
+func withoutDedup(ctx context.Context) context.Context {
+	opts := requestOptions(ctx)
+	opts.NoDedup = true
+	return WithRequestOptions(ctx, opts)
+}
