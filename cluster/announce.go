@@ -28,7 +28,7 @@ func (r *registration) prepareSlots(active bool) (slots.Set, error) {
 	if !active {
 		return slots.All(), nil
 	}
-	announced, held := r.ingester.Announced(), r.requiredSlots()
+	announced, held := r.ingester.AnnouncedSlots(), r.requiredSlots()
 	if since := r.activeSince.Load(); since != nil && r.cfg.Now().Sub(*since) < state.HandoverPeriod {
 		held = held.Union(announced) // Ownership may not have converged yet.
 	}
@@ -50,13 +50,13 @@ func (r *registration) announce(s slots.Set) error {
 			return fmt.Errorf("persist announced slots: %w", err)
 		}
 	}
-	r.ingester.Announce(s, r.cfg.Now().Add(r.cfg.propagationDelay()))
+	r.ingester.AnnounceSlots(s, r.cfg.Now().Add(r.cfg.propagationDelay()))
 	return nil
 }
 
 // awaitPropagation blocks until queriers have had time to read the announced slots.
 func (r *registration) awaitPropagation(ctx context.Context) error {
-	return sleep(ctx, r.ingester.AnnouncedIn())
+	return sleep(ctx, r.ingester.AnnouncementDelay())
 }
 
 // restoreAnnounced loads the announced slots from disk at startup.
@@ -70,7 +70,7 @@ func (r *registration) restoreAnnounced() {
 		const mtimeLag = 10 * time.Millisecond // File times lag by up to one kernel tick.
 		from = from.Add(r.cfg.propagationDelay() - max(0, time.Since(info.ModTime())-mtimeLag))
 	}
-	r.ingester.Announce(stored, from)
+	r.ingester.AnnounceSlots(stored, from)
 }
 
 // readAnnounced returns the empty set if file does not exist.

@@ -130,7 +130,7 @@ func TestPartitionWithStaleRegistry(t *testing.T) {
 	heldSlots := func(numDown int, after time.Duration) int {
 		c.clockOffset += after
 		c.updateViews(snapshot(numDown))
-		return c.current.Load().read.Members[0].Holds.Len()
+		return c.current.Load().read.Members[0].Held.Len()
 	}
 	require.Less(t, heldSlots(1, 0), slots.Count)
 	require.Less(t, heldSlots(1, time.Minute), slots.Count, "one unreachable ingester cannot form a quorum")

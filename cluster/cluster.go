@@ -95,7 +95,7 @@ func New(cfg Config, opts Options) (*Cluster, error) {
 	}
 	c.lastSync.Store(&registrySync{})
 	initial := state.Initial(cfg.ReplicationFactor)
-	c.current.Store(&views{State: *initial, write: &replicate.View{Owners: initial.Owners}, read: &quorum.View{Fault: errors.New("cluster state not initialized")}})
+	c.current.Store(&views{State: *initial, write: &replicate.View{Owners: initial.Owners}, read: &quorum.View{Err: errors.New("cluster state not initialized")}})
 	if c.ingester != nil {
 		c.registration = newRegistration(c)
 	}
@@ -249,8 +249,8 @@ func (c *Cluster) updateMeta(change func(*gossip.Meta)) error {
 	if c.ingester == nil {
 		return c.gossip.Update(change)
 	}
-	held, pending, lost := c.ingester.Held(), uint16(min(c.ingester.Pending(), math.MaxUint16)), c.registration.lost.Load() != nil
-	readOnly := c.readOnly.Update(c.ingester.DiskFault() != nil, c.cfg.Now())
+	held, pending, lost := c.ingester.HeldSlots(), uint16(min(c.ingester.PendingUploads(), math.MaxUint16)), c.registration.lost.Load() != nil
+	readOnly := c.readOnly.Update(c.ingester.DiskErr() != nil, c.cfg.Now())
 	return c.gossip.Update(func(s *gossip.Meta) {
 		s.Held, s.Pending, s.DataLoss, s.ReadOnly = held, pending, lost, readOnly
 		change(s)
@@ -325,9 +325,9 @@ func (c *Cluster) Err() error { return c.conflictErr() }
 // SetIngesterHooks connects an ingester's callbacks to its Cluster. The ingester has to be created first, so the
 // callbacks look the Cluster up through get, which must return it by the time the ingester starts.
 func SetIngesterHooks(opts *ingester.Options, get func() *Cluster) {
-	opts.HeldGrew = func() { get().refreshViews() }
-	opts.Damaged = func() error { return get().registration.reportCorruption() }
-	opts.Owned = func() slots.Set { return get().ownedSlots() }
-	opts.Elsewhere = func() slots.Set { return get().slotsHeldByPeers() }
-	opts.LowerFloor = func(ctx context.Context, oldest int64) error { return get().registration.lowerWatermark(ctx, oldest) }
+	opts.OnSlotAdded = func() { get().refreshViews() }
+	opts.OnDataLoss = func() error { return get().registration.reportCorruption() }
+	opts.OwnedSlots = func() slots.Set { return get().ownedSlots() }
+	opts.PeerSlots = func() slots.Set { return get().slotsHeldByPeers() }
+	opts.LowerWatermark = func(ctx context.Context, oldest int64) error { return get().registration.lowerWatermark(ctx, oldest) }
 }

@@ -39,10 +39,10 @@ func newMember(t *testing.T) *testMember {
 	c := &testMember{bucket: &swappableBucket{objstore.NewInMemBucket()}}
 	memberCfg := &Config{NodeName: "i", Roles: gossip.Ingester, Dir: t.TempDir(), ReplicationFactor: 3, FastGossip: true}
 	memberCfg.Now = func() time.Time { return time.Now().Add(c.clockOffset) }
-	i, err := ingester.New(cfg, ingester.Options{Bucket: objstore.NewInMemBucket(), Logger: log, Now: memberCfg.Now, Slots: &keys, LowerFloor: func(ctx context.Context, oldest int64) error { return c.registration.lowerWatermark(ctx, oldest) }})
+	i, err := ingester.New(cfg, ingester.Options{Bucket: objstore.NewInMemBucket(), Logger: log, Now: memberCfg.Now, SlotKeys: &keys, LowerWatermark: func(ctx context.Context, oldest int64) error { return c.registration.lowerWatermark(ctx, oldest) }})
 	require.NoError(t, err)
 	require.NoError(t, i.Start(context.Background()))
-	i.SetFloor(0) // A new ingester has no watermark.
+	i.SetWatermark(0) // A new ingester has no watermark.
 	t.Cleanup(func() { require.NoError(t, i.Close()) })
 
 	gossipCfg := gossip.DefaultConfig()
@@ -71,8 +71,8 @@ func (c *testMember) writeAt(tenant string, at time.Time) error {
 func (c *testMember) send(ctx context.Context, tenant string, at time.Time) error {
 	b := &series.Batch{Samples: []series.Sample{{T: at.UnixMilli(), V: 1}}}
 	b.Entries = []series.Entry{{Labels: seriesX, Samples: series.Range{To: 1}}}
-	var res series.Appended
-	return errors.Join(c.ingester.Append(ctx, tenant, b, &res), res.ShedBy)
+	var res series.AppendResult
+	return errors.Join(c.ingester.Append(ctx, tenant, b, &res), res.ShedErr)
 }
 
 // awaitState returns the first gossiped metadata with the wanted state.
@@ -95,7 +95,7 @@ func (c *testMember) awaitState(t *testing.T, want gossip.State) gossip.Meta {
 func TestActiveStateIncludesHeldSlots(t *testing.T) {
 	c := newMember(t)
 	require.NoError(t, c.write())
-	held := c.ingester.Held()
+	held := c.ingester.HeldSlots()
 	require.Equal(t, 1, held.Len())
 	initial := c.awaitState(t, gossip.Starting).Held
 	require.True(t, initial.Empty())
@@ -147,7 +147,7 @@ func TestCheckDiscovery(t *testing.T) {
 	me, other := ingesterMember("me", true, gossip.Active, noon), ingesterMember("other", true, gossip.Starting, noon)
 	querier, dead := ingesterMember("querier", true, gossip.Active, noon), ingesterMember("other", false, gossip.Active, noon)
 	querier.Roles = gossip.Querier
-	unread, ingesters := &quorum.View{Fault: errors.New("the registry was not read")}, &quorum.View{Members: make([]quorum.Member, 1)}
+	unread, ingesters := &quorum.View{Err: errors.New("the registry was not read")}, &quorum.View{Members: make([]quorum.Member, 1)}
 	writable, down := []slots.Member{{Name: "x"}}, []slots.Member{{Name: "x", Down: true}}
 	for name, s := range map[string]struct {
 		roles   gossip.Role

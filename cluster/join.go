@@ -149,12 +149,12 @@ func (c *Cluster) ReadyForNext() error {
 // wrong gossip key or join address, it never sees any of the registered ingesters.
 func (c *Cluster) checkDiscovery() error {
 	v := c.current.Load()
-	unread := v.read.Fault != nil
+	unread := v.read.Err != nil
 	switch {
 	case v.BucketErr != nil:
 		return v.BucketErr
 	case unread && (c.cfg.Roles.Has(gossip.Querier) || c.firstContact.Load() == nil && !c.isAlone()):
-		return series.Errorf(series.Unavailable, "member is starting: %w", v.read.Fault)
+		return series.Errorf(series.Unavailable, "member is starting: %w", v.read.Err)
 	case len(v.OtherIngesters) > 0 && c.firstContact.Load() == nil && !c.isAlone():
 		return clusterNotFoundError(v.OtherIngesters)
 	case c.cfg.Roles.Has(gossip.Distributor) && !c.sawWritable.Load():

@@ -96,7 +96,7 @@ func (c *Cluster) flushToBucket(ctx context.Context) error {
 			break
 		}
 	}
-	if quarantined, err := c.ingester.SetAside(); len(quarantined) > 0 || err != nil {
+	if quarantined, err := c.ingester.Quarantined(); len(quarantined) > 0 || err != nil {
 		c.log.Warn("quarantined data was not uploaded, keep it if other replicas may be missing", "dirs", quarantined, "err", err)
 	}
 	return nil
@@ -124,7 +124,7 @@ func (c *Cluster) awaitRecovery(ctx context.Context) error {
 func (c *Cluster) abortLeave() error {
 	c.registration.invalidate() // The entry may have been removed.
 	c.deregistered.Store(false)
-	c.ingester.TakeWrites()
+	c.ingester.ResumeWrites()
 	return c.gossip.Update(func(s *gossip.Meta) {
 		if s.State == gossip.Leaving { // Otherwise the process is shutting down.
 			s.State = gossip.Active

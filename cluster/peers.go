@@ -76,10 +76,10 @@ const minCloseDelay = time.Minute
 // remoteIngester adapts a remote.Client to replicate.Ingester.
 type remoteIngester struct{ *remote.Client }
 
-func (r remoteIngester) Begin(tenant string, b *series.Batch) replicate.Call {
-	return r.Client.Begin(tenant, b)
+func (r remoteIngester) NewCall(tenant string, b *series.Batch) replicate.Call {
+	return r.Client.NewCall(tenant, b)
 }
 
-func (r remoteIngester) Again(tenant string, b *series.Batch, entries []int) replicate.Call {
-	return r.Client.Again(tenant, b, entries)
+func (r remoteIngester) NewRetryCall(tenant string, b *series.Batch, entries []int) replicate.Call {
+	return r.Client.NewRetryCall(tenant, b, entries)
 }

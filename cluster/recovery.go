@@ -56,7 +56,7 @@ func (c *Cluster) uploadForRecovery(ctx context.Context, losses []state.Loss) er
 	if err := sleep(ctx, c.cfg.maxWriteDelay()); err != nil {
 		return err
 	}
-	if err := c.ingester.Copy(ctx); err != nil {
+	if err := c.ingester.UploadSnapshot(ctx); err != nil {
 		return err
 	}
 	uploads := map[string]int64{}

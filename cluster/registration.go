@@ -86,7 +86,7 @@ func (r *registration) needsWrite() bool {
 	if r.written.Load() == nil {
 		return true
 	}
-	missing := r.requiredSlots().Without(r.ingester.Announced())
+	missing := r.requiredSlots().Without(r.ingester.AnnouncedSlots())
 	return !missing.Empty()
 }
 
@@ -107,7 +107,7 @@ func (r *registration) hasStaleSlots() bool {
 
 // requiredSlots returns the slots for which the ingester has samples or may soon receive some.
 func (r *registration) requiredSlots() slots.Set {
-	return r.ingester.Held().Union(r.current.Load().IncomingSlots(r.cfg.NodeName))
+	return r.ingester.HeldSlots().Union(r.current.Load().IncomingSlots(r.cfg.NodeName))
 }
 
 // writeEntry stores the entry with the current watermark.
@@ -165,7 +165,7 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 		return err
 	}
 	r.watermark.Store(watermark)
-	r.ingester.SetFloor(watermark)
+	r.ingester.SetWatermark(watermark)
 	if active {
 		r.written.Store(&held)
 		r.writtenAt = cfg.Now()

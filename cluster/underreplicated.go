@@ -31,7 +31,7 @@ func (r *registration) reportHostCrash(ctx context.Context) {
 	if err == nil && crashed {
 		r.log.Warn("host crash detected, unsynced WAL records may be missing")
 		writeCtx, cancel := context.WithTimeout(ctx, 10*time.Second)
-		err = r.cfg.markUnderReplicated(writeCtx, r.bucket, r.cfg.NodeName, r.ingester.Announced())
+		err = r.cfg.markUnderReplicated(writeCtx, r.bucket, r.cfg.NodeName, r.ingester.AnnouncedSlots())
 		cancel()
 		if err == nil {
 			err = sleep(ctx, r.cfg.propagationDelay())

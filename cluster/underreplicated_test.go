@@ -15,7 +15,7 @@ import (
 func TestUnderReplicatedAfterHostCrash(t *testing.T) {
 	t.Parallel()
 	c, ctx := newMember(t), t.Context()
-	c.ingester.Announce(slots.Of(1, 2), time.Time{})
+	c.ingester.AnnounceSlots(slots.Of(1, 2), time.Time{})
 	markers := func() []registry.Entry {
 		entries, err := registry.NewReader(c.bucket).List(ctx)
 		require.NoError(t, err)

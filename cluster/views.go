@@ -26,12 +26,12 @@ func (c *Cluster) ReadView() *quorum.View { return c.current.Load().read }
 
 // HoldsSince returns the time since which the current ingesters hold every acknowledged sample, subject to their local
 // retention. Earlier samples may exist only in the bucket.
-func (c *Cluster) HoldsSince() time.Time { return c.current.Load().CompleteSince }
+func (c *Cluster) CompleteSince() time.Time { return c.current.Load().CompleteSince }
 
 // OwnsCompaction reports whether the compaction job with the given key is assigned to this member. While members' views
 // differ, a job may briefly have two owners or none.
 func (c *Cluster) OwnsCompaction(key string) bool {
-	return c.current.Load().Compactors.Of(key) == c.cfg.NodeName
+	return c.current.Load().Compactors.Owner(key) == c.cfg.NodeName
 }
 
 // viewLoop rebuilds the views whenever their inputs change.
@@ -86,7 +86,7 @@ func (c *Cluster) updateViews(s *gossip.Snapshot) {
 	c.connect(s, next.Replicas)
 	c.current.Store(&views{State: *next, write: c.buildWriteView(next), read: c.buildReadView(next)})
 	if c.ingester != nil {
-		c.ingester.NoteOwned()
+		c.ingester.OwnershipChanged()
 		if c.registration.needsWrite() {
 			notify(c.rewrite)
 		}
@@ -110,25 +110,25 @@ func (c *Cluster) buildWriteView(s *state.State) *replicate.View {
 
 func (c *Cluster) buildReadView(s *state.State) *quorum.View {
 	cfg := c.cfg.stateConfig()
-	v := &quorum.View{ReplicationFactor: c.cfg.ReplicationFactor, InBucket: c.inBucket, Fault: s.BucketErr, Sure: func() bool { return s.AllowsMinimalReads(cfg, c.cfg.Now()) }}
+	v := &quorum.View{ReplicationFactor: c.cfg.ReplicationFactor, InBucket: c.inBucket, Err: s.BucketErr, Current: func() bool { return s.AllowsMinimalReads(cfg, c.cfg.Now()) }}
 	if s.RegistryReadAt.IsZero() {
-		v.Fault = errors.New("registry has not been read yet")
+		v.Err = errors.New("registry has not been read yet")
 	}
 	for _, r := range s.Replicas {
-		m := quorum.Member{Name: r.Name, Holds: r.Held, Lost: r.Lost, Newest: r.MaxMissingTime, Fault: r.Reason, Doubted: r.Suspect}
+		m := quorum.Member{Name: r.Name, Held: r.Held, Lost: r.Lost, MaxMissingTime: r.MaxMissingTime, Reason: r.Reason, Suspect: r.Suspect}
 		if member := s.Gossip.Get(r.Name); member != nil {
 			m.Zone = member.Zone
 		}
 		if p := c.peers[r.Name]; p != nil && r.GRPC != "" {
-			m.Ingester, m.Fault = p.store, ""
+			m.Ingester, m.Reason = p.store, ""
 			if !r.Lost.Empty() {
-				m.Recovered, m.Fault = s.RecoveryStatus(&r, cfg)
+				m.Recovered, m.Reason = s.RecoveryStatus(&r, cfg)
 			}
-		} else if m.Fault == "" {
-			m.Fault = "no valid gRPC address"
+		} else if m.Reason == "" {
+			m.Reason = "no valid gRPC address"
 		}
 		if m.Ingester == nil && !r.Unreachable {
-			m.Newest = 0 // The ingester is alive and may accept samples at any time.
+			m.MaxMissingTime = 0 // The ingester is alive and may accept samples at any time.
 		}
 		v.Members = append(v.Members, m)
 	}

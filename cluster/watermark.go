@@ -22,9 +22,9 @@ func (r *registration) restoreWatermark(e *registry.Entry) {
 	if e != nil {
 		published = e.Watermark
 	}
-	r.watermark.Store(max(0, min(published, r.ingester.NextFloor()))) // The disk may have been replaced.
+	r.watermark.Store(max(0, min(published, r.ingester.NextWatermark()))) // The disk may have been replaced.
 	// The previous process's last write may still be in flight, so enforce the highest watermark it could contain.
-	r.ingester.SetFloor(max(published, r.cfg.Now().Add(-ingester.FloorAge).UnixMilli()))
+	r.ingester.SetWatermark(max(published, r.cfg.Now().Add(-ingester.WatermarkAge).UnixMilli()))
 }
 
 // raiseWatermark publishes a higher watermark if one is available, typically once an hour.
@@ -32,15 +32,15 @@ func (r *registration) raiseWatermark(ctx context.Context) error {
 	if r.deregistered.Load() || !r.isActive() {
 		return nil
 	}
-	next := r.ingester.NextFloor()
-	if next <= r.watermark.Load() || !r.ingester.PromiseFloor(next) {
+	next := r.ingester.NextWatermark()
+	if next <= r.watermark.Load() || !r.ingester.TryRaiseWatermark(next) {
 		return nil
 	}
 	if err := r.writeLock.Acquire(ctx, 1); err != nil {
 		return err
 	}
 	defer r.writeLock.Release(1)
-	return r.writeLocked(ctx, min(next, r.ingester.Floor())) // It may have been lowered concurrently.
+	return r.writeLocked(ctx, min(next, r.ingester.Watermark())) // It may have been lowered concurrently.
 }
 
 const lowerWatermarkTimeout = 10 * time.Second
@@ -57,7 +57,7 @@ func (r *registration) lowerWatermark(ctx context.Context, oldest int64) error {
 		return fmt.Errorf("wait for registry write: %w", err)
 	}
 	defer r.writeLock.Release(1)
-	if watermark := r.ingester.Floor(); watermark <= 0 || oldest >= watermark {
+	if watermark := r.ingester.Watermark(); watermark <= 0 || oldest >= watermark {
 		return nil // Already lowered by another request.
 	}
 	if r.deregistered.Load() {

@@ -31,7 +31,7 @@ func (c *testMember) entry(t *testing.T) *registry.Entry {
 func TestWatermarkLoweredBeforeOldSample(t *testing.T) {
 	t.Parallel()
 	c, ctx := newMember(t), t.Context()
-	c.ingester.SetFloor(1 << 62)
+	c.ingester.SetWatermark(1 << 62)
 	require.ErrorContains(t, c.writeAt("a", time.Now()), "joining", "the previous watermark is not loaded yet")
 	require.NoError(t, c.ensureRegistered(ctx))
 	require.NoError(t, c.markActive())
@@ -39,16 +39,16 @@ func TestWatermarkLoweredBeforeOldSample(t *testing.T) {
 	require.Zero(t, c.entry(t).Watermark)
 	require.NoError(t, c.registration.raiseWatermark(ctx))
 	watermark := c.entry(t).Watermark
-	require.Equal(t, c.ingester.NextFloor(), watermark)
+	require.Equal(t, c.ingester.NextWatermark(), watermark)
 	require.Positive(t, watermark)
 
 	// The watermark survives a restart.
-	c.ingester.SetFloor(1 << 62)
+	c.ingester.SetWatermark(1 << 62)
 	c.registration.watermark.Store(0)
 	require.NoError(t, c.ensureRegistered(ctx))
-	require.Greater(t, c.ingester.Floor(), watermark, "a higher watermark may be in flight")
+	require.Greater(t, c.ingester.Watermark(), watermark, "a higher watermark may be in flight")
 	require.NoError(t, c.registration.writeEntry(ctx))
-	require.Equal(t, watermark, c.ingester.Floor())
+	require.Equal(t, watermark, c.ingester.Watermark())
 	require.Equal(t, watermark, c.entry(t).Watermark)
 
 	healthy := c.bucket.Bucket
@@ -76,7 +76,7 @@ func TestWatermarkUnknownAfterRestart(t *testing.T) {
 	require.NoError(t, c.ensureRegistered(ctx))
 	require.NoError(t, c.markActive())
 	require.NoError(t, c.writeAt("a", time.Now()))
-	require.Error(t, c.writeAt("b", time.Now().Add(-ingester.FloorAge-time.Minute)))
+	require.Error(t, c.writeAt("b", time.Now().Add(-ingester.WatermarkAge-time.Minute)))
 }
 
 type failingBucket struct{ objstore.Bucket }
@@ -128,7 +128,7 @@ func TestWatermarkDelayedWrite(t *testing.T) {
 		c.registration.generation = 0
 		require.NoError(t, c.ensureRegistered(ctx))
 		require.NoError(t, c.registration.writeEntry(ctx))
-		c.ingester.SetFloor(time.Now().UnixMilli())
+		c.ingester.SetWatermark(time.Now().UnixMilli())
 	}
 }
 

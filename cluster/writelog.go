@@ -23,13 +23,13 @@ func newLoggingIngester(name string, i replicate.Ingester, log *slog.Logger) *lo
 }
 
 // Begin implements replicate.Ingester.
-func (w *loggingIngester) Begin(tenant string, b *series.Batch) replicate.Call {
-	return loggingCall{w.Ingester.Begin(tenant, b), w}
+func (w *loggingIngester) NewCall(tenant string, b *series.Batch) replicate.Call {
+	return loggingCall{w.Ingester.NewCall(tenant, b), w}
 }
 
 // Again implements replicate.Ingester.
-func (w *loggingIngester) Again(tenant string, b *series.Batch, entries []int) replicate.Call {
-	return loggingCall{w.Ingester.Again(tenant, b, entries), w}
+func (w *loggingIngester) NewRetryCall(tenant string, b *series.Batch, entries []int) replicate.Call {
+	return loggingCall{w.Ingester.NewRetryCall(tenant, b, entries), w}
 }
 
 type loggingCall struct {

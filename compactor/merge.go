@@ -69,7 +69,7 @@ func (c *Compactor) merge(
 	}
 	// Deduplication near the day's boundaries depends on samples in the adjacent blocks.
 	in.ReplicaLabels, in.KeepReplicaLabels = replicaLabels, nil
-	from, to := dedup.Around(j.From, j.To-1, in.Now)
+	from, to := dedup.ReadRange(j.From, j.To-1, in.Now)
 	adjacent := slices.DeleteFunc(slices.Clone(live), func(m *block.Manifest) bool {
 		return m.From > to || m.To <= from || m.From < j.To && m.To > j.From
 	})

@@ -213,8 +213,8 @@ func (e *cacheEntry) touch() {
 }
 
 // guess returns the entry's run as a cursor expects it.
-func (e *cacheEntry) guess() remotewrite.Guess {
-	return remotewrite.Guess{Before: e.rest.raw[:e.rest.at], Name: e.name.raw, After: e.rest.raw[e.rest.at:]}
+func (e *cacheEntry) guess() remotewrite.Prediction {
+	return remotewrite.Prediction{Before: e.rest.raw[:e.rest.at], Name: e.name.raw, After: e.rest.raw[e.rest.at:]}
 }
 
 // is tells whether the entry is run's.

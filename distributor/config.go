@@ -36,21 +36,21 @@ type Config struct {
 
 	// MaxLabels bounds the labels of a series, the metric name included. A DCGM
 	// exporter on Kubernetes passes 30.
-	MaxLabels int
+	MaxLabelNamesPerSeries int
 	// MaxLabelNameBytes bounds a label name, MaxLabelValueBytes a label value,
 	// both in bytes. The metric name counts as a value.
-	MaxLabelNameBytes  int
-	MaxLabelValueBytes int
+	MaxLabelNameLength  int
+	MaxLabelValueLength int
 
 	// FutureTolerance is how far ahead of this machine's clock a timestamp may be.
-	FutureTolerance time.Duration
+	CreationGracePeriod time.Duration
 
 	// SampleRate limits each tenant's samples per second on average, SampleBurst
 	// is what it may take at once; both are for all distributors together, see ShareRate. A rate
 	// of 0 means no limit. A request is let in whole while the tenant is not in debt, so that none
 	// is too large to ever pass.
-	SampleRate  float64
-	SampleBurst int
+	IngestionRate      float64
+	IngestionBurstSize int
 
 	// RetrySeriesLimit answers 429 instead of 400 where series are refused for the tenant's
 	// limit: for senders that are to keep them until somebody raised it.
@@ -84,25 +84,25 @@ type Config struct {
 // DefaultConfig returns the configuration of the single binary.
 func DefaultConfig() Config {
 	return Config{
-		DefaultTenant:        tenant.Default,
-		MaxBodyBytes:         16 << 20,
-		MaxDecodedBytes:      32 << 20,
-		MaxRequestBytes:      256 << 20,
-		MaxInflightBytes:     1 << 30,
-		BodyPause:            10 * time.Second,
-		BodyTime:             2 * time.Minute,
-		RetryAfter:           5 * time.Second,
-		MaxLabels:            256,
-		MaxLabelNameBytes:    1024,
-		MaxLabelValueBytes:   8 << 10,
-		FutureTolerance:      10 * time.Minute,
-		Exemplars:            true,
-		MaxMetadataHelpBytes: 1024,
-		MaxMetadataFamilies:  20_000,
-		CacheSeries:          2_000_000,
-		CacheBytes:           1 << 30,
-		TenantIdle:           time.Hour,
-		MaxTenants:           10_000,
+		DefaultTenant:          tenant.Default,
+		MaxBodyBytes:           16 << 20,
+		MaxDecodedBytes:        32 << 20,
+		MaxRequestBytes:        256 << 20,
+		MaxInflightBytes:       1 << 30,
+		BodyPause:              10 * time.Second,
+		BodyTime:               2 * time.Minute,
+		RetryAfter:             5 * time.Second,
+		MaxLabelNamesPerSeries: 256,
+		MaxLabelNameLength:     1024,
+		MaxLabelValueLength:    8 << 10,
+		CreationGracePeriod:    10 * time.Minute,
+		Exemplars:              true,
+		MaxMetadataHelpBytes:   1024,
+		MaxMetadataFamilies:    20_000,
+		CacheSeries:            2_000_000,
+		CacheBytes:             1 << 30,
+		TenantIdle:             time.Hour,
+		MaxTenants:             10_000,
 		PromoteResourceAttributes: []string{
 			"host.name", "k8s.node.name", "k8s.cluster.name", "k8s.namespace.name", "k8s.pod.name",
 		},
@@ -127,9 +127,9 @@ func (c Config) Validate() error {
 		{"body pause", int64(c.BodyPause)},
 		{"body time", int64(c.BodyTime)},
 		{"retry after", int64(c.RetryAfter)},
-		{"max labels", int64(c.MaxLabels)},
-		{"max label name bytes", int64(c.MaxLabelNameBytes)},
-		{"max label value bytes", int64(c.MaxLabelValueBytes)},
+		{"max labels", int64(c.MaxLabelNamesPerSeries)},
+		{"max label name bytes", int64(c.MaxLabelNameLength)},
+		{"max label value bytes", int64(c.MaxLabelValueLength)},
 		{"max metadata help bytes", int64(c.MaxMetadataHelpBytes)},
 		{"max metadata families", int64(c.MaxMetadataFamilies)},
 		{"cache series", int64(c.CacheSeries)},
@@ -142,18 +142,18 @@ func (c Config) Validate() error {
 		}
 	}
 	switch {
-	case c.FutureTolerance < 0:
-		return series.Errorf(series.Invalid, "distributor: future tolerance is %s, must not be negative", c.FutureTolerance)
+	case c.CreationGracePeriod < 0:
+		return series.Errorf(series.Invalid, "distributor: future tolerance is %s, must not be negative", c.CreationGracePeriod)
 	case c.MaxDecodedBytes > 1<<31-1:
 		return series.Errorf(series.Invalid, "distributor: max decoded bytes is %d, at most %d is possible", c.MaxDecodedBytes, 1<<31-1)
 	case c.MaxRequestBytes < c.MaxDecodedBytes:
 		return series.Errorf(series.Invalid, "distributor: max request bytes (%d) is below max decoded bytes (%d)", c.MaxRequestBytes, c.MaxDecodedBytes)
 	case c.MaxInflightBytes < c.oneRequest():
 		return series.Errorf(series.Invalid, "distributor: max in-flight bytes (%d) is below the %d that one request may take with max body bytes %d and max decoded bytes %d", c.MaxInflightBytes, c.oneRequest(), c.MaxBodyBytes, c.MaxDecodedBytes)
-	case c.SampleRate < 0:
-		return series.Errorf(series.Invalid, "distributor: sample rate is %g, must not be negative", c.SampleRate)
-	case c.SampleRate > 0 && c.SampleBurst < 1:
-		return series.Errorf(series.Invalid, "distributor: sample burst is %d, must be positive where a rate is set", c.SampleBurst)
+	case c.IngestionRate < 0:
+		return series.Errorf(series.Invalid, "distributor: sample rate is %g, must not be negative", c.IngestionRate)
+	case c.IngestionRate > 0 && c.IngestionBurstSize < 1:
+		return series.Errorf(series.Invalid, "distributor: sample burst is %d, must be positive where a rate is set", c.IngestionBurstSize)
 	case slices.Contains(c.PromoteResourceAttributes, ""):
 		return series.Errorf(series.Invalid, "distributor: a promoted resource attribute is empty")
 	}
@@ -161,13 +161,13 @@ func (c Config) Validate() error {
 }
 
 // CachedSeries is how many series of one tenant the label cache can hold.
-func (c *Config) CachedSeries() int {
+func (c *Config) MaxCachedSeries() int {
 	return int(min(int64(c.CacheSeries), c.CacheBytes/entryOverhead))
 }
 
 // FitRequests lowers what one request may take, down to its decoded size, to what may be in
 // flight.
-func (c *Config) FitRequests() {
+func (c *Config) ClampRequestLimits() {
 	if over := c.oneRequest() - c.MaxInflightBytes; over > 0 {
 		c.MaxRequestBytes = max(c.MaxRequestBytes-int(over+1)/2, c.MaxDecodedBytes)
 	}

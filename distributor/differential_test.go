@@ -109,17 +109,17 @@ func judgeLabels(c Config, l [][2]string) (labels.Labels, series.Reason) {
 		switch {
 		case p[0] == "":
 			return labels.EmptyLabels(), series.ReasonEmptyLabelName
-		case len(p[0]) > c.MaxLabelNameBytes:
+		case len(p[0]) > c.MaxLabelNameLength:
 			return labels.EmptyLabels(), series.ReasonLabelTooLong
 		case !utf8.ValidString(p[0]):
 			return labels.EmptyLabels(), series.ReasonInvalidUTF8
-		case len(p[1]) > c.MaxLabelValueBytes:
+		case len(p[1]) > c.MaxLabelValueLength:
 			return labels.EmptyLabels(), series.ReasonLabelTooLong
 		case !utf8.ValidString(p[1]):
 			return labels.EmptyLabels(), series.ReasonInvalidUTF8
 		case p[1] == "":
 			continue
-		case len(kept) == c.MaxLabels:
+		case len(kept) == c.MaxLabelNamesPerSeries:
 			return labels.EmptyLabels(), series.ReasonTooManyLabels
 		}
 		if _, ok := set[p[0]]; ok {
@@ -139,7 +139,7 @@ func judgeLabels(c Config, l [][2]string) (labels.Labels, series.Reason) {
 
 func judgeTime(t, now int64, c Config) series.Reason {
 	switch {
-	case t > now+c.FutureTolerance.Milliseconds():
+	case t > now+c.CreationGracePeriod.Milliseconds():
 		return series.ReasonTooFarInFuture
 	case t < earliest:
 		return series.ReasonTimestampInvalid
@@ -220,7 +220,7 @@ type recorder struct {
 	t   *rapid.T
 }
 
-func (r *recorder) Append(_ context.Context, _ string, b *series.Batch, res *series.Appended) error {
+func (r *recorder) Append(_ context.Context, _ string, b *series.Batch, res *series.AppendResult) error {
 	lb := labels.NewScratchBuilder(0)
 	for i := range b.Entries {
 		e, ls := &b.Entries[i], b.Labels(i)
@@ -340,7 +340,7 @@ func TestPushAgainstAPlainReference(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		rec := &recorder{t: t}
 		cfg := DefaultConfig()
-		cfg.MaxLabels, cfg.MaxLabelNameBytes, cfg.MaxLabelValueBytes, cfg.CacheSeries = 6, 30, 50, rapid.SampledFrom([]int{8, 100}).Draw(t, "cached")
+		cfg.MaxLabelNamesPerSeries, cfg.MaxLabelNameLength, cfg.MaxLabelValueLength, cfg.CacheSeries = 6, 30, 50, rapid.SampledFrom([]int{8, 100}).Draw(t, "cached")
 		d := bare(t, rec, cfg)
 		var sent []series.LabelBytes
 		for range rapid.IntRange(1, 6).Draw(t, "requests") {
@@ -355,18 +355,18 @@ func TestPushAgainstAPlainReference(t *testing.T) {
 				want = judgeRequest(p, decodeV2(t, body), cfg, now)
 			}
 			rec.got = verdicts{map[string][]series.Sample{}, map[string][]int64{}, map[series.Reason]int{}, map[series.Reason]int{}, 0}
-			var res series.Appended
+			var res series.AppendResult
 			if err := d.Push(context.Background(), "anonymous", p, body, &res); err != nil {
 				t.Fatal(err)
 			}
-			res.Refused.Each(func(r series.Reason, n int) { rec.got.refused[r] += n })
+			res.Rejected.Each(func(r series.Reason, n int) { rec.got.refused[r] += n })
 			res.Dropped.Each(func(r series.Reason, n int) { rec.got.dropped[r] += n })
 			rec.got.kept = res.Exemplars
 			if g, w := rec.got.String(), want.String(); g != w {
 				t.Fatalf("got\n%s\nwant\n%s", g, w)
 			}
-			if n := res.Refused.Total(); n > 0 && (res.Refused.First == "" || !utf8.ValidString(res.Refused.Error())) {
-				t.Fatalf("%d refused, said as %q", n, res.Refused.Error())
+			if n := res.Rejected.Total(); n > 0 && (res.Rejected.First == "" || !utf8.ValidString(res.Rejected.Error())) {
+				t.Fatalf("%d refused, said as %q", n, res.Rejected.Error())
 			}
 		}
 	})

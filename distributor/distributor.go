@@ -27,7 +27,7 @@ type Appender interface {
 	// series.Kind: Unavailable and Limited ask the sender to send all of it again.
 	// Append must not keep any part of b after it returns; histograms, their
 	// slices and strings are its own to keep.
-	Append(ctx context.Context, tenant string, b *series.Batch, res *series.Appended) error
+	Append(ctx context.Context, tenant string, b *series.Batch, res *series.AppendResult) error
 }
 
 // Admitter is an Appender that may know, before a request is read, that it cannot take any now.
@@ -86,9 +86,9 @@ func newDistributor(cfg Config, appender Appender, reg prometheus.Registerer, lo
 			cache.unused.wanted = d.forgets != nil
 			return &tenantState{
 				name:     name,
-				rate:     newBucket(cfg.SampleRate, cfg.SampleBurst, d.among),
+				rate:     newBucket(cfg.IngestionRate, cfg.IngestionBurstSize, d.among),
 				cache:    cache,
-				families: &families{max: cfg.MaxMetadataFamilies, maxHelp: cfg.MaxMetadataHelpBytes, maxFamily: cfg.MaxLabelValueBytes},
+				families: &families{max: cfg.MaxMetadataFamilies, maxHelp: cfg.MaxMetadataHelpBytes, maxFamily: cfg.MaxLabelValueLength},
 			}
 		},
 		dropped: func(name string) {
@@ -107,7 +107,7 @@ func newDistributor(cfg Config, appender Appender, reg prometheus.Registerer, lo
 // ShareRate lets d know among how many distributors each tenant's writes are spread, itself
 // included: it lets in its part of Config.SampleRate and SampleBurst. It is called before the first
 // write; among is called for each, and must not block.
-func (d *Distributor) ShareRate(among func() int) { d.among = among }
+func (d *Distributor) SetInstanceCount(among func() int) { d.among = among }
 
 // Register mounts the write endpoints: /api/v1/write and /api/v1/push for remote
 // write, /otlp/v1/metrics and /api/v1/otlp/v1/metrics for OTLP.

@@ -43,14 +43,14 @@ func TestExemplarsDroppedOnPurposeCountAsWritten(t *testing.T) {
 		dropped   map[series.Reason]int
 	}{
 		{name: "good ones, one of them twice", ring: 10, exemplars: []series.Exemplar{trace("a", -time.Millisecond), trace("a", -time.Millisecond), trace("b", 0)}, written: 3},
-		{name: "switched off", off: true, exemplars: []series.Exemplar{trace("a", 0), trace("b", 0)}, written: 2, dropped: map[series.Reason]int{series.ReasonExemplarsOff: 2}},
-		{name: "switched off in ingesters only", exemplars: []series.Exemplar{trace("a", 0)}, written: 1, dropped: map[series.Reason]int{series.ReasonExemplarsOff: 1}},
+		{name: "switched off", off: true, exemplars: []series.Exemplar{trace("a", 0), trace("b", 0)}, written: 2, dropped: map[series.Reason]int{series.ReasonExemplarsDisabled: 2}},
+		{name: "switched off in ingesters only", exemplars: []series.Exemplar{trace("a", 0)}, written: 1, dropped: map[series.Reason]int{series.ReasonExemplarsDisabled: 1}},
 		{
 			name: "late, too long, from the future", ring: 10, written: 4,
 			exemplars: []series.Exemplar{trace("a", -3*time.Hour), trace("b", 0), trace(strings.Repeat("c", 200), 0), trace("d", time.Hour)},
 			dropped:   map[series.Reason]int{series.ReasonExemplarOutOfOrder: 1, series.ReasonExemplarTooLong: 1, series.ReasonExemplarInvalid: 1},
 		},
-		{name: "a disk that takes no file", ring: 10, fault: true, exemplars: []series.Exemplar{trace("a", 0)}, dropped: map[series.Reason]int{series.ReasonExemplarFault: 1}},
+		{name: "a disk that takes no file", ring: 10, fault: true, exemplars: []series.Exemplar{trace("a", 0)}, dropped: map[series.Reason]int{series.ReasonExemplarNotStored: 1}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			dir := t.TempDir()

@@ -53,7 +53,7 @@ func newMemory(t testing.TB) *memory {
 		exemplars: map[string][]float64{}, metadata: map[series.Metadata]int{}, starts: map[string]int64{}}
 }
 
-func (m *memory) Append(ctx context.Context, tenant string, b *series.Batch, res *series.Appended) error {
+func (m *memory) Append(ctx context.Context, tenant string, b *series.Batch, res *series.AppendResult) error {
 	if m.wait != nil {
 		select {
 		case <-m.wait:
@@ -69,12 +69,12 @@ func (m *memory) Append(ctx context.Context, tenant string, b *series.Batch, res
 	lb := labels.NewScratchBuilder(0)
 	for i := range b.Entries {
 		if i < m.limit {
-			res.Refused.Add(series.ReasonSeriesLimit, b.Entries[i].Samples.Len(), func() string { return "too many series" })
+			res.Rejected.Add(series.ReasonSeriesLimit, b.Entries[i].Samples.Len(), func() string { return "too many series" })
 			continue
 		}
 		if i < m.shed {
 			res.Shed += b.Entries[i].Samples.Len()
-			res.ShedBy = series.Errorf(series.Unavailable, "memory is full")
+			res.ShedErr = series.Errorf(series.Unavailable, "memory is full")
 			continue
 		}
 		e, ls := &b.Entries[i], b.Labels(i)
@@ -105,13 +105,13 @@ func (m *memory) Append(ctx context.Context, tenant string, b *series.Batch, res
 	return nil
 }
 
-func (m *memory) float(key string, s series.Sample, res *series.Appended) {
+func (m *memory) float(key string, s series.Sample, res *series.AppendResult) {
 	if m.floats[key] == nil {
 		m.floats[key] = map[int64]uint64{}
 	}
 	bits := math.Float64bits(s.V)
 	if old, ok := m.floats[key][s.T]; ok && old != bits {
-		res.Refused.Add(series.ReasonConflict, 1, func() string { return "series " + key + ": another value is stored" })
+		res.Rejected.Add(series.ReasonConflict, 1, func() string { return "series " + key + ": another value is stored" })
 		return
 	}
 	m.floats[key][s.T] = bits
@@ -132,7 +132,7 @@ func (m *memory) values(key string) map[int64]float64 {
 
 type nullAppender struct{}
 
-func (nullAppender) Append(_ context.Context, _ string, b *series.Batch, res *series.Appended) error {
+func (nullAppender) Append(_ context.Context, _ string, b *series.Batch, res *series.AppendResult) error {
 	for i := range b.Entries {
 		b.Entries[i].Ref = series.Ref{Epoch: 1, ID: uint64(i + 1)}
 	}

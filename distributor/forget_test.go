@@ -18,7 +18,7 @@ type keeper struct {
 	during  func()                         // called by each Append, if it is set
 }
 
-func (r *keeper) Append(_ context.Context, tenant string, b *series.Batch, res *series.Appended) error {
+func (r *keeper) Append(_ context.Context, tenant string, b *series.Batch, res *series.AppendResult) error {
 	if r.during != nil {
 		r.during()
 	}
@@ -58,7 +58,7 @@ func write(t *testing.T, d *Distributor, tenant string, names ...string) {
 	for _, name := range names {
 		one(e, 1, "__name__", name)
 	}
-	var res series.Appended
+	var res series.AppendResult
 	if err := d.Push(t.Context(), tenant, v1, e.AppendBody(nil), &res); err != nil {
 		t.Error(err)
 	}

@@ -47,7 +47,7 @@ func (d *Distributor) serveRemoteWrite(w http.ResponseWriter, r *http.Request) {
 	}
 	q := d.begin()
 	defer d.end(q)
-	var res series.Appended
+	var res series.AppendResult
 	p, err := d.handleRemoteWrite(w, r, q, &res)
 	if p == remotewrite.Protocol2 {
 		setWritten(w.Header(), &res)
@@ -56,9 +56,9 @@ func (d *Distributor) serveRemoteWrite(w http.ResponseWriter, r *http.Request) {
 	switch {
 	case err != nil:
 		code = d.writeError(w, r, err)
-	case res.Refused.Total() > 0:
+	case res.Rejected.Total() > 0:
 		code = d.refusedStatus(w.Header(), &res)
-		http.Error(w, res.Refused.Error(), code)
+		http.Error(w, res.Rejected.Error(), code)
 	default:
 		w.WriteHeader(code)
 	}
@@ -67,7 +67,7 @@ func (d *Distributor) serveRemoteWrite(w http.ResponseWriter, r *http.Request) {
 
 // handleRemoteWrite reads one request and pushes it. It returns the version as
 // soon as that is known, 1.0 before.
-func (d *Distributor) handleRemoteWrite(w http.ResponseWriter, r *http.Request, q *request, res *series.Appended) (remotewrite.Protocol, error) {
+func (d *Distributor) handleRemoteWrite(w http.ResponseWriter, r *http.Request, q *request, res *series.AppendResult) (remotewrite.Protocol, error) {
 	p, err := negotiate(r.Header)
 	if err != nil {
 		return p, err
@@ -219,7 +219,7 @@ func (d *Distributor) decompress(q *request) error {
 
 // setWritten says what was written. Exemplars that are dropped on purpose count: a Prometheus logs an error for each answer that has fewer than it
 // sent, and nobody could do anything about it.
-func setWritten(h http.Header, res *series.Appended) {
+func setWritten(h http.Header, res *series.AppendResult) {
 	exemplars := res.Exemplars
 	res.Dropped.Each(func(reason series.Reason, n int) {
 		if droppedOnPurpose(reason) {
@@ -236,7 +236,7 @@ func setWritten(h http.Header, res *series.Appended) {
 func droppedOnPurpose(reason series.Reason) bool {
 	switch reason {
 	case series.ReasonExemplarInvalid, series.ReasonExemplarTooLong, series.ReasonExemplarOutOfOrder,
-		series.ReasonExemplarNoSeries, series.ReasonExemplarsOff, series.ReasonTooFarInFuture:
+		series.ReasonExemplarNoSeries, series.ReasonExemplarsDisabled, series.ReasonTooFarInFuture:
 		return true
 	}
 	return false
@@ -251,8 +251,8 @@ func (d *Distributor) writeError(w http.ResponseWriter, r *http.Request, err err
 }
 
 // refusedStatus returns the status of a request some of which is refused for good.
-func (d *Distributor) refusedStatus(h http.Header, res *series.Appended) int {
-	if d.cfg.RetrySeriesLimit && res.Refused.Has(series.ReasonSeriesLimit) {
+func (d *Distributor) refusedStatus(h http.Header, res *series.AppendResult) int {
+	if d.cfg.RetrySeriesLimit && res.Rejected.Has(series.ReasonSeriesLimit) {
 		h.Set("Retry-After", strconv.Itoa(int(math.Ceil(d.cfg.RetryAfter.Seconds()))))
 		return http.StatusTooManyRequests
 	}

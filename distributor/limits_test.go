@@ -30,9 +30,9 @@ func TestShareOf(t *testing.T) {
 
 // A tenant's rate is for all distributors together, as many as there are at the moment.
 func TestRateIsShared(t *testing.T) {
-	r := newRig(t, func(c *Config) { c.SampleRate, c.SampleBurst = 10, 20 })
+	r := newRig(t, func(c *Config) { c.IngestionRate, c.IngestionBurstSize = 10, 20 })
 	n := 2
-	r.ShareRate(func() int { return n })
+	r.SetInstanceCount(func() int { return n })
 	e := remotewrite.NewEncoder(v2)
 	for range 20 {
 		one(e, 1, "__name__", "x")

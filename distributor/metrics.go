@@ -95,14 +95,14 @@ func (m *metrics) countRequest(q *request) {
 
 // countAppended counts what became of it. This is the one place where refusals
 // are counted, whoever refused.
-func (m *metrics) countAppended(res *series.Appended) {
+func (m *metrics) countAppended(res *series.AppendResult) {
 	m.samples.Add(float64(res.Samples))
 	m.histograms.Add(float64(res.Histograms))
 	m.exemplars.Add(float64(res.Exemplars))
-	if res.ShedBy != nil {
+	if res.ShedErr != nil {
 		return // what is refused comes again
 	}
-	res.Refused.Each(func(reason series.Reason, n int) {
+	res.Rejected.Each(func(reason series.Reason, n int) {
 		m.discardedSamples.WithLabelValues(string(reason)).Add(float64(n))
 	})
 	res.Dropped.Each(func(reason series.Reason, n int) {

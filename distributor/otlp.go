@@ -34,7 +34,7 @@ func (d *Distributor) serveOTLP(w http.ResponseWriter, r *http.Request) {
 	}
 	q := d.begin()
 	defer d.end(q)
-	var res series.Appended
+	var res series.AppendResult
 	points, err := d.handleOTLP(w, r, q, reply.media, &res)
 	answered := http.StatusOK
 	if err != nil {
@@ -49,7 +49,7 @@ func (d *Distributor) serveOTLP(w http.ResponseWriter, r *http.Request) {
 
 // handleOTLP reads one export, translates and commits it. It returns the number of
 // data points that came.
-func (d *Distributor) handleOTLP(w http.ResponseWriter, r *http.Request, q *request, media string, res *series.Appended) (points int, err error) {
+func (d *Distributor) handleOTLP(w http.ResponseWriter, r *http.Request, q *request, media string, res *series.AppendResult) (points int, err error) {
 	if media == "" {
 		return 0, series.Errorf(series.Invalid, "Content-Type %.80q: OTLP comes as %s or %s: %w", r.Header.Get("Content-Type"), typeProtobuf, typeJSON, errUnsupportedMedia)
 	}
@@ -110,11 +110,11 @@ type otlpReply struct {
 // points that were refused before translation are counted as such, and each
 // refused sample as one data point after it, though a classic histogram becomes
 // several.
-func (o otlpReply) done(res *series.Appended, points int) {
+func (o otlpReply) done(res *series.AppendResult, points int) {
 	answer := pmetricotlp.NewExportResponse()
-	if n := res.Refused.Total(); n > 0 {
+	if n := res.Rejected.Total(); n > 0 {
 		answer.PartialSuccess().SetRejectedDataPoints(int64(min(n, points)))
-		answer.PartialSuccess().SetErrorMessage(res.Refused.Error())
+		answer.PartialSuccess().SetErrorMessage(res.Rejected.Error())
 	}
 	marshal := answer.MarshalProto
 	if o.media == typeJSON {

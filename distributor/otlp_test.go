@@ -485,7 +485,7 @@ func TestOTLPErrors(t *testing.T) {
 		}
 	})
 	t.Run("a rate that is used up", func(t *testing.T) {
-		r := newRig(t, func(c *Config) { c.SampleRate, c.SampleBurst = 1, 1 })
+		r := newRig(t, func(c *Config) { c.IngestionRate, c.IngestionBurstSize = 1, 1 })
 		if a := r.export(o.proto(t)); a.code != 200 {
 			t.Errorf("status %d", a.code)
 		}
@@ -589,7 +589,7 @@ func FuzzOTLP(f *testing.F) {
 		if err == nil {
 			tenant := d.tenants.get("anonymous", testNow)
 			if err = d.translate(context.Background(), tenant, q, export.Metrics()); err == nil {
-				var res series.Appended
+				var res series.AppendResult
 				err = d.commit(context.Background(), tenant, q, &res)
 			}
 		}

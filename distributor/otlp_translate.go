@@ -30,7 +30,7 @@ func (d *Distributor) translate(ctx context.Context, t *tenantState, q *request,
 	})
 	completeEnds(md)
 	early, refused := q.own, q.received // should the rest be done again
-	q.own = series.Appended{}
+	q.own = series.AppendResult{}
 
 	annots, err := d.convert(ctx, t, q, md)
 	if err != nil {
@@ -42,12 +42,12 @@ func (d *Distributor) translate(ctx context.Context, t *tenantState, q *request,
 		q.rewind()
 		q.own, q.received = early, refused
 		q.refusePoints(md, d.newIsolation(ctx).fault)
-		early, q.own = q.own, series.Appended{}
+		early, q.own = q.own, series.AppendResult{}
 		if annots, err = d.convert(ctx, t, q, md); err != nil {
 			return err
 		}
 	}
-	early.Refused.Merge(&q.own.Refused)
+	early.Rejected.Merge(&q.own.Rejected)
 	early.Dropped.Merge(&q.own.Dropped)
 	q.own = early
 	for category, n := range otlptranslator.CountWarningsByCategory(annots.warnings) {
@@ -238,7 +238,7 @@ func (q *request) rewind() {
 	q.batch.Reset()
 	q.batch.LabelsOf = q.labels
 	q.arena = q.arena[:0]
-	q.own = series.Appended{}
+	q.own = series.AppendResult{}
 	q.received, q.badStarts = 0, 0
 }
 
@@ -271,7 +271,7 @@ func (q *request) refusePoints(md pmetric.Metrics, of judge) {
 						return false
 					}
 					q.received++
-					q.own.Refused.Add(reason, 1, func() string { return fmt.Sprintf("metric %.200q: %s", m.Name(), text) })
+					q.own.Rejected.Add(reason, 1, func() string { return fmt.Sprintf("metric %.200q: %s", m.Name(), text) })
 					return true
 				})
 				return pointCount(m) == 0

@@ -19,13 +19,13 @@ import (
 // error res is empty; only with res.ShedBy it says what is stored all the same.
 //
 // The body is not kept, but must not change until Push returns.
-func (d *Distributor) Push(ctx context.Context, tenant string, p remotewrite.Protocol, body []byte, res *series.Appended) error {
+func (d *Distributor) Push(ctx context.Context, tenant string, p remotewrite.Protocol, body []byte, res *series.AppendResult) error {
 	q := d.begin()
 	defer d.end(q)
 	return d.push(ctx, d.tenants.get(tenant, d.now()), q, p, body, res)
 }
 
-func (d *Distributor) push(ctx context.Context, t *tenantState, q *request, p remotewrite.Protocol, body []byte, res *series.Appended) error {
+func (d *Distributor) push(ctx context.Context, t *tenantState, q *request, p remotewrite.Protocol, body []byte, res *series.AppendResult) error {
 	if err := d.scan(t, q, p, body); err != nil {
 		return err
 	}
@@ -55,7 +55,7 @@ type request struct {
 	protocol remotewrite.Protocol
 
 	// What the distributor itself refuses and drops, and what it counts.
-	own       series.Appended
+	own       series.AppendResult
 	received  int // samples and histograms
 	predicted int
 	hashed    int
@@ -73,7 +73,7 @@ func (d *Distributor) begin() *request {
 	q, _ := d.requests.Get().(*request)
 	if q == nil {
 		q = &request{checker: labelChecker{
-			maxLabels: d.cfg.MaxLabels, maxName: d.cfg.MaxLabelNameBytes, maxValue: d.cfg.MaxLabelValueBytes,
+			maxLabels: d.cfg.MaxLabelNamesPerSeries, maxName: d.cfg.MaxLabelNameLength, maxValue: d.cfg.MaxLabelValueLength,
 		}}
 		q.labels = q.labelsOf
 	}
@@ -81,7 +81,7 @@ func (d *Distributor) begin() *request {
 	now := d.now()
 	q.memory.of = &d.inflight
 	q.now = now.UnixMilli()
-	q.latest = now.Add(d.cfg.FutureTolerance).UnixMilli()
+	q.latest = now.Add(d.cfg.CreationGracePeriod).UnixMilli()
 	return q
 }
 
@@ -149,7 +149,9 @@ func (d *Distributor) scan(t *tenantState, q *request, p remotewrite.Protocol, b
 const resolvedPerByte = 16
 
 // maxRun is the size of the largest label run that can be acceptable.
-func (c *Config) maxRun() int { return c.MaxLabels * (c.MaxLabelNameBytes + c.MaxLabelValueBytes + 16) }
+func (c *Config) maxRun() int {
+	return c.MaxLabelNamesPerSeries * (c.MaxLabelNameLength + c.MaxLabelValueLength + 16)
+}
 
 // next moves to the next series, which is probably the one that came next last time.
 func (q *request) next() bool {
@@ -171,8 +173,8 @@ func (d *Distributor) take(t *tenantState, q *request, s *remotewrite.Series, e 
 		return nil
 	}
 	if s.BadHistograms > 0 {
-		fault := s.HistogramFault
-		q.own.Refused.Add(series.ReasonInvalidHistogram, s.BadHistograms, func() string {
+		fault := s.HistogramError
+		q.own.Rejected.Add(series.ReasonInvalidHistogram, s.BadHistograms, func() string {
 			return fmt.Sprintf("series %s: %s", e, fault)
 		})
 	}
@@ -269,7 +271,7 @@ func (d *Distributor) lookupRun(t *tenantState, q *request, run []byte) (*cacheE
 
 // refuseSeries takes everything of s out of the batch again.
 func (q *request) refuseSeries(s *remotewrite.Series, v *verdict) {
-	q.own.Refused.Add(v.reason, s.Samples.Len()+s.Histograms.Len()+s.BadHistograms, func() string { return v.message })
+	q.own.Rejected.Add(v.reason, s.Samples.Len()+s.Histograms.Len()+s.BadHistograms, func() string { return v.message })
 	q.own.Dropped.Add(v.reason, s.Exemplars.Len(), func() string { return v.message })
 	q.withdraw(s)
 }
@@ -281,7 +283,7 @@ func (q *request) refuseMixed(s *remotewrite.Series, e *cacheEntry) {
 		return fmt.Sprintf("series %s: it has %d floats and %d histograms, a series of a remote write 2.0 request has one kind",
 			e, s.Samples.Len(), s.Histograms.Len())
 	}
-	q.own.Refused.Add(series.ReasonMixedSamples, s.Samples.Len()+s.Histograms.Len(), message)
+	q.own.Rejected.Add(series.ReasonMixedSamples, s.Samples.Len()+s.Histograms.Len(), message)
 	q.own.Dropped.Add(series.ReasonMixedSamples, s.Exemplars.Len(), message)
 	q.withdraw(s)
 }
@@ -327,7 +329,7 @@ func (q *request) checkHistograms(s *remotewrite.Series, e *cacheEntry) {
 			continue
 		}
 		if fault := normalize(&h); fault != nil {
-			q.own.Refused.Add(series.ReasonInvalidHistogram, 1, func() string {
+			q.own.Rejected.Add(series.ReasonInvalidHistogram, 1, func() string {
 				return fmt.Sprintf("series %s: native histogram at timestamp %d: %s", e, h.T, fault)
 			})
 			continue
@@ -352,7 +354,7 @@ func (q *request) timely(t int64, e *cacheEntry) bool {
 	if t > q.latest {
 		reason = series.ReasonTooFarInFuture
 	}
-	q.own.Refused.Add(reason, 1, func() string {
+	q.own.Rejected.Add(reason, 1, func() string {
 		return fmt.Sprintf("series %s: %s", e, timeFault(t, q.now, q.latest))
 	})
 	return false
@@ -423,7 +425,7 @@ func (q *request) checkExemplars(s *remotewrite.Series, wanted bool) error {
 		}
 		switch {
 		case !wanted:
-			fault = series.ReasonExemplarsOff
+			fault = series.ReasonExemplarsDisabled
 		case fault == "" && (x.T > q.latest || x.T != 0 && x.T < earliest):
 			fault = series.ReasonExemplarInvalid
 		}
@@ -478,7 +480,7 @@ func (d *Distributor) describe(t *tenantState, q *request, e *cacheEntry, m *rem
 }
 
 // commit hands the batch on and accounts for every sample received.
-func (d *Distributor) commit(ctx context.Context, t *tenantState, q *request, res *series.Appended) error {
+func (d *Distributor) commit(ctx context.Context, t *tenantState, q *request, res *series.AppendResult) error {
 	t.rate.take(d.now(), q.received)
 	d.metrics.countRequest(q)
 	res.Reset()
@@ -503,18 +505,18 @@ func (d *Distributor) commit(ctx context.Context, t *tenantState, q *request, re
 	}
 	// What waits for a resend is charged when it comes.
 	t.rate.take(d.now(), -res.Shed)
-	if got := res.Samples + res.Histograms + res.Refused.Total() + res.Shed; got != offered {
+	if got := res.Samples + res.Histograms + res.Rejected.Total() + res.Shed; got != offered {
 		d.metrics.unaccounted.Add(float64(max(got-offered, offered-got)))
 		d.logger.Error("BUG: appender does not account for all samples", slog.String("tenant", t.name),
 			slog.Int("offered", offered), slog.Int("accounted", got))
 	}
 	// The distributor's own findings come first in the message.
-	q.own.Refused.Merge(&res.Refused)
+	q.own.Rejected.Merge(&res.Rejected)
 	q.own.Dropped.Merge(&res.Dropped)
-	res.Refused, q.own.Refused = q.own.Refused, res.Refused
+	res.Rejected, q.own.Rejected = q.own.Rejected, res.Rejected
 	res.Dropped, q.own.Dropped = q.own.Dropped, res.Dropped
 	d.metrics.countAppended(res)
-	return res.ShedBy
+	return res.ShedErr
 }
 
 // forgetUnused tells the appender which references of the tenant are not in use any more. It is called after each

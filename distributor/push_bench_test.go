@@ -53,7 +53,7 @@ func pusher(b *testing.B, p remotewrite.Protocol, bodies [][]byte) func(body []b
 		b.Fatal(err)
 	}
 	push := func(body []byte) {
-		var res series.Appended
+		var res series.AppendResult
 		if err := d.Push(context.Background(), "anonymous", p, body, &res); err != nil || res.Samples != 2000 {
 			b.Errorf("%v, %d samples", err, res.Samples)
 		}

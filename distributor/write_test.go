@@ -468,7 +468,7 @@ func TestParallelLargeRequestsStayWithinTheBound(t *testing.T) {
 // LM-02: passing limits say when to come back and cost nothing.
 func TestRateLimit(t *testing.T) {
 	both(t, func(t *testing.T, p remotewrite.Protocol) {
-		r := newRig(t, func(c *Config) { c.SampleRate, c.SampleBurst = 10, 20 })
+		r := newRig(t, func(c *Config) { c.IngestionRate, c.IngestionBurstSize = 10, 20 })
 		e := remotewrite.NewEncoder(p)
 		for i := range 100 { // more than the burst: it must be able to pass
 			one(e, 1, "__name__", "x", "i", fmt.Sprint(i))
@@ -541,7 +541,7 @@ func TestSeriesLimitStatus(t *testing.T) {
 // What is refused for now makes the request come again. What else it has is stored, counted
 // and charged: else senders that go on like that would never be limited.
 func TestShedSeries(t *testing.T) {
-	r := newRig(t, func(c *Config) { c.SampleRate, c.SampleBurst = 1, 3 })
+	r := newRig(t, func(c *Config) { c.IngestionRate, c.IngestionBurstSize = 1, 3 })
 	r.store.shed = 2
 	e := remotewrite.NewEncoder(v2)
 	for i := range 5 {
@@ -617,7 +617,7 @@ func TestBadExemplarsAreDroppedAndCounted(t *testing.T) {
 
 		off := newRig(t, func(c *Config) { c.Exemplars = false })
 		want204(t, off.post(p, e.Snappy()))
-		if got := testutil.ToFloat64(off.metrics.discardedExemplars.WithLabelValues(string(series.ReasonExemplarsOff))); got != 1 {
+		if got := testutil.ToFloat64(off.metrics.discardedExemplars.WithLabelValues(string(series.ReasonExemplarsDisabled))); got != 1 {
 			t.Errorf("%v exemplars dropped as they are off", got)
 		}
 	})
@@ -735,7 +735,7 @@ func TestTwoTextsOfOneMetricCostNothing(t *testing.T) {
 		e.Metadata(m)
 	}
 	body := e.AppendBody(nil)
-	var res series.Appended
+	var res series.AppendResult
 	push := func() {
 		if err := d.Push(context.Background(), "a", v2, body, &res); err != nil {
 			t.Fatal(err)
@@ -937,7 +937,7 @@ func TestConfigValidate(t *testing.T) {
 	}
 	for name, change := range map[string]func(*Config){
 		"no body":                    func(c *Config) { c.MaxBodyBytes = 0 },
-		"a rate without a burst":     func(c *Config) { c.SampleRate = 5 },
+		"a rate without a burst":     func(c *Config) { c.IngestionRate = 5 },
 		"a bad default tenant":       func(c *Config) { c.DefaultTenant = "a/b" },
 		"less in flight than needed": func(c *Config) { c.MaxInflightBytes = 1 << 20 },
 		"a request below its body":   func(c *Config) { c.MaxRequestBytes = 1 << 20 },
@@ -968,12 +968,12 @@ func FuzzPush(f *testing.F) {
 		}
 		d := bare(t, newMemory(t), DefaultConfig())
 		for range 2 { // unknown label sets, then known ones
-			var res series.Appended
+			var res series.AppendResult
 			if err := d.Push(t.Context(), "anonymous", p, body, &res); err != nil && series.KindOf(err) != series.Invalid {
 				t.Fatalf("kind %s: %v", series.KindOf(err), err)
 			}
-			if n := res.Refused.Total(); n > 0 && !utf8.ValidString(res.Refused.Error()) {
-				t.Fatalf("refused as %q", res.Refused.Error())
+			if n := res.Rejected.Total(); n > 0 && !utf8.ValidString(res.Rejected.Error()) {
+				t.Fatalf("refused as %q", res.Rejected.Error())
 			}
 		}
 		if n := testutil.ToFloat64(d.metrics.unaccounted); n != 0 {

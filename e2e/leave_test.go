@@ -35,7 +35,7 @@ func TestClusterLeaverKeepsNothingThatItAcknowledged(t *testing.T) {
 	write := func(k int) error {
 		b := &series.Batch{Samples: []series.Sample{{T: h.at(k).UnixMilli(), V: 1}}}
 		b.Entries = []series.Entry{{Labels: series.FromStrings("__name__", "stale", "k", fmt.Sprint(k)), Samples: series.Range{To: 1}}}
-		var res series.Appended
+		var res series.AppendResult
 		ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 		defer cancel()
 		err := stale.Append(ctx, "anonymous", b, &res)

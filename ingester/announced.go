@@ -29,7 +29,7 @@ func (a *announcement) at(now time.Time) slots.Set {
 
 // Announce says of which slots others know that there may be samples here: of what is new in s from a time on. New series of other slots are refused for now; before it is called first
 // none are. Who is to tell the others of fewer slots calls it before that, and looks at Held then: it has the slots of all series that were let in.
-func (i *Ingester) Announce(s slots.Set, from time.Time) {
+func (i *Ingester) AnnounceSlots(s slots.Set, from time.Time) {
 	now := slots.All()
 	if a := i.announced.Load(); a != nil {
 		now = a.at(i.now())
@@ -41,7 +41,7 @@ func (i *Ingester) Announce(s slots.Set, from time.Time) {
 }
 
 // AnnouncedIn returns in how long new series of all slots are taken that were announced; not above 0 if they are by now.
-func (i *Ingester) AnnouncedIn() time.Duration {
+func (i *Ingester) AnnouncementDelay() time.Duration {
 	if a := i.announced.Load(); a != nil && !a.from.IsZero() {
 		return a.from.Sub(i.now())
 	}
@@ -49,7 +49,7 @@ func (i *Ingester) AnnouncedIn() time.Duration {
 }
 
 // Announced returns the slots of which new series are taken, or will be once the time has come.
-func (i *Ingester) Announced() slots.Set {
+func (i *Ingester) AnnouncedSlots() slots.Set {
 	if a := i.announced.Load(); a != nil {
 		return a.later
 	}
@@ -68,7 +68,7 @@ func (t *tenantDB) unexpected(ls labels.Labels) error {
 	if o.held.keys == nil {
 		return nil
 	}
-	slot := o.held.keys.SlotOfLabels(t.name, ls)
+	slot := o.held.keys.SlotForLabels(t.name, ls)
 	o.held.add(slot) // before the look: see Announce
 	a := o.announced.Load()
 	if a == nil || t.head.Load() == nil {

@@ -22,35 +22,35 @@ func TestSeriesOfSlotsThatNobodyExpectsHere(t *testing.T) {
 		for _, pod := range pods {
 			b.floats(bytesOf("__name__", "m", "pod", pod), sampleAt(time.Duration(second)*time.Second, 1))
 		}
-		var res series.Appended
+		var res series.AppendResult
 		require.NoError(t, w.Append(context.Background(), "a", &b.Batch, &res))
 		if res.Shed > 0 {
-			require.Equal(t, series.Unavailable, series.KindOf(res.ShedBy))
-			require.ErrorContains(t, res.ShedBy, "registry in the bucket does not say so yet")
+			require.Equal(t, series.Unavailable, series.KindOf(res.ShedErr))
+			require.ErrorContains(t, res.ShedErr, "registry in the bucket does not say so yet")
 		}
-		require.Zero(t, res.Refused.Total())
+		require.Zero(t, res.Rejected.Total())
 		return res.Samples, res.Shed
 	}
 	both := func(stored, shed int) []int { return []int{stored, shed} }
 
-	w.Announce(slots.Of(of(0)), time.Time{})
+	w.AnnounceSlots(slots.Of(of(0)), time.Time{})
 	require.Equal(t, []int{1, 2}, both(write(0)))
-	require.Equal(t, slots.Of(of(0), of(1), of(2)), w.Held(), "so that others are told")
-	w.Announce(slots.Of(of(0), of(1)), f.clock.now().Add(time.Minute))
-	require.Equal(t, slots.Of(of(0), of(1)), w.Announced())
+	require.Equal(t, slots.Of(of(0), of(1), of(2)), w.HeldSlots(), "so that others are told")
+	w.AnnounceSlots(slots.Of(of(0), of(1)), f.clock.now().Add(time.Minute))
+	require.Equal(t, slots.Of(of(0), of(1)), w.AnnouncedSlots())
 	require.Equal(t, []int{1, 2}, both(write(1)), "they know in a minute")
 	f.clock.advance(time.Minute - time.Second)
-	w.Announce(slots.Of(of(0), of(1)), f.clock.now().Add(time.Minute))
+	w.AnnounceSlots(slots.Of(of(0), of(1)), f.clock.now().Add(time.Minute))
 	f.clock.advance(time.Second)
 	require.Equal(t, []int{2, 1}, both(write(2)), "it was said a minute ago first")
-	w.Announce(slots.Set{}, time.Time{})
+	w.AnnounceSlots(slots.Set{}, time.Time{})
 	require.Equal(t, []int{2, 1}, both(write(3)), "known series go on")
 
 	require.NoError(t, w.Close())
 	f.start("ingester-0", w.cfg.Dir)
 	w = f.at["ingester-0"]
-	w.Announce(slots.Set{}, time.Time{})
+	w.AnnounceSlots(slots.Set{}, time.Time{})
 	require.Equal(t, []int{2, 1}, both(write(4)), "also after a restart")
-	w.Announce(slots.All(), time.Time{})
+	w.AnnounceSlots(slots.All(), time.Time{})
 	require.Equal(t, []int{3, 0}, both(write(5)))
 }

@@ -24,7 +24,7 @@ import (
 // request again. An error means that the
 // request failed as a whole (nothing, or an unknown part, is stored) and that the
 // same request may be sent again: what is stored already is recognised.
-func (i *Ingester) Append(ctx context.Context, tenant string, b *series.Batch, res *series.Appended) error {
+func (i *Ingester) Append(ctx context.Context, tenant string, b *series.Batch, res *series.AppendResult) error {
 	if !i.appends.TryRLock() {
 		return errLeaving
 	}
@@ -52,7 +52,7 @@ func (i *Ingester) StopWrites() {
 }
 
 // TakeWrites makes an end of what StopWrites began.
-func (i *Ingester) TakeWrites() { i.leaving.Store(false) }
+func (i *Ingester) ResumeWrites() { i.leaving.Store(false) }
 
 // Admit refuses writes while the ingester cannot take any, whatever is in them.
 func (i *Ingester) Admit() error {
@@ -64,11 +64,11 @@ func (i *Ingester) Admit() error {
 	case i.leaving.Load():
 		return errLeaving
 	}
-	return i.DiskFault()
+	return i.DiskErr()
 }
 
 // DiskFault returns why the disk takes no writes, nil if it does.
-func (i *Ingester) DiskFault() error {
+func (i *Ingester) DiskErr() error {
 	if fault := i.noDisk.Load(); fault != nil {
 		return *fault
 	}
@@ -77,7 +77,7 @@ func (i *Ingester) DiskFault() error {
 
 // append is one request's way into one tenant's head: one appender and one WAL
 // record group for all of it, unless the request names a series twice.
-func (t *tenantDB) append(ctx context.Context, b *series.Batch, res *series.Appended) error {
+func (t *tenantDB) append(ctx context.Context, b *series.Batch, res *series.AppendResult) error {
 	now := t.owner.now()
 	t.lastWrite.Store(now.UnixMilli())
 	if err := t.pace(ctx, b, now.UnixMilli()); err != nil {
@@ -120,7 +120,7 @@ type write struct {
 	ctx context.Context
 	t   *tenantDB
 	b   *series.Batch
-	res *series.Appended
+	res *series.AppendResult
 	now int64 // Unix ms: when the request came
 	app storage.AppenderV2
 
@@ -154,7 +154,7 @@ type write struct {
 	late      lateReader
 }
 
-func (w *write) start(ctx context.Context, t *tenantDB, b *series.Batch, res *series.Appended, now int64) {
+func (w *write) start(ctx context.Context, t *tenantDB, b *series.Batch, res *series.AppendResult, now int64) {
 	w.ctx, w.t, w.b, w.res, w.now = ctx, t, b, res, now
 	w.app = t.db.AppenderV2(ctx)
 	symbols := t.symbols.Load()
@@ -622,11 +622,11 @@ func (w *write) refuse(at int64, err error) (verdict, error) {
 // shed refuses a sample of a new series for now.
 func (w *write) shed(err error) {
 	w.res.Shed++
-	if w.res.EachShed != nil {
-		w.res.EachShed(w.at, w.sample)
+	if w.res.OnShed != nil {
+		w.res.OnShed(w.at, w.sample)
 	}
-	if w.res.ShedBy == nil {
-		w.res.ShedBy = series.Errorf(series.Unavailable, "series %s is new: %w", w.labels(), err)
+	if w.res.ShedErr == nil {
+		w.res.ShedErr = series.Errorf(series.Unavailable, "series %s is new: %w", w.labels(), err)
 	}
 }
 
@@ -638,7 +638,7 @@ func (w *write) refuseTooOld(at int64) verdict {
 		}
 		behind := time.Duration(newest-at) * time.Millisecond
 		return fmt.Sprintf("timestamp %s is %s behind %s, at most %s is accepted",
-			formatTime(at), behind, from, w.t.owner.cfg.LateWindow)
+			formatTime(at), behind, from, w.t.owner.cfg.OutOfOrderTimeWindow)
 	})
 	return refused
 }
@@ -651,10 +651,10 @@ func (w *write) refuseConflict(at int64, old, sent string) verdict {
 }
 
 func (w *write) count(reason series.Reason, message func() string) {
-	if w.res.EachRefused != nil {
-		w.res.EachRefused(w.at, w.sample, reason)
+	if w.res.OnRejected != nil {
+		w.res.OnRejected(w.at, w.sample, reason)
 	}
-	w.res.Refused.Add(reason, 1, func() string { return w.labels().String() + ": " + message() })
+	w.res.Rejected.Add(reason, 1, func() string { return w.labels().String() + ": " + message() })
 }
 
 // sentExemplar is which one of its entry an exemplar is, and which one of write.exemplars stands
@@ -672,7 +672,7 @@ func (w *write) appendExemplars(e *series.Entry) {
 	switch {
 	case w.t.owner.cfg.MaxExemplars == 0:
 		for k := range sent {
-			w.drop(first+k, series.ReasonExemplarsOff, "exemplars are switched off")
+			w.drop(first+k, series.ReasonExemplarsDisabled, "exemplars are switched off")
 		}
 		return
 	case w.ref == 0:
@@ -697,7 +697,7 @@ func (w *write) appendExemplars(e *series.Entry) {
 
 // collectExemplars turns what was sent into w.exemplars: sorted by time, each once.
 func (w *write) collectExemplars(sent []series.Exemplar, first int) {
-	latest := w.t.owner.now().Add(w.t.owner.cfg.FutureTolerance).UnixMilli()
+	latest := w.t.owner.now().Add(w.t.owner.cfg.CreationGracePeriod).UnixMilli()
 	slices.SortStableFunc(sent, func(a, b series.Exemplar) int { return cmp.Compare(a.T, b.T) })
 	w.exemplars, w.sent = w.exemplars[:0], w.sent[:0]
 	builder, done := w.t.traces.builder()
@@ -746,8 +746,8 @@ func (w *write) storeExemplars() map[int]error {
 
 // drop counts an exemplar that is not kept.
 func (w *write) drop(place int, reason series.Reason, why string) {
-	if w.res.EachDropped != nil {
-		w.res.EachDropped(w.at, place, reason)
+	if w.res.OnDropped != nil {
+		w.res.OnDropped(w.at, place, reason)
 	}
 	w.res.Dropped.Add(reason, 1, func() string { return fmt.Sprintf("exemplar of %s: %s", w.labels(), why) })
 }
@@ -763,7 +763,7 @@ func exemplarReason(err error) series.Reason {
 	case errors.Is(err, tsdb.ErrInvalidExemplar):
 		return series.ReasonExemplarInvalid
 	default:
-		return series.ReasonExemplarFault
+		return series.ReasonExemplarNotStored
 	}
 }
 

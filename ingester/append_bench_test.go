@@ -68,9 +68,9 @@ func (x *batch) setTime(at int64) {
 
 func (w *benchWorld) send(x *batch, at int64) {
 	x.setTime(at)
-	var res series.Appended
+	var res series.AppendResult
 	if err := w.Append(context.Background(), "a", &x.Batch, &res); err != nil || res.Samples != benchPerRequest {
-		w.b.Error(err, res.Samples, res.Refused.First)
+		w.b.Error(err, res.Samples, res.Rejected.First)
 	}
 }
 
@@ -155,7 +155,7 @@ func BenchmarkStages(b *testing.B) {
 	for n := range b.N {
 		x, at := w.nth(n)
 		x.setTime(at)
-		var res series.Appended
+		var res series.AppendResult
 		q := w.writes.Get().(*write)
 		start := time.Now()
 		q.start(context.Background(), t, &x.Batch, &res, at)

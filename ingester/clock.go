@@ -12,7 +12,7 @@ import (
 
 // followClock widens TSDB's window for late samples by what the newest sample is too new, and narrows it again as time goes on.
 func (t *tenantDB) followClock(now time.Time) error {
-	latest := now.Add(t.owner.cfg.FutureTolerance).UnixMilli()
+	latest := now.Add(t.owner.cfg.CreationGracePeriod).UnixMilli()
 	if t.db.Head().MaxTime() <= latest && t.ahead.Load() == 0 {
 		return nil
 	}
@@ -67,7 +67,7 @@ func (t *tenantDB) newest(now int64) int64 { return min(t.db.Head().MaxTime(), n
 
 // oldest returns the time (Unix ms) of the oldest sample that may come out of order now (Unix ms).
 func (t *tenantDB) oldest(now int64) int64 {
-	window := t.owner.cfg.LateWindow
+	window := t.owner.cfg.OutOfOrderTimeWindow
 	if t.ahead.Load() != 0 {
 		// For TSDB each sample is out of order then. What is in order it takes up to half a block late, whatever the
 		// window is.
@@ -82,8 +82,8 @@ const clocksApart = time.Minute
 // lateWindow returns the window for late samples (ms) that TSDB gets. TSDB counts from the newest sample, which may be
 // of the future. With that on top it is the ingester's own check that decides.
 func (c *Config) lateWindow() int64 {
-	if c.LateWindow == 0 {
+	if c.OutOfOrderTimeWindow == 0 {
 		return 0 // TSDB keeps no log of late samples then
 	}
-	return (c.LateWindow + c.FutureTolerance + clocksApart).Milliseconds()
+	return (c.OutOfOrderTimeWindow + c.CreationGracePeriod + clocksApart).Milliseconds()
 }

@@ -33,19 +33,19 @@ func TestClockThatWasAhead(t *testing.T) {
 				between(w)
 				now := 3*time.Hour + time.Duration(i)*time.Minute
 				res := w.append("a", new(batch).floats(x, sampleAt(now, 2)).floats(y, sampleAt(now, 2)))
-				require.Equal(t, 2, res.Samples, res.Refused.First)
+				require.Equal(t, 2, res.Samples, res.Rejected.First)
 				want++
 				require.Len(t, w.read("a", named("x"))[`{__name__="x"}`], want)
 				require.Len(t, w.read("a", named("y"))[`{__name__="y"}`], want-1)
 			}
 			res := w.append("a", new(batch).floats(x, sampleAt(-2*time.Hour, 2)))
 			if name == "at once" || name == "after a restart" {
-				require.Equal(t, map[series.Reason]int{series.ReasonTooOld: 1}, counts(&res.Refused))
+				require.Equal(t, map[series.Reason]int{series.ReasonTooOld: 1}, counts(&res.Rejected))
 			}
 			w.clock.advance(27 * time.Hour)
 			require.Equal(t, 1, w.append("a", new(batch).floats(x, sampleAt(30*time.Hour, 3))).Samples)
 			res = w.append("a", new(batch).floats(x, sampleAt(4*time.Hour, 3)))
-			require.Equal(t, map[series.Reason]int{series.ReasonTooOld: 1}, counts(&res.Refused), "time has come")
+			require.Equal(t, map[series.Reason]int{series.ReasonTooOld: 1}, counts(&res.Rejected), "time has come")
 			w.restart()
 			require.Len(t, w.read("a", named("y"))[`{__name__="y"}`], 3)
 		})
@@ -69,20 +69,20 @@ func TestFutureSampleLeavesTheLateWindowAsItIs(t *testing.T) {
 			w.append("a", new(batch).floats(bytesOf("__name__", "b"), sampleAt(now+newest, 1)))
 			oldest := now + min(newest, 0) - window
 			check := func(label string) {
-				late := func(name string, at time.Duration) series.Appended {
+				late := func(name string, at time.Duration) series.AppendResult {
 					return w.append("a", new(batch).floats(bytesOf("__name__", name, "l", label), sampleAt(at, 1)))
 				}
 				for _, at := range []time.Duration{now - 6900*time.Second, oldest + time.Millisecond, oldest} {
 					res := late(fmt.Sprint("c", at), at)
-					require.Equal(t, 1, res.Samples, "%s: %s", at, res.Refused.First)
+					require.Equal(t, 1, res.Samples, "%s: %s", at, res.Rejected.First)
 				}
 				res := late("d", oldest-time.Millisecond)
-				require.Equal(t, map[series.Reason]int{series.ReasonTooOld: 1}, counts(&res.Refused))
+				require.Equal(t, map[series.Reason]int{series.ReasonTooOld: 1}, counts(&res.Rejected))
 				from := "the present"
 				if newest < 0 {
 					from = "the tenant's newest sample"
 				}
-				require.Contains(t, res.Refused.First, "is 2h0m0.001s behind "+from+", at most 2h0m0s is accepted")
+				require.Contains(t, res.Rejected.First, "is 2h0m0.001s behind "+from+", at most 2h0m0s is accepted")
 			}
 			check("at once")
 			w.restart()

@@ -14,7 +14,7 @@ type Config struct {
 	BlockDuration time.Duration
 	// LateWindow is how far behind the tenant's newest sample a sample may be and
 	// still be stored. It bounds the backlog that a sender may bring after an outage.
-	LateWindow time.Duration
+	OutOfOrderTimeWindow time.Duration
 	// LocalRetention is how long a block stays on this disk after its newest sample,
 	// although it is in the bucket. Recent queries are then answered without the
 	// bucket. A block that is not uploaded yet is never deleted.
@@ -33,7 +33,7 @@ type Config struct {
 	MaxSeries int
 	// LimitGrace is how long new series of slots that moved here are let in although the tenant has
 	// MaxSeries, up to twice as many: they may be known elsewhere.
-	LimitGrace time.Duration
+	SeriesLimitGracePeriod time.Duration
 	// MaxTenants bounds the tenants with samples or metadata here; writes of others are
 	// refused. Each costs about a megabyte while it is open (measured: 0.97 MB of resident
 	// memory for one with a single series).
@@ -52,9 +52,9 @@ type Config struct {
 	// MemoryPatience is how long memory may be full before new series are refused for good.
 	// Until then their senders are asked to send them again, and wait: Prometheus sends
 	// nothing else of that shard meanwhile.
-	MemoryPatience time.Duration
+	MemoryFullTimeout time.Duration
 	// FutureTolerance is how far ahead of this machine's clock an exemplar may be.
-	FutureTolerance time.Duration
+	CreationGracePeriod time.Duration
 	// HeadStripes is the number of stripes of a head's series map: more costs
 	// memory per tenant, fewer costs time per sample. 0 lets each tenant have what its
 	// series need, see stripesFor.
@@ -64,19 +64,19 @@ type Config struct {
 // DefaultConfig is an ingester for one machine; Dir is left to the caller.
 func DefaultConfig() Config {
 	return Config{
-		BlockDuration:       2 * time.Hour,
-		LateWindow:          2 * time.Hour,
-		LocalRetention:      6 * time.Hour,
-		VisibleAfter:        15 * time.Minute,
-		MaintenanceInterval: 30 * time.Second,
-		IdleTimeout:         3 * time.Hour,
-		LimitGrace:          time.Hour,
-		MaxTenants:          1000,
-		MaxExemplars:        20_000,
-		MaxMetadataFamilies: 20_000,
-		MinFreeDisk:         256 << 20,
-		MemoryPatience:      2 * time.Minute,
-		FutureTolerance:     10 * time.Minute,
+		BlockDuration:          2 * time.Hour,
+		OutOfOrderTimeWindow:   2 * time.Hour,
+		LocalRetention:         6 * time.Hour,
+		VisibleAfter:           15 * time.Minute,
+		MaintenanceInterval:    30 * time.Second,
+		IdleTimeout:            3 * time.Hour,
+		SeriesLimitGracePeriod: time.Hour,
+		MaxTenants:             1000,
+		MaxExemplars:           20_000,
+		MaxMetadataFamilies:    20_000,
+		MinFreeDisk:            256 << 20,
+		MemoryFullTimeout:      2 * time.Minute,
+		CreationGracePeriod:    10 * time.Minute,
 	}
 }
 
@@ -87,8 +87,8 @@ func (c Config) Validate() error {
 		return fmt.Errorf("ingester: dir is empty")
 	case c.BlockDuration < time.Second:
 		return fmt.Errorf("ingester: block duration %s is below 1s", c.BlockDuration)
-	case c.LateWindow < 0:
-		return fmt.Errorf("ingester: late window %s is negative", c.LateWindow)
+	case c.OutOfOrderTimeWindow < 0:
+		return fmt.Errorf("ingester: late window %s is negative", c.OutOfOrderTimeWindow)
 	case c.LocalRetention < 0:
 		return fmt.Errorf("ingester: local retention %s is negative", c.LocalRetention)
 	case c.VisibleAfter < 0:
@@ -97,14 +97,14 @@ func (c Config) Validate() error {
 		return fmt.Errorf("ingester: maintenance interval %s is not positive", c.MaintenanceInterval)
 	case c.IdleTimeout < 0:
 		return fmt.Errorf("ingester: idle timeout %s is negative", c.IdleTimeout)
-	case c.LimitGrace < 0:
-		return fmt.Errorf("ingester: limit grace %s is negative", c.LimitGrace)
+	case c.SeriesLimitGracePeriod < 0:
+		return fmt.Errorf("ingester: limit grace %s is negative", c.SeriesLimitGracePeriod)
 	case c.MaxTenants < 1:
 		return fmt.Errorf("ingester: %d tenants are allowed, at least 1 is needed", c.MaxTenants)
 	case c.MaxSeries < 0, c.MaxExemplars < 0, c.MaxMetadataFamilies < 0:
 		return fmt.Errorf("ingester: a limit is negative: series %d, exemplars %d, metadata families %d", c.MaxSeries, c.MaxExemplars, c.MaxMetadataFamilies)
-	case c.MemoryLimit < 0, c.MemoryPatience < 0:
-		return fmt.Errorf("ingester: memory limit %d or patience %s is negative", c.MemoryLimit, c.MemoryPatience)
+	case c.MemoryLimit < 0, c.MemoryFullTimeout < 0:
+		return fmt.Errorf("ingester: memory limit %d or patience %s is negative", c.MemoryLimit, c.MemoryFullTimeout)
 	case c.HeadStripes < 0 || c.HeadStripes&(c.HeadStripes-1) != 0:
 		return fmt.Errorf("ingester: %d head stripes are not a power of two", c.HeadStripes)
 	}

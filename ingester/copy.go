@@ -20,7 +20,7 @@ const copiesDir = "copies"
 // on. It returns nil only if then all samples acknowledged before the call are in the bucket, but for what was set
 // aside as damaged. Heads stay as they are: what they have comes to the bucket once more when they are cut, and a
 // compactor makes one of both.
-func (i *Ingester) Copy(ctx context.Context) error {
+func (i *Ingester) UploadSnapshot(ctx context.Context) error {
 	if err := i.Ready(); err != nil {
 		return err
 	}

@@ -42,7 +42,7 @@ func TestCopy(t *testing.T) {
 			}
 		}
 	})
-	require.NoError(t, w.Copy(t.Context()))
+	require.NoError(t, w.UploadSnapshot(t.Context()))
 	close(stop)
 	writing.Wait()
 	require.Equal(t, before, w.read("a", named("x")))
@@ -67,14 +67,14 @@ func TestCopiesAreSparingWithTheDisk(t *testing.T) {
 
 	w.free = func(string) (int64, error) { return w.cfg.MinFreeDisk * 3 / 2, nil }
 	w.checkDisk()
-	require.ErrorContains(t, w.Copy(t.Context()), "bytes are free")
+	require.ErrorContains(t, w.UploadSnapshot(t.Context()), "bytes are free")
 	require.NoError(t, w.Admit())
 	require.Zero(t, most)
 	require.NoDirExists(t, filepath.Join(a.dir, copiesDir))
 
 	w.free = func(string) (int64, error) { return w.cfg.MinFreeDisk * 2, nil }
 	w.checkDisk()
-	require.NoError(t, w.Copy(t.Context()))
+	require.NoError(t, w.UploadSnapshot(t.Context()))
 	require.Equal(t, 1, most)
 	require.Equal(t, w.read("a", named("x")), w.inBucket())
 }
@@ -100,7 +100,7 @@ func TestCopyWhileBlocksAreCut(t *testing.T) {
 	defer a.cutting.Store(false)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute) // for code that waits without end
 	defer cancel()
-	require.NoError(t, w.Copy(ctx))
+	require.NoError(t, w.UploadSnapshot(ctx))
 }
 
 // A block is uploaded once, though several want to have it in the bucket.
@@ -140,10 +140,10 @@ func TestCopyWithoutTheBucket(t *testing.T) {
 	bkt := &failing{Bucket: w.bkt, down: true}
 	w.bucket = bkt
 	w.append("a", new(batch).floats(bytesOf("__name__", "x"), sampleAt(0, 1)))
-	require.ErrorContains(t, w.Copy(t.Context()), "tenant a")
+	require.ErrorContains(t, w.UploadSnapshot(t.Context()), "tenant a")
 	require.Empty(t, w.written())
 	bkt.down = false
-	require.NoError(t, w.Copy(t.Context()))
+	require.NoError(t, w.UploadSnapshot(t.Context()))
 	require.Len(t, w.written(), 1)
 }
 

@@ -82,7 +82,7 @@ func TestThePastWaitsForBlocksAndThePresentDoesNot(t *testing.T) {
 	w.append("a", new(batch).floats(x, series.Sample{T: begin + blocksAhead*day + 1}))
 
 	next := new(batch).floats(x, series.Sample{T: begin + blocksAhead*day + 2})
-	err := w.Append(t.Context(), "a", &next.Batch, new(series.Appended))
+	err := w.Append(t.Context(), "a", &next.Batch, new(series.AppendResult))
 	require.Equal(t, series.Unavailable, series.KindOf(err), "%v", err)
 	require.ErrorContains(t, err, "samples of the past come faster")
 
@@ -92,7 +92,7 @@ func TestThePastWaitsForBlocksAndThePresentDoesNot(t *testing.T) {
 	w.append("a", new(batch).floats(x, series.Sample{T: now}))
 	w.append("a", new(batch).floats(x, series.Sample{T: now + 1}))
 	res := w.append("a", new(batch).floats(x, series.Sample{T: begin + 1}))
-	require.True(t, res.Refused.Has(series.ReasonTooOld), "no resend mends that")
+	require.True(t, res.Rejected.Has(series.ReasonTooOld), "no resend mends that")
 	a.cutting.Store(false)
 	require.Len(t, w.read("a", named("x"))[`{__name__="x"}`], 5)
 }
@@ -101,10 +101,10 @@ func TestThePastWaitsForBlocksAndThePresentDoesNot(t *testing.T) {
 func (w *world) resend(tenant string, b *batch) {
 	w.t.Helper()
 	for {
-		var res series.Appended
+		var res series.AppendResult
 		err := w.Append(context.Background(), tenant, &b.Batch, &res)
 		if err == nil {
-			require.Equal(w.t, len(b.Samples), res.Samples, res.Refused.First)
+			require.Equal(w.t, len(b.Samples), res.Samples, res.Rejected.First)
 			return
 		}
 		require.Equal(w.t, series.Unavailable, series.KindOf(err))

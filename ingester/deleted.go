@@ -50,7 +50,7 @@ func (t *tenantDB) logsAreGone() bool {
 // logs returns the folders in which an open tenant has its logs, and the chunks of its head that are full.
 func (t *tenantDB) logs() []string {
 	logs := []string{filepath.Join(t.dir, "wal"), filepath.Join(t.dir, headChunksDir)}
-	if t.owner.cfg.LateWindow > 0 {
+	if t.owner.cfg.OutOfOrderTimeWindow > 0 {
 		logs = append(logs, filepath.Join(t.dir, "wbl"))
 	}
 	return logs
@@ -64,7 +64,7 @@ func (t *tenantDB) standIn() error {
 	if err := os.MkdirAll(dir, 0o777); err != nil {
 		return fmt.Errorf("make the deleted folder of tenant %s again: %w", t.name, err)
 	}
-	open, err := disk.OpenIn(dir)
+	open, err := disk.OpenFiles(dir)
 	if err != nil {
 		return fmt.Errorf("find the deleted chunks of tenant %s: %w", t.name, err)
 	}

@@ -59,7 +59,7 @@ func testFolderDeleted(t *testing.T, gone string, cuts, stops bool) {
 	w.eachOpen((*tenantDB).checkLogs)
 	a.cutting.Store(false)
 	more := new(batch).floats(x, sampleAt(5*time.Hour, -3))
-	var res series.Appended
+	var res series.AppendResult
 	require.Equal(t, series.Unavailable, series.KindOf(w.Append(t.Context(), "a", &more.Batch, &res)))
 	require.Equal(t, before, w.read("a", named("x")))
 	if stops {
@@ -179,7 +179,7 @@ func TestAnotherProcessHasTheDeletedFolder(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, second.Start(context.Background()))
 	w.checkDisk()
-	var res series.Appended
+	var res series.AppendResult
 	err = w.Append(context.Background(), "b", &new(batch).floats(bytesOf("__name__", "x"), sampleAt(0, 1)).Batch, &res)
 	require.ErrorContains(t, err, "another process")
 	require.NoError(t, second.Close())
@@ -198,7 +198,7 @@ func TestWhatAnotherProcessHasInTheDeletedFolderStays(t *testing.T) {
 	second, err := New(w.cfg, Options{Bucket: w.bkt, Logger: slog.New(slog.DiscardHandler), Now: w.clock.now})
 	require.NoError(t, err)
 	require.NoError(t, second.Start(context.Background()))
-	var res series.Appended
+	var res series.AppendResult
 	require.NoError(t, second.Append(context.Background(), "a", &new(batch).floats(x, sampleAt(time.Second, 2)).Batch, &res))
 	require.ErrorContains(t, w.Close(), "another process")
 	w.Ingester = nil

@@ -34,11 +34,11 @@ func TestWALThatCannotBeWritten(t *testing.T) {
 		for s := range 20 { // late ones, which have a log of their own
 			b.floats(bytesOf("__name__", "m", "s", fmt.Sprint(s), "late", fmt.Sprint(round/50)), sampleAt(-30*time.Minute-time.Duration(round)*time.Second, float64(round*s)*1.1))
 		}
-		var res series.Appended
+		var res series.AppendResult
 		if err := w.Append(context.Background(), "a", &b.Batch, &res); err != nil {
 			return err
 		}
-		require.Equal(t, 2020, res.Samples, res.Refused.First)
+		require.Equal(t, 2020, res.Samples, res.Rejected.First)
 		for i := range b.Entries {
 			acknowledged[b.Entries[i].Labels.String()]++
 		}

@@ -71,7 +71,7 @@ func (t *tenantDB) findSilent(ctx context.Context, b *series.Batch) error {
 	recent := tsdb.NewRangeHead(head, since, math.MaxInt64)
 	var lately []chunks.Meta
 	err := eachSeries(ctx, recent, &lately, func(_ storage.SeriesRef, ls labels.Labels) error {
-		if t.bySlot != nil && !owned.Has(t.owner.held.keys.SlotOfLabels(t.name, ls)) {
+		if t.bySlot != nil && !owned.Has(t.owner.held.keys.SlotForLabels(t.name, ls)) {
 			return nil
 		}
 		all++

@@ -29,9 +29,9 @@ func (b *batch) gpus(driver string, from, to int, at time.Duration, ends bool) *
 func (w *world) limited(b *batch) int {
 	w.t.Helper()
 	res := w.append("a", b)
-	require.Equal(w.t, len(b.Samples), res.Samples+res.Refused.Total())
-	require.Equal(w.t, res.Refused.Total(), counts(&res.Refused)[series.ReasonSeriesLimit], res.Refused.First)
-	return res.Refused.Total()
+	require.Equal(w.t, len(b.Samples), res.Samples+res.Rejected.Total())
+	require.Equal(w.t, res.Rejected.Total(), counts(&res.Rejected)[series.ReasonSeriesLimit], res.Rejected.First)
+	return res.Rejected.Total()
 }
 
 // A driver upgrade ends all series of a fleet, and as many take their place.
@@ -92,7 +92,7 @@ func TestEndedSeriesDoNotCount(t *testing.T) {
 // Series that end without end are evicted before they take more memory than as many that live.
 func TestEndedSeriesMakeRoom(t *testing.T) {
 	const limit = 20
-	w := newWorld(t, func(c *Config) { c.MaxSeries, c.MemoryPatience = limit, time.Minute })
+	w := newWorld(t, func(c *Config) { c.MaxSeries, c.MemoryFullTimeout = limit, time.Minute })
 	sent := func(minute int) *batch {
 		at := time.Duration(minute) * time.Minute
 		return new(batch).gpus(fmt.Sprint(minute), 0, limit, at, false).gpus(fmt.Sprint(minute-1), 0, limit, at, true)
@@ -108,14 +108,14 @@ func TestEndedSeriesMakeRoom(t *testing.T) {
 
 	// Where that takes longer than they last, senders wait, and then what they know must not wait any more.
 	w.room.Lock() // an eviction goes on
-	var res series.Appended
+	var res series.AppendResult
 	b := sent(12)
 	require.NoError(t, w.Append(context.Background(), "a", &b.Batch, &res))
 	require.Equal(t, []int{limit, limit}, []int{res.Samples, res.Shed})
-	require.ErrorContains(t, res.ShedBy, "twice as many series in memory as its limit")
-	w.clock.advance(w.cfg.MemoryPatience)
+	require.ErrorContains(t, res.ShedErr, "twice as many series in memory as its limit")
+	w.clock.advance(w.cfg.MemoryFullTimeout)
 	res = w.append("a", b)
-	require.Equal(t, map[series.Reason]int{series.ReasonMemoryFull: limit}, counts(&res.Refused))
+	require.Equal(t, map[series.Reason]int{series.ReasonMemoryFull: limit}, counts(&res.Rejected))
 	w.room.Unlock()
 	w.MakeRoom(context.Background())
 	require.Zero(t, w.limited(b), "a resend")
@@ -148,7 +148,7 @@ func TestSilentSeriesMakeRoom(t *testing.T) {
 	require.Zero(t, w.limited(last), "a resend")
 	last.Samples[0].V++
 	res := w.append("a", last)
-	require.Equal(t, 1, res.Refused.Total(), "the first value stays")
+	require.Equal(t, 1, res.Rejected.Total(), "the first value stays")
 	for range 2 {
 		got := w.read("a", named("m"))
 		require.Len(t, got, rounds*limit)

@@ -56,22 +56,22 @@ func (t *tenantDB) expect(ctx context.Context, b *series.Batch) error {
 
 // usual returns the time (Unix ms) since which samples may come any moment to a head that has some.
 func (t *tenantDB) usual() int64 {
-	return t.newest(t.owner.now().UnixMilli()) - (t.owner.cfg.LateWindow + t.owner.cfg.BlockDuration).Milliseconds()
+	return t.newest(t.owner.now().UnixMilli()) - (t.owner.cfg.OutOfOrderTimeWindow + t.owner.cfg.BlockDuration).Milliseconds()
 }
 
 // Floor returns the time (Unix ms) up to which Options.LowerFloor is called before a sample is stored.
-func (i *Ingester) Floor() int64 { return i.floor.at.Load() }
+func (i *Ingester) Watermark() int64 { return i.floor.at.Load() }
 
 // SetFloor changes it. It must not be below what others were told.
-func (i *Ingester) SetFloor(ms int64) { i.floor.at.Store(ms) }
+func (i *Ingester) SetWatermark(ms int64) { i.floor.at.Store(ms) }
 
 // FloorAge is how much older than Config.LocalRetention a floor is at least. Senders that were cut off bring what is some hours old, and that should not
 // depend on the bucket. And what queries do without the bucket, if it is away, they never do without ingesters as well.
-const FloorAge = 2 * time.Hour
+const WatermarkAge = 2 * time.Hour
 
 // NextFloor returns the floor (Unix ms, a whole hour) that could be promised now; math.MinInt64 if there is none.
-func (i *Ingester) NextFloor() int64 {
-	oldest := i.now().Add(-i.cfg.LocalRetention - FloorAge).UnixMilli()
+func (i *Ingester) NextWatermark() int64 {
+	oldest := i.now().Add(-i.cfg.LocalRetention - WatermarkAge).UnixMilli()
 	for _, t := range i.all() {
 		oldest = min(oldest, t.floor())
 	}
@@ -83,12 +83,12 @@ func (i *Ingester) NextFloor() int64 {
 
 // PromiseFloor tells whether others may be told of a floor (Unix ms): all that is here and older is in the bucket for every querier to see, and from now on
 // Options.LowerFloor is called before anything older is stored.
-func (i *Ingester) PromiseFloor(next int64) bool {
+func (i *Ingester) TryRaiseWatermark(next int64) bool {
 	before := i.floor.at.Swap(next)
 	for _, t := range i.all() {
 		t.settled() // requests that have looked at the floor before
 	}
-	if i.NextFloor() >= next {
+	if i.NextWatermark() >= next {
 		return true
 	}
 	i.floor.at.CompareAndSwap(next, before) // else it was lowered meanwhile

@@ -19,7 +19,7 @@ func newFloored(t *testing.T) (w *world, asked *[]int64, untold *error) {
 	w.lower = func(_ context.Context, oldest int64) error {
 		*asked = append(*asked, oldest)
 		if *untold == nil {
-			w.SetFloor(oldest)
+			w.SetWatermark(oldest)
 		}
 		return *untold
 	}
@@ -35,23 +35,23 @@ func TestNextFloor(t *testing.T) {
 	w := newWorld(t, func(c *Config) { c.LocalRetention = 4 * time.Hour })
 	ctx, x := context.Background(), bytesOf("__name__", "x")
 	usual := func() int64 {
-		return w.clock.now().Truncate(time.Hour).Add(-w.cfg.LocalRetention - FloorAge).UnixMilli()
+		return w.clock.now().Truncate(time.Hour).Add(-w.cfg.LocalRetention - WatermarkAge).UnixMilli()
 	}
 	require.Equal(t, hour(-3), usual())
-	require.Equal(t, usual(), w.NextFloor(), "there is nothing")
+	require.Equal(t, usual(), w.NextWatermark(), "there is nothing")
 	w.append("a", new(batch).floats(x, sampleAt(3*time.Hour, 1)))
-	require.Equal(t, usual(), w.NextFloor(), "what is recent does not matter")
+	require.Equal(t, usual(), w.NextWatermark(), "what is recent does not matter")
 	w.append("lags", new(batch).floats(x, sampleAt(0, 1)))
-	require.Equal(t, hour(-4), w.NextFloor(), "late samples may come any moment")
+	require.Equal(t, hour(-4), w.NextWatermark(), "late samples may come any moment")
 	w.append("old", new(batch).floats(x, sampleAt(-30*time.Hour+time.Minute, 1), sampleAt(-29*time.Hour, 1)))
-	require.Equal(t, hour(-33), w.NextFloor(), "so they may here")
+	require.Equal(t, hour(-33), w.NextWatermark(), "so they may here")
 	require.NoError(t, w.Flush(ctx))
-	require.Equal(t, hour(-30), w.NextFloor(), "not all queriers know of the block yet")
+	require.Equal(t, hour(-30), w.NextWatermark(), "not all queriers know of the block yet")
 	w.clock.advance(w.cfg.VisibleAfter)
-	require.Equal(t, usual(), w.NextFloor())
+	require.Equal(t, usual(), w.NextWatermark())
 
 	w.tenants["a"].fail(errors.New("its logs are gone"))
-	require.EqualValues(t, math.MinInt64, w.NextFloor(), "something may be lost, and not be told yet")
+	require.EqualValues(t, math.MinInt64, w.NextWatermark(), "something may be lost, and not be told yet")
 }
 
 // Nothing is stored that is older than the floor before nobody relies on that any more.
@@ -59,15 +59,15 @@ func TestNothingOlderThanTheFloorIsStoredUntold(t *testing.T) {
 	w, asked, untold := newFloored(t)
 	ctx, x, old := context.Background(), bytesOf("__name__", "x"), bytesOf("__name__", "old")
 	*untold = errors.New("it has just started")
-	var res series.Appended
+	var res series.AppendResult
 	require.ErrorIs(t, w.Append(ctx, "a", &new(batch).floats(x, sampleAt(3*time.Hour, 1)).Batch, &res), *untold, "an earlier process may have promised anything")
-	w.SetFloor(hour(-24))
+	w.SetWatermark(hour(-24))
 	*asked = nil
-	require.True(t, w.PromiseFloor(w.NextFloor()))
-	require.Equal(t, hour(-3), w.Floor())
+	require.True(t, w.TryRaiseWatermark(w.NextWatermark()))
+	require.Equal(t, hour(-3), w.Watermark())
 	w.append("a", new(batch).floats(x, sampleAt(3*time.Hour, 1)))
 	refused := w.append("a", new(batch).floats(old, sampleAt(-10*time.Hour, 1)))
-	require.Equal(t, 1, refused.Refused.Total())
+	require.Equal(t, 1, refused.Rejected.Total())
 	require.Empty(t, *asked, "no sample that is stored is older")
 
 	backfill := func() *batch {
@@ -81,19 +81,19 @@ func TestNothingOlderThanTheFloorIsStoredUntold(t *testing.T) {
 	w.restart()
 	require.Empty(t, w.read("b", named("old")), "it is not in the log, either")
 
-	w.SetFloor(hour(-3))
+	w.SetWatermark(hour(-3))
 	*untold, *asked = nil, nil
 	require.Equal(t, 3, w.append("b", backfill()).Samples)
 	require.Equal(t, []int64{hour(-10)}, *asked)
 	require.Len(t, w.read("b", named("old"))[`{__name__="old"}`], 2)
-	require.False(t, w.PromiseFloor(hour(-3)), "it is here only")
-	require.Equal(t, hour(-10), w.Floor())
+	require.False(t, w.TryRaiseWatermark(hour(-3)), "it is here only")
+	require.Equal(t, hour(-10), w.Watermark())
 }
 
 // A request that was let in before a floor was promised is reckoned with.
 func TestFloorWaitsForRequestsUnderWay(t *testing.T) {
 	w, _, _ := newFloored(t)
-	w.SetFloor(hour(-11))
+	w.SetWatermark(hour(-11))
 	recent := new(batch).floats(bytesOf("__name__", "x"), sampleAt(-10*time.Hour, 1))
 	w.append("a", recent)
 	promised := make(chan bool, 1)
@@ -105,7 +105,7 @@ func TestFloorWaitsForRequestsUnderWay(t *testing.T) {
 		require.NoError(t, lower(ctx, oldest))
 		recent.Samples[0].T = at(3 * time.Hour) // so that nothing late is expected any more
 		w.append("a", recent)
-		go func() { promised <- w.PromiseFloor(hour(-10)) }()
+		go func() { promised <- w.TryRaiseWatermark(hour(-10)) }()
 		select {
 		case early := <-promised: // without a look at this request
 			promised <- early
@@ -115,14 +115,14 @@ func TestFloorWaitsForRequestsUnderWay(t *testing.T) {
 	}
 	w.append("a", new(batch).floats(bytesOf("__name__", "late"), sampleAt(-11*time.Hour-time.Minute, 1)))
 	require.False(t, <-promised)
-	require.Equal(t, at(-11*time.Hour-time.Minute), w.Floor())
-	require.Equal(t, hour(-12), w.NextFloor())
+	require.Equal(t, at(-11*time.Hour-time.Minute), w.Watermark())
+	require.Equal(t, hour(-12), w.NextWatermark())
 }
 
 // While the floor cannot be lowered for one request, others make their series, and blocks are written.
 func TestWhatIsRecentDoesNotWaitForAFloor(t *testing.T) {
 	w, _, _ := newFloored(t)
-	w.SetFloor(hour(-3))
+	w.SetWatermark(hour(-3))
 	waits, end := make(chan struct{}), make(chan struct{})
 	w.floor.lower = func(context.Context, int64) error {
 		close(waits)
@@ -131,7 +131,7 @@ func TestWhatIsRecentDoesNotWaitForAFloor(t *testing.T) {
 	}
 	old := make(chan error, 1)
 	go func() {
-		old <- w.Append(context.Background(), "new", &new(batch).floats(bytesOf("__name__", "old"), sampleAt(-10*time.Hour, 1)).Batch, &series.Appended{})
+		old <- w.Append(context.Background(), "new", &new(batch).floats(bytesOf("__name__", "old"), sampleAt(-10*time.Hour, 1)).Batch, &series.AppendResult{})
 	}()
 	<-waits
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
@@ -144,7 +144,7 @@ func TestWhatIsRecentDoesNotWaitForAFloor(t *testing.T) {
 		close(end)
 		t.Fatal("who writes a block waits for the request, and new ones for him")
 	}
-	err := w.Append(ctx, "new", &new(batch).floats(bytesOf("__name__", "x"), sampleAt(3*time.Hour, 1)).Batch, &series.Appended{})
+	err := w.Append(ctx, "new", &new(batch).floats(bytesOf("__name__", "x"), sampleAt(3*time.Hour, 1)).Batch, &series.AppendResult{})
 	close(end)
 	require.NoError(t, err)
 	require.Equal(t, series.Unavailable, series.KindOf(<-old))

@@ -73,7 +73,7 @@ func (h *held) known() slots.Set {
 
 // Held returns the slots of which there are samples here. While there is a tenant that has not been opened yet since
 // the start, or if a block was set aside that others cannot read from the bucket, these may be any.
-func (i *Ingester) Held() slots.Set {
+func (i *Ingester) HeldSlots() slots.Set {
 	if i.held.keys != nil && i.held.unseen.Load() > 0 {
 		return slots.All()
 	}
@@ -169,7 +169,7 @@ func (t *tenantDB) holdsBlocks(blocks []*tsdb.Block, add func(slots.Slot)) error
 // slotsIn calls add with the slot of each series in a head or a block.
 func (t *tenantDB) slotsIn(of indexed, add func(slots.Slot)) error {
 	return eachSeries(t.owner.life, of, nil, func(_ storage.SeriesRef, ls labels.Labels) error {
-		add(t.owner.held.keys.SlotOfLabels(t.name, ls))
+		add(t.owner.held.keys.SlotForLabels(t.name, ls))
 		return nil
 	})
 }

@@ -26,7 +26,7 @@ func TestSlotsThatMovedAreNotHeldForEver(t *testing.T) {
 	own := func(s slots.Set) { owned.Store(&s) }
 	own(slots.All())
 	bkt := &failing{Bucket: w.bkt, down: true}
-	i, err := New(w.cfg, Options{Bucket: bkt, Logger: slog.New(slog.DiscardHandler), Now: w.clock.now, Slots: &keys, Owned: func() slots.Set { return *owned.Load() }})
+	i, err := New(w.cfg, Options{Bucket: bkt, Logger: slog.New(slog.DiscardHandler), Now: w.clock.now, SlotKeys: &keys, OwnedSlots: func() slots.Set { return *owned.Load() }})
 	require.NoError(t, err)
 	require.NoError(t, i.Start(context.Background()))
 	w.Ingester = i
@@ -35,7 +35,7 @@ func TestSlotsThatMovedAreNotHeldForEver(t *testing.T) {
 	later := func(d time.Duration) slots.Set {
 		w.clock.advance(d)
 		w.Maintain(context.Background())
-		return w.Held()
+		return w.HeldSlots()
 	}
 
 	w.append("t", new(batch).floats(moved, sampleAt(0, 1)).floats(stays, sampleAt(0, 1)))
@@ -50,7 +50,7 @@ func TestSlotsThatMovedAreNotHeldForEver(t *testing.T) {
 	require.Equal(t, []string{"0:1"}, w.read("t", named("x"))[`{__name__="x", node="n1"}`], "it is here still")
 
 	w.append("t", new(batch).floats(moved, sampleAt(time.Hour, 1)))
-	require.Equal(t, both, w.Held(), "a distributor had not heard that it moved")
+	require.Equal(t, both, w.HeldSlots(), "a distributor had not heard that it moved")
 }
 
 // While it is found out anew what is held, samples come: of none of them the slot is missing at any time.
@@ -80,12 +80,12 @@ func TestNoSlotIsMissingWhileTheyAreFoundOutAnew(t *testing.T) {
 			var here slots.Set
 			for i := range 300 {
 				ls := labels.FromStrings("__name__", "x", "node", fmt.Sprint(n, i))
-				here.Add(keys.SlotOfLabels("t", ls))
-				var res series.Appended
+				here.Add(keys.SlotForLabels("t", ls))
+				var res series.AppendResult
 				if err := w.Append(context.Background(), "t", &new(batch).floats(series.AppendLabels(nil, ls), sampleAt(0, 1)).Batch, &res); err != nil || res.Samples != 1 {
 					t.Error(err, res)
 				}
-				if missing := here.Without(w.Held()); !missing.Empty() {
+				if missing := here.Without(w.HeldSlots()); !missing.Empty() {
 					t.Errorf("%d slots are missing", missing.Len())
 				}
 			}

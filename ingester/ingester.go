@@ -48,25 +48,25 @@ type Options struct {
 	// ReplicaLabels returns the labels that tell a tenant's HA twins apart. Nil: there are none.
 	ReplicaLabels func(tenant string) []string
 	// Slots names the labels that decide a series' slot, for Held. Nil: there is no cluster.
-	Slots *slots.Keys
+	SlotKeys *slots.Keys
 	// HeldGrew, if it is set, is called when Held has a slot more. It must not block.
-	HeldGrew func()
+	OnSlotAdded func()
 	// Damaged, if it is set, is called when samples turn out to be lost that were acknowledged and may not be in the bucket, while
 	// the disk still shows it. If it returns an error the disk stays as it is, the tenant cannot be opened, and both are tried again.
 	// Nil: nobody else has copies, so answers about their time carry a warning.
-	Damaged func() error
+	OnDataLoss func() error
 	// PowerLost tells that the machine was started anew while an earlier process was at work here. The end of its logs may
 	// never have come to the disk, and what is there shows no damage. In a cluster others have copies: see Damaged.
-	PowerLost bool
+	HostCrashed bool
 	// LowerFloor, if it is set, is called before a sample is stored that is older (Unix ms) than Ingester.Floor. It returns nil once nobody relies on
 	// there being none. The first SetFloor says what an earlier process of this ingester has promised; until then it is called for each request.
-	LowerFloor func(ctx context.Context, oldest int64) error
+	LowerWatermark func(ctx context.Context, oldest int64) error
 	// Owned, if it is set, returns the slots that this ingester owns now. Config.MaxSeries is then
 	// about the tenant's series in the whole cluster. It takes Slots.
-	Owned func() slots.Set
+	OwnedSlots func() slots.Set
 	// Elsewhere returns the slots of which other ingesters hold samples now: series of these may be known although they are new here. Nil means all
 	// slots. It must not block.
-	Elsewhere func() slots.Set
+	PeerSlots func() slots.Set
 }
 
 // Ingester holds the recent samples of all tenants.
@@ -137,12 +137,12 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 		heap:      opts.Heap,
 		wanted:    make(chan struct{}, 1),
 		tenants:   map[string]*tenantDB{},
-		held:      held{keys: opts.Slots, grew: opts.HeldGrew},
-		floor:     floor{lower: opts.LowerFloor},
-		owned:     opts.Owned,
-		elsewhere: opts.Elsewhere,
-		damaged:   opts.Damaged,
-		powerLost: opts.PowerLost,
+		held:      held{keys: opts.SlotKeys, grew: opts.OnSlotAdded},
+		floor:     floor{lower: opts.LowerWatermark},
+		owned:     opts.OwnedSlots,
+		elsewhere: opts.PeerSlots,
+		damaged:   opts.OnDataLoss,
+		powerLost: opts.HostCrashed,
 
 		replicaLabels: opts.ReplicaLabels,
 		diskInterval:  cmp.Or(opts.DiskInterval, time.Second),
@@ -488,7 +488,7 @@ func (i *Ingester) Uploads() int64 { return i.uploads.Load() }
 
 // SetAside returns the folders of what could not be read and was set aside, by this process or an earlier one. It
 // goes into no bucket.
-func (i *Ingester) SetAside() ([]string, error) {
+func (i *Ingester) Quarantined() ([]string, error) {
 	found, err := fs.Glob(os.DirFS(i.cfg.Dir), "*/"+damagedDir)
 	for n, name := range found {
 		found[n] = filepath.Join(i.cfg.Dir, name)
@@ -509,7 +509,7 @@ func (i *Ingester) watchMachine(ctx context.Context) {
 		case <-disk.C:
 			i.checkDisk()
 			i.eachOpen((*tenantDB).checkLogs)
-			i.NoteOwned()
+			i.OwnershipChanged()
 			if i.memFull.Load() {
 				// Full chunks of known series go to disk, which TSDB does once a minute: at
 				// two million samples a second that is hundreds of megabytes.

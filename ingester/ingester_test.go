@@ -101,11 +101,11 @@ func (w *world) start() {
 	options := Options{
 		Bucket: w.bkt, Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry(), Now: w.clock.now,
 		FreeDisk: func(dir string) (int64, error) { return w.free(dir) }, Heap: func() heap { return *w.mem.Load() },
-		Damaged: func() error { w.lost.Add(1); return w.untold }, LowerFloor: w.lower,
+		OnDataLoss: func() error { w.lost.Add(1); return w.untold }, LowerWatermark: w.lower,
 		DiskInterval: time.Hour, // tests call checkDisk and checkLogs
 	}
 	if w.alone {
-		options.Damaged = nil
+		options.OnDataLoss = nil
 	}
 	i, err := New(w.cfg, options)
 	require.NoError(w.t, err)
@@ -152,9 +152,9 @@ func (b *batch) histogram(lb series.LabelBytes, hs ...series.Histogram) *batch {
 	return b
 }
 
-func (w *world) append(tenant string, b *batch) series.Appended {
+func (w *world) append(tenant string, b *batch) series.AppendResult {
 	w.t.Helper()
-	var res series.Appended
+	var res series.AppendResult
 	require.NoError(w.t, w.Append(context.Background(), tenant, &b.Batch, &res))
 	return res
 }
@@ -217,7 +217,7 @@ func named(name string) *labels.Matcher {
 	return labels.MustNewMatcher(labels.MatchEqual, model.MetricNameLabel, name)
 }
 
-func counts(r *series.Refusals) map[series.Reason]int {
+func counts(r *series.Rejections) map[series.Reason]int {
 	m := map[series.Reason]int{}
 	r.Each(func(reason series.Reason, n int) { m[reason] = n })
 	return m
@@ -273,10 +273,10 @@ func TestSameTimestampTwice(t *testing.T) {
 
 				second := w.append("a", new(batch).floats(x, sampleAt(0, c.second)))
 				if c.conflict {
-					require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, counts(&second.Refused))
-					require.Contains(t, second.Refused.Error(), `x{UUID="GPU-0001"}`)
+					require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, counts(&second.Rejected))
+					require.Contains(t, second.Rejected.Error(), `x{UUID="GPU-0001"}`)
 				} else {
-					require.Zero(t, second.Refused.Total(), second.Refused.First)
+					require.Zero(t, second.Rejected.Total(), second.Rejected.First)
 					require.Equal(t, 1, second.Samples)
 				}
 				require.Equal(t, before, w.read("a", named("x")), "the stored samples do not change")
@@ -296,8 +296,8 @@ func TestSeriesTwiceInOneRequest(t *testing.T) {
 		floats(x, sampleAt(30*time.Second, 1), sampleAt(45*time.Second, 2)).
 		floats(x, sampleAt(30*time.Second, 1), sampleAt(45*time.Second, 3)).
 		floats(x, sampleAt(15*time.Second, 0)))
-	require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, counts(&res.Refused))
-	require.Contains(t, res.Refused.First, "3", "the refused value is named")
+	require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, counts(&res.Rejected))
+	require.Contains(t, res.Rejected.First, "3", "the refused value is named")
 	require.Equal(t, 4, res.Samples)
 	require.Equal(t, map[string][]string{`{__name__="x", a="1"}`: {"15:0", "30:1", "45:2"}}, w.read("a", named("x")))
 }
@@ -310,9 +310,9 @@ func TestManySamplesAtOneTimestampInOneEntry(t *testing.T) {
 		samples[i] = sampleAt(0, float64(i/2)) // each value twice
 	}
 	res := w.append("a", new(batch).floats(x, samples...))
-	require.Equal(t, 80_000, res.Samples+res.Refused.Total())
+	require.Equal(t, 80_000, res.Samples+res.Rejected.Total())
 	require.Equal(t, map[string][]string{`{__name__="x"}`: {"0:0"}}, w.read("a", named("x")))
-	require.Equal(t, 79_998, counts(&res.Refused)[series.ReasonConflict], "every other value than the first")
+	require.Equal(t, 79_998, counts(&res.Rejected)[series.ReasonConflict], "every other value than the first")
 }
 
 // Case RW-05: one bad sample, wherever it stands, costs its neighbours nothing.
@@ -336,8 +336,8 @@ func TestOneBadSampleAmongManyGood(t *testing.T) {
 				for range 2 { // an identical resend changes nothing
 					res := w.append("a", b)
 					require.Equal(t, 499, res.Samples)
-					require.Equal(t, 1, res.Refused.Total())
-					require.Contains(t, res.Refused.First, fmt.Sprintf(`i="%d"`, position))
+					require.Equal(t, 1, res.Rejected.Total())
+					require.Contains(t, res.Rejected.First, fmt.Sprintf(`i="%d"`, position))
 					require.Len(t, w.read("a", named("m")), 500)
 				}
 			})
@@ -362,15 +362,15 @@ func TestBacklogAfterAnOutage(t *testing.T) {
 			w.restart()
 		}
 		res := w.append("x", new(batch).floats(a, sampleAt(time.Duration(m)*time.Minute, float64(m))))
-		require.Equal(t, 1, res.Samples, "minute %d: %s", m, res.Refused.First)
+		require.Equal(t, 1, res.Samples, "minute %d: %s", m, res.Rejected.First)
 		want = append(want, fmt.Sprintf("%d:%d", m*60, m))
 	}
 	require.Equal(t, want, w.read("x", named("a"))[`{__name__="a"}`])
 
 	res := w.append("x", new(batch).floats(a, sampleAt(-23*time.Hour, 1)))
-	require.Equal(t, map[series.Reason]int{series.ReasonTooOld: 1}, counts(&res.Refused))
-	require.Contains(t, res.Refused.First, "24h39m0s behind")
-	require.Contains(t, res.Refused.First, "2h0m0s")
+	require.Equal(t, map[series.Reason]int{series.ReasonTooOld: 1}, counts(&res.Rejected))
+	require.Contains(t, res.Rejected.First, "24h39m0s behind")
+	require.Contains(t, res.Rejected.First, "2h0m0s")
 }
 
 // Case RW-16, from outside: many connections bring the samples of the same series in
@@ -386,9 +386,9 @@ func TestParallelConnections(t *testing.T) {
 				for s := range nSeries {
 					b.floats(bytesOf("__name__", "m", "s", fmt.Sprint(s)), sampleAt(time.Duration(round)*time.Second, float64(round)))
 				}
-				var res series.Appended
+				var res series.AppendResult
 				if err := w.Append(context.Background(), "a", &b.Batch, &res); err != nil || res.Samples != nSeries {
-					t.Errorf("round %d: %v, stored %d, refused %s", round, err, res.Samples, res.Refused.First)
+					t.Errorf("round %d: %v, stored %d, refused %s", round, err, res.Samples, res.Rejected.First)
 				}
 			}
 		})
@@ -429,7 +429,7 @@ func TestReferencesAreReusedAndNeverMistaken(t *testing.T) {
 		after := new(batch).floats(x, sampleAt(4*time.Second, 4))
 		after.Entries[0].Ref = b.Entries[0].Ref
 		res := w.append("a", after)
-		require.Equal(t, 1, res.Samples, res.Refused.First)
+		require.Equal(t, 1, res.Samples, res.Rejected.First)
 		require.Equal(t, []string{"0:1", "1:2", "3:3", "4:4"}, w.read("a", named("x"))[`{__name__="x"}`])
 	})
 }
@@ -446,7 +446,7 @@ func TestStaleReferenceTwiceInOneRequest(t *testing.T) {
 	}
 	res := w.append("a", twice)
 	require.Equal(t, 1, res.Samples)
-	require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, counts(&res.Refused))
+	require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, counts(&res.Rejected))
 	require.Equal(t, []string{"0:1", "1:2"}, w.read("a", named("x"))[`{__name__="x"}`])
 }
 
@@ -475,13 +475,13 @@ func TestStaleMarkerOfHistogramsSentAgain(t *testing.T) {
 		marker := series.Sample{T: at(time.Second), V: math.Float64frombits(value.StaleNaN)}
 		for range 2 {
 			res := w.append("a", new(batch).floats(x, marker))
-			require.Equal(t, 1, res.Samples, res.Refused.First)
+			require.Equal(t, 1, res.Samples, res.Rejected.First)
 		}
 		later := first
 		later.T = at(time.Minute)
 		w.append("a", new(batch).histogram(x, later))
 		res := w.append("a", new(batch).floats(x, marker))
-		require.Equal(t, 1, res.Samples, "late, too: %s", res.Refused.First)
+		require.Equal(t, 1, res.Samples, "late, too: %s", res.Rejected.First)
 		require.Len(t, w.read("a", named("h"))[`{__name__="h"}`], 3)
 	}
 }
@@ -498,9 +498,9 @@ func TestNewSeriesFromManyConnections(t *testing.T) {
 				for s := range 50 {
 					b.floats(bytesOf("__name__", "m", "s", fmt.Sprint(s), "round", fmt.Sprint(round)), sampleAt(time.Duration(sender)*time.Second, float64(sender)))
 				}
-				var res series.Appended
+				var res series.AppendResult
 				if err := w.Append(context.Background(), "a", &b.Batch, &res); err != nil || res.Samples != 50 {
-					t.Errorf("%v, stored %d, refused %s", err, res.Samples, res.Refused.First)
+					t.Errorf("%v, stored %d, refused %s", err, res.Samples, res.Rejected.First)
 				}
 			}
 		})
@@ -549,7 +549,7 @@ func TestTenantThatCannotBeOpened(t *testing.T) {
 	require.Len(t, w.read("good", named("x")), 1)
 	_, _, err := w.Querier(context.Background(), "bad", 0, math.MaxInt64, nil)
 	require.Equal(t, series.Unavailable, series.KindOf(err))
-	var res series.Appended
+	var res series.AppendResult
 	require.Equal(t, series.Unavailable, series.KindOf(w.Append(context.Background(), "bad", &x.Batch, &res)))
 	w.Maintain(context.Background()) // no better yet
 
@@ -569,7 +569,7 @@ func TestSeriesLimitRefusesNewSeriesOnly(t *testing.T) {
 	}
 	res := w.append("a", b)
 	require.Equal(t, 3, res.Samples)
-	require.Equal(t, map[series.Reason]int{series.ReasonSeriesLimit: 2}, counts(&res.Refused))
+	require.Equal(t, map[series.Reason]int{series.ReasonSeriesLimit: 2}, counts(&res.Rejected))
 	res = w.append("a", new(batch).floats(bytesOf("__name__", "m", "i", "0"), sampleAt(time.Second, 2)))
 	require.Equal(t, 1, res.Samples)
 	res = w.append("other tenant"[:5], new(batch).floats(bytesOf("__name__", "m"), sampleAt(0, 1)))
@@ -582,7 +582,7 @@ func TestFullDiskRefusesWritesAndKeepsReading(t *testing.T) {
 	w.append("a", new(batch).floats(x, sampleAt(0, 1)))
 	w.free = func(string) (int64, error) { return 1000, nil }
 	w.checkDisk()
-	var res series.Appended
+	var res series.AppendResult
 	err := w.Append(context.Background(), "a", &new(batch).floats(x, sampleAt(time.Second, 2)).Batch, &res)
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 	require.ErrorContains(t, err, "disk is full")
@@ -595,19 +595,19 @@ func TestFullDiskRefusesWritesAndKeepsReading(t *testing.T) {
 
 // While memory is full new series wait, known ones in the same request do not.
 func TestFullMemoryRefusesNewSeriesAndKeepsTheRest(t *testing.T) {
-	w := newWorld(t, func(c *Config) { c.MemoryLimit, c.MemoryPatience = 1000, time.Minute })
+	w := newWorld(t, func(c *Config) { c.MemoryLimit, c.MemoryFullTimeout = 1000, time.Minute })
 	known, fresh := bytesOf("__name__", "known"), bytesOf("__name__", "new")
 	w.append("a", new(batch).floats(known, sampleAt(0, 1)))
 	w.setHeap(790, 801)
 	b := new(batch).floats(fresh, sampleAt(time.Second, 2)).floats(known, sampleAt(time.Second, 2)).floats(bytesOf("__name__", "new too"), sampleAt(time.Second, 2))
-	shed := func() (res series.Appended) {
+	shed := func() (res series.AppendResult) {
 		require.NoError(t, w.Append(context.Background(), "a", &b.Batch, &res))
 		return res
 	}
 	res := shed()
-	require.Equal(t, series.Unavailable, series.KindOf(res.ShedBy))
-	require.ErrorContains(t, res.ShedBy, "memory is full")
-	require.ErrorContains(t, res.ShedBy, "series new{} is new", "the first of them")
+	require.Equal(t, series.Unavailable, series.KindOf(res.ShedErr))
+	require.ErrorContains(t, res.ShedErr, "memory is full")
+	require.ErrorContains(t, res.ShedErr, "series new{} is new", "the first of them")
 	require.Equal(t, []int{1, 2}, []int{res.Samples, res.Shed}, "each sample is accounted for")
 	require.Equal(t, []string{"0:1", "1:2"}, w.read("a", named("known"))[`{__name__="known"}`])
 	require.Empty(t, w.read("a", named("new")))
@@ -622,8 +622,8 @@ func TestFullMemoryRefusesNewSeriesAndKeepsTheRest(t *testing.T) {
 	require.Equal(t, 2, shed().Shed)
 	w.clock.advance(time.Second)
 	res = shed()
-	require.NoError(t, res.ShedBy)
-	require.Equal(t, map[series.Reason]int{series.ReasonMemoryFull: 2}, counts(&res.Refused))
+	require.NoError(t, res.ShedErr)
+	require.Equal(t, map[series.Reason]int{series.ReasonMemoryFull: 2}, counts(&res.Rejected))
 
 	w.setHeap(650, 700)
 	require.Equal(t, 3, w.append("a", b).Samples, "the resend: what is stored is known again")
@@ -653,9 +653,9 @@ func TestStringsOfRefusedSeriesAreNotKept(t *testing.T) {
 				for j := range 500 {
 					b.floats(bytesOf("__name__", "new", "pod", fmt.Sprintf("pod-%d-%d", i, j)), sampleAt(0, 1))
 				}
-				var res series.Appended
+				var res series.AppendResult
 				require.NoError(t, w.Append(context.Background(), "a", &b.Batch, &res))
-				require.Equal(t, 500, res.Shed+res.Refused.Total())
+				require.Equal(t, 500, res.Shed+res.Rejected.Total())
 				require.Equal(t, 1, res.Exemplars)
 			}
 			require.Equal(t, strings, tenant.symbols.Load().Len())
@@ -716,27 +716,27 @@ func TestFullMemoryEvictsSeriesThatHaveEnded(t *testing.T) {
 
 	// One that comes back is the same series: what is stored is known.
 	res := w.append("a", new(batch).floats(bytesOf("__name__", name(8)), sampleAt(0, 2)))
-	require.Equal(t, 1, res.Refused.Total(), "the first value stays")
+	require.Equal(t, 1, res.Rejected.Total(), "the first value stays")
 	x := bytesOf("__name__", name(7))
 	res = w.append("a", new(batch).floats(x, sampleAt(0, 1)))
 	require.Equal(t, 1, res.Samples, "a resend")
 	res = w.append("a", new(batch).floats(x, sampleAt(0, 2)))
-	require.Equal(t, 1, res.Refused.Total(), "the first value stays")
+	require.Equal(t, 1, res.Rejected.Total(), "the first value stays")
 	check()
 
 	// Also what comes after its first sample, in the same request or later.
 	y := bytesOf("__name__", name(6))
 	res = w.append("a", new(batch).floats(y, sampleAt(-time.Second, 0), sampleAt(0, 2), sampleAt(time.Second, 2)))
-	require.Equal(t, map[series.Reason]int{series.ReasonConflict: 2}, counts(&res.Refused))
+	require.Equal(t, map[series.Reason]int{series.ReasonConflict: 2}, counts(&res.Rejected))
 	require.Equal(t, []string{"-1:0", "0:1", "1:stale"}, w.read("a", named(name(6)))[fmt.Sprintf("{__name__=%q}", name(6))])
 	z := bytesOf("__name__", name(5))
 	w.append("a", new(batch).floats(z, sampleAt(-time.Second, 0)))
 	res = w.append("a", new(batch).floats(z, sampleAt(0, 2)))
-	require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, counts(&res.Refused))
+	require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, counts(&res.Rejected))
 
 	w.restart()
 	res = w.append("a", new(batch).floats(bytesOf("__name__", name(9)), sampleAt(time.Second, 2)))
-	require.Equal(t, 1, res.Refused.Total(), "also after a restart")
+	require.Equal(t, 1, res.Rejected.Total(), "also after a restart")
 	require.Equal(t, 1, w.append("a", new(batch).floats(x, sampleAt(time.Minute, 2))).Samples)
 	w.restart()
 	require.Equal(t, []string{"0:1", "1:stale", "60:2"}, w.read("a", named(name(7)))[fmt.Sprintf("{__name__=%q}", name(7))])
@@ -756,13 +756,13 @@ func TestEvictedSeriesWithExemplars(t *testing.T) {
 	require.EqualValues(t, 2, w.headSeries())
 	w.setHeap(0, 0)
 	res := w.append("a", new(batch).floats(x, sampleAt(time.Second, 7), sampleAt(2*time.Second, 7)))
-	require.Equal(t, map[series.Reason]int{series.ReasonConflict: 2}, counts(&res.Refused))
+	require.Equal(t, map[series.Reason]int{series.ReasonConflict: 2}, counts(&res.Rejected))
 	require.Equal(t, []string{"0:1", "1:stale", "2:1", "3:stale"}, w.read("a", named(endedName(3)))[fmt.Sprintf("{__name__=%q}", endedName(3))])
 }
 
 // A known series that lags is not late because others were evicted, and takes the short way.
 func TestEvictionDoesNotTouchTheOthers(t *testing.T) {
-	w := newEnded(t, func(c *Config) { c.LateWindow = 5 * time.Second })
+	w := newEnded(t, func(c *Config) { c.OutOfOrderTimeWindow = 5 * time.Second })
 	lags := new(batch).floats(bytesOf("__name__", "lags"), sampleAt(2*time.Second, 1))
 	w.append("a", lags)
 	w.setHeap(790, 801)
@@ -823,7 +823,7 @@ func TestEvictedSeriesTwiceInOneRequest(t *testing.T) {
 		b.Entries[0].Ref, b.Entries[1].Ref = first.Entries[0].Ref, first.Entries[0].Ref
 		res := w.append("a", b)
 		require.Equal(t, 2, res.Samples)
-		require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, counts(&res.Refused))
+		require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, counts(&res.Rejected))
 		require.Equal(t, []string{"0:1", "1:stale", "2:1", "3:stale", "4:7", "5:1"}, w.read("a", named(endedName(3)))[fmt.Sprintf("{__name__=%q}", endedName(3))])
 	}
 }
@@ -913,7 +913,7 @@ func TestWaitingRequestsSeeThatTheirClientIsGone(t *testing.T) {
 	require.NoError(t, other.lock(context.Background()))
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
-	var res series.Appended
+	var res series.AppendResult
 	err := w.Append(ctx, "a", &new(batch).floats(bytesOf("__name__", "new"), sampleAt(0, 1)).Batch, &res)
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 	require.ErrorIs(t, err, context.Canceled)
@@ -940,7 +940,7 @@ func TestNoSeriesComesBackDuringItsEviction(t *testing.T) {
 	require.Eventually(t, func() bool { // until the last of several blocks is written
 		tries++
 		b = new(batch).floats(bytesOf("__name__", fmt.Sprint("new", tries)), sampleAt(later, 1))
-		var res series.Appended
+		var res series.AppendResult
 		return w.Append(context.Background(), "a", &b.Batch, &res) == nil && res.Shed == 1
 	}, time.Minute, time.Millisecond)
 	require.NoError(t, q.Close())
@@ -1024,7 +1024,7 @@ func TestSymbolsAreRenewedWhenTheHeadIsCut(t *testing.T) {
 // What is here is known by slot: new series, those of a replay, and blocks that only this disk has.
 func TestHeldSlots(t *testing.T) {
 	w := newWorld(t, nil)
-	require.Empty(t, w.Held(), "nobody asks")
+	require.Empty(t, w.HeldSlots(), "nobody asks")
 	keys := slots.DefaultKeys()
 	var grew atomic.Int64
 	restart := func(without ...string) {
@@ -1033,30 +1033,30 @@ func TestHeldSlots(t *testing.T) {
 		for _, name := range without {
 			require.NoError(t, os.RemoveAll(filepath.Join(w.cfg.Dir, "t", name)))
 		}
-		i, err := New(w.cfg, Options{Bucket: w.bkt, Logger: slog.New(slog.DiscardHandler), Now: w.clock.now, Slots: &keys, HeldGrew: func() { grew.Add(1) }})
+		i, err := New(w.cfg, Options{Bucket: w.bkt, Logger: slog.New(slog.DiscardHandler), Now: w.clock.now, SlotKeys: &keys, OnSlotAdded: func() { grew.Add(1) }})
 		require.NoError(t, err)
 		require.NoError(t, i.Start(context.Background()))
 		w.Ingester = i
 	}
 	restart()
-	require.True(t, new(w.Held()).Empty())
+	require.True(t, new(w.HeldSlots()).Empty())
 	a := bytesOf("__name__", "x", "cluster", "c", "node", "n1")
 	b := bytesOf("__name__", "x", "cluster", "c", "node", "n2")
 	w.append("t", new(batch).floats(a, sampleAt(0, 1)))
-	require.Equal(t, slots.Of(keys.Slot("t", a)), w.Held())
+	require.Equal(t, slots.Of(keys.Slot("t", a)), w.HeldSlots())
 	w.append("t", new(batch).floats(a, sampleAt(time.Second, 1)).floats(b, sampleAt(time.Second, 1)))
 	both := slots.Of(keys.Slot("t", a), keys.Slot("t", b))
-	require.Equal(t, both, w.Held())
+	require.Equal(t, both, w.HeldSlots())
 	require.EqualValues(t, 2, grew.Load())
 	restart()
-	require.Equal(t, both, w.Held(), "from the log")
+	require.Equal(t, both, w.HeldSlots(), "from the log")
 
 	require.NoError(t, w.Flush(context.Background()))
 	restart("wal", "wbl", headChunksDir)
-	require.Equal(t, both, w.Held(), "from a block that queriers may not know of")
+	require.Equal(t, both, w.HeldSlots(), "from a block that queriers may not know of")
 	w.clock.advance(w.cfg.VisibleAfter)
 	restart("wal", "wbl", headChunksDir)
-	require.True(t, new(w.Held()).Empty(), "all of it is in the bucket for all to see")
+	require.True(t, new(w.HeldSlots()).Empty(), "all of it is in the bucket for all to see")
 }
 
 func TestHistograms(t *testing.T) {
@@ -1074,15 +1074,15 @@ func TestHistograms(t *testing.T) {
 		floats(bytesOf("__name__", "x"), sampleAt(0, 1)))
 	require.Equal(t, 3, res.Histograms)
 	require.Equal(t, 1, res.Samples)
-	require.Equal(t, map[series.Reason]int{series.ReasonInvalidHistogram: 1}, counts(&res.Refused))
-	require.Contains(t, res.Refused.First, "bad{}")
+	require.Equal(t, map[series.Reason]int{series.ReasonInvalidHistogram: 1}, counts(&res.Rejected))
+	require.Contains(t, res.Rejected.First, "bad{}")
 
 	res = w.append("a", new(batch).histogram(bytesOf("__name__", "h"), series.Histogram{T: at(0), H: good(3)}))
 	require.Equal(t, 1, res.Histograms, "an identical late histogram is a resend")
 	res = w.append("a", new(batch).histogram(bytesOf("__name__", "h"), series.Histogram{T: at(0), H: good(4)}))
-	require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, counts(&res.Refused))
+	require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, counts(&res.Rejected))
 	res = w.append("a", new(batch).floats(bytesOf("__name__", "h"), sampleAt(0, 4)))
-	require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, counts(&res.Refused), "a float where a histogram is")
+	require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, counts(&res.Rejected), "a float where a histogram is")
 
 	want := map[string][]string{`{__name__="h"}`: {"0:h3", "1:h5"}}
 	require.Equal(t, want, w.read("a", named("h")))
@@ -1099,7 +1099,7 @@ func TestHistogramsWithImpossibleZeroThreshold(t *testing.T) {
 		res := w.append("a", new(batch).
 			histogram(bytesOf("__name__", "h"), series.Histogram{T: at(0), H: h}).
 			histogram(bytesOf("__name__", "fh"), series.Histogram{T: at(0), FH: h.ToFloat(nil)}))
-		require.Equal(t, map[series.Reason]int{series.ReasonInvalidHistogram: 2}, counts(&res.Refused), threshold)
+		require.Equal(t, map[series.Reason]int{series.ReasonInvalidHistogram: 2}, counts(&res.Rejected), threshold)
 	}
 }
 
@@ -1142,7 +1142,7 @@ func TestBadExemplarsDoNotSinkSamples(t *testing.T) {
 			series.Exemplar{Labels: trace(""), T: at(2 * time.Second), V: 2}).
 		exemplars(bytesOf("__name__", "no_samples"), series.Exemplar{Labels: trace("two"), T: at(0), V: 1}))
 	require.Equal(t, 3, res.Samples)
-	require.Zero(t, res.Refused.Total())
+	require.Zero(t, res.Rejected.Total())
 	require.Equal(t, 3, res.Exemplars, "the repeated one is stored once, and counts like a resend")
 	require.Equal(t, map[series.Reason]int{
 		series.ReasonExemplarInvalid: 1, series.ReasonExemplarTooLong: 1, series.ReasonTooFarInFuture: 1, series.ReasonExemplarNoSeries: 1,
@@ -1226,7 +1226,7 @@ func TestTenantLimitRefusesNewTenantsOnly(t *testing.T) {
 	w := newWorld(t, func(c *Config) { c.MaxTenants = 1 })
 	b := new(batch).floats(bytesOf("__name__", "x"), sampleAt(0, 1))
 	w.append("a", b)
-	var res series.Appended
+	var res series.AppendResult
 	err := w.Append(context.Background(), "b", &b.Batch, &res)
 	require.Equal(t, series.Invalid, series.KindOf(err))
 	require.ErrorContains(t, err, "limit")

@@ -28,7 +28,7 @@ func (w *world) samplesInBucket() (n int64) {
 func TestNothingIsAcknowledgedAfterTheLastFlush(t *testing.T) {
 	w := newWorld(t, nil)
 	write := func(name string) error {
-		var res series.Appended
+		var res series.AppendResult
 		return w.Append(context.Background(), "a", &new(batch).floats(bytesOf("__name__", name), sampleAt(0, 1)).Batch, &res)
 	}
 	refused := func() {
@@ -70,7 +70,7 @@ func TestNothingIsAcknowledgedAfterTheLastFlush(t *testing.T) {
 	require.NoError(t, w.Flush(context.Background()))
 	require.Equal(t, uploads, w.Uploads(), "nothing came since")
 
-	w.TakeWrites()
+	w.ResumeWrites()
 	require.NoError(t, write("later"))
 	require.NoError(t, w.Flush(context.Background()))
 	require.Greater(t, w.Uploads(), uploads)
@@ -129,7 +129,7 @@ func TestFlushIsAboutEveryTenant(t *testing.T) {
 func (w *world) startInCluster(grew func()) {
 	w.t.Helper()
 	keys := slots.DefaultKeys()
-	i, err := New(w.cfg, Options{Bucket: w.bkt, Logger: slog.New(slog.DiscardHandler), Now: w.clock.now, Slots: &keys, HeldGrew: grew})
+	i, err := New(w.cfg, Options{Bucket: w.bkt, Logger: slog.New(slog.DiscardHandler), Now: w.clock.now, SlotKeys: &keys, OnSlotAdded: grew})
 	require.NoError(w.t, err)
 	require.NoError(w.t, i.Start(context.Background()))
 	w.Ingester = i
@@ -146,25 +146,25 @@ func TestAllSlotsAreHeldWhileATenantCannotBeRead(t *testing.T) {
 	mend := w.breakTenant("bad")
 	grew := 0
 	w.startInCluster(func() { grew++ })
-	require.Equal(t, slots.All(), w.Held())
+	require.Equal(t, slots.All(), w.HeldSlots())
 	require.Equal(t, 1, grew)
 	_, _, err := w.Querier(context.Background(), "bad", 0, math.MaxInt64, nil)
 	require.Error(t, err)
 	w.Maintain(context.Background())
-	require.Equal(t, slots.All(), w.Held(), "no better yet")
+	require.Equal(t, slots.All(), w.HeldSlots(), "no better yet")
 
 	mend()
 	w.Maintain(context.Background())
-	require.Equal(t, slots.Of(keys.Slot("bad", x)), w.Held())
+	require.Equal(t, slots.Of(keys.Slot("bad", x)), w.HeldSlots())
 
 	// Once it has been open its slots are known, whatever happens then.
 	bad := w.tenants["bad"]
 	mendAgain := w.breakTenant("bad")
 	require.Error(t, bad.reopen())
-	require.Equal(t, slots.Of(keys.Slot("bad", x)), w.Held())
+	require.Equal(t, slots.Of(keys.Slot("bad", x)), w.HeldSlots())
 	mendAgain()
 	w.Maintain(context.Background())
-	require.Equal(t, slots.Of(keys.Slot("bad", x)), w.Held())
+	require.Equal(t, slots.Of(keys.Slot("bad", x)), w.HeldSlots())
 }
 
 // Nobody knows what was in a block that is set aside. Only if all can read it from the bucket it does not matter.
@@ -180,7 +180,7 @@ func TestAllSlotsAreHeldWhenABlockWasSetAside(t *testing.T) {
 			w := newWorld(t, func(c *Config) { c.Dir += "[1]" })
 			w.append("a", new(batch).floats(bytesOf("__name__", "x"), sampleAt(0, 1)))
 			require.NoError(t, w.Flush(context.Background()))
-			aside, err := w.SetAside()
+			aside, err := w.Quarantined()
 			require.NoError(t, err)
 			require.Empty(t, aside)
 			require.NoError(t, w.Close())
@@ -191,8 +191,8 @@ func TestAllSlotsAreHeldWhenABlockWasSetAside(t *testing.T) {
 			require.NoError(t, os.Truncate(filepath.Join(dir, blockDirs(dir)[0], "index"), 10))
 			w.clock.advance(c.uploaded)
 			w.startInCluster(nil)
-			require.Equal(t, c.want, w.Held())
-			aside, err = w.SetAside()
+			require.Equal(t, c.want, w.HeldSlots())
+			aside, err = w.Quarantined()
 			require.NoError(t, err)
 			require.Equal(t, []string{filepath.Join(dir, damagedDir)}, aside)
 		})

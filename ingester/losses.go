@@ -106,7 +106,7 @@ func (t *tenantDB) loseDeleted() error {
 func (t *tenantDB) inBlocksBefore() (ms int64) {
 	for _, name := range blockDirs(t.dir) {
 		if _, to, ok := t.timeOf(name); ok {
-			ms = max(ms, to-t.owner.cfg.LateWindow.Milliseconds())
+			ms = max(ms, to-t.owner.cfg.OutOfOrderTimeWindow.Milliseconds())
 		}
 	}
 	return ms
@@ -126,7 +126,7 @@ func (t *tenantDB) timeOf(block string) (from, to int64, ok bool) {
 }
 
 // Losses returns a warning for each time between mint and maxt (Unix ms) of which samples of a tenant may be lost.
-func (i *Ingester) Losses(tenant string, mint, maxt int64) (warnings annotations.Annotations) {
+func (i *Ingester) DataLossWarnings(tenant string, mint, maxt int64) (warnings annotations.Annotations) {
 	t, err := i.tenant(tenant, false)
 	if t == nil || err != nil {
 		return nil

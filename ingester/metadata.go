@@ -94,7 +94,7 @@ func (m *metadataLog) load(r io.Reader) (whole int64, err error) {
 
 // add keeps facts that are new. What does not fit is counted in res.Dropped; it never
 // fails the samples beside it.
-func (m *metadataLog) add(facts []series.Metadata, res *series.Appended) {
+func (m *metadataLog) add(facts []series.Metadata, res *series.AppendResult) {
 	for i := range facts {
 		f := &facts[i]
 		if f.Family == "" || f.IsEmpty() || m.has(f) {

@@ -76,7 +76,7 @@ func (m *metrics) countRepair(r walrepair.Report) {
 }
 
 // Pending returns how many local blocks of tenants that are open are not in the bucket yet.
-func (i *Ingester) Pending() (blocks int) {
+func (i *Ingester) PendingUploads() (blocks int) {
 	i.eachOpen(func(t *tenantDB) { blocks += t.pendingUploads() })
 	return blocks
 }

@@ -377,7 +377,7 @@ func (s seriesLimit) noRoom() error {
 
 // lasts tells whether senders of new series have waited for as long as they may.
 func (i *Ingester) lasts(since int64) bool {
-	return i.now().UnixMilli()-since >= i.cfg.MemoryPatience.Milliseconds()
+	return i.now().UnixMilli()-since >= i.cfg.MemoryFullTimeout.Milliseconds()
 }
 
 func (s seriesLimit) PostCreation(ls labels.Labels) {

@@ -36,7 +36,7 @@ func (t *tenantDB) countBySlot() {
 // gains notes a series that is new in the head.
 func (t *tenantDB) gains(ls labels.Labels) {
 	if t.bySlot != nil {
-		t.bySlot.add(t.owner.held.keys.SlotOfLabels(t.name, ls), 1)
+		t.bySlot.add(t.owner.held.keys.SlotForLabels(t.name, ls), 1)
 	}
 }
 
@@ -46,7 +46,7 @@ func (t *tenantDB) drops(all map[chunks.HeadSeriesRef]labels.Labels) {
 		return
 	}
 	for _, ls := range all {
-		t.bySlot.add(t.owner.held.keys.SlotOfLabels(t.name, ls), -1)
+		t.bySlot.add(t.owner.held.keys.SlotForLabels(t.name, ls), -1)
 	}
 }
 
@@ -123,12 +123,12 @@ func (t *tenantDB) barred(ls labels.Labels, over *seriesLimitError) bool {
 		return true
 	}
 	o := t.owner
-	owned, slot := o.owned(), o.held.keys.SlotOfLabels(t.name, ls)
+	owned, slot := o.owned(), o.held.keys.SlotForLabels(t.name, ls)
 	if !owned.Has(slot) {
 		// A view of the cluster is late, here or at the sender's. Who owns the slot counts it.
 		return false
 	}
-	if recent := o.tenure.note(owned, o.elsewhere, o.now(), o.cfg.LimitGrace); recent.Has(slot) {
+	if recent := o.tenure.note(owned, o.elsewhere, o.now(), o.cfg.SeriesLimitGracePeriod); recent.Has(slot) {
 		return over.has.least >= moved*float64(over.limit)
 	}
 	return true
@@ -187,8 +187,8 @@ func (t *tenure) note(owned slots.Set, elsewhere func() slots.Set, now time.Time
 }
 
 // NoteOwned is to be called when Options.Owned has changed, before others can have samples of slots that are new to all.
-func (i *Ingester) NoteOwned() {
+func (i *Ingester) OwnershipChanged() {
 	if i.owned != nil && i.ready.Load() {
-		i.tenure.note(i.owned(), i.elsewhere, i.now(), i.cfg.LimitGrace)
+		i.tenure.note(i.owned(), i.elsewhere, i.now(), i.cfg.SeriesLimitGracePeriod)
 	}
 }

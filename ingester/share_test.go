@@ -140,9 +140,9 @@ func newFleet(t *testing.T, rf, limit, n int) *fleet {
 
 // settle lets time go by, so that all have had their slots for long.
 func (f *fleet) settle() {
-	f.clock.advance(DefaultConfig().LimitGrace)
+	f.clock.advance(DefaultConfig().SeriesLimitGracePeriod)
 	for _, w := range f.at {
-		w.NoteOwned()
+		w.OwnershipChanged()
 	}
 }
 
@@ -158,7 +158,7 @@ func (f *fleet) resize(n int) {
 	}
 	f.all.Store(assign(members, f.rf))
 	for _, w := range f.at {
-		w.NoteOwned()
+		w.OwnershipChanged()
 	}
 }
 
@@ -167,8 +167,8 @@ func (f *fleet) start(name, dir string) {
 	cfg.Dir, cfg.MaintenanceInterval, cfg.HeadStripes, cfg.MaxSeries = dir, time.Hour, 64, f.limit
 	i, err := New(cfg, Options{
 		Bucket: objstore.NewInMemBucket(), Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry(),
-		Now: f.clock.now, Slots: &f.keys, Owned: func() slots.Set { return f.owned(name) },
-		Elsewhere: func() slots.Set { return f.heldByOthers(name) },
+		Now: f.clock.now, SlotKeys: &f.keys, OwnedSlots: func() slots.Set { return f.owned(name) },
+		PeerSlots: func() slots.Set { return f.heldByOthers(name) },
 	})
 	require.NoError(f.t, err)
 	require.NoError(f.t, i.Start(context.Background()))
@@ -183,7 +183,7 @@ func (f *fleet) heldByOthers(name string) (held slots.Set) {
 	defer f.mu.Unlock()
 	for other, w := range f.at {
 		if other != name {
-			held = held.Union(w.Held())
+			held = held.Union(w.HeldSlots())
 		}
 	}
 	return held
@@ -216,15 +216,15 @@ func (f *fleet) write(second int, names ...string) (refused int, why string) {
 	}
 	by := map[int]int{}
 	for owner, b := range parts {
-		res := series.Appended{EachRefused: func(entry, _ int, reason series.Reason) {
+		res := series.AppendResult{OnRejected: func(entry, _ int, reason series.Reason) {
 			require.Equal(f.t, series.ReasonSeriesLimit, reason)
 			if by[of[owner][entry]]++; by[of[owner][entry]] == (f.rf+1)/2 {
 				refused++
 			}
 		}}
 		require.NoError(f.t, f.at[owner].Append(context.Background(), "a", &b.Batch, &res))
-		if res.Refused.Total() > 0 {
-			why = res.Refused.First
+		if res.Rejected.Total() > 0 {
+			why = res.Rejected.First
 		}
 	}
 	return refused, why

@@ -324,11 +324,11 @@ func TestLossOfWhatWasAcknowledgedIsTold(t *testing.T) {
 
 // A log of late samples is there once they are taken, and is missed only then.
 func TestLateSamplesAreTakenFromNowOn(t *testing.T) {
-	w := newWorld(t, func(c *Config) { c.LateWindow = 0 })
+	w := newWorld(t, func(c *Config) { c.OutOfOrderTimeWindow = 0 })
 	x := bytesOf("__name__", "x")
 	w.append("a", new(batch).floats(x, sampleAt(time.Hour, 1)))
 	w.restart()
-	w.cfg.LateWindow = time.Hour
+	w.cfg.OutOfOrderTimeWindow = time.Hour
 	w.restart()
 	require.Zero(t, w.lost.Load(), "there never was one")
 	require.Equal(t, 1, w.append("a", new(batch).floats(x, sampleAt(30*time.Minute, 1))).Samples)
@@ -483,10 +483,10 @@ func TestTheRestOfADamagedBlockIsUploaded(t *testing.T) {
 				damaged := blockDirs(tenant.dir)[0]
 				w.harmInPlace(filepath.Join(damaged, c.file), c.harm)
 
-				require.Error(t, w.Copy(t.Context()), "the bucket is down")
+				require.Error(t, w.UploadSnapshot(t.Context()), "the bucket is down")
 				bkt.down = false
 				for range 2 { // TSDB may not have looked for blocks meanwhile
-					require.NoError(t, w.Copy(t.Context()))
+					require.NoError(t, w.UploadSnapshot(t.Context()))
 				}
 				want := map[string][]string{`{__name__="z"}`: {"3600:1"}}
 				if c.rest {
@@ -679,7 +679,7 @@ func TestNobodyWaitsForATenantThatGoesToSleep(t *testing.T) {
 	write := sync.OnceFunc(func() {
 		go func() {
 			b := new(batch).floats(bytesOf("__name__", "x"), sampleAt(w.cfg.IdleTimeout+w.cfg.VisibleAfter, 2))
-			written <- w.Append(context.Background(), "a", &b.Batch, &series.Appended{})
+			written <- w.Append(context.Background(), "a", &b.Batch, &series.AppendResult{})
 		}()
 	})
 	looks := 0

@@ -353,7 +353,7 @@ func (w *walWatch) WithGroup(name string) slog.Handler {
 // It returns how many series the logs hold, at most.
 func (t *tenantDB) repair() (int64, error) {
 	// TSDB takes samples in order until they are so late.
-	window := max(t.owner.cfg.LateWindow, t.owner.cfg.BlockDuration/2).Milliseconds()
+	window := max(t.owner.cfg.OutOfOrderTimeWindow, t.owner.cfg.BlockDuration/2).Milliseconds()
 	report, err := walrepair.Repair(t.owner.life, t.dir, t.log, func(report walrepair.Report) error {
 		if !slices.ContainsFunc(report.Faults, acknowledged) {
 			return nil
@@ -438,7 +438,7 @@ func (t *tenantDB) missLogs() (missing bool) {
 		return false
 	}
 	for _, log := range []string{"wal", "wbl"} {
-		if !t.has(log+"/[0-9c]*") && (log == "wal" || t.owner.cfg.LateWindow > 0 && !t.has(noLateLogFile)) {
+		if !t.has(log+"/[0-9c]*") && (log == "wal" || t.owner.cfg.OutOfOrderTimeWindow > 0 && !t.has(noLateLogFile)) {
 			t.owner.metrics.walDamage.WithLabelValues(string(walrepair.MissingSegment)).Inc()
 			t.log.Error("a log is missing as a whole: what was only there is lost", "log", filepath.Join(t.dir, log))
 			missing = true
@@ -497,7 +497,7 @@ func (t *tenantDB) checkBlock(name string) error {
 		from, to, known := t.timeOf(name)
 		if !known {
 			to = int64(id.Time()) // when it was written
-			from = to - (2*t.owner.cfg.BlockDuration + t.owner.cfg.LateWindow).Milliseconds()
+			from = to - (2*t.owner.cfg.BlockDuration + t.owner.cfg.OutOfOrderTimeWindow).Milliseconds()
 		}
 		if err := t.lose(loss{from, to}); err != nil {
 			return fmt.Errorf("tell that block %s is lost before it is set aside: %w", name, err)

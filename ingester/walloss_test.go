@@ -47,7 +47,7 @@ func (w *world) harm(file string, change func([]byte)) {
 
 // warnings returns what was lost of tenant a between two offsets from base.
 func (w *world) warnings(from, to time.Duration) []error {
-	return w.Losses("a", at(from), at(to)).AsErrors()
+	return w.DataLossWarnings("a", at(from), at(to)).AsErrors()
 }
 
 // An hour of ten series, one request a minute; five more series begin in its middle.

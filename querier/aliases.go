@@ -18,7 +18,7 @@ import (
 // docs/design/deduplication.md.
 
 // lookupAliases returns the metric that matchers select by equality, and its aliases unless the request disables them.
-func (f *fanout) lookupAliases(ctx context.Context, matchers []*labels.Matcher) (metric string, aliases []alias.Other) {
+func (f *fanout) lookupAliases(ctx context.Context, matchers []*labels.Matcher) (metric string, aliases []alias.Alias) {
 	if requestOptions(ctx).NoAliases {
 		return "", nil
 	}
@@ -30,7 +30,7 @@ func (f *fanout) lookupAliases(ctx context.Context, matchers []*labels.Matcher) 
 			metric = m.Value
 		}
 	}
-	return metric, f.aliases.Others(metric)
+	return metric, f.aliases.Aliases(metric)
 }
 
 // hasAliasData reports whether an alias of the selected metric may have samples in [mint, maxt]. It checks only metric
@@ -46,7 +46,7 @@ func (f *fanout) hasAliasData(ctx context.Context, mint, maxt int64, matchers []
 	return err != nil || len(found) > 0 // the subsequent read will report the error
 }
 
-func aliasNames(aliases []alias.Other) (names []string) {
+func aliasNames(aliases []alias.Alias) (names []string) {
 	for _, n := range aliases {
 		names = append(names, n.Name)
 	}
@@ -84,7 +84,7 @@ func (q *aliasQuerier) Select(
 	if len(aliases) == 0 || hints == nil {
 		return q.sampleQuerier.Select(ctx, sorted, hints, matchers...)
 	}
-	names := append([]alias.Other{{Name: metric, Factor: 1}}, aliases...)
+	names := append([]alias.Alias{{Name: metric, Factor: 1}}, aliases...)
 	matchers = alias.Matchers(matchers, aliasNames(names))
 	return &aliasSet{
 		SeriesSet: q.sampleQuerier.Select(ctx, sorted, hints, matchers...),
@@ -92,7 +92,7 @@ func (q *aliasQuerier) Select(
 		pos: -1, annotated: make([]bool, len(names)),
 		selectPadded: func() storage.SeriesSet {
 			paddedHints := *hints
-			paddedHints.Start, paddedHints.End = alias.Around(hints.Start, hints.End)
+			paddedHints.Start, paddedHints.End = alias.ReadRange(hints.Start, hints.End)
 			padded := q.f.samples(paddedHints.Start, paddedHints.End)
 			q.padded = append(q.padded, padded)
 			return padded.Select(ctx, false, &paddedHints, matchers...)
@@ -105,7 +105,7 @@ func (q *aliasQuerier) Select(
 type aliasSet struct {
 	storage.SeriesSet
 	q            *aliasQuerier
-	names        []alias.Other // the queried name comes first
+	names        []alias.Alias // the queried name comes first
 	start, end   int64         // query range, Unix ms
 	sorted       bool
 	selectPadded func() storage.SeriesSet // selects again with the margin that merging needs
@@ -159,7 +159,7 @@ func (s *aliasSet) merge() {
 			if ls.Get(labels.MetricName) != name.Name {
 				continue
 			}
-			key := alias.Identity(ls)
+			key := alias.SeriesKey(ls)
 			if byKey[key] == nil {
 				if i > 0 {
 					ls = labels.NewBuilder(ls).Set(labels.MetricName, s.names[0].Name).Labels()
@@ -167,7 +167,7 @@ func (s *aliasSet) merge() {
 				byKey[key] = &aliasSeries{labels: ls, now: s.q.now}
 				merged = append(merged, byKey[key])
 			}
-			byKey[key].names = append(byKey[key].names, alias.Named{Other: name, Samples: stored})
+			byKey[key].names = append(byKey[key].names, alias.Source{Alias: name, Samples: stored})
 			if i > 0 && !s.annotated[i] {
 				s.annotated[i] = s.annotate(name.Name, stored)
 			}
@@ -188,7 +188,7 @@ func (s *aliasSet) annotate(name string, stored storage.Series) bool {
 				continue
 			}
 		}
-		s.annos.Add(alias.Note(s.names[0].Name, name))
+		s.annos.Add(alias.Annotation(s.names[0].Name, name))
 		return true
 	}
 	return false
@@ -197,8 +197,8 @@ func (s *aliasSet) annotate(name string, stored storage.Series) bool {
 // aliasSeries is a series stored under one or more aliases.
 type aliasSeries struct {
 	labels labels.Labels
-	names  []alias.Named // in order of precedence
-	now    int64         // Unix ms
+	names  []alias.Source // in order of precedence
+	now    int64          // Unix ms
 }
 
 func (n *aliasSeries) Labels() labels.Labels { return n.labels }

@@ -48,9 +48,9 @@ func behindTheWire(t testing.TB, gone int, change func(*querier.Config)) func(*q
 			require.NoError(t, <-served)
 		})
 		view := &quorum.View{ReplicationFactor: 1 + gone}
-		view.Members = append(view.Members, quorum.Member{Name: "ingester-0", Holds: slots.All(), Ingester: storerpc.NewClient("ingester ingester-0", conn)})
+		view.Members = append(view.Members, quorum.Member{Name: "ingester-0", Held: slots.All(), Ingester: storerpc.NewClient("ingester ingester-0", conn)})
 		for i := range gone {
-			view.Members = append(view.Members, quorum.Member{Name: fmt.Sprintf("ingester-%d", i+1), Holds: slots.All(), Fault: "it is gone"})
+			view.Members = append(view.Members, quorum.Member{Name: fmt.Sprintf("ingester-%d", i+1), Held: slots.All(), Reason: "it is gone"})
 		}
 		opts.Ingesters = quorum.New(quorum.DefaultConfig(), func() *quorum.View { return view }, nil)
 		if change != nil {

@@ -140,7 +140,7 @@ func (s *dedupSet) load() {
 			builder.Reset(ls)
 			ls = builder.Del(s.replicaLabels...).Labels()
 		}
-		t := &dedupSeries{labels: ls, set: s, buf: [1]dedup.Twin{{ID: replica.id, Samples: stored}}}
+		t := &dedupSeries{labels: ls, set: s, buf: [1]dedup.Replica{{ID: replica.id, Samples: stored}}}
 		t.replicas = t.buf[:]
 		s.series = append(s.series, t)
 	}
@@ -210,8 +210,8 @@ func (i *replicaID) update(ls labels.Labels, replicaLabels []string) (changed bo
 type dedupSeries struct {
 	labels   labels.Labels
 	set      *dedupSet
-	replicas []dedup.Twin
-	buf      [1]dedup.Twin // backs replicas, saving an allocation in the common case
+	replicas []dedup.Replica
+	buf      [1]dedup.Replica // backs replicas, saving an allocation in the common case
 }
 
 func (t *dedupSeries) Labels() labels.Labels { return t.labels }
@@ -221,7 +221,7 @@ func (t *dedupSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
 		return t.replicas[0].Samples.Iterator(it)
 	}
 	return dedup.Iterate(it, dedup.Series{
-		Twins: t.replicas, From: t.set.q.mint, To: t.set.q.maxt, Now: t.set.q.now, Up: t.labels.Get(labels.MetricName) == "up",
+		Replicas: t.replicas, From: t.set.q.mint, To: t.set.q.maxt, Now: t.set.q.now, Up: t.labels.Get(labels.MetricName) == "up",
 	})
 }
 

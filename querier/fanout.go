@@ -51,7 +51,7 @@ func (f *fanout) samples(mint, maxt int64) *sampleQuerier {
 	q := &sampleQuerier{mint: mint, maxt: maxt, now: f.now().UnixMilli()}
 	q.f, q.padded.f = f, f
 	q.open = f.sampleOpener(mint, maxt, f.querier, storage.ChainedSeriesMerge)
-	from, to := dedup.Around(mint, maxt, q.now)
+	from, to := dedup.ReadRange(mint, maxt, q.now)
 	q.padded.open = f.sampleOpener(from, to, f.seekableQuerier, mergeChunks(from, to))
 	return q
 }
@@ -189,7 +189,7 @@ func ingesterWarning(err error) error {
 // dataLossWarnings returns a warning for each known data loss that overlaps [mint, maxt].
 func (f *fanout) dataLossWarnings(tenant string, mint, maxt int64) annotations.Annotations {
 	if reporter, ok := f.ingesters.(dataLossReporter); ok {
-		return reporter.Losses(tenant, mint, maxt)
+		return reporter.DataLossWarnings(tenant, mint, maxt)
 	}
 	return nil
 }
@@ -370,7 +370,7 @@ func (s *sampleQuerier) selectSeries(
 			if hints != nil {
 				paddedHints = *hints
 			}
-			paddedHints.Start, paddedHints.End = dedup.Around(paddedHints.Start, paddedHints.End, s.now)
+			paddedHints.Start, paddedHints.End = dedup.ReadRange(paddedHints.Start, paddedHints.End, s.now)
 			hints = &paddedHints
 		}
 		q, warnings, err := open(ctx)

@@ -176,7 +176,7 @@ func TestNamesAsTheyAreStored(t *testing.T) {
 	s.Listen(func(c *querier.Config, o *querier.Options) { c.MetricAliases, o.Registerer = nil, nil })
 	require.Empty(t, s.Vector(util, at))
 	s.Listen(func(c *querier.Config, o *querier.Options) {
-		c.MetricAliases, o.Registerer = []alias.Pair{{Name: "busy", Other: utilRatio, Factor: 10}}, nil
+		c.MetricAliases, o.Registerer = []alias.Pair{{Name: "busy", Alias: utilRatio, Factor: 10}}, nil
 	})
 	require.Equal(t, map[string]string{"{}": "5"}, s.Vector("avg(busy)", at))
 }

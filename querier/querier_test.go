@@ -233,7 +233,7 @@ func TestALongPartialAnswerLacksNoMoreThanWhatCannotBeRead(t *testing.T) {
 // lossyIngester has lost samples for good.
 type lossyIngester struct{ *queriertest.Ingester }
 
-func (lossyIngester) Losses(string, int64, int64) (lost annotations.Annotations) {
+func (lossyIngester) DataLossWarnings(string, int64, int64) (lost annotations.Annotations) {
 	return lost.Add(errors.New("samples are lost"))
 }
 

@@ -85,7 +85,7 @@ func mergeChunks(mint, maxt int64) storage.VerticalSeriesMergeFunc {
 		merged := replicas.MergeWeighted(all[0].Labels(), metas, mint, maxt)
 		for _, s := range all {
 			if r, ok := s.(*replicas.Series); ok {
-				merged.AskLike(r)
+				merged.InheritStandby(r)
 			}
 		}
 		return merged

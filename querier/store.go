@@ -36,5 +36,5 @@ type IngesterStore interface {
 
 // dataLossReporter is a Store that returns a warning for each known data loss overlapping a time range.
 type dataLossReporter interface {
-	Losses(tenant string, mint, maxt int64) annotations.Annotations
+	DataLossWarnings(tenant string, mint, maxt int64) annotations.Annotations
 }

@@ -95,7 +95,7 @@ func (w *writer) merge(metric string, versions []inputSeries, scale, limit int) 
 	from, to := w.in.From, w.in.To-1
 	hasHAReplicas := versions[0].haReplica != versions[len(versions)-1].haReplica
 	if hasHAReplicas {
-		from, to = dedup.Around(from, to, w.in.Now)
+		from, to = dedup.ReadRange(from, to, w.in.Now)
 	} else if limit == math.MaxInt {
 		if ok, err := w.concat(versions); ok || err != nil {
 			for i, p := range w.joined.Points {
@@ -104,7 +104,7 @@ func (w *writer) merge(metric string, versions []inputSeries, scale, limit int) 
 			return err
 		}
 	}
-	haReplicas := make([]dedup.Twin, 0, 2)
+	haReplicas := make([]dedup.Replica, 0, 2)
 	for len(versions) > 0 {
 		n := 1
 		for n < len(versions) && versions[n].haReplica == versions[0].haReplica {
@@ -119,7 +119,7 @@ func (w *writer) merge(metric string, versions []inputSeries, scale, limit int) 
 			chunkLists = append(chunkLists, metas)
 		}
 		merged := replicas.MergeWeighted(labels.EmptyLabels(), chunkLists, from, to)
-		haReplicas = append(haReplicas, dedup.Twin{ID: w.haReplicas[versions[0].haReplica], Samples: merged})
+		haReplicas = append(haReplicas, dedup.Replica{ID: w.haReplicas[versions[0].haReplica], Samples: merged})
 		versions = versions[n:]
 	}
 	iterate := func(it chunkenc.Iterator) chunkenc.Iterator {
@@ -127,7 +127,7 @@ func (w *writer) merge(metric string, versions []inputSeries, scale, limit int) 
 			return haReplicas[0].Samples.Iterator(it)
 		}
 		return dedup.Iterate(it, dedup.Series{
-			Twins: haReplicas, From: w.in.From, To: w.in.To - 1, Now: w.in.Now, Up: metric == "up",
+			Replicas: haReplicas, From: w.in.From, To: w.in.To - 1, Now: w.in.Now, Up: metric == "up",
 		})
 	}
 	w.iterator = iterate(w.iterator)

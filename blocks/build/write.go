@@ -180,7 +180,7 @@ func (w *writer) open(ctx context.Context) error {
 	}
 	from, to := w.in.From, w.in.To-1
 	if len(w.in.ReplicaLabels) > 0 {
-		from, to = dedup.Around(from, to, w.in.Now)
+		from, to = dedup.ReadRange(from, to, w.in.Now)
 	}
 	for _, b := range w.in.Blocks {
 		q := b.Reader.Querier(b.Tenant, []*block.Manifest{b.Manifest}, max(from, b.From), min(to, b.To-1))

@@ -412,12 +412,12 @@ func TestWriteDeduplicates(t *testing.T) {
 	}
 	got := readBack(t, m, dir, "util")
 	for gpu := range 5 {
-		var haReplicas []dedup.Twin
+		var haReplicas []dedup.Replica
 		for haReplica := range 2 {
-			haReplicas = append(haReplicas, dedup.Twin{ID: fmt.Sprint(haReplica), Samples: promql.NewStorageSeries(promql.Series{Floats: all[haReplica*5+gpu].points})})
+			haReplicas = append(haReplicas, dedup.Replica{ID: fmt.Sprint(haReplica), Samples: promql.NewStorageSeries(promql.Series{Floats: all[haReplica*5+gpu].points})})
 		}
 		var want []promql.FPoint
-		for it := dedup.Iterate(nil, dedup.Series{Twins: haReplicas, From: from, To: from + 24*hour - 1, Now: now}); it.Next() != chunkenc.ValNone; {
+		for it := dedup.Iterate(nil, dedup.Series{Replicas: haReplicas, From: from, To: from + 24*hour - 1, Now: now}); it.Next() != chunkenc.ValNone; {
 			ts, v := it.At()
 			want = append(want, promql.FPoint{T: ts, F: v})
 		}

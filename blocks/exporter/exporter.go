@@ -103,7 +103,7 @@ func Run(ctx context.Context, cfg Config, target Target) (err error) {
 		if ctx.Err() != nil {
 			err = errors.New("export interrupted")
 		}
-		return fmt.Errorf("stopped after %s: %w", cliutil.Many(e.done, "day"), err)
+		return fmt.Errorf("stopped after %s: %w", cliutil.Plural(e.done, "day"), err)
 	}
 	return e.report()
 }
@@ -176,7 +176,7 @@ func (e *exporter) showProgress(status string) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.progress.Show(fmt.Sprintf("%d of %d days, %s samples%s; %s", e.done, e.totalDays, cliutil.Count(e.samples),
-		e.progress.Left(int64(e.done), int64(e.totalDays)), status))
+		e.progress.ETA(int64(e.done), int64(e.totalDays)), status))
 }
 
 // reloadAndPlan plans a day from a fresh listing, because compactors may delete blocks during a long export.

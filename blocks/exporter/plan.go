@@ -53,7 +53,7 @@ func planDay(set catalog.LiveSet, tr block.TimeRange, replicaLabels []string, no
 	}
 	from, to := p.From, p.To-1
 	if len(replicaLabels) > 0 {
-		from, to = dedup.Around(from, to, now)
+		from, to = dedup.ReadRange(from, to, now)
 	}
 	p.inputs = overlapping(set.Live, from, to+1)
 	return p

@@ -41,12 +41,12 @@ func maxTime(blocks []*block.Manifest) (end int64) {
 // report prints a summary of the export. It returns an error if any day was unreadable.
 func (e *exporter) report() error {
 	printf := func(format string, args ...any) { fmt.Fprintf(e.Out, format+"\n", args...) }
-	printf("exported %s from tenant %s: %d samples", cliutil.Many(e.done-e.existing-len(e.failed), "day"), e.Tenant, e.samples)
+	printf("exported %s from tenant %s: %d samples", cliutil.Plural(e.done-e.existing-len(e.failed), "day"), e.Tenant, e.samples)
 	if e.existing > 0 {
-		printf("already exported: %s", cliutil.Many(e.existing, "day"))
+		printf("already exported: %s", cliutil.Plural(e.existing, "day"))
 	}
 	if len(e.dedupOnly) > 0 {
-		printf("only deduplicated data is available for %s: %s", cliutil.Many(len(e.dedupOnly), "day"), strings.Join(e.dedupOnly, ", "))
+		printf("only deduplicated data is available for %s: %s", cliutil.Plural(len(e.dedupOnly), "day"), strings.Join(e.dedupOnly, ", "))
 	}
 	for _, desc := range e.target.skipped() {
 		printf("skipped: %s", desc)
@@ -66,7 +66,7 @@ func (e *exporter) report() error {
 		printf("skipped: %v", err)
 	}
 	if n := len(e.unreadable) + len(e.failed); n > 0 {
-		return series.Errorf(series.Corrupt, "failed to read %s; see above", cliutil.Many(n, "day"))
+		return series.Errorf(series.Corrupt, "failed to read %s; see above", cliutil.Plural(n, "day"))
 	}
 	return nil
 }

@@ -155,7 +155,7 @@ func (im *importer) filterComplete(ctx context.Context, blocks []*block.Manifest
 func (im *importer) verifyUploads(ctx context.Context) error {
 	complete, err := im.filterComplete(ctx, im.uploaded)
 	if missing := len(im.uploaded) - len(complete); err == nil && missing > 0 {
-		err = fmt.Errorf("files of %s were deleted after upload", cliutil.Many(missing, "day"))
+		err = fmt.Errorf("files of %s were deleted after upload", cliutil.Plural(missing, "day"))
 	}
 	return err
 }
@@ -280,7 +280,7 @@ func (im *importer) buildDay(ctx context.Context, cache *blockCache, d dayPlan, 
 			in.TSDBBlocks = append(in.TSDBBlocks, view)
 		}
 	}
-	im.progress.show(fmt.Sprintf("converting %s (%s)", cliutil.Day(d.from), cliutil.Many(len(in.TSDBBlocks), "block")))
+	im.progress.show(fmt.Sprintf("converting %s (%s)", cliutil.Day(d.from), cliutil.Plural(len(in.TSDBBlocks), "block")))
 	m, err = build.Write(ctx, dir, in)
 	if bucket.Classify(err) != bucket.Transient {
 		return nil, series.Errorf(series.Corrupt, "%w", err)

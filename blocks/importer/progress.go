@@ -50,7 +50,7 @@ func (p *progress) show(status string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.printer.Show(fmt.Sprintf("%d of %d days, %s samples, %s%s; %s", p.days, p.totalDays, cliutil.Count(p.samples),
-		cliutil.Bytes(p.writtenBytes), p.printer.Left(p.bytes, p.totalBytes), status))
+		cliutil.Bytes(p.writtenBytes), p.printer.ETA(p.bytes, p.totalBytes), status))
 }
 
 func (p *progress) end() { p.printer.End() }

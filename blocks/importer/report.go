@@ -18,10 +18,10 @@ func location(b *bucket.Client) string { return cmp.Or(b.Location, b.LocalDir) }
 func (im *importer) printPlan() {
 	bytes := int64(0)
 	for _, d := range im.plan.days {
-		im.printf("%s  %s, %s", cliutil.Day(d.from), cliutil.Many(len(d.blocks), "block"), cliutil.Bytes(d.bytes))
+		im.printf("%s  %s, %s", cliutil.Day(d.from), cliutil.Plural(len(d.blocks), "block"), cliutil.Bytes(d.bytes))
 		bytes += d.bytes
 	}
-	im.printf("would import %s from %s (%s) into tenant %s in %s", cliutil.Many(len(im.plan.days), "day"),
+	im.printf("would import %s from %s (%s) into tenant %s in %s", cliutil.Plural(len(im.plan.days), "day"),
 		location(im.Source), cliutil.Bytes(bytes), im.Tenant, location(im.Bucket))
 	diskBytes := im.plan.peakDiskUsage(im.Source.LocalDir == "", im.Concurrency)
 	im.printf("would use up to %s of temporary space in %s", cliutil.Bytes(diskBytes), im.Dir)
@@ -33,19 +33,19 @@ func (im *importer) printSummary() {
 		maxSeries, samples, bytes = max(maxSeries, m.Series), samples+m.Samples, bytes+m.Bytes()
 	}
 	im.printf("imported %s into tenant %s in %s: %d samples, %s, up to %d label sets per day",
-		cliutil.Many(len(im.uploaded), "day"), im.Tenant, location(im.Bucket), samples, cliutil.Bytes(bytes), maxSeries)
+		cliutil.Plural(len(im.uploaded), "day"), im.Tenant, location(im.Bucket), samples, cliutil.Bytes(bytes), maxSeries)
 }
 
 func (im *importer) printSkipped() {
 	if im.existing > 0 {
-		im.printf("already imported: %s", cliutil.Many(im.existing, "day"))
+		im.printf("already imported: %s", cliutil.Plural(im.existing, "day"))
 	}
 	if im.manifestErr != nil {
 		im.printf("ignored unreadable blocks in the destination: %v", im.manifestErr)
 	}
 	for _, reason := range slices.Sorted(maps.Keys(im.plan.skipped)) {
 		blocks := im.plan.skipped[reason]
-		im.printf("skipped: %s (%s)", cliutil.Many(len(blocks), "block"), reason)
+		im.printf("skipped: %s (%s)", cliutil.Plural(len(blocks), "block"), reason)
 		for _, b := range blocks {
 			if b.err != nil {
 				im.printf("  %s, %s to %s: %v", b.ULID, cliutil.Time(b.MinTime), cliutil.Time(b.MaxTime), b.err)
@@ -53,7 +53,7 @@ func (im *importer) printSkipped() {
 		}
 	}
 	if days := im.plan.downsampledOnly; len(days) > 0 {
-		im.printf("skipped: %s from %s to %s (only downsampled blocks)", cliutil.Many(len(days), "day"),
+		im.printf("skipped: %s from %s to %s (only downsampled blocks)", cliutil.Plural(len(days), "day"),
 			cliutil.Day(days[len(days)-1]), cliutil.Day(days[0]))
 	}
 	for _, err := range im.failed {
@@ -79,10 +79,10 @@ func (im *importer) sourceMaxTime() (end int64) {
 // corruptionError returns an error if any data was skipped because of corruption.
 func (im *importer) corruptionError() error {
 	if n := len(im.plan.skipped[skipCorrupt]); n > 0 {
-		return series.Errorf(series.Corrupt, "skipped %s; see above", cliutil.Many(n, "corrupt block"))
+		return series.Errorf(series.Corrupt, "skipped %s; see above", cliutil.Plural(n, "corrupt block"))
 	}
 	if n := len(im.failed); n > 0 {
-		return series.Errorf(series.Corrupt, "failed to import %s; see above", cliutil.Many(n, "day"))
+		return series.Errorf(series.Corrupt, "failed to import %s; see above", cliutil.Plural(n, "day"))
 	}
 	return nil
 }

@@ -68,7 +68,7 @@ func Summaries(ctx context.Context, bkt objstore.BucketReader, progress *cliutil
 	rows := make([]Tenant, 0, len(names))
 	for i, name := range names {
 		progress.Show(fmt.Sprintf("%d of %d tenants%s; listing %s", i, len(names),
-			progress.Left(int64(i), int64(len(names))), name))
+			progress.ETA(int64(i), int64(len(names))), name))
 		inv, err := Load(ctx, bkt, name, nil)
 		if err != nil {
 			return nil, err

@@ -28,7 +28,7 @@ type Tombstone struct {
 func (t Tombstone) Cells() []string {
 	state := "purged"
 	if t.Live > 0 {
-		state = "masked; " + cliutil.Many(t.Live, "block") + " to rewrite"
+		state = "masked; " + cliutil.Plural(t.Live, "block") + " to rewrite"
 	} else if t.Superseded > 0 {
 		state = "rewritten; superseded blocks remain until --compactor.deletion-delay elapses"
 	}

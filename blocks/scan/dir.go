@@ -17,10 +17,10 @@ func (d Dir) At(_ context.Context, name string, _ int64) io.ReaderAt {
 }
 
 // Load implements ObjectReader as a no-op.
-func (Dir) Load(context.Context, string, int64, int64, int64) error { return nil }
+func (Dir) Prefetch(context.Context, string, int64, int64, int64) error { return nil }
 
 // Forget implements ObjectReader as a no-op.
-func (Dir) Forget(string, int64) {}
+func (Dir) Evict(string, int64) {}
 
 // fileAt opens the named file for each read, so it never needs closing.
 type fileAt string

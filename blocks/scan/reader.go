@@ -18,9 +18,9 @@ type ObjectReader interface {
 	// At returns a reader for an object of the given size. Canceling ctx aborts its reads.
 	At(ctx context.Context, name string, size int64) io.ReaderAt
 	// Load prefetches the byte range [from, to) of an object.
-	Load(ctx context.Context, name string, size, from, to int64) error
+	Prefetch(ctx context.Context, name string, size, from, to int64) error
 	// Forget evicts any cached data of an object that appears to be corrupt.
-	Forget(name string, size int64)
+	Evict(name string, size int64)
 }
 
 // Reader reads blocks, keeping series tables and file metadata in an LRU cache. It is safe for concurrent use.
@@ -64,7 +64,7 @@ func (r *Reader) retryCorrupt(object string, size int64, read func() error) erro
 	if bucket.Classify(err) != bucket.Corrupt {
 		return err
 	}
-	r.objects.Forget(object, size)
+	r.objects.Evict(object, size)
 	return read()
 }
 
@@ -153,7 +153,7 @@ func (r *Reader) openFile(ctx context.Context, object string, file block.File) (
 	return getOrLoad(ctx, r, object, func() (f *encoding.File, bytes int64, err error) {
 		err = r.retryCorrupt(object, file.Bytes, func() (err error) {
 			ra := r.objects.At(ctx, object, file.Bytes)
-			if err = r.objects.Load(ctx, object, file.Bytes, from, file.Bytes); err == nil {
+			if err = r.objects.Prefetch(ctx, object, file.Bytes, from, file.Bytes); err == nil {
 				err = file.VerifyMetadata(ra)
 			}
 			if err == nil {

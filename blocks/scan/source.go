@@ -286,7 +286,7 @@ func (s *Source) find(ctx context.Context, rows []bool, mint, maxt int64, load b
 	}
 	if load && n > (first-section.First)/8 { // Sparse selections read their pages on demand.
 		for _, byteRange := range s.ByteRanges(section, s.prefetchColumns()...) {
-			if err := s.r.objects.Load(ctx, s.object, s.Bytes, byteRange[0], byteRange[1]); err != nil {
+			if err := s.r.objects.Prefetch(ctx, s.object, s.Bytes, byteRange[0], byteRange[1]); err != nil {
 				return nil, err
 			}
 		}

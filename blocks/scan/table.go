@@ -39,7 +39,7 @@ func (r *Reader) SeriesTable(ctx context.Context, tenant string, m *block.Manife
 	t.SeriesTable, err = getOrLoad(ctx, r, t.object, func() (table *encoding.SeriesTable, bytes int64, err error) {
 		err = r.retryCorrupt(t.object, m.SeriesTable.Bytes, func() (err error) {
 			if m.SeriesTable.Bytes <= smallFileSize || m.InMonth() && m.SeriesTable.Bytes <= smallMonthlyTableSize {
-				if err := r.objects.Load(ctx, t.object, m.SeriesTable.Bytes, 0, m.SeriesTable.Bytes); err != nil {
+				if err := r.objects.Prefetch(ctx, t.object, m.SeriesTable.Bytes, 0, m.SeriesTable.Bytes); err != nil {
 					return err
 				}
 			}

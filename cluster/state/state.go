@@ -49,7 +49,7 @@ type State struct {
 	Owners       *slots.Owners
 	Owned        map[string]slots.Set // By node name.
 	FormerOwners []Ownership          // Assignments that ended within HandoverPeriod.
-	Compactors   slots.Names          // Members that share the compaction jobs.
+	Compactors   slots.Rendezvous     // Members that share the compaction jobs.
 
 	Replicas         []Replica // INVARIANT: sorted by name.
 	Losses           []Loss    // Unresolved data loss.
@@ -80,7 +80,7 @@ func Next(prev *State, cfg Config, in Input) *State {
 		Markers:        markers,
 		RegistryReadAt: in.RegistryReadAt,
 		OtherIngesters: OtherIngesters(cfg.NodeName, entries),
-		Compactors:     slots.NewNames(compactors(in.Gossip)...),
+		Compactors:     slots.NewRendezvous(compactors(in.Gossip)...),
 		Losses:         Losses(entries, markers, abandonedIngesters(in.Gossip, entries, in.StartedAt, in.Now)),
 		ClockErr:       checkClock(in.ClockLag, cfg.CreationGracePeriod),
 	}

@@ -134,7 +134,7 @@ func (i *bucketInspect) Run(c *bucketCommand) error {
 	defer progress.End()
 	var rows []inventory.Usage
 	for n, day := range of {
-		progress.Show(fmt.Sprintf("%d of %d days%s", n, len(of), progress.Left(int64(n), int64(len(of)))))
+		progress.Show(fmt.Sprintf("%d of %d days%s", n, len(of), progress.ETA(int64(n), int64(len(of)))))
 		more, err := s.Usage(c.ctx, c.reader, i.Level, day, i.Metric)
 		if err != nil {
 			return err
@@ -186,7 +186,7 @@ func (b *bucketDeletions) Run(c *bucketCommand) error {
 	rows, progress := make([]inventory.Tombstone, len(all)), c.progress()
 	defer progress.End()
 	for i, d := range all {
-		progress.Show(fmt.Sprintf("%d of %d deletions%s", i, len(all), progress.Left(int64(i), int64(len(all)))))
+		progress.Show(fmt.Sprintf("%d of %d deletions%s", i, len(all), progress.ETA(int64(i), int64(len(all)))))
 		if rows[i], err = s.Tombstone(c.ctx, c.reader, d, c.flags.replicaLabelsOf(b.Tenant)); err != nil {
 			return err
 		}
@@ -223,12 +223,12 @@ func (v *bucketVerify) Run(c *bucketCommand) (err error) {
 	}
 	verifier.Progress.End()
 	fmt.Fprintf(c.stderr, "read %s, %s\n",
-		cliutil.Many(verifier.Blocks, "manifest"), cliutil.Bytes(verifier.Bytes))
+		cliutil.Plural(verifier.Blocks, "manifest"), cliutil.Bytes(verifier.Bytes))
 	if len(damage) > 0 || c.flags.JSON {
 		err = cliutil.List(c.stdout, c.flags.JSON, inventory.CorruptionHeaders, damage)
 	}
 	if err == nil && len(damage) > 0 {
-		err = series.Errorf(series.Corrupt, "%s cannot be read back as written", cliutil.Many(len(damage), "object"))
+		err = series.Errorf(series.Corrupt, "%s cannot be read back as written", cliutil.Plural(len(damage), "object"))
 	}
 	return err
 }

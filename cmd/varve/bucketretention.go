@@ -31,7 +31,7 @@ func (b *bucketRetention) Run(c *bucketCommand) error {
 	defer progress.End()
 	rows := []inventory.Expiry{}
 	for i, name := range tenants {
-		progress.Show(fmt.Sprintf("%d of %d tenants%s", i, len(tenants), progress.Left(int64(i), int64(len(tenants)))))
+		progress.Show(fmt.Sprintf("%d of %d tenants%s", i, len(tenants), progress.ETA(int64(i), int64(len(tenants)))))
 		more, err := c.expired(name, rules.ForTenant(name))
 		if err != nil {
 			return err
@@ -46,7 +46,7 @@ func (b *bucketRetention) Run(c *bucketCommand) error {
 	}
 	fmt.Fprintln(c.stderr, "this is a dry run: nothing is changed")
 	if len(rows) == 0 && !c.flags.JSON {
-		_, err := fmt.Fprintf(c.stdout, "nothing has expired by %s\n", cliutil.Many(len(rules), "rule"))
+		_, err := fmt.Fprintf(c.stdout, "nothing has expired by %s\n", cliutil.Plural(len(rules), "rule"))
 		return err
 	}
 	return cliutil.List(c.stdout, c.flags.JSON, inventory.ExpiryHeaders, rows)

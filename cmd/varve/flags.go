@@ -423,17 +423,17 @@ func (f *flags) ingesterConfig(dir string) ingester.Config {
 	c := ingester.DefaultConfig()
 	c.Dir = dir
 	c.BlockDuration = f.Ingester.BlockDuration
-	c.LateWindow = f.Ingester.LateWindow
+	c.OutOfOrderTimeWindow = f.Ingester.LateWindow
 	// A late sample is compared with what is here: its moment must not be in the bucket only.
-	c.LocalRetention = max(f.Ingester.LocalRetention, c.LateWindow+c.BlockDuration)
+	c.LocalRetention = max(f.Ingester.LocalRetention, c.OutOfOrderTimeWindow+c.BlockDuration)
 	c.MaintenanceInterval = f.Ingester.Maintenance
 	c.VisibleAfter = f.Ingester.VisibleAfter
 	c.IdleTimeout = f.Ingester.IdleTimeout
 	c.MinFreeDisk = int64(f.Ingester.MinFreeDisk)
 	c.MemoryLimit = int64(f.Memory.Limit)
-	c.FutureTolerance = f.Write.FutureTolerance
+	c.CreationGracePeriod = f.Write.FutureTolerance
 	c.MaxSeries = f.Limits.Series
-	c.LimitGrace = f.Limits.SeriesGrace
+	c.SeriesLimitGracePeriod = f.Limits.SeriesGrace
 	c.MaxExemplars = f.Limits.Exemplars
 	c.MaxTenants = f.Limits.Tenants
 	return c
@@ -461,20 +461,20 @@ func (f *flags) distributorConfig() distributor.Config {
 	c.MaxRequestBytes = int(f.Write.MaxDecoded) * (c.MaxRequestBytes / c.MaxDecodedBytes)
 	c.MaxDecodedBytes = int(f.Write.MaxDecoded)
 	c.MaxInflightBytes = int64(f.Write.MaxInflight)
-	c.FitRequests()
+	c.ClampRequestLimits()
 	// A series takes a tenth of its memory there.
 	c.CacheBytes = min(c.CacheBytes, max(int64(f.Memory.Limit)/8, 1<<20))
 	if f.clustered() {
 		c.CacheBytes -= c.CacheBytes / 3 // for the replicator's table: 40 bytes for each series of 80 or more
 	}
-	c.FutureTolerance = f.Write.FutureTolerance
+	c.CreationGracePeriod = f.Write.FutureTolerance
 	c.PromoteResourceAttributes = f.Write.OTLPPromote
-	c.SampleRate = f.Limits.SampleRate
+	c.IngestionRate = f.Limits.SampleRate
 	c.RetrySeriesLimit = f.Limits.SeriesRetry
-	c.SampleBurst = f.Limits.SampleBurst
-	c.MaxLabels = f.Limits.Labels
-	c.MaxLabelNameBytes = f.Limits.LabelName
-	c.MaxLabelValueBytes = f.Limits.LabelValue
+	c.IngestionBurstSize = f.Limits.SampleBurst
+	c.MaxLabelNamesPerSeries = f.Limits.Labels
+	c.MaxLabelNameLength = f.Limits.LabelName
+	c.MaxLabelValueLength = f.Limits.LabelValue
 	c.MaxTenants = f.Limits.Tenants
 	c.Exemplars = f.Limits.Exemplars > 0
 	return c

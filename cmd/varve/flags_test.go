@@ -140,7 +140,7 @@ func TestMetricsThatWereRenamed(t *testing.T) {
 	require.NoError(t, err)
 	usual := f.querierConfig().MetricAliases
 	require.Equal(t, querier.DefaultConfig().MetricAliases, usual)
-	want := append(usual, alias.Pair{Name: "a_bytes", Other: "a_kb", Factor: 1024})
+	want := append(usual, alias.Pair{Name: "a_bytes", Alias: "a_kb", Factor: 1024})
 	for _, c := range []struct{ file, flag string }{
 		{file: "query: {renamed: [dcgm, a_bytes=a_kb*1024]}"}, {flag: "--query.metric-aliases=dcgm,a_bytes=a_kb*1024"},
 	} {

@@ -181,7 +181,7 @@ func newVarve(ctx context.Context, f *flags, log *slog.Logger) (_ *varve, err er
 			return nil, err
 		}
 		if v.cluster != nil {
-			v.distributor.ShareRate(v.cluster.Distributors)
+			v.distributor.SetInstanceCount(v.cluster.Distributors)
 		}
 	}
 	if roles.Has(gossip.Compactor) || roles.Has(gossip.Ingester) {
@@ -238,11 +238,11 @@ func newIngester(v *varve) (*ingester.Ingester, error) {
 	}
 	if v.flags.clustered() {
 		keys := v.flags.keys()
-		options.Slots = &keys
+		options.SlotKeys = &keys
 		cluster.SetIngesterHooks(&options, func() *cluster.Cluster { return v.cluster })
 	} else {
 		lost, err := cluster.NewBootMarker(v.flags.Storage.Path).HostCrashed()
-		options.PowerLost = lost || err != nil // it may have been
+		options.HostCrashed = lost || err != nil // it may have been
 	}
 	return ingester.New(v.flags.ingesterConfig(filepath.Join(v.flags.Storage.Path, "ingester")), options)
 }
@@ -266,7 +266,7 @@ func newQuerier(v *varve) (*api.API, error) {
 		cfg := quorum.DefaultConfig()
 		cfg.Keys = v.flags.keys()
 		recent = quorum.New(cfg, v.cluster.ReadView, v.registry)
-		holdsSince = v.cluster.HoldsSince
+		holdsSince = v.cluster.CompleteSince
 	}
 	var erase func(context.Context, string, int64, int64, []*labels.Matcher) error
 	if v.flags.Web.EnableAdminAPI {
@@ -320,9 +320,9 @@ func newDistributor(v *varve) (*distributor.Distributor, error) {
 		cfg := replicate.DefaultConfig()
 		cfg.Keys = v.flags.keys()
 		cfg.ReplicationFactor = v.flags.ReplicationFactor
-		cfg.Patience, cfg.Now = v.flags.Cluster.RestartPatience, v.flags.now
+		cfg.RestartTimeout, cfg.Now = v.flags.Cluster.RestartPatience, v.flags.now
 		cfg.QueueBytes = config.MaxInflightBytes / 8
-		cfg.MaxSeries = 2 * config.CachedSeries() // requests under way may have some that the cache did not keep
+		cfg.MaxSeries = 2 * config.MaxCachedSeries() // requests under way may have some that the cache did not keep
 		var err error
 		if v.replicator, err = replicate.New(cfg, v.cluster.WriteView, v.registry); err != nil {
 			return nil, err

@@ -94,13 +94,13 @@ func TestConflictWhileAnIngesterIsSilent(t *testing.T) {
 			c.silent(w)
 			requireAnswer(503, "1", 6)
 			w.Close()
-			now = now.Add(w.cfg.Patience)
+			now = now.Add(w.cfg.RestartTimeout)
 			w.fakes[0].takes(name(0), now.UnixMilli(), 5)
 			requireAnswer(400, "1", 6)
 
 			// It may have been back while the tenant was silent.
 			w.Close()
-			now = now.Add(w.cfg.Patience + time.Second)
+			now = now.Add(w.cfg.RestartTimeout + time.Second)
 			w.fakes[0].takes(name(0), now.UnixMilli(), 5)
 			requireAnswer(503, "1", 6)
 		})

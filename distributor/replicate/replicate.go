@@ -22,9 +22,9 @@ import (
 // Ingester is one owner, here or in another process.
 type Ingester interface {
 	// Begin takes from b what it needs: b may change when it returns.
-	Begin(tenant string, b *series.Batch) Call
+	NewCall(tenant string, b *series.Batch) Call
 	// Again is Begin for some entries of b, with their labels.
-	Again(tenant string, b *series.Batch, entries []int) Call
+	NewRetryCall(tenant string, b *series.Batch, entries []int) Call
 }
 
 // Call is a batch on its way to one ingester. Entries are counted as in that batch.
@@ -35,14 +35,14 @@ type Call interface {
 	// it returned nil.
 	Do(ctx context.Context) error
 	// AddTo adds to res what became of the batch, and tells res.EachRefused, res.EachShed and res.EachDropped.
-	AddTo(res *series.Appended)
+	AddTo(res *series.AppendResult)
 	// EachRef calls f with the references that are other than those that were sent, the zero
 	// Ref where there is none any more.
 	EachRef(f func(entry int, ref series.Ref))
 	// Unknown returns the entries that the ingester does not know by their references any more.
 	Unknown() []int
 	// End gives the call's memory back.
-	End()
+	Release()
 }
 
 // Config bounds what a Replicator takes.
@@ -54,7 +54,7 @@ type Config struct {
 	Timeout time.Duration
 	// Patience is how long an owner that does not answer is expected back. Meanwhile a sample that only its answer can decide
 	// is to be sent again; after that the others decide without it.
-	Patience time.Duration
+	RestartTimeout time.Duration
 	// Now is the clock.
 	Now func() time.Time
 	// Queue is how many batches may be on their way to one owner: more are not sent to it,
@@ -71,7 +71,7 @@ type Config struct {
 
 // DefaultConfig returns the defaults.
 func DefaultConfig() Config {
-	return Config{Keys: slots.DefaultKeys(), ReplicationFactor: 3, Timeout: 15 * time.Second, Patience: 10 * time.Minute, Now: time.Now, Queue: 128, QueueBytes: 128 << 20, MaxSeries: 4 << 20}
+	return Config{Keys: slots.DefaultKeys(), ReplicationFactor: 3, Timeout: 15 * time.Second, RestartTimeout: 10 * time.Minute, Now: time.Now, Queue: 128, QueueBytes: 128 << 20, MaxSeries: 4 << 20}
 }
 
 // Validate returns what is wrong with c.
@@ -144,7 +144,7 @@ func (r *Replicator) Admit() error {
 }
 
 // Append implements distributor.Appender.
-func (r *Replicator) Append(ctx context.Context, tenant string, b *series.Batch, res *series.Appended) error {
+func (r *Replicator) Append(ctx context.Context, tenant string, b *series.Batch, res *series.AppendResult) error {
 	q := r.begin(tenant, b)
 	defer r.end(q)
 	if err := q.store(ctx, r.view()); err != nil {
@@ -188,7 +188,7 @@ type request struct {
 	forgotten int         // metadata that no owner has kept
 
 	// The answer at hand.
-	said       series.Appended
+	said       series.AppendResult
 	exceptions []exception
 }
 
@@ -219,9 +219,9 @@ func (r *Replicator) begin(tenant string, b *series.Batch) *request {
 	q, _ := r.requests.Get().(*request)
 	if q == nil {
 		q = &request{r: r}
-		q.said.EachRefused = func(entry, place int, reason series.Reason) { q.except(entry, place, refuses, reason) }
-		q.said.EachShed = func(entry, place int) { q.except(entry, place, wants, "") }
-		q.said.EachDropped = q.said.EachRefused
+		q.said.OnRejected = func(entry, place int, reason series.Reason) { q.except(entry, place, refuses, reason) }
+		q.said.OnShed = func(entry, place int) { q.except(entry, place, wants, "") }
+		q.said.OnDropped = q.said.OnRejected
 	}
 	t, ok := r.tables.Load(tenant)
 	if !ok {
@@ -249,7 +249,7 @@ func (q *request) store(ctx context.Context, v *View) error {
 		return err
 	}
 	for _, p := range q.parts {
-		q.send(p, func() Call { return p.owner.ingester.Begin(q.tenant, &p.batch) })
+		q.send(p, func() Call { return p.owner.ingester.NewCall(q.tenant, &p.batch) })
 	}
 	return q.wait(ctx)
 }
@@ -308,7 +308,7 @@ func (q *request) route(v *View) error {
 // later returns how many ingesters would own the slot and are down, but expected back.
 func (q *request) later(v *View, slot slots.Slot) (n uint8) {
 	for _, m := range v.Owners.Absent(slot) {
-		if q.table.awaited(v.Ingesters[m].name, q.began, q.r.cfg.Patience) {
+		if q.table.awaited(v.Ingesters[m].name, q.began, q.r.cfg.RestartTimeout) {
 			n++
 		}
 	}
@@ -496,7 +496,7 @@ func (q *request) take(a answer) error {
 	}
 	var unknown []int
 	if a.err == nil {
-		defer a.call.End() // what Unknown returns is the call's own
+		defer a.call.Release() // what Unknown returns is the call's own
 		unknown, a.err = q.read(p, a.call)
 	}
 	if len(q.b.Entries) == 0 {
@@ -528,7 +528,7 @@ func (q *request) take(a answer) error {
 func (q *request) absence(owner *Owner) vote {
 	q.table.mu.Lock()
 	defer q.table.mu.Unlock()
-	if q.table.awaited(owner.name, q.began, q.r.cfg.Patience) {
+	if q.table.awaited(owner.name, q.began, q.r.cfg.RestartTimeout) {
 		return silent
 	}
 	return gone
@@ -567,7 +567,7 @@ func (q *request) read(p *part, call Call) (unknown []int, err error) {
 		return nil, series.Errorf(series.Internal, "ingester %s does not know series that came with labels", p.owner.name)
 	}
 	if q.shedBy == nil {
-		q.shedBy = q.said.ShedBy
+		q.shedBy = q.said.ShedErr
 	}
 	described := false
 	for k := range q.exceptions {
@@ -578,7 +578,7 @@ func (q *request) read(p *part, call Call) (unknown []int, err error) {
 			return nil, series.Errorf(series.Internal, "ingester %s speaks of sample %d of series %s, it got %d", p.owner.name, x.place, q.b.Labels(x.entry), all)
 		}
 		if x.vote == refuses && x.place < samples && !described {
-			x.words, described = q.said.Refused.First, true
+			x.words, described = q.said.Rejected.First, true
 		}
 	}
 	slices.SortFunc(q.exceptions, func(a, b exception) int {
@@ -630,7 +630,7 @@ func (q *request) refuseAll(entries []int, err error) {
 	for _, i := range entries {
 		_, all := q.sizes(i)
 		for place := range all {
-			q.exceptions = append(q.exceptions, exception{i, place, refuses, series.ReasonRequestRefused, words})
+			q.exceptions = append(q.exceptions, exception{i, place, refuses, series.ReasonRequestRejected, words})
 		}
 	}
 }
@@ -711,36 +711,36 @@ func (q *request) teach(p *part, unknown []int) (known []int) {
 		}
 	}
 	unknown = slices.Clone(unknown)
-	q.send(p, func() Call { return p.owner.ingester.Again(q.tenant, &p.batch, unknown) })
+	q.send(p, func() Call { return p.owner.ingester.NewRetryCall(q.tenant, &p.batch, unknown) })
 	return known
 }
 
 // answer says in res what became of the batch: what a majority has counts as stored.
-func (q *request) answer(res *series.Appended) {
+func (q *request) answer(res *series.AppendResult) {
 	res.Samples, res.Histograms, res.Exemplars = len(q.b.Samples), len(q.b.Histograms), len(q.b.Exemplars)
 	entries := slices.Sorted(maps.Keys(q.singles))
 	for _, i := range entries {
 		q.answerSamples(i, res)
 		q.answerExemplars(i, res)
 	}
-	if res.Refused.Total() > 0 {
-		res.Refused.First = q.words(entries)
+	if res.Rejected.Total() > 0 {
+		res.Rejected.First = q.words(entries)
 	}
 	res.Dropped.Add(series.ReasonMetadataLimit, q.forgotten, nil)
 }
 
 // answerSamples takes those samples of entry i off that are refused, or to come again.
-func (q *request) answerSamples(i int, res *series.Appended) {
+func (q *request) answerSamples(i int, res *series.AppendResult) {
 	samples, _ := q.sizes(i)
 	for k := range q.singles[i][:samples] {
 		s := &q.singles[i][k]
 		switch s.decide(q.r.cfg.ReplicationFactor) {
 		case refused:
-			res.Refused.Add(s.reason, 1, nil)
+			res.Rejected.Add(s.reason, 1, nil)
 		case shed:
 			res.Shed++
-			if res.ShedBy == nil {
-				res.ShedBy = q.whyAgain(i, s)
+			if res.ShedErr == nil {
+				res.ShedErr = q.whyAgain(i, s)
 			}
 		default:
 			continue
@@ -767,7 +767,7 @@ func (q *request) whyAgain(i int, s *single) error {
 }
 
 // answerExemplars takes those exemplars of entry i off that no majority has. They are waited for no longer than the samples.
-func (q *request) answerExemplars(i int, res *series.Appended) {
+func (q *request) answerExemplars(i int, res *series.AppendResult) {
 	samples, _ := q.sizes(i)
 	for k := range q.singles[i][samples:] {
 		s := &q.singles[i][samples+k]

@@ -51,7 +51,7 @@ func (f *fake) forget() { f.epoch, f.refs, f.names = rand.Uint64()|1, map[string
 type fakeCall struct {
 	of      *fake
 	entries []fakeEntry
-	res     series.Appended
+	res     series.AppendResult
 	refused []fakeRefusal
 	shed    []fakeRefusal
 	dropped []fakeRefusal
@@ -72,7 +72,7 @@ type fakeEntry struct {
 	exemplars []series.Exemplar
 }
 
-func (f *fake) Begin(_ string, b *series.Batch) Call {
+func (f *fake) NewCall(_ string, b *series.Batch) Call {
 	c := &fakeCall{of: f}
 	for i := range b.Entries {
 		e := fakeEntry{number: i, ref: b.Entries[i].Ref, samples: slices.Clone(b.SamplesOf(&b.Entries[i])), exemplars: slices.Clone(b.ExemplarsOf(&b.Entries[i]))}
@@ -84,7 +84,7 @@ func (f *fake) Begin(_ string, b *series.Batch) Call {
 	return c
 }
 
-func (f *fake) Again(_ string, b *series.Batch, entries []int) Call {
+func (f *fake) NewRetryCall(_ string, b *series.Batch, entries []int) Call {
 	c := &fakeCall{of: f}
 	for _, i := range entries {
 		c.entries = append(c.entries, fakeEntry{number: i, labels: string(b.Labels(i)), samples: slices.Clone(b.SamplesOf(&b.Entries[i])), exemplars: slices.Clone(b.ExemplarsOf(&b.Entries[i]))})
@@ -151,7 +151,7 @@ func (c *fakeCall) Do(ctx context.Context) error {
 				reason = series.ReasonConflict
 			}
 			if reason != "" {
-				c.res.Refused.Add(reason, 1, func() string { return fmt.Sprintf("%s refuses sample %d at %d", f.name, k, s.T) })
+				c.res.Rejected.Add(reason, 1, func() string { return fmt.Sprintf("%s refuses sample %d at %d", f.name, k, s.T) })
 				c.refused = append(c.refused, fakeRefusal{e.number, k, reason})
 				continue
 			}
@@ -171,20 +171,20 @@ const fakeSize = 1000
 
 func (c *fakeCall) Size() int { return fakeSize }
 
-func (c *fakeCall) AddTo(res *series.Appended) {
+func (c *fakeCall) AddTo(res *series.AppendResult) {
 	res.Samples += c.res.Samples
-	res.Refused.Merge(&c.res.Refused)
+	res.Rejected.Merge(&c.res.Rejected)
 	for _, r := range c.refused {
-		res.EachRefused(r.entry, r.place, r.reason)
+		res.OnRejected(r.entry, r.place, r.reason)
 	}
 	for _, r := range c.dropped {
 		res.Dropped.Add(r.reason, 1, nil)
-		res.EachDropped(r.entry, r.place, r.reason)
+		res.OnDropped(r.entry, r.place, r.reason)
 	}
 	for _, r := range c.shed {
 		res.Shed++
-		res.ShedBy = series.Errorf(series.Unavailable, "ingester %s: memory is full", c.of.name)
-		res.EachShed(r.entry, r.place)
+		res.ShedErr = series.Errorf(series.Unavailable, "ingester %s: memory is full", c.of.name)
+		res.OnShed(r.entry, r.place)
 	}
 }
 
@@ -196,7 +196,7 @@ func (c *fakeCall) EachRef(f func(int, series.Ref)) {
 func (c *fakeCall) Unknown() []int { return c.unknown }
 
 // End hands the call's memory to another one, which writes into it.
-func (c *fakeCall) End() {
+func (c *fakeCall) Release() {
 	for i := range c.unknown {
 		c.unknown[i] = -1
 	}
@@ -249,7 +249,7 @@ func name(node int) string {
 
 // send writes one sample at time at of each node, like a distributor whose cache remembers
 // references.
-func (w *world) send(ctx context.Context, at int64, v float64, nodes ...int) (series.Appended, error) {
+func (w *world) send(ctx context.Context, at int64, v float64, nodes ...int) (series.AppendResult, error) {
 	b := &series.Batch{}
 	for _, node := range nodes {
 		b.Samples = append(b.Samples, series.Sample{T: at, V: v})
@@ -257,13 +257,13 @@ func (w *world) send(ctx context.Context, at int64, v float64, nodes ...int) (se
 			Labels: series.LabelBytes(name(node)), Ref: w.refs[name(node)], Samples: series.Range{From: uint32(len(b.Samples) - 1), To: uint32(len(b.Samples))},
 		})
 	}
-	var res series.Appended
+	var res series.AppendResult
 	err := w.Append(ctx, "a", b, &res)
 	if err == nil {
 		for i, node := range nodes {
 			w.refs[name(node)] = b.Entries[i].Ref
 		}
-		require.Equal(w.t, len(nodes), res.Samples+res.Refused.Total()+res.Shed, "every sample is accounted for")
+		require.Equal(w.t, len(nodes), res.Samples+res.Rejected.Total()+res.Shed, "every sample is accounted for")
 	}
 	return res, err
 }
@@ -490,16 +490,16 @@ func TestRefusals(t *testing.T) {
 	res, err = w.send(context.Background(), 2, 1, nodes(4)...)
 	require.NoError(t, err)
 	require.Equal(t, 3, res.Samples)
-	require.Equal(t, 1, res.Refused.Total())
-	require.Contains(t, res.Refused.First, "refuses")
+	require.Equal(t, 1, res.Rejected.Total())
+	require.Contains(t, res.Rejected.First, "refuses")
 	w.Close()
 
 	w.fakes[1].refuse, w.fakes[1].err = nil, series.Errorf(series.Unavailable, "gone")
 	res, err = w.send(context.Background(), 3, 1, nodes(4)...)
 	require.NoError(t, err)
 	require.Equal(t, []int{3, 1}, []int{res.Samples, res.Shed})
-	require.Equal(t, series.Unavailable, series.KindOf(res.ShedBy))
-	require.ErrorContains(t, res.ShedBy, "gone")
+	require.Equal(t, series.Unavailable, series.KindOf(res.ShedErr))
+	require.ErrorContains(t, res.ShedErr, "gone")
 	for _, node := range []int{0, 2, 3} {
 		require.Equal(t, 2, w.copies(node, 3))
 	}
@@ -511,7 +511,7 @@ func TestRefusals(t *testing.T) {
 }
 
 // sendSeries writes samples of one series, and an exemplar beside each.
-func (w *world) sendSeries(node int, v float64, times ...int64) (series.Appended, error) {
+func (w *world) sendSeries(node int, v float64, times ...int64) (series.AppendResult, error) {
 	b := &series.Batch{}
 	for _, at := range times {
 		b.Samples = append(b.Samples, series.Sample{T: at, V: v})
@@ -519,11 +519,11 @@ func (w *world) sendSeries(node int, v float64, times ...int64) (series.Appended
 	}
 	all := series.Range{To: uint32(len(times))}
 	b.Entries = []series.Entry{{Labels: series.LabelBytes(name(node)), Ref: w.refs[name(node)], Samples: all, Exemplars: all}}
-	var res series.Appended
+	var res series.AppendResult
 	err := w.Append(w.t.Context(), "a", b, &res)
 	if err == nil {
 		w.refs[name(node)] = b.Entries[0].Ref
-		require.Equal(w.t, len(times), res.Samples+res.Refused.Total()+res.Shed, "every sample is accounted for")
+		require.Equal(w.t, len(times), res.Samples+res.Rejected.Total()+res.Shed, "every sample is accounted for")
 	}
 	return res, err
 }
@@ -563,7 +563,7 @@ func TestSamplesOfOneSeries(t *testing.T) {
 		}, {
 			name:    "two refuse all of the request",
 			err:     [3]error{series.Errorf(series.Invalid, "there are 1000 tenants already"), series.Errorf(series.Invalid, "there are 1000 tenants already"), gone},
-			refused: map[series.Reason]int{series.ReasonRequestRefused: 3}, words: "1000 tenants",
+			refused: map[series.Reason]int{series.ReasonRequestRejected: 3}, words: "1000 tenants",
 		}, {
 			name:   "exemplars that only one has",
 			traces: [3]int64{2, 3}, err: [3]error{2: gone}, stored: 3, exemplar: 1,
@@ -581,7 +581,7 @@ func TestSamplesOfOneSeries(t *testing.T) {
 			res, err := w.sendSeries(0, 1, 1, 2, 3)
 			require.NoError(t, err)
 			got := map[series.Reason]int{}
-			res.Refused.Each(func(reason series.Reason, n int) { got[reason] = n })
+			res.Rejected.Each(func(reason series.Reason, n int) { got[reason] = n })
 			if c.refused == nil {
 				c.refused = map[series.Reason]int{}
 			}
@@ -589,7 +589,7 @@ func TestSamplesOfOneSeries(t *testing.T) {
 			require.Equal(t, []int{c.stored, c.again}, []int{res.Samples, res.Shed})
 			require.Equal(t, c.exemplar, res.Exemplars)
 			require.Equal(t, 3-c.exemplar, res.Dropped.Total())
-			require.Contains(t, res.Refused.First, c.words)
+			require.Contains(t, res.Rejected.First, c.words)
 		})
 	}
 }
@@ -639,7 +639,7 @@ func TestAnswersAreExact(t *testing.T) {
 				}
 			}
 			require.Equal(t, majority, res.Samples, "seed %d", seed)
-			if res.Samples > 0 && res.Refused.Total() > 0 {
+			if res.Samples > 0 && res.Rejected.Total() > 0 {
 				partly++
 			}
 		}
@@ -652,7 +652,7 @@ func TestMetadataAlone(t *testing.T) {
 	w := newWorld(t, 5, nil)
 	send := func() (got []int, err error) {
 		before := w.begun()
-		err = w.Append(t.Context(), "a", &series.Batch{Metadata: []series.Metadata{{Family: "m"}}}, &series.Appended{})
+		err = w.Append(t.Context(), "a", &series.Batch{Metadata: []series.Metadata{{Family: "m"}}}, &series.AppendResult{})
 		w.sending.Wait()
 		for i, n := range w.begun() {
 			if n > before[i] {
@@ -715,7 +715,7 @@ func TestRefusalsWithTwoIngesters(t *testing.T) {
 	w.fakes[1].refuse = func(s string) bool { return s == name(1) }
 	res, err := w.send(context.Background(), 1, 1, nodes(4)...)
 	require.NoError(t, err)
-	require.Equal(t, []int{3, 1}, []int{res.Samples, res.Refused.Total()})
+	require.Equal(t, []int{3, 1}, []int{res.Samples, res.Rejected.Total()})
 }
 
 // An ingester that refuses all of a request, as it has no place for another tenant, is one of three.
@@ -730,9 +730,9 @@ func TestRequestRefusedByOneIngester(t *testing.T) {
 	w.fakes[1].err = w.fakes[0].err
 	res, err = w.send(context.Background(), 2, 1, nodes(4)...)
 	require.NoError(t, err)
-	require.Equal(t, []int{0, 4}, []int{res.Samples, res.Refused.Total()})
-	require.True(t, res.Refused.Has(series.ReasonRequestRefused))
-	require.Contains(t, res.Refused.First, "1000 tenants")
+	require.Equal(t, []int{0, 4}, []int{res.Samples, res.Rejected.Total()})
+	require.True(t, res.Rejected.Has(series.ReasonRequestRejected))
+	require.Contains(t, res.Rejected.First, "1000 tenants")
 }
 
 // One replica without memory for a new series costs nothing; with two the sender comes again
@@ -743,7 +743,7 @@ func TestFullMemory(t *testing.T) {
 	w.fakes[2].full = first
 	res, err := w.send(context.Background(), 1, 1, nodes(4)...)
 	require.NoError(t, err)
-	require.NoError(t, res.ShedBy)
+	require.NoError(t, res.ShedErr)
 	require.Equal(t, 4, res.Samples)
 	w.Close()
 
@@ -751,8 +751,8 @@ func TestFullMemory(t *testing.T) {
 	w.fakes[1].full, w.fakes[2].full = first, first
 	res, err = w.send(context.Background(), 1, 1, nodes(4)...)
 	require.NoError(t, err)
-	require.Equal(t, series.Unavailable, series.KindOf(res.ShedBy))
-	require.ErrorContains(t, res.ShedBy, "memory is full")
+	require.Equal(t, series.Unavailable, series.KindOf(res.ShedErr))
+	require.ErrorContains(t, res.ShedErr, "memory is full")
 	require.Equal(t, []int{3, 1}, []int{res.Samples, res.Shed})
 	w.Close()
 	labelled := w.fakes[1].label
@@ -765,7 +765,7 @@ func TestFullMemory(t *testing.T) {
 	w.fakes[0].err = series.Errorf(series.Unavailable, "gone")
 	res, err = w.send(context.Background(), 3, 1, 1, 2, 3)
 	require.NoError(t, err)
-	require.NoError(t, res.ShedBy)
+	require.NoError(t, res.ShedErr)
 	w.Close()
 	w.fakes[0].err = nil
 	w.fakes[1].full, w.fakes[2].full = nil, nil
@@ -1100,7 +1100,7 @@ func faults(t *testing.T, seed uint64) {
 			require.Equal(t, series.Unavailable, series.KindOf(err))
 			continue
 		}
-		if res.Refused.Total()+res.Shed > 0 {
+		if res.Rejected.Total()+res.Shed > 0 {
 			partly = append(partly, some{list, at, v, res.Samples})
 			continue
 		}
@@ -1152,7 +1152,7 @@ func BenchmarkAppend(b *testing.B) {
 			}
 			b.ReportAllocs()
 			for b.Loop() {
-				var res series.Appended
+				var res series.AppendResult
 				if err := w.Append(context.Background(), "a", batch, &res); err != nil {
 					b.Fatal(err)
 				}
@@ -1165,11 +1165,11 @@ func BenchmarkAppend(b *testing.B) {
 // nothing is an ingester that takes everything at once.
 type nothing struct{}
 
-func (nothing) Begin(string, *series.Batch) Call        { return nothing{} }
-func (nothing) Again(string, *series.Batch, []int) Call { return nothing{} }
-func (nothing) Size() int                               { return 0 }
-func (nothing) Do(context.Context) error                { return nil }
-func (nothing) AddTo(*series.Appended)                  {}
-func (nothing) EachRef(func(int, series.Ref))           {}
-func (nothing) Unknown() []int                          { return nil }
-func (nothing) End()                                    {}
+func (nothing) NewCall(string, *series.Batch) Call             { return nothing{} }
+func (nothing) NewRetryCall(string, *series.Batch, []int) Call { return nothing{} }
+func (nothing) Size() int                                      { return 0 }
+func (nothing) Do(context.Context) error                       { return nil }
+func (nothing) AddTo(*series.AppendResult)                     {}
+func (nothing) EachRef(func(int, series.Ref))                  {}
+func (nothing) Unknown() []int                                 { return nil }
+func (nothing) Release()                                       {}

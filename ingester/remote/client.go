@@ -27,9 +27,9 @@ func NewClient(name string, conn grpc.ClientConnInterface) *Client {
 }
 
 // Append implements Appender. It updates the series references in b.
-func (c *Client) Append(ctx context.Context, tenant string, b *series.Batch, res *series.Appended) error {
-	call := c.Begin(tenant, b)
-	defer call.End()
+func (c *Client) Append(ctx context.Context, tenant string, b *series.Batch, res *series.AppendResult) error {
+	call := c.NewCall(tenant, b)
+	defer call.Release()
 	if err := call.Do(ctx); err != nil {
 		return err
 	}
@@ -40,8 +40,8 @@ func (c *Client) Append(ctx context.Context, tenant string, b *series.Batch, res
 		return nil
 	}
 	// Resend entries with stale references, this time with labels.
-	retry := c.Again(tenant, b, call.Unknown())
-	defer retry.End()
+	retry := c.NewRetryCall(tenant, b, call.Unknown())
+	defer retry.Release()
 	if err := retry.Do(ctx); err != nil {
 		return err
 	}
@@ -68,7 +68,7 @@ type Call struct {
 }
 
 // Begin encodes b as a call, without sending it.
-func (c *Client) Begin(tenant string, b *series.Batch) *Call {
+func (c *Client) NewCall(tenant string, b *series.Batch) *Call {
 	call := c.newCall(tenant)
 	for i := range b.Entries {
 		call.add(b, i)
@@ -80,7 +80,7 @@ func (c *Client) Begin(tenant string, b *series.Batch) *Call {
 }
 
 // Again encodes the given entries of b with labels instead of references, for resending.
-func (c *Client) Again(tenant string, b *series.Batch, entries []int) *Call {
+func (c *Client) NewRetryCall(tenant string, b *series.Batch, entries []int) *Call {
 	call := c.newCall(tenant)
 	call.entries = append([]int{}, entries...)
 	for _, i := range entries {
@@ -232,32 +232,32 @@ func (call *Call) batchIndex(i uint32) int {
 func (call *Call) Unknown() []int { return call.unknown }
 
 // AddTo adds the call's result to res.
-func (call *Call) AddTo(res *series.Appended) {
+func (call *Call) AddTo(res *series.AppendResult) {
 	out := call.out
 	res.Samples += int(out.GetSamples())
 	res.Histograms += int(out.GetHistograms())
 	res.Exemplars += int(out.GetExemplars())
 	for _, r := range out.GetRefused() {
 		reason := series.Reason(r.GetReason())
-		res.Refused.Add(reason, int(r.GetCount()), r.GetMessage)
-		if res.EachRefused != nil {
-			eachIndex(r.GetWhich(), r.GetCount(), func(idx int) { res.EachRefused(call.batchIndex(r.GetEntry()), idx, reason) })
+		res.Rejected.Add(reason, int(r.GetCount()), r.GetMessage)
+		if res.OnRejected != nil {
+			eachIndex(r.GetWhich(), r.GetCount(), func(idx int) { res.OnRejected(call.batchIndex(r.GetEntry()), idx, reason) })
 		}
 	}
 	for _, s := range out.GetShed() {
 		res.Shed += int(s.GetCount())
-		if res.ShedBy == nil {
-			res.ShedBy = series.Errorf(series.Unavailable, "ingester %s: %s", call.client.name, s.GetMessage())
+		if res.ShedErr == nil {
+			res.ShedErr = series.Errorf(series.Unavailable, "ingester %s: %s", call.client.name, s.GetMessage())
 		}
-		if res.EachShed != nil {
-			eachIndex(s.GetWhich(), s.GetCount(), func(idx int) { res.EachShed(call.batchIndex(s.GetEntry()), idx) })
+		if res.OnShed != nil {
+			eachIndex(s.GetWhich(), s.GetCount(), func(idx int) { res.OnShed(call.batchIndex(s.GetEntry()), idx) })
 		}
 	}
 	for _, d := range out.GetDropped() {
 		reason := series.Reason(d.GetReason())
 		res.Dropped.Add(reason, int(d.GetCount()), d.GetMessage)
-		if res.EachDropped != nil {
-			eachIndex(d.GetWhich(), 0, func(idx int) { res.EachDropped(call.batchIndex(d.GetEntry()), idx, reason) })
+		if res.OnDropped != nil {
+			eachIndex(d.GetWhich(), 0, func(idx int) { res.OnDropped(call.batchIndex(d.GetEntry()), idx, reason) })
 		}
 	}
 }
@@ -290,7 +290,7 @@ func (call *Call) EachRef(f func(entry int, ref series.Ref)) {
 }
 
 // End releases the call's buffers. The call must not be used afterward.
-func (call *Call) End() {
+func (call *Call) Release() {
 	const maxPooled = 1 << 20
 	if cap(call.in.Values) > maxPooled || cap(call.body) > 4*maxPooled {
 		return

@@ -20,7 +20,7 @@ type blockingAppender struct {
 	release chan struct{}
 }
 
-func (s blockingAppender) Append(context.Context, string, *series.Batch, *series.Appended) error {
+func (s blockingAppender) Append(context.Context, string, *series.Batch, *series.AppendResult) error {
 	s.entered <- struct{}{}
 	<-s.release
 	return nil
@@ -44,7 +44,7 @@ func TestInflightLimit(t *testing.T) {
 	send := func(b *series.Batch) (chan error, bool) {
 		done := make(chan error, 1)
 		go func() {
-			_, err := s.Append(context.Background(), &client.Begin("a", b).in)
+			_, err := s.Append(context.Background(), &client.NewCall("a", b).in)
 			done <- err
 		}()
 		select {

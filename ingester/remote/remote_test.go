@@ -85,12 +85,12 @@ type testWriter struct {
 	rejected map[string]int
 }
 
-func (s *testWriter) send(t *testing.T, b *series.Batch) (res series.Appended) {
+func (s *testWriter) send(t *testing.T, b *series.Batch) (res series.AppendResult) {
 	s.rejected = map[string]int{}
-	res.EachRefused = func(entry, idx int, reason series.Reason) {
+	res.OnRejected = func(entry, idx int, reason series.Reason) {
 		s.rejected[fmt.Sprintf("%s %d %s", b.Labels(entry), idx, reason)]++
 	}
-	res.EachDropped = res.EachRefused
+	res.OnDropped = res.OnRejected
 	for i := range b.Entries {
 		b.Entries[i].Ref = s.refs[string(b.Entries[i].Labels)]
 	}
@@ -204,7 +204,7 @@ func TestRemoteAppendMatchesLocal(t *testing.T) {
 				outcome := fmt.Sprint(res.Samples, res.Histograms, res.Exemplars, s.rejected)
 				res.Dropped.Each(func(reason series.Reason, n int) { outcome += fmt.Sprint(reason, n) })
 				outcomes = append(outcomes, outcome)
-				require.Equal(t, res.Refused.Total() > 0, res.Refused.First != "")
+				require.Equal(t, res.Rejected.Total() > 0, res.Rejected.First != "")
 			}
 			require.Equal(t, outcomes[0], outcomes[1], "seed %d, round %d", seed, round)
 			if round%50 == 49 {
@@ -231,29 +231,29 @@ func TestAppendByRef(t *testing.T) {
 	c := dial(t, i)
 	s := &testWriter{ingester: i, appender: c, refs: map[string]series.Ref{}}
 	ls := series.FromStrings("__name__", "x")
-	send := func(at int64, v float64) series.Appended {
+	send := func(at int64, v float64) series.AppendResult {
 		return s.send(t, &series.Batch{Samples: []series.Sample{{T: at, V: v}}, Entries: []series.Entry{{Labels: ls, Samples: series.Range{To: 1}}}})
 	}
 	require.Equal(t, 1, send(at(0), 1).Samples)
 	require.Equal(t, 1, send(at(time.Minute), 2).Samples)
 	require.Equal(t, 1, send(at(time.Second), 3).Samples, "out-of-order sample")
 	res := send(at(time.Second), 4)
-	require.Equal(t, 1, res.Refused.Total())
-	require.Contains(t, res.Refused.First, "x{}: at ", "error should identify the series")
+	require.Equal(t, 1, res.Rejected.Total())
+	require.Contains(t, res.Rejected.First, "x{}: at ", "error should identify the series")
 
 	// An invalid reference without labels is reported as unknown, not appended or rejected.
 	b := &series.Batch{Samples: []series.Sample{{T: at(time.Hour), V: 1}}, LabelsOf: noLabels}
 	b.Entries = []series.Entry{{Ref: series.Ref{Epoch: s.refs[string(ls)].Epoch, ID: 4711}, Samples: series.Range{To: 1}}}
-	var out series.Appended
+	var out series.AppendResult
 	require.NoError(t, i.Append(context.Background(), "a", b, &out))
 	require.Equal(t, []int{0}, out.Unknown)
-	require.Zero(t, out.Samples+out.Refused.Total())
+	require.Zero(t, out.Samples+out.Rejected.Total())
 	require.Zero(t, b.Entries[0].Ref)
 }
 
 type failingAppender struct{ err error }
 
-func (f failingAppender) Append(context.Context, string, *series.Batch, *series.Appended) error {
+func (f failingAppender) Append(context.Context, string, *series.Batch, *series.AppendResult) error {
 	return f.err
 }
 
@@ -261,13 +261,13 @@ func TestErrorKindPropagation(t *testing.T) {
 	b := &series.Batch{Samples: []series.Sample{{T: 1, V: 1}}, Entries: []series.Entry{{Labels: series.FromStrings("__name__", "x"), Samples: series.Range{To: 1}}}}
 	for _, kind := range []series.Kind{series.Invalid, series.Limited, series.Unavailable, series.Corrupt, series.Internal} {
 		c := dial(t, failingAppender{series.Errorf(kind, "injected error")})
-		var res series.Appended
+		var res series.AppendResult
 		err := c.Append(context.Background(), "a", b, &res)
 		require.ErrorContains(t, err, "ingester ingester-1: injected error")
 		require.Equal(t, kind, series.KindOf(err))
 	}
 	c := dial(t, failingAppender{errors.New("unclassified")})
-	require.Equal(t, series.Internal, series.KindOf(c.Append(context.Background(), "a", b, &series.Appended{})))
+	require.Equal(t, series.Internal, series.KindOf(c.Append(context.Background(), "a", b, &series.AppendResult{})))
 
 	// Unreachable ingester.
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
@@ -276,17 +276,17 @@ func TestErrorKindPropagation(t *testing.T) {
 	conn, err := grpc.NewClient(listener.Addr().String(), grpc.WithTransportCredentials(insecure.NewCredentials()))
 	require.NoError(t, err)
 	defer conn.Close()
-	err = NewClient("gone", conn).Append(context.Background(), "a", b, &series.Appended{})
+	err = NewClient("gone", conn).Append(context.Background(), "a", b, &series.AppendResult{})
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
-	require.Equal(t, series.Unavailable, series.KindOf(c.Append(ctx, "a", b, &series.Appended{})))
+	require.Equal(t, series.Unavailable, series.KindOf(c.Append(ctx, "a", b, &series.AppendResult{})))
 }
 
 // countingAppender accepts all samples.
 type countingAppender struct{}
 
-func (countingAppender) Append(_ context.Context, _ string, b *series.Batch, res *series.Appended) error {
+func (countingAppender) Append(_ context.Context, _ string, b *series.Batch, res *series.AppendResult) error {
 	res.Samples, res.Histograms = len(b.Samples), len(b.Histograms)
 	for i := range b.Entries {
 		b.Entries[i].Ref = series.Ref{Epoch: 1, ID: uint64(i + 1)}
@@ -335,7 +335,7 @@ func BenchmarkAppend(b *testing.B) {
 	}
 	b.ReportAllocs()
 	for b.Loop() {
-		var res series.Appended
+		var res series.AppendResult
 		if err := c.Append(context.Background(), "a", batch, &res); err != nil || res.Samples != 2000 {
 			b.Fatal(err, res.Samples)
 		}
@@ -346,7 +346,7 @@ func BenchmarkAppend(b *testing.B) {
 // sheddingAppender sheds entries with an odd index and accepts the rest.
 type sheddingAppender struct{}
 
-func (sheddingAppender) Append(_ context.Context, _ string, b *series.Batch, res *series.Appended) error {
+func (sheddingAppender) Append(_ context.Context, _ string, b *series.Batch, res *series.AppendResult) error {
 	for i := range b.Entries {
 		e := &b.Entries[i]
 		if i%2 == 0 {
@@ -356,9 +356,9 @@ func (sheddingAppender) Append(_ context.Context, _ string, b *series.Batch, res
 		}
 		for k := range e.Samples.Len() {
 			res.Shed++
-			res.EachShed(i, k)
+			res.OnShed(i, k)
 		}
-		res.ShedBy = series.Errorf(series.Unavailable, "memory is full")
+		res.ShedErr = series.Errorf(series.Unavailable, "memory is full")
 		e.Ref = series.Ref{}
 	}
 	return nil
@@ -375,14 +375,14 @@ func TestShedSampleIndexes(t *testing.T) {
 		b.Entries = append(b.Entries, series.Entry{Labels: series.FromStrings("__name__", fmt.Sprint("m", i)), Samples: series.Range{From: from, To: uint32(len(b.Samples))}})
 	}
 	for range 2 { // The second pass uses the references from the first.
-		var res series.Appended
+		var res series.AppendResult
 		shed := map[int][]int{}
-		res.EachShed = func(entry, idx int) { shed[entry] = append(shed[entry], idx) }
+		res.OnShed = func(entry, idx int) { shed[entry] = append(shed[entry], idx) }
 		require.NoError(t, client.Append(context.Background(), "a", b, &res))
 		require.Equal(t, map[int][]int{1: {0, 1}, 3: {0, 1, 2, 3}}, shed)
 		require.Equal(t, []int{4, 6}, []int{res.Samples, res.Shed})
-		require.ErrorContains(t, res.ShedBy, "memory is full")
-		require.Equal(t, series.Unavailable, series.KindOf(res.ShedBy))
+		require.ErrorContains(t, res.ShedErr, "memory is full")
+		require.Equal(t, series.Unavailable, series.KindOf(res.ShedErr))
 		require.Equal(t, []series.Ref{{Epoch: 7, ID: 1}, {}, {Epoch: 7, ID: 3}, {}}, []series.Ref{b.Entries[0].Ref, b.Entries[1].Ref, b.Entries[2].Ref, b.Entries[3].Ref})
 	}
 }
@@ -390,19 +390,19 @@ func TestShedSampleIndexes(t *testing.T) {
 // rejectingAppender rejects two of every three samples, alternating between reasons.
 type rejectingAppender struct{}
 
-func (rejectingAppender) Append(_ context.Context, _ string, b *series.Batch, res *series.Appended) error {
+func (rejectingAppender) Append(_ context.Context, _ string, b *series.Batch, res *series.AppendResult) error {
 	for i := range b.Entries {
 		samples := b.Entries[i].Samples.Len()
 		for k := range samples {
 			if reason := []series.Reason{"", series.ReasonTooOld, series.ReasonConflict}[(k+i)%3]; reason != "" {
-				res.Refused.Add(reason, 1, func() string { return "the first" })
-				res.EachRefused(i, k, reason)
+				res.Rejected.Add(reason, 1, func() string { return "the first" })
+				res.OnRejected(i, k, reason)
 			} else {
 				res.Samples++
 			}
 		}
 		res.Dropped.Add(series.ReasonExemplarInvalid, 1, nil)
-		res.EachDropped(i, samples, series.ReasonExemplarInvalid)
+		res.OnDropped(i, samples, series.ReasonExemplarInvalid)
 	}
 	res.Dropped.Add(series.ReasonMetadataLimit, 2, nil)
 	return nil
@@ -420,13 +420,13 @@ func TestRejectedSampleIndexes(t *testing.T) {
 	}
 	var reported [2]map[string]int
 	for i, app := range []Appender{rejectingAppender{}, dial(t, rejectingAppender{})} {
-		var res series.Appended
+		var res series.AppendResult
 		reported[i] = map[string]int{}
-		res.EachRefused = func(entry, idx int, reason series.Reason) { reported[i][fmt.Sprint(entry, idx, reason)]++ }
-		res.EachDropped = res.EachRefused
+		res.OnRejected = func(entry, idx int, reason series.Reason) { reported[i][fmt.Sprint(entry, idx, reason)]++ }
+		res.OnDropped = res.OnRejected
 		require.NoError(t, app.Append(context.Background(), "a", b, &res))
-		require.Equal(t, []int{7, 14, 5}, []int{res.Samples, res.Refused.Total(), res.Dropped.Total()})
-		require.Equal(t, "the first", res.Refused.First)
+		require.Equal(t, []int{7, 14, 5}, []int{res.Samples, res.Rejected.Total(), res.Dropped.Total()})
+		require.Equal(t, "the first", res.Rejected.First)
 	}
 	require.Len(t, reported[0], 14+3)
 	require.Equal(t, reported[0], reported[1])

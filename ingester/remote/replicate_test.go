@@ -15,10 +15,12 @@ import (
 
 type owner struct{ *Client }
 
-func (o owner) Begin(tenant string, b *series.Batch) replicate.Call { return o.Client.Begin(tenant, b) }
+func (o owner) NewCall(tenant string, b *series.Batch) replicate.Call {
+	return o.Client.NewCall(tenant, b)
+}
 
-func (o owner) Again(tenant string, b *series.Batch, entries []int) replicate.Call {
-	return o.Client.Again(tenant, b, entries)
+func (o owner) NewRetryCall(tenant string, b *series.Batch, entries []int) replicate.Call {
+	return o.Client.NewRetryCall(tenant, b, entries)
 }
 
 // Each replica holds conflicting values at different timestamps of one series. Quorum must be decided per sample, even
@@ -44,13 +46,13 @@ func TestPerSampleQuorum(t *testing.T) {
 		batch([]series.Sample{float(2, -1), float(4, -1)}),
 	} {
 		ingester := newIngester(t)
-		require.NoError(t, ingester.Append(context.Background(), "a", existing, &series.Appended{}))
+		require.NoError(t, ingester.Append(context.Background(), "a", existing, &series.AppendResult{}))
 		members = append(members, slots.Member{Name: string(rune('a' + i))})
 		view.Ingesters = append(view.Ingesters, replicate.NewOwner(members[i].Name, owner{dial(t, ingester)}))
 	}
 	view.Owners = slots.Assign(members, 3)
 
-	send := func() (res series.Appended) {
+	send := func() (res series.AppendResult) {
 		r, err := replicate.New(replicate.DefaultConfig(), func() *replicate.View { return view }, nil)
 		require.NoError(t, err)
 		defer r.Close()
@@ -61,9 +63,9 @@ func TestPerSampleQuorum(t *testing.T) {
 	third := view.Ingesters[2]
 	view.Ingesters[2] = replicate.NewOwner("c", nil)
 	res := send()
-	require.Equal(t, []int{2, 1, 5}, []int{res.Samples, res.Histograms, res.Shed}, "samples that the unavailable replica could accept should be retryable: %v", res.ShedBy)
+	require.Equal(t, []int{2, 1, 5}, []int{res.Samples, res.Histograms, res.Shed}, "samples that the unavailable replica could accept should be retryable: %v", res.ShedErr)
 	view.Ingesters[2] = third
 	res = send()
-	require.Equal(t, []int{4, 3, 1}, []int{res.Samples, res.Histograms, res.Refused.Total()}, "%s", res.Refused.Error())
-	require.Contains(t, res.Refused.Error(), "conflicting_value: 1")
+	require.Equal(t, []int{4, 3, 1}, []int{res.Samples, res.Histograms, res.Rejected.Total()}, "%s", res.Rejected.Error())
+	require.Contains(t, res.Rejected.Error(), "conflicting_value: 1")
 }

@@ -21,7 +21,7 @@ import (
 type Appender interface {
 	// Append stores b and adds the result to res. Entries with an unknown reference and no labels are listed in
 	// res.Unknown.
-	Append(ctx context.Context, tenant string, b *series.Batch, res *series.Appended) error
+	Append(ctx context.Context, tenant string, b *series.Batch, res *series.AppendResult) error
 }
 
 // Server exposes an Appender over gRPC. It is safe for concurrent use.
@@ -44,7 +44,7 @@ func NewServer(appender Appender, maxInflightBytes int64, reg prometheus.Registe
 // request holds the pooled buffers for one RPC.
 type request struct {
 	batch    series.Batch
-	res      series.Appended
+	res      series.AppendResult
 	cursor   remotewrite.Cursor
 	arena    []byte // backs the label bytes in labeled
 	labeled  []series.Entry
@@ -58,7 +58,7 @@ func (s *Server) Append(ctx context.Context, in *ingesterpb.AppendRequest) (*ing
 	req, _ := s.requests.Get().(*request)
 	if req == nil {
 		req = &request{}
-		req.res.EachRefused, req.res.EachShed, req.res.EachDropped = req.onRejected, req.onShed, req.onDropped
+		req.res.OnRejected, req.res.OnShed, req.res.OnDropped = req.onRejected, req.onShed, req.onDropped
 	}
 	defer s.recycle(req)
 	reserved, err := s.inflight.admit(in)
@@ -175,14 +175,14 @@ func (req *request) decodeLabeled(body []byte) error {
 		if !ok {
 			break
 		}
-		if err := series.LabelBytes(lbls).Check(); err != nil {
+		if err := series.LabelBytes(lbls).Validate(); err != nil {
 			return err
 		}
 		start := len(req.arena)
 		req.arena = append(req.arena, lbls...)
 		s := req.cursor.Series()
 		if s.BadHistograms > 0 {
-			return fmt.Errorf("series %s: %s", series.LabelBytes(lbls), s.HistogramFault)
+			return fmt.Errorf("series %s: %s", series.LabelBytes(lbls), s.HistogramError)
 		}
 		req.labeled = append(req.labeled, series.Entry{
 			Labels: req.arena[start:len(req.arena):len(req.arena)], Samples: s.Samples, Histograms: s.Histograms, Exemplars: s.Exemplars,
@@ -279,11 +279,11 @@ func (req *request) response(positions []uint32) *ingesterpb.AppendResponse {
 	}
 	out.Refused = append(out.Refused, req.rejected...)
 	if len(out.Refused) > 0 {
-		out.Refused[0].Message = req.res.Refused.First
+		out.Refused[0].Message = req.res.Rejected.First
 	}
 	out.Shed = append(out.Shed, req.shed...)
-	if len(out.Shed) > 0 && req.res.ShedBy != nil {
-		out.Shed[0].Message = req.res.ShedBy.Error()
+	if len(out.Shed) > 0 && req.res.ShedErr != nil {
+		out.Shed[0].Message = req.res.ShedErr.Error()
 	}
 	out.Dropped = append(out.Dropped, req.dropped...)
 	req.res.Dropped.Each(func(reason series.Reason, n int) {

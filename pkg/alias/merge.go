@@ -16,14 +16,14 @@ const pause = int64(5 * time.Minute / time.Millisecond)
 
 // Around returns the time that has to be read, in Unix ms, so that what is shown of [mint, maxt] is the same in every
 // query.
-func Around(mint, maxt int64) (from, to int64) {
+func ReadRange(mint, maxt int64) (from, to int64) {
 	mint, maxt = max(mint, math.MinInt64/2), min(maxt, math.MaxInt64/2) // a query may be for any time
 	return mint - pause, maxt + pause
 }
 
 // Named is what is stored of a series under one name.
-type Named struct {
-	Other
+type Source struct {
+	Alias
 	// Samples gives iterators over the samples, in the order of time, and the same ones each time.
 	Samples chunkenc.Iterable
 }
@@ -32,7 +32,7 @@ type Named struct {
 // that goes on: it has a value then, or the values before and after are less than five minutes apart. If none does, the
 // stale marker of any of them counts. Up to now, in Unix ms, the next sample of a name may still come. it is an
 // iterator that this function gave before, for re-use, or nil.
-func Merge(it chunkenc.Iterator, all []Named, now int64) chunkenc.Iterator {
+func Merge(it chunkenc.Iterator, all []Source, now int64) chunkenc.Iterator {
 	m, ok := it.(*merged)
 	if !ok {
 		m = &merged{}
@@ -40,7 +40,7 @@ func Merge(it chunkenc.Iterator, all []Named, now int64) chunkenc.Iterator {
 	m.names = slices.Grow(m.names[:0], len(all))[:len(all)]
 	for i, of := range all {
 		n := &m.names[i]
-		*n = name{Named: of, it: of.Samples.Iterator(n.it), now: now}
+		*n = name{Source: of, it: of.Samples.Iterator(n.it), now: now}
 		n.take(n.it.Next())
 	}
 	m.t, m.kind, m.shown = math.MinInt64, chunkenc.ValNone, nil
@@ -158,7 +158,7 @@ func (m *merged) Err() error {
 
 // name stands at a sample under one name.
 type name struct {
-	Named
+	Source
 	it  chunkenc.Iterator
 	now int64
 

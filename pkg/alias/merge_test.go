@@ -73,7 +73,7 @@ func every(from, to int64, factor float64) (all samples) {
 }
 
 // merge returns what is shown from a time on: asked and others by their factors, in turns.
-func merge(from, now int64, all ...alias.Named) (shown samples) {
+func merge(from, now int64, all ...alias.Source) (shown samples) {
 	it := alias.Merge(nil, all, now)
 	for kind := it.Seek(from); kind != chunkenc.ValNone; kind = it.Next() {
 		t, v := it.At()
@@ -85,8 +85,8 @@ func merge(from, now int64, all ...alias.Named) (shown samples) {
 	return shown
 }
 
-func named(s samples, factor float64) alias.Named {
-	return alias.Named{Other: alias.Other{Factor: factor}, Samples: s}
+func named(s samples, factor float64) alias.Source {
+	return alias.Source{Alias: alias.Alias{Factor: factor}, Samples: s}
 }
 
 func TestOneNameFollowsTheOther(t *testing.T) {
@@ -158,8 +158,8 @@ func TestHistograms(t *testing.T) {
 	const unknown, no, gauge = histogram.UnknownCounterReset, histogram.NotCounterReset, histogram.GaugeType
 	old := histograms{counts{point{0, 1}, no}, counts{point{1, 2}, no}, counts{point{2, stale}, no}}
 	renamed := histograms{counts{point{2, 3}, no}, counts{point{3, 4}, no}, counts{point{4, 4}, gauge}}
-	it := alias.Merge(nil, []alias.Named{
-		{Other: alias.Other{Factor: 1}, Samples: renamed}, {Other: alias.Other{Factor: 7}, Samples: old},
+	it := alias.Merge(nil, []alias.Source{
+		{Alias: alias.Alias{Factor: 1}, Samples: renamed}, {Alias: alias.Alias{Factor: 7}, Samples: old},
 	}, later)
 	for i, want := range []histogram.CounterResetHint{unknown, no, unknown, no, gauge} {
 		require.Equal(t, chunkenc.ValHistogram, it.Next())
@@ -190,7 +190,7 @@ func history(t *rapid.T, label string) (all samples) {
 // What is shown of a time does not depend on where a query begins or ends.
 func TestAnswersDoNotDependOnTheRange(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		all := []alias.Named{named(history(t, "asked"), 1), named(history(t, "old"), 100), named(history(t, "older"), 3)}
+		all := []alias.Source{named(history(t, "asked"), 1), named(history(t, "old"), 100), named(history(t, "older"), 3)}
 		now := rapid.Int64Range(0, 6*hour).Draw(t, "now")
 		for i := range all {
 			all[i].Samples = all[i].Samples.(samples).within(0, now)
@@ -199,8 +199,8 @@ func TestAnswersDoNotDependOnTheRange(t *testing.T) {
 		length := rapid.Int64Range(0, hour).Draw(t, "length")
 		for mint := int64(0); mint < 3*hour; mint += 5*minute + 7_500 {
 			maxt := mint + length
-			from, to := alias.Around(mint, maxt)
-			var some []alias.Named
+			from, to := alias.ReadRange(mint, maxt)
+			var some []alias.Source
 			for _, n := range all {
 				n.Samples = n.Samples.(samples).within(from, to)
 				some = append(some, n)

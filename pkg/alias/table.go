@@ -19,33 +19,33 @@ import (
 
 // Pair says that two names mean the same: a value under Name is Factor times that under Other.
 type Pair struct {
-	Name, Other string
+	Name, Alias string
 	Factor      float64 // 0: they do not mean the same, whatever a pair before says
 }
 
 // Other is another name of a metric.
-type Other struct {
+type Alias struct {
 	Name   string
 	Factor float64 // a value under this name times Factor is one in the unit of the name that was asked for
 }
 
 // Table knows the other names of metrics. It does not change.
-type Table struct{ of map[string][]Other }
+type Table struct{ of map[string][]Alias }
 
 // NewTable makes a table. Where two pairs have the same names, the last one counts.
 func NewTable(pairs []Pair) *Table {
-	next := map[string][]Other{}
+	next := map[string][]Alias{}
 	for i, p := range pairs {
 		again := slices.ContainsFunc(pairs[i+1:], func(q Pair) bool {
-			return q.Name == p.Name && q.Other == p.Other || q.Name == p.Other && q.Other == p.Name
+			return q.Name == p.Name && q.Alias == p.Alias || q.Name == p.Alias && q.Alias == p.Name
 		})
 		if again || p.Factor == 0 {
 			continue
 		}
-		next[p.Name] = append(next[p.Name], Other{Name: p.Other, Factor: p.Factor})
-		next[p.Other] = append(next[p.Other], Other{Name: p.Name, Factor: 1 / p.Factor})
+		next[p.Name] = append(next[p.Name], Alias{Name: p.Alias, Factor: p.Factor})
+		next[p.Alias] = append(next[p.Alias], Alias{Name: p.Name, Factor: 1 / p.Factor})
 	}
-	t := &Table{map[string][]Other{}}
+	t := &Table{map[string][]Alias{}}
 	for name := range next {
 		t.of[name] = reached(name, next)
 	}
@@ -53,11 +53,11 @@ func NewTable(pairs []Pair) *Table {
 }
 
 // reached returns all names that a name leads to, the nearest first.
-func reached(name string, next map[string][]Other) []Other {
-	all := []Other{{Name: name, Factor: 1}}
+func reached(name string, next map[string][]Alias) []Alias {
+	all := []Alias{{Name: name, Factor: 1}}
 	for i := 0; i < len(all); i++ {
 		for _, o := range next[all[i].Name] {
-			if !slices.ContainsFunc(all, func(known Other) bool { return known.Name == o.Name }) {
+			if !slices.ContainsFunc(all, func(known Alias) bool { return known.Name == o.Name }) {
 				o.Factor *= all[i].Factor
 				all = append(all, o)
 			}
@@ -67,7 +67,7 @@ func reached(name string, next map[string][]Other) []Other {
 }
 
 // Others returns the other names of a metric, those first that count before the rest. The caller must not change them.
-func (t *Table) Others(metric string) []Other {
+func (t *Table) Aliases(metric string) []Alias {
 	if t == nil {
 		return nil
 	}
@@ -84,11 +84,11 @@ func Parse(texts []string) (pairs []Pair, err error) {
 		}
 		name, rest, ok := strings.Cut(text, "=")
 		other, number, scaled := strings.Cut(rest, "*")
-		p := Pair{Name: strings.TrimSpace(name), Other: strings.TrimSpace(other), Factor: 1}
+		p := Pair{Name: strings.TrimSpace(name), Alias: strings.TrimSpace(other), Factor: 1}
 		if scaled {
 			p.Factor, err = strconv.ParseFloat(strings.TrimSpace(number), 64)
 		}
-		two := ok && p.Name != "" && p.Other != "" && p.Name != p.Other
+		two := ok && p.Name != "" && p.Alias != "" && p.Name != p.Alias
 		if !two || err != nil || !(p.Factor >= 0 && p.Factor <= math.MaxFloat64) {
 			return nil, series.Errorf(series.Invalid,
 				"%q names no renamed metric: write new=old, or new=old*1000 if its unit has changed, too", text)
@@ -110,7 +110,7 @@ func Matchers(of []*labels.Matcher, names []string) []*labels.Matcher {
 }
 
 // Note tells who asked for a metric that samples of another name are shown, too.
-func Note(metric, other string) error {
+func Annotation(metric, other string) error {
 	return fmt.Errorf("%w: %s has been renamed: samples of %s are shown, too, in its unit",
 		annotations.PromQLInfo, metric, other)
 }

@@ -20,7 +20,7 @@ func table(t *testing.T, texts ...string) *alias.Table {
 // factor returns by what a value under other is to be multiplied where name was asked for, NaN if they are not the
 // same.
 func factor(of *alias.Table, name, other string) float64 {
-	for _, o := range of.Others(name) {
+	for _, o := range of.Aliases(name) {
 		if o.Name == other {
 			return o.Factor
 		}
@@ -68,8 +68,8 @@ func TestNamesOfDCGM(t *testing.T) {
 		require.InEpsilon(t, c.after, c.before*factor(of, c.renamed, c.old), 1e-15, "%s as %s", c.old, c.renamed)
 		require.InEpsilon(t, c.before, c.after*factor(of, c.old, c.renamed), 1e-15, "%s as %s", c.renamed, c.old)
 	}
-	require.Empty(t, of.Others("up"))
-	require.Empty(t, of.Others(dev+"FB_TOTAL"))
+	require.Empty(t, of.Aliases("up"))
+	require.Empty(t, of.Aliases(dev+"FB_TOTAL"))
 }
 
 func TestUsersChangeTheTable(t *testing.T) {
@@ -79,8 +79,8 @@ func TestUsersChangeTheTable(t *testing.T) {
 	require.EqualValues(t, 1024, factor(of, "a_bytes", "a_kb"))
 	require.EqualValues(t, 1./1024, factor(of, "a_kb", "a_bytes"))
 	require.EqualValues(t, 1, factor(of, "DCGM_FI_DEV_GPU_UTIL_RATIO", "DCGM_FI_DEV_GPU_UTIL"))
-	require.Empty(t, of.Others("DCGM_FI_DEV_XID_ERROR"))
-	require.Empty(t, table(t).Others("DCGM_FI_DEV_GPU_TEMP"))
+	require.Empty(t, of.Aliases("DCGM_FI_DEV_XID_ERROR"))
+	require.Empty(t, table(t).Aliases("DCGM_FI_DEV_GPU_TEMP"))
 
 	for _, text := range []string{"", "a", "a=", "=a", "a=a", "a=b*", "a=b*x", "a=b*-1", "a=b*inf", "a=b*NaN", "DCGM"} {
 		_, err := alias.Parse([]string{text})

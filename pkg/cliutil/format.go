@@ -39,7 +39,7 @@ func Count(n int64) string {
 }
 
 // Plural formats a count with a regular noun, such as "2 blocks".
-func Many(n int, noun string) string {
+func Plural(n int, noun string) string {
 	if n == 1 {
 		return "1 " + noun
 	}

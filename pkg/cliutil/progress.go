@@ -53,7 +53,7 @@ func (p *Progress) Show(line string) {
 }
 
 // ETA returns a suffix such as ", 5s left", or "" if done is zero.
-func (p *Progress) Left(done, total int64) string {
+func (p *Progress) ETA(done, total int64) string {
 	if done == 0 {
 		return ""
 	}

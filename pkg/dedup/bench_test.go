@@ -52,7 +52,7 @@ func benchmarkPair(b *testing.B, name string, x, y []sample, consume func(chunke
 	}
 	cases := []struct {
 		name     string
-		replicas []dedup.Twin
+		replicas []dedup.Replica
 	}{
 		{"pair", newReplicas(b, x, y)},
 		{"three", newReplicas(b, x, y, x)},
@@ -147,15 +147,15 @@ func (o *bucketCounts) histogram() *histogram.Histogram {
 // BenchmarkQuery measures deduplication overhead in a PromQL range query.
 func BenchmarkQuery(b *testing.B) {
 	const count = 1000
-	var pairs, failing [][]dedup.Twin
+	var pairs, failing [][]dedup.Replica
 	for i := range count {
 		energy := func(at float64) float64 { return 1e9 + float64(int(at*float64(620_000+i))) }
 		x, y := generate(float64(i%15), 6*3600, 15, energy), generate(float64(i%13), 6*3600, 15, energy)
 		pairs = append(pairs, newReplicas(b, x, y))
 		failing = append(failing, newReplicas(b, without(x, 7000, 7600), without(y, 15000, 15600)))
 	}
-	baseline := func(in []dedup.Twin, it chunkenc.Iterator) chunkenc.Iterator { return in[0].Samples.Iterator(it) }
-	merged := func(in []dedup.Twin, it chunkenc.Iterator) chunkenc.Iterator {
+	baseline := func(in []dedup.Replica, it chunkenc.Iterator) chunkenc.Iterator { return in[0].Samples.Iterator(it) }
+	merged := func(in []dedup.Replica, it chunkenc.Iterator) chunkenc.Iterator {
 		return dedup.Iterate(it, pastSeries(in...))
 	}
 	b.Run("baseline", func(b *testing.B) { benchmarkQuery(b, fakeQueryable{pairs, baseline}) })
@@ -177,8 +177,8 @@ func benchmarkQuery(b *testing.B, queryable fakeQueryable) {
 }
 
 type fakeQueryable struct {
-	replicas [][]dedup.Twin
-	iterate  func([]dedup.Twin, chunkenc.Iterator) chunkenc.Iterator
+	replicas [][]dedup.Replica
+	iterate  func([]dedup.Replica, chunkenc.Iterator) chunkenc.Iterator
 }
 
 func (f fakeQueryable) Querier(int64, int64) (storage.Querier, error) {

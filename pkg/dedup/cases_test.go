@@ -90,7 +90,7 @@ func TestGapFilled(t *testing.T) {
 		}
 	}
 	b := generate(7, 1200, 15, linear)
-	for _, in := range [][]dedup.Twin{newReplicas(t, flaps, b), newReplicas(t, b, flaps)} {
+	for _, in := range [][]dedup.Replica{newReplicas(t, flaps, b), newReplicas(t, b, flaps)} {
 		got := deduplicate(t, in...)
 		require.LessOrEqual(t, maxGap(got), 15.0, format(got))
 		for minute := int64(1); minute < 20; minute++ {
@@ -192,7 +192,7 @@ func TestNaNPreserved(t *testing.T) {
 func TestSparseSamplesKept(t *testing.T) {
 	a := secs(0, 1, 120, 1)
 	b := append(secs(0, 1, 120, 1, 180, 1), generate(480, 800, 60, func(float64) float64 { return 1 })...)
-	for _, in := range [][]dedup.Twin{newReplicas(t, a, b), newReplicas(t, b, a)} {
+	for _, in := range [][]dedup.Replica{newReplicas(t, a, b), newReplicas(t, b, a)} {
 		got := deduplicate(t, in...)
 		require.Contains(t, format(got), " 120:1 180:1 480:1 540:1 ")
 		require.LessOrEqual(t, maxGap(got), 300.0)
@@ -205,7 +205,7 @@ func TestFailoverContinuity(t *testing.T) {
 	marked := append(generate(0, 301, 30, linear), secs(330, stale)...)
 	b := generate(13, 600, 30, linear)
 	for _, a := range [][]sample{unmarked, marked} {
-		for _, in := range [][]dedup.Twin{newReplicas(t, a, b), newReplicas(t, b, a)} {
+		for _, in := range [][]dedup.Replica{newReplicas(t, a, b), newReplicas(t, b, a)} {
 			got := deduplicate(t, in...)
 			require.LessOrEqual(t, maxGap(got), 30.0, format(got))
 			require.InDelta(t, 20, len(got), 1, format(got))
@@ -221,7 +221,7 @@ func TestFailoverContinuity(t *testing.T) {
 
 func TestIdenticalSamples(t *testing.T) {
 	x := generate(0, 3600, 30, func(at float64) float64 { return math.Sin(at) })
-	for _, in := range [][]dedup.Twin{newReplicas(t, x), newReplicas(t, x, x), newReplicas(t, x, x, x), newReplicas(t, x[:60], x, x[50:])} {
+	for _, in := range [][]dedup.Replica{newReplicas(t, x), newReplicas(t, x, x), newReplicas(t, x, x, x), newReplicas(t, x[:60], x, x[50:])} {
 		requireSamples(t, x, deduplicate(t, in...))
 	}
 	requireSamples(t, x, deduplicate(t, newReplicas(t, x[:61], x[60:])...))

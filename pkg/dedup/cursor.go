@@ -23,7 +23,7 @@ type cursor struct {
 	h *histogram.FloatHistogram // decoding buffer
 }
 
-func (c *cursor) reset(r Twin, up bool) {
+func (c *cursor) reset(r Replica, up bool) {
 	c.id, c.source, c.up = r.ID, r.Samples, up
 	c.outOpen, c.aheadOpen = false, false
 }

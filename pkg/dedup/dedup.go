@@ -19,7 +19,7 @@ import (
 )
 
 // Replica is one HA replica of a series.
-type Twin struct {
+type Replica struct {
 	// ID is the replica label values joined by 0xff. It must be unique within a series; the lowest ID wins ties. If all
 	// values are empty, the data is treated as already deduplicated.
 	ID string
@@ -30,7 +30,7 @@ type Twin struct {
 
 // Series is the input to Iterate.
 type Series struct {
-	Twins []Twin // in any order; the slice is not retained
+	Replicas []Replica // in any order; the slice is not retained
 	// From and To are the inclusive output range in Unix ms. Replicas must cover the corresponding ReadRange.
 	From, To int64
 	// Now is the current time in Unix ms. A sample that is not yet due does not count as a gap.
@@ -63,7 +63,7 @@ func windowEnd(from, now int64) int64 {
 
 // ReadRange returns the inclusive range, in Unix ms, that must be read to deduplicate [mint, maxt] consistently across
 // queries.
-func Around(mint, maxt, now int64) (from, to int64) {
+func ReadRange(mint, maxt, now int64) (from, to int64) {
 	if maxt < math.MaxInt64-maxSkew {
 		maxt += maxSkew // a switch may drop the samples just before it
 	}
@@ -76,15 +76,15 @@ func Iterate(it chunkenc.Iterator, in Series) chunkenc.Iterator {
 	if !ok {
 		s = &iterator{}
 	}
-	s.replicas = slices.Grow(s.replicas[:0], len(in.Twins))[:len(in.Twins)]
-	for i, r := range in.Twins {
+	s.replicas = slices.Grow(s.replicas[:0], len(in.Replicas))[:len(in.Replicas)]
+	for i, r := range in.Replicas {
 		s.replicas[i].reset(r, in.Up)
 	}
 	slices.SortFunc(s.replicas, func(a, b cursor) int { return cmp.Compare(a.id, b.id) })
 	s.clearPlan()
 	s.release(s.run.points)
 	s.now, s.to, s.from = in.Now, in.To, math.MinInt64
-	_, s.readEnd = Around(in.From, in.To, in.Now)
+	_, s.readEnd = ReadRange(in.From, in.To, in.Now)
 	s.run, s.rest = run{replica: -1, to: max(in.From, earliest) - 1}, nil
 	s.typ, s.err = chunkenc.ValNone, nil
 	return s

@@ -144,7 +144,7 @@ func TestResetDuringTotalOutage(t *testing.T) {
 		return at - 600
 	}
 	a, b := without(generate(0, 1200, 15, v), 500, 700), without(generate(7, 1200, 15, v), 480, 680)
-	for _, in := range [][]dedup.Twin{newReplicas(t, a, b), newReplicas(t, b, a)} {
+	for _, in := range [][]dedup.Replica{newReplicas(t, a, b), newReplicas(t, b, a)} {
 		got := deduplicate(t, in...)
 		increase, resets := counterStats(got)
 		require.Equal(t, 1, resets)
@@ -210,11 +210,11 @@ func TestMixedSampleTypes(t *testing.T) {
 func TestErrorsPropagated(t *testing.T) {
 	broken := errors.New("broken")
 	a, b := newReplicas(t, generate(0, 1000, 15, linear))[0], newReplicas(t, nil, generate(7, 1000, 15, linear))[1]
-	bad := func(w dedup.Twin, after int) dedup.Twin {
+	bad := func(w dedup.Replica, after int) dedup.Replica {
 		w.Samples = failingIterable{in: w.Samples, after: after, err: broken}
 		return w
 	}
-	for _, in := range [][]dedup.Twin{{bad(a, 20), b}, {bad(a, 0), b}, {a, bad(b, 2)}} {
+	for _, in := range [][]dedup.Replica{{bad(a, 20), b}, {bad(a, 0), b}, {a, bad(b, 2)}} {
 		it := dedup.Iterate(nil, pastSeries(in...))
 		for it.Next() != chunkenc.ValNone {
 		}
@@ -290,7 +290,7 @@ func TestUnboundedRange(t *testing.T) {
 	all := pastSeries(newReplicas(t, a, generate(7, 3000, 15, linear))...)
 	all.From, all.To = math.MinInt64, math.MaxInt64
 	requireSamples(t, a, read(t, dedup.Iterate(nil, all)))
-	from, to := dedup.Around(all.From, all.To, all.Now)
+	from, to := dedup.ReadRange(all.From, all.To, all.Now)
 	require.Less(t, from, int64(0))
 	require.Greater(t, to, all.Now)
 }
@@ -326,8 +326,8 @@ func TestSamplesBeyondReadRangeIgnored(t *testing.T) {
 	a := generate(0, 2*hour, 60, func(t float64) float64 { return t })
 	b := append(generate(0, hour/2, 60, func(t float64) float64 { return t }), secs(2*hour, 0)...) // counter reset
 	it := dedup.Iterate(nil, dedup.Series{
-		Twins: []dedup.Twin{{ID: "a", Samples: cutChunks(t, a)}, {ID: "b", Samples: cutChunks(t, b)}},
-		From:  from * 1000, To: to * 1000, Now: 100 * hour * 1000,
+		Replicas: []dedup.Replica{{ID: "a", Samples: cutChunks(t, a)}, {ID: "b", Samples: cutChunks(t, b)}},
+		From:     from * 1000, To: to * 1000, Now: 100 * hour * 1000,
 	})
 	n := 0
 	for ; it.Next() != chunkenc.ValNone; n++ {

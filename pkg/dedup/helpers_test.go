@@ -121,10 +121,10 @@ func encodeChunks(t testing.TB, all []sample) []chunks.Meta {
 }
 
 // newReplicas returns HA replicas with IDs a, b, c and so on.
-func newReplicas(t testing.TB, in ...[]sample) []dedup.Twin {
-	var all []dedup.Twin
+func newReplicas(t testing.TB, in ...[]sample) []dedup.Replica {
+	var all []dedup.Replica
 	for i, s := range in {
-		all = append(all, dedup.Twin{ID: string(rune('a' + i)), Samples: cutChunks(t, s)})
+		all = append(all, dedup.Replica{ID: string(rune('a' + i)), Samples: cutChunks(t, s)})
 	}
 	return all
 }
@@ -149,19 +149,19 @@ func sampleAt(it chunkenc.Iterator, typ chunkenc.ValueType) sample {
 }
 
 // pastSeries returns a series whose samples have all arrived.
-func pastSeries(in ...dedup.Twin) dedup.Series { return seriesAt(math.MaxInt64/2, in...) }
+func pastSeries(in ...dedup.Replica) dedup.Series { return seriesAt(math.MaxInt64/2, in...) }
 
 // seriesAt returns a series queried at now (Unix ms).
-func seriesAt(now int64, in ...dedup.Twin) dedup.Series {
-	return dedup.Series{Twins: in, From: math.MinInt64 / 2, To: math.MaxInt64 / 2, Now: now}
+func seriesAt(now int64, in ...dedup.Replica) dedup.Series {
+	return dedup.Series{Replicas: in, From: math.MinInt64 / 2, To: math.MaxInt64 / 2, Now: now}
 }
 
 // deduplicate returns the deduplicated samples and checks that replica order does not affect them.
-func deduplicate(t testing.TB, in ...dedup.Twin) []sample {
+func deduplicate(t testing.TB, in ...dedup.Replica) []sample {
 	return deduplicateAt(t, pastSeries().Now, in...)
 }
 
-func deduplicateAt(t testing.TB, now int64, in ...dedup.Twin) []sample {
+func deduplicateAt(t testing.TB, now int64, in ...dedup.Replica) []sample {
 	want := read(t, dedup.Iterate(nil, seriesAt(now, in...)))
 	in = slices.Clone(in)
 	for range in {

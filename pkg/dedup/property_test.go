@@ -187,8 +187,8 @@ func TestQueryRangeIndependence(t *testing.T) {
 			for range 10 {
 				mint := s.from + rng.Int64N(now-s.from)
 				maxt := mint + rng.Int64N(now-mint+1)
-				from, to := dedup.Around(mint, maxt, now)
-				got := read(t, dedup.Iterate(nil, dedup.Series{Twins: newReplicas(t, s.between(from, min(to, now))...), From: mint, To: maxt, Now: now}))
+				from, to := dedup.ReadRange(mint, maxt, now)
+				got := read(t, dedup.Iterate(nil, dedup.Series{Replicas: newReplicas(t, s.between(from, min(to, now))...), From: mint, To: maxt, Now: now}))
 				requireSamples(t, within(mint, maxt, full), within(math.MinInt64, math.MaxInt64, got), "seed %d, %v, [%d, %d] at %d", seed, k, mint, maxt, now)
 			}
 		}

@@ -15,14 +15,14 @@ import (
 )
 
 // evalRange runs a range query (from, to and step in seconds) and returns its values keyed by Unix ms.
-func evalRange(t *testing.T, query string, from, to, step float64, now int64, in ...dedup.Twin) map[int64]float64 {
+func evalRange(t *testing.T, query string, from, to, step float64, now int64, in ...dedup.Replica) map[int64]float64 {
 	t.Helper()
 	engine := promql.NewEngine(promql.EngineOpts{MaxSamples: 1e9, Timeout: time.Minute})
-	iterate := func(in []dedup.Twin, it chunkenc.Iterator) chunkenc.Iterator {
+	iterate := func(in []dedup.Replica, it chunkenc.Iterator) chunkenc.Iterator {
 		return dedup.Iterate(it, seriesAt(now, in...))
 	}
 	ms := func(s float64) time.Time { return time.UnixMilli(int64(s * 1000)) }
-	q, err := engine.NewRangeQuery(context.Background(), fakeQueryable{[][]dedup.Twin{in}, iterate}, nil, query, ms(from), ms(to), time.Duration(step*1000)*time.Millisecond)
+	q, err := engine.NewRangeQuery(context.Background(), fakeQueryable{[][]dedup.Replica{in}, iterate}, nil, query, ms(from), ms(to), time.Duration(step*1000)*time.Millisecond)
 	require.NoError(t, err)
 	defer q.Close()
 	m, err := q.Exec(context.Background()).Matrix()
@@ -65,7 +65,7 @@ func TestRatesMatchHealthyReplica(t *testing.T) {
 			"first half":  without(generate(from, to, 15, steadyCounter), from, from+1800),
 			"second half": without(generate(from, to, 15, steadyCounter), from+1800, to),
 		} {
-			for _, in := range [][]dedup.Twin{newReplicas(t, lossy, healthy), newReplicas(t, healthy, lossy)} {
+			for _, in := range [][]dedup.Replica{newReplicas(t, lossy, healthy), newReplicas(t, healthy, lossy)} {
 				for _, query := range rates {
 					now := int64((to + 1) * 1000)
 					want := evalRange(t, query, from+300, to, 15, now, newReplicas(t, healthy)...)

@@ -22,7 +22,7 @@ func Free(dir string) (int64, error) {
 
 // OpenFiles returns the names of the files in dir that this process has open, including deleted ones. It returns nil on
 // systems without /proc.
-func OpenIn(dir string) ([]string, error) {
+func OpenFiles(dir string) ([]string, error) {
 	dir, err := filepath.Abs(dir)
 	if err == nil {
 		dir, err = filepath.EvalSymlinks(dir)

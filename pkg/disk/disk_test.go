@@ -44,7 +44,7 @@ func TestOpenFilesIncludesDeleted(t *testing.T) {
 	}
 	require.NoError(t, os.RemoveAll(dir))
 	require.NoError(t, os.Mkdir(dir, 0o777))
-	names, err := OpenIn(dir)
+	names, err := OpenFiles(dir)
 	require.NoError(t, err)
 	require.ElementsMatch(t, []string{"a", "b"}, names)
 }

@@ -24,7 +24,7 @@ func BenchmarkReadAt(b *testing.B) {
 		require.NoError(b, c.bkt.Upload(b.Context(), name, bytes.NewReader(randomBytes(size))))
 		r, err := rangecache.New(rangecache.Config{Dir: b.TempDir(), Bytes: 2 * size}, c.bkt, nil, nil)
 		require.NoError(b, err)
-		require.NoError(b, r.Load(b.Context(), name, size, 0, size))
+		require.NoError(b, r.Prefetch(b.Context(), name, size, 0, size))
 		for _, length := range []int{4 << 10, 32 << 10, 128 << 10} {
 			b.Run(fmt.Sprintf("from=%s/bytes=%d", c.from, length), func(b *testing.B) {
 				at, p, random := r.At(b.Context(), name, size), make([]byte, length), rand.New(rand.NewPCG(1, 1))
@@ -49,7 +49,7 @@ func BenchmarkPrefetch(b *testing.B) {
 	for b.Loop() {
 		r, err := rangecache.New(rangecache.Config{Dir: b.TempDir(), Bytes: 2 * size}, bkt, nil, nil)
 		require.NoError(b, err)
-		require.NoError(b, r.Load(b.Context(), name, size, 0, size))
+		require.NoError(b, r.Prefetch(b.Context(), name, size, 0, size))
 		require.NoError(b, r.Close())
 	}
 }

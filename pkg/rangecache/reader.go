@@ -91,13 +91,13 @@ func (r *Reader) At(ctx context.Context, name string, size int64) io.ReaderAt {
 
 // Evict drops an object from the cache. Call it when the data fails validation, since it may have been corrupted in
 // transit.
-func (r *Reader) Forget(name string, size int64) {
+func (r *Reader) Evict(name string, size int64) {
 	r.cache.evict(r.object(context.Background(), name, size).id)
 }
 
 // Prefetch caches the bytes [from, to) of an object using large, concurrent requests. It does nothing if the cache is
 // disabled.
-func (r *Reader) Load(ctx context.Context, name string, size, from, to int64) error {
+func (r *Reader) Prefetch(ctx context.Context, name string, size, from, to int64) error {
 	if r.cache.numSlots == 0 {
 		return nil
 	}
@@ -131,7 +131,7 @@ type object struct {
 }
 
 func (r *Reader) object(ctx context.Context, name string, size int64) *object {
-	o := &object{r: r, ctx: ctx, stats: StatsOf(ctx), name: name, size: size}
+	o := &object{r: r, ctx: ctx, stats: StatsFromContext(ctx), name: name, size: size}
 	hash := sha256.Sum256(fmt.Appendf(nil, "%d %s", size, name))
 	copy(o.id[:], hash[:])
 	return o

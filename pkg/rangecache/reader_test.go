@@ -126,7 +126,7 @@ func TestReadAtRandomRanges(t *testing.T) {
 						p := make([]byte, random.IntN([]int{100, 100_000, 3 * segment}[random.IntN(3)]))
 						off := random.Int64N(size + 10)
 						if random.IntN(5) == 0 {
-							if err := r.Load(ctx, name, size, off, off+int64(len(p))); err != nil {
+							if err := r.Prefetch(ctx, name, size, off, off+int64(len(p))); err != nil {
 								t.Errorf("load %d bytes from %d: %v", len(p), off, err)
 							}
 						}
@@ -329,7 +329,7 @@ func TestDiskFull(t *testing.T) {
 	cfg := rangecache.Config{Dir: t.TempDir(), Bytes: 1 << 30}
 	require.NoError(t, os.Symlink("/dev/full", filepath.Join(cfg.Dir, "segments")))
 	s := newFixture(t, cfg, 3*segment)
-	require.NoError(t, s.Load(t.Context(), name, 3*segment, 0, 3*segment))
+	require.NoError(t, s.Prefetch(t.Context(), name, 3*segment, 0, 3*segment))
 	require.Equal(t, 1, s.checkRead(0, 3*segment))
 	require.Equal(t, 1, s.checkRead(0, 3*segment))
 }
@@ -340,7 +340,7 @@ func TestPrefetchCoalescesRequests(t *testing.T) {
 	s.checkRead(20*segment, 20*segment+1)
 	s.gets.Store(0)
 	ctx, stats := rangecache.WithStats(t.Context())
-	require.NoError(t, s.Load(ctx, name, size, segment+7, 2*size))
+	require.NoError(t, s.Prefetch(ctx, name, size, segment+7, 2*size))
 	require.EqualValues(t, 2, s.gets.Load(), "expected one request on each side of the cached segment")
 	require.EqualValues(t, 2, stats.Requests.Load())
 	require.EqualValues(t, size-2*segment, stats.Bytes.Load())
@@ -420,7 +420,7 @@ func TestOpenFileLimit(t *testing.T) {
 		}
 	}
 	open := func() int {
-		names, err := disk.OpenIn(dir)
+		names, err := disk.OpenFiles(dir)
 		require.NoError(t, err)
 		return len(names)
 	}

@@ -24,7 +24,7 @@ func WithStats(ctx context.Context) (context.Context, *Stats) {
 }
 
 // StatsFromContext returns the Stats attached to ctx, or empty Stats if there are none.
-func StatsOf(ctx context.Context) *Stats {
+func StatsFromContext(ctx context.Context) *Stats {
 	if s, ok := ctx.Value(statsKey{}).(*Stats); ok {
 		return s
 	}

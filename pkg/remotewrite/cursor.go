@@ -56,7 +56,7 @@ type Series struct {
 	// BadHistograms counts histograms that were not appended as they cannot be
 	// represented, HistogramFault says why for the first of them.
 	BadHistograms  int
-	HistogramFault string
+	HistogramError string
 }
 
 // Metadata is metric metadata as it lies in a request. Nothing in it is checked.
@@ -92,7 +92,7 @@ type Cursor struct {
 
 	current  Series
 	metadata []Metadata // of a 1.0 request, collected on the way
-	expected Guess
+	expected Prediction
 
 	message []byte // the current series
 	symbols []span // of a 2.0 request
@@ -102,11 +102,11 @@ type Cursor struct {
 }
 
 // Guess is a run of labels in three pieces.
-type Guess struct{ Before, Name, After []byte }
+type Prediction struct{ Before, Name, After []byte }
 
 // Expect announces the labels that the next series of a 1.0 request probably has.
 // Comparing them costs less than finding where labels that are not known end.
-func (c *Cursor) Expect(g Guess) { c.expected = g }
+func (c *Cursor) Expect(g Prediction) { c.expected = g }
 
 // span is a piece of the body. Half the size of a slice header: a request may
 // consist of nothing but empty symbols.
@@ -133,7 +133,7 @@ const (
 // forget drops every pointer into the request before, and outsized memory.
 func (c *Cursor) forget() {
 	clear(c.metadata)
-	c.current, c.batch, c.body, c.message, c.expected = Series{}, nil, nil, nil, Guess{}
+	c.current, c.batch, c.body, c.message, c.expected = Series{}, nil, nil, nil, Prediction{}
 	c.metadata = kept(c.metadata, keepElements)
 	c.symbols = kept(c.symbols, keepElements)
 	c.refs = kept(c.refs, keepElements)
@@ -237,7 +237,7 @@ func (c *Cursor) begin() {
 	s.Histograms = emptyRange(len(b.Histograms))
 	s.Exemplars = emptyRange(len(b.Exemplars))
 	s.Metadata = Metadata{}
-	s.BadHistograms, s.HistogramFault = 0, ""
+	s.BadHistograms, s.HistogramError = 0, ""
 	c.run = c.run[:0]
 }
 

@@ -108,7 +108,7 @@ func (c *Cursor) seriesV1(msg []byte) bool {
 
 // length returns the length of the labels that msg begins with, if they are the
 // guessed ones, else 0.
-func (g *Guess) length(msg []byte) int {
+func (g *Prediction) length(msg []byte) int {
 	i := len(g.Before)
 	j := i + len(g.Name)
 	n := j + len(g.After)

@@ -54,7 +54,7 @@ func scan(p Protocol, body []byte, limits Limits) (plain, error) {
 		}
 		// Announced for the next series, which has the same labels or has not.
 		last = append(last[:0], run...)
-		c.Expect(Guess{last[:len(run)/3], last[len(run)/3 : len(run)/2], last[len(run)/2:]})
+		c.Expect(Prediction{last[:len(run)/3], last[len(run)/3 : len(run)/2], last[len(run)/2:]})
 		var err error
 		if ps.Labels, err = pairs(run); err != nil {
 			return out, err
@@ -395,7 +395,7 @@ func TestExpectedLabelsAreCompared(t *testing.T) {
 			var cur Cursor
 			var b series.Batch
 			cur.Reset(Protocol1, field(nil, 1, c.message), &b, wide)
-			cur.Expect(Guess{c.guess[:i/2], c.guess[i/2 : i], c.guess[i:]})
+			cur.Expect(Prediction{c.guess[:i/2], c.guess[i/2 : i], c.guess[i:]})
 			if !cur.Next() {
 				t.Fatal(cur.Err())
 			}
@@ -522,8 +522,8 @@ func TestCursorNotesHistogramsThatWouldLoseSomething(t *testing.T) {
 				t.Fatal(cur.Err())
 			}
 			s := cur.Series()
-			if s.BadHistograms != 1 || !strings.Contains(s.HistogramFault, c.want) || s.Histograms.Len() != 1 {
-				t.Errorf("%d bad: %q; %d good; want %q", s.BadHistograms, s.HistogramFault, s.Histograms.Len(), c.want)
+			if s.BadHistograms != 1 || !strings.Contains(s.HistogramError, c.want) || s.Histograms.Len() != 1 {
+				t.Errorf("%d bad: %q; %d good; want %q", s.BadHistograms, s.HistogramError, s.Histograms.Len(), c.want)
 			}
 		})
 	}

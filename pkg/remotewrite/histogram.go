@@ -67,7 +67,7 @@ func (c *Cursor) histogramV2(msg []byte) bool {
 func (c *Cursor) histogram(h series.Histogram, fault string) bool {
 	if fault != "" {
 		if c.current.BadHistograms++; c.current.BadHistograms == 1 {
-			c.current.HistogramFault = fmt.Sprintf("%s, at timestamp %d", fault, h.T)
+			c.current.HistogramError = fmt.Sprintf("%s, at timestamp %d", fault, h.T)
 		}
 		return true
 	}

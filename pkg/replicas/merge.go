@@ -26,23 +26,23 @@ type Series struct {
 	mint        int64 // inclusive sample range
 	maxt        int64
 
-	standby Others // nil if all replicas were read
+	standby Standby // nil if all replicas were read
 	bytes   series.LabelBytes
 }
 
 // Standby provides the replicas that a quorum read skipped.
-type Others interface {
+type Standby interface {
 	// Chunks returns the standby replicas' chunks for a series. It must be safe for concurrent use.
-	Copies(labels series.LabelBytes) ([]chunks.Meta, error)
+	Chunks(labels series.LabelBytes) ([]chunks.Meta, error)
 }
 
 // SetStandby sets the replicas to consult if values conflict. bytes is the series' encoded label set.
-func (r *Series) AskWhereDisputed(standby Others, bytes series.LabelBytes) {
+func (r *Series) SetStandby(standby Standby, bytes series.LabelBytes) {
 	r.standby, r.bytes = standby, bytes
 }
 
 // InheritStandby copies the standby of o, if it has one.
-func (r *Series) AskLike(o *Series) {
+func (r *Series) InheritStandby(o *Series) {
 	if o.standby != nil {
 		r.standby, r.bytes = o.standby, o.bytes
 	}
@@ -50,7 +50,7 @@ func (r *Series) AskLike(o *Series) {
 
 // withStandby returns a new series that includes the standby replicas.
 func (r *Series) withStandby() (*Series, error) {
-	more, err := r.standby.Copies(r.bytes)
+	more, err := r.standby.Chunks(r.bytes)
 	if err != nil {
 		return nil, fmt.Errorf("read standby replicas to resolve conflict: %w", err)
 	}

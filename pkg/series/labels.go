@@ -91,7 +91,7 @@ func (b LabelBytes) Next() (name, value []byte, rest LabelBytes, ok bool) {
 }
 
 // Check returns why b is not canonical, nil if it is: for label bytes from another process.
-func (b LabelBytes) Check() error {
+func (b LabelBytes) Validate() error {
 	if len(b) == 0 {
 		return errors.New("there are no labels")
 	}

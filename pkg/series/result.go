@@ -36,21 +36,21 @@ const (
 	// About memory that has been full for so long that the sender has to go on without.
 	ReasonMemoryFull Reason = "memory_full"
 	// About all that ingesters got of a request, such as of a tenant for which they have no place.
-	ReasonRequestRefused Reason = "request_refused"
+	ReasonRequestRejected Reason = "request_refused"
 
 	// About exemplars and metadata, which never fail the samples beside them.
 	ReasonExemplarInvalid    Reason = "exemplar_invalid"
 	ReasonExemplarTooLong    Reason = "exemplar_too_long"
 	ReasonExemplarOutOfOrder Reason = "exemplar_out_of_order"
 	ReasonExemplarNoSeries   Reason = "exemplar_without_series"
-	ReasonExemplarsOff       Reason = "exemplars_disabled"
-	ReasonExemplarFault      Reason = "exemplar_not_stored" // by a fault of ours, such as of a disk
+	ReasonExemplarsDisabled  Reason = "exemplars_disabled"
+	ReasonExemplarNotStored  Reason = "exemplar_not_stored" // by a fault of ours, such as of a disk
 	ReasonMetadataLimit      Reason = "metadata_limit"
 	ReasonMetadataInvalid    Reason = "metadata_invalid"
 )
 
 // Refusals counts what was refused, by reason, and keeps the first message.
-type Refusals struct {
+type Rejections struct {
 	// First describes the first refusal: the series, the reason with its values.
 	// Valid UTF-8 of bounded length.
 	First  string
@@ -63,7 +63,7 @@ type reasonCount struct {
 }
 
 // Add counts n refusals. message is called for the first one only.
-func (r *Refusals) Add(reason Reason, n int, message func() string) {
+func (r *Rejections) Add(reason Reason, n int, message func() string) {
 	if n <= 0 {
 		return
 	}
@@ -80,14 +80,14 @@ func (r *Refusals) Add(reason Reason, n int, message func() string) {
 }
 
 // Merge adds what other counted; r's first message stays if it has one.
-func (r *Refusals) Merge(other *Refusals) {
+func (r *Rejections) Merge(other *Rejections) {
 	for _, c := range other.counts {
 		r.Add(c.reason, c.n, func() string { return other.First })
 	}
 }
 
 // Total is the number of things refused.
-func (r *Refusals) Total() int {
+func (r *Rejections) Total() int {
 	n := 0
 	for _, c := range r.counts {
 		n += c.n
@@ -96,23 +96,23 @@ func (r *Refusals) Total() int {
 }
 
 // Has tells whether something was refused for that reason.
-func (r *Refusals) Has(reason Reason) bool {
+func (r *Rejections) Has(reason Reason) bool {
 	return slices.ContainsFunc(r.counts, func(c reasonCount) bool { return c.reason == reason })
 }
 
 // Each calls f for every reason, in the order in which they first occurred.
-func (r *Refusals) Each(f func(reason Reason, n int)) {
+func (r *Rejections) Each(f func(reason Reason, n int)) {
 	for _, c := range r.counts {
 		f(c.reason, c.n)
 	}
 }
 
 // Reset empties r.
-func (r *Refusals) Reset() { r.First, r.counts = "", r.counts[:0] }
+func (r *Rejections) Reset() { r.First, r.counts = "", r.counts[:0] }
 
 // Error describes all refusals in one line: the first one in words, then the
 // count by reason, sorted by name so that equal faults read equal.
-func (r *Refusals) Error() string {
+func (r *Rejections) Error() string {
 	parts := make([]string, 0, len(r.counts))
 	for _, c := range r.counts {
 		parts = append(parts, fmt.Sprintf("%s: %d", c.reason, c.n))
@@ -123,19 +123,19 @@ func (r *Refusals) Error() string {
 
 // Appended says what became of a Batch: what is stored (samples that were there
 // already with the same value count as stored), and what was refused for good.
-type Appended struct {
+type AppendResult struct {
 	Samples    int
 	Histograms int
 	Exemplars  int
 	// Refused counts samples and histograms: the request's fault, answered 400.
-	Refused Refusals
+	Rejected Rejections
 	// Dropped counts exemplars and metadata: never an error of the request.
-	Dropped Refusals
+	Dropped Rejections
 	// Shed counts samples and histograms of series that are refused for now, for the reason
 	// ShedBy: the request is answered with it, so that it comes again, though all else of it
 	// is stored.
-	Shed   int
-	ShedBy error
+	Shed    int
+	ShedErr error
 	// Unknown are the numbers of entries that came by reference alone and whose reference is
 	// not known (any more). Nothing of them is stored or refused.
 	Unknown []int
@@ -145,16 +145,16 @@ type Appended struct {
 	// its floats come first, then its histograms, then its exemplars, each in order of time, and those of one
 	// time as they came. So whoever gets the same entry speaks of the same sample by the same place.
 	// Reset leaves them.
-	EachRefused func(entry, place int, reason Reason)
-	EachShed    func(entry, place int)
-	EachDropped func(entry, place int, reason Reason)
+	OnRejected func(entry, place int, reason Reason)
+	OnShed     func(entry, place int)
+	OnDropped  func(entry, place int, reason Reason)
 }
 
 // Reset empties a.
-func (a *Appended) Reset() {
+func (a *AppendResult) Reset() {
 	a.Samples, a.Histograms, a.Exemplars = 0, 0, 0
-	a.Refused.Reset()
+	a.Rejected.Reset()
 	a.Dropped.Reset()
-	a.Shed, a.ShedBy = 0, nil
+	a.Shed, a.ShedErr = 0, nil
 	a.Unknown = a.Unknown[:0]
 }

@@ -42,7 +42,7 @@ func TestLabelBytesRoundTrip(t *testing.T) {
 
 func TestCheck(t *testing.T) {
 	good := LabelBytes(AppendLabels(nil, labels.FromStrings("__name__", "x", "a", strings.Repeat("v", 200))))
-	require.NoError(t, good.Check())
+	require.NoError(t, good.Validate())
 	for fault, b := range map[string]LabelBytes{
 		"no labels":         {},
 		"cannot be read":    good[:len(good)-1],
@@ -53,7 +53,7 @@ func TestCheck(t *testing.T) {
 		"are not minimal":   {0x0a, 0x86, 0x00, 0x0a, 0x01, 'a', 0x12, 0x01, 'x'},
 		`"a" comes after "`: AppendLabel(AppendLabel(nil, "a", "1"), "a", "1"),
 	} {
-		require.ErrorContains(t, b.Check(), fault)
+		require.ErrorContains(t, b.Validate(), fault)
 	}
 }
 
@@ -109,7 +109,7 @@ func TestKindsSurviveWrappingAndMapToHTTP(t *testing.T) {
 }
 
 func TestRefusals(t *testing.T) {
-	var a, b Refusals
+	var a, b Rejections
 	a.Add(ReasonTooOld, 2, func() string { return "first" })
 	a.Add(ReasonConflict, 1, func() string { t.Error("only the first is put in words"); return "" })
 	a.Add(ReasonTooOld, 1, nil)

@@ -61,7 +61,7 @@ func (k *Keys) Slot(tenant string, ls series.LabelBytes) Slot {
 }
 
 // SlotForLabels is like Slot, but takes labels.Labels.
-func (k *Keys) SlotOfLabels(tenant string, ls labels.Labels) Slot {
+func (k *Keys) SlotForLabels(tenant string, ls labels.Labels) Slot {
 	cluster, node := firstValue(ls, k.Cluster), firstValue(ls, k.Node)
 	if node == "" {
 		return k.labelSetSlot(tenant, series.AppendLabels(nil, ls))

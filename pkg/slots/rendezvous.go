@@ -8,14 +8,14 @@ import (
 
 // Rendezvous assigns arbitrary keys to members by rendezvous hashing. It is immutable, and the zero value has no
 // members.
-type Names struct {
+type Rendezvous struct {
 	names  []string // sorted
 	hashes []uint64
 }
 
 // NewRendezvous returns a Rendezvous over names, ignoring order and duplicates.
-func NewNames(names ...string) Names {
-	n := Names{names: slices.Clone(names)}
+func NewRendezvous(names ...string) Rendezvous {
+	n := Rendezvous{names: slices.Clone(names)}
 	slices.Sort(n.names)
 	n.names = slices.Compact(n.names)
 	for _, name := range n.names {
@@ -25,7 +25,7 @@ func NewNames(names ...string) Names {
 }
 
 // Owner returns the member that owns key, or "" if there are no members.
-func (n Names) Of(key string) string {
+func (n Rendezvous) Owner(key string) string {
 	best, bestScore := "", uint64(0)
 	seed := mix(xxhash.Sum64String(key))
 	for i, hash := range n.hashes {

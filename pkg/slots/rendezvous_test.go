@@ -27,9 +27,9 @@ func TestRendezvousBalance(t *testing.T) {
 	const numKeys = 60_000
 	for _, n := range []int{1, 2, 3, 7, 30} {
 		counts := map[string]int{}
-		names := NewNames(members(n)...)
+		names := NewRendezvous(members(n)...)
 		for _, k := range keys(numKeys) {
-			counts[names.Of(k)]++
+			counts[names.Owner(k)]++
 		}
 		require.Len(t, counts, n)
 		mean := float64(numKeys) / float64(n)
@@ -41,10 +41,10 @@ func TestRendezvousBalance(t *testing.T) {
 
 func TestRendezvousMinimalMovement(t *testing.T) {
 	all := members(8)
-	before, after := NewNames(all...), NewNames(slices.Delete(slices.Clone(all), 3, 4)...)
+	before, after := NewRendezvous(all...), NewRendezvous(slices.Delete(slices.Clone(all), 3, 4)...)
 	gained := map[string]int{}
 	for _, k := range keys(20_000) {
-		oldOwner, newOwner := before.Of(k), after.Of(k)
+		oldOwner, newOwner := before.Owner(k), after.Owner(k)
 		if oldOwner != all[3] {
 			require.Equal(t, oldOwner, newOwner, "key moved between remaining members")
 			continue
@@ -56,22 +56,22 @@ func TestRendezvousMinimalMovement(t *testing.T) {
 
 func TestRendezvousOrderIndependent(t *testing.T) {
 	all := members(5)
-	a, b := NewNames(all...), NewNames(append(slices.Clone(all[2:]), all...)...)
+	a, b := NewRendezvous(all...), NewRendezvous(append(slices.Clone(all[2:]), all...)...)
 	slices.Reverse(all)
-	c := NewNames(all...)
+	c := NewRendezvous(all...)
 	for _, k := range keys(1000) {
-		require.Equal(t, a.Of(k), b.Of(k))
-		require.Equal(t, a.Of(k), c.Of(k))
+		require.Equal(t, a.Owner(k), b.Owner(k))
+		require.Equal(t, a.Owner(k), c.Owner(k))
 	}
 }
 
 // Different versions must agree during a rollout.
 func TestRendezvousHashStability(t *testing.T) {
-	names := NewNames("querier-a", "querier-b", "querier-c")
+	names := NewRendezvous("querier-a", "querier-b", "querier-c")
 	var got []string
 	for _, k := range keys(6) {
-		got = append(got, names.Of(k))
+		got = append(got, names.Owner(k))
 	}
 	require.Equal(t, []string{"querier-c", "querier-c", "querier-a", "querier-b", "querier-a", "querier-c"}, got)
-	require.Empty(t, Names{}.Of("a"), "no members")
+	require.Empty(t, Rendezvous{}.Owner("a"), "no members")
 }

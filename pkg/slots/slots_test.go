@@ -85,7 +85,7 @@ func TestSlotSharedByNode(t *testing.T) {
 		"first alias wins":            encodeLabels("__name__", "x", "cluster", "eu", "node", "n1", "Hostname", "n2", "hostname", "n3"),
 	} {
 		require.Equal(t, want, k.Slot("a", ls), name)
-		require.Equal(t, want, k.SlotOfLabels("a", decodeLabels(ls)), name)
+		require.Equal(t, want, k.SlotForLabels("a", decodeLabels(ls)), name)
 	}
 	// Allow a few chance collisions.
 	same := 0
@@ -111,7 +111,7 @@ func TestSlotWithoutNodeLabel(t *testing.T) {
 		a := k.Slot("a", encodeLabels("__name__", "big", "cluster", "eu", "i", fmt.Sprint(i), "prometheus_replica", "a"))
 		peer := encodeLabels("__name__", "big", "cluster", "eu", "i", fmt.Sprint(i), "prometheus_replica", "b")
 		require.Equal(t, a, k.Slot("a", peer), "HA replicas must share a slot")
-		require.Equal(t, a, k.SlotOfLabels("a", decodeLabels(peer)))
+		require.Equal(t, a, k.SlotForLabels("a", decodeLabels(peer)))
 		used[a] = true
 	}
 	require.Greater(t, len(used), 1000)
@@ -221,7 +221,7 @@ func BenchmarkSlot(b *testing.B) {
 		ls := decodeLabels(ls)
 		b.ReportAllocs()
 		for b.Loop() {
-			k.SlotOfLabels("anonymous", ls)
+			k.SlotForLabels("anonymous", ls)
 		}
 	})
 }

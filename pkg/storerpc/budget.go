@@ -9,7 +9,7 @@ import (
 )
 
 // Pool limits the label and chunk bytes fetched by all in-flight queries. It is safe for concurrent use.
-type Total struct {
+type Pool struct {
 	limit   int64
 	setting string
 
@@ -18,10 +18,10 @@ type Total struct {
 }
 
 // NewPool returns a pool of limit bytes. setting is the flag name to cite in errors.
-func NewTotal(limit int64, setting string) *Total { return &Total{limit: limit, setting: setting} }
+func NewPool(limit int64, setting string) *Pool { return &Pool{limit: limit, setting: setting} }
 
 // Used returns the number of bytes held by in-flight queries.
-func (p *Total) Read() int64 {
+func (p *Pool) Used() int64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.used
@@ -32,18 +32,18 @@ func (p *Total) Read() int64 {
 type Budget struct {
 	limit    int64
 	setting  string
-	pool     *Total
+	pool     *Pool
 	used     int64
 	released bool
 }
 
 // NewBudget returns a budget of limit bytes, which the caller must Release. setting is the flag name to cite in errors.
-func (p *Total) NewBudget(limit int64, setting string) *Budget {
+func (p *Pool) NewBudget(limit int64, setting string) *Budget {
 	return &Budget{limit: limit, setting: setting, pool: p}
 }
 
 // Release returns the budget's bytes to the pool. Bytes that arrive later are not counted.
-func (b *Budget) End() {
+func (b *Budget) Release() {
 	b.pool.mu.Lock()
 	defer b.pool.mu.Unlock()
 	b.pool.used -= b.used

@@ -33,7 +33,7 @@ func TestBudget(t *testing.T) {
 		}
 		return n, set.Err()
 	}
-	pool := NewTotal(1<<30, "")
+	pool := NewPool(1<<30, "")
 	enough := pool.NewBudget(int64(2*size), "--the.flag")
 	for range 2 {
 		n, err := read(enough)
@@ -62,15 +62,15 @@ func TestBudgetLabelValues(t *testing.T) {
 	q, _, err := c.ChunkQuerier(t.Context(), "a", at(0), at(1e9), nil)
 	require.NoError(t, err)
 	defer q.Close()
-	_, _, err = q.LabelValues(WithBudget(t.Context(), NewTotal(1<<30, "").NewBudget(1000, "")), "i", &storage.LabelHints{})
+	_, _, err = q.LabelValues(WithBudget(t.Context(), NewPool(1<<30, "").NewBudget(1000, "")), "i", &storage.LabelHints{})
 	require.ErrorIs(t, err, ErrBudget)
-	_, _, err = q.LabelValues(WithBudget(t.Context(), NewTotal(1<<30, "").NewBudget(1<<20, "")), "i", &storage.LabelHints{})
+	_, _, err = q.LabelValues(WithBudget(t.Context(), NewPool(1<<30, "").NewBudget(1<<20, "")), "i", &storage.LabelHints{})
 	require.NoError(t, err)
 }
 
 // Budgets hold pool capacity until released. Small queries may exceed the pool.
 func TestPool(t *testing.T) {
-	pool := NewTotal(1000, "--the.flag")
+	pool := NewPool(1000, "--the.flag")
 	one, two, small := pool.NewBudget(800, ""), pool.NewBudget(800, ""), pool.NewBudget(800, "")
 	require.NoError(t, one.charge(600))
 	require.NoError(t, two.charge(400))
@@ -80,14 +80,14 @@ func TestPool(t *testing.T) {
 	require.ErrorContains(t, err, "in-flight queries fetched 1001 bytes, limit is 1000 (--the.flag)")
 	require.NoError(t, small.charge(5))
 	require.Error(t, small.charge(1))
-	require.Equal(t, int64(1007), pool.Read())
+	require.Equal(t, int64(1007), pool.Used())
 
-	one.End()
-	require.Equal(t, int64(407), pool.Read())
+	one.Release()
+	require.Equal(t, int64(407), pool.Used())
 	require.NoError(t, two.charge(300))
-	two.End()
-	two.End()
-	small.End()
+	two.Release()
+	two.Release()
+	small.Release()
 	require.NoError(t, two.charge(100), "charge after Release must be ignored")
-	require.Zero(t, pool.Read())
+	require.Zero(t, pool.Used())
 }

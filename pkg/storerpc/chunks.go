@@ -162,7 +162,7 @@ func (f *frame) next(s *chunkSet) (*chunkSeries, error) {
 	encoded := series.LabelBytes(f.in.Labels[f.label : f.label+size : f.label+size])
 	f.labelSets++
 	f.label += size
-	if err := encoded.Check(); err != nil {
+	if err := encoded.Validate(); err != nil {
 		return nil, fmt.Errorf("invalid series labels: %w", err)
 	}
 	if f.prev.Compare(encoded) >= 0 {

@@ -75,7 +75,7 @@ func (r *reader) Close() error {
 
 // DisableTrimming returns hints that request whole chunks, and the range to which the caller must filter their samples.
 // Filtering is cheaper than re-encoding chunks at the source.
-func Uncut(mint, maxt int64, hints *storage.SelectHints) (untrimmed *storage.SelectHints, from, to int64) {
+func DisableTrimming(mint, maxt int64, hints *storage.SelectHints) (untrimmed *storage.SelectHints, from, to int64) {
 	h := storage.SelectHints{Start: mint, End: maxt}
 	if hints != nil { // hints override the range, as in the TSDB
 		h = *hints
@@ -220,7 +220,7 @@ func (r exemplarReader) Select(start, end int64, sets ...[]*labels.Matcher) ([]e
 	}
 	b := labels.NewScratchBuilder(8)
 	parse := func(encoded []byte) (labels.Labels, error) {
-		if err := series.LabelBytes(encoded).Check(); err != nil && len(encoded) > 0 { // exemplar labels may be empty
+		if err := series.LabelBytes(encoded).Validate(); err != nil && len(encoded) > 0 { // exemplar labels may be empty
 			return labels.EmptyLabels(), r.c.invalidResponse(fmt.Errorf("invalid exemplar labels: %w", err))
 		}
 		return series.LabelBytes(encoded).Labels(&b), nil

@@ -118,9 +118,9 @@ func fill(t testing.TB, r *ingester.Ingester) {
 		return series.Range{From: from, To: uint32(len(b.Samples))}
 	}
 	send := func() {
-		var res series.Appended
+		var res series.AppendResult
 		require.NoError(t, r.Append(context.Background(), "a", b, &res))
-		require.Zero(t, res.Refused.Total(), res.Refused.First)
+		require.Zero(t, res.Rejected.Total(), res.Rejected.First)
 		b.Reset()
 		b.LabelsOf = nil
 	}
@@ -655,7 +655,7 @@ func TestCompareLabels(t *testing.T) {
 	b := labels.NewScratchBuilder(0)
 	for _, x := range all {
 		encoded := series.LabelBytes(series.AppendLabels(nil, x))
-		require.Equal(t, x.IsEmpty(), encoded.Check() != nil)
+		require.Equal(t, x.IsEmpty(), encoded.Validate() != nil)
 		require.Equal(t, x.String(), encoded.Labels(&b).String())
 		for _, y := range all {
 			require.Equal(t, sign(labels.Compare(x, y)), sign(encoded.Compare(series.AppendLabels(nil, y))), "%s %s", x, y)
@@ -675,7 +675,7 @@ func BenchmarkStoreSelect(b *testing.B) {
 				Samples: series.Range{From: uint32(k), To: uint32(k + 1)},
 			})
 		}
-		var res series.Appended
+		var res series.AppendResult
 		require.NoError(b, r.Append(context.Background(), "a", batch, &res))
 	}
 	c := dialStore(b, newServer(r))

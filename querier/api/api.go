@@ -66,7 +66,7 @@ type API struct {
 
 	queryGate      *gate
 	remoteReadGate *gate
-	fetchPool      *storerpc.Total
+	fetchPool      *storerpc.Pool
 	endpoints      map[string]*endpoint
 	compress       func(http.Handler) http.Handler
 }
@@ -83,8 +83,8 @@ func New(q *querier.Querier, opts Options) (*API, error) {
 	}
 	a.queryGate = newGate("queries", cfg.MaxConcurrent, cfg.MaxWait, a.metrics)
 	a.remoteReadGate = newGate("remote_reads", cfg.RemoteReadConcurrent, cfg.MaxWait, a.metrics)
-	a.fetchPool = storerpc.NewTotal(cfg.MaxTotalFetchedBytes, "--memory.limit")
-	registerFetchedBytes(deps.Registerer, a.fetchPool.Read)
+	a.fetchPool = storerpc.NewPool(cfg.MaxTotalFetchedBytes, "--memory.limit")
+	registerFetchedBytes(deps.Registerer, a.fetchPool.Used)
 	var err error
 	if a.upstream, err = a.newUpstream(a.features()); err != nil {
 		return nil, err

@@ -170,7 +170,7 @@ func (a *API) serve(w *deadlineWriter, r *http.Request, e *endpoint) {
 		return
 	}
 	budget := a.fetchPool.NewBudget(a.cfg.MaxFetchedBytes, "--query.max-fetched-bytes")
-	defer budget.End()
+	defer budget.Release()
 	ctx = storerpc.WithBudget(ctx, budget)
 	if e.gate != nil {
 		if err := e.gate.acquire(ctx); err != nil {

@@ -25,6 +25,6 @@ func renderStats(ctx context.Context, s *stats.Statistics, param string) stats.Q
 	if param == "" {
 		return nil
 	}
-	builtin, read := stats.NewQueryStats(s).Builtin(), rangecache.StatsOf(ctx)
+	builtin, read := stats.NewQueryStats(s).Builtin(), rangecache.StatsFromContext(ctx)
 	return &queryStats{&builtin, blockStats{read.Requests.Load(), read.Bytes.Load(), read.CacheBytes.Load()}}
 }

@@ -23,7 +23,7 @@ type Request struct {
 	Ranges      []scan.Range  // set by Plan; sorted by time
 	StoreSeries []StoreSeries // data for the time that Ranges does not cover
 	// Aliases lists the other names that the metric is stored under.
-	Aliases []alias.Other
+	Aliases []alias.Alias
 	// ReplicaLabels are dropped from all results.
 	ReplicaLabels []string
 	// MaxSamples limits the number of values held in memory.
@@ -106,7 +106,7 @@ func (req *Request) selectorFor(name string) []*labels.Matcher {
 
 // RetentionAnnotations returns annotations for matching series that have expired from the planned ranges. Most aliases
 // were never stored, so they are considered only if a retention rule targets them specifically.
-func (req *Request) RetentionAnnotations(aliases []alias.Other) annotations.Annotations {
+func (req *Request) RetentionAnnotations(aliases []alias.Alias) annotations.Annotations {
 	var manifests []*block.Manifest
 	for _, p := range req.Ranges {
 		manifests = append(manifests, p.Manifest)
@@ -134,7 +134,7 @@ func metricsIn(m *block.Manifest, names []string) (found []string) {
 }
 
 // HasAliases reports whether any block from the first to the last of the sorted ranges contains one of the aliases.
-func HasAliases(aliases []alias.Other, blocks catalog.Compacted, ranges []block.TimeRange) bool {
+func HasAliases(aliases []alias.Alias, blocks catalog.Compacted, ranges []block.TimeRange) bool {
 	var names []string
 	for _, o := range aliases {
 		names = append(names, o.Name)
@@ -157,5 +157,5 @@ func (req *Request) IDFunc() func(labels.Labels) encoding.ID {
 	if len(req.Aliases) == 0 {
 		return hasher.ID
 	}
-	return func(ls labels.Labels) encoding.ID { return hasher.ID(alias.Rename(ls)) }
+	return func(ls labels.Labels) encoding.ID { return hasher.ID(alias.NormalizeLabels(ls)) }
 }

@@ -26,7 +26,7 @@ func (e *evaluation) assignIDs(ctx context.Context) (err error) {
 		case s.Range().HAReplicas:
 			ids, err = s.Table.IDsBy(ctx, fmt.Sprintf("%q %v", e.ReplicaLabels, len(e.Aliases) > 0), e.IDFunc())
 		case len(e.Aliases) > 0:
-			ids, err = s.Table.AliasedIDs(ctx, alias.Labels)
+			ids, err = s.Table.AliasedIDs(ctx, alias.RenamedLabels)
 		default:
 			continue
 		}
@@ -42,8 +42,8 @@ func (e *evaluation) assignIDs(ctx context.Context) (err error) {
 }
 
 // sourceAlias returns the alias that s holds, or nil for the queried name.
-func (e *evaluation) sourceAlias(s *scan.Source) *alias.Other {
-	i := slices.IndexFunc(e.Aliases, func(o alias.Other) bool { return o.Name == s.Metric })
+func (e *evaluation) sourceAlias(s *scan.Source) *alias.Alias {
+	i := slices.IndexFunc(e.Aliases, func(o alias.Alias) bool { return o.Name == s.Metric })
 	if i < 0 {
 		return nil
 	}
@@ -61,7 +61,7 @@ func (e *evaluation) setFactors() {
 
 func (e *evaluation) sortByPrecedence(rows []rowRange) {
 	rank := func(s rowRange) int {
-		return slices.IndexFunc(e.Aliases, func(o alias.Other) bool { return o.Name == e.sources[s.Source].Metric })
+		return slices.IndexFunc(e.Aliases, func(o alias.Alias) bool { return o.Name == e.sources[s.Source].Metric })
 	}
 	slices.SortStableFunc(rows, func(a, b rowRange) int { return rank(a) - rank(b) })
 }
@@ -124,7 +124,7 @@ func (e *evaluation) annotateAliases(annos *annotations.Annotations) {
 	}
 	for _, o := range e.Aliases {
 		if slices.ContainsFunc(e.sources, func(s *scan.Source) bool { return s.Metric == o.Name }) {
-			annos.Add(alias.Note(e.Scans[0].Metric, o.Name))
+			annos.Add(alias.Annotation(e.Scans[0].Metric, o.Name))
 		}
 	}
 }

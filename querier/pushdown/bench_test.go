@@ -29,8 +29,8 @@ type memObjects map[string][]byte
 func (m memObjects) At(_ context.Context, name string, _ int64) io.ReaderAt {
 	return bytes.NewReader(m[strings.TrimPrefix(name, block.TenantPrefix("t")+"/")])
 }
-func (memObjects) Load(context.Context, string, int64, int64, int64) error { return nil }
-func (memObjects) Forget(string, int64)                                    {}
+func (memObjects) Prefetch(context.Context, string, int64, int64, int64) error { return nil }
+func (memObjects) Evict(string, int64)                                         {}
 
 const (
 	minute   = int64(60_000)

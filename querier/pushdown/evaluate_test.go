@@ -63,7 +63,7 @@ func (f *corruptCache) At(ctx context.Context, name string, size int64) io.Reade
 	return f.memObjects.At(ctx, name, size)
 }
 
-func (f *corruptCache) Forget(string, int64) { f.evicted = true }
+func (f *corruptCache) Evict(string, int64) { f.evicted = true }
 
 func TestRetryAfterCacheCorruption(t *testing.T) {
 	objects, blocks := buildBlocks(t, 2, 1)

@@ -18,7 +18,7 @@ import (
 
 // withCurrentView enables minimal read sets, as in a healthy cluster.
 func (r *fixture) withCurrentView() *fixture {
-	r.view.Sure = func() bool { return true }
+	r.view.Current = func() bool { return true }
 	return r
 }
 
@@ -37,7 +37,7 @@ func (r *fixture) withZones(n int) *fixture {
 		members = append(members, slots.Member{Name: r.view.Members[i].Name, Zone: r.view.Members[i].Zone})
 	}
 	for i, owned := range slots.Assign(members, r.view.ReplicationFactor).Slots() {
-		r.view.Members[i].Holds = owned
+		r.view.Members[i].Held = owned
 	}
 	return r
 }
@@ -88,7 +88,7 @@ func TestMinimalReadSet(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, 2, r.takeCalls())
 
-		r.view.Sure = func() bool { return false }
+		r.view.Current = func() bool { return false }
 		_, _, err = r.query(t.Context(), eq("cluster", "c"), eq("node", "node-7"))
 		require.NoError(t, err)
 		require.Equal(t, 3, r.takeCalls(), "a stale view must query all replicas")
@@ -115,7 +115,7 @@ func TestMinimalReadSetSingleFailure(t *testing.T) {
 			keys := slots.DefaultKeys()
 			slot, replica := keys.Slot("a", series.AppendLabels(nil, r.fakes[0].parse(text))), 0
 			for i, m := range r.view.Members {
-				if m.Holds.Has(slot) {
+				if m.Held.Has(slot) {
 					for at, p := range want[text] {
 						if missing[at] != replica {
 							r.fakes[i].series[text] = append(r.fakes[i].series[text], p)
@@ -193,7 +193,7 @@ func TestConflictWithFiveReplicas(t *testing.T) {
 		r.view.ReplicationFactor = 5
 		want := map[string][]point{"m n 0": {{1, 1}, {2, 2}, {3, 3}}}
 		for i, f := range r.fakes {
-			r.view.Members[i].Holds = slots.All()
+			r.view.Members[i].Held = slots.All()
 			f.series["m n 0"] = want["m n 0"]
 			if i == outlier || i == (outlier+1)%5 {
 				f.series["m n 0"] = []point{{1, 1}, {2, 22}, {3, 3}}
@@ -236,7 +236,7 @@ func TestSlowMemberAwaitedIfStandbyFails(t *testing.T) {
 // A known slow member must not trigger hedging to standbys that share none of its slots.
 func TestKnownSlowMemberNotHedged(t *testing.T) {
 	r := newFixture(t, 6).withCurrentView().withZones(3)
-	r.store.cfg.Patience, r.store.timeouts = time.Hour, newTimeouts(time.Hour)
+	r.store.cfg.Timeout, r.store.timeouts = time.Hour, newTimeouts(time.Hour)
 	r.addSeries("m node-1 0", []point{{1, 7}})
 	r.fakes[0].hang = make(chan struct{})
 	r.store.timeouts.markSlow(r.view.Members[0].Name)
@@ -253,7 +253,7 @@ func TestSuspectMemberShortTimeout(t *testing.T) {
 		r := newFixture(t, 3).withCurrentView()
 		r.setTimeout(time.Hour)
 		r.addSeries("m node-1 0", []point{{1, 7}})
-		r.fakes[i].hang, r.view.Members[i].Doubted = make(chan struct{}), true
+		r.fakes[i].hang, r.view.Members[i].Suspect = make(chan struct{}), true
 		got, _, err := r.query(t.Context(), eq("__name__", "m"))
 		require.NoError(t, err)
 		require.Len(t, got, 1)
@@ -263,7 +263,7 @@ func TestSuspectMemberShortTimeout(t *testing.T) {
 // Only the first query pays the hedge delay.
 func TestHungMemberHedged(t *testing.T) {
 	r := newFixture(t, 3).withCurrentView()
-	r.store.cfg.Patience, r.store.timeouts = 4*time.Minute, newTimeouts(4*time.Minute)
+	r.store.cfg.Timeout, r.store.timeouts = 4*time.Minute, newTimeouts(4*time.Minute)
 	r.addSeries("m node-1 0", []point{{1, 7}})
 	hedges := r.store.metrics.hedged.WithLabelValues(hedgeSlow)
 	fetch := func() {
@@ -274,7 +274,7 @@ func TestHungMemberHedged(t *testing.T) {
 	fetch()
 	hung := slices.IndexFunc(r.fakes, func(f *fakeIngester) bool { return f.calls.Load() > 0 })
 	r.fakes[hung].hang = make(chan struct{})
-	r.store.cfg.Patience = time.Second // hedge after 250ms; the base timeout stays at 4m
+	r.store.cfg.Timeout = time.Second // hedge after 250ms; the base timeout stays at 4m
 	fetch()
 	require.EqualValues(t, 1, testutil.ToFloat64(hedges))
 	r.takeCalls()

@@ -174,7 +174,7 @@ func (r *round[T]) receive(m *reader[T], i item[T]) {
 }
 
 func (r *round[T]) timeout(m *reader[T]) time.Duration {
-	if r.q.view.Members[m.member].Doubted {
+	if r.q.view.Members[m.member].Suspect {
 		return r.q.s.timeouts.short()
 	}
 	return r.q.s.timeouts.get(r.name(m))
@@ -235,7 +235,7 @@ func (r *round[T]) handleSlow(start time.Time) {
 			r.markFailed(m, errTimeout)
 		}
 	case len(slow) == len(r.readers): // probably an expensive request, so hedge later
-		if time.Since(start) >= r.q.s.cfg.Patience {
+		if time.Since(start) >= r.q.s.cfg.Timeout {
 			r.hedge(hedgeSlow)
 		}
 	case len(r.standby) > 0 && time.Since(start) >= r.q.s.cfg.hedgeDelay():

@@ -42,7 +42,7 @@ func (q *querier) selectSeries(ctx context.Context, hints *storage.SelectHints, 
 	ctx, _ = q.bindContext(ctx) // results stay in use until the querier is closed
 	// Request untrimmed chunks. They are usually identical across replicas, and filtering samples here is cheaper than
 	// re-encoding on every member.
-	hints, from, to := storerpc.Uncut(q.mint, q.maxt, hints)
+	hints, from, to := storerpc.DisableTrimming(q.mint, q.maxt, hints)
 	fetch := func(ctx context.Context, ing Ingester, yield func(seriesReplica) bool) (annotations.Annotations, error) {
 		return q.streamSeries(ctx, ing, hints, matchers, yield)
 	}
@@ -151,7 +151,7 @@ func (s *seriesSet) Next() bool {
 	}
 	s.current = replicas.Merge(first.series.Labels(), chunkSets, s.mint, s.maxt)
 	if len(s.standby) > 0 { // otherwise every replica has been queried
-		s.current.AskWhereDisputed(s.tiebreaker, s.last)
+		s.current.SetStandby(s.tiebreaker, s.last)
 	}
 	clear(chunkSets)
 	s.chunkSets = chunkSets
@@ -163,7 +163,7 @@ func (s *seriesSet) Next() bool {
 type standbyChunks func() (map[string][]chunks.Meta, error)
 
 // Chunks implements replicas.Standby.
-func (o standbyChunks) Copies(labels series.LabelBytes) ([]chunks.Meta, error) {
+func (o standbyChunks) Chunks(labels series.LabelBytes) ([]chunks.Meta, error) {
 	all, err := o()
 	return all[string(labels)], err
 }

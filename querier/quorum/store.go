@@ -29,14 +29,14 @@ import (
 type Config struct {
 	Keys slots.Keys
 	// Timeout is the maximum time to wait for a member that is not needed for a quorum.
-	Patience time.Duration
+	Timeout time.Duration
 }
 
 // hedgeDelay returns how long to wait for a slow ingester before also querying the standby replicas.
-func (c *Config) hedgeDelay() time.Duration { return c.Patience / 4 }
+func (c *Config) hedgeDelay() time.Duration { return c.Timeout / 4 }
 
 // DefaultConfig returns the default configuration.
-func DefaultConfig() Config { return Config{Keys: slots.DefaultKeys(), Patience: 2 * time.Second} }
+func DefaultConfig() Config { return Config{Keys: slots.DefaultKeys(), Timeout: 2 * time.Second} }
 
 // Store performs quorum reads across a cluster's ingesters. It is safe for concurrent use.
 type Store struct {
@@ -48,7 +48,7 @@ type Store struct {
 
 // New returns a Store that calls view at the start of each query.
 func New(cfg Config, view func() *View, reg prometheus.Registerer) *Store {
-	return &Store{cfg: cfg, view: view, metrics: newMetrics(reg), timeouts: newTimeouts(cfg.Patience)}
+	return &Store{cfg: cfg, view: view, metrics: newMetrics(reg), timeouts: newTimeouts(cfg.Timeout)}
 }
 
 // Querier implements querier.Store. No ingester is contacted until the matchers are known. The returned block set is
@@ -127,7 +127,7 @@ func (q *querier) choose(wanted slots.Set, matchers []*labels.Matcher) (queried,
 		_, _ = hash.WriteString(m.String())
 	}
 	return q.view.minimalReadSet(wanted, newFailureTracker(q.view, wanted, q.mint, nil), hash.Sum64(), func(i int) bool {
-		return !q.view.Members[i].Doubted && !q.s.timeouts.isSlow(q.view.Members[i].Name)
+		return !q.view.Members[i].Suspect && !q.s.timeouts.isSlow(q.view.Members[i].Name)
 	})
 }
 

@@ -178,7 +178,7 @@ func newFixture(t testing.TB, n int) *fixture {
 	}
 	owned := slots.Assign(members, 3).Slots()
 	for i := range n {
-		r.view.Members = append(r.view.Members, Member{Name: members[i].Name, Holds: owned[i], Ingester: r.fakes[i]})
+		r.view.Members = append(r.view.Members, Member{Name: members[i].Name, Held: owned[i], Ingester: r.fakes[i]})
 	}
 	r.store = New(DefaultConfig(), func() *View { return &r.view }, prometheus.NewRegistry())
 	r.setTimeout(time.Minute) // avoid timeouts on slow machines
@@ -186,11 +186,11 @@ func newFixture(t testing.TB, n int) *fixture {
 }
 
 func (r *fixture) setTimeout(p time.Duration) {
-	r.store.cfg.Patience, r.store.timeouts = p, newTimeouts(p)
+	r.store.cfg.Timeout, r.store.timeouts = p, newTimeouts(p)
 }
 
 func (r *fixture) setUnavailable(i int) {
-	r.view.Members[i].Ingester, r.view.Members[i].Fault = nil, "unreachable since noon"
+	r.view.Members[i].Ingester, r.view.Members[i].Reason = nil, "unreachable since noon"
 }
 
 func (r *fixture) query(ctx context.Context, ms ...*labels.Matcher) (map[string][]point, annotations.Annotations, error) {
@@ -219,7 +219,7 @@ func (r *fixture) addSeries(text string, points []point, missing ...int) {
 	slot := keys.Slot("a", series.AppendLabels(nil, ls))
 	k := 0
 	for i, m := range r.view.Members {
-		if m.Holds.Has(slot) {
+		if m.Held.Has(slot) {
 			if !slices.Contains(missing, k) {
 				r.fakes[i].series[text] = points
 			}
@@ -321,8 +321,8 @@ func TestMatchersPruneReadSet(t *testing.T) {
 	// A former owner is also queried.
 	keys := slots.DefaultKeys()
 	slot := keys.Slot("a", series.AppendLabels(nil, r.fakes[0].parse("m node-7 0")))
-	i := slices.IndexFunc(r.view.Members, func(m Member) bool { return !m.Holds.Has(slot) })
-	r.view.Members[i].Holds.Add(slot)
+	i := slices.IndexFunc(r.view.Members, func(m Member) bool { return !m.Held.Has(slot) })
+	r.view.Members[i].Held.Add(slot)
 	r.fakes[i].series["m node-7 0"] = []point{{0, 1}}
 	got, _, err = r.query(t.Context(), eq("cluster", "c"), eq("node", "node-7"))
 	require.NoError(t, err)
@@ -384,7 +384,7 @@ func TestMemberFailures(t *testing.T) {
 			keys := slots.DefaultKeys()
 			for node := range 30 {
 				slot := keys.Slot("a", series.AppendLabels(nil, r.fakes[0].parse(fmt.Sprintf("m node-%d 0", node))))
-				both := r.view.Members[1].Holds.Has(slot) && r.view.Members[2].Holds.Has(slot)
+				both := r.view.Members[1].Held.Has(slot) && r.view.Members[2].Held.Has(slot)
 				got, _, err := r.query(t.Context(), eq("cluster", "c"), eq("node", fmt.Sprintf("node-%d", node)))
 				if name != "fails mid-stream" { // a single series never reaches failAfter
 					require.Equal(t, both, err != nil, "node %d: %v", node, err)
@@ -402,7 +402,7 @@ func TestMaxFailures(t *testing.T) {
 		r := newFixture(t, rf)
 		r.view.ReplicationFactor = rf
 		for i := range r.view.Members {
-			r.view.Members[i].Holds = slots.All()
+			r.view.Members[i].Held = slots.All()
 		}
 		for i := range tolerated {
 			r.setUnavailable(i)
@@ -424,7 +424,7 @@ func TestDataLossCountsAsFailure(t *testing.T) {
 		r.addSeries(text, want[text])
 	}
 	r.fakes[2].series = map[string][]point{}
-	r.view.Members[2].Lost, r.view.Members[2].Fault = r.view.Members[2].Holds, "data loss"
+	r.view.Members[2].Lost, r.view.Members[2].Reason = r.view.Members[2].Held, "data loss"
 	got, _, err := r.query(t.Context(), eq("__name__", "m"))
 	require.NoError(t, err)
 	require.Equal(t, want, got)
@@ -433,7 +433,7 @@ func TestDataLossCountsAsFailure(t *testing.T) {
 	r.setUnavailable(2)
 	_, _, err = r.query(t.Context(), eq("__name__", "m"))
 	require.NoError(t, err, "member must count as one failure")
-	r.view.Members[2].Ingester, r.view.Members[2].Fault = r.fakes[2], "data loss"
+	r.view.Members[2].Ingester, r.view.Members[2].Reason = r.fakes[2], "data loss"
 
 	r.setUnavailable(1)
 	_, _, err = r.query(t.Context(), eq("__name__", "m"))
@@ -449,7 +449,7 @@ func TestDataLossOnMajority(t *testing.T) {
 	lost := r.view.Members[:2]
 	for i := range lost {
 		r.fakes[i].series = map[string][]point{}
-		lost[i].Lost, lost[i].Fault = lost[i].Holds, "data loss"
+		lost[i].Lost, lost[i].Reason = lost[i].Held, "data loss"
 	}
 	_, _, err := r.query(t.Context(), eq("__name__", "m"))
 	require.ErrorContains(t, err, "ingester-00 (data loss), ingester-01 (data loss)")
@@ -473,7 +473,7 @@ func TestFailureBeforeQueryRange(t *testing.T) {
 	r.setUnavailable(1)
 	_, _, err := r.query(t.Context(), eq("__name__", "m"))
 	require.Error(t, err)
-	r.view.Members[1].Newest = 49
+	r.view.Members[1].MaxMissingTime = 49
 	_, _, err = r.query(t.Context(), eq("__name__", "m"))
 	require.Error(t, err, "query overlaps the missing range")
 	read := func(mint int64) error {
@@ -512,7 +512,7 @@ func TestUnknownMembership(t *testing.T) {
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 	require.ErrorContains(t, err, "no known ingesters")
 	r = newFixture(t, 3)
-	r.view.Fault = errors.New("the registry cannot be read")
+	r.view.Err = errors.New("the registry cannot be read")
 	_, _, err = r.query(t.Context(), eq("__name__", "m"))
 	require.ErrorContains(t, err, "the registry cannot be read")
 }

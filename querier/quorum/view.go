@@ -38,7 +38,7 @@ type Member struct {
 	Zone string
 	// Holds is the set of slots for which the member may have unshipped samples: the slots it advertises or owns, or
 	// its last known slots if it is unreachable.
-	Holds slots.Set
+	Held slots.Set
 	// Lost is the set of slots affected by data loss. The member is still queried for newer samples, but does not count
 	// toward the quorum of these slots.
 	Lost slots.Set
@@ -48,12 +48,12 @@ type Member struct {
 	Recovered bool
 	// Newest, if nonzero, is the timestamp (Unix ms) of the newest sample that may be missing because of unavailability
 	// or data loss.
-	Newest int64
+	MaxMissingTime int64
 	// Ingester is nil while the member is unavailable. Reason describes the unavailability or data loss.
 	Ingester Ingester
-	Fault    string
+	Reason   string
 	// Suspect is set if the member recently stopped responding to gossip. It is still queried.
-	Doubted bool
+	Suspect bool
 }
 
 // View is an immutable snapshot of the ingesters and their slots.
@@ -63,13 +63,13 @@ type View struct {
 	// ReplicationFactor is the number of ingesters each sample is sent to.
 	ReplicationFactor int
 	// Err is non-nil if Members may be incomplete.
-	Fault error
+	Err error
 	// InBucket, if set, reports whether every sample the member has acknowledged with a timestamp up to upTo (Unix ms)
 	// is visible in the bucket to all queriers. It may block.
 	InBucket func(ctx context.Context, member string, upTo int64) bool
 	// Current, if set, reports whether Members accounts for every sample acknowledged so far. Only then is a minimal
 	// read set safe.
-	Sure func() bool
+	Current func() bool
 }
 
 // maxFailures returns how many replicas of a slot may be missing: one less than the write quorum.
@@ -78,8 +78,8 @@ func (v *View) maxFailures() int { return v.ReplicationFactor / 2 }
 // validate returns an error if cluster membership is unknown.
 func (v *View) validate() error {
 	switch {
-	case v.Fault != nil:
-		return series.Errorf(series.Unavailable, "ingester membership is not known yet: %w", v.Fault)
+	case v.Err != nil:
+		return series.Errorf(series.Unavailable, "ingester membership is not known yet: %w", v.Err)
 	case len(v.Members) == 0:
 		return series.Errorf(series.Unavailable, "no known ingesters")
 	}
@@ -92,7 +92,7 @@ func (v *View) readSet(wanted slots.Set) []int {
 	var matching, reachable []int
 	failed := false
 	for i, m := range v.Members {
-		common := m.Holds.Intersection(wanted)
+		common := m.Held.Intersection(wanted)
 		holds := !common.Empty()
 		if m.Ingester == nil {
 			failed = failed || holds
@@ -113,7 +113,7 @@ func (v *View) readSet(wanted slots.Set) []int {
 // minus its failed and unreliable replicas. The seed selects among equivalent splits.
 func (v *View) minimalReadSet(wanted slots.Set, tracker *failureTracker, seed uint64, reliable func(i int) bool) (queried, standby []int) {
 	queried = v.readSet(wanted)
-	if v.Sure == nil || !v.Sure() {
+	if v.Current == nil || !v.Current() {
 		return queried, nil
 	}
 	var failed, available [slots.Count]uint8
@@ -131,7 +131,7 @@ func (v *View) minimalReadSet(wanted slots.Set, tracker *failureTracker, seed ui
 	var order []candidate
 	for _, i := range queried {
 		m := &v.Members[i]
-		h := candidate{i, m.Holds.Intersection(wanted), seededHash(m.Zone, seed), seededHash(m.Name, seed)}
+		h := candidate{i, m.Held.Intersection(wanted), seededHash(m.Zone, seed), seededHash(m.Name, seed)}
 		if h.holds.Empty() {
 			continue
 		}
@@ -197,11 +197,11 @@ func newFailureTracker(v *View, wanted slots.Set, mint int64, isUploaded func(me
 	s := &failureTracker{view: v, wanted: wanted, isUploaded: isUploaded}
 	for i, m := range v.Members {
 		switch {
-		case m.Newest != 0 && m.Newest < mint:
+		case m.MaxMissingTime != 0 && m.MaxMissingTime < mint:
 		case m.Ingester == nil:
-			s.add(i, fmt.Errorf("%s", m.Fault))
+			s.add(i, fmt.Errorf("%s", m.Reason))
 		case !m.Lost.Empty():
-			s.failures = append(s.failures, failure{i, m.Lost, errors.New(m.Fault), m.Recovered})
+			s.failures = append(s.failures, failure{i, m.Lost, errors.New(m.Reason), m.Recovered})
 		}
 	}
 	return s
@@ -211,7 +211,7 @@ func newFailureTracker(v *View, wanted slots.Set, mint int64, isUploaded func(me
 func (s *failureTracker) add(member int, err error) {
 	m := &s.view.Members[member]
 	s.failures = slices.DeleteFunc(s.failures, func(f failure) bool { return f.member == member })
-	s.failures = append(s.failures, failure{member: member, slots: m.Holds.Union(m.Lost), err: err})
+	s.failures = append(s.failures, failure{member: member, slots: m.Held.Union(m.Lost), err: err})
 }
 
 func (s *failureTracker) clone() *failureTracker {

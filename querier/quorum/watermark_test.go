@@ -16,7 +16,7 @@ func TestUploadedMemberNotRequired(t *testing.T) {
 		"unavailable": func(r *fixture, i int) { r.setUnavailable(i) },
 		"fails":       func(r *fixture, i int) { r.fakes[i].err = errors.New("down") },
 		"hangs":       func(r *fixture, i int) { r.fakes[i].hang = make(chan struct{}) },
-		"data loss":   func(r *fixture, i int) { r.view.Members[i].Lost = r.view.Members[i].Holds },
+		"data loss":   func(r *fixture, i int) { r.view.Members[i].Lost = r.view.Members[i].Held },
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newFixture(t, 3)

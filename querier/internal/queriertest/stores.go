@@ -134,9 +134,9 @@ func (f *Objects) At(ctx context.Context, name string, size int64) io.ReaderAt {
 	return scan.Dir(filepath.Join(f.dir, filepath.Dir(name))).At(ctx, name, size)
 }
 
-func (*Objects) Load(context.Context, string, int64, int64, int64) error { return nil }
+func (*Objects) Prefetch(context.Context, string, int64, int64, int64) error { return nil }
 
-func (*Objects) Forget(string, int64) {}
+func (*Objects) Evict(string, int64) {}
 
 type HangingChunkQuerier struct{ storage.ChunkQuerier }
 

@@ -1,0 +1,39 @@
+version: "2"
+
+run:
+  build-tags: [dedupelabels]
+
+linters:
+  default: none
+  enable:
+    - errcheck
+    - govet
+    - ineffassign
+    - lll
+    - misspell
+    - revive
+    - staticcheck
+    - unused
+  settings:
+    govet:
+      disable:
+        - stdmethods # Prometheus' iterators have a Seek method that is not io.Seeker's.
+    lll:
+      line-length: 120
+    misspell:
+      locale: US
+  exclusions:
+    generated: strict
+    presets:
+      - std-error-handling # Close, Flush, Remove and printing.
+    rules:
+      # Struct tags, which define the flags, cannot be wrapped.
+      - linters: [lll]
+        source: '`.*\bhelp:".*`'
+
+formatters:
+  enable: [gofmt]
+
+issues:
+  max-issues-per-linter: 0
+  max-same-issues: 0
