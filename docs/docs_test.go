@@ -1,0 +1,150 @@
+// Package docs checks that the documentation is consistent with the repository.
+package docs
+
+import (
+	"fmt"
+	"io/fs"
+	"net/url"
+	"os"
+	"path"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+)
+
+var repo = os.DirFS("..")
+
+var (
+	codeBlockRE   = regexp.MustCompile("(?ms)^ *```.*?^ *```")
+	codeSpanRE    = regexp.MustCompile("`[^`]*`")
+	linkRE        = regexp.MustCompile(`(?m)\]\(([^)\s]+)[^)]*\)|^\[[^\]]+\]: +(\S+)`)
+	headingRE     = regexp.MustCompile(`(?m)^#+ +(.+)$`)
+	punctuationRE = regexp.MustCompile(`[^\pL\pN _-]`)
+	citationRE    = regexp.MustCompile(`(?:^|[^\w./-])(?:\.\./)*(docs/[\w/-]+\.(?:md|sql))`)
+	flagRE        = regexp.MustCompile(`--[a-z][a-z-]*(?:\.[a-z][a-z-]*)+`)
+	metricRE      = regexp.MustCompile(`\bvarve_[a-z][a-z0-9_]*`)
+)
+
+func TestLinks(t *testing.T) {
+	for _, page := range findFiles(t, ".md") {
+		for _, link := range links(readFile(t, page)) {
+			assert.NoError(t, checkLink(t, page, link), "%s: link %s", page, link)
+		}
+	}
+}
+
+func TestCitedPagesExist(t *testing.T) {
+	for _, name := range findFiles(t, ".go", ".yml", ".yaml", ".sh", ".sql", ".proto", ".service", "Makefile") {
+		for _, match := range citationRE.FindAllStringSubmatch(readFile(t, name), -1) {
+			_, err := fs.Stat(repo, match[1])
+			assert.NoError(t, err, "%s cites a missing page", name)
+		}
+	}
+}
+
+func TestMentionedFlagsExist(t *testing.T) {
+	checkMentions(t, flagRE, "docs/reference/configuration.md")
+}
+
+func TestMentionedMetricsExist(t *testing.T) {
+	checkMentions(t, metricRE, "docs/reference/metrics.md")
+}
+
+func TestMarkdownParsing(t *testing.T) {
+	const page = "# The `a_b` flag, v1.0\n[one](a.md#b) [two\nlines](c.md \"title\") `[span](x)`\n" +
+		"```sh\n# comment [block](y)\n```\n## Notes\n## Notes\n[ref]: d.md\n"
+	assert.Equal(t, []string{"a.md#b", "c.md", "d.md"}, links(page))
+	assert.Equal(t, []string{"the-a_b-flag-v10", "notes", "notes-1"}, anchors(page))
+}
+
+// checkMentions checks that every match of re in the user documentation also occurs in a generated reference.
+func checkMentions(t *testing.T, re *regexp.Regexp, reference string) {
+	known := re.FindAllString(readFile(t, reference), -1)
+	require.NotEmpty(t, known)
+	for _, page := range findFiles(t, ".md") {
+		if page != "README.md" && !strings.HasPrefix(page, "docs/") {
+			continue
+		}
+		for _, name := range re.FindAllString(readFile(t, page), -1) {
+			if !slices.Contains(known, name) {
+				t.Errorf("%s mentions %s, which is not in %s", page, name, reference)
+			}
+		}
+	}
+}
+
+// checkLink returns an error if a relative link on page refers to a missing file or heading.
+func checkLink(t *testing.T, page, link string) error {
+	u, err := url.Parse(link)
+	if err != nil || u.IsAbs() {
+		return err
+	}
+	target := page
+	if u.Path != "" {
+		target = path.Join(path.Dir(page), u.Path)
+	}
+	if _, err := fs.Stat(repo, target); err != nil {
+		return err
+	}
+	if u.Fragment != "" && path.Ext(target) == ".md" && !slices.Contains(anchors(readFile(t, target)), u.Fragment) {
+		return fmt.Errorf("%s has no heading #%s", target, u.Fragment)
+	}
+	return nil
+}
+
+// links returns the destinations of the inline links and link definitions outside of code.
+func links(markdown string) []string {
+	prose := codeSpanRE.ReplaceAllString(codeBlockRE.ReplaceAllString(markdown, ""), "")
+	var destinations []string
+	for _, match := range linkRE.FindAllStringSubmatch(prose, -1) {
+		destinations = append(destinations, match[1]+match[2])
+	}
+	return destinations
+}
+
+// anchors returns the IDs that GitHub generates for the headings of a page.
+func anchors(markdown string) []string {
+	var ids []string
+	seen := map[string]int{}
+	for _, match := range headingRE.FindAllStringSubmatch(codeBlockRE.ReplaceAllString(markdown, ""), -1) {
+		id := strings.ReplaceAll(punctuationRE.ReplaceAllString(strings.ToLower(match[1]), ""), " ", "-")
+		if seen[id]++; seen[id] > 1 {
+			id = fmt.Sprintf("%s-%d", id, seen[id]-1)
+		}
+		ids = append(ids, id)
+	}
+	return ids
+}
+
+// findFiles returns the files whose names end in one of the suffixes, relative to the repository root. It skips .git
+// and the directories that .gitignore lists in the form /dir/.
+func findFiles(t *testing.T, suffixes ...string) []string {
+	ignored := append(strings.Fields(readFile(t, ".gitignore")), "/.git/")
+	var names []string
+	err := fs.WalkDir(repo, ".", func(name string, d fs.DirEntry, err error) error {
+		if err != nil {
+			return err
+		}
+		if d.IsDir() && slices.Contains(ignored, "/"+name+"/") {
+			return fs.SkipDir
+		}
+		if d.Type().IsRegular() && slices.ContainsFunc(suffixes, func(s string) bool { return strings.HasSuffix(name, s) }) {
+			names = append(names, name)
+		}
+		return nil
+	})
+	require.NoError(t, err)
+	require.NotEmpty(t, names)
+	return names
+}
+
+func readFile(t *testing.T, name string) string {
+	t.Helper()
+	content, err := fs.ReadFile(repo, name)
+	require.NoError(t, err)
+	return string(content)
+}
