@@ -36,7 +36,7 @@ func TestAccuracyPage(t *testing.T) {
 	if testing.Short() {
 		t.Skip("it takes half a minute of CPU")
 	}
-	questions, err := os.ReadFile("testdata/questions.txt")
+	questions, err := os.ReadFile("testdata/accuracy.txt")
 	if err != nil {
 		t.Fatal(err)
 	}
