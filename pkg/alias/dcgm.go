@@ -2,11 +2,11 @@ package alias
 
 import "github.com/prometheus/prometheus/model/labels"
 
-// Labels are labels that dcgm-exporter has renamed on all its series, one of them with the metrics: the old name, and
-// the new one. Under both names they are the same.
+// RenamedLabels lists the labels that dcgm-exporter has renamed on all of its series, as {old, new} pairs. Either name
+// identifies the same series.
 var RenamedLabels = [][2]string{{"Hostname", "hostname"}, {"DCGM_FI_DRIVER_VERSION", "DCGM_FI_SYSTEM_DRIVER_VERSION"}}
 
-// Rename gives labels their new names.
+// NormalizeLabels replaces the old names in RenamedLabels with the new ones.
 func NormalizeLabels(ls labels.Labels) labels.Labels {
 	b := labels.NewBuilder(ls)
 	for _, names := range RenamedLabels {
@@ -17,12 +17,12 @@ func NormalizeLabels(ls labels.Labels) labels.Labels {
 	return b.Labels()
 }
 
-// Identity returns what series have in common that are one but for the name of the metric: the labels without it.
+// SeriesKey returns a key that is equal for series that differ only in their metric name and in RenamedLabels.
 func SeriesKey(ls labels.Labels) string {
 	return string(NormalizeLabels(labels.NewBuilder(ls).Del(labels.MetricName).Labels()).Bytes(nil))
 }
 
-// DCGM returns the metrics that dcgm-exporter renamed with version 4.9, and what 1.x called them.
+// DCGM returns the aliases for the metrics that dcgm-exporter renamed in version 4.9, and for their names in 1.x.
 func DCGM() []Pair {
 	const dev, prof = "DCGM_FI_DEV_", "DCGM_FI_PROF_"
 	return []Pair{

@@ -10,93 +10,96 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 )
 
-// pause is the longest time, in ms, between two samples of a name that goes on: as long as Prometheus takes the last
-// sample of a series for its value.
-const pause = int64(5 * time.Minute / time.Millisecond)
+// maxGap is the gap between samples, in milliseconds, at which a source is considered to have ended. It equals
+// Prometheus' default lookback delta.
+const maxGap = int64(5 * time.Minute / time.Millisecond)
 
-// Around returns the time that has to be read, in Unix ms, so that what is shown of [mint, maxt] is the same in every
-// query.
+// ReadRange returns the range to read, in Unix milliseconds, so that the result of Merge within [mint, maxt] does not
+// depend on the query range.
 func ReadRange(mint, maxt int64) (from, to int64) {
-	mint, maxt = max(mint, math.MinInt64/2), min(maxt, math.MaxInt64/2) // a query may be for any time
-	return mint - pause, maxt + pause
+	mint, maxt = max(mint, math.MinInt64/2), min(maxt, math.MaxInt64/2) // Avoid overflow.
+	return mint - maxGap, maxt + maxGap
 }
 
-// Named is what is stored of a series under one name.
+// Source holds the samples of a series under one metric name.
 type Source struct {
 	Alias
-	// Samples gives iterators over the samples, in the order of time, and the same ones each time.
+	// Samples must yield the same samples, in timestamp order, on every iteration.
 	Samples chunkenc.Iterable
 }
 
-// Merge iterates over one series of which there are samples under several names. At each time the first name counts
-// that goes on: it has a value then, or the values before and after are less than five minutes apart. If none does, the
-// stale marker of any of them counts. Up to now, in Unix ms, the next sample of a name may still come. it is an
-// iterator that this function gave before, for re-use, or nil.
-func Merge(it chunkenc.Iterator, all []Source, now int64) chunkenc.Iterator {
-	m, ok := it.(*merged)
+// Merge returns an iterator that combines the sources, given in order of precedence, into one series. Float values are
+// multiplied by their source's factor.
+//
+// At each timestamp, the first active source wins. A source is active if it has a value at that timestamp, or if its
+// surrounding values are less than five minutes apart. A stale marker is emitted only if no source is active. now, in
+// Unix milliseconds, is the earliest time at which a source's next sample may still arrive.
+//
+// If it was returned by an earlier call, it is reused.
+func Merge(it chunkenc.Iterator, sources []Source, now int64) chunkenc.Iterator {
+	m, ok := it.(*mergeIterator)
 	if !ok {
-		m = &merged{}
+		m = &mergeIterator{}
 	}
-	m.names = slices.Grow(m.names[:0], len(all))[:len(all)]
-	for i, of := range all {
-		n := &m.names[i]
-		*n = name{Source: of, it: of.Samples.Iterator(n.it), now: now}
-		n.take(n.it.Next())
+	m.sources = slices.Grow(m.sources[:0], len(sources))[:len(sources)]
+	for i, src := range sources {
+		c := &m.sources[i]
+		*c = cursor{Source: src, it: src.Samples.Iterator(c.it), now: now}
+		c.load(c.it.Next())
 	}
-	m.t, m.kind, m.shown = math.MinInt64, chunkenc.ValNone, nil
+	m.t, m.typ, m.cur = math.MinInt64, chunkenc.ValNone, nil
 	return m
 }
 
-// merged is a chunkenc.Iterator over the samples that count.
-type merged struct {
-	names []name // the first one counts most
-	shown *name  // has the current sample
-	t     int64  // its time
-	kind  chunkenc.ValueType
-	apart bool // the sample before was of another name, or is not known
+type mergeIterator struct {
+	sources  []cursor // In order of precedence.
+	cur      *cursor  // Source of the current sample.
+	t        int64
+	typ      chunkenc.ValueType
+	switched bool // The previous sample is unknown or from another source, so counter reset hints are invalid.
 }
 
 // Next implements chunkenc.Iterator.
-func (m *merged) Next() chunkenc.ValueType {
-	m.apart = false
+func (m *mergeIterator) Next() chunkenc.ValueType {
+	m.switched = false
 	return m.next()
 }
 
-func (m *merged) next() chunkenc.ValueType {
+func (m *mergeIterator) next() chunkenc.ValueType {
 	for {
 		t := int64(math.MaxInt64)
-		for i := range m.names {
-			n := &m.names[i]
-			if n.kind != chunkenc.ValNone && n.t <= m.t {
-				n.next()
+		for i := range m.sources {
+			c := &m.sources[i]
+			if c.typ != chunkenc.ValNone && c.t <= m.t {
+				c.next()
 			}
-			if n.kind != chunkenc.ValNone {
-				t = min(t, n.t)
+			if c.typ != chunkenc.ValNone {
+				t = min(t, c.t)
 			}
 		}
 		if t == math.MaxInt64 {
-			m.kind = chunkenc.ValNone
-			return m.kind
+			m.typ = chunkenc.ValNone
+			return m.typ
 		}
 		m.t = t
-		if n := m.counting(); n != nil {
-			m.apart = m.apart || n != m.shown
-			m.shown, m.kind = n, n.kind
-			return m.kind
+		if c := m.pick(); c != nil {
+			m.switched = m.switched || c != m.cur
+			m.cur, m.typ = c, c.typ
+			return m.typ
 		}
 	}
 }
 
-// counting returns the name whose sample at m.t counts, nil if none does.
-func (m *merged) counting() (marker *name) {
-	for i := range m.names {
-		n := &m.names[i]
-		switch here := n.kind != chunkenc.ValNone && n.t == m.t; {
-		case here && !n.stale:
-			return n
-		case here && marker == nil:
-			marker = n
-		case !here && n.goesOn():
+// pick returns the source whose sample at m.t is emitted, or nil if all samples at m.t are suppressed.
+func (m *mergeIterator) pick() (marker *cursor) {
+	for i := range m.sources {
+		c := &m.sources[i]
+		switch atT := c.typ != chunkenc.ValNone && c.t == m.t; {
+		case atT && !c.stale:
+			return c
+		case atT && marker == nil:
+			marker = c
+		case !atT && c.active():
 			return nil
 		}
 	}
@@ -104,122 +107,122 @@ func (m *merged) counting() (marker *name) {
 }
 
 // Seek implements chunkenc.Iterator.
-func (m *merged) Seek(t int64) chunkenc.ValueType {
-	if m.kind != chunkenc.ValNone && m.t >= t {
-		return m.kind
+func (m *mergeIterator) Seek(t int64) chunkenc.ValueType {
+	if m.typ != chunkenc.ValNone && m.t >= t {
+		return m.typ
 	}
-	for i := range m.names {
-		m.names[i].seek(t)
+	for i := range m.sources {
+		m.sources[i].seek(t)
 	}
 	if t > m.t {
 		m.t = t - 1
 	}
-	m.apart = true
+	m.switched = true
 	return m.next()
 }
 
 // At implements chunkenc.Iterator.
-func (m *merged) At() (int64, float64) { return m.t, Multiply(m.shown.v, m.shown.Factor) }
+func (m *mergeIterator) At() (int64, float64) { return m.t, Multiply(m.cur.v, m.cur.Factor) }
 
 // AtHistogram implements chunkenc.Iterator.
-func (m *merged) AtHistogram(h *histogram.Histogram) (int64, *histogram.Histogram) {
-	t, h := m.shown.it.AtHistogram(h)
-	if m.apart && h.CounterResetHint != histogram.GaugeType {
+func (m *mergeIterator) AtHistogram(h *histogram.Histogram) (int64, *histogram.Histogram) {
+	t, h := m.cur.it.AtHistogram(h)
+	if m.switched && h.CounterResetHint != histogram.GaugeType {
 		h.CounterResetHint = histogram.UnknownCounterReset
 	}
 	return t, h
 }
 
 // AtFloatHistogram implements chunkenc.Iterator.
-func (m *merged) AtFloatHistogram(h *histogram.FloatHistogram) (int64, *histogram.FloatHistogram) {
-	t, h := m.shown.it.AtFloatHistogram(h)
-	if m.apart && h.CounterResetHint != histogram.GaugeType {
+func (m *mergeIterator) AtFloatHistogram(h *histogram.FloatHistogram) (int64, *histogram.FloatHistogram) {
+	t, h := m.cur.it.AtFloatHistogram(h)
+	if m.switched && h.CounterResetHint != histogram.GaugeType {
 		h.CounterResetHint = histogram.UnknownCounterReset
 	}
 	return t, h
 }
 
 // AtT implements chunkenc.Iterator.
-func (m *merged) AtT() int64 { return m.t }
+func (m *mergeIterator) AtT() int64 { return m.t }
 
 // AtST implements chunkenc.Iterator.
-func (m *merged) AtST() int64 { return m.shown.it.AtST() }
+func (m *mergeIterator) AtST() int64 { return m.cur.it.AtST() }
 
 // Err implements chunkenc.Iterator.
-func (m *merged) Err() error {
-	for i := range m.names {
-		n := &m.names[i]
-		if err := n.it.Err(); err != nil {
+func (m *mergeIterator) Err() error {
+	for i := range m.sources {
+		c := &m.sources[i]
+		if err := c.it.Err(); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// name stands at a sample under one name.
-type name struct {
+// cursor is a position in the samples of one source.
+type cursor struct {
 	Source
 	it  chunkenc.Iterator
 	now int64
 
-	kind  chunkenc.ValueType // ValNone after the last sample
+	typ   chunkenc.ValueType // ValNone after the last sample.
 	t     int64
-	v     float64 // as it is stored, if it is a float
-	stale bool    // it is a stale marker
+	v     float64 // Unscaled value of a float sample.
+	stale bool
 
-	before int64 // time of the sample before
-	lives  bool  // there is one, and it is no stale marker
+	prevT   int64 // Timestamp of the previous sample.
+	hasPrev bool  // The previous sample exists and is not a stale marker.
 }
 
-func (n *name) next() {
-	n.before, n.lives = n.t, !n.stale
-	n.take(n.it.Next())
+func (c *cursor) next() {
+	c.prevT, c.hasPrev = c.t, !c.stale
+	c.load(c.it.Next())
 }
 
-// seek goes to the first sample at t or later. A sample that is a pause before does not matter there.
-func (n *name) seek(t int64) {
-	if n.kind != chunkenc.ValNone && n.t < t-pause {
-		n.lives = false
-		n.take(n.it.Seek(t - pause))
+// seek advances to the first sample at or after t. It steps through the last maxGap before t to keep prevT accurate.
+func (c *cursor) seek(t int64) {
+	if c.typ != chunkenc.ValNone && c.t < t-maxGap {
+		c.hasPrev = false
+		c.load(c.it.Seek(t - maxGap))
 	}
-	for n.kind != chunkenc.ValNone && n.t < t {
-		n.next()
+	for c.typ != chunkenc.ValNone && c.t < t {
+		c.next()
 	}
 }
 
-func (n *name) take(kind chunkenc.ValueType) {
-	n.kind, n.stale = kind, false
-	switch kind {
+func (c *cursor) load(typ chunkenc.ValueType) {
+	c.typ, c.stale = typ, false
+	switch typ {
 	case chunkenc.ValNone:
 	case chunkenc.ValFloat:
-		n.t, n.v = n.it.At()
-		n.stale = value.IsStaleNaN(n.v)
+		c.t, c.v = c.it.At()
+		c.stale = value.IsStaleNaN(c.v)
 	default:
 		var h *histogram.FloatHistogram
-		n.t, h = n.it.AtFloatHistogram(nil)
-		n.stale = value.IsStaleNaN(h.Sum)
+		c.t, h = c.it.AtFloatHistogram(nil)
+		c.stale = value.IsStaleNaN(h.Sum)
 	}
 }
 
-// goesOn tells whether the name has samples around the time between the one before and the next.
-func (n *name) goesOn() bool {
-	next := n.t
-	if n.kind == chunkenc.ValNone {
-		next = n.now
+// active reports whether the source continues between its previous and its current sample.
+func (c *cursor) active() bool {
+	next := c.t
+	if c.typ == chunkenc.ValNone {
+		next = c.now
 	}
-	return n.lives && !n.stale && next-n.before < pause
+	return c.hasPrev && !c.stale && next-c.prevT < maxGap
 }
 
-// Multiply returns a value in another unit, as near to the decimal number as can be: in floats, 57 * 0.01 is not 0.57,
-// and 0.57 * 100 is not 57.
+// Multiply returns v*factor, as close to the exact decimal result as possible. With plain floating-point
+// multiplication, 57 * 0.01 is not 0.57 and 0.57 * 100 is not 57.
 func Multiply(v, factor float64) float64 {
-	switch whole := math.Round(v * factor); {
-	case factor == 1 || math.IsNaN(v): // whose bits mean something
+	switch rounded := math.Round(v * factor); {
+	case factor == 1 || math.IsNaN(v): // Preserve the bits of stale markers.
 		return v
 	case factor < 1:
 		return v / (1 / factor)
-	case whole/factor == v:
-		return whole
+	case rounded/factor == v:
+		return rounded
 	}
 	return v * factor
 }

@@ -1,6 +1,6 @@
-// Package lineage knows which metrics are the same under several names, and makes one series of what a GPU has under
-// each of them. Exporters rename metrics, and change their units with it: see docs/names.md for the rules. Nothing here
-// does I/O or reads a clock.
+// Package alias merges the series of a metric that has been stored under several names, possibly in different units,
+// because its exporter renamed it. See docs/design/deduplication.md for the rules. The package performs no I/O and does
+// not read the clock.
 package alias
 
 import (
@@ -17,100 +17,100 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Pair says that two names mean the same: a value under Name is Factor times that under Other.
+// Pair declares that two names refer to the same metric. A value under Name is Factor times the value under Alias.
 type Pair struct {
 	Name, Alias string
-	Factor      float64 // 0: they do not mean the same, whatever a pair before says
+	Factor      float64 // Zero cancels an earlier pair with the same names.
 }
 
-// Other is another name of a metric.
+// Alias is another name of a metric.
 type Alias struct {
 	Name   string
-	Factor float64 // a value under this name times Factor is one in the unit of the name that was asked for
+	Factor float64 // Converts a value under Name to the unit of the queried metric.
 }
 
-// Table knows the other names of metrics. It does not change.
-type Table struct{ of map[string][]Alias }
+// Table maps metric names to their aliases. It is immutable, and a nil Table is empty.
+type Table struct{ aliases map[string][]Alias }
 
-// NewTable makes a table. Where two pairs have the same names, the last one counts.
+// NewTable returns the transitive closure of pairs. If two pairs have the same names, the later one wins.
 func NewTable(pairs []Pair) *Table {
-	next := map[string][]Alias{}
+	edges := map[string][]Alias{}
 	for i, p := range pairs {
-		again := slices.ContainsFunc(pairs[i+1:], func(q Pair) bool {
+		overridden := slices.ContainsFunc(pairs[i+1:], func(q Pair) bool {
 			return q.Name == p.Name && q.Alias == p.Alias || q.Name == p.Alias && q.Alias == p.Name
 		})
-		if again || p.Factor == 0 {
+		if overridden || p.Factor == 0 {
 			continue
 		}
-		next[p.Name] = append(next[p.Name], Alias{Name: p.Alias, Factor: p.Factor})
-		next[p.Alias] = append(next[p.Alias], Alias{Name: p.Name, Factor: 1 / p.Factor})
+		edges[p.Name] = append(edges[p.Name], Alias{Name: p.Alias, Factor: p.Factor})
+		edges[p.Alias] = append(edges[p.Alias], Alias{Name: p.Name, Factor: 1 / p.Factor})
 	}
 	t := &Table{map[string][]Alias{}}
-	for name := range next {
-		t.of[name] = reached(name, next)
+	for name := range edges {
+		t.aliases[name] = reachable(name, edges)
 	}
 	return t
 }
 
-// reached returns all names that a name leads to, the nearest first.
-func reached(name string, next map[string][]Alias) []Alias {
-	all := []Alias{{Name: name, Factor: 1}}
-	for i := 0; i < len(all); i++ {
-		for _, o := range next[all[i].Name] {
-			if !slices.ContainsFunc(all, func(known Alias) bool { return known.Name == o.Name }) {
-				o.Factor *= all[i].Factor
-				all = append(all, o)
+// reachable returns the direct and indirect aliases of name, in breadth-first order.
+func reachable(name string, edges map[string][]Alias) []Alias {
+	queue := []Alias{{Name: name, Factor: 1}}
+	for i := 0; i < len(queue); i++ {
+		for _, o := range edges[queue[i].Name] {
+			if !slices.ContainsFunc(queue, func(known Alias) bool { return known.Name == o.Name }) {
+				o.Factor *= queue[i].Factor
+				queue = append(queue, o)
 			}
 		}
 	}
-	return all[1:]
+	return queue[1:]
 }
 
-// Others returns the other names of a metric, those first that count before the rest. The caller must not change them.
+// Aliases returns the aliases of metric in order of precedence. The caller must not modify the result.
 func (t *Table) Aliases(metric string) []Alias {
 	if t == nil {
 		return nil
 	}
-	return t.of[metric]
+	return t.aliases[metric]
 }
 
-// Parse reads pairs as flags have them: dcgm stands for those of dcgm-exporter, and new=old*1e6 says that a value under
-// new is 1e6 times that under old.
-func Parse(texts []string) (pairs []Pair, err error) {
-	for _, text := range texts {
-		if text == "dcgm" {
+// Parse parses flag values. "dcgm" expands to the pairs of DCGM, and "new=old*1e6" declares that a value under new is
+// 1e6 times the value under old. The factor is optional.
+func Parse(specs []string) (pairs []Pair, err error) {
+	for _, spec := range specs {
+		if spec == "dcgm" {
 			pairs = append(pairs, DCGM()...)
 			continue
 		}
-		name, rest, ok := strings.Cut(text, "=")
-		other, number, scaled := strings.Cut(rest, "*")
-		p := Pair{Name: strings.TrimSpace(name), Alias: strings.TrimSpace(other), Factor: 1}
+		name, rest, ok := strings.Cut(spec, "=")
+		alias, factor, scaled := strings.Cut(rest, "*")
+		p := Pair{Name: strings.TrimSpace(name), Alias: strings.TrimSpace(alias), Factor: 1}
 		if scaled {
-			p.Factor, err = strconv.ParseFloat(strings.TrimSpace(number), 64)
+			p.Factor, err = strconv.ParseFloat(strings.TrimSpace(factor), 64)
 		}
-		two := ok && p.Name != "" && p.Alias != "" && p.Name != p.Alias
-		if !two || err != nil || !(p.Factor >= 0 && p.Factor <= math.MaxFloat64) {
+		validNames := ok && p.Name != "" && p.Alias != "" && p.Name != p.Alias
+		if !validNames || err != nil || !(p.Factor >= 0 && p.Factor <= math.MaxFloat64) {
 			return nil, series.Errorf(series.Invalid,
-				"%q names no renamed metric: write new=old, or new=old*1000 if its unit has changed, too", text)
+				"invalid metric alias %q: expected new=old, or new=old*factor if the unit has changed", spec)
 		}
 		pairs = append(pairs, p)
 	}
 	return pairs, nil
 }
 
-// Matchers returns matchers of a series for all of these names of its metric.
-func Matchers(of []*labels.Matcher, names []string) []*labels.Matcher {
+// Matchers returns a copy of matchers in which the metric name matchers are replaced by one that matches any of names.
+func Matchers(matchers []*labels.Matcher, names []string) []*labels.Matcher {
 	quoted := make([]string, len(names))
 	for i, name := range names {
 		quoted[i] = regexp.QuoteMeta(name)
 	}
 	isName := func(m *labels.Matcher) bool { return m.Name == labels.MetricName }
-	all := slices.DeleteFunc(slices.Clone(of), isName)
-	return append(all, labels.MustNewMatcher(labels.MatchRegexp, labels.MetricName, strings.Join(quoted, "|")))
+	out := slices.DeleteFunc(slices.Clone(matchers), isName)
+	return append(out, labels.MustNewMatcher(labels.MatchRegexp, labels.MetricName, strings.Join(quoted, "|")))
 }
 
-// Note tells who asked for a metric that samples of another name are shown, too.
-func Annotation(metric, other string) error {
-	return fmt.Errorf("%w: %s has been renamed: samples of %s are shown, too, in its unit",
-		annotations.PromQLInfo, metric, other)
+// Annotation returns the info annotation for a query of metric whose result includes samples of alias.
+func Annotation(metric, alias string) error {
+	return fmt.Errorf("%w: metric %s includes samples of its alias %s, converted to the same unit",
+		annotations.PromQLInfo, metric, alias)
 }

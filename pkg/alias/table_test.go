@@ -10,17 +10,16 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-func table(t *testing.T, texts ...string) *alias.Table {
+func table(t *testing.T, specs ...string) *alias.Table {
 	t.Helper()
-	pairs, err := alias.Parse(texts)
+	pairs, err := alias.Parse(specs)
 	require.NoError(t, err)
 	return alias.NewTable(pairs)
 }
 
-// factor returns by what a value under other is to be multiplied where name was asked for, NaN if they are not the
-// same.
-func factor(of *alias.Table, name, other string) float64 {
-	for _, o := range of.Aliases(name) {
+// factor returns the factor that converts other to the unit of name, or NaN if it is not an alias of name.
+func factor(tab *alias.Table, name, other string) float64 {
+	for _, o := range tab.Aliases(name) {
 		if o.Name == other {
 			return o.Factor
 		}
@@ -28,10 +27,10 @@ func factor(of *alias.Table, name, other string) float64 {
 	return math.NaN()
 }
 
-// These are all that dcgm-exporter 4.9 has renamed, with old values and new ones.
-func TestNamesOfDCGM(t *testing.T) {
+// The cases cover every metric that dcgm-exporter 4.9 renamed.
+func TestDCGMAliases(t *testing.T) {
 	const dev, prof = "DCGM_FI_DEV_", "DCGM_FI_PROF_"
-	of := table(t, "dcgm")
+	tab := table(t, "dcgm")
 	for _, c := range []struct {
 		old, renamed  string
 		before, after float64
@@ -65,26 +64,26 @@ func TestNamesOfDCGM(t *testing.T) {
 		{"dcgm_gpu_utilization", dev + "GPU_UTIL_RATIO", 50, .5},
 		{"dcgm_total_energy_consumption", dev + "GPU_ENERGY_JOULES_TOTAL", 22_000_000, 22_000},
 	} {
-		require.InEpsilon(t, c.after, c.before*factor(of, c.renamed, c.old), 1e-15, "%s as %s", c.old, c.renamed)
-		require.InEpsilon(t, c.before, c.after*factor(of, c.old, c.renamed), 1e-15, "%s as %s", c.renamed, c.old)
+		require.InEpsilon(t, c.after, c.before*factor(tab, c.renamed, c.old), 1e-15, "%s as %s", c.old, c.renamed)
+		require.InEpsilon(t, c.before, c.after*factor(tab, c.old, c.renamed), 1e-15, "%s as %s", c.renamed, c.old)
 	}
-	require.Empty(t, of.Aliases("up"))
-	require.Empty(t, of.Aliases(dev+"FB_TOTAL"))
+	require.Empty(t, tab.Aliases("up"))
+	require.Empty(t, tab.Aliases(dev+"FB_TOTAL"))
 }
 
-func TestUsersChangeTheTable(t *testing.T) {
-	of := table(t, "dcgm", "node_temp_kelvin=node_temp", "a_bytes=a_kb*1024",
+func TestCustomAliases(t *testing.T) {
+	tab := table(t, "dcgm", "node_temp_kelvin=node_temp", "a_bytes=a_kb*1024",
 		"DCGM_FI_DEV_GPU_UTIL=DCGM_FI_DEV_GPU_UTIL_RATIO*1", "DCGM_FI_DEV_XID_ERROR=DCGM_FI_DEV_XID_ERRORS*0")
-	require.EqualValues(t, 1, factor(of, "node_temp", "node_temp_kelvin"))
-	require.EqualValues(t, 1024, factor(of, "a_bytes", "a_kb"))
-	require.EqualValues(t, 1./1024, factor(of, "a_kb", "a_bytes"))
-	require.EqualValues(t, 1, factor(of, "DCGM_FI_DEV_GPU_UTIL_RATIO", "DCGM_FI_DEV_GPU_UTIL"))
-	require.Empty(t, of.Aliases("DCGM_FI_DEV_XID_ERROR"))
+	require.EqualValues(t, 1, factor(tab, "node_temp", "node_temp_kelvin"))
+	require.EqualValues(t, 1024, factor(tab, "a_bytes", "a_kb"))
+	require.EqualValues(t, 1./1024, factor(tab, "a_kb", "a_bytes"))
+	require.EqualValues(t, 1, factor(tab, "DCGM_FI_DEV_GPU_UTIL_RATIO", "DCGM_FI_DEV_GPU_UTIL"))
+	require.Empty(t, tab.Aliases("DCGM_FI_DEV_XID_ERROR"))
 	require.Empty(t, table(t).Aliases("DCGM_FI_DEV_GPU_TEMP"))
 
 	for _, text := range []string{"", "a", "a=", "=a", "a=a", "a=b*", "a=b*x", "a=b*-1", "a=b*inf", "a=b*NaN", "DCGM"} {
 		_, err := alias.Parse([]string{text})
-		require.ErrorContains(t, err, "names no renamed metric", text)
+		require.ErrorContains(t, err, "invalid metric alias", text)
 		require.Equal(t, series.Invalid, series.KindOf(err))
 	}
 }

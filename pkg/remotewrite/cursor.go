@@ -9,69 +9,60 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Limits bounds what scanning one request may take, whatever its bytes are.
+// Limits bounds the resources used to decode one request. All sizes are in bytes.
 type Limits struct {
-	// Run bounds the label bytes put together for one series of a 2.0 request.
-	// Gathering stops with the label that passes the bound, so that Run must be at
-	// least the size of the largest label set that is acceptable.
+	// Run limits the label run built for one 2.0 series. Labels after the one that crosses the limit are silently
+	// omitted, so Run must be at least the size of the largest label set that the caller accepts.
 	Run int
-	// Memory bounds the bytes that samples, histograms, exemplars, metadata and
-	// gathered labels of the request take in memory.
+	// Memory limits the memory used for decoded samples, histograms, exemplars, metadata and copied labels.
 	Memory int
-	// Resolved bounds the label bytes that references of a 2.0 request resolve to,
-	// all series together: a series of ten bytes may name megabytes of symbols.
+	// Resolved limits the total size of the labels that the references in a 2.0 request resolve to. A ten-byte series
+	// can refer to megabytes of symbols.
 	Resolved int
-	// Grow, if set, is called before memory beyond what was granted so far is
-	// used, with the number of bytes; its error ends the scan and is returned.
+	// Grow, if set, is called to reserve n more bytes of memory before they are used. An error aborts decoding.
 	Grow func(n int) error
 }
 
-// growStep is what a scan asks Grow for at a time, in bytes.
+// growStep is the minimum number of bytes requested from Limits.Grow.
 const growStep = 256 << 10
 
-// Series is what a Cursor stands on. Slices point into the request or into the
-// cursor's own memory and are valid until the next call of Next.
+// Series is the current series of a Cursor. Unless noted otherwise, its slices are valid until the next call to Next.
 type Series struct {
-	// Run is the run of label fields of a 1.0 series, in the order in which they were
-	// sent: the wire form of series.LabelBytes, but not necessarily canonical. The
-	// bytes are equal where a sender repeats itself, which makes them a cache key.
-	// NextLabel reads them. Unlike the rest they stay valid until the cursor is reset.
+	// Run is the label run of a 1.0 series, in the order sent; read it with NextLabel. Senders encode a series the same
+	// way in every request, so it works as a cache key. It is valid until the cursor is reset.
 	Run []byte
-	// Expected tells that Run is what Expect announced.
+	// Expected reports whether Run equals the prediction passed to Expect.
 	Expected bool
-	// Refs are the label references of a 2.0 series: indices of the request's symbols,
-	// name and value in turn. Their number and range are not checked; Labels does
-	// that, and turns them into a run.
+	// Refs holds the alternating name and value references of a 2.0 series. Cursor.Labels validates and resolves them.
 	Refs []uint32
 
-	// What was appended to the batch. The labels of exemplars are runs like Run, and
-	// stay valid until the cursor is reset.
+	// These ranges were appended to the batch. Exemplar labels are label runs, valid until the cursor is reset.
 	Samples    series.Range
 	Histograms series.Range
 	Exemplars  series.Range
 
-	// Metadata is what a 2.0 request says about the series. Its Family is not set.
+	// Metadata is the metadata of a 2.0 series. Its Family is not set.
 	Metadata Metadata
 
-	// BadHistograms counts histograms that were not appended as they cannot be
-	// represented, HistogramFault says why for the first of them.
+	// BadHistograms counts the histograms that were skipped because they cannot be represented. HistogramError
+	// describes the first one.
 	BadHistograms  int
 	HistogramError string
 }
 
-// Metadata is metric metadata as it lies in a request. Nothing in it is checked.
+// Metadata is unvalidated metric metadata. Its slices point into the request body.
 type Metadata struct {
 	Family, Help, Unit []byte
 	Type               model.MetricType
 }
 
-// IsZero tells whether m says nothing.
+// IsZero reports whether m has no type, help or unit.
 func (m *Metadata) IsZero() bool {
 	return len(m.Help) == 0 && len(m.Unit) == 0 && (m.Type == "" || m.Type == model.MetricTypeUnknown)
 }
 
-// Cursor walks the series of one request, in one pass, and appends what belongs
-// to each to a batch. The zero Cursor is ready for Reset; it keeps its memory.
+// Cursor iterates over the series of one request and appends their samples, histograms and exemplars to a batch. The
+// zero value is ready for Reset, and a Cursor reuses its buffers across requests.
 //
 //	c.Reset(protocol, body, batch, limits)
 //	for c.Next() {
@@ -86,73 +77,70 @@ type Cursor struct {
 	limits   Limits
 	err      error
 
-	granted  int // bytes that Grow has allowed so far
-	spent    int // bytes taken of them
-	resolved int
+	granted  int // Bytes reserved with Limits.Grow.
+	used     int // Bytes counted against Limits.Memory.
+	resolved int // Bytes counted against Limits.Resolved.
 
 	current  Series
-	metadata []Metadata // of a 1.0 request, collected on the way
+	metadata []Metadata // 1.0 only.
 	expected Prediction
 
-	message []byte // the current series
-	symbols []span // of a 2.0 request
+	message []byte // Encoding of the current series; 2.0 only.
+	symbols []span // 2.0 only.
 	refs    []uint32
-	run     []byte // gathered labels of the current series
-	arena   []byte // gathered labels that are kept until Reset
+	run     []byte // Label run being built for the current series.
+	arena   []byte // Copied label runs that must stay valid until Reset.
 }
 
-// Guess is a run of labels in three pieces.
+// Prediction is a label run, split into the metric name label and the labels before and after it.
 type Prediction struct{ Before, Name, After []byte }
 
-// Expect announces the labels that the next series of a 1.0 request probably has.
-// Comparing them costs less than finding where labels that are not known end.
-func (c *Cursor) Expect(g Prediction) { c.expected = g }
+// Expect sets the likely labels of the next series in a 1.0 request. Comparing against a prediction is cheaper than
+// parsing the labels to find their end.
+func (c *Cursor) Expect(p Prediction) { c.expected = p }
 
-// span is a piece of the body. Half the size of a slice header: a request may
-// consist of nothing but empty symbols.
+// span is a byte range of the body. It is smaller than a slice header, which matters for a request that consists only
+// of empty symbols.
 type span struct{ off, len uint32 }
 
-// Reset begins a request. body and b must stay as they are until the batch has
-// been used up: labels are not copied.
+// Reset starts decoding the uncompressed body into b. Labels are not copied, so body must not be modified while b is in
+// use.
 func (c *Cursor) Reset(p Protocol, body []byte, b *series.Batch, limits Limits) {
-	c.forget()
+	c.Release()
 	c.protocol, c.body, c.batch, c.limits = p, body, b, limits
 	c.pos, c.err = 0, nil
-	c.granted, c.spent, c.resolved = 0, 0, 0
+	c.granted, c.used, c.resolved = 0, 0, 0
 	if p == Protocol2 {
 		c.err = c.readSymbols()
 	}
 }
 
-// Memory that a cursor keeps between requests, in bytes and in elements.
+// A Cursor does not retain buffers larger than this between requests.
 const (
-	keepBytes    = 1 << 20
-	keepElements = 1 << 16
+	maxRetainedBytes    = 1 << 20
+	maxRetainedElements = 1 << 16
 )
 
-// forget drops every pointer into the request before, and outsized memory.
-func (c *Cursor) forget() {
+// Release drops all references to the request and the batch, and frees oversized buffers.
+func (c *Cursor) Release() {
 	clear(c.metadata)
 	c.current, c.batch, c.body, c.message, c.expected = Series{}, nil, nil, nil, Prediction{}
-	c.metadata = kept(c.metadata, keepElements)
-	c.symbols = kept(c.symbols, keepElements)
-	c.refs = kept(c.refs, keepElements)
-	c.run = kept(c.run, keepBytes)
-	// Exemplars of the batch point into the arena: it may be reused only now.
-	c.arena = kept(c.arena, keepBytes)
+	c.metadata = resetSlice(c.metadata, maxRetainedElements)
+	c.symbols = resetSlice(c.symbols, maxRetainedElements)
+	c.refs = resetSlice(c.refs, maxRetainedElements)
+	c.run = resetSlice(c.run, maxRetainedBytes)
+	// The batch's exemplars point into the arena, so it cannot be reused any earlier.
+	c.arena = resetSlice(c.arena, maxRetainedBytes)
 }
 
-func kept[T any](s []T, most int) []T {
-	if cap(s) > most {
+func resetSlice[T any](s []T, maxCap int) []T {
+	if cap(s) > maxCap {
 		return nil
 	}
 	return s[:0]
 }
 
-// Release lets go of the request and the batch.
-func (c *Cursor) Release() { c.forget() }
-
-// Next moves to the next series. It returns false at the end and on an error.
+// Next advances to the next series. It returns false at the end of the request or on error.
 func (c *Cursor) Next() bool {
 	if c.err != nil {
 		return false
@@ -163,22 +151,19 @@ func (c *Cursor) Next() bool {
 	return c.nextV1()
 }
 
-// Series returns the series the cursor stands on, valid until the next Next.
+// Series returns the current series, which is valid until the next call to Next.
 func (c *Cursor) Series() *Series { return &c.current }
 
-// Labels returns the current series' run of labels, which for a 2.0 request it puts
-// together; what it returns is then valid until the next call of Next. It returns
-// false, and has set Err, where references are wrong or a limit is reached.
+// Labels returns the label run of the current series. For a 2.0 request, it resolves the references and the result is
+// valid until the next call to Next. If a reference is invalid or a limit is exceeded, it returns false and sets Err.
 func (c *Cursor) Labels() ([]byte, bool) {
-	s := &c.current
 	if c.protocol == Protocol1 {
-		return s.Run, true
+		return c.current.Run, true
 	}
-	return c.gatherRefs()
+	return c.resolveLabels()
 }
 
-// Symbol returns the symbol that a reference of a 2.0 request names, nil if there is
-// no such.
+// Symbol returns a symbol of a 2.0 request, or nil if ref is out of range.
 func (c *Cursor) Symbol(ref uint32) []byte {
 	if int(ref) >= len(c.symbols) {
 		return nil
@@ -186,26 +171,26 @@ func (c *Cursor) Symbol(ref uint32) []byte {
 	return c.symbol(ref)
 }
 
-// Metadata returns the metadata entries of a 1.0 request once Next has returned
-// false. They point into the request.
+// Metadata returns the metadata of a 1.0 request. It is complete once Next has returned false.
 func (c *Cursor) Metadata() []Metadata { return c.metadata }
 
-// Err returns what ended the scan early: an Invalid error that names the offset
-// of broken bytes, one with ErrTooLarge, or what Grow returned.
+// Err returns the error that stopped decoding, if any. It is either the error from Limits.Grow or of kind Invalid, in
+// which case it gives the offset of the malformed field or wraps ErrTooLarge.
 func (c *Cursor) Err() error { return c.err }
 
-// spend accounts for n bytes of memory about to be used.
-func (c *Cursor) spend(n int) bool {
-	c.spent += n
-	return c.spent <= c.granted || c.grow()
+// reserve accounts for n bytes that are about to be used. On failure, it sets c.err and returns false.
+func (c *Cursor) reserve(n int) bool {
+	c.used += n
+	return c.used <= c.granted || c.grow()
 }
 
 func (c *Cursor) grow() bool {
-	if c.spent > c.limits.Memory {
-		c.err = series.Errorf(series.Invalid, "scan request of %d bytes: its samples and labels take more than %d bytes: %w", len(c.body), c.limits.Memory, ErrTooLarge)
+	if c.used > c.limits.Memory {
+		c.err = series.Errorf(series.Invalid, "decode request of %d bytes: samples and labels exceed %d bytes: %w",
+			len(c.body), c.limits.Memory, ErrTooLarge)
 		return false
 	}
-	n := max(growStep, c.spent-c.granted)
+	n := max(growStep, c.used-c.granted)
 	if c.limits.Grow != nil {
 		if err := c.limits.Grow(n); err != nil {
 			c.err = err
@@ -216,20 +201,19 @@ func (c *Cursor) grow() bool {
 	return true
 }
 
-// fail ends the scan with what is wrong at b[i:], b being a part of the body.
+// fail records a decoding error at b[i], where b is a subslice of the body. It always returns false.
 func (c *Cursor) fail(b []byte, i int, err error) bool {
-	if c.err == nil { // else a limit was reached on the way, which says more
-		c.err = series.Errorf(series.Invalid, "scan remote write %d.0 request of %d bytes: at byte %d: %w",
+	if c.err == nil { // Keep an earlier limit error, which is more specific.
+		c.err = series.Errorf(series.Invalid, "decode remote write %d.0 request of %d bytes: at byte %d: %w",
 			c.protocol, len(c.body), c.offset(b)+i, err)
 	}
 	return false
 }
 
-// offset returns where b begins in the body, told from its capacity.
+// offset returns the offset of the subslice b within the body.
 func (c *Cursor) offset(b []byte) int { return cap(c.body) - cap(b) }
 
-// begin empties the current series.
-func (c *Cursor) begin() {
+func (c *Cursor) beginSeries() {
 	b := c.batch
 	s := &c.current
 	s.Run, s.Expected, s.Refs = nil, false, nil
@@ -241,8 +225,7 @@ func (c *Cursor) begin() {
 	c.run = c.run[:0]
 }
 
-// end closes the ranges of the current series.
-func (c *Cursor) end() {
+func (c *Cursor) endSeries() {
 	b := c.batch
 	s := &c.current
 	s.Samples.To = uint32(len(b.Samples))
@@ -252,7 +235,7 @@ func (c *Cursor) end() {
 
 func emptyRange(at int) series.Range { return series.Range{From: uint32(at), To: uint32(at)} }
 
-// Sizes that spend accounts with.
+// Sizes for memory accounting.
 const (
 	entryBytes    = int(unsafe.Sizeof(series.Entry{}))
 	sampleBytes   = int(unsafe.Sizeof(series.Sample{}))
@@ -262,15 +245,14 @@ const (
 	refBytes      = 4
 )
 
-// sample reads a Sample message: value 1, timestamp 2 and, in 2.0, start
-// timestamp 3.
+// sample decodes a Sample message: value (1), timestamp (2) and, in 2.0, start_timestamp (3).
 func (c *Cursor) sample(msg []byte) bool {
-	if !c.spend(sampleBytes) {
+	if !c.reserve(sampleBytes) {
 		return false
 	}
 	var s series.Sample
 	i := 0
-	// What every sender writes: 09 value, 10 timestamp.
+	// Fast path for the usual encoding: the value followed by the timestamp.
 	if len(msg) > 10 && msg[0] == 0x09 && msg[9] == 0x10 {
 		s.V, _ = fixed64(msg, 1)
 		t, j := uvarint(msg, 10)
@@ -296,7 +278,7 @@ func (c *Cursor) sample(msg []byte) bool {
 			v, next = uvarint(msg, j)
 			s.ST = int64(v)
 		case tag>>3 == 1 || tag>>3 == 2 || tag>>3 == 3 && c.protocol == Protocol2:
-			return c.fail(msg, i, wrongType("of a sample", tag))
+			return c.fail(msg, i, wireTypeError("Sample", tag))
 		default:
 			if next = c.skip(msg, i, j, tag); next < 0 {
 				return false
@@ -311,8 +293,7 @@ func (c *Cursor) sample(msg []byte) bool {
 	return true
 }
 
-// skip skips an unknown field with its tag at b[i:j]; it is negative once c has
-// failed.
+// skip skips an unknown field whose tag is at b[i:j]. It returns the index after the field, or -1 on error.
 func (c *Cursor) skip(b []byte, i, j int, tag uint64) int {
 	if err := checkTag(tag); err != nil {
 		c.fail(b, i, err)
@@ -326,13 +307,12 @@ func (c *Cursor) skip(b []byte, i, j int, tag uint64) int {
 	return next
 }
 
-// NextLabel reads the first label of a run and returns what follows it. The end
-// is an empty run. Where a label message repeats a field the last one counts, and
-// unknown fields are skipped, as protobuf has it. An error is Invalid.
+// NextLabel returns the first label of a non-empty label run and the remaining labels. Following protobuf rules, it
+// skips unknown fields and uses the last occurrence of a repeated one. Errors are of kind Invalid.
 func NextLabel(run []byte) (name, value, rest []byte, err error) {
 	tag, i := uvarint(run, 0)
 	if i < 0 || tag != 1<<3|wireBytes {
-		return nil, nil, nil, series.Errorf(series.Invalid, "read label: the run of labels is broken")
+		return nil, nil, nil, series.Errorf(series.Invalid, "read label: invalid field tag")
 	}
 	msg, next := bytesField(run, i)
 	if next < 0 {
@@ -350,7 +330,7 @@ func NextLabel(run []byte) (name, value, rest []byte, err error) {
 		case tag == 2<<3|wireBytes:
 			value, next = bytesField(msg, j)
 		case tag>>3 == 1 || tag>>3 == 2:
-			return nil, nil, nil, labelError(i, wrongType("of a label", tag))
+			return nil, nil, nil, labelError(i, wireTypeError("Label", tag))
 		default:
 			if err := checkTag(tag); err != nil {
 				return nil, nil, nil, labelError(i, err)
@@ -368,16 +348,16 @@ func NextLabel(run []byte) (name, value, rest []byte, err error) {
 }
 
 func labelError(i int, err error) error {
-	return series.Errorf(series.Invalid, "read label: at byte %d of it: %w", i, err)
+	return series.Errorf(series.Invalid, "read label: at byte %d: %w", i, err)
 }
 
-// metricTypes maps the wire's enumeration, the same in both versions.
+// metricTypes is indexed by the protobuf enum value, which is the same in both protocol versions.
 var metricTypes = [...]model.MetricType{
 	model.MetricTypeUnknown, model.MetricTypeCounter, model.MetricTypeGauge, model.MetricTypeHistogram,
 	model.MetricTypeGaugeHistogram, model.MetricTypeSummary, model.MetricTypeInfo, model.MetricTypeStateset,
 }
 
-// metricType returns the type for a wire value; types of the future are unknown.
+// metricType converts a protobuf enum value. Unrecognized values map to MetricTypeUnknown.
 func metricType(v uint64) model.MetricType {
 	if n := int32(v); n >= 0 && int(n) < len(metricTypes) {
 		return metricTypes[n]
@@ -385,7 +365,7 @@ func metricType(v uint64) model.MetricType {
 	return model.MetricTypeUnknown
 }
 
-// errVersion is what scanning with the wrong version comes to.
-func errVersion(tag uint64, is string) error {
-	return fmt.Errorf("field %d belongs to %s, which is not what the Content-Type says", tag>>3, is)
+// versionError returns the error for a field that exists only in the other protocol version.
+func versionError(tag uint64, version string) error {
+	return fmt.Errorf("field %d belongs to %s, which does not match the Content-Type", tag>>3, version)
 }

@@ -1,11 +1,13 @@
 package remotewrite
 
 import (
+	"bytes"
+
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// nextV1 reads fields of a WriteRequest up to and including the next TimeSeries:
-// timeseries 1, metadata 3. Field 2 is reserved and skipped: Cortex sent it.
+// nextV1 decodes a WriteRequest up to and including the next series. The fields are timeseries (1) and metadata (3).
+// Field 2, which Cortex used, is reserved and skipped.
 func (c *Cursor) nextV1() bool {
 	b := c.body
 	for i := c.pos; i < len(b); {
@@ -28,10 +30,10 @@ func (c *Cursor) nextV1() bool {
 				return false
 			}
 		case 4<<3 | wireBytes, 5<<3 | wireBytes:
-			return c.fail(b, i, errVersion(tag, "remote write 2.0"))
+			return c.fail(b, i, versionError(tag, "remote write 2.0"))
 		default:
 			if n := tag >> 3; n == 1 || n == 3 {
-				return c.fail(b, i, wrongType("of a write request", tag))
+				return c.fail(b, i, wireTypeError("WriteRequest", tag))
 			}
 			if i = c.skip(b, i, j, tag); i < 0 {
 				return false
@@ -42,19 +44,19 @@ func (c *Cursor) nextV1() bool {
 	return false
 }
 
-// seriesV1 reads a TimeSeries: labels 1, samples 2, exemplars 3, histograms 4.
+// seriesV1 decodes a TimeSeries: labels (1), samples (2), exemplars (3) and histograms (4).
 func (c *Cursor) seriesV1(msg []byte) bool {
-	c.begin()
-	if !c.spend(entryBytes) {
+	c.beginSeries()
+	if !c.reserve(entryBytes) {
 		return false
 	}
-	i := c.expected.length(msg)
+	i := c.expected.match(msg)
 	c.current.Expected = i > 0
 	if i == 0 {
-		i = labelRun(msg)
+		i = labelRunLen(msg)
 	}
 	labels := msg[:i]
-	gathered := false
+	reassembled := false
 	for i < len(msg) {
 		tag, j := uvarint(msg, i)
 		if j < 0 {
@@ -67,66 +69,64 @@ func (c *Cursor) seriesV1(msg []byte) bool {
 			continue
 		}
 		if tag&7 != wireBytes {
-			return c.fail(msg, i, wrongType("of a series", tag))
+			return c.fail(msg, i, wireTypeError("TimeSeries", tag))
 		}
-		part, next := bytesField(msg, j)
+		data, next := bytesField(msg, j)
 		if next < 0 {
 			return c.fail(msg, j, varintError(next))
 		}
 		ok := true
 		switch tag >> 3 {
 		case 1:
-			// A label after other fields, or behind a tag that is not minimal: put
-			// the run together, in the same form.
-			if !gathered {
-				gathered = true
-				ok = c.gather(labels)
+			// The label follows another field or has a non-minimal tag, so the run must be reassembled in a copy.
+			if !reassembled {
+				reassembled = true
+				ok = c.appendRun(labels)
 			}
-			ok = ok && c.gatherLabel(part)
+			ok = ok && c.appendRunLabel(data)
 		case 2:
-			ok = c.sample(part)
+			ok = c.sample(data)
 		case 3:
-			ok = c.exemplarV1(part)
+			ok = c.exemplarV1(data)
 		case 4:
-			ok = c.histogramV1(part)
+			ok = c.histogramV1(data)
 		}
 		if !ok {
 			return false
 		}
 		i = next
 	}
-	if gathered {
+	if reassembled {
 		c.current.Expected = false
-		if labels = c.keep(c.run); labels == nil {
+		if labels = c.copyToArena(c.run); labels == nil {
 			return false
 		}
 	}
 	c.current.Run = labels
-	c.end()
+	c.endSeries()
 	return true
 }
 
-// length returns the length of the labels that msg begins with, if they are the
-// guessed ones, else 0.
-func (g *Prediction) length(msg []byte) int {
-	i := len(g.Before)
-	j := i + len(g.Name)
-	n := j + len(g.After)
+// match returns the length of the label run at the start of msg if it equals the prediction, and 0 otherwise.
+func (p *Prediction) match(msg []byte) int {
+	i := len(p.Before)
+	j := i + len(p.Name)
+	n := j + len(p.After)
 	if n == 0 || n > len(msg) || n < len(msg) && msg[n] == 1<<3|wireBytes {
 		return 0
 	}
-	if string(msg[i:j]) != string(g.Name) || string(msg[:i]) != string(g.Before) || string(msg[j:n]) != string(g.After) {
+	if !bytes.Equal(msg[i:j], p.Name) || !bytes.Equal(msg[:i], p.Before) || !bytes.Equal(msg[j:n], p.After) {
 		return 0
 	}
 	return n
 }
 
-// labelRun returns the length of the run of label fields that msg begins with. It
-// stops at anything unusual, and leaves that to the slow way.
-func labelRun(msg []byte) int {
+// labelRunLen returns the length of the label run at the start of msg. It stops at any unusual encoding and leaves it
+// to the caller's slow path.
+func labelRunLen(msg []byte) int {
 	i := 0
 	for i < len(msg) && msg[i] == 1<<3|wireBytes {
-		if i+1 < len(msg) && msg[i+1] < 0x80 { // bytesField, at hand
+		if i+1 < len(msg) && msg[i+1] < 0x80 { // Inlined bytesField for one-byte lengths.
 			next := i + 2 + int(msg[i+1])
 			if next > len(msg) {
 				return i
@@ -143,17 +143,17 @@ func labelRun(msg []byte) int {
 	return i
 }
 
-func (c *Cursor) gather(run []byte) bool {
-	if !c.spend(len(run)) {
+func (c *Cursor) appendRun(run []byte) bool {
+	if !c.reserve(len(run)) {
 		return false
 	}
 	c.run = append(c.run, run...)
 	return true
 }
 
-// keep copies gathered labels to where they stay, nil where memory does not allow it.
-func (c *Cursor) keep(run []byte) []byte {
-	if !c.spend(len(run)) {
+// copyToArena returns a copy of run that is valid until Reset, or nil if the memory limit is exceeded.
+func (c *Cursor) copyToArena(run []byte) []byte {
+	if !c.reserve(len(run)) {
 		return nil
 	}
 	start := len(c.arena)
@@ -161,8 +161,8 @@ func (c *Cursor) keep(run []byte) []byte {
 	return c.arena[start:len(c.arena):len(c.arena)]
 }
 
-func (c *Cursor) gatherLabel(msg []byte) bool {
-	if !c.spend(len(msg) + 6) {
+func (c *Cursor) appendRunLabel(msg []byte) bool {
+	if !c.reserve(len(msg) + 6) {
 		return false
 	}
 	c.run = appendHeader(c.run, 1, len(msg))
@@ -170,14 +170,14 @@ func (c *Cursor) gatherLabel(msg []byte) bool {
 	return true
 }
 
-// exemplarV1 reads an Exemplar: labels 1, value 2, timestamp 3.
+// exemplarV1 decodes an Exemplar: labels (1), value (2) and timestamp (3).
 func (c *Cursor) exemplarV1(msg []byte) bool {
-	if !c.spend(exemplarBytes) {
+	if !c.reserve(exemplarBytes) {
 		return false
 	}
 	var e series.Exemplar
 	start := len(c.arena)
-	i := labelRun(msg)
+	i := labelRunLen(msg)
 	labels := msg[:i]
 	for i < len(msg) {
 		tag, j := uvarint(msg, i)
@@ -187,17 +187,17 @@ func (c *Cursor) exemplarV1(msg []byte) bool {
 		next := j
 		switch tag {
 		case 1<<3 | wireBytes:
-			var part []byte
-			if part, next = bytesField(msg, j); next < 0 {
+			var data []byte
+			if data, next = bytesField(msg, j); next < 0 {
 				break
 			}
-			if !c.spend(len(part) + len(labels) + 6) {
+			if !c.reserve(len(data) + len(labels) + 6) {
 				return false
 			}
 			c.arena = append(c.arena, labels...)
 			labels = nil
-			c.arena = appendHeader(c.arena, 1, len(part))
-			c.arena = append(c.arena, part...)
+			c.arena = appendHeader(c.arena, 1, len(data))
+			c.arena = append(c.arena, data...)
 		case 2<<3 | wireFixed64:
 			e.V, next = fixed64(msg, j)
 		case 3<<3 | wireVarint:
@@ -206,7 +206,7 @@ func (c *Cursor) exemplarV1(msg []byte) bool {
 			e.T = int64(t)
 		default:
 			if n := tag >> 3; n >= 1 && n <= 3 {
-				return c.fail(msg, i, wrongType("of an exemplar", tag))
+				return c.fail(msg, i, wireTypeError("Exemplar", tag))
 			}
 			if next = c.skip(msg, i, j, tag); next < 0 {
 				return false
@@ -225,9 +225,9 @@ func (c *Cursor) exemplarV1(msg []byte) bool {
 	return true
 }
 
-// metadataV1 reads a MetricMetadata: type 1, family 2, help 4, unit 5.
+// metadataV1 decodes a MetricMetadata: type (1), metric_family_name (2), help (4) and unit (5).
 func (c *Cursor) metadataV1(msg []byte) bool {
-	if !c.spend(metadataBytes) {
+	if !c.reserve(metadataBytes) {
 		return false
 	}
 	m := Metadata{Type: metricTypes[0]}
@@ -250,7 +250,7 @@ func (c *Cursor) metadataV1(msg []byte) bool {
 			m.Unit, next = bytesField(msg, j)
 		default:
 			if n := tag >> 3; n == 1 || n == 2 || n == 4 || n == 5 {
-				return c.fail(msg, i, wrongType("of metadata", tag))
+				return c.fail(msg, i, wireTypeError("MetricMetadata", tag))
 			}
 			if next = c.skip(msg, i, j, tag); next < 0 {
 				return false

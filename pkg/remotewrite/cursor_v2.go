@@ -8,9 +8,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// readSymbols collects the symbols of a 2.0 Request, which may stand after the
-// series that use them: symbols 4, timeseries 5. Fields 1 to 3 are reserved so
-// that a 1.0 request is recognised here.
+// readSymbols makes a first pass over a 2.0 Request, because symbols (4) may follow the timeseries (5) that use them.
+// Fields 1 to 3 are reserved, which allows detecting a 1.0 request.
 func (c *Cursor) readSymbols() error {
 	b := c.body
 	for i := 0; i < len(b); {
@@ -24,7 +23,7 @@ func (c *Cursor) readSymbols() error {
 		case tag == 4<<3|wireBytes:
 			var s []byte
 			if s, next = bytesField(b, j); next >= 0 {
-				if !c.spend(symbolBytes) {
+				if !c.reserve(symbolBytes) {
 					return c.err
 				}
 				c.symbols = append(c.symbols, span{uint32(next - len(s)), uint32(len(s))})
@@ -32,9 +31,9 @@ func (c *Cursor) readSymbols() error {
 		case tag == 5<<3|wireBytes:
 			_, next = bytesField(b, j)
 		case tag>>3 == 4 || tag>>3 == 5:
-			c.fail(b, i, wrongType("of a request", tag))
+			c.fail(b, i, wireTypeError("Request", tag))
 		case tag>>3 >= 1 && tag>>3 <= 3:
-			c.fail(b, i, errVersion(tag, "remote write 1.0"))
+			c.fail(b, i, versionError(tag, "remote write 1.0"))
 		default:
 			next = c.skip(b, i, j, tag)
 		}
@@ -51,15 +50,14 @@ func (c *Cursor) readSymbols() error {
 	}
 	switch {
 	case len(c.symbols) == 0:
-		c.fail(b, 0, errors.New("it has no symbols, the first must be the empty string"))
+		c.fail(b, 0, errors.New("no symbols; the first symbol must be the empty string"))
 	case c.symbols[0].len != 0:
 		c.fail(b, int(c.symbols[0].off), errors.New("the first symbol is not the empty string"))
 	}
 	return c.err
 }
 
-// nextV2 reads fields of a Request up to and including the next TimeSeries. The
-// pass over the symbols has checked all of them.
+// nextV2 decodes a Request up to and including the next series. readSymbols has validated the top-level fields.
 func (c *Cursor) nextV2() bool {
 	b := c.body
 	for i := c.pos; i < len(b); {
@@ -77,11 +75,10 @@ func (c *Cursor) nextV2() bool {
 	return false
 }
 
-// seriesV2 reads a TimeSeries: labels_refs 1, samples 2, histograms 3, exemplars
-// 4, metadata 5.
+// seriesV2 decodes a TimeSeries: labels_refs (1), samples (2), histograms (3), exemplars (4) and metadata (5).
 func (c *Cursor) seriesV2(msg []byte) bool {
-	c.begin()
-	if !c.spend(entryBytes) {
+	c.beginSeries()
+	if !c.reserve(entryBytes) {
 		return false
 	}
 	c.refs = c.refs[:0]
@@ -105,24 +102,24 @@ func (c *Cursor) seriesV2(msg []byte) bool {
 			continue
 		}
 		if tag&7 != wireBytes {
-			return c.fail(msg, i, wrongType("of a series", tag))
+			return c.fail(msg, i, wireTypeError("TimeSeries", tag))
 		}
-		part, next := bytesField(msg, j)
+		data, next := bytesField(msg, j)
 		if next < 0 {
 			return c.fail(msg, j, varintError(next))
 		}
 		ok := true
 		switch n {
 		case 1:
-			ok = c.packedRefs(part)
+			ok = c.packedRefs(data)
 		case 2:
-			ok = c.sample(part)
+			ok = c.sample(data)
 		case 3:
-			ok = c.histogramV2(part)
+			ok = c.histogramV2(data)
 		case 4:
-			ok = c.exemplarV2(part)
+			ok = c.exemplarV2(data)
 		case 5:
-			ok = c.metadataV2(part, &meta)
+			ok = c.metadataV2(data, &meta)
 		}
 		if !ok {
 			return false
@@ -131,19 +128,19 @@ func (c *Cursor) seriesV2(msg []byte) bool {
 	}
 	c.message = msg
 	c.current.Refs = c.refs
-	c.end()
+	c.endSeries()
 	return c.resolveMetadata(msg, meta)
 }
 
-// gatherRefs turns the label references of the current series into a run.
-func (c *Cursor) gatherRefs() ([]byte, bool) {
+// resolveLabels builds the label run of the current series from its references.
+func (c *Cursor) resolveLabels() ([]byte, bool) {
 	if len(c.run) > 0 {
-		return c.run, true // asked for before
+		return c.run, true // Already resolved.
 	}
-	before := cap(c.run)
+	oldCap := cap(c.run)
 	var ok bool
 	c.run, ok = c.resolve(c.message, c.run, c.current.Refs, c.limits.Run)
-	return c.run, ok && c.spend(cap(c.run)-before)
+	return c.run, ok && c.reserve(cap(c.run)-oldCap)
 }
 
 func (c *Cursor) ref(msg []byte, i int) int {
@@ -153,7 +150,7 @@ func (c *Cursor) ref(msg []byte, i int) int {
 		return next
 	}
 	if len(c.refs) == cap(c.refs) {
-		if !c.spend(2 * refBytes * len(c.refs)) { // what append is about to take
+		if !c.reserve(2 * refBytes * len(c.refs)) { // The append below will grow the slice.
 			return -1
 		}
 	}
@@ -161,28 +158,28 @@ func (c *Cursor) ref(msg []byte, i int) int {
 	return next
 }
 
-func (c *Cursor) packedRefs(part []byte) bool {
-	if most := len(c.refs) + len(part); most > cap(c.refs) {
-		if !c.spend(refBytes * most) {
+func (c *Cursor) packedRefs(data []byte) bool {
+	if needed := len(c.refs) + len(data); needed > cap(c.refs) {
+		if !c.reserve(refBytes * needed) {
 			return false
 		}
-		c.refs = slices.Grow(c.refs, len(part))
+		c.refs = slices.Grow(c.refs, len(data))
 	}
 	refs := c.refs
-	for i := 0; i < len(part); {
-		if part[i] < 0x80 { // uvarint, at hand
-			refs = append(refs, uint32(part[i]))
+	for i := 0; i < len(data); {
+		if data[i] < 0x80 { // Inlined uvarint for one- and two-byte values.
+			refs = append(refs, uint32(data[i]))
 			i++
 			continue
 		}
-		if i+1 < len(part) && part[i+1] < 0x80 {
-			refs = append(refs, uint32(part[i]&0x7f)|uint32(part[i+1])<<7)
+		if i+1 < len(data) && data[i+1] < 0x80 {
+			refs = append(refs, uint32(data[i]&0x7f)|uint32(data[i+1])<<7)
 			i += 2
 			continue
 		}
-		v, next := uvarint(part, i)
+		v, next := uvarint(data, i)
 		if next < 0 {
-			return c.fail(part, i, varintError(next))
+			return c.fail(data, i, varintError(next))
 		}
 		refs = append(refs, uint32(v))
 		i = next
@@ -191,25 +188,27 @@ func (c *Cursor) packedRefs(part []byte) bool {
 	return true
 }
 
-// resolve appends the labels that refs name to dst, in the wire form of 1.0. It
-// stops appending, not checking, once dst has grown by more than most.
-func (c *Cursor) resolve(msg, dst []byte, refs []uint32, most int) ([]byte, bool) {
+// resolve appends the label run for refs to dst. Once it has appended more than limit bytes, it only validates the
+// remaining references.
+func (c *Cursor) resolve(msg, dst []byte, refs []uint32, limit int) ([]byte, bool) {
 	if len(refs)%2 != 0 {
-		return dst, c.fail(msg, 0, fmt.Errorf("%d references, labels need an even number", len(refs)))
+		return dst, c.fail(msg, 0, fmt.Errorf("odd number of label references: %d", len(refs)))
 	}
 	start := len(dst)
 	for i := 0; i+1 < len(refs); i += 2 {
 		name, value := refs[i], refs[i+1]
 		if int(max(name, value)) >= len(c.symbols) {
-			return dst, c.fail(msg, 0, fmt.Errorf("label references %d and %d, there are %d symbols", name, value, len(c.symbols)))
+			err := fmt.Errorf("label references %d and %d out of range for %d symbols", name, value, len(c.symbols))
+			return dst, c.fail(msg, 0, err)
 		}
-		if len(dst)-start > most {
+		if len(dst)-start > limit {
 			continue
 		}
 		dst = appendLabel(dst, c.symbol(name), c.symbol(value))
 	}
 	if c.resolved += len(dst) - start; c.resolved > c.limits.Resolved {
-		c.err = series.Errorf(series.Invalid, "scan request of %d bytes: its label references resolve to more than %d bytes: %w", len(c.body), c.limits.Resolved, ErrTooLarge)
+		c.err = series.Errorf(series.Invalid, "decode request of %d bytes: resolved labels exceed %d bytes: %w",
+			len(c.body), c.limits.Resolved, ErrTooLarge)
 		return dst, false
 	}
 	return dst, true
@@ -220,8 +219,7 @@ func (c *Cursor) symbol(ref uint32) []byte {
 	return c.body[s.off : s.off+s.len]
 }
 
-// appendLabel is series.AppendLabel, with a short way for the usual lengths: a
-// 2.0 series spends most of its time here.
+// appendLabel is series.AppendLabel with a fast path for short labels. It dominates the cost of decoding a 2.0 series.
 func appendLabel(dst, name, value []byte) []byte {
 	pair := len(name) + len(value) + 4
 	if pair > 127 {
@@ -237,17 +235,17 @@ func appendLabel(dst, name, value []byte) []byte {
 	return dst
 }
 
-// exemplarRun bounds the gathered labels of an exemplar. An exemplar may have 128
-// characters of labels, 512 bytes at most: what passes this bound is too long.
-const exemplarRun = 8 << 10
+// maxExemplarLabelBytes limits the label run of an exemplar. Valid exemplar labels have at most 128 characters, or 512
+// bytes, so a truncated run always fails validation.
+const maxExemplarLabelBytes = 8 << 10
 
-// exemplarV2 reads an Exemplar: labels_refs 1, value 2, timestamp 3.
+// exemplarV2 decodes an Exemplar: labels_refs (1), value (2) and timestamp (3).
 func (c *Cursor) exemplarV2(msg []byte) bool {
-	if !c.spend(exemplarBytes) {
+	if !c.reserve(exemplarBytes) {
 		return false
 	}
 	var e series.Exemplar
-	before := len(c.refs) // the series' own references, so far
+	seriesRefs := len(c.refs) // The exemplar's references are appended temporarily.
 	for i := 0; i < len(msg); {
 		tag, j := uvarint(msg, i)
 		if j < 0 {
@@ -260,8 +258,8 @@ func (c *Cursor) exemplarV2(msg []byte) bool {
 				return false
 			}
 		case 1<<3 | wireBytes:
-			var part []byte
-			if part, next = bytesField(msg, j); next >= 0 && !c.packedRefs(part) {
+			var data []byte
+			if data, next = bytesField(msg, j); next >= 0 && !c.packedRefs(data) {
 				return false
 			}
 		case 2<<3 | wireFixed64:
@@ -272,7 +270,7 @@ func (c *Cursor) exemplarV2(msg []byte) bool {
 			e.T = int64(t)
 		default:
 			if n := tag >> 3; n >= 1 && n <= 3 {
-				return c.fail(msg, i, wrongType("of an exemplar", tag))
+				return c.fail(msg, i, wireTypeError("Exemplar", tag))
 			}
 			if next = c.skip(msg, i, j, tag); next < 0 {
 				return false
@@ -285,11 +283,11 @@ func (c *Cursor) exemplarV2(msg []byte) bool {
 	}
 	start := len(c.arena)
 	var ok bool
-	if c.arena, ok = c.resolve(msg, c.arena, c.refs[before:], exemplarRun); !ok {
+	if c.arena, ok = c.resolve(msg, c.arena, c.refs[seriesRefs:], maxExemplarLabelBytes); !ok {
 		return false
 	}
-	c.refs = c.refs[:before]
-	if !c.spend(len(c.arena) - start) {
+	c.refs = c.refs[:seriesRefs]
+	if !c.reserve(len(c.arena) - start) {
 		return false
 	}
 	e.Labels = c.arena[start:len(c.arena):len(c.arena)]
@@ -302,8 +300,7 @@ type metadataRefs struct {
 	help, unit uint32
 }
 
-// metadataV2 reads a Metadata: type 1, help_ref 3, unit_ref 4. A series may carry
-// several, which protobuf merges.
+// metadataV2 decodes a Metadata into m: type (1), help_ref (3) and unit_ref (4). Protobuf merges repeated occurrences.
 func (c *Cursor) metadataV2(msg []byte, m *metadataRefs) bool {
 	for i := 0; i < len(msg); {
 		tag, j := uvarint(msg, i)
@@ -324,7 +321,7 @@ func (c *Cursor) metadataV2(msg []byte, m *metadataRefs) bool {
 			m.unit = uint32(v)
 		default:
 			if n := tag >> 3; n == 1 || n == 3 || n == 4 {
-				return c.fail(msg, i, wrongType("of metadata", tag))
+				return c.fail(msg, i, wireTypeError("Metadata", tag))
 			}
 			if next = c.skip(msg, i, j, tag); next < 0 {
 				return false
@@ -340,7 +337,8 @@ func (c *Cursor) metadataV2(msg []byte, m *metadataRefs) bool {
 
 func (c *Cursor) resolveMetadata(msg []byte, m metadataRefs) bool {
 	if int(max(m.help, m.unit)) >= len(c.symbols) {
-		return c.fail(msg, 0, fmt.Errorf("metadata references %d and %d, there are %d symbols", m.help, m.unit, len(c.symbols)))
+		err := fmt.Errorf("metadata references %d and %d out of range for %d symbols", m.help, m.unit, len(c.symbols))
+		return c.fail(msg, 0, err)
 	}
 	c.current.Metadata = Metadata{Type: metricType(m.typ), Help: c.symbol(m.help), Unit: c.symbol(m.unit)}
 	return true

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"slices"
 	"strings"
 	"testing"
 
@@ -14,20 +15,20 @@ import (
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/prompb"
 	writev2 "github.com/prometheus/prometheus/prompb/io/prometheus/write/v2"
+	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// wide are limits that no test reaches by accident.
-var wide = Limits{Run: 1 << 20, Memory: 1 << 28, Resolved: 1 << 28}
+var noLimits = Limits{Run: 1 << 20, Memory: 1 << 28, Resolved: 1 << 28}
 
-// plain is a request as plain Go values, whichever decoder made it.
-type plain struct {
-	Series   []plainSeries
+// decoded is a decoder-independent representation of a request.
+type decoded struct {
+	Series   []decodedSeries
 	Metadata []series.Metadata
 }
 
-type plainSeries struct {
+type decodedSeries struct {
 	Labels    [][2]string
 	Samples   []series.Sample
 	Hists     []string
@@ -35,24 +36,24 @@ type plainSeries struct {
 	Meta      series.Metadata
 }
 
-// scan reads a request with the cursor.
-func scan(p Protocol, body []byte, limits Limits) (plain, error) {
+// scan decodes a request with a Cursor.
+func scan(p Protocol, body []byte, limits Limits) (decoded, error) {
 	var c Cursor
 	var b series.Batch
 	c.Reset(p, body, &b, limits)
-	var out plain
+	var out decoded
 	var last []byte
 	for c.Next() {
 		s := c.Series()
-		ps := plainSeries{Meta: plainMetadata(&s.Metadata)}
+		ps := decodedSeries{Meta: copyMetadata(&s.Metadata)}
 		run, ok := c.Labels()
 		if !ok {
 			break
 		}
 		if s.Expected && string(run) != string(last) {
-			return out, fmt.Errorf("labels %q are said to be %q", run, last)
+			return out, fmt.Errorf("labels %q wrongly matched prediction %q", run, last)
 		}
-		// Announced for the next series, which has the same labels or has not.
+		// Predict that the next series has the same labels.
 		last = append(last[:0], run...)
 		c.Expect(Prediction{last[:len(run)/3], last[len(run)/3 : len(run)/2], last[len(run)/2:]})
 		var err error
@@ -76,12 +77,12 @@ func scan(p Protocol, body []byte, limits Limits) (plain, error) {
 		out.Series = append(out.Series, ps)
 	}
 	for _, m := range c.Metadata() {
-		out.Metadata = append(out.Metadata, plainMetadata(&m))
+		out.Metadata = append(out.Metadata, copyMetadata(&m))
 	}
 	return out, c.Err()
 }
 
-func plainMetadata(m *Metadata) series.Metadata {
+func copyMetadata(m *Metadata) series.Metadata {
 	out := series.Metadata{Family: string(m.Family)}
 	out.Type, out.Help, out.Unit = m.Type, string(m.Help), string(m.Unit)
 	return out
@@ -112,14 +113,14 @@ func describeExemplar(l [][2]string, v float64, t int64) string {
 }
 
 // referenceV1 reads a request with Prometheus' generated decoder.
-func referenceV1(body []byte) (plain, error) {
+func referenceV1(body []byte) (decoded, error) {
 	var req prompb.WriteRequest
 	if err := req.Unmarshal(body); err != nil {
-		return plain{}, err
+		return decoded{}, err
 	}
-	var out plain
+	var out decoded
 	for _, ts := range req.Timeseries {
-		s := plainSeries{}
+		s := decodedSeries{}
 		for _, l := range ts.Labels {
 			s.Labels = append(s.Labels, [2]string{l.Name, l.Value})
 		}
@@ -135,7 +136,8 @@ func referenceV1(body []byte) (plain, error) {
 				!float && (zf || len(h.PositiveCounts)+len(h.NegativeCounts) > 0):
 				s.Hists = append(s.Hists, "bad")
 			case float:
-				s.Hists = append(s.Hists, describeHistogram(series.Histogram{T: h.Timestamp, FH: h.ToFloatHistogram()}))
+				hist := series.Histogram{T: h.Timestamp, FH: h.ToFloatHistogram()}
+				s.Hists = append(s.Hists, describeHistogram(hist))
 			default:
 				s.Hists = append(s.Hists, describeHistogram(series.Histogram{T: h.Timestamp, H: h.ToIntHistogram()}))
 			}
@@ -157,8 +159,8 @@ func referenceV1(body []byte) (plain, error) {
 	return out, nil
 }
 
-// badLast puts histograms that were not appended last, where scan puts them.
-func badLast(s plainSeries) plainSeries {
+// badLast moves bad histograms to the end, to match the order that scan produces.
+func badLast(s decodedSeries) decodedSeries {
 	var good, bad []string
 	for _, h := range s.Hists {
 		if h == "bad" {
@@ -171,15 +173,14 @@ func badLast(s plainSeries) plainSeries {
 	return s
 }
 
-// referenceV2 is referenceV1 for 2.0. Errors are those of the generated decoder
-// and of the references.
-func referenceV2(body []byte) (plain, error) {
+// referenceV2 decodes a 2.0 request with Prometheus' generated decoder and validates its references.
+func referenceV2(body []byte) (decoded, error) {
 	var req writev2.Request
 	if err := req.Unmarshal(body); err != nil {
-		return plain{}, err
+		return decoded{}, err
 	}
 	if len(body) > 0 && (len(req.Symbols) == 0 || req.Symbols[0] != "") {
-		return plain{}, errors.New("first symbol")
+		return decoded{}, errors.New("first symbol")
 	}
 	labels := func(refs []uint32) ([][2]string, error) {
 		if len(refs)%2 != 0 {
@@ -194,9 +195,9 @@ func referenceV2(body []byte) (plain, error) {
 		}
 		return l, nil
 	}
-	var out plain
+	var out decoded
 	for _, ts := range req.Timeseries {
-		var s plainSeries
+		var s decodedSeries
 		var err error
 		if s.Labels, err = labels(ts.LabelsRefs); err != nil {
 			return out, err
@@ -213,9 +214,11 @@ func referenceV2(body []byte) (plain, error) {
 				!float && (zf || len(h.PositiveCounts)+len(h.NegativeCounts) > 0):
 				s.Hists = append(s.Hists, "bad")
 			case float:
-				s.Hists = append(s.Hists, describeHistogram(series.Histogram{ST: h.StartTimestamp, T: h.Timestamp, FH: h.ToFloatHistogram()}))
+				hist := series.Histogram{ST: h.StartTimestamp, T: h.Timestamp, FH: h.ToFloatHistogram()}
+				s.Hists = append(s.Hists, describeHistogram(hist))
 			default:
-				s.Hists = append(s.Hists, describeHistogram(series.Histogram{ST: h.StartTimestamp, T: h.Timestamp, H: h.ToIntHistogram()}))
+				hist := series.Histogram{ST: h.StartTimestamp, T: h.Timestamp, H: h.ToIntHistogram()}
+				s.Hists = append(s.Hists, describeHistogram(hist))
 			}
 		}
 		for _, x := range ts.Exemplars {
@@ -235,11 +238,10 @@ func referenceV2(body []byte) (plain, error) {
 	return out, nil
 }
 
-// agree fails the test unless the cursor and the reference say the same about
-// body. NaN values are compared bit by bit, as text.
-func agree(t *testing.T, p Protocol, body []byte) {
+// checkAgainstReference checks that Cursor and the generated decoder agree on body. Floats are compared bitwise.
+func checkAgainstReference(t *testing.T, p Protocol, body []byte) {
 	t.Helper()
-	got, err := scan(p, body, wide)
+	got, err := scan(p, body, noLimits)
 	reference := referenceV1
 	if p == Protocol2 {
 		reference = referenceV2
@@ -247,24 +249,22 @@ func agree(t *testing.T, p Protocol, body []byte) {
 	want, wantErr := reference(body)
 	switch {
 	case wantErr != nil && err == nil:
-		// The generated decoder reads the reserved fields' neighbours alike; what it
-		// finds broken must be broken for the cursor too.
-		t.Fatalf("cursor accepts what the reference refuses: %v\nbody %x", wantErr, body)
+		t.Fatalf("cursor accepts what the reference rejects: %v\nbody %x", wantErr, body)
 	case wantErr == nil && err != nil:
 		if !errors.Is(err, errStrict) && !strings.Contains(err.Error(), "belongs to") {
-			t.Fatalf("cursor refuses what the reference accepts: %v\nbody %x", err, body)
+			t.Fatalf("cursor rejects what the reference accepts: %v\nbody %x", err, body)
 		}
 	case err == nil:
-		if g, w := text(got), text(want); g != w {
+		if g, w := format(got), format(want); g != w {
 			t.Fatalf("body %x\ngot  %s\nwant %s", body, g, w)
 		}
 	}
 	if err != nil && series.KindOf(err) != series.Invalid {
-		t.Fatalf("kind of %v is %s", err, series.KindOf(err))
+		t.Fatalf("error %v: got kind %s, want invalid", err, series.KindOf(err))
 	}
 }
 
-func text(p plain) string {
+func format(p decoded) string {
 	var b strings.Builder
 	for _, s := range p.Series {
 		fmt.Fprintf(&b, "labels %q samples", s.Labels)
@@ -282,8 +282,8 @@ func text(p plain) string {
 func intHistogram() *histogram.Histogram {
 	return &histogram.Histogram{
 		Count: 12, ZeroCount: 2, ZeroThreshold: 0.001, Sum: 18.4, Schema: 1,
-		PositiveSpans: []histogram.Span{{Offset: 0, Length: 2}, {Offset: 1, Length: 2}}, PositiveBuckets: []int64{1, 1, -1, 0},
-		NegativeSpans: []histogram.Span{{Offset: 0, Length: 2}, {Offset: 1, Length: 2}}, NegativeBuckets: []int64{1, 1, -1, 0},
+		PositiveSpans: []histogram.Span{{Length: 2}, {Offset: 1, Length: 2}}, PositiveBuckets: []int64{1, 1, -1, 0},
+		NegativeSpans: []histogram.Span{{Length: 2}, {Offset: 1, Length: 2}}, NegativeBuckets: []int64{1, 1, -1, 0},
 	}
 }
 
@@ -301,8 +301,8 @@ func customHistogram() *histogram.Histogram {
 	}
 }
 
-// rich is a request with everything in it.
-func rich(p Protocol) []byte {
+// fullRequest returns a request that uses every message type.
+func fullRequest(p Protocol) []byte {
 	e := NewEncoder(p)
 	dcgm := series.AppendLabel(series.AppendLabel(nil, "UUID", "GPU-1"), "__name__", "DCGM_FI_DEV_GPU_UTIL")
 	e.Series(dcgm)
@@ -329,25 +329,36 @@ func rich(p Protocol) []byte {
 	return e.AppendBody(nil)
 }
 
-// field appends a protobuf field with bytes as content.
+// field appends a length-delimited protobuf field.
 func field(dst []byte, number int, content []byte) []byte {
 	dst = binary.AppendUvarint(dst, uint64(number)<<3|wireBytes)
 	dst = binary.AppendUvarint(dst, uint64(len(content)))
 	return append(dst, content...)
 }
 
-func TestCursorReadsWhatSendersWrite(t *testing.T) {
+// symbolFields encodes the symbol table of a 2.0 request.
+func symbolFields(symbols ...string) (b []byte) {
+	for _, s := range symbols {
+		b = field(b, 4, []byte(s))
+	}
+	return b
+}
+
+// seriesField encodes a series of a 2.0 request from its fields.
+func seriesField(fields ...[]byte) []byte { return field(nil, 5, slices.Concat(fields...)) }
+
+func TestCursorMatchesReference(t *testing.T) {
 	for _, p := range []Protocol{Protocol1, Protocol2} {
-		body := rich(p)
-		agree(t, p, body)
-		got, err := scan(p, body, wide)
+		body := fullRequest(p)
+		checkAgainstReference(t, p, body)
+		got, err := scan(p, body, noLimits)
 		if err != nil || len(got.Series) != 3 || len(got.Series[1].Hists) != 3 || len(got.Series[0].Exemplars) != 2 {
-			t.Errorf("protocol %d: %v\n%s", p, err, text(got))
+			t.Errorf("protocol %d: %v\n%s", p, err, format(got))
 		}
 	}
 }
 
-func TestCursorYieldsRawBytesWhereTheyLie(t *testing.T) {
+func TestCursorDoesNotCopyLabels(t *testing.T) {
 	labels := series.AppendLabel(series.AppendLabel(nil, "__name__", "m"), "a", "1")
 	e := NewEncoder(Protocol1)
 	e.Series(labels)
@@ -355,7 +366,7 @@ func TestCursorYieldsRawBytesWhereTheyLie(t *testing.T) {
 	body := e.AppendBody(nil)
 	var c Cursor
 	var b series.Batch
-	c.Reset(Protocol1, body, &b, wide)
+	c.Reset(Protocol1, body, &b, noLimits)
 	if !c.Next() || !bytes.Equal(c.Series().Run, labels) || c.Series().Expected {
 		t.Fatalf("labels %q, want %q", c.Series().Run, labels)
 	}
@@ -365,37 +376,37 @@ func TestCursorYieldsRawBytesWhereTheyLie(t *testing.T) {
 	e2 := NewEncoder(Protocol2)
 	e2.Series(labels)
 	e2.Sample(0, 1, 2)
-	c.Reset(Protocol2, e2.AppendBody(nil), &b, wide)
+	c.Reset(Protocol2, e2.AppendBody(nil), &b, noLimits)
 	if got, ok := []byte(nil), c.Next(); ok {
 		if got, ok = c.Labels(); !ok || !bytes.Equal(got, labels) {
-			t.Errorf("2.0 gathers %q, 1.0 sends %q", got, labels)
+			t.Errorf("2.0 labels: got %q, want %q", got, labels)
 		}
 	}
 }
 
-func TestExpectedLabelsAreCompared(t *testing.T) {
+func TestCursorExpect(t *testing.T) {
 	labels := series.AppendLabel(series.AppendLabel(nil, "__name__", "m"), "a", "1")
 	more := series.AppendLabel(bytes.Clone(labels), "b", "2")
-	late := append(bytes.Clone(labels), field(nil, 2, []byte{0x10, 1})...)
-	late = append(late, more[len(labels):]...)
+	extra := append(bytes.Clone(labels), field(nil, 2, []byte{0x10, 1})...)
+	extra = append(extra, more[len(labels):]...)
 	for _, c := range []struct {
-		name       string
-		guess, run []byte
-		message    []byte
-		expected   bool
+		name           string
+		predicted, run []byte
+		message        []byte
+		expected       bool
 	}{
-		{"the same", labels, labels, labels, true},
-		{"one label more", labels, more, more, false},
-		{"one label less", more, labels, labels, false},
-		{"a label behind the sample", labels, more, late, false},
-		{"another value", series.AppendLabel(series.AppendLabel(nil, "__name__", "m"), "a", "2"), labels, labels, false},
-		{"nothing", nil, labels, labels, false},
+		{"equal", labels, labels, labels, true},
+		{"extra label", labels, more, more, false},
+		{"missing label", more, labels, labels, false},
+		{"label after the sample", labels, more, extra, false},
+		{"different value", series.FromStrings("__name__", "m", "a", "2"), labels, labels, false},
+		{"no prediction", nil, labels, labels, false},
 	} {
-		for i := 0; i <= len(c.guess); i++ {
+		for i := 0; i <= len(c.predicted); i++ {
 			var cur Cursor
 			var b series.Batch
-			cur.Reset(Protocol1, field(nil, 1, c.message), &b, wide)
-			cur.Expect(Prediction{c.guess[:i/2], c.guess[i/2 : i], c.guess[i:]})
+			cur.Reset(Protocol1, field(nil, 1, c.message), &b, noLimits)
+			cur.Expect(Prediction{c.predicted[:i/2], c.predicted[i/2 : i], c.predicted[i:]})
 			if !cur.Next() {
 				t.Fatal(cur.Err())
 			}
@@ -406,89 +417,95 @@ func TestExpectedLabelsAreCompared(t *testing.T) {
 	}
 }
 
-func TestCursorTakesFieldsInAnyOrderAndForm(t *testing.T) {
+func TestCursorUnusualEncodings(t *testing.T) {
 	label := field(nil, 1, field(field(nil, 1, []byte("__name__")), 2, []byte("m")))
-	late := field(nil, 1, field(field(nil, 2, []byte("1")), 1, []byte("a")))
+	extra := field(nil, 1, field(field(nil, 2, []byte("1")), 1, []byte("a")))
 	noValue := field(nil, 1, field(nil, 1, []byte("pod")))
 	sample := []byte{0x12, 0x0c, 0x10, 0x85, 0x01, 0x09, 0, 0, 0, 0, 0, 0, 0x45, 0x40}
-	unknown := append(field(nil, 99, []byte("x")), 0xa3, 0x06, 0x08, 0x01, 0xa4, 0x06) // a group 100
-	longTag := append([]byte{0x8a, 0x00}, late[1:]...)
-	join := func(parts ...[]byte) []byte { return bytes.Join(parts, nil) }
+	unknown := append(field(nil, 99, []byte("x")), 0xa3, 0x06, 0x08, 0x01, 0xa4, 0x06) // Field 100 is a group.
+	longTag := append([]byte{0x8a, 0x00}, extra[1:]...)
+	join := slices.Concat[[]byte]
 	for name, ts := range map[string][]byte{
-		"labels after the samples":             join(sample, label, late),
-		"labels before and after":              join(label, sample, late),
-		"a label without a value":              join(label, noValue, sample),
-		"unknown fields and groups everywhere": join(unknown, label, unknown, sample, unknown),
-		"a tag that is not minimal":            join(label, longTag, sample),
-		"no labels":                            sample,
-		"nothing":                              nil,
+		"labels after samples":            join(sample, label, extra),
+		"labels before and after samples": join(label, sample, extra),
+		"label without a value":           join(label, noValue, sample),
+		"unknown fields and groups":       join(unknown, label, unknown, sample, unknown),
+		"non-minimal tag":                 join(label, longTag, sample),
+		"no labels":                       sample,
+		"empty series":                    nil,
 	} {
 		body := join(unknown, field(nil, 1, ts), unknown)
 		t.Run(name, func(t *testing.T) {
-			agree(t, Protocol1, body)
-			if _, err := scan(Protocol1, body, wide); err != nil {
+			checkAgainstReference(t, Protocol1, body)
+			if _, err := scan(Protocol1, body, noLimits); err != nil {
 				t.Error(err)
 			}
 		})
 	}
-	symbols := join(field(nil, 4, nil), field(nil, 4, []byte("__name__")), field(nil, 4, []byte("m")), field(nil, 4, []byte("h")))
+	symbols := symbolFields("", "__name__", "m", "h")
 	refs := field(nil, 1, []byte{1, 2})
-	loose := []byte{0x08, 1, 0x08, 2}
+	unpacked := []byte{0x08, 1, 0x08, 2}
 	meta := field(field(nil, 5, []byte{0x08, 2}), 5, []byte{0x18, 3})
+	ts := seriesField
 	for name, body := range map[string][]byte{
-		"packed references":               join(symbols, field(nil, 5, join(refs, sample))),
-		"unpacked references":             join(symbols, field(nil, 5, join(loose, sample))),
-		"packed and unpacked ones":        join(symbols, field(nil, 5, join(refs, sample, loose))),
-		"symbols after the series":        join(field(nil, 5, join(refs, sample)), symbols),
-		"symbols on both sides":           join(symbols[:2], field(nil, 5, join(refs, sample)), symbols[2:]),
-		"metadata in two parts":           join(symbols, field(nil, 5, join(meta, refs, sample))),
-		"unknown fields everywhere":       join(unknown, symbols, unknown, field(nil, 5, join(unknown, refs, unknown, sample, unknown))),
-		"a series without references":     join(symbols, field(nil, 5, sample)),
-		"a type that is not known":        join(symbols, field(nil, 5, join(field(nil, 5, []byte{0x08, 99}), refs, sample))),
-		"an exemplar before references":   join(symbols, field(nil, 5, join(field(nil, 4, field(nil, 1, []byte{3, 2})), loose, sample))),
-		"an exemplar between references":  join(symbols, field(nil, 5, join(loose, field(nil, 4, loose), loose, sample))),
-		"the highest reference":           join(symbols, field(nil, 5, field(nil, 1, []byte{1, 3}))),
-		"symbols and no series":           symbols,
-		"a reference of more than 32 bit": join(symbols, field(nil, 5, []byte{0x08, 0x81, 0x80, 0x80, 0x80, 0x10, 0x08, 2})),
+		"packed refs":              join(symbols, ts(refs, sample)),
+		"unpacked refs":            join(symbols, ts(unpacked, sample)),
+		"packed and unpacked refs": join(symbols, ts(refs, sample, unpacked)),
+		"symbols after series":     join(ts(refs, sample), symbols),
+		"symbols around series":    join(symbols[:2], ts(refs, sample), symbols[2:]),
+		"repeated metadata":        join(symbols, ts(meta, refs, sample)),
+		"unknown fields":           join(unknown, symbols, unknown, ts(unknown, refs, unknown, sample, unknown)),
+		"series without refs":      join(symbols, ts(sample)),
+		"unknown metric type":      join(symbols, ts(field(nil, 5, []byte{0x08, 99}), refs, sample)),
+		"exemplar before refs":     join(symbols, ts(field(nil, 4, field(nil, 1, []byte{3, 2})), unpacked, sample)),
+		"exemplar between refs":    join(symbols, ts(unpacked, field(nil, 4, unpacked), unpacked, sample)),
+		"highest ref":              join(symbols, ts(field(nil, 1, []byte{1, 3}))),
+		"no series":                symbols,
+		"ref wider than 32 bits":   join(symbols, ts([]byte{0x08, 0x81, 0x80, 0x80, 0x80, 0x10, 0x08, 2})),
 	} {
 		t.Run(name, func(t *testing.T) {
-			agree(t, Protocol2, body)
-			if _, err := scan(Protocol2, body, wide); err != nil {
+			checkAgainstReference(t, Protocol2, body)
+			if _, err := scan(Protocol2, body, noLimits); err != nil {
 				t.Error(err)
 			}
 		})
 	}
 }
 
-func TestCursorNamesWhatIsBroken(t *testing.T) {
-	good1, good2 := rich(Protocol1), rich(Protocol2)
-	symbols := bytes.Join([][]byte{field(nil, 4, nil), field(nil, 4, []byte("__name__")), field(nil, 4, []byte("m"))}, nil)
+func TestCursorMalformedRequests(t *testing.T) {
+	good1, good2 := fullRequest(Protocol1), fullRequest(Protocol2)
+	v1 := func(number int, data ...byte) []byte { return field(nil, 1, field(nil, number, data)) }
+	v2 := func(number int, data ...byte) []byte {
+		return append(symbolFields("", "__name__", "m"), seriesField(field(nil, number, data))...)
+	}
 	for name, c := range map[string]struct {
 		p    Protocol
 		body []byte
 		want string
 	}{
-		"2.0 labelled 1.0":                 {Protocol1, good2, "belongs to remote write 2.0"},
-		"1.0 labelled 2.0":                 {Protocol2, good1, "belongs to remote write 1.0"},
-		"1.0 metadata labelled 2.0":        {Protocol2, field(nil, 3, nil), "belongs to remote write 1.0"},
-		"a truncated series":               {Protocol1, good1[:20], "at byte 1: the message ends within a field"},
-		"a label with wire type varint":    {Protocol1, field(nil, 1, []byte{0x08, 1}), "at byte 2: field 1, of a series, has wire type 0"},
-		"a sample with wire type varint":   {Protocol1, field(nil, 1, field(nil, 2, []byte{0x08, 1})), "at byte 4: field 1, of a sample, has wire type 0"},
-		"a varint without an end":          {Protocol1, bytes.Repeat([]byte{0xff}, 12), "above 64 bits"},
-		"field number zero":                {Protocol1, []byte{0x02, 0x00}, "field number out of range"},
-		"an end group alone":               {Protocol1, []byte{0x54}, "a group ends"},
-		"a group without an end":           {Protocol1, []byte{0x53}, "ends within a field"},
-		"wire type 7":                      {Protocol1, []byte{0x57}, "unknown wire type"},
-		"no symbols":                       {Protocol2, field(nil, 5, nil), "no symbols"},
-		"a first symbol that is not empty": {Protocol2, field(nil, 4, []byte("a")), "the first symbol is not the empty string"},
-		"an odd number of references":      {Protocol2, append(symbols[:len(symbols):len(symbols)], field(nil, 5, field(nil, 1, []byte{1, 2, 1}))...), "3 references"},
-		"a reference out of range":         {Protocol2, append(symbols[:len(symbols):len(symbols)], field(nil, 5, field(nil, 1, []byte{1, 3}))...), "label references 1 and 3, there are 3 symbols"},
-		"an exemplar's reference":          {Protocol2, append(symbols[:len(symbols):len(symbols)], field(nil, 5, field(nil, 4, field(nil, 1, []byte{9, 9})))...), "label references 9 and 9"},
-		"a metadata reference":             {Protocol2, append(symbols[:len(symbols):len(symbols)], field(nil, 5, field(nil, 5, []byte{0x18, 7}))...), "metadata references 7 and 0"},
-		"a broken histogram":               {Protocol1, field(nil, 1, field(nil, 4, []byte{0x08})), "native histogram"},
+		"2.0 sent as 1.0":          {Protocol1, good2, "belongs to remote write 2.0"},
+		"1.0 sent as 2.0":          {Protocol2, good1, "belongs to remote write 1.0"},
+		"1.0 metadata sent as 2.0": {Protocol2, field(nil, 3, nil), "belongs to remote write 1.0"},
+		"truncated series":         {Protocol1, good1[:20], "at byte 1: truncated field"},
+		"label with wrong wire type": {
+			Protocol1, field(nil, 1, []byte{0x08, 1}), "at byte 2: wrong wire type 0 for field 1 of TimeSeries",
+		},
+		"sample with wrong wire type": {Protocol1, v1(2, 0x08, 1), "byte 4: wrong wire type 0 for field 1 of Sample"},
+		"unterminated varint":         {Protocol1, bytes.Repeat([]byte{0xff}, 12), "overflows 64 bits"},
+		"field number zero":           {Protocol1, []byte{0x02, 0x00}, "field number out of range"},
+		"unmatched end of group":      {Protocol1, []byte{0x54}, "unmatched end of group"},
+		"unterminated group":          {Protocol1, []byte{0x53}, "truncated field"},
+		"wire type 7":                 {Protocol1, []byte{0x57}, "unknown wire type"},
+		"no symbols":                  {Protocol2, seriesField(), "no symbols"},
+		"non-empty first symbol":      {Protocol2, symbolFields("a"), "the first symbol is not the empty string"},
+		"odd number of refs":          {Protocol2, v2(1, 1, 2, 1), "odd number of label references: 3"},
+		"bad label ref":               {Protocol2, v2(1, 1, 3), "label references 1 and 3 out of range for 3 symbols"},
+		"bad exemplar ref":            {Protocol2, v2(4, field(nil, 1, []byte{9, 9})...), "label references 9 and 9"},
+		"bad metadata ref":            {Protocol2, v2(5, 0x18, 7), "metadata references 7 and 0"},
+		"malformed histogram":         {Protocol1, v1(4, 0x08), "native histogram"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			_, err := scan(c.p, c.body, wide)
+			_, err := scan(c.p, c.body, noLimits)
 			if err == nil || !strings.Contains(err.Error(), c.want) || series.KindOf(err) != series.Invalid {
 				t.Errorf("error %v of kind %s, want %q", err, series.KindOf(err), c.want)
 			}
@@ -496,7 +513,7 @@ func TestCursorNamesWhatIsBroken(t *testing.T) {
 	}
 }
 
-func TestCursorNotesHistogramsThatWouldLoseSomething(t *testing.T) {
+func TestCursorBadHistograms(t *testing.T) {
 	marshal := func(h prompb.Histogram) []byte {
 		b, err := h.Marshal()
 		if err != nil {
@@ -504,20 +521,27 @@ func TestCursorNotesHistogramsThatWouldLoseSomething(t *testing.T) {
 		}
 		return b
 	}
+	const wantFloat, wantInt = "a float histogram has integer buckets", "an integer histogram has float buckets"
+	floatCount := &prompb.Histogram_CountFloat{CountFloat: 1}
+	floatZero := &prompb.Histogram_ZeroCountFloat{ZeroCountFloat: 1}
+	intZero := &prompb.Histogram_ZeroCountInt{ZeroCountInt: 1}
 	for name, c := range map[string]struct {
 		h    prompb.Histogram
 		want string
 	}{
-		"an unknown reset hint":       {prompb.Histogram{ResetHint: 7, Timestamp: 5}, "counter reset hint 7 is unknown, at timestamp 5"},
-		"float buckets of integers":   {prompb.Histogram{PositiveCounts: []float64{1}}, "an integer histogram has float buckets"},
-		"integer buckets of floats":   {prompb.Histogram{Count: &prompb.Histogram_CountFloat{CountFloat: 1}, NegativeDeltas: []int64{1}}, "a float histogram has integer buckets"},
-		"an integer zero of floats":   {prompb.Histogram{Count: &prompb.Histogram_CountFloat{CountFloat: 1}, ZeroCount: &prompb.Histogram_ZeroCountInt{ZeroCountInt: 1}}, "a float histogram has integer buckets"},
-		"a float zero bucket of ints": {prompb.Histogram{ZeroCount: &prompb.Histogram_ZeroCountFloat{ZeroCountFloat: 1}}, "an integer histogram has float buckets"},
+		"unknown reset hint": {
+			prompb.Histogram{ResetHint: 7, Timestamp: 5}, "counter reset hint 7 is unknown, at timestamp 5",
+		},
+		"integer with float buckets":    {prompb.Histogram{PositiveCounts: []float64{1}}, wantInt},
+		"float with integer buckets":    {prompb.Histogram{Count: floatCount, NegativeDeltas: []int64{1}}, wantFloat},
+		"float with integer zero count": {prompb.Histogram{Count: floatCount, ZeroCount: intZero}, wantFloat},
+		"integer with float zero count": {prompb.Histogram{ZeroCount: floatZero}, wantInt},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var cur Cursor
 			var b series.Batch
-			cur.Reset(Protocol1, field(nil, 1, field(field(nil, 4, marshal(c.h)), 4, marshal(prompb.Histogram{Timestamp: 9}))), &b, wide)
+			histograms := field(field(nil, 4, marshal(c.h)), 4, marshal(prompb.Histogram{Timestamp: 9}))
+			cur.Reset(Protocol1, field(nil, 1, histograms), &b, noLimits)
 			if !cur.Next() {
 				t.Fatal(cur.Err())
 			}
@@ -529,71 +553,73 @@ func TestCursorNotesHistogramsThatWouldLoseSomething(t *testing.T) {
 	}
 }
 
-func TestCursorStaysWithinItsLimits(t *testing.T) {
-	many := func(number int, part []byte) []byte { // a series of 200,000 empty parts
-		return field(nil, 1, bytes.Repeat(field(nil, number, part), 200_000))
-	}
-	long := bytes.Repeat([]byte("v"), 64<<10)
-	greedy := bytes.Join([][]byte{field(nil, 4, nil), field(nil, 4, long)}, nil)
-	for range 20_000 { // each series of ten bytes names 256 KiB
-		greedy = append(greedy, field(nil, 5, field(nil, 1, []byte{1, 1, 1, 1}))...)
-	}
-	one := append(field(field(nil, 4, nil), 4, long), field(nil, 5, field(nil, 1, bytes.Repeat([]byte{1}, 100_000)))...)
+func TestCursorLimits(t *testing.T) {
+	empty := func(number, n int) []byte { return bytes.Repeat(field(nil, number, nil), n) }
+	longSymbol := symbolFields("", strings.Repeat("v", 64<<10))
+	// Each of these short series resolves to 256 KiB of labels.
+	amplified := bytes.Repeat(seriesField(field(nil, 1, []byte{1, 1, 1, 1})), 20_000)
+	hugeSeries := seriesField(field(nil, 1, bytes.Repeat([]byte{1}, 100_000)))
+	exemplars := seriesField(bytes.Repeat(field(nil, 4, field(nil, 1, []byte{1, 1})), 1000))
+	splitExemplar := field(nil, 3, append([]byte{0x18, 1}, empty(1, 500_000)...))
+	manyRefs := seriesField(field(nil, 1, make([]byte, 2_000_000)))
 	for name, c := range map[string]struct {
 		p    Protocol
 		body []byte
 	}{
-		"empty samples":                   {Protocol1, many(2, nil)},
-		"empty histograms":                {Protocol1, many(4, nil)},
-		"empty exemplars":                 {Protocol1, many(3, nil)},
-		"empty series":                    {Protocol1, bytes.Repeat(field(nil, 1, nil), 200_000)},
-		"empty metadata":                  {Protocol1, bytes.Repeat(field(nil, 3, nil), 200_000)},
-		"empty symbols":                   {Protocol2, bytes.Repeat(field(nil, 4, nil), 500_000)},
-		"symbols resolved over and over":  {Protocol2, greedy},
-		"one series of one long symbol":   {Protocol2, one},
-		"exemplars of one long symbol":    {Protocol2, append(field(field(nil, 4, nil), 4, long), field(nil, 5, bytes.Repeat(field(nil, 4, field(nil, 1, []byte{1, 1})), 1000))...)},
-		"labels gathered one by one":      {Protocol1, field(nil, 1, append(field(nil, 2, nil), bytes.Repeat(field(nil, 1, nil), 500_000)...))},
-		"exemplar labels gathered":        {Protocol1, field(nil, 1, field(nil, 3, append([]byte{0x18, 1}, bytes.Repeat(field(nil, 1, nil), 500_000)...)))},
-		"references, unused, four to one": {Protocol2, append(field(nil, 4, nil), field(nil, 5, field(nil, 1, bytes.Repeat([]byte{0}, 2_000_000)))...)},
+		"empty samples":               {Protocol1, field(nil, 1, empty(2, 200_000))},
+		"empty histograms":            {Protocol1, field(nil, 1, empty(4, 200_000))},
+		"empty exemplars":             {Protocol1, field(nil, 1, empty(3, 200_000))},
+		"empty series":                {Protocol1, empty(1, 200_000)},
+		"empty metadata":              {Protocol1, empty(3, 200_000)},
+		"empty symbols":               {Protocol2, empty(4, 500_000)},
+		"long symbol in many series":  {Protocol2, slices.Concat(longSymbol, amplified)},
+		"long symbol in one series":   {Protocol2, slices.Concat(longSymbol, hugeSeries)},
+		"long symbol in exemplars":    {Protocol2, slices.Concat(longSymbol, exemplars)},
+		"reassembled labels":          {Protocol1, field(nil, 1, append(empty(2, 1), empty(1, 500_000)...))},
+		"reassembled exemplar labels": {Protocol1, field(nil, 1, splitExemplar)},
+		"many one-byte refs":          {Protocol2, append(symbolFields(""), manyRefs...)},
 	} {
 		t.Run(name, func(t *testing.T) {
-			asked := 0
-			limits := Limits{Run: 1 << 20, Memory: 2 << 20, Resolved: 8 << 20, Grow: func(n int) error { asked += n; return nil }}
+			requested := 0
+			grow := func(n int) error { requested += n; return nil }
+			limits := Limits{Run: 1 << 20, Memory: 2 << 20, Resolved: 8 << 20, Grow: grow}
 			_, err := scan(c.p, c.body, limits)
-			if name == "one series of one long symbol" {
+			if name == "long symbol in one series" {
 				if err != nil {
-					t.Errorf("gathering is to stop quietly: %v", err)
+					t.Errorf("got error %v, want labels truncated silently", err)
 				}
 				return
 			}
 			if !errors.Is(err, ErrTooLarge) || series.KindOf(err) != series.Invalid {
-				t.Errorf("error %v, want one that is ErrTooLarge", err)
+				t.Errorf("got error %v, want ErrTooLarge", err)
 			}
-			if asked > limits.Memory+growStep {
-				t.Errorf("%d bytes were asked for, %d are allowed", asked, limits.Memory)
+			if requested > limits.Memory+growStep {
+				t.Errorf("requested %d bytes, limit is %d", requested, limits.Memory)
 			}
 		})
 	}
 }
 
-func TestCursorReturnsWhatGrowReturns(t *testing.T) {
+func TestCursorGrowError(t *testing.T) {
 	busy := series.Errorf(series.Unavailable, "busy")
 	for _, p := range []Protocol{Protocol1, Protocol2} {
-		_, err := scan(p, rich(p), Limits{Run: 1 << 20, Memory: 1 << 20, Resolved: 1 << 20, Grow: func(int) error { return busy }})
+		limits := noLimits
+		limits.Grow = func(int) error { return busy }
+		_, err := scan(p, fullRequest(p), limits)
 		if !errors.Is(err, busy) || series.KindOf(err) != series.Unavailable {
 			t.Errorf("protocol %d: error %v, want %v", p, err, busy)
 		}
 	}
 }
 
-func TestCursorIsReusedWithoutAllocating(t *testing.T) {
+func TestCursorReuseDoesNotAllocate(t *testing.T) {
 	for _, p := range []Protocol{Protocol1, Protocol2} {
-		body := floats(p, 500)
+		body := floatRequest(p, 500)
 		var c Cursor
 		var b series.Batch
 		n := testing.AllocsPerRun(20, func() {
 			b.Reset()
-			c.Reset(p, body, &b, wide)
+			c.Reset(p, body, &b, noLimits)
 			for c.Next() {
 			}
 			c.Release()
@@ -617,28 +643,29 @@ func TestDecompress(t *testing.T) {
 		want     string
 		tooLarge bool
 	}{
-		"a body of the size allowed":             {packed, "", false},
-		"an empty message":                       {[]byte{0}, "", false},
-		"4 GiB declared in six bytes":            {[]byte{0xff, 0xff, 0xff, 0xff, 0x0f, 0x00}, "which so few cannot hold", false},
-		"more than 4 GiB declared":               {binary.AppendUvarint(nil, 1<<40), "header is broken", false},
-		"one byte too many":                      {snappy.Encode(nil, append(big, 'x')), "at most 1000000 are allowed", true},
-		"a cut body":                             {packed[:len(packed)-5], "broken", false},
-		"half a body":                            {packed[:len(packed)/2], "which so few cannot hold", false},
-		"a body with bytes behind its end":       {append(bytes.Clone(packed), 1), "broken", false},
-		"the framing format":                     {framed.Bytes(), "framing format", false},
-		"an empty body":                          {nil, "empty", false},
-		"a header that does not end":             {[]byte{0x80}, "header is broken", false},
-		"zstd":                                   {[]byte{0x28, 0xb5, 0x2f, 0xfd, 4, 0, 1, 2, 3}, "broken", false},
-		"a size that two bytes more would allow": {[]byte{64, 0}, "broken", false},
+		"size at the limit":       {packed, "", false},
+		"empty message":           {[]byte{0}, "", false},
+		"4 GiB in six bytes":      {[]byte{0xff, 0xff, 0xff, 0xff, 0x0f, 0x00}, "too short", false},
+		"more than 4 GiB":         {binary.AppendUvarint(nil, 1<<40), "invalid snappy header", false},
+		"one byte over limit":     {snappy.Encode(nil, append(big, 'x')), "exceeds the limit of 1000000", true},
+		"truncated body":          {packed[:len(packed)-5], "corrupt input", false},
+		"half a body":             {packed[:len(packed)/2], "too short", false},
+		"trailing bytes":          {append(bytes.Clone(packed), 1), "corrupt input", false},
+		"framing format":          {framed.Bytes(), "framing format", false},
+		"empty body":              {nil, "empty", false},
+		"truncated header":        {[]byte{0x80}, "invalid snappy header", false},
+		"zstd":                    {[]byte{0x28, 0xb5, 0x2f, 0xfd, 4, 0, 1, 2, 3}, "corrupt input", false},
+		"plausible size, no data": {[]byte{64, 0}, "corrupt input", false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := Decompress(nil, c.body, len(big))
-			switch {
-			case c.want == "" && err != nil:
-				t.Error(err)
-			case c.want != "" && (err == nil || !strings.Contains(err.Error(), c.want) || series.KindOf(err) != series.Invalid || errors.Is(err, ErrTooLarge) != c.tooLarge):
-				t.Errorf("error %v, want %q, too large %v", err, c.want, c.tooLarge)
+			if c.want == "" {
+				require.NoError(t, err)
+				return
 			}
+			require.ErrorContains(t, err, c.want)
+			require.Equal(t, series.Invalid, series.KindOf(err))
+			require.Equal(t, c.tooLarge, errors.Is(err, ErrTooLarge))
 		})
 	}
 	buf := make([]byte, 0, len(big))
@@ -652,48 +679,45 @@ func FuzzDecompress(f *testing.F) {
 	f.Add([]byte{0xff, 0xff, 0xff, 0xff, 0x0f, 0x00})
 	f.Add(snappy.Encode(nil, []byte("hello hello hello hello")))
 	f.Fuzz(func(t *testing.T, body []byte) {
-		const most = 1 << 20
-		out, err := Decompress(nil, body, most)
+		const limit = 1 << 20
+		out, err := Decompress(nil, body, limit)
 		want, wantErr := []byte(nil), errors.New("too large")
-		if n, err := snappy.DecodedLen(body); err == nil && n <= most {
+		if n, err := snappy.DecodedLen(body); err == nil && n <= limit {
 			want, wantErr = snappy.Decode(nil, body)
 		}
 		if (err == nil) != (wantErr == nil) || err == nil && !bytes.Equal(out, want) {
 			t.Fatalf("got %d bytes, %v; want %d bytes, %v", len(out), err, len(want), wantErr)
 		}
 		if err != nil && series.KindOf(err) != series.Invalid {
-			t.Fatalf("kind of %v is %s", err, series.KindOf(err))
+			t.Fatalf("error %v: got kind %s, want invalid", err, series.KindOf(err))
 		}
 	})
 }
 
 func FuzzScanV1(f *testing.F) {
-	f.Add(rich(Protocol1))
-	f.Add(rich(Protocol2))
+	f.Add(fullRequest(Protocol1))
+	f.Add(fullRequest(Protocol2))
 	f.Add(field(nil, 1, []byte{0x08, 1}))
-	f.Fuzz(func(t *testing.T, body []byte) { agree(t, Protocol1, body) })
+	f.Fuzz(func(t *testing.T, body []byte) { checkAgainstReference(t, Protocol1, body) })
 }
 
 func FuzzScanV2(f *testing.F) {
-	f.Add(rich(Protocol2))
-	f.Add(rich(Protocol1))
+	f.Add(fullRequest(Protocol2))
+	f.Add(fullRequest(Protocol1))
 	f.Add(append(field(nil, 4, nil), field(nil, 5, []byte{0x08, 0, 0x08, 0})...))
-	f.Fuzz(func(t *testing.T, body []byte) { agree(t, Protocol2, body) })
+	f.Fuzz(func(t *testing.T, body []byte) { checkAgainstReference(t, Protocol2, body) })
 }
 
-// floats is a request of n series with a sample each, and labels like DCGM's.
-func floats(p Protocol, n int) []byte {
+// floatRequest returns a request of n DCGM-like series with one sample each.
+func floatRequest(p Protocol, n int) []byte {
 	e := NewEncoder(p)
 	for i := range n {
-		var l series.LabelBytes
-		for _, kv := range [][2]string{
-			{"DCGM_FI_DRIVER_VERSION", "570.133.20"}, {"Hostname", fmt.Sprintf("gpu-node-%04d", i/320)}, {"UUID", fmt.Sprintf("GPU-%08x-1f3a-4c5d-9e7b-%012x", i/40, i/40*7919)},
-			{"__name__", fmt.Sprintf("DCGM_FI_PROF_METRIC_NUMBER_%02d", i%40)}, {"cluster", "eu-1"}, {"device", fmt.Sprintf("nvidia%d", i/40%8)},
-			{"gpu", fmt.Sprint(i / 40 % 8)}, {"instance", "10.1.2.3:9400"}, {"job", "dcgm-exporter"}, {"modelName", "NVIDIA H100 80GB HBM3"},
-		} {
-			l = series.AppendLabel(l, kv[0], kv[1])
-		}
-		e.Series(l)
+		e.Series(series.FromStrings(
+			"DCGM_FI_DRIVER_VERSION", "570.133.20", "Hostname", fmt.Sprintf("gpu-node-%04d", i/320),
+			"UUID", fmt.Sprintf("GPU-%08x-1f3a-4c5d-9e7b-%012x", i/40, i/40*7919),
+			"__name__", fmt.Sprintf("DCGM_FI_PROF_METRIC_NUMBER_%02d", i%40), "cluster", "eu-1",
+			"device", fmt.Sprintf("nvidia%d", i/40%8), "gpu", fmt.Sprint(i/40%8), "instance", "10.1.2.3:9400",
+			"job", "dcgm-exporter", "modelName", "NVIDIA H100 80GB HBM3"))
 		e.Sample(0, 1_796_126_400_000, float64(i%100))
 	}
 	return e.AppendBody(nil)
@@ -701,14 +725,14 @@ func floats(p Protocol, n int) []byte {
 
 func benchmarkScan(b *testing.B, p Protocol) {
 	const n = 2000
-	body := floats(p, n)
+	body := floatRequest(p, n)
 	var c Cursor
 	var batch series.Batch
 	b.SetBytes(int64(len(body)))
 	b.ReportAllocs()
 	for b.Loop() {
 		batch.Reset()
-		c.Reset(p, body, &batch, wide)
+		c.Reset(p, body, &batch, noLimits)
 		for c.Next() {
 			if _, ok := c.Labels(); !ok {
 				break
@@ -725,7 +749,7 @@ func BenchmarkScanV1(b *testing.B) { benchmarkScan(b, Protocol1) }
 func BenchmarkScanV2(b *testing.B) { benchmarkScan(b, Protocol2) }
 
 func BenchmarkDecompressV1(b *testing.B) {
-	body := floats(Protocol1, 2000)
+	body := floatRequest(Protocol1, 2000)
 	packed := snappy.Encode(nil, body)
 	var dst []byte
 	b.SetBytes(int64(len(body)))

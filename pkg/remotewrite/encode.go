@@ -9,22 +9,22 @@ import (
 	"github.com/golang/snappy"
 	"github.com/prometheus/prometheus/prompb"
 	writev2 "github.com/prometheus/prometheus/prompb/io/prometheus/write/v2"
+	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Protocol is a version of the remote write protocol, as senders choose it.
+// Protocol is a version of the remote write protocol.
 type Protocol uint8
 
 const (
-	// Protocol1 is remote write 1.0: labels repeated in every series.
+	// Protocol1 is remote write 1.0.
 	Protocol1 Protocol = 1
-	// Protocol2 is remote write 2.0: strings interned per request, start timestamps,
-	// metadata per series.
+	// Protocol2 is remote write 2.0, which adds a symbol table, start timestamps and per-series metadata.
 	Protocol2 Protocol = 2
 )
 
-// SetRequestHeaders sets what a sender of p puts beside a snappy-compressed body.
+// SetRequestHeaders sets the headers for a snappy-compressed request of protocol p.
 func SetRequestHeaders(h http.Header, p Protocol) {
 	h.Set("Content-Encoding", "snappy")
 	if p == Protocol2 {
@@ -36,110 +36,83 @@ func SetRequestHeaders(h http.Header, p Protocol) {
 	h.Set("X-Prometheus-Remote-Write-Version", "0.1.0")
 }
 
-// Encoder builds the body of one request, series by series. The order of calls is
-// Series, then what belongs to that series, then the next Series; Metadata stands
-// between series. It is reused with Reset, and then allocates nothing for float
-// samples. Nothing is checked: tests send wrong bodies on purpose.
+// Encoder builds a request body one series at a time. Samples, histograms and exemplars belong to the series most
+// recently started. After Reset, encoding float samples does not allocate. Input is not validated, so tests can build
+// invalid requests.
 type Encoder interface {
-	// Series begins a series. labels is read before Series returns.
+	// Series starts a new series. It does not retain labels.
 	Series(labels series.LabelBytes)
-	// Sample adds a float to the series. Protocol 1.0 has no place for st.
+	// Sample adds a float sample to the series. Protocol 1.0 ignores st.
 	Sample(st, t int64, v float64)
 	// Histogram adds a native histogram, integer or float, to the series.
 	Histogram(h series.Histogram)
 	// Exemplar adds an exemplar to the series.
 	Exemplar(e series.Exemplar)
-	// Metadata describes a metric family: in 1.0 as an entry of its own, in 2.0 on
-	// the series that was begun last, where m.Family is not sent.
+	// Metadata adds metadata. In 1.0 it is a separate entry that ends the current series. In 2.0 it applies to the
+	// current series and m.Family is ignored.
 	Metadata(m series.Metadata)
-	// Len is the size of the body in bytes so far, before compression; the series
-	// begun last may be missing in it.
+	// Len returns the uncompressed size of the body so far, which may exclude the current series.
 	Len() int
 	// AppendBody appends the uncompressed protobuf message to dst.
 	AppendBody(dst []byte) []byte
-	// Snappy returns the compressed body. It is valid until the next call of
-	// Snappy or Reset.
+	// Snappy returns the compressed body, which is valid until the next call to Snappy or Reset.
 	Snappy() []byte
 	// Reset empties the encoder and keeps its memory.
 	Reset()
 }
 
-// NewEncoder returns an empty encoder of p.
+// NewEncoder returns an empty encoder for protocol p.
 func NewEncoder(p Protocol) Encoder {
 	if p == Protocol2 {
 		e := &EncoderV2{}
 		e.Reset()
 		return e
 	}
-	return &EncoderV1{}
+	return &encoderV1{}
 }
 
-// EncodeBatch appends every entry and the metadata of b to e. With 2.0, metadata
-// needs the series it belongs to, and that of b, which names families, is left out.
-func EncodeBatch(e Encoder, b *series.Batch) {
-	for i := range b.Entries {
-		entry := &b.Entries[i]
-		e.Series(entry.Labels)
-		for _, s := range b.SamplesOf(entry) {
-			e.Sample(s.ST, s.T, s.V)
-		}
-		for _, h := range b.HistogramsOf(entry) {
-			e.Histogram(h)
-		}
-		for _, x := range b.ExemplarsOf(entry) {
-			e.Exemplar(x)
-		}
-	}
-	if _, two := e.(*EncoderV2); two {
-		return
-	}
-	for _, m := range b.Metadata {
-		e.Metadata(m)
-	}
-}
-
-// EncoderV1 builds prometheus.WriteRequest messages.
-type EncoderV1 struct {
-	done  []byte // finished fields of the WriteRequest
-	open  []byte // fields of the TimeSeries begun last
-	begun bool
-	wire  compressor
+// encoderV1 builds prometheus.WriteRequest messages.
+type encoderV1 struct {
+	done     []byte // Completed fields of the WriteRequest.
+	cur      []byte // Fields of the current TimeSeries.
+	inSeries bool
+	snappy   compressor
 }
 
 // Series implements Encoder.
-func (e *EncoderV1) Series(labels series.LabelBytes) {
+func (e *encoderV1) Series(labels series.LabelBytes) {
 	e.finish()
-	e.begun = true
-	e.open = append(e.open, labels...)
+	e.inSeries = true
+	e.cur = append(e.cur, labels...)
 }
 
 // Sample implements Encoder.
-func (e *EncoderV1) Sample(_, t int64, v float64) {
-	e.open = appendSample(e.open, 0, t, v)
+func (e *encoderV1) Sample(_, t int64, v float64) {
+	e.cur = appendSample(e.cur, 0, t, v)
 }
 
 // Histogram implements Encoder.
-func (e *EncoderV1) Histogram(h series.Histogram) {
+func (e *encoderV1) Histogram(h series.Histogram) {
 	var p prompb.Histogram
 	if h.FH != nil {
 		p = prompb.FromFloatHistogram(h.T, h.FH)
 	} else {
 		p = prompb.FromIntHistogram(h.T, h.H)
 	}
-	e.open = appendMessage(e.open, 4, &p)
+	e.cur = appendMessage(e.cur, 4, &p)
 }
 
 // Exemplar implements Encoder.
-func (e *EncoderV1) Exemplar(x series.Exemplar) {
+func (e *encoderV1) Exemplar(x series.Exemplar) {
 	size := len(x.Labels) + doubleSize(x.V) + intSize(x.T)
-	e.open = appendHeader(e.open, 3, size)
-	e.open = append(e.open, x.Labels...)
-	e.open = appendDouble(e.open, 2, x.V)
-	e.open = appendInt(e.open, 3, x.T)
+	e.cur = appendHeader(e.cur, 3, size)
+	e.cur = append(e.cur, x.Labels...)
+	e.cur = appendDouble(e.cur, 2, x.V)
+	e.cur = appendInt(e.cur, 3, x.T)
 }
 
 // Metadata implements Encoder.
-func (e *EncoderV1) Metadata(m series.Metadata) {
+func (e *encoderV1) Metadata(m series.Metadata) {
 	e.finish()
 	p := prompb.MetricMetadata{
 		Type:             prompb.FromMetadataType(m.Type),
@@ -149,52 +122,51 @@ func (e *EncoderV1) Metadata(m series.Metadata) {
 }
 
 // Len implements Encoder.
-func (e *EncoderV1) Len() int { return len(e.done) }
+func (e *encoderV1) Len() int { return len(e.done) }
 
 // AppendBody implements Encoder.
-func (e *EncoderV1) AppendBody(dst []byte) []byte {
+func (e *encoderV1) AppendBody(dst []byte) []byte {
 	e.finish()
 	return append(dst, e.done...)
 }
 
 // Snappy implements Encoder.
-func (e *EncoderV1) Snappy() []byte {
+func (e *encoderV1) Snappy() []byte {
 	e.finish()
-	return e.wire.compress(e.done)
+	return e.snappy.compress(e.done)
 }
 
 // Reset implements Encoder.
-func (e *EncoderV1) Reset() { e.done, e.open, e.begun = e.done[:0], e.open[:0], false }
+func (e *encoderV1) Reset() { e.done, e.cur, e.inSeries = e.done[:0], e.cur[:0], false }
 
-func (e *EncoderV1) finish() {
-	if !e.begun {
+func (e *encoderV1) finish() {
+	if !e.inSeries {
 		return
 	}
-	e.done = appendHeader(e.done, 1, len(e.open))
-	e.done = append(e.done, e.open...)
-	e.open, e.begun = e.open[:0], false
+	e.done = appendHeader(e.done, 1, len(e.cur))
+	e.done = append(e.done, e.cur...)
+	e.cur, e.inSeries = e.cur[:0], false
 }
 
-// EncoderV2 builds io.prometheus.write.v2.Request messages. Make it with
-// NewEncoder: the symbol table starts with the empty string.
+// EncoderV2 builds io.prometheus.write.v2.Request messages. The zero value must be Reset before use.
 type EncoderV2 struct {
-	// symbols outlives a request, so that a string met again costs no allocation;
-	// what it holds counts only in the request whose number it bears.
-	symbols map[string]*symbol
-	request uint64
-	table   []byte // finished symbols fields
-	count   uint32
-	done    []byte // finished timeseries fields
-	open    []byte // fields of the TimeSeries begun last
-	begun   bool
-	packed  []byte // labels_refs being built
+	// symbols is kept across requests so that recurring strings do not allocate. An entry's ref is valid only if its
+	// request number is current.
+	symbols  map[string]*symbol
+	request  uint64
+	table    []byte // Encoded symbols fields.
+	count    uint32
+	done     []byte // Completed timeseries fields.
+	cur      []byte // Fields of the current TimeSeries.
+	inSeries bool
+	packed   []byte // Scratch space for labels_refs.
 
-	// The series before, label by label: neighbours share most labels, and
-	// comparing a label with the one in its place before is a tenth of a look-up.
-	last []symbolPair
+	// prev holds the labels of the previous series. Adjacent series share most labels, and comparing with the label at
+	// the same position is ten times cheaper than a map lookup.
+	prev []symbolPair
 
-	body []byte
-	wire compressor
+	body   []byte
+	snappy compressor
 }
 
 type symbol struct {
@@ -202,57 +174,57 @@ type symbol struct {
 	ref     uint32
 }
 
-// maxSymbols bounds the memory of strings of earlier requests.
+// maxSymbols limits the number of symbols retained from earlier requests.
 const maxSymbols = 1 << 16
 
 type symbolPair struct {
-	label       []byte // copy of the label field
+	label       []byte // Copy of the encoded label.
 	name, value uint32
 }
 
 // Series implements Encoder.
 func (e *EncoderV2) Series(labels series.LabelBytes) {
 	e.finish()
-	e.begun = true
+	e.inSeries = true
 	e.packed = e.packed[:0]
 	n := 0
 	for ; len(labels) > 0; n++ {
-		if n < len(e.last) && bytes.HasPrefix(labels, e.last[n].label) {
-			labels = labels[len(e.last[n].label):]
+		if n < len(e.prev) && bytes.HasPrefix(labels, e.prev[n].label) {
+			labels = labels[len(e.prev[n].label):]
 		} else {
 			name, value, rest, ok := labels.Next()
 			if !ok {
 				break
 			}
-			e.remember(n, labels[:len(labels)-len(rest)], e.symbol(name), e.symbol(value))
+			e.setPrev(n, labels[:len(labels)-len(rest)], e.symbol(name), e.symbol(value))
 			labels = rest
 		}
-		e.packed = appendUvarint(e.packed, e.last[n].name)
-		e.packed = appendUvarint(e.packed, e.last[n].value)
+		e.packed = appendUvarint(e.packed, e.prev[n].name)
+		e.packed = appendUvarint(e.packed, e.prev[n].value)
 	}
-	e.last = e.last[:n]
+	e.prev = e.prev[:n]
 	if len(e.packed) > 0 {
-		e.open = appendHeader(e.open, 1, len(e.packed))
-		e.open = append(e.open, e.packed...)
+		e.cur = appendHeader(e.cur, 1, len(e.packed))
+		e.cur = append(e.cur, e.packed...)
 	}
 }
 
-// remember notes the n-th label of a series for the series after it.
-func (e *EncoderV2) remember(n int, label []byte, name, value uint32) {
+// setPrev records the nth label of the current series for comparison with the next series.
+func (e *EncoderV2) setPrev(n int, label []byte, name, value uint32) {
 	switch {
-	case n < len(e.last):
-	case n < cap(e.last):
-		e.last = e.last[:n+1]
+	case n < len(e.prev):
+	case n < cap(e.prev):
+		e.prev = e.prev[:n+1]
 	default:
-		e.last = append(e.last, symbolPair{})
+		e.prev = append(e.prev, symbolPair{})
 	}
-	p := &e.last[n]
+	p := &e.prev[n]
 	p.label, p.name, p.value = append(p.label[:0], label...), name, value
 }
 
 // Sample implements Encoder.
 func (e *EncoderV2) Sample(st, t int64, v float64) {
-	e.open = appendSample(e.open, st, t, v)
+	e.cur = appendSample(e.cur, st, t, v)
 }
 
 // Histogram implements Encoder.
@@ -263,7 +235,7 @@ func (e *EncoderV2) Histogram(h series.Histogram) {
 	} else {
 		p = writev2.FromIntHistogram(h.ST, h.T, h.H)
 	}
-	e.open = appendMessage(e.open, 3, &p)
+	e.cur = appendMessage(e.cur, 3, &p)
 }
 
 // Exemplar implements Encoder.
@@ -280,24 +252,24 @@ func (e *EncoderV2) Exemplar(x series.Exemplar) {
 	}
 	size := doubleSize(x.V) + intSize(x.T)
 	if n := len(e.packed); n > 0 {
-		size += 1 + varintSize(uint64(n)) + n
+		size += 1 + protowire.SizeVarint(uint64(n)) + n
 	}
-	e.open = appendHeader(e.open, 4, size)
+	e.cur = appendHeader(e.cur, 4, size)
 	if len(e.packed) > 0 {
-		e.open = appendHeader(e.open, 1, len(e.packed))
-		e.open = append(e.open, e.packed...)
+		e.cur = appendHeader(e.cur, 1, len(e.packed))
+		e.cur = append(e.cur, e.packed...)
 	}
-	e.open = appendDouble(e.open, 2, x.V)
-	e.open = appendInt(e.open, 3, x.T)
+	e.cur = appendDouble(e.cur, 2, x.V)
+	e.cur = appendInt(e.cur, 3, x.T)
 }
 
 // Metadata implements Encoder.
 func (e *EncoderV2) Metadata(m series.Metadata) {
 	p := writev2.Metadata{
 		Type:    writev2.FromMetadataType(m.Type),
-		HelpRef: symbolOf(e, m.Help), UnitRef: symbolOf(e, m.Unit),
+		HelpRef: intern(e, m.Help), UnitRef: intern(e, m.Unit),
 	}
-	e.open = appendMessage(e.open, 5, &p)
+	e.cur = appendMessage(e.cur, 5, &p)
 }
 
 // Len implements Encoder.
@@ -313,7 +285,7 @@ func (e *EncoderV2) AppendBody(dst []byte) []byte {
 // Snappy implements Encoder.
 func (e *EncoderV2) Snappy() []byte {
 	e.body = e.AppendBody(e.body[:0])
-	return e.wire.compress(e.body)
+	return e.snappy.compress(e.body)
 }
 
 // Reset implements Encoder.
@@ -322,23 +294,23 @@ func (e *EncoderV2) Reset() {
 		e.symbols = map[string]*symbol{}
 	}
 	e.request++
-	e.table, e.done, e.open = e.table[:0], e.done[:0], e.open[:0]
-	e.last, e.count, e.begun = e.last[:0], 0, false
-	e.symbol(nil) // the specification wants the empty string first
+	e.table, e.done, e.cur = e.table[:0], e.done[:0], e.cur[:0]
+	e.prev, e.count, e.inSeries = e.prev[:0], 0, false
+	e.symbol(nil) // The specification requires the first symbol to be empty.
 }
 
 func (e *EncoderV2) finish() {
-	if !e.begun {
+	if !e.inSeries {
 		return
 	}
-	e.done = appendHeader(e.done, 5, len(e.open))
-	e.done = append(e.done, e.open...)
-	e.open, e.begun = e.open[:0], false
+	e.done = appendHeader(e.done, 5, len(e.cur))
+	e.done = append(e.done, e.cur...)
+	e.cur, e.inSeries = e.cur[:0], false
 }
 
-func (e *EncoderV2) symbol(text []byte) uint32 { return symbolOf(e, text) }
+func (e *EncoderV2) symbol(text []byte) uint32 { return intern(e, text) }
 
-func symbolOf[T string | []byte](e *EncoderV2, text T) uint32 {
+func intern[T string | []byte](e *EncoderV2, text T) uint32 {
 	s, ok := e.symbols[string(text)]
 	if !ok {
 		s = &symbol{}
@@ -353,7 +325,7 @@ func symbolOf[T string | []byte](e *EncoderV2, text T) uint32 {
 	return s.ref
 }
 
-// compressor keeps the snappy buffer from request to request.
+// compressor reuses a snappy buffer across requests.
 type compressor struct{ buf []byte }
 
 func (c *compressor) compress(body []byte) []byte {
@@ -363,7 +335,7 @@ func (c *compressor) compress(body []byte) []byte {
 	return snappy.Encode(c.buf[:cap(c.buf)], body)
 }
 
-// marshaler is what gogo/protobuf generates.
+// marshaler is implemented by messages generated with gogo/protobuf.
 type marshaler interface {
 	Size() int
 	MarshalToSizedBuffer(buf []byte) (int, error)
@@ -376,13 +348,13 @@ func appendMessage(dst []byte, number int, m marshaler) []byte {
 	from := len(dst)
 	dst = append(dst, make([]byte, size)...)
 	if _, err := m.MarshalToSizedBuffer(dst[from:]); err != nil {
-		// Generated code cannot fail with a buffer of its own Size.
+		// Generated code cannot fail with a buffer of the size it reported.
 		panic("BUG: marshal remote write message: " + err.Error())
 	}
 	return dst
 }
 
-// appendHeader appends tag and length of a length-delimited field.
+// appendHeader appends the tag and length of a length-delimited field.
 func appendHeader(dst []byte, number, size int) []byte {
 	dst = append(dst, byte(number<<3|2))
 	return binary.AppendUvarint(dst, uint64(size))
@@ -396,8 +368,7 @@ func appendUvarint(dst []byte, v uint32) []byte {
 	return binary.AppendUvarint(dst, uint64(v))
 }
 
-// appendSample appends field 2 of a TimeSeries. Zero values are left out, as
-// proto3 does; -0 is not zero here, since its sign would be lost.
+// appendSample appends the samples field of a TimeSeries. As in proto3, zero values are omitted, except for -0.
 func appendSample(dst []byte, st, t int64, v float64) []byte {
 	dst = append(dst, 2<<3|2, byte(doubleSize(v)+intSize(t)+intSize(st)))
 	dst = appendDouble(dst, 1, v)
@@ -433,13 +404,5 @@ func intSize(v int64) int {
 	if v == 0 {
 		return 0
 	}
-	return 1 + varintSize(uint64(v))
-}
-
-func varintSize(v uint64) int {
-	n := 1
-	for ; v >= 0x80; v >>= 7 {
-		n++
-	}
-	return n
+	return 1 + protowire.SizeVarint(uint64(v))
 }

@@ -20,11 +20,29 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-func labelBytes(pairs ...string) series.LabelBytes {
-	return series.FromStrings(pairs...)
+// encodeBatch encodes all entries of b. Metadata is encoded only for 1.0, because 2.0 attaches it to a series.
+func encodeBatch(e Encoder, b *series.Batch) {
+	for i := range b.Entries {
+		entry := &b.Entries[i]
+		e.Series(entry.Labels)
+		for _, s := range b.SamplesOf(entry) {
+			e.Sample(s.ST, s.T, s.V)
+		}
+		for _, h := range b.HistogramsOf(entry) {
+			e.Histogram(h)
+		}
+		for _, x := range b.ExemplarsOf(entry) {
+			e.Exemplar(x)
+		}
+	}
+	if _, v1 := e.(*encoderV1); v1 {
+		for _, m := range b.Metadata {
+			e.Metadata(m)
+		}
+	}
 }
 
-// sampleBatch has every kind of thing that a series can carry.
+// sampleBatch returns a batch with floats, every histogram type and exemplars.
 func sampleBatch() *series.Batch {
 	b := &series.Batch{
 		Samples: []series.Sample{
@@ -38,27 +56,35 @@ func sampleBatch() *series.Batch {
 			{T: 4000, FH: tsdbutil.GenerateTestGaugeFloatHistogram(5)},
 		},
 		Exemplars: []series.Exemplar{
-			{Labels: labelBytes("trace_id", "abc"), T: 999, V: 0.25},
+			{Labels: series.FromStrings("trace_id", "abc"), T: 999, V: 0.25},
 			{V: 2},
 		},
 	}
 	long := string(bytes.Repeat([]byte("x"), 300))
 	b.Entries = []series.Entry{
-		{Labels: labelBytes("__name__", "up", "UUID", "GPU-1", "pod", long), Samples: series.Range{From: 0, To: 2}, Exemplars: series.Range{From: 0, To: 2}},
-		{Labels: labelBytes("__name__", "up", "UUID", "GPU-2", "pod", long), Samples: series.Range{From: 2, To: 3}},
-		{Labels: labelBytes("__name__", "h"), Histograms: series.Range{From: 0, To: 4}},
-		{Labels: labelBytes("__name__", "up", "a", "b", "pod", "x"), Samples: series.Range{From: 3, To: 4}},
+		{
+			Labels:  series.FromStrings("__name__", "up", "UUID", "GPU-1", "pod", long),
+			Samples: series.Range{To: 2}, Exemplars: series.Range{To: 2},
+		},
+		{
+			Labels:  series.FromStrings("__name__", "up", "UUID", "GPU-2", "pod", long),
+			Samples: series.Range{From: 2, To: 3},
+		},
+		{Labels: series.FromStrings("__name__", "h"), Histograms: series.Range{To: 4}},
+		{Labels: series.FromStrings("__name__", "up", "a", "b", "pod", "x"), Samples: series.Range{From: 3, To: 4}},
 	}
 	return b
 }
 
 func TestV1RoundTrip(t *testing.T) {
 	b := sampleBatch()
-	b.Metadata = []series.Metadata{{Family: "up", Metadata: metadata.Metadata{Type: model.MetricTypeGauge, Unit: "s", Help: "is it up?"}}}
+	b.Metadata = []series.Metadata{
+		{Family: "up", Metadata: metadata.Metadata{Type: model.MetricTypeGauge, Unit: "s", Help: "is it up?"}},
+	}
 	e := NewEncoder(Protocol1)
-	for round := range 3 { // a reused encoder gives the same bytes
+	for round := range 3 { // Also test a reused encoder.
 		e.Reset()
-		EncodeBatch(e, b)
+		encodeBatch(e, b)
 		body, err := snappy.Decode(nil, e.Snappy())
 		if err != nil {
 			t.Fatalf("round %d: decompress: %v", round, err)
@@ -67,11 +93,14 @@ func TestV1RoundTrip(t *testing.T) {
 		if err := got.Unmarshal(body); err != nil {
 			t.Fatalf("round %d: unmarshal: %v", round, err)
 		}
-		if again, _ := got.Marshal(); !bytes.Equal(again, body) {
-			t.Errorf("round %d: official marshalling of the same message differs from ours", round)
+		if remarshaled, _ := got.Marshal(); !bytes.Equal(remarshaled, body) {
+			t.Errorf("round %d: encoding differs from that of the generated code", round)
 		}
 		checkV1(t, b, &got)
-		if want := (prompb.MetricMetadata{Type: prompb.MetricMetadata_GAUGE, MetricFamilyName: "up", Unit: "s", Help: "is it up?"}); len(got.Metadata) != 1 || got.Metadata[0].String() != want.String() {
+		want := prompb.MetricMetadata{
+			Type: prompb.MetricMetadata_GAUGE, MetricFamilyName: "up", Unit: "s", Help: "is it up?",
+		}
+		if len(got.Metadata) != 1 || got.Metadata[0].String() != want.String() {
 			t.Errorf("metadata: got %v, want %v", got.Metadata, want)
 		}
 	}
@@ -113,7 +142,7 @@ func checkV1(t *testing.T, b *series.Batch, got *prompb.WriteRequest) {
 	}
 }
 
-// Equals does not compare the reset hint.
+// sameHistogram is like Equals but also compares the counter reset hint.
 func sameHistogram(a, b *histogram.Histogram) bool {
 	return a.Equals(b) && a.CounterResetHint == b.CounterResetHint
 }
@@ -127,8 +156,8 @@ func TestV2RoundTrip(t *testing.T) {
 	e := NewEncoder(Protocol2)
 	for round := range 3 {
 		e.Reset()
-		EncodeBatch(e, b)
-		e.Metadata(series.Metadata{Family: "up", Metadata: metadata.Metadata{Type: model.MetricTypeCounter, Help: "is it up?"}})
+		encodeBatch(e, b)
+		e.Metadata(series.Metadata{Metadata: metadata.Metadata{Type: model.MetricTypeCounter, Help: "is it up?"}})
 		body, err := snappy.Decode(nil, e.Snappy())
 		if err != nil {
 			t.Fatalf("round %d: decompress: %v", round, err)
@@ -143,7 +172,7 @@ func TestV2RoundTrip(t *testing.T) {
 		seen := map[string]bool{}
 		for _, s := range got.Symbols {
 			if seen[s] {
-				t.Errorf("round %d: symbol %q stands twice", round, s)
+				t.Errorf("round %d: duplicate symbol %q", round, s)
 			}
 			seen[s] = true
 		}
@@ -176,7 +205,8 @@ func checkV2(t *testing.T, b *series.Batch, got *writev2.Request) {
 		for k, h := range b.HistogramsOf(entry) {
 			g := ts.Histograms[k]
 			if g.StartTimestamp != h.ST || g.Timestamp != h.T {
-				t.Errorf("series %d histogram %d: times %d %d, want %d %d", i, k, g.StartTimestamp, g.Timestamp, h.ST, h.T)
+				t.Errorf("series %d histogram %d: got timestamps %d, %d, want %d, %d",
+					i, k, g.StartTimestamp, g.Timestamp, h.ST, h.T)
 			}
 			switch {
 			case h.H != nil:
@@ -196,19 +226,19 @@ func checkV2(t *testing.T, b *series.Batch, got *writev2.Request) {
 	}
 }
 
-func TestBitsOfValuesSurvive(t *testing.T) {
+func TestEncoderPreservesFloatBits(t *testing.T) {
 	cases := map[string]uint64{
-		"a stale marker":     0x7ff0000000000002,
-		"the ordinary NaN":   0x7ff8000000000001,
-		"negative zero":      0x8000000000000000,
-		"zero":               0,
-		"the smallest value": 1,
+		"stale marker":   0x7ff0000000000002,
+		"normal NaN":     0x7ff8000000000001,
+		"negative zero":  0x8000000000000000,
+		"zero":           0,
+		"smallest value": 1,
 	}
 	for name, bits := range cases {
 		v := math.Float64frombits(bits)
 		for _, p := range []Protocol{Protocol1, Protocol2} {
 			e := NewEncoder(p)
-			e.Series(labelBytes("__name__", "m"))
+			e.Series(series.FromStrings("__name__", "m"))
 			e.Sample(0, -5, v)
 			body := e.AppendBody(nil)
 			var got float64
@@ -227,7 +257,7 @@ func TestBitsOfValuesSurvive(t *testing.T) {
 				got, ts = r.Timeseries[0].Samples[0].Value, r.Timeseries[0].Samples[0].Timestamp
 			}
 			if math.Float64bits(got) != bits || ts != -5 {
-				t.Errorf("%s, protocol %d: got bits %x at %d, want %x at -5", name, p, math.Float64bits(got), ts, bits)
+				t.Errorf("%s, protocol %d: got %x at %d, want %x at -5", name, p, math.Float64bits(got), ts, bits)
 			}
 		}
 	}
@@ -252,10 +282,11 @@ func TestRequestHeaders(t *testing.T) {
 	}
 }
 
-func TestReuseAllocatesNothing(t *testing.T) {
+func TestEncoderReuseDoesNotAllocate(t *testing.T) {
 	ls := make([]series.LabelBytes, 200)
 	for i := range ls {
-		ls[i] = labelBytes("__name__", fmt.Sprintf("m%d", i%20), "UUID", fmt.Sprintf("GPU-%d", i/20), "cluster", "c")
+		name, uuid := fmt.Sprintf("m%d", i%20), fmt.Sprintf("GPU-%d", i/20)
+		ls[i] = series.FromStrings("__name__", name, "UUID", uuid, "cluster", "c")
 	}
 	for _, p := range []Protocol{Protocol1, Protocol2} {
 		e := NewEncoder(p)
@@ -278,10 +309,12 @@ func BenchmarkEncode(b *testing.B) {
 	const n = 2000
 	ls := make([]series.LabelBytes, n)
 	for i := range ls {
-		ls[i] = labelBytes("__name__", fmt.Sprintf("DCGM_FI_DEV_METRIC_%d", i%147), "UUID", fmt.Sprintf("GPU-%036d", i/147),
-			"cluster", "c1", "device", fmt.Sprintf("nvidia%d", i/147%8), "gpu", fmt.Sprint(i/147%8), "hostname", "node-0001",
-			"instance", "10.0.0.1:9400", "job", "dcgm-exporter", "modelName", "NVIDIA H100 80GB HBM3", "namespace", "team-a",
-			"pod", "llm-pretrain-7b-worker-12", "prometheus", "monitoring/k8s")
+		ls[i] = series.FromStrings(
+			"__name__", fmt.Sprintf("DCGM_FI_DEV_METRIC_%d", i%147), "UUID", fmt.Sprintf("GPU-%036d", i/147),
+			"cluster", "c1", "device", fmt.Sprintf("nvidia%d", i/147%8), "gpu", fmt.Sprint(i/147%8),
+			"hostname", "node-0001", "instance", "10.0.0.1:9400", "job", "dcgm-exporter",
+			"modelName", "NVIDIA H100 80GB HBM3", "namespace", "team-a", "pod", "llm-pretrain-7b-worker-12",
+			"prometheus", "monitoring/k8s")
 	}
 	for _, p := range []Protocol{Protocol1, Protocol2} {
 		b.Run(fmt.Sprintf("protocol=%d", p), func(b *testing.B) {

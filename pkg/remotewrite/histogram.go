@@ -9,14 +9,12 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// histogramCost is what decoding a histogram message of n bytes may take: a
-// bucket of one byte becomes eight.
+// histogramCost estimates the memory needed to decode an n-byte histogram. A one-byte bucket expands to eight bytes.
 func histogramCost(n int) int { return 512 + 8*n }
 
-// histogramV1 reads a native histogram of a 1.0 request with Prometheus' own
-// types: histograms are rare, and their rules many.
+// histogramV1 decodes a 1.0 native histogram. Histograms are rare and complex, so it uses Prometheus' generated code.
 func (c *Cursor) histogramV1(msg []byte) bool {
-	if !c.spend(histogramCost(len(msg))) {
+	if !c.reserve(histogramCost(len(msg))) {
 		return false
 	}
 	var p prompb.Histogram
@@ -27,7 +25,7 @@ func (c *Cursor) histogramV1(msg []byte) bool {
 	_, zeroFloat := p.ZeroCount.(*prompb.Histogram_ZeroCountFloat)
 	_, zeroInt := p.ZeroCount.(*prompb.Histogram_ZeroCountInt)
 	float := p.IsFloatHistogram()
-	fault := histogramFault(float, int32(p.ResetHint),
+	problem := checkHistogram(float, int32(p.ResetHint),
 		zeroFloat || len(p.PositiveCounts)+len(p.NegativeCounts) > 0,
 		zeroInt || len(p.PositiveDeltas)+len(p.NegativeDeltas) > 0)
 	if float {
@@ -35,12 +33,12 @@ func (c *Cursor) histogramV1(msg []byte) bool {
 	} else {
 		out.H = p.ToIntHistogram()
 	}
-	return c.histogram(out, fault)
+	return c.addHistogram(out, problem)
 }
 
-// histogramV2 is histogramV1 for 2.0, where a start timestamp may be set.
+// histogramV2 decodes a 2.0 native histogram, which may have a start timestamp.
 func (c *Cursor) histogramV2(msg []byte) bool {
-	if !c.spend(histogramCost(len(msg))) {
+	if !c.reserve(histogramCost(len(msg))) {
 		return false
 	}
 	var p writev2.Histogram
@@ -51,7 +49,7 @@ func (c *Cursor) histogramV2(msg []byte) bool {
 	_, zeroFloat := p.ZeroCount.(*writev2.Histogram_ZeroCountFloat)
 	_, zeroInt := p.ZeroCount.(*writev2.Histogram_ZeroCountInt)
 	float := p.IsFloatHistogram()
-	fault := histogramFault(float, int32(p.ResetHint),
+	problem := checkHistogram(float, int32(p.ResetHint),
 		zeroFloat || len(p.PositiveCounts)+len(p.NegativeCounts) > 0,
 		zeroInt || len(p.PositiveDeltas)+len(p.NegativeDeltas) > 0)
 	if float {
@@ -59,15 +57,14 @@ func (c *Cursor) histogramV2(msg []byte) bool {
 	} else {
 		out.H = p.ToIntHistogram()
 	}
-	return c.histogram(out, fault)
+	return c.addHistogram(out, problem)
 }
 
-// histogram appends h, or notes why that would not be what was sent. Whether h is
-// valid in itself is for the caller to check.
-func (c *Cursor) histogram(h series.Histogram, fault string) bool {
-	if fault != "" {
+// addHistogram appends h to the batch, or counts it as bad if problem is not empty. It does not call Validate.
+func (c *Cursor) addHistogram(h series.Histogram, problem string) bool {
+	if problem != "" {
 		if c.current.BadHistograms++; c.current.BadHistograms == 1 {
-			c.current.HistogramError = fmt.Sprintf("%s, at timestamp %d", fault, h.T)
+			c.current.HistogramError = fmt.Sprintf("%s, at timestamp %d", problem, h.T)
 		}
 		return true
 	}
@@ -75,9 +72,9 @@ func (c *Cursor) histogram(h series.Histogram, fault string) bool {
 	return true
 }
 
-// histogramFault says what of a message would be lost, silently, by taking it for
-// an integer or a float histogram, whichever its count says it is.
-func histogramFault(float bool, hint int32, floatParts, intParts bool) string {
+// checkHistogram describes the data that would be silently lost by converting a message to the histogram type that its
+// count field implies. It returns "" if the conversion is lossless.
+func checkHistogram(float bool, hint int32, floatParts, intParts bool) string {
 	switch {
 	case hint < 0 || hint > int32(prompb.Histogram_GAUGE):
 		return fmt.Sprintf("counter reset hint %d is unknown", hint)

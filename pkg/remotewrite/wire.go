@@ -7,8 +7,7 @@ import (
 	"math"
 )
 
-// Protobuf wire types. Groups (3, 4) are long dead, but skipping an unknown field
-// includes them.
+// Protobuf wire types. Groups are deprecated but may still appear in unknown fields.
 const (
 	wireVarint  = 0
 	wireFixed64 = 1
@@ -21,19 +20,17 @@ const (
 const maxFieldNumber = 1<<29 - 1
 
 var (
-	errTruncated = errors.New("the message ends within a field")
-	errGroupEnd  = errors.New("a group ends that did not begin")
+	errTruncated = errors.New("truncated field")
+	errGroupEnd  = errors.New("unmatched end of group")
 	errWireType  = errors.New("unknown wire type")
 
-	// errStrict marks what some lenient decoders let pass and the protobuf
-	// specification does not.
-	errStrict      = errors.New("not valid protobuf")
-	errOverflow    = fmt.Errorf("%w: varint above 64 bits", errStrict)
+	// errStrict marks input that violates the protobuf specification but that some decoders accept.
+	errStrict      = errors.New("invalid protobuf")
+	errOverflow    = fmt.Errorf("%w: varint overflows 64 bits", errStrict)
 	errFieldNumber = fmt.Errorf("%w: field number out of range", errStrict)
 )
 
-// uvarint reads a varint at b[i:] and returns the index after it, negative where
-// the bytes are no varint.
+// uvarint reads a varint at b[i:] and returns the index after it. The index is negative on error; see varintError.
 func uvarint(b []byte, i int) (uint64, int) {
 	if i < len(b) && b[i] < 0x80 {
 		return uint64(b[i]), i + 1
@@ -44,12 +41,12 @@ func uvarint(b []byte, i int) (uint64, int) {
 func longUvarint(b []byte, i int) (uint64, int) {
 	v, w := binary.Uvarint(b[min(i, len(b)):])
 	if w <= 0 {
-		return 0, w - 1 // -1: truncated; below: overflow
+		return 0, w - 1 // -1 means truncated, and less than -1 means overflow.
 	}
 	return v, i + w
 }
 
-// varintError names what is wrong where uvarint returned the negative index i.
+// varintError converts a negative index returned by uvarint, bytesField or fixed64 to an error.
 func varintError(i int) error {
 	if i == -1 {
 		return errTruncated
@@ -57,8 +54,8 @@ func varintError(i int) error {
 	return errOverflow
 }
 
-// bytesField reads a length and that many bytes at b[i:]. The content keeps the
-// capacity up to the end of the body: its distance from there is its offset.
+// bytesField reads a length-delimited value at b[i:]. The content's capacity still extends to the end of the request
+// body, which Cursor.offset relies on.
 func bytesField(b []byte, i int) (content []byte, next int) {
 	n, j := uvarint(b, i)
 	if j < 0 {
@@ -78,8 +75,7 @@ func fixed64(b []byte, i int) (float64, int) {
 	return math.Float64frombits(binary.LittleEndian.Uint64(b[i:])), i + 8
 }
 
-// skipField skips the value of an unknown field whose tag ended at b[:i]. A group
-// ends with its end tag; depth is counted, not recursed into.
+// skipField skips the value of an unknown field, which starts at b[i]. Nested groups are skipped without recursion.
 func skipField(b []byte, i int, tag uint64) (next int, err error) {
 	depth := 0
 	for {
@@ -131,7 +127,7 @@ func checkTag(tag uint64) error {
 	return nil
 }
 
-// wrongType reports a known field with a wire type that is not its own.
-func wrongType(name string, tag uint64) error {
-	return fmt.Errorf("field %d, %s, has wire type %d", tag>>3, name, tag&7)
+// wireTypeError returns the error for a known field with the wrong wire type.
+func wireTypeError(message string, tag uint64) error {
+	return fmt.Errorf("wrong wire type %d for field %d of %s", tag&7, tag>>3, message)
 }

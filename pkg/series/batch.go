@@ -5,10 +5,8 @@ import (
 	"github.com/prometheus/prometheus/model/metadata"
 )
 
-// Batch is what one write request carries for one tenant: entries in the order of
-// the request, and flat slices that the entries own ranges of. It is reused from
-// request to request; whoever is handed a Batch must not keep any of its bytes
-// or slices after returning.
+// Batch holds the data of one write request for one tenant. Entries are in request order and refer to ranges of the
+// flat sample slices. Batches are reused across requests, so a callee must not retain any of their memory.
 type Batch struct {
 	Entries    []Entry
 	Samples    []Sample
@@ -16,30 +14,28 @@ type Batch struct {
 	Exemplars  []Exemplar
 	Metadata   []Metadata
 
-	// LabelsOf returns the labels of Entries[i] where the entry does not hold them, nil
-	// where nobody here does: the entry came over the wire by its reference alone. What it
-	// returns is valid until the next call.
+	// LabelsOf returns the labels of Entries[i] if that entry's Labels field is nil. It returns nil if the entry was
+	// received from another process by reference only. The result is valid until the next call.
 	LabelsOf func(i int) LabelBytes
 }
 
-// Entry is one series of a Batch with its samples. A series may stand in several
-// entries of one batch; the meaning is as if they were one.
+// Entry is one series of a Batch. A series may appear in several entries, which is equivalent to a single entry with
+// all of their samples.
 type Entry struct {
-	// Labels is nil where putting them together costs something, as the receiver seldom
-	// needs them if it knows Ref. Batch.Labels always has them.
+	// Labels may be nil if assembling them is expensive, because an appender that recognizes Ref rarely needs them.
+	// Use Batch.Labels to get them in either case.
 	Labels LabelBytes
-	// Ref is a hint on the way in: the reference that the same appender assigned
-	// to the same label bytes before, or the zero Ref. On the way out it is the
-	// reference to use next time, or the zero Ref if the series was refused.
+	// Ref is an input and an output of an append. On input it is the reference that the same appender previously
+	// assigned to these labels, or zero. On output it is the reference to use next, or zero if the series was rejected.
 	Ref        Ref
-	Samples    Range // of Batch.Samples
-	Histograms Range // of Batch.Histograms
-	Exemplars  Range // of Batch.Exemplars
+	Samples    Range // Indexes Batch.Samples.
+	Histograms Range // Indexes Batch.Histograms.
+	Exemplars  Range // Indexes Batch.Exemplars.
 }
 
-// Ref is an appender's own reference to a series, so that a known series costs no
-// look-up by labels. Epoch tells one life of the appender's memory from another:
-// a Ref from another epoch is ignored, never mistaken.
+// Ref is an appender's reference to a series, which saves a lookup by labels. Epoch identifies the instance of the
+// in-memory state that issued the ID. Appenders ignore references from other epochs, so a stale ID cannot resolve to
+// the wrong series.
 type Ref struct {
 	Epoch uint64
 	ID    uint64
@@ -51,37 +47,34 @@ type Range struct{ From, To uint32 }
 // Len returns the number of elements in r.
 func (r Range) Len() int { return int(r.To - r.From) }
 
-// Sample is a float sample. Times are Unix milliseconds; ST, the start time of a
-// cumulative value, is 0 where the sender gave none.
+// Sample is a float sample. Timestamps are in Unix milliseconds. ST is the start timestamp of a cumulative value, or 0
+// if unknown.
 type Sample struct {
 	ST, T int64
 	V     float64
 }
 
-// Histogram is a native histogram sample: exactly one of H (integer counts) and
-// FH (float counts) is set. They belong to the receiver.
+// Histogram is a native histogram sample. Exactly one of H and FH is set, and the appender may retain it.
 type Histogram struct {
 	ST, T int64
 	H     *histogram.Histogram
 	FH    *histogram.FloatHistogram
 }
 
-// Exemplar is a traced example of a value. Labels is sorted and may be empty. T
-// is Unix milliseconds, 0 where the sender gave none.
+// Exemplar is an exemplar of a series. Labels is sorted and may be empty. T is in Unix milliseconds, or 0 if unknown.
 type Exemplar struct {
 	Labels LabelBytes
 	T      int64
 	V      float64
 }
 
-// Metadata says what a metric family is. Its strings belong to the receiver.
+// Metadata describes a metric family. The appender may retain its strings.
 type Metadata struct {
 	Family string
 	metadata.Metadata
 }
 
-// Reset empties b and keeps its memory. Pointers are dropped, so that a pooled
-// batch holds no histogram or label of a request that is gone.
+// Reset empties b for reuse. It clears all pointers so that a pooled batch does not keep an old request alive.
 func (b *Batch) Reset() {
 	clear(b.Entries)
 	clear(b.Histograms)
@@ -95,7 +88,7 @@ func (b *Batch) Reset() {
 	b.LabelsOf = nil
 }
 
-// Labels returns the labels of Entries[i], valid until it is called again.
+// Labels returns the labels of Entries[i]. The result is valid until the next call.
 func (b *Batch) Labels(i int) LabelBytes {
 	if ls := b.Entries[i].Labels; ls != nil {
 		return ls

@@ -1,6 +1,3 @@
-// Package series is Varve's vocabulary: labels as bytes, the batch that a write
-// hands from the distributor to an ingester, what became of it, and the kinds of
-// error that every part of Varve tells apart.
-//
-// It is a leaf: it imports Prometheus' model packages and nothing of Varve.
+// Package series defines the types that all of Varve's components share: encoded label sets, write batches, append
+// results and error kinds. It imports no other Varve package.
 package series

@@ -7,26 +7,26 @@ import (
 	"net/http"
 )
 
-// Kind says whose fault an error is, and so what the caller may do about it. It
-// is decided once, where the error is made, and survives wrapping and the wire.
+// Kind classifies an error by its cause, which determines whether the caller should retry. It is assigned where the
+// error originates and is preserved across wrapping and RPCs.
 type Kind uint8
 
+// Error kinds.
 const (
-	// Internal is a fault of Varve's own. The zero value: an error that nobody
-	// classified is ours.
+	// Internal is a failure in Varve itself. It is the kind of unclassified errors.
 	Internal Kind = iota
-	// Invalid is a fault of the request: an identical resend fails again.
+	// Invalid is a bad request. Retrying it will fail again.
 	Invalid
-	// Limited is a passing limit (a rate): an identical resend may succeed later.
+	// Limited is a request that exceeded a rate limit. A later retry may succeed.
 	Limited
-	// Unavailable is a passing fault of ours (starting, overloaded, disk full,
-	// too few owners): an identical resend may succeed, also elsewhere.
+	// Unavailable is a transient server condition, such as startup, overload, a full disk or the lack of a quorum. A
+	// retry may succeed, on this or another server.
 	Unavailable
-	// Corrupt is stored data that cannot be read back.
+	// Corrupt is corruption of stored data.
 	Corrupt
 )
 
-// String returns the kind's name as it stands in logs and on the wire.
+// String returns the name of the kind.
 func (k Kind) String() string {
 	switch k {
 	case Invalid:
@@ -42,9 +42,8 @@ func (k Kind) String() string {
 	}
 }
 
-// HTTPStatus is the one mapping from kinds to HTTP: 4xx only for what a resend
-// cannot mend, except 429, which says "later" (a Prometheus sender retries it
-// only with retry_on_http_429, so overload is Unavailable, not Limited).
+// HTTPStatus returns the HTTP status code for the kind. Prometheus retries a 429 response only if retry_on_http_429 is
+// set, so overload must be reported as Unavailable rather than Limited.
 func (k Kind) HTTPStatus() int {
 	switch k {
 	case Invalid:
@@ -58,25 +57,25 @@ func (k Kind) HTTPStatus() int {
 	}
 }
 
-// Error is an error with a kind.
+// Error is an error annotated with a Kind.
 type Error struct {
 	Kind Kind
 	Err  error
 }
 
-// Error returns the wrapped error's text: the kind is for programs.
+// Error returns the message of the wrapped error, without the kind.
 func (e *Error) Error() string { return e.Err.Error() }
 
 // Unwrap returns the wrapped error.
 func (e *Error) Unwrap() error { return e.Err }
 
-// Errorf makes an error of kind k. It formats like fmt.Errorf, %w included.
+// Errorf is like fmt.Errorf but returns an error of kind k.
 func Errorf(k Kind, format string, args ...any) error {
 	return &Error{Kind: k, Err: fmt.Errorf(format, args...)}
 }
 
-// KindOf returns the kind of the outermost classified error in err's chain. A
-// context that ended without anybody saying why is Unavailable.
+// KindOf returns the kind of the outermost Error in err's chain. If the chain has none, context errors are Unavailable
+// and all others are Internal.
 func KindOf(err error) Kind {
 	var e *Error
 	switch {

@@ -15,20 +15,17 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 )
 
-// LabelBytes is a label set as bytes: the run of label fields of a remote write
-// 1.0 TimeSeries message, so that what a well-behaved sender sends is used where
-// it lies, without a copy.
+// LabelBytes is a label set encoded as the label fields of a remote write 1.0 TimeSeries message. This encoding lets
+// the write path use the labels of a well-formed request in place, without copying them.
 //
 //	label      = 0x0a len(pair) pair
 //	pair       = 0x0a len(name) name  0x12 len(value) value
 //	LabelBytes = label*
 //
-// Lengths are unsigned varints. A LabelBytes is canonical: names sorted bytewise
-// and unique, no name and no value empty, varints minimal. Two canonical
-// LabelBytes are the same series exactly if their bytes are equal.
+// Lengths are unsigned varints. A LabelBytes must be canonical: names are unique and sorted bytewise, no name or value
+// is empty, and varints are minimal. Two canonical values identify the same series if and only if they are equal.
 //
-// Names sort bytewise, so upper-case DCGM labels (UUID, GPU_I_ID, Hostname) come
-// before __name__: nothing may assume that the name comes first.
+// __name__ is not always first, because upper-case names such as DCGM's UUID and Hostname sort before it.
 type LabelBytes []byte
 
 const (
@@ -37,7 +34,7 @@ const (
 	tagValue = 0x12 // Label.value, field 2, length-delimited
 )
 
-// AppendLabel appends one label to dst. The caller keeps the order of names.
+// AppendLabel appends one encoded label to dst. The caller must append labels in order of name.
 func AppendLabel[T string | []byte](dst []byte, name, value T) []byte {
 	dst = append(dst, tagLabel)
 	dst = binary.AppendUvarint(dst, uint64(pairLen(len(name), len(value))))
@@ -49,8 +46,8 @@ func AppendLabel[T string | []byte](dst []byte, name, value T) []byte {
 	return append(dst, value...)
 }
 
-// FromStrings returns a label set of pairs of names and values, in any order; each name once. To make labels.Labels first would take thirty times as
-// long: each of these has a table of symbols of its own.
+// FromStrings encodes name-value pairs. Names must be unique but need not be sorted, and empty values are dropped. It
+// is about 30 times faster than going through labels.FromStrings, which allocates a symbol table per label set.
 func FromStrings(pairs ...string) (b LabelBytes) {
 	byName := func(x, y []string) int { return strings.Compare(x[0], y[0]) }
 	for _, l := range slices.SortedFunc(slices.Chunk(pairs, 2), byName) {
@@ -61,8 +58,7 @@ func FromStrings(pairs ...string) (b LabelBytes) {
 	return b
 }
 
-// AppendLabels appends the labels of ls, which Prometheus keeps sorted, to dst.
-// Labels with empty values, which equal absent ones, are left out.
+// AppendLabels appends the encoding of ls to dst. Labels with empty values are dropped.
 func AppendLabels(dst []byte, ls labels.Labels) []byte {
 	ls.Range(func(l labels.Label) {
 		if l.Value != "" {
@@ -72,48 +68,47 @@ func AppendLabels(dst []byte, ls labels.Labels) []byte {
 	return dst
 }
 
-// Next returns the first label and what follows it. ok is false at the end, and
-// also where the bytes are not canonical, which only a bug of ours can cause.
+// Next returns the first label and the remaining ones. ok is false if b is empty or malformed.
 func (b LabelBytes) Next() (name, value []byte, rest LabelBytes, ok bool) {
-	pair, rest, ok := field(b, tagLabel)
+	pair, rest, ok := readField(b, tagLabel)
 	if !ok {
 		return nil, nil, nil, false
 	}
-	name, pair, ok = field(pair, tagName)
+	name, pair, ok = readField(pair, tagName)
 	if !ok {
 		return nil, nil, nil, false
 	}
-	value, pair, ok = field(pair, tagValue)
+	value, pair, ok = readField(pair, tagValue)
 	if !ok || len(pair) != 0 {
 		return nil, nil, nil, false
 	}
 	return name, value, rest, true
 }
 
-// Check returns why b is not canonical, nil if it is: for label bytes from another process.
+// Validate returns an error if b is not canonical. Use it on labels received from another process.
 func (b LabelBytes) Validate() error {
 	if len(b) == 0 {
-		return errors.New("there are no labels")
+		return errors.New("empty label set")
 	}
-	var before []byte
+	var prev []byte
 	for rest := b; len(rest) > 0; {
 		name, value, next, ok := rest.Next()
 		switch {
 		case !ok:
-			return fmt.Errorf("labels cannot be read %d bytes from their end", len(rest))
+			return fmt.Errorf("malformed label in the last %d bytes", len(rest))
 		case len(name) == 0 || len(value) == 0:
-			return fmt.Errorf("label %q has no name or no value", name)
-		case bytes.Compare(before, name) >= 0:
-			return fmt.Errorf("label %q comes after %q", name, before)
+			return fmt.Errorf("label %q has an empty name or value", name)
+		case bytes.Compare(prev, name) >= 0:
+			return fmt.Errorf("label %q is duplicate or out of order after %q", name, prev)
 		case len(next)+labelLen(len(name), len(value)) != len(rest):
-			return fmt.Errorf("lengths of label %q are not minimal", name)
+			return fmt.Errorf("label %q has a non-minimal length encoding", name)
 		}
-		before, rest = name, next
+		prev, rest = name, next
 	}
 	return nil
 }
 
-// labelLen is the size of a label in a canonical LabelBytes.
+// labelLen returns the canonical encoded size of a label, given the lengths of its name and value.
 func labelLen(name, value int) int {
 	pair := pairLen(name, value)
 	return 1 + uvarintLen(pair) + pair
@@ -121,9 +116,9 @@ func labelLen(name, value int) int {
 
 func pairLen(name, value int) int { return 2 + uvarintLen(name) + name + uvarintLen(value) + value }
 
-// Compare orders canonical LabelBytes as labels.Compare does label sets.
+// Compare orders canonical label sets in the same way as labels.Compare.
 func (b LabelBytes) Compare(other LabelBytes) int {
-	if bytes.Equal(b, other) { // which costs little, and replicas mostly are
+	if bytes.Equal(b, other) { // Fast path for replicas of the same series.
 		return 0
 	}
 	for len(b) > 0 && len(other) > 0 {
@@ -140,7 +135,7 @@ func (b LabelBytes) Compare(other LabelBytes) int {
 	return len(b) - len(other)
 }
 
-// Get returns the value of the label called name, nil if there is none.
+// Get returns the value of the named label, or nil if it is absent.
 func (b LabelBytes) Get(name string) []byte {
 	for {
 		n, v, rest, ok := b.Next()
@@ -167,34 +162,30 @@ func (b LabelBytes) Len() int {
 	}
 }
 
-// Labels builds Prometheus' label object, with strings of its own.
+// Labels decodes b. The result does not alias b.
 func (b LabelBytes) Labels(builder *labels.ScratchBuilder) labels.Labels {
 	builder.Reset()
-	builder.SetUnsafeAdd(true) // it copies what it keeps
+	builder.SetUnsafeAdd(true) // Makes the builder copy the strings it retains.
 	for {
 		n, v, rest, ok := b.Next()
 		if !ok {
 			return builder.Labels()
 		}
-		builder.Add(lend(n), lend(v))
+		builder.Add(yoloString(n), yoloString(v))
 		b = rest
 	}
 }
 
-// lend returns b as a string, for as long as b does not change.
-func lend(b []byte) string { return unsafe.String(unsafe.SliceData(b), len(b)) }
+// yoloString converts b without copying. The result is valid only while b is unmodified.
+func yoloString(b []byte) string { return unsafe.String(unsafe.SliceData(b), len(b)) }
 
-// maxDescription bounds what a label set adds to an error message, in bytes.
-const maxDescription = 400
+// maxStringLen is the length in bytes after which String omits further labels.
+const maxStringLen = 400
 
-// String describes the series for messages: the metric name first, valid UTF-8
-// whatever the bytes are, cut after a few hundred bytes.
-func (b LabelBytes) String() string { return string(AppendDescription(nil, b)) }
-
-// AppendDescription appends what String returns. It also serves label runs that
-// are not canonical: it stops where the bytes cannot be read.
-func AppendDescription(dst []byte, b LabelBytes) []byte {
-	start := len(dst)
+// String formats the series for error messages. The result is valid UTF-8 and at most a few hundred bytes long. b need
+// not be canonical: formatting stops at the first malformed label.
+func (b LabelBytes) String() string {
+	var dst []byte
 	if name := b.Get(model.MetricNameLabel); name != nil {
 		dst = appendQuotedOrBare(dst, name, 120)
 	}
@@ -213,7 +204,7 @@ func AppendDescription(dst []byte, b LabelBytes) []byte {
 			dst = append(dst, ", "...)
 		}
 		first = false
-		if len(dst)-start > maxDescription {
+		if len(dst) > maxStringLen {
 			dst = append(dst, "..."...)
 			break
 		}
@@ -221,34 +212,34 @@ func AppendDescription(dst []byte, b LabelBytes) []byte {
 		dst = append(dst, '=')
 		dst = appendQuoted(dst, v, 80)
 	}
-	return append(dst, '}')
+	return string(append(dst, '}'))
 }
 
-// appendQuotedOrBare writes plain names as they are and quotes all others.
-func appendQuotedOrBare(dst, name []byte, most int) []byte {
-	if len(name) <= most && model.IsValidLegacyMetricName(string(name)) {
+// appendQuotedOrBare appends name, quoting it unless it is a legacy metric name of at most limit bytes.
+func appendQuotedOrBare(dst, name []byte, limit int) []byte {
+	if len(name) <= limit && model.IsValidLegacyMetricName(string(name)) {
 		return append(dst, name...)
 	}
-	return appendQuoted(dst, name, most)
+	return appendQuoted(dst, name, limit)
 }
 
-func appendQuoted(dst, s []byte, most int) []byte {
-	cut := false
-	if len(s) > most {
-		for most > 0 && !utf8.RuneStart(s[most]) {
-			most--
+func appendQuoted(dst, s []byte, limit int) []byte {
+	truncated := false
+	if len(s) > limit {
+		for limit > 0 && !utf8.RuneStart(s[limit]) {
+			limit--
 		}
-		s, cut = s[:most], true
+		s, truncated = s[:limit], true
 	}
 	dst = strconv.AppendQuote(dst, string(s))
-	if cut {
+	if truncated {
 		dst = append(dst, "..."...)
 	}
 	return dst
 }
 
-// field reads one length-delimited protobuf field with the given one-byte tag.
-func field(b []byte, tag byte) (content, rest []byte, ok bool) {
+// readField reads one length-delimited protobuf field with the given one-byte tag.
+func readField(b []byte, tag byte) (content, rest []byte, ok bool) {
 	if len(b) < 2 || b[0] != tag {
 		return nil, nil, false
 	}

@@ -6,12 +6,13 @@ import (
 	"strings"
 )
 
-// Reason names why a sample or exemplar was refused. It is a metric's label value
-// and stands in answers, so the set is closed and the names are stable.
+// Reason identifies why data was rejected. Reasons appear in metric labels and HTTP responses, so the set is fixed and
+// the values must remain stable.
 type Reason string
 
+// Rejection reasons.
 const (
-	// About the label set.
+	// Invalid label sets.
 	ReasonMissingName    Reason = "missing_metric_name"
 	ReasonEmptyLabelName Reason = "empty_label_name"
 	ReasonDuplicateLabel Reason = "duplicate_label_name"
@@ -19,7 +20,7 @@ const (
 	ReasonTooManyLabels  Reason = "too_many_labels"
 	ReasonLabelTooLong   Reason = "label_too_long"
 
-	// About a sample.
+	// Invalid samples.
 	ReasonTooFarInFuture   Reason = "too_far_in_future"
 	ReasonTimestampInvalid Reason = "timestamp_invalid"
 	ReasonTooOld           Reason = "too_old"
@@ -27,34 +28,33 @@ const (
 	ReasonInvalidHistogram Reason = "invalid_histogram"
 	ReasonMixedSamples     Reason = "floats_and_histograms"
 
-	// About an OTLP data point.
+	// Unsupported OTLP data points.
 	ReasonDeltaTemporality Reason = "delta_temporality"
 	ReasonUntranslatable   Reason = "untranslatable"
 
-	// About a lasting limit.
+	// The tenant has reached its series limit.
 	ReasonSeriesLimit Reason = "series_limit"
-	// About memory that has been full for so long that the sender has to go on without.
+	// Memory has been exhausted for so long that further retries would only block the sender.
 	ReasonMemoryFull Reason = "memory_full"
-	// About all that ingesters got of a request, such as of a tenant for which they have no place.
-	ReasonRequestRejected Reason = "request_refused"
+	// Ingesters rejected their whole share of the request, for example because of the tenant limit.
+	ReasonRequestRejected Reason = "request_rejected"
 
-	// About exemplars and metadata, which never fail the samples beside them.
+	// Dropped exemplars and metadata. These never fail the request.
 	ReasonExemplarInvalid    Reason = "exemplar_invalid"
 	ReasonExemplarTooLong    Reason = "exemplar_too_long"
 	ReasonExemplarOutOfOrder Reason = "exemplar_out_of_order"
 	ReasonExemplarNoSeries   Reason = "exemplar_without_series"
 	ReasonExemplarsDisabled  Reason = "exemplars_disabled"
-	ReasonExemplarNotStored  Reason = "exemplar_not_stored" // by a fault of ours, such as of a disk
+	ReasonExemplarNotStored  Reason = "exemplar_not_stored" // A server error, such as a disk failure.
 	ReasonMetadataLimit      Reason = "metadata_limit"
 	ReasonMetadataInvalid    Reason = "metadata_invalid"
 )
 
-// Refusals counts what was refused, by reason, and keeps the first message.
+// Rejections counts rejected items by reason and keeps the message of the first one.
 type Rejections struct {
-	// First describes the first refusal: the series, the reason with its values.
-	// Valid UTF-8 of bounded length.
+	// First describes the first rejection. It is valid UTF-8 of bounded length.
 	First  string
-	counts []reasonCount // a handful at most: a slice beats a map
+	counts []reasonCount // A request has few distinct reasons, so a slice is faster than a map.
 }
 
 type reasonCount struct {
@@ -62,7 +62,7 @@ type reasonCount struct {
 	n      int
 }
 
-// Add counts n refusals. message is called for the first one only.
+// Add records n rejections. It calls message, which may be nil, only if these are the first.
 func (r *Rejections) Add(reason Reason, n int, message func() string) {
 	if n <= 0 {
 		return
@@ -79,14 +79,14 @@ func (r *Rejections) Add(reason Reason, n int, message func() string) {
 	r.counts = append(r.counts, reasonCount{reason, n})
 }
 
-// Merge adds what other counted; r's first message stays if it has one.
+// Merge adds the counts of other to r. If r is not empty, it keeps its first message.
 func (r *Rejections) Merge(other *Rejections) {
 	for _, c := range other.counts {
 		r.Add(c.reason, c.n, func() string { return other.First })
 	}
 }
 
-// Total is the number of things refused.
+// Total returns the number of rejected items.
 func (r *Rejections) Total() int {
 	n := 0
 	for _, c := range r.counts {
@@ -95,12 +95,12 @@ func (r *Rejections) Total() int {
 	return n
 }
 
-// Has tells whether something was refused for that reason.
+// Has reports whether any item was rejected for the given reason.
 func (r *Rejections) Has(reason Reason) bool {
 	return slices.ContainsFunc(r.counts, func(c reasonCount) bool { return c.reason == reason })
 }
 
-// Each calls f for every reason, in the order in which they first occurred.
+// Each calls f for every reason, in order of first occurrence.
 func (r *Rejections) Each(f func(reason Reason, n int)) {
 	for _, c := range r.counts {
 		f(c.reason, c.n)
@@ -110,44 +110,42 @@ func (r *Rejections) Each(f func(reason Reason, n int)) {
 // Reset empties r.
 func (r *Rejections) Reset() { r.First, r.counts = "", r.counts[:0] }
 
-// Error describes all refusals in one line: the first one in words, then the
-// count by reason, sorted by name so that equal faults read equal.
+// Error returns the first message followed by the counts, sorted by reason so that the text is deterministic.
 func (r *Rejections) Error() string {
 	parts := make([]string, 0, len(r.counts))
 	for _, c := range r.counts {
 		parts = append(parts, fmt.Sprintf("%s: %d", c.reason, c.n))
 	}
 	slices.Sort(parts)
-	return fmt.Sprintf("%s; refused %d in all (%s)", r.First, r.Total(), strings.Join(parts, ", "))
+	return fmt.Sprintf("%s; rejected %d in total (%s)", r.First, r.Total(), strings.Join(parts, ", "))
 }
 
-// Appended says what became of a Batch: what is stored (samples that were there
-// already with the same value count as stored), and what was refused for good.
+// AppendResult is the outcome of appending a Batch.
 type AppendResult struct {
+	// Samples, Histograms and Exemplars count the stored items, including exact duplicates of existing samples.
 	Samples    int
 	Histograms int
 	Exemplars  int
-	// Refused counts samples and histograms: the request's fault, answered 400.
+	// Rejected counts permanently rejected samples and histograms, which cause a 400 response.
 	Rejected Rejections
-	// Dropped counts exemplars and metadata: never an error of the request.
+	// Dropped counts discarded exemplars and metadata, which do not fail the request.
 	Dropped Rejections
-	// Shed counts samples and histograms of series that are refused for now, for the reason
-	// ShedBy: the request is answered with it, so that it comes again, though all else of it
-	// is stored.
+	// Shed counts temporarily rejected samples and histograms. The request fails with ShedErr so that the sender
+	// retries it, even though the rest of it was stored.
 	Shed    int
 	ShedErr error
-	// Unknown are the numbers of entries that came by reference alone and whose reference is
-	// not known (any more). Nothing of them is stored or refused.
+	// Unknown lists the entries that were sent by reference only and whose reference is not recognized. Their samples
+	// are neither stored nor rejected.
 	Unknown []int
 
-	// EachRefused, if it is set, is told of each sample that is refused, EachShed of each that Shed
-	// counts, and EachDropped of each exemplar that Dropped counts. Place is which one of the entry it is:
-	// its floats come first, then its histograms, then its exemplars, each in order of time, and those of one
-	// time as they came. So whoever gets the same entry speaks of the same sample by the same place.
-	// Reset leaves them.
-	OnRejected func(entry, place int, reason Reason)
-	OnShed     func(entry, place int)
-	OnDropped  func(entry, place int, reason Reason)
+	// These optional callbacks are called for each sample in Rejected or Shed and for each exemplar in Dropped. Reset
+	// does not clear them.
+	//
+	// pos is the item's position within the entry: floats first, then histograms, then exemplars, each stably sorted by
+	// timestamp. All replicas that receive an entry therefore assign the same position to the same item.
+	OnRejected func(entry, pos int, reason Reason)
+	OnShed     func(entry, pos int)
+	OnDropped  func(entry, pos int, reason Reason)
 }
 
 // Reset empties a.

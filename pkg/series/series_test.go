@@ -14,8 +14,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-// Any label set that Prometheus can hold comes back from its bytes, and equal bytes
-// are equal sets.
+// Every label set survives a round trip, and encodings are equal if and only if the label sets are.
 func TestLabelBytesRoundTrip(t *testing.T) {
 	text := rapid.StringMatching(`[A-Za-z_.é]{1,40}|x{100,300}`)
 	rapid.Check(t, func(t *rapid.T) {
@@ -27,10 +26,10 @@ func TestLabelBytesRoundTrip(t *testing.T) {
 			t.Fatalf("got %s, want %s", got, a)
 		}
 		if ab.Len() != a.Len() {
-			t.Fatalf("%d labels, want %d", ab.Len(), a.Len())
+			t.Fatalf("got %d labels, want %d", ab.Len(), a.Len())
 		}
 		if (string(ab) == string(bb)) != labels.Equal(a, b) {
-			t.Fatalf("bytes of %s and %s: equal is %v", a, b, string(ab) == string(bb))
+			t.Fatalf("encodings of %s and %s: got equal = %v", a, b, string(ab) == string(bb))
 		}
 		a.Range(func(l labels.Label) {
 			if string(ab.Get(l.Name)) != l.Value {
@@ -40,30 +39,31 @@ func TestLabelBytesRoundTrip(t *testing.T) {
 	})
 }
 
-func TestCheck(t *testing.T) {
+func TestValidate(t *testing.T) {
 	good := LabelBytes(AppendLabels(nil, labels.FromStrings("__name__", "x", "a", strings.Repeat("v", 200))))
 	require.NoError(t, good.Validate())
-	for fault, b := range map[string]LabelBytes{
-		"no labels":         {},
-		"cannot be read":    good[:len(good)-1],
-		"5 bytes from":      append(good[:len(good):len(good)], 1, 2, 3, 4, 5),
-		"comes after":       append(good[:len(good):len(good)], good...),
-		"no value":          AppendLabel(nil, "a", ""),
-		"has no name":       AppendLabel(nil, "", "a"),
-		"are not minimal":   {0x0a, 0x86, 0x00, 0x0a, 0x01, 'a', 0x12, 0x01, 'x'},
-		`"a" comes after "`: AppendLabel(AppendLabel(nil, "a", "1"), "a", "1"),
+	for wantErr, b := range map[string]LabelBytes{
+		"empty label set":                {},
+		"malformed label":                good[:len(good)-1],
+		"last 5 bytes":                   append(good[:len(good):len(good)], 1, 2, 3, 4, 5),
+		"out of order":                   append(good[:len(good):len(good)], good...),
+		`"a" has an empty name or value`: AppendLabel(nil, "a", ""),
+		`"" has an empty name`:           AppendLabel(nil, "", "a"),
+		"non-minimal":                    {0x0a, 0x86, 0x00, 0x0a, 0x01, 'a', 0x12, 0x01, 'x'},
+		`"a" is duplicate`:               AppendLabel(AppendLabel(nil, "a", "1"), "a", "1"),
 	} {
-		require.ErrorContains(t, b.Validate(), fault)
+		require.ErrorContains(t, b.Validate(), wantErr)
 	}
 }
 
-func TestEmptyValuesAreAbsentLabels(t *testing.T) {
-	require.Equal(t, AppendLabels(nil, labels.FromStrings("a", "1")), AppendLabels(nil, labels.FromStrings("a", "1", "pod", "")))
-	require.EqualValues(t, AppendLabels(nil, labels.FromStrings("a", "1", "UUID", "2")), FromStrings("a", "1", "UUID", "2", "pod", ""))
+func TestEmptyValuesDropped(t *testing.T) {
+	want := AppendLabels(nil, labels.FromStrings("a", "1", "UUID", "2"))
+	require.Equal(t, want, AppendLabels(nil, labels.FromStrings("a", "1", "UUID", "2", "pod", "")))
+	require.EqualValues(t, want, FromStrings("a", "1", "UUID", "2", "pod", ""))
 }
 
-func TestDescriptionsPutTheNameFirstAndStayShortAndValid(t *testing.T) {
-	dcgm := LabelBytes(AppendLabels(nil, labels.FromStrings("UUID", "GPU-1", "__name__", "DCGM_FI_DEV_GPU_TEMP", "gpu", "0")))
+func TestLabelBytesString(t *testing.T) {
+	dcgm := FromStrings("UUID", "GPU-1", "__name__", "DCGM_FI_DEV_GPU_TEMP", "gpu", "0")
 	require.Equal(t, `DCGM_FI_DEV_GPU_TEMP{UUID="GPU-1", gpu="0"}`, dcgm.String())
 
 	var huge []byte
@@ -73,7 +73,8 @@ func TestDescriptionsPutTheNameFirstAndStayShortAndValid(t *testing.T) {
 	var broken []byte
 	broken = AppendLabel(broken, "__name__", "\xff")
 	broken = AppendLabel(broken, "a\xfe", "\xff\xfe\x00")
-	for name, b := range map[string]LabelBytes{"huge": huge, "broken": broken, "garbage": []byte("\x0a\xff\xff\xff"), "empty": nil} {
+	garbage := []byte("\x0a\xff\xff\xff")
+	for name, b := range map[string]LabelBytes{"huge": huge, "broken": broken, "garbage": garbage, "empty": nil} {
 		text := b.String()
 		require.True(t, utf8.ValidString(text), name)
 		require.LessOrEqual(t, len(text), 900, name)
@@ -85,7 +86,7 @@ func FuzzLabelBytes(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		lb := LabelBytes(b)
 		if !utf8.ValidString(lb.String()) {
-			t.Errorf("description of %x is no UTF-8", b)
+			t.Errorf("String of %x is not valid UTF-8", b)
 		}
 		lb.Get("a")
 		if n := lb.Len(); n > len(b)/6+1 {
@@ -94,7 +95,7 @@ func FuzzLabelBytes(f *testing.F) {
 	})
 }
 
-func TestKindsSurviveWrappingAndMapToHTTP(t *testing.T) {
+func TestErrorKinds(t *testing.T) {
 	for kind, status := range map[Kind]int{
 		Internal: http.StatusInternalServerError, Invalid: http.StatusBadRequest, Limited: http.StatusTooManyRequests,
 		Unavailable: http.StatusServiceUnavailable, Corrupt: http.StatusInternalServerError,
@@ -104,17 +105,17 @@ func TestKindsSurviveWrappingAndMapToHTTP(t *testing.T) {
 		require.ErrorIs(t, err, errors.ErrUnsupported)
 		require.Equal(t, status, kind.HTTPStatus())
 	}
-	require.Equal(t, Internal, KindOf(errors.New("nobody's")))
-	require.Equal(t, Unavailable, KindOf(fmt.Errorf("ended: %w", context.Canceled)))
+	require.Equal(t, Internal, KindOf(errors.New("unclassified")))
+	require.Equal(t, Unavailable, KindOf(fmt.Errorf("query: %w", context.Canceled)))
 }
 
-func TestRefusals(t *testing.T) {
+func TestRejections(t *testing.T) {
 	var a, b Rejections
 	a.Add(ReasonTooOld, 2, func() string { return "first" })
-	a.Add(ReasonConflict, 1, func() string { t.Error("only the first is put in words"); return "" })
+	a.Add(ReasonConflict, 1, func() string { t.Error("message called for a later rejection"); return "" })
 	a.Add(ReasonTooOld, 1, nil)
 	a.Add(ReasonInvalidUTF8, 0, nil)
-	require.Equal(t, "first; refused 4 in all (conflicting_value: 1, too_old: 3)", a.Error())
+	require.Equal(t, "first; rejected 4 in total (conflicting_value: 1, too_old: 3)", a.Error())
 	b.Merge(&a)
 	require.Equal(t, a.Error(), b.Error())
 	a.Reset()

@@ -1,84 +1,79 @@
-// Package tenant knows what a tenant name is, where a request carries it, and how
-// it travels in a context.
+// Package tenant validates tenant names and propagates them through HTTP headers and contexts.
 package tenant
 
 import (
 	"context"
 	"net/http"
+	"strings"
 
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Header is the de-facto standard header that names the tenant of a request.
+// Header is the HTTP header that holds the tenant name, as in Cortex and Mimir.
 const Header = "X-Scope-OrgID"
 
 // Default is the tenant of requests without the header.
 const Default = "anonymous"
 
-// maxName bounds a tenant name, which becomes a folder and an object key.
-const maxName = 128
+// maxNameLength is the maximum length of a tenant name, which is used in directory names and object keys.
+const maxNameLength = 128
 
-// Validate checks a tenant name: 1 to 128 of letters, digits and !-_.*'(), not
-// "." or "..", and not a name that Varve itself uses beside tenants. These are the
-// characters that are safe in S3 keys and in file names; names are compared as
-// they are, so a file system must be case-sensitive.
+// Validate checks that name consists of 1 to 128 letters, digits and !-_.*'() characters and is not reserved. These
+// characters are safe in both S3 keys and file names. Names are case-sensitive, so the file system must be too.
 func Validate(name string) error {
 	switch {
 	case name == "":
 		return series.Errorf(series.Invalid, "tenant name in %s is empty", Header)
-	case len(name) > maxName:
-		return series.Errorf(series.Invalid, "tenant name in %s has %d bytes, at most %d are allowed", Header, len(name), maxName)
-	case name == "." || name == "..":
+	case len(name) > maxNameLength:
+		return series.Errorf(series.Invalid,
+			"tenant name in %s is too long: %d bytes, limit is %d", Header, len(name), maxNameLength)
+	case name == "." || name == ".." || name == "__varve__":
 		return series.Errorf(series.Invalid, "tenant name %q in %s is reserved", name, Header)
-	case name == "__varve__":
-		return series.Errorf(series.Invalid, "tenant name %q in %s is reserved for Varve itself", name, Header)
 	}
-	for i := 0; i < len(name); i++ {
-		if !allowed(name[i]) {
-			return series.Errorf(series.Invalid, "tenant name %.40q in %s has %q at byte %d; letters, digits and !-_.*'() are allowed", name, Header, name[i:i+1], i)
+	for i := range len(name) {
+		if !isValidChar(name[i]) {
+			return series.Errorf(series.Invalid,
+				"tenant name %.40q in %s has invalid character %q at byte %d; use letters, digits and %s",
+				name, Header, name[i:i+1], i, punctuation)
 		}
 	}
 	return nil
 }
 
-func allowed(c byte) bool {
-	switch {
-	case 'a' <= c && c <= 'z', 'A' <= c && c <= 'Z', '0' <= c && c <= '9':
-		return true
-	case c == '!', c == '-', c == '_', c == '.', c == '*', c == '\'', c == '(', c == ')':
-		return true
-	}
-	return false
+const punctuation = "!-_.*'()"
+
+func isValidChar(c byte) bool {
+	return 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || '0' <= c && c <= '9' ||
+		strings.IndexByte(punctuation, c) >= 0
 }
 
-// FromRequest returns the checked tenant of r: its header, or fallback where the
-// header is missing. An empty fallback means that the header is required. Two
-// header lines are refused: a proxy that adds one must not be outvoted.
+// FromRequest returns the validated tenant name of r, or fallback if the header is missing. An empty fallback makes the
+// header required. Repeated headers are rejected so that a client cannot override one that a proxy has added.
 func FromRequest(r *http.Request, fallback string) (string, error) {
 	values := r.Header.Values(Header)
 	switch {
 	case len(values) == 0 && fallback == "":
-		return "", series.Errorf(series.Invalid, "header %s is required: it names the tenant", Header)
+		return "", series.Errorf(series.Invalid, "missing tenant: header %s is required", Header)
 	case len(values) == 0:
 		return fallback, nil
 	case len(values) > 1:
-		return "", series.Errorf(series.Invalid, "header %s stands %d times in the request, once is allowed", Header, len(values))
+		return "", series.Errorf(series.Invalid, "header %s must be set once, got %d values", Header, len(values))
 	}
 	return values[0], Validate(values[0])
 }
 
-type key struct{}
+type contextKey struct{}
 
 // NewContext returns a context that carries the tenant.
 func NewContext(ctx context.Context, name string) context.Context {
-	return context.WithValue(ctx, key{}, name)
+	return context.WithValue(ctx, contextKey{}, name)
 }
 
-// FromContext returns the tenant that NewContext put into ctx. A context without
-// one is a bug of ours, answered as an error: a wrong tenant would be a leak.
+// FromContext returns the tenant stored by NewContext. A missing tenant is a bug. It is reported as an error because
+// falling back to a default could expose another tenant's data.
 func FromContext(ctx context.Context) (string, error) {
-	if name, ok := ctx.Value(key{}).(string); ok && name != "" {
+	if name, ok := ctx.Value(contextKey{}).(string); ok && name != "" {
 		return name, nil
 	}
-	return "", series.Errorf(series.Internal, "BUG: context carries no tenant")
+	return "", series.Errorf(series.Internal, "BUG: no tenant in context")
 }

@@ -15,7 +15,9 @@ func TestValidate(t *testing.T) {
 	for _, good := range []string{"anonymous", "a", "team-1_x.y", "!*'()", "...", strings.Repeat("x", 128)} {
 		require.NoError(t, Validate(good), good)
 	}
-	for _, bad := range []string{"", ".", "..", "../x", "a/b", `a\b`, "a b", "a\x00", "é", "a|b", "~lock", "__varve__", strings.Repeat("x", 129)} {
+	for _, bad := range []string{
+		"", ".", "..", "../x", "a/b", `a\b`, "a b", "a\x00", "é", "a|b", "~lock", "__varve__", strings.Repeat("x", 129),
+	} {
 		require.Equal(t, series.Invalid, series.KindOf(Validate(bad)), "%q", bad)
 	}
 }
@@ -25,21 +27,21 @@ func TestFromRequest(t *testing.T) {
 		headers  []string
 		fallback string
 		want     string
-		refused  bool
+		wantErr  bool
 	}{
-		"no header":                     {nil, Default, Default, false},
-		"no header, and one is needed":  {nil, "", "", true},
-		"a header":                      {[]string{"a"}, Default, "a", false},
-		"an empty header is no tenant":  {[]string{""}, Default, "", true},
-		"two headers, the same":         {[]string{"a", "a"}, Default, "", true},
-		"a name that leaves its folder": {[]string{"../a"}, Default, "", true},
+		"no header":               {nil, Default, Default, false},
+		"required header missing": {nil, "", "", true},
+		"one header":              {[]string{"a"}, Default, "a", false},
+		"empty header":            {[]string{""}, Default, "", true},
+		"repeated header":         {[]string{"a", "a"}, Default, "", true},
+		"path traversal":          {[]string{"../a"}, Default, "", true},
 	} {
 		r := &http.Request{Header: http.Header{}}
 		for _, h := range c.headers {
 			r.Header.Add(Header, h)
 		}
 		got, err := FromRequest(r, c.fallback)
-		if c.refused {
+		if c.wantErr {
 			require.Equal(t, series.Invalid, series.KindOf(err), name)
 			continue
 		}
@@ -48,7 +50,7 @@ func TestFromRequest(t *testing.T) {
 	}
 }
 
-func TestContextWithoutTenantIsAnError(t *testing.T) {
+func TestFromContext(t *testing.T) {
 	_, err := FromContext(context.Background())
 	require.Equal(t, series.Internal, series.KindOf(err))
 	got, err := FromContext(NewContext(context.Background(), "a"))
