@@ -19,11 +19,12 @@ import (
 // entry for the propagation delay. In a stable cluster, the entry already lists all owned slots, so writes continue
 // during a bucket outage.
 
-// announcedFile caches a subset of the entry's slots, so that the ingester can restart during a bucket outage.
+// announcedFile stores the announced slots, so that the ingester can restart during a bucket outage. They are always a
+// subset of the slots in the registry entry.
 func (r *registration) announcedFile() string { return filepath.Join(r.cfg.Dir, "announced-slots") }
 
 // prepareSlots returns the slots for the next version of the entry and stops accepting new series for all other slots.
-// The caller must hold writeLock.
+// Before the ingester is active, it may hold any slot. The caller must hold writeLock.
 func (r *registration) prepareSlots(active bool) (slots.Set, error) {
 	if !active {
 		return slots.All(), nil
@@ -38,6 +39,7 @@ func (r *registration) prepareSlots(active bool) (slots.Set, error) {
 	if err := r.announce(announced.Intersection(held)); err != nil {
 		return held, err
 	}
+	// The ingester may have accepted a series for a dropped slot just before the call to announce.
 	return held.Union(r.requiredSlots()), nil
 }
 

@@ -73,6 +73,9 @@ func TestUnregisteredSlotsRejected(t *testing.T) {
 
 // A joining ingester waits out the propagation delay, even if it restarts in the meantime.
 func TestJoinWaitsForPropagation(t *testing.T) {
+	if testing.Short() {
+		t.Skip("waits for the production propagation delay")
+	}
 	t.Parallel()
 	c := newMember(t)
 	c.cfg.FastGossip = false // The longer delay tolerates slow machines.
@@ -117,7 +120,8 @@ func TestSlotDroppedAndReadded(t *testing.T) {
 func TestPartitionWithStaleRegistry(t *testing.T) {
 	c := newMember(t)
 	c.cfg.FastGossip = false // The longer delay tolerates slow machines.
-	c.cfg.Roles, c.peers, c.startedAt, c.cfg.RestartTimeout = gossip.Ingester|gossip.Querier, map[string]*peer{}, time.Now(), 10*time.Minute
+	c.cfg.Roles, c.cfg.RestartTimeout = gossip.Ingester|gossip.Querier, 10*time.Minute
+	c.peers, c.startedAt = map[string]*peer{}, time.Now()
 	entries := []registry.Entry{{Name: "a"}, {Name: "b"}}
 	c.lastSync.Store(&registrySync{entries, time.Now()})
 	snapshot := func(numDown int) *gossip.Snapshot {

@@ -2,8 +2,9 @@
 // entry, data loss recovery and the connections to peers. It feeds gossip and the registry to package state and
 // publishes the result as views for distributors, queriers and compactors.
 //
-// An ingester's registry entry covers every sample that it has acknowledged and that is not yet visible in the bucket,
-// so queriers can determine when a result may be incomplete. See docs/design/replication.md.
+// The package maintains one invariant: an ingester's registry entry covers every sample that it has acknowledged and
+// that is not yet visible in the bucket (an "unshipped" sample). Queriers can therefore determine when a result may be
+// incomplete. See docs/design/replication.md.
 package cluster
 
 import (
@@ -61,10 +62,10 @@ type Cluster struct {
 	lifecycle
 	registration   *registration             // Nil without an ingester.
 	firstContact   atomic.Pointer[time.Time] // When another live ingester was first seen.
-	peersSynced    atomic.Bool               // All peers know that this member is active.
-	sawWritable    atomic.Bool               // A writable ingester has been seen.
+	peersSynced    atomic.Bool               // Whether all peers know that this member is active.
+	sawWritable    atomic.Bool               // Whether a writable ingester has ever been seen.
 	leaveRequested atomic.Bool
-	left           chan struct{}
+	left           chan struct{} // See Left.
 
 	recoveredAt map[state.Loss]time.Time // When all recovery uploads were first seen. Used by resolveLosses.
 
@@ -89,13 +90,26 @@ func (s *lifecycle) isActive() bool { return s.activeSince.Load() != nil }
 // New returns a Cluster that has not joined yet. For an ingester, it opens the gRPC listener.
 func New(cfg Config, opts Options) (*Cluster, error) {
 	c := &Cluster{
-		cfg: &cfg, bucket: opts.Bucket, ingester: opts.Ingester, httpAddr: opts.HTTPAddr, shutdown: opts.Shutdown,
-		log: opts.Logger, process: rand.Uint64(), peers: map[string]*peer{},
-		refresh: make(chan struct{}, 1), reread: make(chan struct{}, 1), rewrite: make(chan struct{}, 1), left: make(chan struct{}),
+		cfg:      &cfg,
+		bucket:   opts.Bucket,
+		ingester: opts.Ingester,
+		httpAddr: opts.HTTPAddr,
+		shutdown: opts.Shutdown,
+		log:      opts.Logger,
+		process:  rand.Uint64(),
+		peers:    map[string]*peer{},
+		refresh:  make(chan struct{}, 1),
+		reread:   make(chan struct{}, 1),
+		rewrite:  make(chan struct{}, 1),
+		left:     make(chan struct{}),
 	}
 	c.lastSync.Store(&registrySync{})
 	initial := state.Initial(cfg.ReplicationFactor)
-	c.current.Store(&views{State: *initial, write: &replicate.View{Owners: initial.Owners}, read: &quorum.View{Err: errors.New("cluster state not initialized")}})
+	c.current.Store(&views{
+		State: *initial,
+		write: &replicate.View{Owners: initial.Owners},
+		read:  &quorum.View{Err: errors.New("cluster state not initialized")},
+	})
 	if c.ingester != nil {
 		c.registration = newRegistration(c)
 	}
@@ -139,10 +153,11 @@ func (c *Cluster) Start(reg prometheus.Registerer) error {
 		return err
 	}
 	gossipCfg.Keys, gossipCfg.Fast = keys, cfg.FastGossip
-	gossipCfg.Self = gossip.Meta{Name: cfg.NodeName, Zone: cfg.Zone, Host: cfg.Host, Roles: c.cfg.Roles, State: gossip.Starting, Version: cfg.Version, Process: c.process}
-	gossipCfg.Self.Fresh = c.registration != nil && !c.registration.registered()
-	if len(gossipCfg.Self.Version) > 24 {
-		gossipCfg.Self.Version = gossipCfg.Self.Version[:24] // Gossip metadata is limited to 512 bytes.
+	gossipCfg.Self = gossip.Meta{
+		Name: cfg.NodeName, Zone: cfg.Zone, Host: cfg.Host, Roles: cfg.Roles, State: gossip.Starting,
+		Process: c.process,
+		Version: cfg.Version[:min(len(cfg.Version), 24)], // Gossip metadata is limited to 512 bytes.
+		Fresh:   c.registration != nil && !c.registration.registered(),
 	}
 	if c.gossip, err = gossip.Start(gossipCfg, c.log, reg, cfg.Now); err != nil {
 		return err
@@ -194,11 +209,14 @@ func (c *Cluster) registerMetrics(reg prometheus.Registerer) {
 		})
 	}
 	reg.MustRegister(
-		count("varve_cluster_ingesters_unreachable", "Number of unreachable ingesters that may hold unshipped samples.", func(r *state.Replica) bool { return r.Unreachable }),
+		count("varve_cluster_ingesters_unreachable", "Number of unreachable ingesters that may hold unshipped samples.",
+			func(r *state.Replica) bool { return r.Unreachable }),
+		count("varve_cluster_ingesters_with_data_loss", "Number of ingesters that have not recovered from data loss.",
+			func(r *state.Replica) bool { return !r.Lost.Empty() }),
 		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: "varve_cluster_clock_behind_seconds", Help: "How far the local clock is behind the cluster median. Negative if it is ahead.",
+			Name: "varve_cluster_clock_behind_seconds",
+			Help: "How far the local clock is behind the cluster median. Negative if it is ahead.",
 		}, func() float64 { return c.gossip.ClockLag().Seconds() }),
-		count("varve_cluster_ingesters_with_data_loss", "Number of ingesters with data loss whose recovery has not completed.", func(r *state.Replica) bool { return !r.Lost.Empty() }),
 	)
 }
 
@@ -242,14 +260,15 @@ func (c *Cluster) syncPeers(ctx context.Context) {
 	}
 }
 
-// updateMeta gossips the ingester's current status along with change.
+// updateMeta gossips the ingester's current status together with the modifications made by change.
 func (c *Cluster) updateMeta(change func(*gossip.Meta)) error {
 	c.metaMu.Lock() // Prevents an older status from overwriting a newer one.
 	defer c.metaMu.Unlock()
 	if c.ingester == nil {
 		return c.gossip.Update(change)
 	}
-	held, pending, lost := c.ingester.HeldSlots(), uint16(min(c.ingester.PendingUploads(), math.MaxUint16)), c.registration.lost.Load() != nil
+	held, lost := c.ingester.HeldSlots(), c.registration.lost.Load() != nil
+	pending := uint16(min(c.ingester.PendingUploads(), math.MaxUint16))
 	readOnly := c.readOnly.Update(c.ingester.DiskErr() != nil, c.cfg.Now())
 	return c.gossip.Update(func(s *gossip.Meta) {
 		s.Held, s.Pending, s.DataLoss, s.ReadOnly = held, pending, lost, readOnly
@@ -329,5 +348,7 @@ func SetIngesterHooks(opts *ingester.Options, get func() *Cluster) {
 	opts.OnDataLoss = func() error { return get().registration.reportCorruption() }
 	opts.OwnedSlots = func() slots.Set { return get().ownedSlots() }
 	opts.PeerSlots = func() slots.Set { return get().slotsHeldByPeers() }
-	opts.LowerWatermark = func(ctx context.Context, oldest int64) error { return get().registration.lowerWatermark(ctx, oldest) }
+	opts.LowerWatermark = func(ctx context.Context, oldest int64) error {
+		return get().registration.lowerWatermark(ctx, oldest)
+	}
 }

@@ -39,7 +39,10 @@ func newMember(t *testing.T) *testMember {
 	c := &testMember{bucket: &swappableBucket{objstore.NewInMemBucket()}}
 	memberCfg := &Config{NodeName: "i", Roles: gossip.Ingester, Dir: t.TempDir(), ReplicationFactor: 3, FastGossip: true}
 	memberCfg.Now = func() time.Time { return time.Now().Add(c.clockOffset) }
-	i, err := ingester.New(cfg, ingester.Options{Bucket: objstore.NewInMemBucket(), Logger: log, Now: memberCfg.Now, SlotKeys: &keys, LowerWatermark: func(ctx context.Context, oldest int64) error { return c.registration.lowerWatermark(ctx, oldest) }})
+	i, err := ingester.New(cfg, ingester.Options{
+		Bucket: objstore.NewInMemBucket(), Logger: log, Now: memberCfg.Now, SlotKeys: &keys,
+		LowerWatermark: func(ctx context.Context, t int64) error { return c.registration.lowerWatermark(ctx, t) },
+	})
 	require.NoError(t, err)
 	require.NoError(t, i.Start(context.Background()))
 	i.SetWatermark(0) // A new ingester has no watermark.
@@ -51,7 +54,10 @@ func newMember(t *testing.T) *testMember {
 	g, err := gossip.Start(gossipCfg, log, nil, time.Now)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, g.Close()) })
-	c.Cluster = &Cluster{cfg: memberCfg, ingester: i, bucket: c.bucket, log: log, gossip: g, refresh: make(chan struct{}, 1), reread: make(chan struct{}, 1)}
+	c.Cluster = &Cluster{
+		cfg: memberCfg, ingester: i, bucket: c.bucket, log: log, gossip: g,
+		refresh: make(chan struct{}, 1), reread: make(chan struct{}, 1),
+	}
 	c.registration = newRegistration(c.Cluster)
 	c.ctx = t.Context()
 	t.Cleanup(c.wg.Wait)
@@ -129,7 +135,8 @@ func TestReadiness(t *testing.T) {
 	require.NoError(t, c.Ready(), "data loss does not prevent serving")
 	require.ErrorContains(t, c.ReadyForNext(), "data loss")
 	v := *c.current.Load()
-	v.Losses, v.Entries = []state.Loss{{Name: "i", Time: 1, Slots: slots.Of(1)}}, []registry.Entry{{Name: "unavailable", Held: slots.Of(1)}}
+	v.Losses = []state.Loss{{Name: "i", Time: 1, Slots: slots.Of(1)}}
+	v.Entries = []registry.Entry{{Name: "unavailable", Held: slots.Of(1)}}
 	c.current.Store(&v)
 	require.NoError(t, c.ReadyForNext(), "must not wait for a peer that is down")
 	v.Entries = nil
@@ -144,47 +151,75 @@ func TestReadiness(t *testing.T) {
 
 // A member is not ready until it finds its cluster, unless it is the first. It then stays ready if its peers fail.
 func TestCheckDiscovery(t *testing.T) {
-	me, other := ingesterMember("me", true, gossip.Active, noon), ingesterMember("other", true, gossip.Starting, noon)
-	querier, dead := ingesterMember("querier", true, gossip.Active, noon), ingesterMember("other", false, gossip.Active, noon)
-	querier.Roles = gossip.Querier
-	unread, ingesters := &quorum.View{Err: errors.New("the registry was not read")}, &quorum.View{Members: make([]quorum.Member, 1)}
-	writable, down := []slots.Member{{Name: "x"}}, []slots.Member{{Name: "x", Down: true}}
-	for name, s := range map[string]struct {
-		roles   gossip.Role
-		seen    []gossip.Member
-		views   views
-		wantErr string
+	type members = []gossip.Member
+	var (
+		self        = ingesterMember("self", true, gossip.Active, noon)
+		other       = ingesterMember("other", true, gossip.Starting, noon)
+		dead        = ingesterMember("other", false, gossip.Active, noon)
+		querierPeer = ingesterMember("querier", true, gossip.Active, noon)
+
+		unread         = &quorum.View{Err: errors.New("the registry was not read")}
+		hasIngesters   = &quorum.View{Members: make([]quorum.Member, 1)}
+		writable, down = []slots.Member{{Name: "x"}}, []slots.Member{{Name: "x", Down: true}}
+		others         = []string{"other"}
+	)
+	querierPeer.Roles = gossip.Querier
+	for name, tc := range map[string]struct {
+		roles      gossip.Role
+		seen       members
+		read       *quorum.View
+		registered []string
+		candidates []slots.Member
+		wantErr    string
 	}{
-		"first ingester":               {gossip.Ingester, []gossip.Member{me}, views{read: ingesters, State: state.State{Candidates: writable}}, ""},
-		"first member with all roles":  {gossip.Ingester | gossip.Distributor | gossip.Querier, []gossip.Member{me}, views{read: ingesters, State: state.State{Candidates: writable}}, ""},
-		"ingester without the bucket":  {gossip.Ingester, []gossip.Member{me}, views{read: unread}, "was not read"},
-		"ingester with a peer":         {gossip.Ingester, []gossip.Member{me, other}, views{read: unread}, ""},
-		"isolated ingester":            {gossip.Ingester, []gossip.Member{me, dead, querier}, views{read: ingesters, State: state.State{OtherIngesters: []string{"other"}, Candidates: writable}}, "none of the registered ingesters (other)"},
-		"full restart":                 {gossip.Ingester, []gossip.Member{me, other}, views{read: ingesters, State: state.State{OtherIngesters: []string{"other"}}}, ""},
-		"isolated distributor":         {gossip.Distributor, []gossip.Member{querier}, views{read: ingesters, State: state.State{OtherIngesters: []string{"other"}, Candidates: down}}, "cluster not found"},
-		"distributor before ingesters": {gossip.Distributor, []gossip.Member{other}, views{read: ingesters, State: state.State{Candidates: down}}, "no writable ingester"},
-		"distributor":                  {gossip.Distributor, []gossip.Member{other}, views{read: unread, State: state.State{Candidates: writable}}, ""},
-		"querier before ingesters":     {gossip.Querier, []gossip.Member{querier}, views{read: &quorum.View{}}, "no ingester found"},
-		"querier without the bucket":   {gossip.Querier, []gossip.Member{querier, other}, views{read: unread}, "was not read"},
-		"querier":                      {gossip.Querier, []gossip.Member{querier, other}, views{read: ingesters, State: state.State{OtherIngesters: []string{"other"}}}, ""},
+		"first ingester": {roles: gossip.Ingester, seen: members{self}, read: hasIngesters, candidates: writable},
+		"first member with all roles": {
+			roles: gossip.Ingester | gossip.Distributor | gossip.Querier,
+			seen:  members{self}, read: hasIngesters, candidates: writable,
+		},
+		"ingester without the bucket": {
+			roles: gossip.Ingester, seen: members{self}, read: unread, wantErr: "was not read",
+		},
+		"ingester with a peer": {roles: gossip.Ingester, seen: members{self, other}, read: unread},
+		"isolated ingester": {
+			roles: gossip.Ingester, seen: members{self, dead, querierPeer}, read: hasIngesters,
+			registered: others, candidates: writable, wantErr: "none of the registered ingesters (other)",
+		},
+		"full restart": {roles: gossip.Ingester, seen: members{self, other}, read: hasIngesters, registered: others},
+		"isolated distributor": {
+			roles: gossip.Distributor, seen: members{querierPeer}, read: hasIngesters,
+			registered: others, candidates: down, wantErr: "cluster not found",
+		},
+		"distributor before ingesters": {
+			roles: gossip.Distributor, seen: members{other}, read: hasIngesters,
+			candidates: down, wantErr: "no writable ingester",
+		},
+		"distributor": {roles: gossip.Distributor, seen: members{other}, read: unread, candidates: writable},
+		"querier before ingesters": {
+			roles: gossip.Querier, seen: members{querierPeer}, read: &quorum.View{}, wantErr: "no ingester found",
+		},
+		"querier without the bucket": {
+			roles: gossip.Querier, seen: members{querierPeer, other}, read: unread, wantErr: "was not read",
+		},
+		"querier": {roles: gossip.Querier, seen: members{querierPeer, other}, read: hasIngesters, registered: others},
 	} {
 		t.Run(name, func(t *testing.T) {
-			c := &Cluster{cfg: &Config{NodeName: "me", Now: time.Now, Roles: s.roles}}
-			s.views.Gossip = &gossip.Snapshot{Members: s.seen}
-			c.recordContact(s.views.Gossip)
-			c.recordWritable(s.views.Candidates)
-			c.current.Store(&s.views)
+			c := &Cluster{cfg: &Config{NodeName: "self", Now: time.Now, Roles: tc.roles}}
+			s := state.State{
+				Gossip: &gossip.Snapshot{Members: tc.seen}, OtherIngesters: tc.registered, Candidates: tc.candidates,
+			}
+			c.recordContact(s.Gossip)
+			c.recordWritable(s.Candidates)
+			c.current.Store(&views{State: s, read: tc.read})
 			err := c.checkDiscovery()
-			if s.wantErr != "" {
-				require.ErrorContains(t, err, s.wantErr)
+			if tc.wantErr != "" {
+				require.ErrorContains(t, err, tc.wantErr)
 				return
 			}
 			require.NoError(t, err)
-			if s.roles != gossip.Querier || len(s.views.read.Members) > 0 {
-				c.recordContact(&gossip.Snapshot{})
-				c.recordWritable(nil)
-				require.NoError(t, c.checkDiscovery(), "must stay ready without peers")
-			}
+			c.recordContact(&gossip.Snapshot{})
+			c.recordWritable(nil)
+			require.NoError(t, c.checkDiscovery(), "must stay ready without peers")
 		})
 	}
 }
@@ -234,24 +269,26 @@ func TestLeaveRequiresWriteQuorum(t *testing.T) {
 // When several ingesters start leaving at once, enough of them abort to preserve the write quorum.
 func TestConcurrentLeave(t *testing.T) {
 	c := newMember(t)
-	c.cfg.FastGossip = true
 	require.NoError(t, c.markActive())
 	leaver := func(name string) gossip.Member {
 		return gossip.Member{Meta: gossip.Meta{Name: name, Roles: gossip.Ingester, State: gossip.Leaving}, Alive: true}
 	}
-	member := func(name string) slots.Member { return slots.Member{Name: name, Host: name} }
-	all := []gossip.Member{leaver("g"), leaver("h"), leaver("i")}
-	c.current.Store(newViews(state.State{Gossip: &gossip.Snapshot{Members: all}, Candidates: []slots.Member{member("a")}}))
+	observe := func(members []gossip.Member, candidates ...slots.Member) {
+		c.current.Store(newViews(state.State{Gossip: &gossip.Snapshot{Members: members}, Candidates: candidates}))
+	}
+	a, j := slots.Member{Name: "a", Host: "a"}, slots.Member{Name: "j", Host: "j"}
+	leavers := []gossip.Member{leaver("g"), leaver("h"), leaver("i")}
+	observe(leavers, a)
 	require.ErrorContains(t, c.leave(t.Context(), false), "other ingesters are leaving: 1024 of 1024 slots")
 	c.awaitState(t, gossip.Active)
 	require.NoError(t, c.write())
 
 	// An ingester with an earlier name waits for the later ones to abort, and can then leave.
 	later := slices.Repeat([]gossip.Member{leaver("j")}, 60) // Enough rounds for a slow machine.
-	c.current.Store(newViews(state.State{Gossip: &gossip.Snapshot{Members: append(later, all...)}, Candidates: []slots.Member{member("a")}}))
+	observe(append(later, leavers...), a)
 	done := make(chan error, 1)
 	go func() { done <- c.checkCanLeave(t.Context()) }()
-	c.current.Store(newViews(state.State{Gossip: &gossip.Snapshot{Members: all}, Candidates: []slots.Member{member("a"), member("j")}}))
+	observe(leavers, a, j)
 	require.NoError(t, <-done)
 }
 
@@ -282,7 +319,7 @@ func TestConnectionBoundToProcess(t *testing.T) {
 	_, err = c.peers["i"].store.Metadata(t.Context(), "a", "")
 	require.NoError(t, err)
 	_, err = c.peers["gone"].store.Metadata(t.Context(), "a", "")
-	require.ErrorContains(t, err, "i has this address now, not gone")
+	require.ErrorContains(t, err, "address now belongs to i, not gone")
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 
 	// Requests meant for another process with the same name are also rejected.
@@ -290,7 +327,7 @@ func TestConnectionBoundToProcess(t *testing.T) {
 	s.Members[1].Process++
 	c.connect(s, replicas)
 	_, err = c.peers["i"].store.Metadata(t.Context(), "a", "")
-	require.ErrorContains(t, err, "i was restarted a moment ago")
+	require.ErrorContains(t, err, "i has restarted")
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 	_, err = before.store.Metadata(t.Context(), "a", "")
 	require.NoError(t, err, "the old connection stays open for in-flight requests")
@@ -302,45 +339,36 @@ func TestReregisterAfterPause(t *testing.T) {
 	c, ctx := newMember(t), t.Context()
 	require.NoError(t, c.markActive())
 	require.NoError(t, c.registration.syncEntry(ctx))
-	readEntry := func() *registry.Entry {
-		e, err := registry.Read(ctx, c.bucket, "i")
-		require.NoError(t, err)
-		return e
-	}
-	require.NotNil(t, readEntry())
+	require.NotNil(t, c.lookup(t, "i"))
 	require.NoError(t, registry.Remove(ctx, c.bucket, "i"))
 	now := c.cfg.Now()
 	c.detectPause(now.Add(-time.Second))
 	require.NoError(t, c.registration.syncEntry(ctx))
-	require.Nil(t, readEntry(), "a short pause triggers no write")
+	require.Nil(t, c.lookup(t, "i"), "a short pause triggers no write")
 	c.detectPause(now.Add(-10 * time.Second))
 	require.NoError(t, c.registration.syncEntry(ctx))
-	require.NotNil(t, readEntry())
+	require.NotNil(t, c.lookup(t, "i"))
 }
 
 func TestStaleSlotsUnregistered(t *testing.T) {
 	t.Parallel()
 	c, ctx := newMember(t), t.Context()
-	held := func() slots.Set {
-		e, err := registry.Read(ctx, c.bucket, "i")
-		require.NoError(t, err)
-		return e.Held
-	}
 	require.NoError(t, c.ensureRegistered(ctx))
 	c.activeSince.Store(new(time.Time))
 	before := map[string]slots.Set{"i": slots.Of(1, 2, 3)}
 	c.current.Store(newViews(state.State{Owned: before}))
 	require.NoError(t, c.registration.syncEntry(ctx))
-	require.Equal(t, slots.Of(1, 2, 3), held())
+	require.Equal(t, slots.Of(1, 2, 3), c.entry(t).Held)
 
-	v := newViews(state.State{Owned: map[string]slots.Set{"i": slots.Of(1)}, FormerOwners: []state.Ownership{{Owned: before}}})
+	v := newViews(state.State{Owned: map[string]slots.Set{"i": slots.Of(1)}})
+	v.FormerOwners = []state.Ownership{{Owned: before}}
 	c.current.Store(v)
 	c.clockOffset = state.HandoverPeriod
 	require.NoError(t, c.registration.syncEntry(ctx))
-	require.Equal(t, slots.Of(1, 2, 3), held(), "still in the handover period")
+	require.Equal(t, slots.Of(1, 2, 3), c.entry(t).Held, "still in the handover period")
 	v.FormerOwners = nil
 	require.NoError(t, c.registration.syncEntry(ctx))
-	require.Equal(t, slots.Of(1), held())
+	require.Equal(t, slots.Of(1), c.entry(t).Held)
 }
 
 // Slots are registered before a takeover, because partitioned queriers can only learn of it from the registry.
@@ -350,13 +378,13 @@ func TestSlotsRegisteredBeforeTakeover(t *testing.T) {
 	c.peers, c.startedAt, c.cfg.RestartTimeout = map[string]*peer{}, time.Now(), 10*time.Minute
 	require.NoError(t, c.ensureRegistered(ctx))
 	c.activeSince.Store(new(time.Time))
-	all, partitioned := &gossip.Snapshot{}, &gossip.Snapshot{}
+	healthy, partitioned := &gossip.Snapshot{}, &gossip.Snapshot{}
 	for k, name := range []string{"a", "b", "c", "i", "j"} {
-		all.Members = append(all.Members, ingesterMember(name, true, gossip.Active, time.Now()))
+		healthy.Members = append(healthy.Members, ingesterMember(name, true, gossip.Active, time.Now()))
 		partitioned.Members = append(partitioned.Members, ingesterMember(name, k >= 3, gossip.Active, time.Now()))
 	}
 	owned := func() slots.Set { return c.current.Load().Owned["i"] }
-	c.updateViews(all)
+	c.updateViews(healthy)
 	require.NoError(t, c.registration.syncEntry(ctx))
 	before := owned()
 	c.updateViews(partitioned)
@@ -372,10 +400,11 @@ func TestSlotsRegisteredBeforeTakeover(t *testing.T) {
 var noon = time.Date(2026, 12, 9, 12, 0, 0, 0, time.UTC)
 
 func ingesterMember(name string, alive bool, st gossip.State, since time.Time) gossip.Member {
-	return gossip.Member{
-		Meta:  gossip.Meta{Name: name, Zone: "z", Host: "host-" + name, Roles: gossip.Ingester, State: st, GRPC: name + ":9434", Held: slots.Of(1)},
-		Alive: alive, Since: since,
+	meta := gossip.Meta{
+		Name: name, Zone: "z", Host: "host-" + name, Roles: gossip.Ingester, State: st,
+		GRPC: name + ":9434", Held: slots.Of(1),
 	}
+	return gossip.Member{Meta: meta, Alive: alive, Since: since}
 }
 
 func newViews(s state.State) *views {

@@ -86,10 +86,12 @@ func (cfg *Config) clusterID() string {
 // gossipLabel returns the label that members must share in order to gossip. It covers the slot keys, because a querier
 // with different keys would skip ingesters that it needs.
 func (cfg *Config) gossipLabel() string {
-	if k, defaults := cfg.SlotKeys, slots.DefaultKeys(); !slices.Equal(k.Cluster, defaults.Cluster) || !slices.Equal(k.Node, defaults.Node) {
-		return fmt.Sprintf("%s, slot keys %016x", cfg.clusterID(), xxhash.Sum64String(fmt.Sprintf("%q %q", k.Cluster, k.Node)))
+	keys, defaults := cfg.SlotKeys, slots.DefaultKeys()
+	if slices.Equal(keys.Cluster, defaults.Cluster) && slices.Equal(keys.Node, defaults.Node) {
+		return cfg.clusterID()
 	}
-	return cfg.clusterID()
+	hash := xxhash.Sum64String(fmt.Sprintf("%q %q", keys.Cluster, keys.Node))
+	return fmt.Sprintf("%s, slot keys %016x", cfg.clusterID(), hash)
 }
 
 // propagationDelay is how long an ingester waits for queriers to see a registry update. A querier whose last read is
@@ -101,7 +103,7 @@ func (cfg *Config) propagationDelay() time.Duration {
 	return 8 * time.Second
 }
 
-// registryPollInterval must be shorter than propagationDelay.
+// registryPollInterval is how often queriers read the registry. It must be shorter than propagationDelay.
 func (cfg *Config) registryPollInterval(partitioned bool) time.Duration {
 	switch {
 	case cfg.FastGossip:

@@ -22,7 +22,7 @@ import (
 // quorum of the affected slots until recovery completes (see recovery.go).
 type localLoss struct {
 	slots     slots.Set
-	at        time.Time // When the loss was detected. Zero on disk if it lasts until the next start.
+	at        time.Time // When the loss was detected. Zero on disk for an open-ended loss; see closeAt.
 	watermark int64     // Samples before this time (Unix ms) had been uploaded; 0 if unknown.
 }
 
@@ -34,7 +34,7 @@ func (l *localLoss) closeAt(now time.Time, e *registry.Entry) *localLoss {
 	}
 	missed := slots.All()
 	if e != nil {
-		missed = e.Held.Union(e.Lost)
+		missed = e.HeldOrLost()
 	}
 	return &localLoss{slots: l.slots.Union(missed), at: now}
 }
@@ -91,7 +91,7 @@ func emptyDiskLoss(e *registry.Entry, now time.Time) *localLoss {
 	if e == nil || e.Joining {
 		return nil
 	}
-	lost := e.Held.Union(e.Lost)
+	lost := e.HeldOrLost()
 	if lost.Empty() {
 		return nil
 	}
@@ -171,7 +171,7 @@ func combineLosses(e *registry.Entry, stored, detected *localLoss) *localLoss {
 		return lost
 	}
 	if lost != nil && lost.slots == slots.All() {
-		lost = &localLoss{e.Held.Union(e.Lost), lost.at, lost.watermark} // Narrow to the registered slots.
+		lost = &localLoss{e.HeldOrLost(), lost.at, lost.watermark} // Narrow to the registered slots.
 	}
 	if !e.Lost.Empty() {
 		lost = lost.merge(&localLoss{e.Lost, e.LostAt, e.LostWatermark})
@@ -227,9 +227,10 @@ func (r *registration) initGeneration(e *registry.Entry) error {
 	}
 	if e != nil && last < e.DiskGeneration {
 		if r.registered() { // A new disk is handled by detectEmptyDisk.
-			held := e.Held.Union(e.Lost)
+			held := e.HeldOrLost()
 			r.written.Store(&held)
-			err = r.recordLoss(fmt.Sprintf("disk restored from an older copy: generation %d, registry has %d", last, e.DiskGeneration))
+			const reason = "disk restored from an older copy: generation %d, registry has %d"
+			err = r.recordLoss(fmt.Sprintf(reason, last, e.DiskGeneration))
 		}
 		last = e.DiskGeneration
 	}
@@ -261,7 +262,8 @@ func (r *registration) heartbeat(ctx context.Context) error {
 		return err
 	}
 	defer r.writeLock.Release(1)
-	if !r.isActive() || r.deregistered.Load() || r.generation == 0 || r.cfg.Now().Sub(r.generationAt) < state.HeartbeatInterval {
+	due := r.generation != 0 && r.cfg.Now().Sub(r.generationAt) >= state.HeartbeatInterval
+	if !due || !r.isActive() || r.deregistered.Load() {
 		return nil
 	}
 	if err := r.incrementGeneration(); err != nil {

@@ -18,7 +18,7 @@ import (
 // A loss that cannot be written to a full disk is still kept in memory and in the registry.
 func TestDataLossWithFullDisk(t *testing.T) {
 	c, ctx := newMember(t), t.Context()
-	require.NoError(t, new(registry.Writer).Write(ctx, c.bucket, registry.Entry{Name: "i", Held: slots.Of(1, 2)}, time.Now()))
+	c.put(t, registry.Entry{Name: "i", Held: slots.Of(1, 2)})
 	require.NoError(t, os.WriteFile(c.registration.registeredFile(), nil, 0o666))
 	tmpPath := c.registration.registeredFile() + ".tmp"
 	require.NoError(t, os.Mkdir(tmpPath, 0o777)) // Makes writes to the file fail.
@@ -51,8 +51,10 @@ func TestCombineLosses(t *testing.T) {
 	require.Equal(t, &localLoss{slots.Of(1, 2), noon.Add(time.Hour), 3}, combineLosses(nil, stored, detected))
 	require.Equal(t, &localLoss{slots.Of(1, 4), noon.Add(time.Minute), 2}, combineLosses(entry, stored, nil))
 	require.Equal(t, &localLoss{slots.Of(4), noon.Add(time.Minute), 2}, combineLosses(entry, nil, nil))
-	require.Equal(t, &localLoss{slots.Of(3, 4), noon.Add(time.Hour), 1}, combineLosses(entry, nil, &localLoss{slots.All(), noon.Add(time.Hour), 1}), "narrowed to the registered slots")
-	require.Equal(t, slots.All(), combineLosses(nil, stored, &localLoss{slots: slots.All(), at: noon}).slots, "without the registry")
+	allSlots := &localLoss{slots.All(), noon.Add(time.Hour), 1}
+	require.Equal(t, &localLoss{slots.Of(3, 4), noon.Add(time.Hour), 1}, combineLosses(entry, nil, allSlots),
+		"narrowed to the registered slots")
+	require.Equal(t, slots.All(), combineLosses(nil, stored, allSlots).slots, "without the registry")
 }
 
 func TestRepeatedDataLossAccumulates(t *testing.T) {
@@ -77,10 +79,10 @@ func TestDataLossAfterYieldingName(t *testing.T) {
 	c.yieldName(gossip.Meta{Name: "i", Process: 2, Started: noon})
 	require.True(t, stopped)
 	require.ErrorContains(t, c.conflictErr(), "has the same node name")
-	require.ErrorContains(t, c.registration.writeEntry(ctx), "has the same node name", "the entry belongs to the successor")
+	require.ErrorContains(t, c.registration.writeEntry(ctx), "has the same node name", "the successor owns the entry")
 	require.Error(t, c.write(), "writes are stopped")
 
-	require.NoError(t, new(registry.Writer).Write(ctx, c.bucket, registry.Entry{Name: "i", Held: slots.Of(2, 3)}, time.Now()))
+	c.put(t, registry.Entry{Name: "i", Held: slots.Of(2, 3)})
 	c.successor.Store(nil)
 	c.registration.lost.Store(nil)
 	restartedAt := time.Now()
@@ -101,12 +103,8 @@ func TestRestoredDiskDetected(t *testing.T) {
 		c.registration.lost.Store(nil)
 		c.registration.written.Store(nil)
 	}
-	entry := func() *registry.Entry {
-		e, err := registry.Read(ctx, c.bucket, "i")
-		require.NoError(t, err)
-		return e
-	}
-	require.NoError(t, new(registry.Writer).Write(ctx, c.bucket, registry.Entry{Name: "i", Held: slots.Of(1, 2)}, time.Now()))
+	entry := func() *registry.Entry { return c.entry(t) }
+	c.put(t, registry.Entry{Name: "i", Held: slots.Of(1, 2)})
 	require.NoError(t, os.WriteFile(c.registration.registeredFile(), nil, 0o666))
 	for n := range uint64(3) {
 		restart()
@@ -159,7 +157,9 @@ func TestEmptyDiskLoss(t *testing.T) {
 	require.Nil(t, emptyDiskLoss(nil, noon), "not registered")
 	require.Nil(t, emptyDiskLoss(&registry.Entry{Held: slots.All(), Joining: true}, noon), "never active")
 	require.Nil(t, emptyDiskLoss(&registry.Entry{}, noon))
-	twice := emptyDiskLoss(&registry.Entry{Held: slots.Of(1), Watermark: 6, Lost: slots.Of(2), LostAt: noon.Add(-time.Hour), LostWatermark: 5}, noon)
+	twice := emptyDiskLoss(&registry.Entry{
+		Held: slots.Of(1), Watermark: 6, Lost: slots.Of(2), LostAt: noon.Add(-time.Hour), LostWatermark: 5,
+	}, noon)
 	require.Equal(t, &localLoss{slots.Of(1, 2), noon, 5}, twice)
 
 	file := filepath.Join(t.TempDir(), "registered")

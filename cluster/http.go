@@ -79,13 +79,17 @@ func (c *Cluster) status(ready func() error) clusterStatus {
 			r.Reason = "read-only: disk is full or its free space is unknown"
 		}
 		s.Members = append(s.Members, memberStatus{
-			Name: m.Name, Roles: m.Roles.String(), State: m.State.String(), Alive: m.Alive, Since: m.Since.UTC(), Zone: m.Zone, Host: m.Host,
-			Started: m.Started.UTC(), Version: m.Version, HTTP: m.HTTP, GRPC: m.GRPC, SlotsOwned: owned.Len(), SlotsHeld: m.Held.Len(), Pending: int(m.Pending), Error: r.Reason,
+			Name: m.Name, Roles: m.Roles.String(), State: m.State.String(), Alive: m.Alive, Since: m.Since.UTC(),
+			Zone: m.Zone, Host: m.Host, Started: m.Started.UTC(), Version: m.Version, HTTP: m.HTTP, GRPC: m.GRPC,
+			SlotsOwned: owned.Len(), SlotsHeld: m.Held.Len(), Pending: int(m.Pending), Error: r.Reason,
 		})
 	}
 	for _, r := range v.Replicas { // Ingesters known only from the registry.
 		if _, ok := replicas[r.Name]; ok {
-			s.Members = append(s.Members, memberStatus{Name: r.Name, Roles: gossip.Ingester.String(), State: "unreachable", SlotsHeld: r.Held.Len(), Error: r.Reason})
+			s.Members = append(s.Members, memberStatus{
+				Name: r.Name, Roles: gossip.Ingester.String(), State: "unreachable",
+				SlotsHeld: r.Held.Len(), Error: r.Reason,
+			})
 		}
 	}
 	return s
@@ -123,10 +127,10 @@ func (c *Cluster) serveLeave(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "cannot leave while starting", http.StatusServiceUnavailable)
 		return
 	}
-	cfg := c.cfg
 	force := r.FormValue("force") == "true"
-	if n := state.UnwritableWithout(c.current.Load().Candidates, cfg.NodeName, cfg.ReplicationFactor); n > 0 && c.ingester != nil && !force {
-		http.Error(w, noQuorumMessage(n, cfg.ReplicationFactor)+"; add ingesters first, or use /cluster/leave?force=true to shut down the cluster", http.StatusConflict)
+	if err := c.checkQuorumWithoutSelf(); err != nil && c.ingester != nil && !force {
+		const hint = "; add ingesters first, or use /cluster/leave?force=true to shut down the cluster"
+		http.Error(w, err.Error()+hint, http.StatusConflict)
 		return
 	}
 	if !c.leaveRequested.CompareAndSwap(false, true) {
@@ -172,14 +176,27 @@ func (c *Cluster) serveForget(w http.ResponseWriter, r *http.Request) {
 
 var statusTemplate = template.Must(template.New("cluster").Parse(`<!doctype html>
 <html lang="en"><title>Varve cluster {{.Name}}</title>
-<style>body{font:15px/1.5 system-ui,sans-serif;margin:2rem auto;padding:0 1rem;max-width:80rem}table{border-collapse:collapse;width:100%}td,th{text-align:left;padding:.2rem .6rem;border-bottom:1px solid #8884}.bad{color:#c22}</style>
+<style>
+body { font: 15px/1.5 system-ui, sans-serif; margin: 2rem auto; padding: 0 1rem; max-width: 80rem }
+table { border-collapse: collapse; width: 100% }
+td, th { text-align: left; padding: .2rem .6rem; border-bottom: 1px solid #8884 }
+.bad { color: #c22 }
+</style>
 <h1>Cluster {{.Name}}</h1>
 <p>Viewed from {{.Self}}. Replication factor: {{.ReplicationFactor}}.
-{{.Slots.Healthy}} of {{.Slots.Total}} slots healthy{{if .Slots.Degraded}}, {{.Slots.Degraded}} degraded{{end}}{{if .Slots.Unavailable}}, <span class="bad">{{.Slots.Unavailable}} without a write quorum</span>{{end}}.</p>
+{{.Slots.Healthy}} of {{.Slots.Total}} slots healthy
+{{- if .Slots.Degraded}}, {{.Slots.Degraded}} degraded{{end}}
+{{- if .Slots.Unavailable}}, <span class="bad">{{.Slots.Unavailable}} without a write quorum</span>{{end}}.</p>
 {{if .NotReady}}<p class="bad">{{.NotReady}}</p>{{end}}
-<table><tr><th>member<th>roles<th>state<th>zone<th>host<th>slots owned<th>slots held<th>blocks pending upload<th>up since<th>version<th>HTTP
-{{range .Members}}<tr><td>{{.Name}}<td>{{.Roles}}<td>{{if .Error}}<span class="bad">{{.Error}}</span>{{else}}{{.State}}{{end}}<td>{{.Zone}}<td>{{.Host}}<td>{{.SlotsOwned}}<td>{{.SlotsHeld}}<td>{{.Pending}}<td>{{if not .Started.IsZero}}{{.Started.Format "2006-01-02 15:04:05"}}{{end}}<td>{{.Version}}<td>{{if .HTTP}}<a href="http://{{.HTTP}}/">{{.HTTP}}</a>{{end}}
+<table><tr><th>member<th>roles<th>state<th>zone<th>host
+<th>slots owned<th>slots held<th>blocks pending upload<th>up since<th>version<th>HTTP
+{{range .Members}}<tr><td>{{.Name}}<td>{{.Roles}}
+<td>{{if .Error}}<span class="bad">{{.Error}}</span>{{else}}{{.State}}{{end}}
+<td>{{.Zone}}<td>{{.Host}}<td>{{.SlotsOwned}}<td>{{.SlotsHeld}}<td>{{.Pending}}
+<td>{{if not .Started.IsZero}}{{.Started.Format "2006-01-02 15:04:05"}}{{end}}
+<td>{{.Version}}<td>{{if .HTTP}}<a href="http://{{.HTTP}}/">{{.HTTP}}</a>{{end}}
 {{end}}</table>
-<p>Failures can take about 20 s to appear here. Writes and queries fail over immediately. <a href="?format=json">JSON</a></p>
+<p>Failures can take about 20 s to appear here. Writes and queries fail over immediately.
+<a href="?format=json">JSON</a></p>
 </html>
 `))

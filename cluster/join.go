@@ -82,7 +82,8 @@ func (c *Cluster) checkCanRegister(ctx context.Context) error {
 	}
 	entries, _ = state.SplitMarkers(entries)
 	rejoining := state.WasActive(cfg.NodeName, entries) && c.isAlone() // New disk after a full outage.
-	if others := state.OtherIngesters(cfg.NodeName, entries); len(others) > 0 && !state.HasPeerIngester(s, cfg.NodeName) && !rejoining {
+	others := state.OtherIngesters(cfg.NodeName, entries)
+	if len(others) > 0 && !state.HasPeerIngester(s, cfg.NodeName) && !rejoining {
 		return clusterNotFoundError(others)
 	}
 	return state.CheckBucket(s, entries, cfg.NodeName, cfg.clusterID())
@@ -101,10 +102,10 @@ func (c *Cluster) isAlone() bool {
 	if c.cfg.FastGossip {
 		wait = 5 * time.Second
 	}
-	if c.registration == nil || c.gossip.SawIncompatiblePeer() || state.HasPeerIngester(c.gossip.Snapshot(), c.cfg.NodeName) {
+	if c.registration == nil || c.gossip.SawIncompatiblePeer() {
 		return false
 	}
-	return c.cfg.Now().Sub(c.startedAt) >= wait
+	return !state.HasPeerIngester(c.gossip.Snapshot(), c.cfg.NodeName) && c.cfg.Now().Sub(c.startedAt) >= wait
 }
 
 // gossipDelay is how long an update takes to reach almost all members.
@@ -149,11 +150,11 @@ func (c *Cluster) ReadyForNext() error {
 // wrong gossip key or join address, it never sees any of the registered ingesters.
 func (c *Cluster) checkDiscovery() error {
 	v := c.current.Load()
-	unread := v.read.Err != nil
+	noRegistry := v.read.Err != nil
 	switch {
 	case v.BucketErr != nil:
 		return v.BucketErr
-	case unread && (c.cfg.Roles.Has(gossip.Querier) || c.firstContact.Load() == nil && !c.isAlone()):
+	case noRegistry && (c.cfg.Roles.Has(gossip.Querier) || c.firstContact.Load() == nil && !c.isAlone()):
 		return series.Errorf(series.Unavailable, "member is starting: %w", v.read.Err)
 	case len(v.OtherIngesters) > 0 && c.firstContact.Load() == nil && !c.isAlone():
 		return clusterNotFoundError(v.OtherIngesters)
@@ -165,8 +166,8 @@ func (c *Cluster) checkDiscovery() error {
 	return nil
 }
 
-// recordContact and recordWritable latch the progress of discovery. A ready member stays ready when its peers fail;
-// otherwise an ingester outage would remove every member from the load balancer.
+// recordContact records when another ingester was first seen. Like recordWritable, it never resets: a ready member
+// must stay ready when its peers fail, or an ingester outage would remove every member from the load balancer.
 func (c *Cluster) recordContact(s *gossip.Snapshot) {
 	if state.HasPeerIngester(s, c.cfg.NodeName) {
 		now := c.cfg.Now()

@@ -58,14 +58,13 @@ func (c *Cluster) leave(ctx context.Context, force bool) error {
 // started leaving at the same time. They decide in reverse name order, gossipDelay apart, so that only as many abort as
 // necessary.
 func (c *Cluster) checkCanLeave(ctx context.Context) error {
-	cfg := c.cfg
-	for rounds := state.LeavingAfter(c.current.Load().Gossip, cfg.NodeName); ; rounds-- {
-		n := state.UnwritableWithout(c.current.Load().Candidates, cfg.NodeName, cfg.ReplicationFactor)
-		if n == 0 {
+	for rounds := state.LeavingAfter(c.current.Load().Gossip, c.cfg.NodeName); ; rounds-- {
+		err := c.checkQuorumWithoutSelf()
+		if err == nil {
 			return nil
 		}
 		if rounds <= 0 {
-			return series.Errorf(series.Unavailable, "leave aborted because other ingesters are leaving: %s", noQuorumMessage(n, cfg.ReplicationFactor))
+			return series.Errorf(series.Unavailable, "leave aborted because other ingesters are leaving: %w", err)
 		}
 		if err := sleep(ctx, gossipDelay); err != nil {
 			return err
@@ -73,8 +72,14 @@ func (c *Cluster) checkCanLeave(ctx context.Context) error {
 	}
 }
 
-func noQuorumMessage(n, rf int) string {
-	return fmt.Sprintf("%d of %d slots would have fewer than the %d ingesters needed for a write quorum", n, slots.Count, rf/2+1)
+// checkQuorumWithoutSelf returns an error if any slot would lack a write quorum without this member.
+func (c *Cluster) checkQuorumWithoutSelf() error {
+	rf := c.cfg.ReplicationFactor
+	if n := state.UnwritableWithout(c.current.Load().Candidates, c.cfg.NodeName, rf); n > 0 {
+		return fmt.Errorf("%d of %d slots would have fewer than the %d ingesters needed for a write quorum",
+			n, slots.Count, rf/2+1)
+	}
+	return nil
 }
 
 // flushToBucket uploads all data and waits until it is visible to every querier. Writes must already be stopped.
@@ -97,7 +102,8 @@ func (c *Cluster) flushToBucket(ctx context.Context) error {
 		}
 	}
 	if quarantined, err := c.ingester.Quarantined(); len(quarantined) > 0 || err != nil {
-		c.log.Warn("quarantined data was not uploaded, keep it if other replicas may be missing", "dirs", quarantined, "err", err)
+		c.log.Warn("quarantined data was not uploaded, keep it if other replicas may be missing",
+			"dirs", quarantined, "err", err)
 	}
 	return nil
 }

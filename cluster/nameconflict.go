@@ -42,7 +42,8 @@ func (c *Cluster) yieldName(to gossip.Meta) {
 
 // takeOverName records that the samples an older process accepted under this name are missing locally.
 func (c *Cluster) takeOverName(other gossip.Meta) {
-	c.log.Error("node name conflict with an older process, --node.name must be unique", "grpc", other.GRPC, "http", other.HTTP, "started", other.Started)
+	c.log.Error("node name conflict with an older process, --node.name must be unique",
+		"grpc", other.GRPC, "http", other.HTTP, "started", other.Started)
 	if c.ingester == nil {
 		return
 	}
@@ -57,5 +58,6 @@ func (s *lifecycle) conflictErr() error {
 	if other == nil {
 		return nil
 	}
-	return fmt.Errorf("newer process at %s (started %s) has the same node name %q: --node.name must be unique", other.HTTP, other.Started.UTC().Format(time.RFC3339), other.Name)
+	return fmt.Errorf("newer process at %s (started %s) has the same node name %q: --node.name must be unique",
+		other.HTTP, other.Started.UTC().Format(time.RFC3339), other.Name)
 }

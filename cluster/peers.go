@@ -10,7 +10,6 @@ import (
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/distributor/replicate"
 	"github.com/varvedb/varve/ingester/remote"
-	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/storerpc"
 	"github.com/varvedb/varve/pkg/transport"
 )
@@ -46,14 +45,16 @@ func (c *Cluster) connect(s *gossip.Snapshot, replicas []state.Replica) {
 			}
 			continue
 		}
-		conn, err := grpc.NewClient("passthrough:///"+ep.address, append(transport.ForMember(name, ep.process), c.dialOpts...)...)
+		opts := append(transport.ForMember(name, ep.process), c.dialOpts...)
+		conn, err := grpc.NewClient("passthrough:///"+ep.address, opts...)
 		if err != nil {
 			c.log.Error("failed to create gRPC client", "member", name, "address", ep.address, "err", err)
 			continue
 		}
+		writer := &loggingIngester{client: remote.NewClient(name, conn), name: name, log: c.log}
 		c.peers[name] = &peer{
 			endpoint: ep, conn: conn,
-			owner: replicate.NewOwner(name, newLoggingIngester(name, remoteIngester{remote.NewClient(name, conn)}, c.log)),
+			owner: replicate.NewOwner(name, writer),
 			store: storerpc.NewClient("ingester "+name, conn),
 		}
 	}
@@ -72,14 +73,3 @@ func (c *Cluster) closePeers(wanted map[string]endpoint) {
 }
 
 const minCloseDelay = time.Minute
-
-// remoteIngester adapts a remote.Client to replicate.Ingester.
-type remoteIngester struct{ *remote.Client }
-
-func (r remoteIngester) NewCall(tenant string, b *series.Batch) replicate.Call {
-	return r.Client.NewCall(tenant, b)
-}
-
-func (r remoteIngester) NewRetryCall(tenant string, b *series.Batch, entries []int) replicate.Call {
-	return r.Client.NewRetryCall(tenant, b, entries)
-}

@@ -44,7 +44,8 @@ func (c *Cluster) pendingLosses() (losses []state.Loss) {
 		return nil
 	}
 	for _, l := range v.Losses {
-		if slices.Contains(l.PendingUploaders(v.Entries), c.cfg.NodeName) && c.registration.recoveryUploads()[l.Name] < l.Time {
+		uploaded := c.registration.recoveryUploads()[l.Name] >= l.Time // The entry may not show this yet.
+		if !uploaded && slices.Contains(l.PendingUploaders(v.Entries), c.cfg.NodeName) {
 			losses = append(losses, l)
 		}
 	}
@@ -53,6 +54,7 @@ func (c *Cluster) pendingLosses() (losses []state.Loss) {
 
 // uploadForRecovery uploads all local data and schedules a registry write to record that.
 func (c *Cluster) uploadForRecovery(ctx context.Context, losses []state.Loss) error {
+	// A write that the peer acknowledged before its loss may still be in flight to this ingester.
 	if err := sleep(ctx, c.cfg.maxWriteDelay()); err != nil {
 		return err
 	}
@@ -111,7 +113,8 @@ func (c *Cluster) resolveLoss(ctx context.Context, l state.Loss) error {
 		}
 		c.log.Info("data loss recovery complete", "lost_at", lost.at)
 		if peers := l.AlsoLostBy(c.current.Load().Entries); len(peers) >= c.cfg.ReplicationFactor/2 {
-			c.log.Error("multiple replicas lost data, samples stored only on them are unrecoverable", "peers", state.FormatNames(peers))
+			c.log.Error("multiple replicas lost data, samples stored only on them are unrecoverable",
+				"peers", state.FormatNames(peers))
 		}
 		return c.registration.clearLoss(ctx)
 	}

@@ -13,21 +13,23 @@ import (
 
 // Every kind of loss is resolved once all peers' recovery uploads are visible.
 func TestDataLossRecovery(t *testing.T) {
+	t.Parallel()
 	c, ctx := newMember(t), t.Context()
 	now := c.cfg.Now()
-	write := func(e registry.Entry) { require.NoError(t, new(registry.Writer).Write(ctx, c.bucket, e, time.Now())) }
-	registered := func(name string) *registry.Entry {
-		e, err := registry.Read(ctx, c.bucket, name)
-		require.NoError(t, err)
-		return e
+	registered := func(name string) *registry.Entry { return c.lookup(t, name) }
+	putLostPeer := func(uploads map[string]int64) {
+		c.put(t, registry.Entry{
+			Name: "lost", Held: slots.All(), Lost: slots.All(), LostAt: now, Written: now, RecoveryUploads: uploads,
+		})
 	}
-	refresh := func() *views {
+	refresh := func() {
 		entries, err := registry.NewReader(c.bucket).List(ctx)
 		require.NoError(t, err)
 		ingesters, markers := state.SplitMarkers(entries)
-		v := newViews(state.State{Owned: map[string]slots.Set{"i": slots.Of(1, 2)}, Entries: ingesters, Losses: state.Losses(ingesters, markers, []string{"gone"}), RegistryReadAt: c.cfg.Now()})
-		c.current.Store(v)
-		return v
+		c.current.Store(newViews(state.State{
+			Owned: map[string]slots.Set{"i": slots.Of(1, 2)}, Entries: ingesters, RegistryReadAt: c.cfg.Now(),
+			Losses: state.Losses(ingesters, markers, []string{"abandoned"}),
+		}))
 	}
 	refresh()
 	require.NoError(t, c.ensureRegistered(ctx))
@@ -35,28 +37,29 @@ func TestDataLossRecovery(t *testing.T) {
 	require.NoError(t, c.markActive())
 	require.NoError(t, c.registration.writeEntry(ctx))
 
-	write(registry.Entry{Name: "lost", Held: slots.All(), Lost: slots.All(), LostAt: now, Written: now})
-	write(registry.Entry{Name: "gone", Held: slots.All(), Written: now.Add(-20 * time.Hour)})
-	write(registry.Entry{Name: markerName("x"), Held: slots.All(), Written: now, UnderReplicated: true})
+	putLostPeer(nil)
+	c.put(t, registry.Entry{Name: "abandoned", Held: slots.All(), Written: now.Add(-20 * time.Hour)})
+	c.put(t, registry.Entry{Name: markerName("x"), Held: slots.All(), Written: now, UnderReplicated: true})
 	refresh()
 	losses := c.pendingLosses()
 	require.Len(t, losses, 3)
 	require.NoError(t, c.uploadForRecovery(ctx, losses))
 	require.Empty(t, c.pendingLosses())
 	require.NoError(t, c.registration.syncEntry(ctx))
-	require.Equal(t, map[string]int64{"lost": now.UnixMilli(), "gone": now.Add(-20 * time.Hour).UnixMilli(), markerName("x"): now.UnixMilli()}, registered("i").RecoveryUploads)
+	require.Equal(t, map[string]int64{
+		"lost": now.UnixMilli(), "abandoned": now.Add(-20 * time.Hour).UnixMilli(), markerName("x"): now.UnixMilli(),
+	}, registered("i").RecoveryUploads)
 	c.resolveLosses(ctx)
-	require.NotNil(t, registered("gone"), "a recovery upload is pending")
-	uploads := map[string]int64{"gone": now.UnixMilli(), markerName("x"): now.UnixMilli()}
-	write(registry.Entry{Name: "lost", Held: slots.All(), Lost: slots.All(), LostAt: now, Written: now, RecoveryUploads: uploads})
+	require.NotNil(t, registered("abandoned"), "a recovery upload is pending")
+	putLostPeer(map[string]int64{"abandoned": now.UnixMilli(), markerName("x"): now.UnixMilli()})
 	c.cfg.VisibleAfter = time.Hour
 	refresh()
 	c.resolveLosses(ctx)
-	require.NotNil(t, registered("gone"), "uploads are not visible yet")
+	require.NotNil(t, registered("abandoned"), "uploads are not visible yet")
 	c.clockOffset = time.Hour
 	refresh()
 	c.resolveLosses(ctx)
-	require.Nil(t, registered("gone"))
+	require.Nil(t, registered("abandoned"))
 	require.NotNil(t, registered(markerName("x")), "the abandoned ingester was still a pending uploader")
 	refresh()
 	c.resolveLosses(ctx)
@@ -76,7 +79,7 @@ func TestDataLossRecovery(t *testing.T) {
 	refresh()
 	c.resolveLosses(ctx)
 	require.NotNil(t, c.registration.lost.Load(), "the peer's upload is pending")
-	write(registry.Entry{Name: "lost", Held: slots.All(), Lost: slots.All(), LostAt: now, Written: now, RecoveryUploads: map[string]int64{"i": at}})
+	putLostPeer(map[string]int64{"i": at})
 	refresh()
 	c.resolveLosses(ctx)
 	require.NotNil(t, c.registration.lost.Load())

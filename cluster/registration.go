@@ -57,8 +57,8 @@ type registration struct {
 
 func newRegistration(c *Cluster) *registration {
 	return &registration{
-		lifecycle: &c.lifecycle, cfg: c.cfg, log: c.log, bucket: c.bucket, ingester: c.ingester,
-		current: &c.current, refresh: c.refresh, bootMarker: NewBootMarker(c.cfg.Dir), writeLock: semaphore.NewWeighted(1),
+		lifecycle: &c.lifecycle, cfg: c.cfg, log: c.log, bucket: c.bucket, ingester: c.ingester, current: &c.current,
+		refresh: c.refresh, bootMarker: NewBootMarker(c.cfg.Dir), writeLock: semaphore.NewWeighted(1),
 	}
 }
 
@@ -145,7 +145,11 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 			return err
 		}
 	}
-	e := registry.Entry{DiskGeneration: r.generation, Cluster: cfg.clusterID(), Name: cfg.NodeName, Zone: cfg.Zone, Host: cfg.Host, Held: held, Written: cfg.Now(), Joining: !active, Watermark: watermark, RecoveryUploads: r.recoveryUploads()}
+	e := registry.Entry{
+		Name: cfg.NodeName, Zone: cfg.Zone, Host: cfg.Host, Cluster: cfg.clusterID(), Written: cfg.Now(),
+		Held: held, Joining: !active, Watermark: watermark,
+		DiskGeneration: r.generation, RecoveryUploads: r.recoveryUploads(),
+	}
 	lost := r.lost.Load()
 	if lost != nil {
 		e.Lost, e.LostAt, e.LostWatermark, e.Joining = lost.slots, lost.at, lost.watermark, false
@@ -174,8 +178,8 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 }
 
 func (r *registration) recoveryUploads() map[string]int64 {
-	if a := r.uploads.Load(); a != nil {
-		return *a
+	if uploads := r.uploads.Load(); uploads != nil {
+		return *uploads
 	}
 	return nil
 }

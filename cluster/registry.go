@@ -11,10 +11,11 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// registryInterval is the period of entry maintenance and of read retries. idleReadInterval applies to members that do
-// not need a fresh registry; the others use Config.registryPollInterval.
 const (
+	// registryInterval is how often an ingester checks its entry, and how soon a failed read is retried.
 	registryInterval = 15 * time.Second
+	// idleReadInterval is how often members that do not need a fresh registry read it. Queriers and members that see
+	// data loss use Config.registryPollInterval instead.
 	idleReadInterval = 5 * time.Minute
 )
 
@@ -116,7 +117,8 @@ func (c *Cluster) forget(ctx context.Context, name string) error {
 		}
 		return c.registration.clearLoss(ctx)
 	case m != nil && m.Alive && m.DataLoss:
-		return series.Errorf(series.Invalid, "member %s is alive and has data loss: send this request directly to it at %s", name, m.HTTP)
+		return series.Errorf(series.Invalid,
+			"member %s is alive and has data loss: send this request directly to it at %s", name, m.HTTP)
 	case m != nil && m.Alive:
 		return series.Errorf(series.Invalid, "member %s is alive: use /cluster/leave instead", name)
 	}

@@ -12,15 +12,15 @@ import (
 
 func markerName(name string) string { return name + " (under-replicated)" }
 
-// markUnderReplicated records that the named ingester's replicas of the affected slots may be missing, after a host
+// markUnderReplicated records that the named ingester's replicas of the held slots may be missing, after a host
 // crash or /cluster/forget. Some samples may then have a single replica, which a quorum read could miss, so queriers
 // read all replicas while the marker exists. Peers recover from it like from any other data loss.
-func (cfg *Config) markUnderReplicated(ctx context.Context, bkt objstore.Bucket, name string, affected slots.Set) error {
-	if cfg.ReplicationFactor < 2 || affected.Empty() {
+func (cfg *Config) markUnderReplicated(ctx context.Context, bkt objstore.Bucket, name string, held slots.Set) error {
+	if cfg.ReplicationFactor < 2 || held.Empty() {
 		return nil
 	}
 	now := cfg.Now()
-	e := registry.Entry{Name: markerName(name), Cluster: cfg.clusterID(), Held: affected, Written: now, UnderReplicated: true}
+	e := registry.Entry{Name: markerName(name), UnderReplicated: true, Cluster: cfg.clusterID(), Held: held, Written: now}
 	return new(registry.Writer).Write(ctx, bkt, e, now)
 }
 

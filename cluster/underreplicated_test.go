@@ -49,7 +49,10 @@ func TestUnderReplicatedAfterHostCrash(t *testing.T) {
 		for i := range entries {
 			entries[i].RecoveryUploads = uploads
 		}
-		v := newViews(state.State{Entries: entries, Markers: markers(), Losses: state.Losses(entries, markers(), nil), RegistryReadAt: c.cfg.Now()})
+		v := newViews(state.State{
+			Entries: entries, Markers: markers(), RegistryReadAt: c.cfg.Now(),
+			Losses: state.Losses(entries, markers(), nil),
+		})
 		c.current.Store(v)
 		return v
 	}

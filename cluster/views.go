@@ -24,8 +24,8 @@ func (c *Cluster) WriteView() *replicate.View { return c.current.Load().write }
 // ReadView returns the ingesters that may hold unshipped samples, for queriers.
 func (c *Cluster) ReadView() *quorum.View { return c.current.Load().read }
 
-// HoldsSince returns the time since which the current ingesters hold every acknowledged sample, subject to their local
-// retention. Earlier samples may exist only in the bucket.
+// CompleteSince returns the time since which the current ingesters hold every acknowledged sample, subject to their
+// local retention. Earlier samples may exist only in the bucket.
 func (c *Cluster) CompleteSince() time.Time { return c.current.Load().CompleteSince }
 
 // OwnsCompaction reports whether the compaction job with the given key is assigned to this member. While members' views
@@ -110,12 +110,20 @@ func (c *Cluster) buildWriteView(s *state.State) *replicate.View {
 
 func (c *Cluster) buildReadView(s *state.State) *quorum.View {
 	cfg := c.cfg.stateConfig()
-	v := &quorum.View{ReplicationFactor: c.cfg.ReplicationFactor, InBucket: c.inBucket, Err: s.BucketErr, Current: func() bool { return s.AllowsMinimalReads(cfg, c.cfg.Now()) }}
+	v := &quorum.View{
+		ReplicationFactor: c.cfg.ReplicationFactor,
+		InBucket:          c.inBucket,
+		Err:               s.BucketErr,
+		Current:           func() bool { return s.AllowsMinimalReads(cfg, c.cfg.Now()) },
+	}
 	if s.RegistryReadAt.IsZero() {
 		v.Err = errors.New("registry has not been read yet")
 	}
 	for _, r := range s.Replicas {
-		m := quorum.Member{Name: r.Name, Held: r.Held, Lost: r.Lost, MaxMissingTime: r.MaxMissingTime, Reason: r.Reason, Suspect: r.Suspect}
+		m := quorum.Member{
+			Name: r.Name, Held: r.Held, Lost: r.Lost,
+			MaxMissingTime: r.MaxMissingTime, Reason: r.Reason, Suspect: r.Suspect,
+		}
 		if member := s.Gossip.Get(r.Name); member != nil {
 			m.Zone = member.Zone
 		}

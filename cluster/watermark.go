@@ -11,9 +11,10 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// The upload watermark lets queries for old data succeed however many ingesters are unavailable. An ingester lowers its
-// watermark in the registry before accepting an older sample, so an entry read after a query started covers every
-// sample acknowledged before the query.
+// An ingester's upload watermark is the time before which all of its samples are visible in the bucket. It lets queries
+// for old data succeed regardless of how many ingesters are unavailable. An ingester lowers its watermark in the
+// registry before accepting an older sample, so an entry read after a query started covers every sample acknowledged
+// before the query.
 
 // restoreWatermark adopts the watermark that the previous process published in e, which is nil if it is missing or
 // unreadable. The caller must hold writeLock.

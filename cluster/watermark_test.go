@@ -19,12 +19,26 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
+// lookup returns the named registry entry, or nil if it does not exist.
+func (c *testMember) lookup(t *testing.T, name string) *registry.Entry {
+	t.Helper()
+	e, err := registry.Read(t.Context(), c.bucket, name)
+	require.NoError(t, err)
+	return e
+}
+
+// entry returns the member's own registry entry, which must exist.
 func (c *testMember) entry(t *testing.T) *registry.Entry {
 	t.Helper()
-	e, err := registry.Read(t.Context(), c.bucket, "i")
-	require.NoError(t, err)
+	e := c.lookup(t, "i")
 	require.NotNil(t, e)
 	return e
+}
+
+// put writes e to the registry, as another process would.
+func (c *testMember) put(t *testing.T, e registry.Entry) {
+	t.Helper()
+	require.NoError(t, new(registry.Writer).Write(t.Context(), c.bucket, e, time.Now()))
 }
 
 // The registered watermark must never be above an acknowledged, unshipped sample.
@@ -71,7 +85,8 @@ func TestWatermarkLoweredBeforeOldSample(t *testing.T) {
 func TestWatermarkUnknownAfterRestart(t *testing.T) {
 	t.Parallel()
 	c, ctx := newMember(t), t.Context()
-	require.NoError(t, errors.Join(os.WriteFile(c.registration.registeredFile(), nil, 0o666), c.registration.announce(slots.All())))
+	require.NoError(t, os.WriteFile(c.registration.registeredFile(), nil, 0o666))
+	require.NoError(t, c.registration.announce(slots.All()))
 	c.bucket.Bucket = failingBucket{c.bucket.Bucket}
 	require.NoError(t, c.ensureRegistered(ctx))
 	require.NoError(t, c.markActive())
@@ -102,7 +117,8 @@ func (b delayedBucket) Upload(_ context.Context, name string, r io.Reader, _ ...
 	if err != nil {
 		return err
 	}
-	*b.pending = append(*b.pending, func() error { return b.Bucket.Upload(context.Background(), name, bytes.NewReader(content)) })
+	upload := func() error { return b.Bucket.Upload(context.Background(), name, bytes.NewReader(content)) }
+	*b.pending = append(*b.pending, upload)
 	return errors.New("timeout")
 }
 
@@ -175,19 +191,21 @@ func TestLowerWatermarkWithHangingBucket(t *testing.T) {
 // inBucket requires both the cached and the current entry to cover the query.
 func TestInBucket(t *testing.T) {
 	c, ctx := newMember(t), t.Context()
+	type entry = registry.Entry
+	lost := slots.Of(1)
 	for name, s := range map[string]struct {
-		cached, current *registry.Entry
+		cached, current *entry
 		want            bool
 	}{
-		"below the watermark":     {&registry.Entry{Watermark: 11}, &registry.Entry{Watermark: 11}, true},
-		"at the watermark":        {&registry.Entry{Watermark: 10}, &registry.Entry{Watermark: 10}, false},
-		"lowered since the sync":  {&registry.Entry{Watermark: 11}, &registry.Entry{Watermark: 5}, false},
-		"no watermark":            {&registry.Entry{}, &registry.Entry{}, false},
-		"loss affects the query":  {&registry.Entry{Watermark: 11}, &registry.Entry{Watermark: 11, Lost: slots.Of(1), LostWatermark: 10}, false},
-		"loss is after the query": {&registry.Entry{Watermark: 11}, &registry.Entry{Watermark: 12, Lost: slots.Of(1), LostWatermark: 11}, true},
-		"entry removed":           {&registry.Entry{Watermark: 11}, nil, false},
-		"entry not cached":        {nil, &registry.Entry{Watermark: 11}, false},
-		"raised since the sync":   {&registry.Entry{Watermark: 5}, &registry.Entry{Watermark: 11}, false},
+		"below the watermark":     {&entry{Watermark: 11}, &entry{Watermark: 11}, true},
+		"at the watermark":        {&entry{Watermark: 10}, &entry{Watermark: 10}, false},
+		"lowered since the sync":  {&entry{Watermark: 11}, &entry{Watermark: 5}, false},
+		"no watermark":            {&entry{}, &entry{}, false},
+		"loss affects the query":  {&entry{Watermark: 11}, &entry{Watermark: 11, Lost: lost, LostWatermark: 10}, false},
+		"loss is after the query": {&entry{Watermark: 11}, &entry{Watermark: 12, Lost: lost, LostWatermark: 11}, true},
+		"entry removed":           {&entry{Watermark: 11}, nil, false},
+		"entry not cached":        {nil, &entry{Watermark: 11}, false},
+		"raised since the sync":   {&entry{Watermark: 5}, &entry{Watermark: 11}, false},
 	} {
 		v := newViews(state.State{Entries: []registry.Entry{{Name: "other", Watermark: 100}}})
 		if s.cached != nil {
@@ -198,12 +216,12 @@ func TestInBucket(t *testing.T) {
 		require.NoError(t, registry.Remove(ctx, c.bucket, "x"))
 		if s.current != nil {
 			s.current.Name = "x"
-			require.NoError(t, new(registry.Writer).Write(ctx, c.bucket, *s.current, time.Now()))
+			c.put(t, *s.current)
 		}
 		require.Equal(t, s.want, c.inBucket(ctx, "x", 10), name)
 	}
 	c.current.Store(newViews(state.State{Entries: []registry.Entry{{Name: "x", Watermark: 11}}}))
-	require.NoError(t, new(registry.Writer).Write(ctx, c.bucket, registry.Entry{Name: "x", Watermark: 11}, time.Now()))
+	c.put(t, registry.Entry{Name: "x", Watermark: 11})
 	require.True(t, c.inBucket(ctx, "x", 10))
 	c.bucket.Bucket = failingBucket{c.bucket.Bucket}
 	require.False(t, c.inBucket(ctx, "x", 10))

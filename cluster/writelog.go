@@ -7,29 +7,27 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/distributor/replicate"
+	"github.com/varvedb/varve/ingester/remote"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// loggingIngester logs write failures, which would otherwise be visible only to clients, if at all.
+// loggingIngester adapts a remote.Client to replicate.Ingester and logs write failures, which would otherwise be
+// visible only to clients, if at all.
 type loggingIngester struct {
-	replicate.Ingester
+	client     *remote.Client
 	name       string
 	log        *slog.Logger
 	lastLogged atomic.Int64 // Time of the last logged failure (Unix ms); 0 while healthy.
 }
 
-func newLoggingIngester(name string, i replicate.Ingester, log *slog.Logger) *loggingIngester {
-	return &loggingIngester{Ingester: i, name: name, log: log}
-}
-
-// Begin implements replicate.Ingester.
+// NewCall implements replicate.Ingester.
 func (w *loggingIngester) NewCall(tenant string, b *series.Batch) replicate.Call {
-	return loggingCall{w.Ingester.NewCall(tenant, b), w}
+	return loggingCall{w.client.NewCall(tenant, b), w}
 }
 
-// Again implements replicate.Ingester.
+// NewRetryCall implements replicate.Ingester.
 func (w *loggingIngester) NewRetryCall(tenant string, b *series.Batch, entries []int) replicate.Call {
-	return loggingCall{w.Ingester.NewRetryCall(tenant, b, entries), w}
+	return loggingCall{w.client.NewRetryCall(tenant, b, entries), w}
 }
 
 type loggingCall struct {
@@ -54,7 +52,8 @@ func (w *loggingIngester) observe(err error, now time.Time) {
 		if lastLogged != 0 && w.lastLogged.CompareAndSwap(lastLogged, 0) {
 			w.log.Info("ingester is accepting writes again", "member", w.name)
 		}
-	case now.UnixMilli()-lastLogged >= failureLogInterval.Milliseconds() && w.lastLogged.CompareAndSwap(lastLogged, now.UnixMilli()):
+	case now.Sub(time.UnixMilli(lastLogged)) < failureLogInterval:
+	case w.lastLogged.CompareAndSwap(lastLogged, now.UnixMilli()):
 		w.log.Warn("failed to write to ingester", "member", w.name, "err", err)
 	}
 }

@@ -15,7 +15,7 @@ import (
 
 func TestWriteFailureLogRateLimit(t *testing.T) {
 	var log bytes.Buffer
-	w := newLoggingIngester("ingester-0", nil, slog.New(slog.NewTextHandler(&log, nil)))
+	w := &loggingIngester{name: "ingester-0", log: slog.New(slog.NewTextHandler(&log, nil))}
 	writeErr := errors.New("certificate required")
 	lines := func() int { return strings.Count(log.String(), "\n") }
 	w.observe(nil, noon)

@@ -9,14 +9,14 @@ import (
 // detectAddress returns the address to advertise when listening on all interfaces. Memberlist only detects one for
 // 0.0.0.0 and would advertise [::] literally.
 func detectAddress() netip.Addr {
-	var all []netip.Addr
+	var addrs []netip.Addr
 	interfaces, _ := net.InterfaceAddrs() // On error, use the default route or loopback.
 	for _, a := range interfaces {
 		if p, err := netip.ParsePrefix(a.String()); err == nil {
-			all = append(all, p.Addr())
+			addrs = append(addrs, p.Addr())
 		}
 	}
-	return chooseAddress(sourceAddress("udp4", "192.0.2.1:9"), sourceAddress("udp6", "[2001:db8::1]:9"), all)
+	return chooseAddress(sourceAddress("udp4", "192.0.2.1:9"), sourceAddress("udp6", "[2001:db8::1]:9"), addrs)
 }
 
 // sourceAddress returns the local address that routes to dest. It sends no packets.
@@ -31,14 +31,15 @@ func sourceAddress(network, dest string) netip.Addr {
 
 // chooseAddress prefers private addresses to public ones, and then the default route's source addresses, v4 and v6, to
 // others such as container bridges, which are not unique across hosts. v4 and v6 may be zero.
-func chooseAddress(v4, v6 netip.Addr, all []netip.Addr) netip.Addr {
-	routed := slices.DeleteFunc([]netip.Addr{v4, v6}, func(a netip.Addr) bool { return !a.IsGlobalUnicast() })
-	all = slices.DeleteFunc(append(routed, all...), func(a netip.Addr) bool { return !a.IsGlobalUnicast() })
-	if i := slices.IndexFunc(all, netip.Addr.IsPrivate); i >= 0 {
-		return all[i]
+func chooseAddress(v4, v6 netip.Addr, addrs []netip.Addr) netip.Addr {
+	addrs = slices.DeleteFunc(append([]netip.Addr{v4, v6}, addrs...), func(a netip.Addr) bool {
+		return !a.IsGlobalUnicast()
+	})
+	if i := slices.IndexFunc(addrs, netip.Addr.IsPrivate); i >= 0 {
+		return addrs[i]
 	}
-	if len(all) > 0 {
-		return all[0]
+	if len(addrs) > 0 {
+		return addrs[0]
 	}
 	return netip.AddrFrom4([4]byte{127, 0, 0, 1})
 }

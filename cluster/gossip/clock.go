@@ -36,14 +36,14 @@ func (c *clockOffsets) forget(name string) {
 // several peers has been measured, it returns that peer's offset.
 func (c *clockOffsets) median(peers int) time.Duration {
 	c.mu.Lock()
-	all := slices.Sorted(maps.Values(c.ahead))
+	offsets := slices.Sorted(maps.Values(c.ahead))
 	c.mu.Unlock()
-	if len(all) == 1 && peers > 1 {
-		return all[0]
+	if len(offsets) == 1 && peers > 1 {
+		return offsets[0]
 	}
-	at, _ := slices.BinarySearch(all, 0)
-	all = slices.Insert(all, at, 0)
-	low, high := all[(len(all)-1)/2], all[len(all)/2]
+	i, _ := slices.BinarySearch(offsets, 0)
+	offsets = slices.Insert(offsets, i, 0)
+	low, high := offsets[(len(offsets)-1)/2], offsets[len(offsets)/2]
 	if low.Abs() < high.Abs() {
 		return low
 	}

@@ -39,11 +39,13 @@ func TestClockLag(t *testing.T) {
 	tc := &testCluster{t: t}
 	others := []*Gossip{tc.start("a", nil), tc.start("b", nil)}
 	c := DefaultConfig()
-	c.Self, c.Listen, c.Join, c.Fast = Meta{Name: "slow", Roles: Distributor, State: Active}, "127.0.0.1:0", []string{tc.seed}, true
+	c.Self = Meta{Name: "slow", Roles: Distributor, State: Active}
+	c.Listen, c.Join, c.Fast = "127.0.0.1:0", []string{tc.seed}, true
 	slow, err := Start(c, slog.New(slog.DiscardHandler), nil, func() time.Time { return time.Now().Add(-time.Hour) })
 	require.NoError(t, err)
 	defer slow.Close()
-	require.Eventually(t, func() bool { return (slow.ClockLag() - time.Hour).Abs() < time.Minute }, time.Minute, 10*time.Millisecond)
+	lagDetected := func() bool { return (slow.ClockLag() - time.Hour).Abs() < time.Minute }
+	require.Eventually(t, lagDetected, time.Minute, 10*time.Millisecond)
 	for _, g := range others {
 		require.Eventually(t, func() bool { return g.ClockLag().Abs() < time.Minute }, time.Minute, 10*time.Millisecond)
 	}

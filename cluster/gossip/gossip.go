@@ -9,6 +9,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log"
 	"log/slog"
 	"math/rand/v2"
 	"net"
@@ -40,17 +41,15 @@ type Config struct {
 	// Keys are AES keys of 16, 24 or 32 bytes. The first encrypts and all decrypt, which allows rolling key rotation.
 	// If there are none, gossip is not encrypted.
 	Keys [][]byte
-	// RejoinInterval is how often seeds and unreachable members are contacted to heal partitions.
-	RejoinInterval time.Duration
-	// ForgetAfter is how long an unreachable member stays listed.
-	ForgetAfter time.Duration
+	// rejoinInterval is how often seeds and unreachable members are contacted to heal partitions.
+	rejoinInterval time.Duration
 	// Fast speeds up failure detection at the cost of more traffic. It is meant for tests.
 	Fast bool
 }
 
 // DefaultConfig returns the default configuration. The caller must set Self and Listen.
 func DefaultConfig() Config {
-	return Config{Cluster: "varve", RejoinInterval: 15 * time.Second, ForgetAfter: 7 * 24 * time.Hour}
+	return Config{Cluster: "varve", rejoinInterval: 15 * time.Second}
 }
 
 func (c *Config) validate() error {
@@ -72,8 +71,8 @@ func (c *Config) validate() error {
 			return fmt.Errorf("gossip: invalid key of %d bytes: %w", len(k), err)
 		}
 	}
-	if c.RejoinInterval <= 0 || c.ForgetAfter <= 0 {
-		return fmt.Errorf("gossip: intervals must be positive: rejoin %s, forget %s", c.RejoinInterval, c.ForgetAfter)
+	if c.rejoinInterval <= 0 {
+		return fmt.Errorf("gossip: rejoin interval must be positive, got %s", c.rejoinInterval)
 	}
 	return nil
 }
@@ -126,7 +125,11 @@ func Start(cfg Config, log *slog.Logger, reg prometheus.Registerer, now func() t
 	if err := cfg.validate(); err != nil {
 		return nil, err
 	}
-	g := &Gossip{cfg: cfg, log: log, now: now, self: cfg.Self, members: newMembers(), logLimiter: newLogLimiter(), changed: make(chan struct{}, 1), dirty: make(chan struct{}, 1), newer: make(chan Meta, 1), yielded: make(chan Meta, 1)}
+	g := &Gossip{
+		cfg: cfg, log: log, now: now, self: cfg.Self, members: newMembers(), logLimiter: newLogLimiter(),
+		changed: make(chan struct{}, 1), dirty: make(chan struct{}, 1),
+		newer: make(chan Meta, 1), yielded: make(chan Meta, 1),
+	}
 	g.initIdentity()
 	g.current.Store(g.members.snapshot())
 	g.registerMetrics(reg)
@@ -189,7 +192,7 @@ func (g *Gossip) memberlistConfig() (*memberlist.Config, error) {
 		c.GossipToTheDeadTime = 2 * time.Second
 	}
 	c.Delegate, c.Events, c.Alive, c.Ping = delegate{g}, delegate{g}, delegate{g}, delegate{g}
-	c.Logger = memberlistLogger(g.log, g.logLimiter, g.now)
+	c.Logger = log.New(logWriter{g.log, g.logLimiter, g.now}, "", 0)
 	return c, nil
 }
 
@@ -285,7 +288,7 @@ func (g *Gossip) rejoinLoop(ctx context.Context) {
 	for {
 		g.joinMissing(ctx)
 		g.expire()
-		pause := g.cfg.RejoinInterval/2 + rand.N(g.cfg.RejoinInterval)
+		pause := g.cfg.rejoinInterval/2 + rand.N(g.cfg.rejoinInterval)
 		if len(g.list.Members()) == 1 {
 			pause = min(pause, time.Second) // Retry quickly, since peers may still be starting.
 		}
@@ -327,13 +330,13 @@ func (g *Gossip) joinMissing(ctx context.Context) {
 }
 
 func (g *Gossip) resolveSeeds(ctx context.Context) []string {
-	found := make([][]string, len(g.cfg.Join))
+	addrs := make([][]string, len(g.cfg.Join))
 	var wg sync.WaitGroup
 	for i, name := range g.cfg.Join {
-		wg.Go(func() { found[i] = resolve(ctx, name, g.log) })
+		wg.Go(func() { addrs[i] = resolve(ctx, name, g.log) })
 	}
 	wg.Wait()
-	return slices.Concat(found...)
+	return slices.Concat(addrs...)
 }
 
 // handleJoinError logs a failed join. It warns only if the peer responded, which suggests a mismatched key or cluster
@@ -356,7 +359,7 @@ func (g *Gossip) SawIncompatiblePeer() bool { return g.sawIncompatible.Load() }
 
 // SyncNewPeers pushes the local metadata directly to every live peer whose process ID is not in synced, adds those IDs
 // to synced, and reports whether there were any. An unresponsive peer blocks it for about 10 s.
-func (g *Gossip) SyncNewPeers(synced map[uint64]bool) (found bool) {
+func (g *Gossip) SyncNewPeers(synced map[uint64]bool) bool {
 	var peers []Member
 	for _, m := range g.Snapshot().Members {
 		if m.Alive && m.Address != g.Address() && !synced[m.Process] {
@@ -398,15 +401,14 @@ func resolve(ctx context.Context, hostPort string, log *slog.Logger) []string {
 	return ips
 }
 
-// leaveRecordRetention is how long a departure is remembered, so that stale gossip from a partitioned peer cannot
-// resurrect the process.
-const leaveRecordRetention = 7 * 24 * time.Hour
+// memberRetention is how long an unreachable member stays listed. It is also how long a departure is remembered, so
+// that stale gossip from a partitioned peer cannot resurrect the process.
+const memberRetention = 7 * 24 * time.Hour
 
 func (g *Gossip) expire() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	now := g.now()
-	if g.members.expire(now.Add(-g.cfg.ForgetAfter), now.Add(-leaveRecordRetention)) > 0 {
+	if g.members.expire(g.now().Add(-memberRetention)) > 0 {
 		g.publish()
 	}
 }

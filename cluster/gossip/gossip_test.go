@@ -29,10 +29,10 @@ func TestMain(m *testing.M) {
 
 // testCluster starts members on loopback, using the first as the seed.
 type testCluster struct {
-	t    *testing.T
-	seed string
-	mu   sync.Mutex
-	all  []*Gossip
+	t       *testing.T
+	seed    string
+	mu      sync.Mutex
+	members []*Gossip
 }
 
 func (tc *testCluster) start(name string, change func(*Config)) *Gossip {
@@ -44,7 +44,7 @@ func (tc *testCluster) startWith(name string, log *slog.Logger, change func(*Con
 	tc.t.Helper()
 	c := DefaultConfig()
 	c.Self = Meta{Name: name, Roles: Ingester, State: Active, Host: name, GRPC: "127.0.0.1:1"}
-	c.Listen, c.Fast, c.RejoinInterval = "127.0.0.1:0", true, 300*time.Millisecond
+	c.Listen, c.Fast, c.rejoinInterval = "127.0.0.1:0", true, 300*time.Millisecond
 	if tc.seed != "" {
 		c.Join = []string{tc.seed}
 	}
@@ -57,7 +57,7 @@ func (tc *testCluster) startWith(name string, log *slog.Logger, change func(*Con
 		tc.seed = g.Address()
 	}
 	tc.mu.Lock()
-	tc.all = append(tc.all, g)
+	tc.members = append(tc.members, g)
 	tc.mu.Unlock()
 	tc.t.Cleanup(func() { g.Close() })
 	return g
@@ -82,7 +82,8 @@ func (tc *testCluster) waitFor(g *Gossip, desc string, cond func(*Snapshot) bool
 
 func summarize(s *Snapshot) (text string) {
 	for _, m := range s.Members[:min(10, len(s.Members))] {
-		text += fmt.Sprintf("%s (%s, alive %v, generation %d, held %d) ", m.Name, m.State, m.Alive, m.Generation, m.Held.Len())
+		text += fmt.Sprintf("%s (%s, alive %v, generation %d, held %d) ",
+			m.Name, m.State, m.Alive, m.Generation, m.Held.Len())
 	}
 	return text
 }
@@ -105,6 +106,7 @@ func alive(names ...string) func(*Snapshot) bool {
 }
 
 func TestJoinAndUpdate(t *testing.T) {
+	t.Parallel()
 	tc := &testCluster{t: t}
 	a := tc.start("a", nil)
 	b := tc.start("b", func(c *Config) { c.Self.Zone, c.Self.Roles = "z2", Querier|Distributor })
@@ -120,13 +122,17 @@ func TestJoinAndUpdate(t *testing.T) {
 	held := slots.Of(3, 1023)
 	require.NoError(t, b.Update(func(s *Meta) { s.Held, s.State, s.Name = held, Leaving, "other" }))
 	for _, g := range []*Gossip{a, c} {
-		tc.waitFor(g, "b's slots", func(s *Snapshot) bool { m := s.Get("b"); return m != nil && m.Held == held && m.State == Leaving })
+		tc.waitFor(g, "b's slots", func(s *Snapshot) bool {
+			m := s.Get("b")
+			return m != nil && m.Held == held && m.State == Leaving
+		})
 	}
 	require.ErrorContains(t, b.Update(func(s *Meta) { s.Zone = strings.Repeat("z", 300) }), "limit 255")
 }
 
 // An unreachable member stays listed. A member that left is removed, and stale gossip cannot resurrect it.
 func TestUnreachableAndLeft(t *testing.T) {
+	t.Parallel()
 	tc := &testCluster{t: t}
 	a, b, c := tc.start("a", nil), tc.start("b", nil), tc.start("c", nil)
 	tc.waitFor(a, "all members", alive("a", "b", "c"))
@@ -163,6 +169,7 @@ func TestLeaveBroadcastsOnce(t *testing.T) {
 }
 
 func TestSyncRepairsMissedLeave(t *testing.T) {
+	t.Parallel()
 	tc := &testCluster{t: t}
 	a, b, c := tc.start("a", nil), tc.start("b", nil), tc.start("c", nil)
 	tc.waitFor(a, "all members", alive("a", "b", "c"))
@@ -183,6 +190,9 @@ func TestSyncRepairsMissedLeave(t *testing.T) {
 
 // A restarted process replaces its predecessor immediately, even with a new address and a lower generation.
 func TestRestartReplacesPredecessor(t *testing.T) {
+	if testing.Short() {
+		t.Skip("waits for the old process to be declared dead")
+	}
 	tc := &testCluster{t: t}
 	a, b := tc.start("a", nil), tc.start("b", nil)
 	tc.waitFor(a, "both", alive("a", "b"))
@@ -206,8 +216,8 @@ func TestRejoin(t *testing.T) {
 	seed := tc.seed
 	tc.seed = ""
 	b := tc.start("b", func(c *Config) { c.Join = nil })
-	tc.waitFor(b, "itself alone", alive("b"))
-	tc.waitFor(a, "itself alone", alive("a"))
+	tc.waitFor(b, "only itself", alive("b"))
+	tc.waitFor(a, "only itself", alive("a"))
 	c := tc.start("c", func(c *Config) { c.Join = []string{seed, b.Address(), "does-not-exist.invalid:1"} })
 	for _, g := range []*Gossip{a, b, c} {
 		tc.waitFor(g, "all members", alive("a", "b", "c"))
@@ -259,6 +269,7 @@ func TestJoinConcurrently(t *testing.T) {
 }
 
 func TestIncompatiblePeersIgnored(t *testing.T) {
+	t.Parallel()
 	key, other := bytes.Repeat([]byte{1}, 32), bytes.Repeat([]byte{2}, 32)
 	tc := &testCluster{t: t}
 	a := tc.start("a", func(c *Config) { c.Keys = [][]byte{key} })
@@ -289,22 +300,23 @@ func TestConfigValidate(t *testing.T) {
 	}
 	c := good()
 	require.NoError(t, c.validate())
+	long := strings.Repeat("x", 200)
 	for wantErr, change := range map[string]func(*Config){
 		"name is empty":        func(c *Config) { c.Self.Name = "" },
 		"contains a slash":     func(c *Config) { c.Self.Name = "a/b" },
-		"too long":             func(c *Config) { c.Self.Name, c.Self.Zone = strings.Repeat("n", 200), strings.Repeat("z", 200) },
+		"too long":             func(c *Config) { c.Self.Name, c.Self.Zone = long, long },
 		`address ""`:           func(c *Config) { c.Listen = "" },
 		"invalid port":         func(c *Config) { c.Listen = "127.0.0.1:http" },
 		"invalid join address": func(c *Config) { c.Join = []string{"host"} },
 		"key of 5 bytes":       func(c *Config) { c.Keys = [][]byte{[]byte("12345")} },
-		"positive":             func(c *Config) { c.ForgetAfter = 0 },
+		"positive":             func(c *Config) { c.rejoinInterval = 0 },
 	} {
 		c := good()
 		change(&c)
 		require.ErrorContains(t, c.validate(), wantErr)
 	}
-	_, err := ParseRole("ingester, cook")
-	require.ErrorContains(t, err, `role " cook"`)
+	_, err := ParseRole("ingester, bogus")
+	require.ErrorContains(t, err, `role " bogus"`)
 	r, err := ParseRole("ingester, compactor")
 	require.NoError(t, err)
 	require.Equal(t, Ingester|Compactor, r)
@@ -312,6 +324,7 @@ func TestConfigValidate(t *testing.T) {
 
 // Repeated joins with the wrong key are logged once on each side.
 func TestLogRateLimit(t *testing.T) {
+	t.Parallel()
 	s, at := newLogLimiter(), time.Unix(1000, 0)
 	require.True(t, s.allow("a", at))
 	require.True(t, s.allow("b", at))
@@ -321,7 +334,7 @@ func TestLogRateLimit(t *testing.T) {
 		s.allow(fmt.Sprint(i), at)
 	}
 	require.LessOrEqual(t, len(s.last), maxLogKeys)
-	require.Equal(t, "failed to receive: no key from=10.0.0.1", withoutPort("failed to receive: no key from=10.0.0.1:4711"))
+	require.Equal(t, "no key from=10.0.0.1", withoutPort("no key from=10.0.0.1:4711"))
 	require.Equal(t, "suspect: 5", withoutPort("suspect: 5"))
 
 	var seedLog, joinerLog syncBuffer
@@ -361,7 +374,10 @@ func (b *syncBuffer) String() string {
 }
 
 func FuzzDecode(f *testing.F) {
-	s := Meta{Name: "ingester-0", Zone: "z", Host: "h", Roles: Ingester, GRPC: "10.0.0.1:9434", Held: slots.All(), Pending: 7, Started: time.UnixMilli(5)}
+	s := Meta{
+		Name: "ingester-0", Zone: "z", Host: "h", Roles: Ingester, GRPC: "10.0.0.1:9434",
+		Held: slots.All(), Pending: 7, Started: time.UnixMilli(5),
+	}
 	f.Add(s.encode(nil))
 	s.State, s.Fresh, s.DataLoss = Leaving, true, true
 	f.Add(s.encode(nil))
@@ -398,7 +414,7 @@ func FuzzDecodeLeaveRecords(f *testing.F) {
 	got, err := decodeLeaveRecords(encodeLeaveRecords(left, now), now)
 	require.NoError(f, err)
 	require.Equal(f, left, got)
-	left[3] = leaveRecord{"long ago", now.Add(-2 * maxSyncedLeaveAge)}
+	left[3] = leaveRecord{"expired", now.Add(-2 * maxSyncedLeaveAge)}
 	got, err = decodeLeaveRecords(encodeLeaveRecords(left, now), now)
 	require.NoError(f, err)
 	require.Len(f, got, 2)
@@ -409,8 +425,8 @@ func FuzzDecodeLeaveRecords(f *testing.F) {
 		}
 		decoded, err := decodeLeaveRecords(encodeLeaveRecords(left, now), now)
 		require.NoError(t, err)
-		for process, f := range decoded {
-			require.Equal(t, left[process], f)
+		for process, rec := range decoded {
+			require.Equal(t, left[process], rec)
 		}
 	})
 }
@@ -431,30 +447,34 @@ func TestInvalidMetadata(t *testing.T) {
 
 // TestConverge logs how long joins, updates and failures take to reach 30 members (300 with make gossip300).
 func TestConverge(t *testing.T) {
+	if testing.Short() {
+		t.Skip("uses production gossip intervals")
+	}
 	n, settle := 30, time.Duration(0)
 	if os.Getenv("VARVE_SOAK") != "" {
 		n, settle = 300, 30*time.Second
 	}
 	tc := &testCluster{t: t}
 	// Use production timings.
-	slow := func(c *Config) { c.Fast, c.RejoinInterval = false, 15*time.Second }
+	slow := func(c *Config) { c.Fast, c.rejoinInterval = false, 15*time.Second }
 	start := time.Now()
-	all := []*Gossip{tc.start("m0", slow)}
+	members := []*Gossip{tc.start("m0", slow)}
 	for i := 1; i < n; i++ {
-		all = append(all, tc.start(fmt.Sprintf("m%d", i), slow))
+		members = append(members, tc.start(fmt.Sprintf("m%d", i), slow))
 	}
 	started := time.Now()
 	waitAll := func(cond func(*Snapshot) bool) {
-		for _, g := range all {
+		for _, g := range members {
 			tc.waitFor(g, "all members", cond)
 		}
 	}
 	waitAll(func(s *Snapshot) bool { return len(s.Members) == n })
-	t.Logf("%d members converged %.1f s after the first start, %.1f s after the last", n, time.Since(start).Seconds(), time.Since(started).Seconds())
+	t.Logf("%d members converged %.1f s after the first start, %.1f s after the last",
+		n, time.Since(start).Seconds(), time.Since(started).Seconds())
 
 	change := func(when string, held slots.Set) {
 		start := time.Now()
-		require.NoError(t, all[0].Update(func(s *Meta) { s.Held = held }))
+		require.NoError(t, members[0].Update(func(s *Meta) { s.Held = held }))
 		waitAll(func(s *Snapshot) bool { return s.Get("m0").Held == held })
 		t.Logf("%s: slot update propagated in %.1f s", when, time.Since(start).Seconds())
 	}
@@ -464,18 +484,18 @@ func TestConverge(t *testing.T) {
 		time.Sleep(settle)
 		change(fmt.Sprint(settle, " later"), slots.Of(7, 8))
 	}
-	victim := all[rand.IntN(n-1)+1]
+	victim := members[rand.IntN(n-1)+1]
 
 	t.Cleanup(func() {
-		var all sync.WaitGroup
-		for _, g := range tc.all {
-			all.Go(func() { g.Close() })
+		var wg sync.WaitGroup
+		for _, g := range members {
+			wg.Go(func() { g.Close() })
 		}
-		all.Wait()
+		wg.Wait()
 	})
 	start = time.Now()
 	require.NoError(t, victim.Close())
-	for _, g := range all {
+	for _, g := range members {
 		if g != victim {
 			tc.waitFor(g, "failure detection", func(s *Snapshot) bool { return !s.Get(victim.self.Name).Alive })
 		}
@@ -488,6 +508,7 @@ func node(s *Meta) *memberlist.Node {
 }
 
 func TestNameConflictNewerWins(t *testing.T) {
+	t.Parallel()
 	start := time.Now()
 	for desc, later := range map[string]time.Duration{"different start times": time.Hour, "same start time": 0} {
 		t.Run(desc, func(t *testing.T) {
@@ -510,7 +531,10 @@ func TestNameConflictNewerWins(t *testing.T) {
 			}
 			require.Equal(t, uint64(1), other.Process)
 			require.Empty(t, newer.NewerProcess(), "only one process may yield")
-			tc.waitFor(tc.all[0], "the newer process", func(s *Snapshot) bool { m := s.Get("b"); return m != nil && m.Process == 2 })
+			tc.waitFor(tc.members[0], "the newer process", func(s *Snapshot) bool {
+				m := s.Get("b")
+				return m != nil && m.Process == 2
+			})
 		})
 	}
 }

@@ -117,11 +117,11 @@ func (l *members) hasLeft(s *Meta) bool {
 	return ok
 }
 
-// expire drops unreachable members and leave records older than the cutoffs, and returns the number of members dropped.
-func (l *members) expire(deadBefore, leftBefore time.Time) (dropped int) {
+// expire drops unreachable members and leave records older than cutoff, and returns the number of members dropped.
+func (l *members) expire(cutoff time.Time) (dropped int) {
 	n := len(l.known)
-	maps.DeleteFunc(l.known, func(_ uint64, m Member) bool { return !m.Alive && m.Since.Before(deadBefore) })
-	maps.DeleteFunc(l.left, func(_ uint64, rec leaveRecord) bool { return rec.at.Before(leftBefore) })
+	maps.DeleteFunc(l.known, func(_ uint64, m Member) bool { return !m.Alive && m.Since.Before(cutoff) })
+	maps.DeleteFunc(l.left, func(_ uint64, rec leaveRecord) bool { return rec.at.Before(cutoff) })
 	return n - len(l.known)
 }
 
@@ -133,11 +133,9 @@ func (l *members) snapshot() *Snapshot {
 			s.Left[rec.name] = rec.at
 		}
 	}
-	for _, m := range l.known {
-		s.Members = append(s.Members, m)
-	}
-	slices.SortFunc(s.Members, func(a, b Member) int {
-		return cmp.Or(cmp.Compare(a.Name, b.Name), aliveFirst(a, b), cmp.Compare(b.Generation, a.Generation), cmp.Compare(a.Process, b.Process))
+	s.Members = slices.SortedFunc(maps.Values(l.known), func(a, b Member) int {
+		return cmp.Or(cmp.Compare(a.Name, b.Name), aliveFirst(a, b),
+			cmp.Compare(b.Generation, a.Generation), cmp.Compare(a.Process, b.Process))
 	})
 	s.Members = slices.CompactFunc(s.Members, func(a, b Member) bool { return a.Name == b.Name })
 	return s

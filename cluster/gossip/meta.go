@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -41,15 +42,12 @@ func (r Role) String() string {
 // ParseRole is the inverse of String.
 func ParseRole(text string) (Role, error) {
 	var r Role
-next:
-	for _, name := range strings.Split(text, ",") {
-		for i, known := range roleNames {
-			if strings.TrimSpace(name) == known {
-				r |= 1 << i
-				continue next
-			}
+	for name := range strings.SplitSeq(text, ",") {
+		i := slices.Index(roleNames, strings.TrimSpace(name))
+		if i < 0 {
+			return 0, fmt.Errorf("invalid role %q: must be one of %s", name, strings.Join(roleNames, ", "))
 		}
-		return 0, fmt.Errorf("invalid role %q: must be one of %s", name, strings.Join(roleNames, ", "))
+		r |= 1 << i
 	}
 	return r, nil
 }
@@ -158,7 +156,8 @@ func (s *Meta) validate() error {
 		n += 1 + len(*t)
 	}
 	if n > maxBytes {
-		return fmt.Errorf("name, zone, host, addresses and version of node %s are too long: %d bytes, limit %d", s.Name, n-headerSize-trailerSize, maxBytes-headerSize-trailerSize)
+		return fmt.Errorf("name, zone, host, addresses and version of node %s are too long: %d bytes, limit %d",
+			s.Name, n-headerSize-trailerSize, maxBytes-headerSize-trailerSize)
 	}
 	return nil
 }

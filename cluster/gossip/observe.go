@@ -2,7 +2,6 @@ package gossip
 
 import (
 	"context"
-	"log"
 	"log/slog"
 	"strings"
 	"sync"
@@ -31,15 +30,18 @@ func (g *Gossip) registerMetrics(reg prometheus.Registerer) {
 		})
 	}
 	reg.MustRegister(g.invalidMessages,
-		count("varve_gossip_members", "Number of live members, including this one.", func(m *Member) bool { return m.Alive }),
-		count("varve_gossip_members_unreachable", "Number of members that stopped responding without leaving.", func(m *Member) bool { return !m.Alive }))
+		count("varve_gossip_members", "Number of live members, including this one.",
+			func(m *Member) bool { return m.Alive }),
+		count("varve_gossip_members_unreachable", "Number of members that stopped responding without leaving.",
+			func(m *Member) bool { return !m.Alive }))
 }
 
-// memberlistLogger forwards memberlist's log lines to l at a reduced level and rate-limits repeated errors.
-func memberlistLogger(l *slog.Logger, limiter *logLimiter, now func() time.Time) *log.Logger {
-	return log.New(logWriter{l, limiter, now}, "", 0)
+// memberlistLevels maps the prefixes of memberlist's log lines to lower levels, because its errors are routine here.
+var memberlistLevels = map[string]slog.Level{
+	"[ERR] ": slog.LevelWarn, "[WARN] ": slog.LevelInfo, "[INFO] ": slog.LevelDebug, "[DEBUG] ": slog.LevelDebug,
 }
 
+// logWriter forwards memberlist's log lines to a slog.Logger and rate-limits repeated errors.
 type logWriter struct {
 	log     *slog.Logger
 	limiter *logLimiter
@@ -49,7 +51,7 @@ type logWriter struct {
 func (w logWriter) Write(line []byte) (int, error) {
 	text := strings.TrimSpace(string(line))
 	level := slog.LevelInfo
-	for prefix, l := range map[string]slog.Level{"[ERR] ": slog.LevelWarn, "[WARN] ": slog.LevelInfo, "[INFO] ": slog.LevelDebug, "[DEBUG] ": slog.LevelDebug} {
+	for prefix, l := range memberlistLevels {
 		if rest, ok := strings.CutPrefix(text, prefix); ok {
 			text, level = rest, l
 		}

@@ -119,7 +119,11 @@ func (w *Writer) Write(ctx context.Context, bkt objstore.Bucket, e Entry, now ti
 	if n := len(versions); n > 0 {
 		w.last = maxTime(w.last, writtenAt(versions[n-1]).Add(time.Millisecond))
 	}
-	d := entryJSON{Version: 1, Name: e.Name, Zone: e.Zone, Host: e.Host, Cluster: e.Cluster, Held: &e.Held, Written: e.Written.UTC(), Joining: e.Joining, DiskGeneration: e.DiskGeneration, Watermark: e.Watermark, UnderReplicated: e.UnderReplicated, RecoveryUploads: e.RecoveryUploads}
+	d := entryJSON{
+		Version: 1, Name: e.Name, Zone: e.Zone, Host: e.Host, Cluster: e.Cluster, Written: e.Written.UTC(),
+		Held: &e.Held, Joining: e.Joining, DiskGeneration: e.DiskGeneration, Watermark: e.Watermark,
+		UnderReplicated: e.UnderReplicated, RecoveryUploads: e.RecoveryUploads,
+	}
 	if !e.Lost.Empty() {
 		at := e.LostAt.UTC()
 		d.Lost, d.LostAt, d.LostWatermark = e.Lost, &at, e.LostWatermark
@@ -248,7 +252,7 @@ func (r *Reader) List(ctx context.Context) ([]Entry, error) {
 	if err != nil {
 		return nil, fmt.Errorf("list registry entries: %w", err)
 	}
-	found := map[string]Entry{}
+	cache := map[string]Entry{}
 	var entries []Entry
 	for _, name := range slices.Sorted(maps.Keys(last)) {
 		e, cached := r.cache[last[name]]
@@ -262,10 +266,10 @@ func (r *Reader) List(ctx context.Context) ([]Entry, error) {
 			}
 			e = *current
 		}
-		found[last[name]] = e
+		cache[last[name]] = e
 		entries = append(entries, e)
 	}
-	r.cache = found
+	r.cache = cache
 	return entries, nil
 }
 
@@ -296,7 +300,11 @@ func decodeEntry(content []byte) *Entry {
 	if json.Unmarshal(content, &d) != nil || d.Held == nil || d.LostAt != nil && d.Lost.Empty() {
 		return nil
 	}
-	e := &Entry{Name: d.Name, Zone: d.Zone, Host: d.Host, Cluster: d.Cluster, Held: *d.Held, Written: d.Written, Joining: d.Joining, DiskGeneration: d.DiskGeneration, Watermark: d.Watermark, LostWatermark: d.LostWatermark, UnderReplicated: d.UnderReplicated, RecoveryUploads: d.RecoveryUploads}
+	e := &Entry{
+		Name: d.Name, Zone: d.Zone, Host: d.Host, Cluster: d.Cluster, Written: d.Written,
+		Held: *d.Held, Joining: d.Joining, DiskGeneration: d.DiskGeneration, Watermark: d.Watermark,
+		LostWatermark: d.LostWatermark, UnderReplicated: d.UnderReplicated, RecoveryUploads: d.RecoveryUploads,
+	}
 	if d.LostAt != nil {
 		e.Lost, e.LostAt = d.Lost, *d.LostAt
 	}

@@ -27,7 +27,10 @@ func TestRoundTrip(t *testing.T) {
 	require.NoError(t, err)
 	require.Empty(t, got)
 
-	a := Entry{Name: "b/ä", Zone: "z1", Host: "h", Cluster: "c", Held: slots.Of(1, 1023), Written: time.UnixMilli(1234).UTC(), Lost: slots.Of(7), LostAt: time.UnixMilli(99).UTC(), Joining: true, Watermark: 98, LostWatermark: 97}
+	a := Entry{
+		Name: "b/ä", Zone: "z1", Host: "h", Cluster: "c", Held: slots.Of(1, 1023), Written: time.UnixMilli(1234).UTC(),
+		Lost: slots.Of(7), LostAt: time.UnixMilli(99).UTC(), Joining: true, Watermark: 98, LostWatermark: 97,
+	}
 	b := Entry{Name: "a", Written: time.UnixMilli(1235).UTC()}
 	put(t, bkt, a)
 	put(t, bkt, b)
@@ -46,7 +49,8 @@ func TestRoundTrip(t *testing.T) {
 }
 
 func TestRemoveIfKeepsConcurrentWrite(t *testing.T) {
-	old, rewritten := Entry{Name: "a", Written: time.UnixMilli(1).UTC()}, Entry{Name: "a", Written: time.UnixMilli(2).UTC()}
+	old := Entry{Name: "a", Written: time.UnixMilli(1).UTC()}
+	rewritten := Entry{Name: "a", Written: time.UnixMilli(2).UTC()}
 	isOld := func(e *Entry) bool { return e.Written.Equal(old.Written) }
 	for call := range 10 { // Rewrite the entry before each bucket call in turn.
 		bkt := &hookBucket{Bucket: objstore.NewInMemBucket()}
@@ -113,7 +117,10 @@ func TestInBucketBefore(t *testing.T) {
 func TestCorruptEntries(t *testing.T) {
 	ctx := context.Background()
 	object := objectName("x", time.Now())
-	for _, content := range []string{"", "{", `{"name":"x"}`, `{"name":"y","held":"` + strings.Repeat("00", 128) + `"}`, `{"name":"x","held":"00"}`, `{"name":"x","held":"zz"}`} {
+	for _, content := range []string{
+		"", "{", `{"name":"x"}`, `{"name":"x","held":"00"}`, `{"name":"x","held":"zz"}`,
+		`{"name":"y","held":"` + strings.Repeat("00", 128) + `"}`,
+	} {
 		bkt := objstore.NewInMemBucket()
 		require.NoError(t, bkt.Upload(ctx, object, strings.NewReader(content)))
 		require.NoError(t, bkt.Upload(ctx, object+".tmp", strings.NewReader(content)))
@@ -187,7 +194,8 @@ func (s *delayedBucket) Upload(_ context.Context, name string, r io.Reader, _ ..
 	if err != nil {
 		return err
 	}
-	s.pending = append(s.pending, func() error { return s.Bucket.Upload(context.Background(), name, bytes.NewReader(content)) })
+	upload := func() error { return s.Bucket.Upload(context.Background(), name, bytes.NewReader(content)) }
+	s.pending = append(s.pending, upload)
 	return errors.New("timeout")
 }
 
@@ -198,15 +206,15 @@ func TestDelayedWrites(t *testing.T) {
 	held := func() slots.Set {
 		e, err := Read(ctx, bkt, "a")
 		require.NoError(t, err)
-		all, err := NewReader(bkt).List(ctx)
+		entries, err := NewReader(bkt).List(ctx)
 		require.NoError(t, err)
-		require.Equal(t, []Entry{*e}, all)
+		require.Equal(t, []Entry{*e}, entries)
 		return e.Held
 	}
 	var w Writer
 	require.NoError(t, w.Write(ctx, bkt, Entry{Name: "a", Held: slots.Of(1)}, now))
 	require.Error(t, w.Write(ctx, delayed, Entry{Name: "a", Held: slots.Of(2)}, now.Add(time.Hour)))
-	require.NoError(t, w.Write(ctx, bkt, Entry{Name: "a", Held: slots.Of(3)}, now.Add(time.Minute)), "clock moved backward")
+	require.NoError(t, w.Write(ctx, bkt, Entry{Name: "a", Held: slots.Of(3)}, now.Add(time.Minute)), "clock rewound")
 	require.Error(t, w.Write(ctx, delayed, Entry{Name: "a", Held: slots.Of(4)}, now.Add(time.Minute)))
 	w = Writer{}
 	require.NoError(t, w.Write(ctx, bkt, Entry{Name: "a", Held: slots.Of(5)}, now.Add(2*time.Hour)))
@@ -215,7 +223,7 @@ func TestDelayedWrites(t *testing.T) {
 		require.Equal(t, slots.Of(5), held())
 	}
 	w = Writer{}
-	require.NoError(t, w.Write(ctx, bkt, Entry{Name: "a", Held: slots.Of(6)}, now), "clock is behind the previous process's")
+	require.NoError(t, w.Write(ctx, bkt, Entry{Name: "a", Held: slots.Of(6)}, now), "restart with a slower clock")
 	require.Equal(t, slots.Of(6), held())
 	require.Len(t, bkt.Objects(), 2, "the previous version is kept for concurrent readers")
 	require.NoError(t, Remove(ctx, bkt, "a"))
@@ -248,9 +256,9 @@ func TestReadDuringWrite(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, slots.Of(4), e.Held)
 	bkt.beforeGet = func() { require.NoError(t, Remove(t.Context(), bkt.Bucket, "a")) }
-	all, err := NewReader(bkt).List(t.Context())
+	entries, err := NewReader(bkt).List(t.Context())
 	require.NoError(t, err)
-	require.Empty(t, all)
+	require.Empty(t, entries)
 }
 
 func TestRead(t *testing.T) {

@@ -60,7 +60,9 @@ func runCommand(t *testing.T, d *datadriven.TestData) string {
 }
 
 func parseCluster(t *testing.T, input string) (*gossip.Snapshot, []registry.Entry, map[string]slots.Set) {
-	states := map[string]gossip.State{"": gossip.Active, "starting": gossip.Starting, "leaving": gossip.Leaving, "left": gossip.Left}
+	states := map[string]gossip.State{
+		"": gossip.Active, "starting": gossip.Starting, "leaving": gossip.Leaving, "left": gossip.Left,
+	}
 	s, owned := &gossip.Snapshot{}, map[string]slots.Set{}
 	var entries []registry.Entry
 	for line := range strings.Lines(input) {

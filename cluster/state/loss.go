@@ -63,6 +63,8 @@ func (l *Loss) AlsoLostBy(ingesters []registry.Entry) (names []string) {
 	return names
 }
 
+// abandonedIngesters returns the ingesters that are not expected to return; see abandonAfter. An ingester unknown to
+// gossip counts as unreachable since start, the time at which the local member began to observe the cluster.
 func abandonedIngesters(s *gossip.Snapshot, entries []registry.Entry, start, now time.Time) (names []string) {
 	for _, e := range entries {
 		downSince := start

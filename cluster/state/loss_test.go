@@ -15,45 +15,50 @@ func TestPendingUploaders(t *testing.T) {
 	l := Loss{Name: "a", Time: 7, Slots: slots.Of(1, 2)}
 	a := registry.Entry{Name: "a", Held: slots.Of(1, 2), Lost: slots.Of(1, 2)}
 	b := registry.Entry{Name: "b", Held: slots.Of(2, 3), RecoveryUploads: map[string]int64{"a": 7}}
-	for name, s := range map[string]struct {
-		c    registry.Entry
-		want []string
+	for name, tc := range map[string]struct {
+		held, lost slots.Set
+		uploads    map[string]int64
+		want       []string
 	}{
-		"uploaded":                     {registry.Entry{Held: slots.Of(1), RecoveryUploads: map[string]int64{"a": 7}}, nil},
-		"not uploaded":                 {registry.Entry{Held: slots.Of(1)}, []string{"c"}},
-		"uploaded for an earlier loss": {registry.Entry{Held: slots.Of(1), RecoveryUploads: map[string]int64{"a": 6, "b": 9}}, []string{"c"}},
-		"uploaded for a later loss":    {registry.Entry{Held: slots.Of(1), RecoveryUploads: map[string]int64{"a": 8}}, nil},
-		"no shared slots":              {registry.Entry{Held: slots.Of(7)}, nil},
-		"also lost, not uploaded":      {registry.Entry{Held: slots.Of(7), Lost: slots.Of(1)}, []string{"c"}},
-		"also lost, uploaded":          {registry.Entry{Held: slots.Of(7), Lost: slots.Of(1), RecoveryUploads: map[string]int64{"a": 7}}, nil},
+		"uploaded":                  {held: slots.Of(1), uploads: map[string]int64{"a": 7}},
+		"not uploaded":              {held: slots.Of(1), want: []string{"c"}},
+		"uploaded for earlier loss": {held: slots.Of(1), uploads: map[string]int64{"a": 6, "b": 9}, want: []string{"c"}},
+		"uploaded for later loss":   {held: slots.Of(1), uploads: map[string]int64{"a": 8}},
+		"no shared slots":           {held: slots.Of(7)},
+		"also lost, not uploaded":   {held: slots.Of(7), lost: slots.Of(1), want: []string{"c"}},
+		"also lost, uploaded":       {held: slots.Of(7), lost: slots.Of(1), uploads: map[string]int64{"a": 7}},
 	} {
-		s.c.Name = "c"
-		require.Equal(t, s.want, l.PendingUploaders([]registry.Entry{a, b, s.c}), name)
+		c := registry.Entry{Name: "c", Held: tc.held, Lost: tc.lost, RecoveryUploads: tc.uploads}
+		require.Equal(t, tc.want, l.PendingUploaders([]registry.Entry{a, b, c}), name)
 	}
 }
 
 func TestLosses(t *testing.T) {
 	ingesters := []registry.Entry{
-		{Name: "gone", Held: slots.Of(1), Lost: slots.Of(2), LostAt: noon, Written: noon.Add(time.Second)},
+		{Name: "dead", Held: slots.Of(1), Lost: slots.Of(2), LostAt: noon, Written: noon.Add(time.Second)},
 		{Name: "lost", Held: slots.Of(3), Lost: slots.Of(4), LostAt: noon, Written: noon.Add(time.Second)},
 		{Name: "healthy", Held: slots.Of(5), Written: noon},
 	}
 	markers := []registry.Entry{{Name: "marker", Held: slots.Of(6), Written: noon, UnderReplicated: true}}
 	require.Equal(t, []Loss{
-		{"gone", noon.Add(time.Second).UnixMilli(), slots.Of(1, 2), true},
+		{"dead", noon.Add(time.Second).UnixMilli(), slots.Of(1, 2), true},
 		{"lost", noon.UnixMilli(), slots.Of(4), false},
 		{"marker", noon.UnixMilli(), slots.Of(6), true},
-	}, Losses(ingesters, markers, []string{"gone"}))
+	}, Losses(ingesters, markers, []string{"dead"}))
 }
 
 func TestAbandonedIngesters(t *testing.T) {
-	s := &gossip.Snapshot{Members: []gossip.Member{
+	s := &gossip.Snapshot{Members: []gossip.Member{ // Must be sorted by name.
 		ingesterMember("alive", true, gossip.Active, noon.Add(-9*time.Hour)),
-		ingesterMember("unavailable", false, gossip.Active, noon.Add(-2*time.Hour)),
-		ingesterMember("partitioned", false, gossip.Active, noon.Add(-4*time.Hour)),
 		ingesterMember("dead", false, gossip.Active, noon.Add(-4*time.Hour)),
+		ingesterMember("partitioned", false, gossip.Active, noon.Add(-4*time.Hour)),
+		ingesterMember("unavailable", false, gossip.Active, noon.Add(-2*time.Hour)),
 	}}
-	entries := []registry.Entry{{Name: "alive"}, {Name: "unavailable"}, {Name: "partitioned", Written: noon.Add(-time.Hour)}, {Name: "dead"}, {Name: "never seen"}}
+	entries := []registry.Entry{
+		{Name: "alive"}, {Name: "unavailable"}, {Name: "partitioned", Written: noon.Add(-time.Hour)},
+		{Name: "dead"}, {Name: "never seen"},
+	}
 	require.Equal(t, []string{"dead", "never seen"}, abandonedIngesters(s, entries, noon.Add(-4*time.Hour), noon))
-	require.Equal(t, []string{"dead"}, abandonedIngesters(s, entries, noon.Add(-time.Hour), noon), "not observed for long enough")
+	require.Equal(t, []string{"dead"}, abandonedIngesters(s, entries, noon.Add(-time.Hour), noon),
+		"not observed for long enough")
 }

@@ -59,7 +59,9 @@ func OtherIngesters(name string, entries []registry.Entry) (others []string) {
 
 // HasPeerIngester reports whether an ingester other than self is alive, in any state.
 func HasPeerIngester(s *gossip.Snapshot, self string) bool {
-	return slices.ContainsFunc(s.Members, func(m gossip.Member) bool { return m.Alive && m.Roles.Has(gossip.Ingester) && m.Name != self })
+	return slices.ContainsFunc(s.Members, func(m gossip.Member) bool {
+		return m.Alive && m.Roles.Has(gossip.Ingester) && m.Name != self
+	})
 }
 
 // LeavingAfter returns the number of leaving ingesters whose names sort after name.
@@ -111,7 +113,8 @@ func checkClock(lag, gracePeriod time.Duration) error {
 	if lag < 0 {
 		direction = "ahead of"
 	}
-	return series.Errorf(series.Unavailable, "local clock is %s %s the cluster median", lag.Abs().Round(time.Second), direction)
+	return series.Errorf(series.Unavailable, "local clock is %s %s the cluster median",
+		lag.Abs().Round(time.Second), direction)
 }
 
 // CheckBucket returns an error if the registry belongs to another cluster or lists none of the active peers. Ingesters
@@ -126,15 +129,18 @@ func CheckBucket(s *gossip.Snapshot, entries []registry.Entry, self, clusterID s
 	for _, e := range entries {
 		// A corrupt entry has no cluster ID and is not evidence of a mismatch.
 		if e.Cluster != "" && e.Cluster != clusterID && e.Name != self {
-			return series.Errorf(series.Unavailable, "bucket belongs to another cluster: ingester %s is registered for %q, expected %q; "+
-				"check --objstore.config-file, --cluster.name and --replication-factor", e.Name, e.Cluster, clusterID)
+			return series.Errorf(series.Unavailable,
+				"bucket belongs to another cluster: ingester %s is registered for %q, expected %q; "+
+					"check --objstore.config-file, --cluster.name and --replication-factor",
+				e.Name, e.Cluster, clusterID)
 		}
 		if slices.Contains(active, e.Name) {
 			registered = append(registered, e.Name)
 		}
 	}
 	if len(active) > 0 && len(registered) == 0 {
-		return series.Errorf(series.Unavailable, "bucket mismatch: active ingesters %s are not in its registry; check --objstore.config-file", FormatNames(active))
+		return series.Errorf(series.Unavailable, "bucket mismatch: active ingesters %s are not in its registry; "+
+			"check --objstore.config-file", FormatNames(active))
 	}
 	return nil
 }

@@ -21,8 +21,8 @@ const takeoverLeadTime = 2 * suspectPeriod
 
 // Ownership is a past assignment of slots to node names.
 type Ownership struct {
-	Owned map[string]slots.Set
-	ended time.Time
+	Owned   map[string]slots.Set
+	endedAt time.Time
 }
 
 func (s *State) deriveOwners(prev *State, cfg Config, in Input) {
@@ -60,16 +60,20 @@ func (s *State) IncomingSlots(self string) slots.Set {
 // candidates returns the ingesters eligible to own slots. Unreachable ingesters keep their slots for restartTimeout,
 // and read-only ones indefinitely. Leaving ingesters and those starting for the first time own none. Ingesters that
 // died before startedAt are unknown to gossip, so they are taken from the registry.
-func candidates(s *gossip.Snapshot, entries []registry.Entry, startedAt, now time.Time, restartTimeout time.Duration) []slots.Member {
+func candidates(
+	s *gossip.Snapshot, entries []registry.Entry, startedAt, now time.Time, restartTimeout time.Duration,
+) []slots.Member {
 	var members []slots.Member
 	for _, m := range s.Members {
-		if !m.Roles.Has(gossip.Ingester) || m.State >= gossip.Leaving || m.State == gossip.Starting && m.Fresh && !WasActive(m.Name, entries) {
+		firstStart := m.State == gossip.Starting && m.Fresh && !WasActive(m.Name, entries)
+		if !m.Roles.Has(gossip.Ingester) || m.State >= gossip.Leaving || firstStart {
 			continue
 		}
 		if !m.Alive && now.Sub(m.Since) > restartTimeout {
 			continue
 		}
-		members = append(members, slots.Member{Name: m.Name, Zone: m.Zone, Host: m.Host, Down: m.State != gossip.Active || m.ReadOnly || !m.Alive && !isSuspect(&m, now)})
+		down := m.State != gossip.Active || m.ReadOnly || !m.Alive && !isSuspect(&m, now)
+		members = append(members, slots.Member{Name: m.Name, Zone: m.Zone, Host: m.Host, Down: down})
 	}
 	if now.Sub(startedAt) > restartTimeout {
 		return members
@@ -107,23 +111,24 @@ func slotsByOwner(r *slots.Owners) map[string]slots.Set {
 }
 
 func inHandover(former []Ownership, now time.Time) []Ownership {
-	return slices.DeleteFunc(slices.Clone(former), func(o Ownership) bool { return now.Sub(o.ended) > HandoverPeriod })
+	return slices.DeleteFunc(slices.Clone(former), func(o Ownership) bool { return now.Sub(o.endedAt) > HandoverPeriod })
 }
 
 // recentlyOwned returns the union of current and former slots by node name.
 func recentlyOwned(owned map[string]slots.Set, former []Ownership) map[string]slots.Set {
-	all := maps.Clone(owned)
+	union := maps.Clone(owned)
 	for _, o := range former {
 		for name, set := range o.Owned {
-			all[name] = all[name].Union(set)
+			union[name] = union[name].Union(set)
 		}
 	}
-	return all
+	return union
 }
 
 // UnwritableWithout returns the number of slots that would lack a write quorum if the named member left.
 func UnwritableWithout(members []slots.Member, name string, rf int) (n int) {
-	owners := slots.Assign(slices.DeleteFunc(slices.Clone(members), func(m slots.Member) bool { return m.Name == name }), rf)
+	remaining := slices.DeleteFunc(slices.Clone(members), func(m slots.Member) bool { return m.Name == name })
+	owners := slots.Assign(remaining, rf)
 	for slot := range slots.Slot(slots.Count) {
 		if len(owners.Of(slot)) <= rf/2 {
 			n++

@@ -1,7 +1,6 @@
 package state
 
 import (
-	"fmt"
 	"slices"
 	"strings"
 	"time"
@@ -11,7 +10,8 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// Replica is an ingester that may hold unshipped samples. It does not necessarily own any slots.
+// Replica is an ingester that may hold unshipped samples: acknowledged samples that are not yet visible in the bucket.
+// It does not necessarily own any slots.
 type Replica struct {
 	Name        string
 	Held        slots.Set // Slots for which it may have samples.
@@ -32,8 +32,9 @@ type Replica struct {
 func (s *State) deriveReplicas(prev *State, cfg Config, in Input) {
 	s.Replicas = findReplicas(s.Gossip, s.Entries, s.RegistryReadAt, recentlyOwned(s.Owned, s.FormerOwners), in.Now)
 	s.PartitionedSince = partitionedSince(s.Replicas, cfg.ReplicationFactor, prev.PartitionedSince, in.Now)
-	if cfg.Roles.Has(gossip.Querier) && !s.PartitionedSince.IsZero() &&
-		in.Now.Sub(s.PartitionedSince) > cfg.PropagationDelay && in.Now.Sub(s.RegistryReadAt) > cfg.PropagationDelay {
+	// During a possible partition, a querier that cannot read the registry does not know which slots have moved.
+	partitioned := !s.PartitionedSince.IsZero() && in.Now.Sub(s.PartitionedSince) > cfg.PropagationDelay
+	if cfg.Roles.Has(gossip.Querier) && partitioned && in.Now.Sub(s.RegistryReadAt) > cfg.PropagationDelay {
 		assumeAllSlots(s.Replicas)
 	}
 	boundMissingData(s.Replicas, in.FirstContact, cfg)
@@ -49,8 +50,11 @@ func (s *State) AllowsMinimalReads(cfg Config, now time.Time) bool {
 	return s.PartitionedSince.IsZero() && age < cfg.PropagationDelay && len(s.Markers) == 0 && !joining
 }
 
-// findReplicas combines gossip with the registry entries, which were read at readAt.
-func findReplicas(s *gossip.Snapshot, entries []registry.Entry, readAt time.Time, owned map[string]slots.Set, now time.Time) []Replica {
+// findReplicas combines gossip with the registry entries, which were read at readAt, and the slots that each ingester
+// owns or recently owned. The result is sorted by name.
+func findReplicas(
+	s *gossip.Snapshot, entries []registry.Entry, readAt time.Time, owned map[string]slots.Set, now time.Time,
+) []Replica {
 	var replicas []Replica
 	inRegistry := map[string]registry.Entry{}
 	for _, e := range entries {
@@ -91,14 +95,16 @@ func findReplicas(s *gossip.Snapshot, entries []registry.Entry, readAt time.Time
 		replicas = append(replicas, r)
 	}
 	for _, e := range inRegistry {
-		replicas = append(replicas, Replica{Name: e.Name, Held: e.Held.Union(e.Lost), Unreachable: true, Reason: fmt.Sprintf("unreachable and unknown to gossip, last registered at %s", e.Written.UTC().Format(time.RFC3339))})
+		reason := "unreachable and unknown to gossip, last registered at " + e.Written.UTC().Format(time.RFC3339)
+		replicas = append(replicas, Replica{Name: e.Name, Held: e.HeldOrLost(), Unreachable: true, Reason: reason})
 	}
 	slices.SortFunc(replicas, func(a, b Replica) int { return strings.Compare(a.Name, b.Name) })
 	return replicas
 }
 
-// completeSince advances prevSince when a replica drops data, which may then exist only in the bucket. It also carries
-// the last reported slots over to the replicas in after that are not reporting.
+// completeSince returns the next value of State.CompleteSince, given the replicas before and after a change. It
+// advances when a replica drops data, which may then exist only in the bucket. As a side effect, replicas in after that
+// are not reporting inherit the slots they last reported.
 func completeSince(before, after []Replica, prevSince, movedAt, now time.Time) time.Time {
 	since := prevSince
 	if prevSince.IsZero() {

@@ -14,10 +14,11 @@ import (
 var noon = time.Date(2026, 12, 9, 12, 0, 0, 0, time.UTC)
 
 func ingesterMember(name string, alive bool, st gossip.State, since time.Time) gossip.Member {
-	return gossip.Member{
-		Meta:  gossip.Meta{Name: name, Zone: "z", Host: "host-" + name, Roles: gossip.Ingester, State: st, GRPC: name + ":9434", Held: slots.Of(1)},
-		Alive: alive, Since: since,
+	meta := gossip.Meta{
+		Name: name, Zone: "z", Host: "host-" + name, Roles: gossip.Ingester, State: st,
+		GRPC: name + ":9434", Held: slots.Of(1),
 	}
+	return gossip.Member{Meta: meta, Alive: alive, Since: since}
 }
 
 func TestDebouncer(t *testing.T) {
@@ -45,8 +46,10 @@ func TestHandoverPeriod(t *testing.T) {
 		{map[string]slots.Set{"a": slots.Of(1), "b": slots.Of(2)}, start},
 		{map[string]slots.Set{"b": slots.Of(2, 3), "d": slots.Of(1)}, start.Add(10 * time.Second)},
 	}
-	require.Equal(t, map[string]slots.Set{"a": slots.Of(1), "b": slots.Of(1, 2, 3), "c": slots.Of(2), "d": slots.Of(1)}, recentlyOwned(owned, inHandover(former, start.Add(30*time.Second))))
-	require.Equal(t, map[string]slots.Set{"b": slots.Of(1, 2, 3), "c": slots.Of(2), "d": slots.Of(1)}, recentlyOwned(owned, inHandover(former, start.Add(31*time.Second))))
+	require.Equal(t, map[string]slots.Set{"a": slots.Of(1), "b": slots.Of(1, 2, 3), "c": slots.Of(2), "d": slots.Of(1)},
+		recentlyOwned(owned, inHandover(former, start.Add(30*time.Second))))
+	require.Equal(t, map[string]slots.Set{"b": slots.Of(1, 2, 3), "c": slots.Of(2), "d": slots.Of(1)},
+		recentlyOwned(owned, inHandover(former, start.Add(31*time.Second))))
 	require.Equal(t, owned, recentlyOwned(owned, inHandover(former, start.Add(time.Minute))))
 	require.Len(t, owned, 2, "inputs must not be modified")
 	require.Len(t, former, 2)
@@ -85,9 +88,8 @@ func TestCompleteSince(t *testing.T) {
 	require.Equal(t, noon, completeSince(restarting, holds(2, 1, 2, 3), noon, moved, later), "restarted with all slots")
 	require.Equal(t, later, completeSince(restarting, holds(2, 1), noon, moved, later), "restarted with fewer slots")
 
-	// It goes on, and holds a slot no longer that moved to others: these have what came since.
 	// A running ingester drops a slot that has moved.
-	require.Equal(t, noon, completeSince(holds(1, 1, 2), holds(1, 1), noon, moved, later), "slot moved before the previous value")
+	require.Equal(t, noon, completeSince(holds(1, 1, 2), holds(1, 1), noon, moved, later), "slot moved long ago")
 	moved = noon.Add(time.Minute)
 	require.Equal(t, moved.Add(HandoverPeriod), completeSince(holds(1, 1, 2), holds(1, 1), noon, moved, later))
 	require.Equal(t, noon, completeSince(holds(1, 1), holds(1, 1, 2), noon, moved, later))
@@ -97,16 +99,21 @@ func TestCountDistributors(t *testing.T) {
 	member := func(roles gossip.Role, alive bool, state gossip.State, since time.Duration) gossip.Member {
 		return gossip.Member{Meta: gossip.Meta{Roles: roles, State: state}, Alive: alive, Since: noon.Add(-since)}
 	}
-	both := gossip.Distributor | gossip.Ingester
+	const both = gossip.Distributor | gossip.Ingester
+	active := member(both, true, gossip.Active, 0)
 	for name, c := range map[string]struct {
 		members []gossip.Member
 		want    int
 	}{
-		"no members":          {nil, 0},
-		"mixed roles":         {[]gossip.Member{member(gossip.Ingester, true, gossip.Active, 0), member(both, true, gossip.Active, 0), member(gossip.Distributor, true, gossip.Active, 0)}, 2},
-		"unreachable":         {[]gossip.Member{member(both, false, gossip.Active, time.Minute), member(both, true, gossip.Active, 0)}, 1},
-		"suspect":             {[]gossip.Member{member(both, false, gossip.Active, time.Second), member(both, true, gossip.Active, 0)}, 2},
-		"starting or leaving": {[]gossip.Member{member(both, true, gossip.Starting, 0), member(both, true, gossip.Leaving, 0), member(both, true, gossip.Active, 0)}, 1},
+		"no members": {nil, 0},
+		"mixed roles": {[]gossip.Member{
+			member(gossip.Ingester, true, gossip.Active, 0), member(gossip.Distributor, true, gossip.Active, 0), active,
+		}, 2},
+		"unreachable": {[]gossip.Member{member(both, false, gossip.Active, time.Minute), active}, 1},
+		"suspect":     {[]gossip.Member{member(both, false, gossip.Active, time.Second), active}, 2},
+		"starting or leaving": {[]gossip.Member{
+			member(both, true, gossip.Starting, 0), member(both, true, gossip.Leaving, 0), active,
+		}, 1},
 	} {
 		require.Equal(t, c.want, CountDistributors(&gossip.Snapshot{Members: c.members}, noon), name)
 	}
@@ -118,8 +125,12 @@ func TestHeldByPeers(t *testing.T) {
 		m.Held = held
 		return m
 	}
-	s := &gossip.Snapshot{Members: []gossip.Member{holds("a", slots.Of(1)), holds("b", slots.Of(2)), holds("new", slots.Set{})}}
-	entries := []registry.Entry{{Name: "a", Held: slots.All()}, {Name: "gone", Held: slots.Of(3)}, {Name: "new", Held: slots.All()}}
+	s := &gossip.Snapshot{Members: []gossip.Member{
+		holds("a", slots.Of(1)), holds("b", slots.Of(2)), holds("new", slots.Set{}),
+	}}
+	entries := []registry.Entry{
+		{Name: "a", Held: slots.All()}, {Name: "dead", Held: slots.Of(3)}, {Name: "new", Held: slots.All()},
+	}
 	require.Equal(t, slots.Of(2, 3), HeldByPeers("a", s, entries), "gossip takes precedence over the registry")
 	require.Equal(t, slots.Of(1, 2, 3), HeldByPeers("new", s, entries))
 }
@@ -131,19 +142,17 @@ func TestBoundMissingData(t *testing.T) {
 	lost, alive := Replica{Name: "lost", Lost: slots.Of(1), since: noon}, Replica{Name: "alive"}
 	firstContact := noon.Add(-time.Hour)
 
-	all := []Replica{alive, dead, lost}
-	boundMissingData(all, &firstContact, cfg)
-	require.Equal(t, []int64{0, newest(noon), newest(noon)}, []int64{all[0].MaxMissingTime, all[1].MaxMissingTime, all[2].MaxMissingTime})
-	all = []Replica{unseen}
-	boundMissingData(all, &firstContact, cfg)
-	require.Equal(t, newest(firstContact), all[0].MaxMissingTime)
-	all = []Replica{unseen}
-	boundMissingData(all, nil, cfg)
-	require.Zero(t, all[0].MaxMissingTime)
-	all = []Replica{dead, lost, unseen}
-	boundMissingData(all, &firstContact, cfg)
-	require.Equal(t, []int64{0, newest(noon), 0}, []int64{all[0].MaxMissingTime, all[1].MaxMissingTime, all[2].MaxMissingTime})
-	all = []Replica{alive, dead, {Name: "suspect", Suspect: true}}
-	boundMissingData(all, &firstContact, cfg)
-	require.Zero(t, all[1].MaxMissingTime, "the suspect may be in the same partition")
+	bounds := func(firstContact *time.Time, replicas ...Replica) (times []int64) {
+		boundMissingData(replicas, firstContact, cfg)
+		for _, r := range replicas {
+			times = append(times, r.MaxMissingTime)
+		}
+		return times
+	}
+	require.Equal(t, []int64{0, newest(noon), newest(noon)}, bounds(&firstContact, alive, dead, lost))
+	require.Equal(t, []int64{newest(firstContact)}, bounds(&firstContact, unseen))
+	require.Equal(t, []int64{0}, bounds(nil, unseen))
+	require.Equal(t, []int64{0, newest(noon), 0}, bounds(&firstContact, dead, lost, unseen))
+	require.Equal(t, []int64{0, 0, 0}, bounds(&firstContact, alive, dead, Replica{Name: "suspect", Suspect: true}),
+		"the suspect may be in the same partition")
 }
