@@ -10,7 +10,7 @@ images:
 resources:
   - gossip.yaml
   - ingester.yaml
-  - ingester-budget.yaml
+  - ingester-pdb.yaml
   - distributor.yaml
   - distributor-service.yaml
   - querier.yaml
