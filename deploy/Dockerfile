@@ -1,4 +1,4 @@
-# Builds varve and fleetgen into one image without a shell. Context: the repository.
+# Builds an image with varve and fleetgen and no shell. Run from the repository root:
 #   docker build -f deploy/Dockerfile -t varve .
 FROM golang:1.26-bookworm AS build
 WORKDIR /src
@@ -6,14 +6,15 @@ COPY go.mod go.sum ./
 RUN go mod download
 COPY . .
 ARG VERSION=dev
-RUN CGO_ENABLED=0 go build -tags dedupelabels -trimpath -ldflags "-s -w -X main.version=${VERSION}" -o /out/ ./cmd/varve ./cmd/fleetgen \
+RUN CGO_ENABLED=0 go build -tags dedupelabels -trimpath -ldflags "-s -w -X main.version=${VERSION}" \
+    -o /out/ ./cmd/varve ./cmd/fleetgen \
     && mkdir /out/data
 
 FROM gcr.io/distroless/static-debian12:nonroot
 COPY --from=build /out/varve /out/fleetgen /usr/bin/
-# A named volume takes its owner from here, so that the user below may write to it.
+# A named volume inherits this directory's owner, which makes it writable by the nonroot user.
 COPY --from=build --chown=nonroot:nonroot /out/data /var/lib/varve
-# nonroot by number: of a name Kubernetes cannot tell whether it is root, and refuses it.
+# The nonroot user's numeric ID. With runAsNonRoot, Kubernetes rejects images that specify a user by name.
 USER 65532:65532
 EXPOSE 9433
 VOLUME /var/lib/varve

@@ -1,9 +1,9 @@
-# A Prometheus pair that scrapes a simulated GPU fleet and writes to Varve, and Grafana that reads from Varve.
+# A Prometheus HA pair that scrapes a simulated GPU fleet and writes to Varve, and a Grafana that queries Varve.
 #
 #   docker compose -f deploy/compose.yaml up --build
 #
 # Grafana: http://127.0.0.1:3000 (no login), Varve: http://127.0.0.1:9433,
-# the twins: http://127.0.0.1:9090 and :9091.
+# Prometheus: http://127.0.0.1:9090 and :9091.
 name: varve
 
 services:
@@ -15,12 +15,12 @@ services:
     command: [--web.listen-address=:9433, --storage.path=/var/lib/varve]
     ports: ["127.0.0.1:9433:9433"]
     volumes: [varve-data:/var/lib/varve]
-    stop_grace_period: 2m # the last requests, then the head
+    stop_grace_period: 2m # Time to finish in-flight requests and close the TSDB.
     restart: unless-stopped
 
   fleetgen:
     image: varve
-    depends_on: [varve] # for its image
+    depends_on: [varve] # The varve service builds the image.
     entrypoint: [/usr/bin/fleetgen]
     command: [serve, --listen=:9400, --allow-remote, --nodes=16, --profile=h100-147]
     restart: unless-stopped
@@ -32,7 +32,7 @@ services:
       - --config.file=/etc/prometheus/prometheus.yml
       - --storage.tsdb.path=/prometheus
       - --storage.tsdb.retention.time=6h
-      - --enable-feature=metadata-wal-records # else remote write 2.0 brings no metadata
+      - --enable-feature=metadata-wal-records # Required to send metadata with remote write 2.0.
     ports: ["127.0.0.1:9090:9090"]
     volumes:
       - ./prometheus/prometheus-a.yml:/etc/prometheus/prometheus.yml:ro

@@ -26,15 +26,20 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// decodeYAML decodes path strictly: unknown keys, doubled keys and a second
-// document are errors.
-func decodeYAML(t *testing.T, path string, into any) {
+// readFile returns the contents of a file.
+func readFile(t *testing.T, path string) []byte {
 	t.Helper()
 	b, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
 	}
-	dec := yaml.NewDecoder(bytes.NewReader(b))
+	return b
+}
+
+// decodeYAML decodes a file strictly: unknown keys, duplicate keys and additional documents are errors.
+func decodeYAML(t *testing.T, path string, into any) {
+	t.Helper()
+	dec := yaml.NewDecoder(bytes.NewReader(readFile(t, path)))
 	dec.KnownFields(true)
 	if err := dec.Decode(into); err != nil {
 		t.Fatalf("%s: %v", path, err)
@@ -44,7 +49,7 @@ func decodeYAML(t *testing.T, path string, into any) {
 	}
 }
 
-// compose is the part of the compose format that compose.yaml uses.
+// compose is the subset of the Compose format that compose.yaml uses.
 type compose struct {
 	Name     string                    `yaml:"name"`
 	Services map[string]composeService `yaml:"services"`
@@ -74,26 +79,26 @@ func readCompose(t *testing.T) compose {
 	return c
 }
 
-func TestEveryYAMLParses(t *testing.T) {
+func TestYAMLFilesParse(t *testing.T) {
 	n := 0
 	err := filepath.WalkDir(".", func(path string, e fs.DirEntry, err error) error {
 		if err != nil || e.IsDir() || filepath.Ext(path) != ".yaml" && filepath.Ext(path) != ".yml" {
 			return err
 		}
 		n++
-		var any map[string]any
-		decodeYAML(t, path, &any)
-		if len(any) == 0 {
+		var doc map[string]any
+		decodeYAML(t, path, &doc)
+		if len(doc) == 0 {
 			t.Errorf("%s is empty", path)
 		}
 		return nil
 	})
 	if err != nil || n < 6 {
-		t.Fatalf("%d YAML files, %v; want at least 6", n, err)
+		t.Fatalf("got %d YAML files and error %v, want at least 6 files", n, err)
 	}
 }
 
-func TestComposeLeadsSomewhere(t *testing.T) {
+func TestComposeReferences(t *testing.T) {
 	c := readCompose(t)
 	image := regexp.MustCompile(`^[a-z0-9./-]+:v?[0-9]+\.[0-9]+\.[0-9]+$`)
 	hostPorts := map[string]string{}
@@ -109,7 +114,7 @@ func TestComposeLeadsSomewhere(t *testing.T) {
 		}
 		for _, d := range s.DependsOn {
 			if _, ok := c.Services[d]; !ok {
-				t.Errorf("service %s depends on %s, which is no service", name, d)
+				t.Errorf("service %s depends on unknown service %s", name, d)
 			}
 		}
 		for _, p := range s.Ports {
@@ -141,7 +146,7 @@ func checkMount(t *testing.T, c compose, service, mount string) {
 			t.Errorf("service %s: %v", service, err)
 		}
 		if len(parts) != 3 || parts[2] != "ro" {
-			t.Errorf("service %s: %s is mounted so that the container may change it", service, parts[0])
+			t.Errorf("service %s: %s is not mounted read-only", service, parts[0])
 		}
 		return
 	}
@@ -150,8 +155,7 @@ func checkMount(t *testing.T, c compose, service, mount string) {
 	}
 }
 
-// checkAddress checks that an address in a configuration names a service that
-// listens on that port.
+// checkAddress checks that a URL refers to a Compose service that listens on the URL's port.
 func checkAddress(t *testing.T, c compose, where, address string) {
 	t.Helper()
 	u, err := url.Parse(address)
@@ -161,43 +165,47 @@ func checkAddress(t *testing.T, c compose, where, address string) {
 	}
 	s, ok := c.Services[u.Hostname()]
 	if !ok {
-		t.Errorf("%s: %s is not a service of compose.yaml", where, u.Hostname())
+		t.Errorf("%s: %s is not a service in compose.yaml", where, u.Hostname())
 		return
 	}
-	listens := slices.ContainsFunc(s.Command, func(a string) bool { return strings.HasSuffix(a, "listen=:"+u.Port()) })
+	listens := slices.ContainsFunc(s.Command, func(arg string) bool {
+		return arg == "--web.listen-address=:"+u.Port() || arg == "--listen=:"+u.Port()
+	})
 	if !listens {
 		t.Errorf("%s: service %s does not listen on port %s: %v", where, u.Hostname(), u.Port(), s.Command)
 	}
 }
 
-// checkTargets checks that targets are services: what each twin calls localhost is another process, and would pass for the same.
+// checkTargets checks that static targets are Compose services. A localhost target would be a different process for
+// each HA replica, and the two would be deduplicated into one series.
 func checkTargets(t *testing.T, c compose, where string, groups discovery.StaticConfig) {
 	t.Helper()
 	for _, g := range groups {
 		for _, target := range g.Targets {
 			host, _, _ := strings.Cut(string(target[model.AddressLabel]), ":")
 			if _, ok := c.Services[host]; !ok {
-				t.Errorf("%s: target %s is not a service of compose.yaml", where, target[model.AddressLabel])
+				t.Errorf("%s: target %s is not a service in compose.yaml", where, target[model.AddressLabel])
 			}
 		}
 	}
 }
 
-func TestPrometheusPair(t *testing.T) {
+func TestPrometheusHAPair(t *testing.T) {
 	c := readCompose(t)
 	replicas := map[string]bool{}
 	var bodies []string
-	for _, twin := range []string{"a", "b"} {
-		path := filepath.Join("prometheus", "prometheus-"+twin+".yml")
+	for _, replica := range []string{"a", "b"} {
+		path := filepath.Join("prometheus", "prometheus-"+replica+".yml")
 		cfg, err := config.LoadFile(path, false, slog.New(slog.DiscardHandler))
 		if err != nil {
 			t.Fatal(err)
 		}
 		replicas[cfg.GlobalConfig.ExternalLabels.Get("prometheus_replica")] = true
-		if len(cfg.RemoteWriteConfigs) != 1 || !cfg.RemoteWriteConfigs[0].SendNativeHistograms || !cfg.RemoteWriteConfigs[0].SendExemplars {
-			t.Fatalf("%s: remote write = %+v; want one that sends native histograms and exemplars", path, cfg.RemoteWriteConfigs)
+		rw := cfg.RemoteWriteConfigs
+		if len(rw) != 1 || !rw[0].SendNativeHistograms || !rw[0].SendExemplars {
+			t.Fatalf("%s: got remote write configs %+v, want one that sends native histograms and exemplars", path, rw)
 		}
-		checkAddress(t, c, path, cfg.RemoteWriteConfigs[0].URL.String())
+		checkAddress(t, c, path, rw[0].URL.String())
 		for _, sc := range cfg.ScrapeConfigs {
 			for _, r := range sc.RelabelConfigs {
 				if r.TargetLabel == "__address__" {
@@ -213,18 +221,15 @@ func TestPrometheusPair(t *testing.T) {
 				}
 			}
 		}
-		b, err := os.ReadFile(path)
-		if err != nil {
-			t.Fatal(err)
-		}
+		b := readFile(t, path)
 		_, body, _ := strings.Cut(string(b), "\n")
-		bodies = append(bodies, strings.ReplaceAll(body, "prometheus_replica: "+twin, "prometheus_replica: x"))
+		bodies = append(bodies, strings.ReplaceAll(body, "prometheus_replica: "+replica, "prometheus_replica: x"))
 	}
 	if len(replicas) != 2 || replicas[""] {
-		t.Errorf("replica labels = %v; want two", replicas)
+		t.Errorf("got replica labels %v, want two distinct values", replicas)
 	}
 	if bodies[0] != bodies[1] {
-		t.Error("the twins differ in more than their replica label")
+		t.Error("the configurations differ in more than the replica label")
 	}
 }
 
@@ -245,7 +250,7 @@ func TestGrafanaProvisioning(t *testing.T) {
 	}
 	decodeYAML(t, "grafana/provisioning/datasources/varve.yaml", &sources)
 	if len(sources.Datasources) != 1 || sources.Datasources[0].Type != "prometheus" {
-		t.Fatalf("data sources = %+v; want one of type prometheus", sources.Datasources)
+		t.Fatalf("got data sources %+v, want one of type prometheus", sources.Datasources)
 	}
 	checkAddress(t, c, "data source", sources.Datasources[0].URL)
 
@@ -263,20 +268,20 @@ func TestGrafanaProvisioning(t *testing.T) {
 		} `yaml:"providers"`
 	}
 	decodeYAML(t, "grafana/provisioning/dashboards/fleet.yaml", &providers)
-	mounted := slices.ContainsFunc(c.Services["grafana"].Volumes, func(v string) bool {
-		return strings.HasPrefix(v, "./grafana/dashboards:"+providers.Providers[0].Options.Path+":")
+	grafana, dir := c.Services["grafana"], providers.Providers[0].Options.Path
+	mounted := slices.ContainsFunc(grafana.Volumes, func(v string) bool {
+		return strings.HasPrefix(v, "./grafana/dashboards:"+dir+":")
 	})
 	if !mounted {
-		t.Errorf("dashboards are expected at %s, mounts are %v", providers.Providers[0].Options.Path, c.Services["grafana"].Volumes)
+		t.Errorf("got mounts %v, want the dashboards mounted at %s", grafana.Volumes, dir)
 	}
-	home := c.Services["grafana"].Environment["GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH"]
+	home := grafana.Environment["GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH"]
 	if _, err := os.Stat(filepath.Join("grafana", "dashboards", filepath.Base(home))); err != nil {
 		t.Errorf("home dashboard: %v", err)
 	}
 }
 
-// dashboard is Grafana's dashboard model as far as fleet.json uses it: a key that
-// is not here is a typing mistake or something to check.
+// dashboard is the subset of Grafana's dashboard model that the dashboards use. It is decoded strictly to catch typos.
 type dashboard struct {
 	UID, Title, Description string
 	Tags                    []string
@@ -350,10 +355,11 @@ func readDashboard(t *testing.T, name string) dashboard {
 	return d
 }
 
-// substitute puts plain values in the place of Grafana's variables.
+// substitute replaces Grafana variables with literal values.
 func substitute(expr string) string {
 	return strings.NewReplacer("$__rate_interval", "1m", "$__range", "6h", "$__interval", "1m",
-		"$cluster", "gpu-eu-01|gpu-us-02", "$rack", ".*", "$node", ".*", "$modelName", ".*", "$namespace", ".*").Replace(expr)
+		"$cluster", "gpu-eu-01|gpu-us-02", "$rack", ".*", "$node", ".*", "$modelName", ".*", "$namespace", ".*",
+	).Replace(expr)
 }
 
 func TestDashboardExpressionsParse(t *testing.T) {
@@ -377,7 +383,7 @@ func TestDashboardExpressionsParse(t *testing.T) {
 		}
 	}
 	if n < 40 {
-		t.Errorf("%d expressions, want at least 40", n)
+		t.Errorf("got %d expressions, want at least 40", n)
 	}
 	for _, v := range d.Templating.List {
 		inner, ok := strings.CutPrefix(v.Definition, "label_values(")
@@ -391,8 +397,7 @@ func TestDashboardExpressionsParse(t *testing.T) {
 	}
 }
 
-// checkSelectors checks that each selector follows the dashboard's variables: a
-// panel that ignores the chosen cluster answers another question than it shows.
+// checkSelectors checks that every selector has a cluster matcher, so that all panels honor the cluster variable.
 func checkSelectors(t *testing.T, title string, expr parser.Expr) {
 	t.Helper()
 	parser.Inspect(expr, func(n parser.Node, _ []parser.Node) error {
@@ -411,25 +416,25 @@ func checkSelectors(t *testing.T, title string, expr parser.Expr) {
 	})
 }
 
-func TestDashboardIsSound(t *testing.T) {
+func TestDashboardStructure(t *testing.T) {
 	d := readDashboard(t, "fleet.json")
 	ids := map[int]bool{}
-	taken := map[[2]int]string{}
+	occupied := map[[2]int]string{}
 	for _, p := range d.Panels {
 		if ids[p.ID] {
-			t.Errorf("panel %q: id %d is used twice", p.Title, p.ID)
+			t.Errorf("panel %q: id %d is not unique", p.Title, p.ID)
 		}
 		ids[p.ID] = true
 		g := p.GridPos
 		if g.X < 0 || g.W < 1 || g.X+g.W > 24 || g.H < 1 {
-			t.Errorf("panel %q lies outside of the grid: %+v", p.Title, g)
+			t.Errorf("panel %q is outside the grid: %+v", p.Title, g)
 		}
 		for x := g.X; x < g.X+g.W; x++ {
 			for y := g.Y; y < g.Y+g.H; y++ {
-				if other := taken[[2]int{x, y}]; other != "" {
+				if other := occupied[[2]int{x, y}]; other != "" {
 					t.Fatalf("panels %q and %q overlap", p.Title, other)
 				}
-				taken[[2]int{x, y}] = p.Title
+				occupied[[2]int{x, y}] = p.Title
 			}
 		}
 		if p.Type == "row" {
@@ -441,10 +446,10 @@ func TestDashboardIsSound(t *testing.T) {
 		refs := map[string]bool{}
 		for _, q := range p.Targets {
 			if q.Datasource.UID != "${datasource}" || p.Datasource.UID != "${datasource}" {
-				t.Errorf("panel %q does not ask the chosen data source", p.Title)
+				t.Errorf("panel %q does not use the datasource variable", p.Title)
 			}
 			if refs[q.RefID] || q.Instant == q.Range {
-				t.Errorf("panel %q: query %s is doubled, or neither or both of instant and range", p.Title, q.RefID)
+				t.Errorf("panel %q: query %s needs a unique refId and exactly one of instant and range", p.Title, q.RefID)
 			}
 			refs[q.RefID] = true
 		}
@@ -455,14 +460,14 @@ func TestDashboardIsSound(t *testing.T) {
 	}
 	for _, want := range []string{"datasource", "cluster", "rack", "node", "modelName", "namespace"} {
 		if !slices.Contains(names, want) {
-			t.Errorf("variable %s is missing in %v", want, names)
+			t.Errorf("variable %s is missing from %v", want, names)
 		}
 	}
 }
 
-// TestNoLinePerGPU checks that no graph returns a series for every GPU: at 100,000
-// of them no browser lives through it.
-func TestNoLinePerGPU(t *testing.T) {
+// TestDashboardCardinality checks that no graph returns one series per GPU or node. A browser cannot render 100,000
+// series.
+func TestDashboardCardinality(t *testing.T) {
 	p := parser.NewParser(parser.Options{})
 	for _, panel := range readDashboard(t, "fleet.json").Panels {
 		if panel.Type != "timeseries" && panel.Type != "heatmap" {
@@ -474,14 +479,14 @@ func TestNoLinePerGPU(t *testing.T) {
 				t.Fatal(err)
 			}
 			if by := outerLabels(expr); slices.Contains(by, "UUID") || slices.Contains(by, "node") {
-				t.Errorf("panel %q draws a line per %v", panel.Title, by)
+				t.Errorf("panel %q returns one series per %v", panel.Title, by)
 			}
 		}
 	}
 }
 
-// outerLabels returns the labels that tell expr's series apart, as far as its
-// outermost aggregations say; topk and its like bound the number instead.
+// outerLabels returns the grouping labels of the outermost aggregations in expr. It ignores topk and bottomk, which
+// bound the number of series.
 func outerLabels(expr parser.Expr) []string {
 	switch e := expr.(type) {
 	case *parser.AggregateExpr:
@@ -508,30 +513,31 @@ func outerLabels(expr parser.Expr) []string {
 }
 
 func TestSystemdUnit(t *testing.T) {
-	b, err := os.ReadFile("systemd/varve.service")
-	if err != nil {
-		t.Fatal(err)
-	}
-	unit := string(b)
-	for _, want := range []string{"NoNewPrivileges=yes", "ProtectSystem=strict", "DynamicUser=yes", "StateDirectory=varve", "CapabilityBoundingSet=\n"} {
+	unit := string(readFile(t, "systemd/varve.service"))
+	for _, want := range []string{
+		"NoNewPrivileges=yes", "ProtectSystem=strict", "DynamicUser=yes", "StateDirectory=varve",
+		"CapabilityBoundingSet=\n",
+	} {
 		if !strings.Contains(unit, want) {
-			t.Errorf("unit lacks %q", want)
+			t.Errorf("unit does not contain %q", want)
 		}
 	}
 	var conf struct {
-		HTTP    struct{ Listen string }
+		Web struct {
+			ListenAddress string `yaml:"listen-address"`
+		}
 		Storage struct{ Path string }
 		Log     struct{ Format string }
 	}
 	decodeYAML(t, "systemd/varve.yaml", &conf)
 	if conf.Storage.Path != "/var/lib/varve" {
-		t.Errorf("storage.path is %q, the unit's state folder is /var/lib/varve", conf.Storage.Path)
+		t.Errorf("got storage.path %q, want the unit's state directory /var/lib/varve", conf.Storage.Path)
 	}
 	tool, err := exec.LookPath("systemd-analyze")
 	if err != nil {
-		t.Skip("systemd-analyze is not installed: the unit's syntax stays unchecked")
+		t.Skip("systemd-analyze is not installed, skipping the syntax check")
 	}
-	// The binary that the unit starts is not here; everything else must be right.
+	// Ignore the error about the varve binary, which is not installed.
 	out, _ := exec.Command(tool, "verify", "--man=no", "systemd/varve.service").CombinedOutput()
 	for line := range strings.Lines(string(out)) {
 		if strings.TrimSpace(line) != "" && !strings.Contains(line, "is not executable: No such file") {
@@ -540,11 +546,8 @@ func TestSystemdUnit(t *testing.T) {
 	}
 }
 
-func TestDockerfileBuildsWhatIsThere(t *testing.T) {
-	b, err := os.ReadFile("Dockerfile")
-	if err != nil {
-		t.Fatal(err)
-	}
+func TestDockerfile(t *testing.T) {
+	b := readFile(t, "Dockerfile")
 	for _, dir := range []string{"cmd/varve", "cmd/fleetgen"} {
 		if !strings.Contains(string(b), "./"+dir) {
 			t.Errorf("Dockerfile does not build %s", dir)
@@ -553,20 +556,18 @@ func TestDockerfileBuildsWhatIsThere(t *testing.T) {
 			t.Error(err)
 		}
 	}
-	mod, err := os.ReadFile("../go.mod")
-	if err != nil {
-		t.Fatal(err)
-	}
+	mod := readFile(t, "../go.mod")
 	version := regexp.MustCompile(`(?m)^go (\d+\.\d+)`).FindStringSubmatch(string(mod))
 	if version == nil || !strings.Contains(string(b), fmt.Sprintf("FROM golang:%s-", version[1])) {
-		t.Errorf("Dockerfile's Go is not that of go.mod, %v", version)
+		t.Errorf("Dockerfile does not use the Go version from go.mod (%v)", version)
 	}
 }
 
-// TestAlerts checks that the alerts about Varve load, and ask for metrics that it has.
+// TestAlerts checks that the alerting rules are valid and refer only to metrics that Varve exports.
 func TestAlerts(t *testing.T) {
 	path := filepath.Join("prometheus", "varve-alerts.yml")
-	groups, errs := rulefmt.ParseFile(path, false, model.UTF8Validation, parser.NewParser(parser.Options{}), slog.New(slog.DiscardHandler))
+	p := parser.NewParser(parser.Options{})
+	groups, errs := rulefmt.ParseFile(path, false, model.UTF8Validation, p, slog.New(slog.DiscardHandler))
 	if len(errs) > 0 {
 		t.Fatal(errs)
 	}
@@ -588,11 +589,11 @@ func TestAlerts(t *testing.T) {
 	for _, r := range groups.Groups[0].Rules {
 		names := regexp.MustCompile(`varve_[a-z_]+`).FindAllString(r.Expr, -1)
 		if len(names) == 0 {
-			t.Errorf("%s asks for nothing of Varve", r.Alert)
+			t.Errorf("%s does not use any Varve metric", r.Alert)
 		}
 		for _, name := range names {
 			if !strings.Contains(sources.String(), `"`+strings.TrimSuffix(name, "_count")+`"`) {
-				t.Errorf("%s: there is no %s", r.Alert, name)
+				t.Errorf("%s: unknown metric %s", r.Alert, name)
 			}
 		}
 	}

@@ -1,2 +1,2 @@
-// Package deploy holds no code: its test checks the files for deploying Varve.
+// Package deploy contains deployment manifests, dashboards and alerts. Its tests validate these files.
 package deploy

@@ -1,7 +1,6 @@
 package deploy_test
 
 import (
-	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -14,7 +13,7 @@ import (
 	"sigs.k8s.io/yaml"
 )
 
-// kustomization is the part of kustomize's format that kustomization.yaml uses.
+// kustomization is the subset of the Kustomize format that kustomization.yaml uses.
 type kustomization struct {
 	APIVersion string `json:"apiVersion"`
 	Kind       string `json:"kind"`
@@ -38,35 +37,27 @@ type generator struct {
 	Files []string `json:"files"`
 }
 
-// decodeObject decodes a file of deploy/kubernetes as Kubernetes does: a field that it does not know is an error.
+// decodeObject strictly decodes a file in deploy/kubernetes. Unknown fields are errors.
 func decodeObject(t *testing.T, file string, into any) {
 	t.Helper()
-	b, err := os.ReadFile(filepath.Join("kubernetes", file))
-	if err == nil {
-		err = yaml.UnmarshalStrict(b, into)
-	}
-	if err != nil {
+	if err := yaml.UnmarshalStrict(readFile(t, filepath.Join("kubernetes", file)), into); err != nil {
 		t.Fatalf("%s: %v", file, err)
 	}
 }
 
-// TestKubernetes checks the manifests against Kubernetes' own types, and that what they name is there.
+// TestKubernetes validates the manifests against the Kubernetes API types and checks their cross-references.
 func TestKubernetes(t *testing.T) {
 	var k kustomization
 	decodeObject(t, "kustomization.yaml", &k)
-	pods := map[string]corev1.PodTemplateSpec{} // by component
+	pods := map[string]corev1.PodTemplateSpec{} // Keyed by component.
 	claims := map[string][]corev1.PersistentVolumeClaim{}
 	var services []corev1.Service
 	for _, file := range k.Resources {
 		var kind struct{ Kind string }
-		b, err := os.ReadFile(filepath.Join("kubernetes", file))
-		if err == nil {
-			err = yaml.Unmarshal(b, &kind)
-		}
-		if err != nil {
+		if err := yaml.Unmarshal(readFile(t, filepath.Join("kubernetes", file)), &kind); err != nil {
 			t.Fatalf("%s: %v", file, err)
 		}
-		selects := func(labels map[string]string) string { return labels["app.kubernetes.io/component"] }
+		componentOf := func(labels map[string]string) string { return labels["app.kubernetes.io/component"] }
 		switch kind.Kind {
 		case "Service":
 			var s corev1.Service
@@ -75,24 +66,24 @@ func TestKubernetes(t *testing.T) {
 		case "Deployment":
 			var d appsv1.Deployment
 			decodeObject(t, file, &d)
-			pods[selects(d.Spec.Selector.MatchLabels)] = d.Spec.Template
+			pods[componentOf(d.Spec.Selector.MatchLabels)] = d.Spec.Template
 		case "StatefulSet":
 			var s appsv1.StatefulSet
 			decodeObject(t, file, &s)
-			pods[selects(s.Spec.Selector.MatchLabels)] = s.Spec.Template
-			claims[selects(s.Spec.Selector.MatchLabels)] = s.Spec.VolumeClaimTemplates
+			pods[componentOf(s.Spec.Selector.MatchLabels)] = s.Spec.Template
+			claims[componentOf(s.Spec.Selector.MatchLabels)] = s.Spec.VolumeClaimTemplates
 		case "PodDisruptionBudget":
 			var p policyv1.PodDisruptionBudget
 			decodeObject(t, file, &p)
-			if _, ok := pods[selects(p.Spec.Selector.MatchLabels)]; !ok {
+			if _, ok := pods[componentOf(p.Spec.Selector.MatchLabels)]; !ok {
 				t.Errorf("%s selects no pods", file)
 			}
 		default:
-			t.Errorf("%s: kind %s is not checked here", file, kind.Kind)
+			t.Errorf("%s: unexpected kind %s", file, kind.Kind)
 		}
 	}
 	if len(pods) != 4 {
-		t.Fatalf("%d kinds of pods; want 4", len(pods))
+		t.Fatalf("got %d components, want 4", len(pods))
 	}
 	user := imageUser(t)
 	for component, pod := range pods {
@@ -100,13 +91,14 @@ func TestKubernetes(t *testing.T) {
 		checkRestricted(t, component, pod.Spec, user)
 	}
 	for _, s := range services {
-		component, only := s.Spec.Selector["app.kubernetes.io/component"]
+		component, selective := s.Spec.Selector["app.kubernetes.io/component"]
 		for _, p := range s.Spec.Ports {
 			for name, pod := range pods {
-				if only && name != component {
+				if selective && name != component {
 					continue
 				}
-				if !slices.ContainsFunc(pod.Spec.Containers[0].Ports, func(c corev1.ContainerPort) bool { return c.ContainerPort == p.Port }) {
+				matches := func(c corev1.ContainerPort) bool { return c.ContainerPort == p.Port }
+				if !slices.ContainsFunc(pod.Spec.Containers[0].Ports, matches) {
 					t.Errorf("service %s: %s has no port %d", s.Name, name, p.Port)
 				}
 			}
@@ -114,48 +106,49 @@ func TestKubernetes(t *testing.T) {
 	}
 }
 
-// imageUser is the user that the Dockerfile's image runs as, without the group.
+// imageUser returns the user, without the group, that the Dockerfile's image runs as.
 func imageUser(t *testing.T) string {
 	t.Helper()
-	b, err := os.ReadFile("Dockerfile")
-	if err != nil {
-		t.Fatal(err)
-	}
-	all := regexp.MustCompile(`(?m)^USER ([^:\s]+)`).FindAllStringSubmatch(string(b), -1)
-	if len(all) == 0 {
+	users := regexp.MustCompile(`(?m)^USER ([^:\s]+)`).FindAllSubmatch(readFile(t, "Dockerfile"), -1)
+	if len(users) == 0 {
 		t.Fatal("Dockerfile has no USER")
 	}
-	return all[len(all)-1][1]
+	return string(users[len(users)-1][1])
 }
 
-// checkRestricted checks that a pod is let into a namespace whose Pod Security Standard is "restricted", and that a kubelet starts its image.
+// checkRestricted checks that a pod meets the "restricted" Pod Security Standard and that the kubelet can verify that
+// its user is not root.
 func checkRestricted(t *testing.T, component string, pod corev1.PodSpec, user string) {
 	t.Helper()
 	s, c := pod.SecurityContext, pod.Containers[0].SecurityContext
-	if s == nil || s.RunAsNonRoot == nil || !*s.RunAsNonRoot || s.SeccompProfile == nil || s.SeccompProfile.Type != corev1.SeccompProfileTypeRuntimeDefault {
-		t.Fatalf("%s: its pods may run as root, or without seccomp: %+v", component, s)
+	if s == nil || s.RunAsNonRoot == nil || !*s.RunAsNonRoot ||
+		s.SeccompProfile == nil || s.SeccompProfile.Type != corev1.SeccompProfileTypeRuntimeDefault {
+		t.Fatalf("%s: pod may run as root or without seccomp: %+v", component, s)
 	}
-	if c == nil || c.AllowPrivilegeEscalation == nil || *c.AllowPrivilegeEscalation || c.Capabilities == nil || !slices.Contains(c.Capabilities.Drop, "ALL") {
-		t.Errorf("%s: its container keeps capabilities, or may get more: %+v", component, c)
+	if c == nil || c.AllowPrivilegeEscalation == nil || *c.AllowPrivilegeEscalation ||
+		c.Capabilities == nil || !slices.Contains(c.Capabilities.Drop, "ALL") {
+		t.Errorf("%s: container keeps capabilities or allows privilege escalation: %+v", component, c)
 	}
 	if _, err := strconv.Atoi(user); err != nil && s.RunAsUser == nil {
-		t.Errorf("%s: with runAsNonRoot a kubelet refuses an image whose user is a name, %q: it cannot tell whether that is root", component, user)
+		t.Errorf("%s: runAsNonRoot requires a numeric user, got %q", component, user)
 	}
 }
 
-func checkPod(t *testing.T, k kustomization, component string, pod corev1.PodTemplateSpec, claims []corev1.PersistentVolumeClaim) {
+func checkPod(
+	t *testing.T, k kustomization, component string, pod corev1.PodTemplateSpec, claims []corev1.PersistentVolumeClaim,
+) {
 	t.Helper()
 	if got := pod.Labels["app.kubernetes.io/component"]; got != component {
-		t.Errorf("%s: its pods are labelled %q", component, got)
+		t.Errorf("%s: pod template has component label %q", component, got)
 	}
 	c := pod.Spec.Containers[0]
 	if !slices.Contains(c.Args, "--target="+component) {
-		t.Errorf("%s: %v", component, c.Args)
+		t.Errorf("%s: args %v do not set the matching --target", component, c.Args)
 	}
 	for _, a := range c.Args {
 		for _, v := range regexp.MustCompile(`\$\((\w+)\)`).FindAllStringSubmatch(a, -1) {
 			if !slices.ContainsFunc(c.Env, func(e corev1.EnvVar) bool { return e.Name == v[1] }) {
-				t.Errorf("%s: %s is not set", component, a)
+				t.Errorf("%s: %s refers to an undefined variable", component, a)
 			}
 		}
 	}
@@ -163,13 +156,14 @@ func checkPod(t *testing.T, k kustomization, component string, pod corev1.PodTem
 	for _, v := range claims {
 		volumes[v.Name] = true
 	}
-	generated := func(all []generator, name string) bool {
-		return slices.ContainsFunc(all, func(g generator) bool { return g.Name == name })
+	generated := func(generators []generator, name string) bool {
+		return slices.ContainsFunc(generators, func(g generator) bool { return g.Name == name })
 	}
 	for _, v := range pod.Spec.Volumes {
 		volumes[v.Name] = true
-		if v.ConfigMap != nil && !generated(k.ConfigMapGenerator, v.ConfigMap.Name) || v.Secret != nil && !generated(k.SecretGenerator, v.Secret.SecretName) {
-			t.Errorf("%s: volume %s is of something that nobody makes", component, v.Name)
+		if v.ConfigMap != nil && !generated(k.ConfigMapGenerator, v.ConfigMap.Name) ||
+			v.Secret != nil && !generated(k.SecretGenerator, v.Secret.SecretName) {
+			t.Errorf("%s: volume %s refers to an undefined ConfigMap or Secret", component, v.Name)
 		}
 	}
 	for _, m := range c.VolumeMounts {
@@ -178,8 +172,9 @@ func checkPod(t *testing.T, k kustomization, component string, pod corev1.PodTem
 		}
 	}
 	for _, p := range []*corev1.Probe{c.ReadinessProbe, c.LivenessProbe} {
-		if !slices.ContainsFunc(c.Ports, func(port corev1.ContainerPort) bool { return port.Name == p.HTTPGet.Port.StrVal }) {
-			t.Errorf("%s: a probe goes to port %s, which it has not", component, p.HTTPGet.Port.StrVal)
+		name := p.HTTPGet.Port.StrVal
+		if !slices.ContainsFunc(c.Ports, func(port corev1.ContainerPort) bool { return port.Name == name }) {
+			t.Errorf("%s: probe refers to undefined port %s", component, name)
 		}
 	}
 }

@@ -1,7 +1,11 @@
 #!/bin/sh
-# A cluster on loopback: three ingesters, two distributors, two queriers, a compactor, one bucket, and a
-# simulated fleet that writes to one of the distributors. Ctrl-C ends all. Data is kept in DATA, or data-cluster; NODES
-# is the size of the fleet, MEMORY what each process may use. What starts a member again is in the folder, in NAME.sh.
+# Runs a cluster on loopback: three ingesters, two distributors, two queriers and a compactor sharing a filesystem
+# bucket, and a simulated fleet that writes to one distributor. Ctrl-C stops all processes.
+#
+#   DATA    data directory (default data-cluster); $DATA/NAME.sh restarts the member NAME
+#   NODES   number of simulated nodes (default 16)
+#   FROM    start of the simulated data (default -1h)
+#   MEMORY  memory limit per process (default 1GiB)
 set -eu
 data=${DATA:-data-cluster}
 mkdir -p "$data/bucket"
@@ -10,10 +14,12 @@ pids= members=
 trap 'kill $pids 2>/dev/null || true; wait' EXIT
 trap 'exit 0' INT TERM
 
-# Each has a host of its own by name, as copies are kept on different machines.
-member() { # name, role, port: HTTP there, gRPC and gossip on the two after it
-  echo "exec ./bin/varve --target=$2 --node.name=$1 --node.host=$1 --web.listen-address=127.0.0.1:$3 --grpc.listen-address=127.0.0.1:$(($3 + 1)) \
-    --gossip.listen-address=127.0.0.1:$(($3 + 2)) --cluster.join=127.0.0.1:9502 --storage.path='$data/$1' --objstore.config-file='$data/bucket.yaml' \
+# member NAME ROLE PORT starts a process that serves HTTP on PORT, gRPC on PORT+1 and gossip on PORT+2. Each member gets
+# its own host name, because replicas must be on different hosts.
+member() {
+  echo "exec ./bin/varve --target=$2 --node.name=$1 --node.host=$1 --web.listen-address=127.0.0.1:$3 \
+    --grpc.listen-address=127.0.0.1:$(($3 + 1)) --gossip.listen-address=127.0.0.1:$(($3 + 2)) \
+    --cluster.join=127.0.0.1:9502 --storage.path='$data/$1' --objstore.config-file='$data/bucket.yaml' \
     --memory.limit=${MEMORY:-1GiB} --log.level=error" >"$data/$1.sh"
   sh "$data/$1.sh" &
   pids="$pids $!"
@@ -37,11 +43,12 @@ for port in 9500 9510 9520 9530 9540 9550 9560 9570; do
   done
 done
 echo
-echo "Write to   http://127.0.0.1:9530/api/v1/write or http://127.0.0.1:9540/api/v1/write"
-echo "Read from  http://127.0.0.1:9550 or http://127.0.0.1:9560 - add one to Grafana as a Prometheus data source"
-echo "Look at    http://127.0.0.1:9550/cluster"
-echo "Processes: $members"
-echo "Try kill -9 on an ingester, and sh $data/ingester-1.sh to start it again. Ctrl-C ends all."
+echo "Remote write:   http://127.0.0.1:9530/api/v1/write or http://127.0.0.1:9540/api/v1/write"
+echo "Query API:      http://127.0.0.1:9550 or http://127.0.0.1:9560 (add one to Grafana as a Prometheus data source)"
+echo "Cluster status: http://127.0.0.1:9550/cluster"
+echo "Processes:     $members"
+echo "Try kill -9 on ingester-1, then restart it with: sh $data/ingester-1.sh"
+echo "Press Ctrl-C to stop all processes."
 echo
 ./bin/fleetgen load --url http://127.0.0.1:9530/api/v1/write --nodes="${NODES:-16}" --ha-pairs --from="${FROM:--1h}" &
 pids="$pids $!"

@@ -1,6 +1,10 @@
 #!/usr/bin/env bash
-# Runs Varve and a simulated fleet that writes to it: six hours of history first, then live. LISTEN, DATA and NODES (of 8 GPUs each) may be
-# given; a folder that has data already gets no history, which would be too old for it.
+# Runs Varve and a simulated fleet that backfills six hours of data and then writes in real time. The backfill is
+# skipped if the data directory already exists, because its samples would be rejected as too old.
+#
+#   LISTEN  HTTP listen address (default 127.0.0.1:9433)
+#   DATA    data directory (default ./data-demo)
+#   NODES   number of simulated nodes, each with 8 GPUs (default 16)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 listen=${LISTEN:-127.0.0.1:9433}
@@ -9,7 +13,7 @@ from=now
 [ -e "$data" ] || from=-6h
 
 if curl -s -o /dev/null "http://$listen/"; then
-  echo "Something answers at $listen already (make run?). Stop it, or try LISTEN=127.0.0.1:9533 make demo" >&2
+  echo "$listen is already in use (by make run?). Stop that process, or run: LISTEN=127.0.0.1:9533 make demo" >&2
   exit 1
 fi
 ./bin/varve --web.listen-address="$listen" --storage.path="$data" &
@@ -20,13 +24,14 @@ until curl -fs "http://$listen/-/ready" >/dev/null 2>&1; do
   sleep 0.2
 done
 echo
-echo "Varve is at http://$listen - add it to Grafana as a Prometheus data source, and import deploy/grafana/dashboards/fleet.json."
+echo "Varve is running at http://$listen"
+echo "Add it to Grafana as a Prometheus data source and import deploy/grafana/dashboards/fleet.json."
 if [ "$from" = now ]; then
-  echo "$data has samples already, so no history is written. Delete that folder for a fresh start."
+  echo "$data already exists, skipping the backfill. Delete the directory to start over."
 else
-  echo "Six hours of history are written first: the present comes in half a minute."
+  echo "Backfilling six hours of data. Live samples follow in about 30 seconds."
 fi
-echo "Ctrl-C ends the demo; its data stays in $data."
+echo "Press Ctrl-C to stop. Data is kept in $data."
 echo
 ./bin/fleetgen load --url "http://$listen/api/v1/write" --nodes="${NODES:-16}" --ha-pairs --from="$from" &
 fleet=$!

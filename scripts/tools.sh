@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Fetches what some tests compare with into .tools, unless it is there already:
-#   .tools/prometheus-2  Debian's Prometheus, an older real sender
-#   .tools/promtool-2    and its tool, an older reader of blocks
-#   .tools/prometheus-3  Prometheus of the very version that Varve links, the reference for PromQL
-#   .tools/duckdb        DuckDB, another reader of the bucket, if there is a C compiler
+# Installs the external programs that some tests need into .tools, unless they are already present:
+#   .tools/prometheus-2  Debian's Prometheus, used as an older remote write sender
+#   .tools/promtool-2    Debian's promtool, used as an older reader of TSDB blocks
+#   .tools/prometheus-3  the Prometheus version that Varve links, used as the PromQL reference
+#   .tools/duckdb        DuckDB, used as an independent reader of the bucket (requires a C compiler)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 mkdir -p .tools
@@ -11,14 +11,17 @@ mkdir -p .tools
 if [ ! -x .tools/prometheus-2 ] || [ ! -x .tools/promtool-2 ]; then
   tmp=$(mktemp -d)
   trap 'rm -rf "$tmp"' EXIT
-  (cd "$tmp" && { apt-get download prometheus >/dev/null 2>&1 || { apt-get update -qq && apt-get download prometheus >/dev/null; }; } && dpkg -x prometheus_*.deb .)
+  (
+    cd "$tmp"
+    apt-get download prometheus >/dev/null 2>&1 || { apt-get update -qq && apt-get download prometheus >/dev/null; }
+    dpkg -x prometheus_*.deb .
+  )
   cp "$tmp/usr/bin/prometheus" .tools/prometheus-2
   cp "$tmp/usr/bin/promtool" .tools/promtool-2
 fi
 
-# With the build tag of Varve's own Makefile: limit_ratio picks series by the hash of their
-# labels, which is another one without it; and most packages are compiled for both at once.
-# Without service discovery, which the tests do not need.
+# dedupelabels must match Varve's Makefile: the tag changes the label hash by which limit_ratio selects series, and
+# matching tags lets both builds share the Go build cache. The tests do not need the service discovery plugins.
 tags=remove_all_sd,dedupelabels
 version=$(go list -m -f '{{.Version}}' github.com/prometheus/prometheus)
 if [ ! -x .tools/prometheus-3 ] || [ "$(cat .tools/prometheus-3.version 2>/dev/null)" != "$version $tags" ]; then
@@ -33,6 +36,6 @@ fi
 if command -v "$(go env CC)" >/dev/null; then
   (cd scripts/duckdb && CGO_ENABLED=1 GOFLAGS=-buildvcs=false go build -ldflags '-s -w' -o ../../.tools/duckdb .)
 else
-  echo "There is no C compiler ($(go env CC)): .tools/duckdb is not built, and the test of docs/analytics.md is skipped." >&2
+  echo "No C compiler ($(go env CC)) found: not building .tools/duckdb. The analytics tests will be skipped." >&2
 fi
 ls -l .tools

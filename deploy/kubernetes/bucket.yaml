@@ -1,4 +1,4 @@
-# The one bucket of all processes, as Thanos configures it: S3, GCS or AZURE.
+# The bucket shared by all components, in Thanos' objstore format. The type is S3, GCS or AZURE.
 type: S3
 config:
   bucket: varve

@@ -1,4 +1,4 @@
-# Where Prometheus writes to: http://varve-distributor:9433/api/v1/write
+# Remote write endpoint: http://varve-distributor:9433/api/v1/write
 apiVersion: v1
 kind: Service
 metadata:

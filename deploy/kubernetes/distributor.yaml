@@ -12,7 +12,7 @@ spec:
     metadata:
       labels: {app.kubernetes.io/component: distributor}
     spec:
-      terminationGracePeriodSeconds: 300 # requests under way have their time
+      terminationGracePeriodSeconds: 300 # Lets in-flight requests finish.
       securityContext: {runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}, fsGroup: 65532}
       topologySpreadConstraints:
         - maxSkew: 1
@@ -52,5 +52,5 @@ spec:
       volumes:
         - {name: config, configMap: {name: varve}}
         - {name: bucket, secret: {secretName: varve-bucket}}
-        - name: data # nothing that matters
+        - name: data # Distributors keep no durable state.
           emptyDir: {sizeLimit: 1Gi}

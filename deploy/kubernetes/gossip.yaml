@@ -1,4 +1,4 @@
-# The addresses at which all find each other, those that are not ready included: that is how they become ready.
+# Headless service for peer discovery. It includes pods that are not ready, because they must join to become ready.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,4 +1,4 @@
-# Of the three copies of a series one may be away at a time.
+# With a replication factor of 3, only one ingester may be unavailable at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -5,15 +5,19 @@ metadata:
 spec:
   serviceName: varve-gossip
   replicas: 3
-  podManagementPolicy: Parallel # after all were down they find each other sooner
+  podManagementPolicy: Parallel # Speeds up recovery after a full outage.
   selector:
     matchLabels: {app.kubernetes.io/component: ingester}
   template:
     metadata:
       labels: {app.kubernetes.io/component: ingester}
     spec:
-      terminationGracePeriodSeconds: 300 # queries under way have their time
-      securityContext: {runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}, fsGroup: 65532, fsGroupChangePolicy: OnRootMismatch}
+      terminationGracePeriodSeconds: 300 # Lets in-flight queries finish.
+      securityContext:
+        runAsNonRoot: true
+        seccompProfile: {type: RuntimeDefault}
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -39,14 +43,16 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: HOST
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            - name: ZONE # Kubernetes 1.35 and later copy it from the node; before that it is empty, and copies are kept apart by host only
+            # Kubernetes 1.35 and later copy this label from the node. On older versions it is empty, and replicas are
+            # spread across hosts only.
+            - name: ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
           ports:
             - {name: http, containerPort: 9433}
             - {name: grpc, containerPort: 9434}
             - {name: gossip, containerPort: 9435}
             - {name: gossip-udp, containerPort: 9435, protocol: UDP}
-          readinessProbe: # nobody balances requests over ingesters: it tells Kubernetes whether the next pod may go
+          readinessProbe: # Gates rolling updates. Requests to ingesters are not load balanced.
             httpGet: {path: /-/ready, port: http}
             periodSeconds: 2
           livenessProbe:

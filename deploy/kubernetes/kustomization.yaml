@@ -1,6 +1,6 @@
-# A cluster in Kubernetes: three ingesters, two distributors, two queriers, a compactor.
+# A cluster of three ingesters, two distributors, two queriers and a compactor.
 #   kubectl create namespace varve && kubectl apply -n varve -k deploy/kubernetes
-# First put your bucket into bucket.yaml, and your registry's name of the image below.
+# Before applying, configure your bucket in bucket.yaml and the image name below.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 images:

@@ -1,4 +1,4 @@
-# Where Grafana asks: http://varve-querier:9433
+# Query endpoint for Grafana: http://varve-querier:9433
 apiVersion: v1
 kind: Service
 metadata:

@@ -12,7 +12,7 @@ spec:
     metadata:
       labels: {app.kubernetes.io/component: querier}
     spec:
-      terminationGracePeriodSeconds: 300 # requests under way have their time
+      terminationGracePeriodSeconds: 300 # Lets in-flight requests finish.
       securityContext: {runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}, fsGroup: 65532}
       topologySpreadConstraints:
         - maxSkew: 1
@@ -52,5 +52,5 @@ spec:
       volumes:
         - {name: config, configMap: {name: varve}}
         - {name: bucket, secret: {secretName: varve-bucket}}
-        - name: data # a cache of what was read from the bucket
+        - name: data # Cache of byte ranges read from the bucket.
           emptyDir: {sizeLimit: 50Gi}

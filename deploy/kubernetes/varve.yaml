@@ -1,4 +1,4 @@
-# What all processes of the cluster have in common. See varve --help for more.
+# Configuration shared by all components. See `varve serve --help` for all flags.
 web:
   listen-address: :9433
 grpc:

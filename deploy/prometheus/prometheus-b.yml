@@ -1,4 +1,4 @@
-# Twin b of the pair: the same as the other but for its replica label.
+# Replica b of the HA pair. The two configurations differ only in the replica label.
 global:
   scrape_interval: 15s
   scrape_timeout: 10s
@@ -10,13 +10,13 @@ global:
 rule_files: [varve-alerts.yml]
 
 scrape_configs:
-  # The fleet's exporters. Their job, cluster, rack, zone and node come with discovery.
+  # The fleet's exporters. Service discovery provides the job, cluster, rack, zone and node labels.
   - job_name: fleet
     http_sd_configs:
       - url: http://fleetgen:9400/sd
         refresh_interval: 60s
     relabel_configs:
-      # fleetgen knows its own address only as it listens, not as others reach it.
+      # fleetgen advertises its listen address, which other containers cannot reach.
       - target_label: __address__
         replacement: fleetgen:9400
 
@@ -24,7 +24,8 @@ scrape_configs:
     static_configs:
       - targets: [varve:9433]
 
-  # Both scrape both: localhost would be another process for each, under one name, and they would pass for twins.
+  # Each replica scrapes both by name. With localhost, two different processes would share one instance label and be
+  # deduplicated into one series.
   - job_name: prometheus
     static_configs:
       - targets: [prometheus-a:9090, prometheus-b:9090]
@@ -37,4 +38,4 @@ remote_write:
     queue_config:
       max_samples_per_send: 2000
       max_shards: 20
-      retry_on_http_429: true # Varve answers 429 only where a resend can succeed
+      retry_on_http_429: true # Varve returns 429 only if a retry can succeed.

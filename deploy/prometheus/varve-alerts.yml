@@ -1,86 +1,147 @@
-# When to look after Varve itself. docs/operations.md and docs/guides/cluster.md say what each means.
+# Alerts for Varve itself. See docs/guides/operations.md and docs/guides/cluster.md for how to respond.
 groups:
   - name: varve
     rules:
-      # Samples are refused or may be missing.
-      - alert: VarveWritesFail
-        expr: sum(rate(varve_distributor_request_duration_seconds_count{code=~"5.."}[5m])) > 0.05 * sum(rate(varve_distributor_request_duration_seconds_count[5m]))
+      # Failed requests and discarded samples.
+      - alert: VarveWriteErrors
+        expr: |
+          sum(rate(varve_distributor_request_duration_seconds_count{code=~"5.."}[5m]))
+          > 0.05 * sum(rate(varve_distributor_request_duration_seconds_count[5m]))
         for: 5m
         labels: {severity: critical}
-        annotations: {summary: 'Of all write requests {{ $value | printf "%.2g" }} a second are answered 5xx: senders keep their samples for a while only.'}
-      - alert: VarveQueriesFail
-        expr: sum(rate(varve_query_duration_seconds_count{code=~"5.."}[5m])) > 0.05 * sum(rate(varve_query_duration_seconds_count[5m]))
+        annotations:
+          summary: More than 5% of write requests fail.
+          description: >-
+            {{ $value | printf "%.2g" }} write requests per second fail with a 5xx status. Senders buffer samples for a
+            limited time only.
+      - alert: VarveQueryErrors
+        expr: |
+          sum(rate(varve_query_duration_seconds_count{code=~"5.."}[5m]))
+          > 0.05 * sum(rate(varve_query_duration_seconds_count[5m]))
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: 'Queries are answered 5xx: ingesters or the bucket are away.'}
-      - alert: VarveDiscardsSamples
+        annotations:
+          summary: More than 5% of queries fail.
+          description: >-
+            Queries fail with a 5xx status. Ingesters or the bucket may be unavailable.
+      - alert: VarveSamplesDiscarded
         expr: sum by (reason) (rate(varve_discarded_samples_total[5m])) > 0
         for: 15m
         labels: {severity: warning}
-        annotations: {summary: 'Samples are refused for good: {{ $labels.reason }}. The answers to their senders say which.'}
-      - alert: VarveLosesCount
+        annotations:
+          summary: Samples are being discarded.
+          description: >-
+            Samples are permanently rejected with reason {{ $labels.reason }}. The error responses to the senders name
+            the affected series.
+      - alert: VarveSamplesUnaccounted
         expr: increase(varve_distributor_unaccounted_samples_total[1h]) > 0
         labels: {severity: warning}
-        annotations: {summary: 'Samples were neither stored nor refused: a bug, please report it.'}
+        annotations:
+          summary: Samples were neither stored nor rejected.
+          description: >-
+            This is a bug in Varve. Please report it.
 
-      # One process.
-      - alert: VarveDiskFull
+      # Storage and resources.
+      - alert: VarveIngesterDiskFull
         expr: varve_ingester_disk_full == 1
         for: 1m
         labels: {severity: critical}
-        annotations: {summary: '{{ $labels.instance }} takes no writes: its disk is full, or its folder is gone.'}
-      - alert: VarveMemoryFull
+        annotations:
+          summary: An ingester is out of disk space.
+          description: >-
+            {{ $labels.instance }} rejects writes because its disk is full or its data directory is missing.
+      - alert: VarveIngesterMemoryFull
         expr: varve_ingester_memory_full == 1
         for: 2m
         labels: {severity: critical}
-        annotations: {summary: '{{ $labels.instance }} takes no new series: its memory is full.'}
-      - alert: VarveTenantFailed
+        annotations:
+          summary: An ingester has reached its memory limit.
+          description: >-
+            {{ $labels.instance }} rejects new series until memory is freed.
+      - alert: VarveIngesterTenantFailed
         expr: varve_ingester_tenants_failed > 0
         for: 5m
         labels: {severity: critical}
-        annotations: {summary: '{{ $labels.instance }} cannot write or open {{ $value }} tenants: its log says why.'}
-      - alert: VarveDiskLostSamples
-        expr: increase(varve_ingester_wal_corruptions_total{kind!="torn tail"}[1h]) > 0 or increase(varve_ingester_block_corruptions_total[1h]) > 0
+        annotations:
+          summary: An ingester cannot open or write to a tenant's TSDB.
+          description: >-
+            {{ $value }} tenants have failed on {{ $labels.instance }}. See its log for the cause.
+      - alert: VarveIngesterCorruption
+        expr: |
+          increase(varve_ingester_wal_corruptions_total{kind!="torn tail"}[1h]) > 0
+          or increase(varve_ingester_block_corruptions_total[1h]) > 0
         labels: {severity: critical}
-        annotations: {summary: 'The disk of {{ $labels.instance }} has lost acknowledged samples: copies may have them.'}
-      - alert: VarveDayUnreadable
+        annotations:
+          summary: An ingester found a corrupt WAL or TSDB block.
+          description: >-
+            {{ $labels.instance }} has lost acknowledged samples. Other replicas may still have them.
+      - alert: VarveBlocksUnreadable
         expr: varve_bucket_store_blocks_unreadable > 0
         for: 15m
         labels: {severity: critical}
-        annotations: {summary: 'Samples in the bucket cannot be read, and queries of their days fail: the log of {{ $labels.instance }} names the files.'}
-      - alert: VarveBucketLosesBlocks
+        annotations:
+          summary: Blocks in the bucket cannot be read.
+          description: >-
+            Queries that overlap these blocks fail. The log of {{ $labels.instance }} names the affected files.
+      - alert: VarveUploadedBlocksMissing
         expr: increase(varve_ingester_shipper_missing_blocks_total[1h]) > 0
         labels: {severity: critical}
-        annotations: {summary: 'Objects have disappeared from the bucket: look for lifecycle rules, and who else deletes there.'}
-      - alert: VarveBucketTakesNoBlocks
+        annotations:
+          summary: Uploaded blocks have disappeared from the bucket.
+          description: >-
+            Check for lifecycle rules and other clients that delete objects from the bucket.
+      - alert: VarveIngesterNotShippingBlocks
         expr: varve_ingester_blocks_pending_upload > 0
         for: 3h
         labels: {severity: warning}
-        annotations: {summary: '{{ $labels.instance }} has had blocks for three hours that are not in the bucket.'}
-      - alert: VarveCompactorIsStuck
+        annotations:
+          summary: An ingester is not uploading its blocks.
+          description: >-
+            {{ $labels.instance }} has had blocks pending upload for 3 hours.
+      - alert: VarveCompactorStalled
         expr: time() - max(varve_compactor_last_success_timestamp_seconds > 0) > 6 * 3600
         for: 15m
         labels: {severity: warning}
-        annotations: {summary: 'No compactor has got through for {{ $value | humanizeDuration }}: queries of long ranges get slower.'}
+        annotations:
+          summary: Compaction is not making progress.
+          description: >-
+            No compactor has completed a run for {{ $value | humanizeDuration }}. Long-range queries will slow down.
 
-      # A cluster.
-      - alert: VarveClockIsWrong
+      # Cluster health.
+      - alert: VarveClockSkew
         expr: abs(varve_cluster_clock_behind_seconds) > 30
         for: 10m
         labels: {severity: warning}
-        annotations: {summary: 'The clock of {{ $labels.instance }} is {{ $value | humanizeDuration }} off those of most members: beyond minutes it takes no writes.'}
-      - alert: VarveIngesterVanished
+        annotations:
+          summary: A member's clock is out of sync.
+          description: >-
+            The clock of {{ $labels.instance }} differs from the cluster median by {{ $value | humanizeDuration }}. A
+            member whose clock is off by several minutes rejects writes.
+      - alert: VarveIngesterUnreachable
         expr: max(varve_cluster_ingesters_unreachable) > 0
         for: 15m
         labels: {severity: critical}
-        annotations: {summary: '{{ $value }} ingesters are gone and did not leave: if one more of the same slots goes, writes and queries fail.'}
-      - alert: VarveIngesterWithLoss
+        annotations:
+          summary: Ingesters are unreachable.
+          description: >-
+            {{ $value }} ingesters stopped responding without leaving the cluster. If another owner of the same slots
+            fails, writes and queries will fail.
+      - alert: VarveIngesterDataLoss
         expr: max(varve_cluster_ingesters_with_data_loss) > 0
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: '{{ $value }} ingesters have lost samples with their disks: restart no others until what they have is in the bucket.'}
-      - alert: VarveIngesterMissesWrites
-        expr: sum by (ingester) (rate(varve_distributor_owner_failures_total[5m]) + rate(varve_distributor_owner_queue_full_total[5m])) > 0
+        annotations:
+          summary: Ingesters have lost data.
+          description: >-
+            {{ $value }} ingesters have lost acknowledged samples. Do not restart other ingesters until they have
+            uploaded their replicas to the bucket.
+      - alert: VarveReplicationFailing
+        expr: |
+          sum by (ingester) (rate(varve_distributor_owner_failures_total[5m])
+          + rate(varve_distributor_owner_queue_full_total[5m])) > 0
         for: 10m
         labels: {severity: warning}
-        annotations: {summary: '{{ $labels.ingester }} does not take its copies.'}
+        annotations:
+          summary: Writes to an ingester are failing.
+          description: >-
+            Distributors cannot replicate writes to {{ $labels.ingester }}.

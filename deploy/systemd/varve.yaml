@@ -1,4 +1,4 @@
-# Values for varve's flags: a flag's name is the path of its key. See varve --help.
+# Each key path is a flag name: web.listen-address sets --web.listen-address. See `varve serve --help`.
 web:
   listen-address: 127.0.0.1:9433
 storage:

@@ -1,5 +1,5 @@
-// Duckdb runs the SQL that it reads from its standard input. Tests read buckets with it. It is a module of its own:
-// DuckDB needs a C compiler, and whoever downloads all modules gets its libraries for five systems, 150 MB.
+// Duckdb executes the SQL on its standard input. Tests use it to read buckets. It is a separate module because DuckDB
+// requires cgo and would add 150 MB of libraries for five platforms to Varve's dependencies.
 package main
 
 import (
