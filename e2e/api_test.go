@@ -19,7 +19,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// rw1 builds a remote write 1.0 request exactly as given: labels in the order of pairs.
+// rw1 encodes an uncompressed remote write 1.0 request without sorting or validating labels.
 func rw1(t *testing.T, list ...prompb.TimeSeries) []byte {
 	t.Helper()
 	body, err := (&prompb.WriteRequest{Timeseries: list}).Marshal()
@@ -27,6 +27,7 @@ func rw1(t *testing.T, list ...prompb.TimeSeries) []byte {
 	return body
 }
 
+// ts returns a series with one sample and the given label name-value pairs, in order.
 func ts(at time.Time, v float64, pairs ...string) prompb.TimeSeries {
 	s := prompb.TimeSeries{Samples: []prompb.Sample{{Timestamp: at.UnixMilli(), Value: v}}}
 	for i := 0; i < len(pairs); i += 2 {
@@ -35,6 +36,7 @@ func ts(at time.Time, v float64, pairs ...string) prompb.TimeSeries {
 	return s
 }
 
+// rw2 encodes an uncompressed remote write 2.0 request.
 func rw2(t *testing.T, symbols []string, list ...writev2.TimeSeries) []byte {
 	t.Helper()
 	body, err := (&writev2.Request{Symbols: symbols, Timeseries: list}).Marshal()
@@ -42,7 +44,27 @@ func rw2(t *testing.T, symbols []string, list ...writev2.TimeSeries) []byte {
 	return body
 }
 
-// send posts a body with the headers given and returns status and text.
+// Content types of remote write 1.0 and 2.0.
+const (
+	contentTypeV1 = "application/x-protobuf"
+	contentTypeV2 = "application/x-protobuf;proto=io.prometheus.write.v2.Request"
+)
+
+// write sends the series in a remote write 1.0 request and returns the response status and body.
+func (s *server) write(list ...prompb.TimeSeries) (int, string) {
+	s.t.Helper()
+	code, text, _ := s.sendProto(contentTypeV1, rw1(s.t, list...))
+	return code, text
+}
+
+// sendProto compresses a protobuf message and sends it to the remote write endpoint.
+func (s *server) sendProto(contentType string, message []byte) (int, string, http.Header) {
+	s.t.Helper()
+	body := snappy.Encode(nil, message)
+	return s.send("/api/v1/write", body, "Content-Type", contentType, "Content-Encoding", "snappy")
+}
+
+// send posts body with the given header name-value pairs and returns the response status, body and headers.
 func (s *server) send(path string, body []byte, headers ...string) (int, string, http.Header) {
 	s.t.Helper()
 	req, err := http.NewRequest(http.MethodPost, s.url+path, bytes.NewReader(body))
@@ -61,86 +83,98 @@ func (s *server) send(path string, body []byte, headers ...string) (int, string,
 	return resp.StatusCode, string(text), resp.Header
 }
 
-// TestBadWrites holds the faults of remote write against the binary: each is refused with
-// the right status and words, and the good series beside it is stored.
-func TestBadWrites(t *testing.T) {
+// TestInvalidWrites checks that each kind of invalid remote write input is rejected with the right status and message,
+// and that valid series in the same request are stored.
+func TestInvalidWrites(t *testing.T) {
 	t.Parallel()
 	varve := startVarve(t, t.TempDir())
 	now := time.Now().Add(-time.Minute).Truncate(time.Second)
-	const v1, v2 = "application/x-protobuf", "application/x-protobuf;proto=io.prometheus.write.v2.Request"
+	const v1, v2 = contentTypeV1, contentTypeV2
 	good := func(id string) prompb.TimeSeries { return ts(now, 1, "__name__", "good", "case", id) }
-	var many []string
+	bad := func(pairs ...string) prompb.TimeSeries {
+		return ts(now, 1, append([]string{"__name__", "bad"}, pairs...)...)
+	}
+	badAt := func(timestamp int64) prompb.TimeSeries {
+		s := bad()
+		s.Samples[0].Timestamp = timestamp
+		return s
+	}
+	var manyLabels []string
 	for i := range 300 {
-		many = append(many, fmt.Sprint("l", i), "x")
+		manyLabels = append(manyLabels, fmt.Sprint("l", i), "x")
 	}
 
 	for i, c := range []struct {
-		name   string
-		bad    prompb.TimeSeries
-		reason string
-		says   string
+		name    string
+		bad     prompb.TimeSeries
+		reason  string
+		message string
 	}{
-		{"a label name twice (RW-01)", ts(now, 1, "__name__", "bad", "z", "a", "z", "b"), "duplicate_label_name", "bad"},
-		{"a label name twice, apart (RW-04)", ts(now, 1, "__name__", "bad", "b", "1", "a", "2", "b", "3"), "duplicate_label_name", "bad"},
-		{"a sample of yesterday (RW-01)", ts(now.Add(-24*time.Hour), 1, "__name__", "bad"), "too_old", "2h0m0s"},
-		{"300 labels (RW-01)", ts(now, 1, append([]string{"__name__", "bad"}, many...)...), "too_many_labels", "bad"},
-		{"an empty label name (RW-11)", ts(now, 1, "__name__", "bad", "", "x"), "empty_label_name", "bad"},
-		{"no name (RW-17)", ts(now, 1, "a", "b"), "missing_metric_name", "a="},
-		{"an empty name (RW-17)", ts(now, 1, "__name__", "", "a", "b"), "missing_metric_name", "a="},
-		{"a value that is no UTF-8 (RW-17)", ts(now, 1, "__name__", "bad", "a", "\xff\xfe"), "invalid_utf8", "bad"},
-		{"a name that is no UTF-8 (RW-17)", ts(now, 1, "__name__", "\xff"), "invalid_utf8", `\xff`},
-		{"a value of 100 KiB (RW-17)", ts(now, 1, "__name__", "bad", "a", strings.Repeat("x", 100<<10)), "label_too_long", "bad"},
-		{"a sample two hours ahead (RW-03)", ts(now.Add(2*time.Hour), 1, "__name__", "bad"), "too_far_in_future", "bad"},
-		{"nanoseconds (RW-03)", prompb.TimeSeries{Labels: ts(now, 1, "__name__", "bad").Labels, Samples: []prompb.Sample{{Timestamp: now.UnixNano()}}}, "too_far_in_future", "nanoseconds"},
-		{"seconds (RW-03)", prompb.TimeSeries{Labels: ts(now, 1, "__name__", "bad").Labels, Samples: []prompb.Sample{{Timestamp: now.Unix()}}}, "timestamp_invalid", "seconds"},
-		{"the largest time (RW-03)", prompb.TimeSeries{Labels: ts(now, 1, "__name__", "bad").Labels, Samples: []prompb.Sample{{Timestamp: math.MaxInt64}}}, "too_far_in_future", "bad"},
-		{"time zero (RW-17)", prompb.TimeSeries{Labels: ts(now, 1, "__name__", "bad").Labels, Samples: []prompb.Sample{{Timestamp: 0}}}, "timestamp_invalid", "bad"},
-		{"a negative time (RW-03)", prompb.TimeSeries{Labels: ts(now, 1, "__name__", "bad").Labels, Samples: []prompb.Sample{{Timestamp: -1}}}, "timestamp_invalid", "bad"},
+		{"duplicate label name", bad("z", "a", "z", "b"), "duplicate_label_name", "bad"},
+		{"non-adjacent duplicate label name", bad("b", "1", "a", "2", "b", "3"), "duplicate_label_name", "bad"},
+		{"sample 24h old", badAt(now.Add(-24 * time.Hour).UnixMilli()), "too_old", "2h0m0s"},
+		{"300 labels", bad(manyLabels...), "too_many_labels", "bad"},
+		{"empty label name", bad("", "x"), "empty_label_name", "bad"},
+		{"missing metric name", ts(now, 1, "a", "b"), "missing_metric_name", "a="},
+		{"empty metric name", ts(now, 1, "__name__", "", "a", "b"), "missing_metric_name", "a="},
+		{"invalid UTF-8 in label value", bad("a", "\xff\xfe"), "invalid_utf8", "bad"},
+		{"invalid UTF-8 in metric name", ts(now, 1, "__name__", "\xff"), "invalid_utf8", `\xff`},
+		{"100 KiB label value", bad("a", strings.Repeat("x", 100<<10)), "label_too_long", "bad"},
+		{"sample 2h in the future", badAt(now.Add(2 * time.Hour).UnixMilli()), "too_far_in_future", "bad"},
+		{"timestamp in nanoseconds", badAt(now.UnixNano()), "too_far_in_future", "nanoseconds"},
+		{"timestamp in seconds", badAt(now.Unix()), "timestamp_invalid", "seconds"},
+		{"maximum timestamp", badAt(math.MaxInt64), "too_far_in_future", "bad"},
+		{"zero timestamp", badAt(0), "timestamp_invalid", "bad"},
+		{"negative timestamp", badAt(-1), "timestamp_invalid", "bad"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			before := metric(t, varve, fmt.Sprintf(`varve_discarded_samples_total{reason="%s"}`, c.reason))
+			discarded := fmt.Sprintf(`varve_discarded_samples_total{reason="%s"}`, c.reason)
+			before := metricValue(t, varve, discarded)
 			id := fmt.Sprint(i)
-			code, text, _ := varve.send("/api/v1/write", snappy.Encode(nil, rw1(t, c.bad, good(id))), "Content-Type", v1, "Content-Encoding", "snappy")
+			code, text := varve.write(c.bad, good(id))
 			require.Equal(t, 400, code, text)
 			require.Contains(t, text, c.reason+": 1")
-			require.Contains(t, text, c.says)
+			require.Contains(t, text, c.message)
 			require.True(t, utf8.ValidString(text))
 			require.Less(t, len(text), 2000)
-			require.Len(t, varve.instant(fmt.Sprintf(`good{case="%s"}`, id), now), 1, "its neighbour is stored")
+			require.Len(t, varve.instant(fmt.Sprintf(`good{case="%s"}`, id), now), 1, "valid series should be stored")
 			require.Empty(t, varve.instant(`bad`, now))
-			require.Equal(t, before+1, metric(t, varve, fmt.Sprintf(`varve_discarded_samples_total{reason="%s"}`, c.reason)))
+			require.Equal(t, before+1, metricValue(t, varve, discarded))
 		})
 	}
 
-	t.Run("a future sample does not stop the others (RW-03)", func(t *testing.T) {
-		code, text, _ := varve.send("/api/v1/write", snappy.Encode(nil, rw1(t, ts(time.Now(), 1, "__name__", "y"))), "Content-Type", v1, "Content-Encoding", "snappy")
+	t.Run("rejected future samples do not affect later writes", func(t *testing.T) {
+		code, text := varve.write(ts(time.Now(), 1, "__name__", "y"))
 		require.Equal(t, 204, code, text)
 	})
-	t.Run("empty values equal absent labels (RW-11), and any order of labels is one series (RW-04)", func(t *testing.T) {
-		body := rw1(t, ts(now, 1, "__name__", "u", "UUID", "GPU-1", "pod", ""), ts(now.Add(time.Second), 2, "UUID", "GPU-1", "__name__", "u"))
-		code, text, _ := varve.send("/api/v1/write", snappy.Encode(nil, body), "Content-Type", v1, "Content-Encoding", "snappy")
+	t.Run("empty labels and label order do not change series identity", func(t *testing.T) {
+		code, text := varve.write(
+			ts(now, 1, "__name__", "u", "UUID", "GPU-1", "pod", ""),
+			ts(now.Add(time.Second), 2, "UUID", "GPU-1", "__name__", "u"),
+		)
 		require.Equal(t, 204, code, text)
 		got := varve.instant(`u{pod=""}[1m]`, now.Add(10*time.Second))
 		require.Len(t, got, 1)
 		require.Len(t, got[0].Values, 2)
 	})
-	t.Run("label sets that look alike stay apart (RW-18)", func(t *testing.T) {
-		body := rw1(t, ts(now, 1, "__name__", "m", "a", "bc"), ts(now, 2, "__name__", "m", "ab", "c"))
-		code, text, _ := varve.send("/api/v1/write", snappy.Encode(nil, body), "Content-Type", v1, "Content-Encoding", "snappy")
+	t.Run("label sets with equal concatenations are distinct", func(t *testing.T) {
+		code, text := varve.write(ts(now, 1, "__name__", "m", "a", "bc"), ts(now, 2, "__name__", "m", "ab", "c"))
 		require.Equal(t, 204, code, text)
 		require.Len(t, varve.instant(`m`, now), 2)
 	})
-	t.Run("UTF-8 names are stored and can be asked for (RW-17)", func(t *testing.T) {
-		body := rw1(t, ts(now, 7, "__name__", "gpu.util.🔥", "host.name", "n1"))
-		code, text, _ := varve.send("/api/v1/write", snappy.Encode(nil, body), "Content-Type", v1, "Content-Encoding", "snappy")
+	t.Run("UTF-8 names", func(t *testing.T) {
+		code, text := varve.write(ts(now, 7, "__name__", "gpu.util.🔥", "host.name", "n1"))
 		require.Equal(t, 204, code, text)
 		require.Len(t, varve.instant(`{"gpu.util.🔥", "host.name"="n1"}`, now), 1)
 	})
 
 	symbols := []string{"", "__name__", "two"}
 	sample := []writev2.Sample{{Timestamp: now.UnixMilli(), Value: 1}}
-	whole := rw2(t, symbols, writev2.TimeSeries{LabelsRefs: []uint32{1, 2}, Samples: sample})
-	one := rw1(t, good("envelope"))
+	withRefs := func(symbols []string, refs ...uint32) []byte {
+		return snappy.Encode(nil, rw2(t, symbols, writev2.TimeSeries{LabelsRefs: refs, Samples: sample}))
+	}
+	messageV1 := rw1(t, good("envelope"))
+	bodyV1, bodyV2 := snappy.Encode(nil, messageV1), withRefs(symbols, 1, 2)
 	for _, c := range []struct {
 		name     string
 		body     []byte
@@ -148,71 +182,78 @@ func TestBadWrites(t *testing.T) {
 		typ      string
 		want     int
 	}{
-		{"2.0 labelled 2.0 (RW-08)", snappy.Encode(nil, whole), "snappy", v2, 204},
-		{"2.0 without a proto parameter", snappy.Encode(nil, whole), "snappy", v1, 400},
-		{"2.0 labelled 1.0", snappy.Encode(nil, whole), "snappy", v1 + ";proto=prometheus.WriteRequest", 400},
-		{"1.0 labelled 2.0", snappy.Encode(nil, one), "snappy", v2, 400},
-		{"1.0 in upper case and with spaces", snappy.Encode(nil, one), "Snappy", "Application/X-Protobuf; proto=prometheus.WriteRequest", 204},
+		{"2.0 declared as 2.0", bodyV2, "snappy", v2, 204},
+		{"2.0 without a proto parameter", bodyV2, "snappy", v1, 400},
+		{"2.0 declared as 1.0", bodyV2, "snappy", v1 + ";proto=prometheus.WriteRequest", 400},
+		{"1.0 declared as 2.0", bodyV1, "snappy", v2, 400},
+		{"mixed case and spaces", bodyV1, "Snappy", "Application/X-Protobuf; proto=prometheus.WriteRequest", 204},
 		{"JSON", []byte("{}"), "snappy", "application/json", 415},
-		{"an unknown message", snappy.Encode(nil, one), "snappy", v1 + ";proto=prometheus.Other", 415},
-		{"gzip", one, "gzip", v1, 415},
-		{"zstd", one, "zstd", v1, 415},
-		{"a reference out of range", snappy.Encode(nil, rw2(t, symbols, writev2.TimeSeries{LabelsRefs: []uint32{1, 9}, Samples: sample})), "snappy", v2, 400},
-		{"an odd number of references", snappy.Encode(nil, rw2(t, symbols, writev2.TimeSeries{LabelsRefs: []uint32{1}, Samples: sample})), "snappy", v2, 400},
-		{"no symbols", snappy.Encode(nil, rw2(t, nil, writev2.TimeSeries{LabelsRefs: []uint32{1, 2}, Samples: sample})), "snappy", v2, 400},
-		{"a few bytes that claim 4 GiB (RW-09)", []byte{0xff, 0xff, 0xff, 0xff, 0x0f, 0x00}, "snappy", v1, 400},
-		{"40 MiB of one label", snappy.Encode(nil, bytes.Repeat([]byte("\x0a\x00"), 20<<20)), "snappy", v1, 413},
-		{"truncated snappy", snappy.Encode(nil, one)[:20], "snappy", v1, 400},
-		{"broken protobuf", snappy.Encode(nil, []byte{0x0a, 0xff, 0x01}), "snappy", v1, 400},
-		{"an empty request", snappy.Encode(nil, nil), "snappy", v1, 204},
+		{"unknown message type", bodyV1, "snappy", v1 + ";proto=prometheus.Other", 415},
+		{"gzip", messageV1, "gzip", v1, 415},
+		{"zstd", messageV1, "zstd", v1, 415},
+		{"symbol reference out of range", withRefs(symbols, 1, 9), "snappy", v2, 400},
+		{"odd number of symbol references", withRefs(symbols, 1), "snappy", v2, 400},
+		{"no symbols", withRefs(nil, 1, 2), "snappy", v2, 400},
+		{"snappy header claims 4 GiB", []byte{0xff, 0xff, 0xff, 0xff, 0x0f, 0x00}, "snappy", v1, 400},
+		{"40 MiB decompressed", snappy.Encode(nil, bytes.Repeat([]byte("\x0a\x00"), 20<<20)), "snappy", v1, 413},
+		{"truncated snappy", bodyV1[:20], "snappy", v1, 400},
+		{"malformed protobuf", snappy.Encode(nil, []byte{0x0a, 0xff, 0x01}), "snappy", v1, 400},
+		{"empty request", snappy.Encode(nil, nil), "snappy", v1, 204},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			code, text, _ := varve.send("/api/v1/push", c.body, "Content-Type", c.typ, "Content-Encoding", c.encoding)
 			require.Equal(t, c.want, code, text)
 		})
 	}
-	t.Run("the answer to 2.0 counts what was written", func(t *testing.T) {
-		_, _, header := varve.send("/api/v1/write", snappy.Encode(nil, whole), "Content-Type", v2, "Content-Encoding", "snappy")
+	t.Run("2.0 response has written counts", func(t *testing.T) {
+		_, _, header := varve.send("/api/v1/write", bodyV2, "Content-Type", v2, "Content-Encoding", "snappy")
 		require.Equal(t, "1", header.Get("X-Prometheus-Remote-Write-Samples-Written"))
 		require.Equal(t, "0", header.Get("X-Prometheus-Remote-Write-Exemplars-Written"))
 	})
-	t.Run("tenants that would leave their folder are refused", func(t *testing.T) {
+	t.Run("unsafe tenant names", func(t *testing.T) {
 		for _, name := range []string{"../x", "a/b", "..", "a\\b", strings.Repeat("x", 200)} {
-			code, text, _ := varve.send("/api/v1/write", snappy.Encode(nil, one), "Content-Type", v1, "Content-Encoding", "snappy", "X-Scope-OrgID", name)
+			code, text, _ := varve.withTenant(name).sendProto(v1, messageV1)
 			require.Equal(t, 400, code, text)
 		}
 	})
-	t.Run("limits answer by their kind (LM-02)", func(t *testing.T) {
-		limited := startVarve(t, t.TempDir(), "--limits.max-global-series-per-tenant=2", "--limits.ingestion-rate=1", "--limits.ingestion-burst-size=3")
-		body := rw1(t, ts(now, 1, "__name__", "a"), ts(now, 1, "__name__", "b"), ts(now, 1, "__name__", "c"))
-		code, text, _ := limited.send("/api/v1/write", snappy.Encode(nil, body), "Content-Type", v1, "Content-Encoding", "snappy")
+	t.Run("series limit returns 400 and rate limit returns 429", func(t *testing.T) {
+		limited := startVarve(t, t.TempDir(), "--limits.max-global-series-per-tenant=2",
+			"--limits.ingestion-rate=1", "--limits.ingestion-burst-size=3")
+		message := rw1(t, ts(now, 1, "__name__", "a"), ts(now, 1, "__name__", "b"), ts(now, 1, "__name__", "c"))
+		code, text, _ := limited.sendProto(v1, message)
 		require.Equal(t, 400, code, text)
 		require.Contains(t, text, "series_limit: 1")
-		require.Len(t, limited.instant(`{__name__=~"a|b"}`, now), 2, "what fits is stored")
+		require.Len(t, limited.instant(`{__name__=~"a|b"}`, now), 2, "series within the limit should be stored")
 		var header http.Header
-		waitFor(t, "the rate limit to answer", func() bool {
-			code, _, header = limited.send("/api/v1/write", snappy.Encode(nil, body), "Content-Type", v1, "Content-Encoding", "snappy")
+		waitFor(t, "writes are rate limited", func() bool {
+			code, _, header = limited.sendProto(v1, message)
 			return code == 429
 		})
 		require.NotEmpty(t, header.Get("Retry-After"))
 	})
 }
 
-// TestGrafana walks the requests that Grafana's Prometheus data source makes (case GF-01).
-func TestGrafana(t *testing.T) {
+// TestGrafanaRequests sends the requests that Grafana's Prometheus data source makes.
+func TestGrafanaRequests(t *testing.T) {
 	t.Parallel()
 	varve := startVarve(t, t.TempDir())
 	now := time.Now().Add(-10 * time.Second)
-	code, text, _ := varve.send("/api/v1/write", snappy.Encode(nil, rw1(t, ts(now, 1, "__name__", "up", "job", "x"), ts(now, 2, "__name__", "up", "job", "y"))), "Content-Encoding", "snappy")
+	message := rw1(t, ts(now, 1, "__name__", "up", "job", "x"), ts(now, 2, "__name__", "up", "job", "y"))
+	code, text, _ := varve.send("/api/v1/write", snappy.Encode(nil, message), "Content-Encoding", "snappy")
 	require.Equal(t, 204, code, text)
 
 	var build struct{ Version, Application string }
 	mustUnmarshal(t, varve.get("/api/v1/status/buildinfo", nil).Data, &build)
 	require.Regexp(t, `^3\.\d+\.\d+$`, build.Version)
 
-	form := url.Values{"query": {"sum(up)"}, "match[]": {"up"}, "start": {unix(now.Add(-time.Minute))}, "end": {unix(now.Add(time.Minute))}, "step": {"15"}, "time": {unix(now)}}
+	form := url.Values{
+		"query": {"sum(up)"}, "match[]": {"up"}, "time": {formatTime(now)},
+		"start": {formatTime(now.Add(-time.Minute))}, "end": {formatTime(now.Add(time.Minute))}, "step": {"15"},
+	}
 	for _, prefix := range []string{"", "/prometheus"} {
-		for _, path := range []string{"/query", "/query_range", "/series", "/labels", "/query_exemplars", "/format_query", "/parse_query"} {
+		for _, path := range []string{
+			"/query", "/query_range", "/series", "/labels", "/query_exemplars", "/format_query", "/parse_query",
+		} {
 			for _, method := range []string{http.MethodGet, http.MethodPost} {
 				req, err := http.NewRequest(method, varve.url+prefix+"/api/v1"+path, nil)
 				require.NoError(t, err)
@@ -229,12 +270,15 @@ func TestGrafana(t *testing.T) {
 				require.NoError(t, err)
 				resp.Body.Close()
 				require.Equal(t, 200, resp.StatusCode, "%s %s: %s", method, path, body)
-				var a answer
+				var a apiResponse
 				require.NoError(t, json.Unmarshal(body, &a))
 				require.Equal(t, "success", a.Status)
 			}
 		}
-		for _, path := range []string{"/label/job/values", "/label/__name__/values", "/metadata", "/rules", "/alerts", "/alertmanagers", "/targets", "/status/flags", "/status/config", "/status/tsdb", "/status/runtimeinfo"} {
+		for _, path := range []string{
+			"/label/job/values", "/label/__name__/values", "/metadata", "/rules", "/alerts", "/alertmanagers",
+			"/targets", "/status/flags", "/status/config", "/status/tsdb", "/status/runtimeinfo",
+		} {
 			a := varve.get(prefix+"/api/v1"+path, nil)
 			require.Equal(t, "success", a.Status, path)
 		}
@@ -245,7 +289,7 @@ func TestGrafana(t *testing.T) {
 	limited := varve.get("/api/v1/label/job/values", url.Values{"limit": {"1"}})
 	mustUnmarshal(t, limited.Data, &values)
 	require.Len(t, values, 1)
-	require.NotEmpty(t, limited.Warnings, "an answer cut short says so")
+	require.NotEmpty(t, limited.Warnings, "a truncated result should have a warning")
 	require.Equal(t, 405, varve.delete("/api/v1/query"))
 	require.Equal(t, 404, varve.get("/api/v1/nonsense", nil).code)
 	require.Equal(t, "bad_data", varve.get("/api/v1/query", url.Values{"query": {"sum("}}).ErrorType)
@@ -261,8 +305,7 @@ func (s *server) delete(path string) int {
 	return resp.StatusCode
 }
 
-// TestFullDisk: a disk without room is not the sender's fault, and nothing of it concerns
-// readers (case LM-02).
+// TestFullDisk checks that a full disk causes retryable write errors and does not affect queries.
 func TestFullDisk(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
@@ -278,7 +321,7 @@ func TestFullDisk(t *testing.T) {
 	require.Equal(t, 503, code, text)
 	require.Contains(t, text, "disk")
 	require.NotEmpty(t, header.Get("Retry-After"))
-	require.EqualValues(t, 1, metric(t, varve, "varve_ingester_disk_full"))
+	require.EqualValues(t, 1, metricValue(t, varve, "varve_ingester_disk_full"))
 	require.Equal(t, `"1"`, varve.value(t, "x", now.Add(time.Second)))
 	varve.interrupt()
 

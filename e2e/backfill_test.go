@@ -11,40 +11,41 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestMonthsAtOnce fills a fresh store with two months as fast as it takes them, then with the present. It is killed
-// now and then, while it cuts blocks. At any time a query over all of it has every sample once.
-func TestMonthsAtOnce(t *testing.T) {
+// TestBackfillTwoMonths writes two months of samples to an empty store as fast as possible, followed by a current
+// sample. Varve is killed periodically while it cuts blocks, and must always return every sample exactly once.
+func TestBackfillTwoMonths(t *testing.T) {
 	t.Parallel()
-	const days, many = 60, 5
+	const days, numSeries = 60, 5
 	dir := t.TempDir()
 	varve := startVarve(t, dir)
 	now := time.Now().Truncate(time.Minute)
-	begin, sent := now.Add(-days*24*time.Hour), 0
-	all := func() string { return varve.value(t, fmt.Sprintf("sum(count_over_time(x[%dd]))", days+1), now) }
+	start, sent := now.Add(-days*24*time.Hour), 0
+	count := func() string { return varve.value(t, fmt.Sprintf("sum(count_over_time(x[%dd]))", days+1), now) }
 	write := func(from time.Time, minutes int) {
-		list := make([]prompb.TimeSeries, many)
+		list := make([]prompb.TimeSeries, numSeries)
 		for i := range list {
 			list[i] = ts(from, 0, "__name__", "x", "i", strconv.Itoa(i))
 			for m := 1; m < minutes; m++ {
-				list[i].Samples = append(list[i].Samples, prompb.Sample{Timestamp: from.Add(time.Duration(m) * time.Minute).UnixMilli(), Value: float64(m)})
+				at := from.Add(time.Duration(m) * time.Minute)
+				list[i].Samples = append(list[i].Samples, prompb.Sample{Timestamp: at.UnixMilli(), Value: float64(m)})
 			}
 		}
-		waitFor(t, "samples are taken", func() bool {
+		waitFor(t, "the write succeeds", func() bool {
 			code, text := varve.write(list...)
 			require.Contains(t, []int{http.StatusNoContent, http.StatusServiceUnavailable}, code, text)
 			return code == http.StatusNoContent
 		})
-		sent += many * minutes
+		sent += numSeries * minutes
 	}
 	for h := range days*24 - 1 {
-		write(begin.Add(time.Duration(h)*time.Hour), 60)
+		write(start.Add(time.Duration(h)*time.Hour), 60)
 		if h%290 == 289 {
-			require.Equal(t, fmt.Sprintf("%q", strconv.Itoa(sent)), all(), "hour %d", h)
+			require.Equal(t, fmt.Sprintf("%q", strconv.Itoa(sent)), count(), "hour %d", h)
 			varve.kill()
 			varve = startVarve(t, dir)
-			require.Equal(t, fmt.Sprintf("%q", strconv.Itoa(sent)), all(), "hour %d, after kill -9", h)
+			require.Equal(t, fmt.Sprintf("%q", strconv.Itoa(sent)), count(), "hour %d, after kill -9", h)
 		}
 	}
 	write(now, 1)
-	require.Equal(t, fmt.Sprintf("%q", strconv.Itoa(sent)), all())
+	require.Equal(t, fmt.Sprintf("%q", strconv.Itoa(sent)), count())
 }

@@ -2,7 +2,6 @@ package e2e
 
 import (
 	"fmt"
-	"net/url"
 	"path/filepath"
 	"testing"
 	"time"
@@ -14,67 +13,69 @@ import (
 	"github.com/varvedb/varve/pkg/remotewrite"
 )
 
-// What two ingesters have of two days becomes one, while a querier answers the same all the time; what was merged is
-// deleted, also if the compactor is killed on its way: until it is back ingesters may do its work.
-func TestCompactorsMergeReplicas(t *testing.T) {
+// The compactor merges two days of blocks from two ingesters and deletes the sources. Query results must not
+// change. The compactor is killed partway through, and ingesters may take over its jobs until it is back.
+func TestClusterCompactsReplicas(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, "--replication-factor=2", "--ingester.out-of-order-time-window=72h", "--compactor.interval=100ms", "--compactor.wait-period=1s",
-		"--compactor.deletion-delay=1s", "--query.timeout=5s")
+	c := newCluster(t, "--replication-factor=2", "--ingester.out-of-order-time-window=72h", "--query.timeout=5s",
+		"--compactor.interval=100ms", "--compactor.wait-period=1s", "--compactor.deletion-delay=1s")
 	const (
 		step   = 5 * time.Minute
 		steps  = 2 * 24 * 12
 		series = 20
 	)
-	begin := time.Now().Add(-steps * step).Truncate(2 * time.Hour)
+	start := time.Now().Add(-steps * step).Truncate(2 * time.Hour)
 	c.start("ingester-0", "ingester")
 	c.start("ingester-1", "ingester")
-	distributor, querier, compactor := c.start("distributor", "distributor"), c.start("querier", "querier"), c.start("compactor", "compactor")
-	c.settled(2)
+	distributor, querier := c.start("distributor", "distributor"), c.start("querier", "querier")
+	compactor := c.start("compactor", "compactor")
+	c.waitSettled(2)
 	for from := 0; from < steps; from += 48 {
-		distributor.takes(remotewrite.Protocol1, history(series, begin, step, from, from+48))
+		distributor.writeWithRetry(remotewrite.Protocol1, historyRequest(series, start, step, from, from+48))
 	}
 	bkt, err := bucket.OpenDir(filepath.Join(c.dir, "bucket"))
 	require.NoError(t, err)
-	parts := func() int {
-		all, err := catalog.List(t.Context(), bkt, "anonymous", nil)
-		if err != nil { // one was deleted meanwhile
+	numBlocks := func() int {
+		blocks, err := catalog.List(t.Context(), bkt, "anonymous", nil)
+		if err != nil { // A block was deleted during the listing.
 			return 1000
 		}
-		return len(all)
+		return len(blocks)
 	}
-	merged := func() (n float64) { // since their starts
+	blocksWritten := func() (n float64) {
 		for _, name := range []string{"compactor", "ingester-0", "ingester-1"} {
-			n += metric(t, c.nodes[name].server, "varve_compactor_blocks_written_total")
+			n += metricValue(t, c.nodes[name].server, "varve_compactor_blocks_written_total")
 		}
 		return n
 	}
 	killed := false
-	waitFor(t, "little is left in the bucket", func() bool {
-		a := querier.get("/api/v1/query", url.Values{
-			"query": {fmt.Sprintf("sum(count_over_time(history[%ds]))", int((steps * step).Seconds()))},
-			"time":  {fmt.Sprint(begin.Add((steps - 1) * step).Unix())},
-		})
-		if a.ErrorType == "timeout" { // what is merged goes sooner if queries have little time, which a slow machine may use up
+	waitFor(t, "the blocks are compacted", func() bool {
+		a := querier.countHistory(start, step, steps)
+		// The query timeout is short so that superseded blocks are deleted sooner. A slow machine may exceed it.
+		if a.ErrorType == "timeout" {
 			return false
 		}
 		require.Equal(t, "success", a.Status, a.Error)
 		require.Empty(t, a.Warnings)
 		require.Contains(t, string(a.Data), fmt.Sprintf(`"%d"`, steps*series))
-		if !killed && merged() > 0 {
+		if !killed && blocksWritten() > 0 {
 			killed = true
 			compactor.kill()
 			compactor = c.start("compactor", "compactor")
 			compactor.waitReady()
 		}
-		if !killed || c.nodes["ingester-0"].pending()+c.nodes["ingester-1"].pending() > 0 {
+		if !killed || c.nodes["ingester-0"].pendingUploads()+c.nodes["ingester-1"].pendingUploads() > 0 {
 			return false
 		}
-		// There were 48. Days that are over are one each, others have one for two hours, and two that are not merged yet.
-		return parts() <= 20 && metric(t, compactor.server, "varve_compactor_todo_compactions") == 0 && metric(t, compactor.server, "varve_compactor_last_success_timestamp_seconds") > 0
+		// The original 48 blocks shrink to one per completed day, one per 2h range of the other days, and two that
+		// are not yet compacted.
+		return numBlocks() <= 20 &&
+			metricValue(t, compactor.server, "varve_compactor_todo_compactions") == 0 &&
+			metricValue(t, compactor.server, "varve_compactor_last_success_timestamp_seconds") > 0
 	})
 }
 
-// pending is how many blocks of an ingester are not in the bucket.
-func (n *node) pending() float64 {
-	return metric(n.c.t, n.server, "varve_ingester_blocks_pending_upload")
+// pendingUploads returns the number of the ingester's blocks that are not yet in the bucket.
+func (n *node) pendingUploads() float64 {
+	return metricValue(n.c.t, n.server, "varve_ingester_blocks_pending_upload")
 }

@@ -7,25 +7,24 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// An ingester whose disk is full for long is no owner of its slots any more, so that another one may go as well: others take the place of both.
-func TestClusterStandsInForAFullDisk(t *testing.T) {
-	t.Parallel() // it waits most of the time
+// An ingester whose disk stays full loses its slots to other ingesters, so the cluster can tolerate another failure.
+func TestClusterReassignsSlotsOfFullDisk(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	for i := range 4 {
 		c.start(fmt.Sprintf("ingester-%d", i), "ingester")
 	}
 	c.start("ingester-full", "ingester", "--ingester.min-free-disk=1EiB")
 	distributor, querier := c.start("distributor", "distributor"), c.start("querier", "querier")
-	c.settled(5)
-	h := newLedger(t, 200)
-	require.Equal(t, 204, h.write(distributor))
-	waitFor(t, "all know that it takes no writes", func() bool {
-		s, err := distributor.status()
-		return err == nil && s.Slots.Degraded > 0 && s.Slots.Unavailable == 0
+	c.waitSettled(5)
+	l := newLedger(t, 200)
+	require.Equal(t, 204, l.write(distributor))
+	distributor.waitStatus("sees degraded slots", func(s clusterStatus) bool {
+		return s.Slots.Degraded > 0 && s.Slots.Unavailable == 0
 	})
-	require.Equal(t, 204, h.write(distributor))
+	require.Equal(t, 204, l.write(distributor))
 	c.nodes["ingester-0"].kill()
-	waitFor(t, "others have their slots", func() bool { return h.write(distributor) == 204 })
-	require.Equal(t, 204, h.write(distributor))
-	require.NoError(t, h.check(querier))
+	waitFor(t, "the slots are reassigned", func() bool { return l.write(distributor) == 204 })
+	require.Equal(t, 204, l.write(distributor))
+	require.NoError(t, l.check(querier))
 }

@@ -20,7 +20,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// faultCount is how many faults a run has: a few, or VARVE_FAULTS of them (make faults).
+// faultCount returns the number of faults to inject: VARVE_FAULTS if set (make faults), otherwise a few.
 func faultCount(t *testing.T) int {
 	if text := os.Getenv("VARVE_FAULTS"); text != "" {
 		n, err := strconv.Atoi(text)
@@ -30,8 +30,8 @@ func faultCount(t *testing.T) int {
 	return 4
 }
 
-// faultSeed decides what happens: VARVE_SEED repeats a run. A short run is always the same one: what it finds has to do with
-// the change that is tested.
+// faultSeed returns the random seed, which VARVE_SEED overrides. Short runs use a fixed seed, so that a new failure
+// points to the change under test.
 func faultSeed(t *testing.T) uint64 {
 	if text := os.Getenv("VARVE_SEED"); text != "" {
 		n, err := strconv.ParseUint(text, 10, 64)
@@ -44,83 +44,82 @@ func faultSeed(t *testing.T) uint64 {
 	return uint64(time.Now().UnixNano())
 }
 
-// chaos is a cluster to which things happen, and what has happened.
+// chaos injects random faults into a cluster and records their effects.
 type chaos struct {
 	t *testing.T
 	*cluster
-	rng     *rand.Rand // decides what happens
-	luck    *rand.Rand // decides who is asked
-	ledgers []*ledger  // one for each tenant
-	history []string
-	started int  // ingesters so far, by their numbers
-	disks   bool // can be filled
-	away    atomic.Bool
-	s3      bool
+	rng          *rand.Rand // Chooses faults.
+	routingRNG   *rand.Rand // Chooses the node for each request, independently of the fault sequence.
+	ledgers      []*ledger  // One per tenant.
+	events       []string
+	nextIngester int
+	tmpfs        bool // Whether ingesters have size-limited disks that can be filled.
+	bucketDown   atomic.Bool
+	s3           bool
 
-	seen map[string]*seen // by kind of fault
-	now  *seen            // of the fault at hand
+	stats   map[string]*faultStats // Keyed by fault kind.
+	current *faultStats
 }
 
-// seen is how writes and queries fared during faults of one kind, until they were over.
-type seen struct {
-	kind                             string
-	faults                           int
-	writes, refused, queries, failed int
-	slowestWrite, slowestQuery       time.Duration
+// faultStats summarizes the writes and queries during all faults of one kind, including recovery.
+type faultStats struct {
+	faults                            int
+	writes, rejected, queries, failed int
+	slowestWrite, slowestQuery        time.Duration
 }
 
-// promise is what goes on: no write is refused, no query fails. An answer is never wrong.
-type promise struct{ writes, queries bool }
+// guarantee specifies which requests must succeed during a fault. Successful queries must always be correct.
+type guarantee struct{ writes, queries bool }
 
 var (
-	all     = promise{true, true}
-	writes  = promise{writes: true}
-	nothing = promise{}
+	fullyAvailable  = guarantee{true, true}
+	writesAvailable = guarantee{writes: true}
+	noGuarantee     = guarantee{}
 )
 
-// fault is something that happens.
+// fault is a kind of failure that the test can inject.
 type fault struct {
 	kind   string
-	weight int
-	promise
-	begin func() (heal func())
+	weight int // Relative probability.
+	guarantee
+	inject func() (heal func())
 }
 
 func (c *chaos) faults() []fault {
 	return []fault{
-		{"kill -9 of an ingester", 2, all, c.kill},
-		{"an ingester hangs", 2, all, c.hang("ingester")},
-		{"an ingester is restarted", 2, all, c.restart},
-		{"an ingester is cut off from all", 2, all, c.isolate},
-		{"an ingester is cut off from a distributor or a querier", 2, all, c.separate},
-		{"a link of an ingester loses packets", 2, all, c.losePackets},
-		{"a link of an ingester is slow", 1, all, c.slowLink},
-		{"an ingester loses its disk", 1, all, c.loseDisk},
-		{"an ingester's disk is full", 2, all, c.fillDisk},
-		{"a clock is wrong by two minutes", 1, all, c.skewClock(0)},
-		{"a clock jumps by two minutes", 2, all, c.skewClock(2 * time.Second)},
-		{"an ingester joins, another leaves", 1, all, c.replace},
-		{"a distributor is killed", 1, all, c.killRole("distributor")},
-		{"a querier is killed", 1, all, c.killRole("querier")},
-		{"a querier hangs", 1, all, c.hang("querier")},
-		{"the bucket is away", 2, writes, c.loseBucket},
-		{"two ingesters are killed", 2, nothing, c.killTwo},
-		{"the network falls into two", 3, nothing, c.split},
-		{"all are killed", 1, nothing, c.killAll},
+		{"ingester killed", 2, fullyAvailable, c.kill},
+		{"ingester hangs", 2, fullyAvailable, c.hang("ingester")},
+		{"ingester restarted", 2, fullyAvailable, c.restart},
+		{"ingester isolated", 2, fullyAvailable, c.isolate},
+		{"ingester cut off from one distributor or querier", 2, fullyAvailable, c.cutLink},
+		{"ingester packet loss", 2, fullyAvailable, c.dropPackets},
+		{"ingester link throttled", 1, fullyAvailable, c.slowLink},
+		{"ingester disk lost", 1, fullyAvailable, c.loseDisk},
+		{"ingester disk full", 2, fullyAvailable, c.fillDisk},
+		{"clock skew of 2m", 1, fullyAvailable, c.skewClock(0)},
+		{"clock jump of 2m", 2, fullyAvailable, c.skewClock(2 * time.Second)},
+		{"ingester replaced", 1, fullyAvailable, c.replace},
+		{"distributor killed", 1, fullyAvailable, c.killRole("distributor")},
+		{"querier killed", 1, fullyAvailable, c.killRole("querier")},
+		{"querier hangs", 1, fullyAvailable, c.hang("querier")},
+		{"bucket unavailable", 2, writesAvailable, c.breakBucket},
+		{"two ingesters killed", 2, noGuarantee, c.killTwo},
+		{"network partition", 3, noGuarantee, c.partition},
+		{"all processes killed", 1, noGuarantee, c.killAll},
 	}
 }
 
-// next picks what happens now: anything, or what VARVE_FAULT names a part of.
-func (c *chaos) next() fault {
-	all, sum := c.faults(), 0
-	if part := os.Getenv("VARVE_FAULT"); part != "" {
-		all = slices.DeleteFunc(all, func(f fault) bool { return !strings.Contains(f.kind, part) })
+// nextFault picks a random fault. If VARVE_FAULT is set, only kinds that contain its value are eligible.
+func (c *chaos) nextFault() fault {
+	faults, sum := c.faults(), 0
+	if filter := os.Getenv("VARVE_FAULT"); filter != "" {
+		faults = slices.DeleteFunc(faults, func(f fault) bool { return !strings.Contains(f.kind, filter) })
 	}
-	for _, f := range all {
+	for _, f := range faults {
 		sum += f.weight
 	}
 	k := c.rng.IntN(sum)
-	for _, f := range all {
+	for _, f := range faults {
 		if k -= f.weight; k < 0 {
 			return f
 		}
@@ -128,41 +127,41 @@ func (c *chaos) next() fault {
 	panic("unreachable")
 }
 
-func (c *chaos) note(format string, args ...any) {
-	c.history = append(c.history, fmt.Sprintf("%s, second %d: ", time.Now().Format("15:04:05"), c.ledgers[0].next)+fmt.Sprintf(format, args...))
-	c.t.Log(c.history[len(c.history)-1])
+func (c *chaos) logf(format string, args ...any) {
+	prefix := fmt.Sprintf("%s, request %d: ", time.Now().Format(time.TimeOnly), c.ledgers[0].next)
+	event := prefix + fmt.Sprintf(format, args...)
+	c.events = append(c.events, event)
+	c.t.Log(event)
 }
 
-// account lets what follows count for a kind of fault.
-func (c *chaos) account(kind string) {
-	if c.seen[kind] == nil {
-		c.seen[kind] = &seen{kind: kind}
+// beginStats attributes subsequent requests to the given fault kind.
+func (c *chaos) beginStats(kind string) {
+	if c.stats[kind] == nil {
+		c.stats[kind] = &faultStats{}
 	}
-	c.now = c.seen[kind]
-	c.now.faults++
+	c.current = c.stats[kind]
+	c.current.faults++
 }
 
-// table is what was seen, as it stands in docs/reliability.md.
-func (c *chaos) table() string {
+// statsTable formats the statistics as a Markdown table.
+func (c *chaos) statsTable() string {
 	var b strings.Builder
-	b.WriteString("| fault | times | writes | refused | slowest | queries | failed | slowest |\n| --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: |\n")
-	for _, kind := range slices.Sorted(maps.Keys(c.seen)) {
-		s := c.seen[kind]
-		fmt.Fprintf(&b, "| %s | %d | %d | %d | %s | %d | %d | %s |\n", kind, s.faults, s.writes, s.refused, s.slowestWrite.Round(time.Millisecond), s.queries, s.failed, s.slowestQuery.Round(time.Millisecond))
+	b.WriteString("| fault | count | writes | rejected | slowest | queries | failed | slowest |\n")
+	b.WriteString("| --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: |\n")
+	for _, kind := range slices.Sorted(maps.Keys(c.stats)) {
+		s := c.stats[kind]
+		fmt.Fprintf(&b, "| %s | %d | %d | %d | %s | %d | %d | %s |\n", kind, s.faults,
+			s.writes, s.rejected, s.slowestWrite.Round(time.Millisecond),
+			s.queries, s.failed, s.slowestQuery.Round(time.Millisecond))
 	}
 	return b.String()
 }
 
-// running returns the nodes of a role that have not ended, by name.
+// running returns the running nodes of a role, sorted by name.
 func (c *chaos) running(role string) (nodes []*node) {
 	for _, name := range slices.Sorted(maps.Keys(c.nodes)) {
-		n := c.nodes[name]
-		select {
-		case <-n.done:
-		default:
-			if n.role == role {
-				nodes = append(nodes, n)
-			}
+		if n := c.nodes[name]; n.role == role && !n.exited() {
+			nodes = append(nodes, n)
 		}
 	}
 	return nodes
@@ -173,20 +172,20 @@ func (c *chaos) pick(role string) *node {
 	return nodes[c.rng.IntN(len(nodes))]
 }
 
-// probe is how a load balancer looks who is ready.
-var probe = http.Client{Timeout: time.Second}
+// probeClient performs readiness checks with a load balancer's timeout.
+var probeClient = http.Client{Timeout: time.Second}
 
-// serving returns a process of a role that says that it is ready, nil if there is none. Where one says nothing in time the machine may have stood
-// still, for all of them: they are asked again.
-func (c *chaos) serving(role string) *node {
+// pickReady returns a random ready node of a role, or nil if there is none. It retries after timeouts, which may be
+// caused by a stall of the whole test machine.
+func (c *chaos) pickReady(role string) *node {
 	nodes := c.running(role)
-	c.luck.Shuffle(len(nodes), func(i, j int) { nodes[i], nodes[j] = nodes[j], nodes[i] })
-	for late, tries := true, 0; late && tries < 5; tries++ {
-		late = false
+	c.routingRNG.Shuffle(len(nodes), func(i, j int) { nodes[i], nodes[j] = nodes[j], nodes[i] })
+	for timedOut, tries := true, 0; timedOut && tries < 5; tries++ {
+		timedOut = false
 		for _, n := range nodes {
-			resp, err := probe.Get(n.url + "/-/ready")
+			resp, err := probeClient.Get(n.url + "/-/ready")
 			if err != nil {
-				late = late || os.IsTimeout(err)
+				timedOut = timedOut || os.IsTimeout(err)
 				continue
 			}
 			resp.Body.Close()
@@ -198,63 +197,64 @@ func (c *chaos) serving(role string) *node {
 	return nil
 }
 
-// work writes and reads for a number of rounds, and tells whether what is promised is kept.
-func (c *chaos) work(rounds int, p promise) {
+// work writes and queries for a number of rounds, and fails the test if g is violated.
+func (c *chaos) work(rounds int, g guarantee) {
 	c.t.Helper()
 	for range rounds {
-		for _, h := range c.ledgers {
-			c.write(h, p.writes)
-			c.query(h, p.queries)
+		for _, l := range c.ledgers {
+			c.write(l, g.writes)
+			c.query(l, g.queries)
 		}
 	}
 }
 
-func (c *chaos) write(h *ledger, sure bool) {
+func (c *chaos) write(l *ledger, mustSucceed bool) {
 	c.t.Helper()
-	code, to := 0, c.serving("distributor")
-	began := time.Now()
+	code, to := 0, c.pickReady("distributor")
+	start := time.Now()
 	if to != nil {
-		code = h.write(to)
-		c.now.slowestWrite = max(c.now.slowestWrite, time.Since(began))
+		code = l.write(to)
+		c.current.slowestWrite = max(c.current.slowestWrite, time.Since(start))
 	}
-	c.now.writes++
+	c.current.writes++
 	if code == 204 {
-		h.resend(to)
+		l.resend(to)
 		return
 	}
-	c.now.refused++
-	require.False(c.t, sure, "a write is answered %d", code)
+	c.current.rejected++
+	require.False(c.t, mustSucceed, "write failed with status %d", code)
 }
 
-func (c *chaos) query(h *ledger, sure bool) {
+func (c *chaos) query(l *ledger, mustSucceed bool) {
 	c.t.Helper()
-	err, from := errors.New("no querier is ready"), c.serving("querier")
-	began := time.Now()
+	err, from := errors.New("no querier is ready"), c.pickReady("querier")
+	start := time.Now()
 	if from != nil {
-		err = h.check(from)
-		c.now.slowestQuery = max(c.now.slowestQuery, time.Since(began))
+		err = l.check(from)
+		c.current.slowestQuery = max(c.current.slowestQuery, time.Since(start))
 	}
-	c.now.queries++
+	c.current.queries++
 	if err != nil {
-		c.now.failed++
-		require.False(c.t, sure, "a query fails: %v", err)
+		c.current.failed++
+		require.False(c.t, mustSucceed, "query failed: %v", err)
 	}
 }
 
-// last lets a fault last for some rounds, or until it has been noticed by all and others have taken the place of who is away.
-func (c *chaos) last(p promise) {
+// sustain keeps working for a few rounds while a fault is active. One time in four it continues long enough for all
+// members to detect the fault and reassign slots.
+func (c *chaos) sustain(g guarantee) {
 	c.t.Helper()
-	c.work(2+c.rng.IntN(6), p)
+	c.work(2+c.rng.IntN(6), g)
 	if c.rng.IntN(4) == 0 {
-		for began := time.Now(); time.Since(began) < 12*time.Second; time.Sleep(300 * time.Millisecond) {
-			c.work(1, p)
+		for start := time.Now(); time.Since(start) < 12*time.Second; time.Sleep(300 * time.Millisecond) {
+			c.work(1, g)
 		}
 	}
 }
 
 func (c *chaos) kill() (heal func()) {
 	n := c.pick("ingester")
-	c.note("kill -9 of %s", n.name)
+	c.logf("killing %s", n.name)
 	n.kill()
 	return func() { c.start(n.name, n.role) }
 }
@@ -262,7 +262,7 @@ func (c *chaos) kill() (heal func()) {
 func (c *chaos) hang(role string) func() (heal func()) {
 	return func() (heal func()) {
 		n := c.pick(role)
-		c.note("%s hangs", n.name)
+		c.logf("suspending %s", n.name)
 		n.signal(syscall.SIGSTOP)
 		return func() { n.signal(syscall.SIGCONT) }
 	}
@@ -270,49 +270,49 @@ func (c *chaos) hang(role string) func() (heal func()) {
 
 func (c *chaos) restart() (heal func()) {
 	n := c.pick("ingester")
-	c.note("%s is restarted", n.name)
+	c.logf("restarting %s", n.name)
 	n.interrupt()
 	return func() { c.start(n.name, n.role) }
 }
 
 func (c *chaos) isolate() (heal func()) {
 	n := c.pick("ingester")
-	c.note("%s is cut off from all others", n.name)
+	c.logf("isolating %s", n.name)
 	return c.cutOff(n, func(*node) bool { return true })
 }
 
-func (c *chaos) separate() (heal func()) {
+func (c *chaos) cutLink() (heal func()) {
 	n := c.pick("ingester")
 	other := c.pick([]string{"distributor", "querier"}[c.rng.IntN(2)])
-	c.note("%s and %s do not reach each other", n.name, other.name)
+	c.logf("cutting the link between %s and %s", n.name, other.name)
 	return c.cutOff(n, func(o *node) bool { return o == other })
 }
 
-func (c *chaos) losePackets() (heal func()) {
+func (c *chaos) dropPackets() (heal func()) {
 	n, percent := c.pick("ingester"), 5+c.rng.IntN(26)
-	heal, err := n.host.lose(percent)
+	heal, err := n.host.dropPackets(percent)
 	if err != nil {
-		c.note("no packets can be lost here: %v", err)
+		c.logf("skipping packet loss: %v", err)
 		return func() {}
 	}
-	c.note("%s loses %d %% of the packets that it is sent", n.name, percent)
+	c.logf("dropping %d%% of the packets to %s", percent, n.name)
 	return heal
 }
 
 func (c *chaos) slowLink() (heal func()) {
 	n := c.pick("ingester")
-	heal, err := n.host.slow()
+	heal, err := n.host.throttle()
 	if err != nil {
-		c.note("no link can be made slow here: %v", err)
+		c.logf("skipping throttling: %v", err)
 		return func() {}
 	}
-	c.note("%s sends no more than a megabit a second", n.name)
+	c.logf("throttling %s to 1 Mbit/s", n.name)
 	return heal
 }
 
 func (c *chaos) loseDisk() (heal func()) {
 	n := c.pick("ingester")
-	c.note("%s loses its disk", n.name)
+	c.logf("wiping the disk of %s", n.name)
 	n.kill()
 	entries, err := os.ReadDir(n.dir())
 	require.NoError(c.t, err)
@@ -321,92 +321,93 @@ func (c *chaos) loseDisk() (heal func()) {
 	}
 	return func() {
 		c.start(n.name, n.role)
-		c.settled(c.ingesters())
-		// What it lost two others have. Until that is in the bucket nobody else may lose theirs.
-		c.note("two others have what %s lost; it is put into the bucket", n.name)
+		c.waitSettled(c.ingesters())
+		// The lost data has only two replicas left. Upload it before the next fault can destroy another.
+		c.logf("uploading the remaining replicas of the data that %s lost", n.name)
 		c.flush(n)
 	}
 }
 
 func (c *chaos) fillDisk() (heal func()) {
 	n := c.pick("ingester")
-	if !c.disks {
-		c.note("no disk can be filled, as none can be mounted here")
+	if !c.tmpfs {
+		c.logf("skipping full disk: cannot mount tmpfs")
 		return func() {}
 	}
-	c.note("%s's disk is full", n.name)
+	c.logf("filling the disk of %s", n.name)
 	ballast := filepath.Join(n.dir(), "ballast")
-	require.NoError(c.t, exec.Command("fallocate", "-l", fmt.Sprint(diskSize-diskFree/2), ballast).Run())
-	waitFor(c.t, "it is noticed", func() bool { return metric(c.t, n.server, "varve_ingester_disk_full") == 1 })
+	require.NoError(c.t, exec.Command("fallocate", "-l", fmt.Sprint(diskSize-minFreeDisk/2), ballast).Run())
+	diskFull := func() float64 { return metricValue(c.t, n.server, "varve_ingester_disk_full") }
+	waitFor(c.t, n.name+" detects the full disk", func() bool { return diskFull() == 1 })
 	return func() {
 		require.NoError(c.t, os.Remove(ballast))
-		waitFor(c.t, "there is room again", func() bool { return metric(c.t, n.server, "varve_ingester_disk_full") == 0 })
+		waitFor(c.t, n.name+" detects free disk space", func() bool { return diskFull() == 0 })
 	}
 }
 
-// skewClock restarts a process with a clock that is wrong, or becomes so some time later.
+// skewClock restarts a node with a clock offset that takes effect after the given delay.
 func (c *chaos) skewClock(after time.Duration) func() (heal func()) {
 	return func() (heal func()) {
 		n := c.pick([]string{"ingester", "distributor", "querier"}[c.rng.IntN(3)])
-		n.skew, n.jumps = []time.Duration{-2 * time.Minute, 2 * time.Minute}[c.rng.IntN(2)], after
-		c.note("%s comes back with a clock that is wrong by %s after %s", n.name, n.skew, n.jumps)
+		n.skew, n.skewDelay = []time.Duration{-2 * time.Minute, 2 * time.Minute}[c.rng.IntN(2)], after
+		c.logf("restarting %s with a clock skew of %s after %s", n.name, n.skew, n.skewDelay)
 		n.interrupt()
 		c.start(n.name, n.role)
-		c.settled(c.ingesters())
-		for began := time.Now(); time.Since(began) < after; time.Sleep(200 * time.Millisecond) {
-			c.work(1, all)
+		c.waitSettled(c.ingesters())
+		for start := time.Now(); time.Since(start) < after; time.Sleep(200 * time.Millisecond) {
+			c.work(1, fullyAvailable)
 		}
 		return func() {
-			n.skew, n.jumps = 0, 0
+			n.skew, n.skewDelay = 0, 0
 			n.interrupt()
 			c.start(n.name, n.role)
 		}
 	}
 }
 
-// join starts one more ingester.
+// join starts an additional ingester.
 func (c *chaos) join() {
-	name := fmt.Sprintf("ingester-%d", c.started)
-	c.started++
-	c.note("%s joins", name)
+	name := fmt.Sprintf("ingester-%d", c.nextIngester)
+	c.nextIngester++
+	c.logf("adding %s", name)
 	c.start(name, "ingester")
 }
 
-// replace lets an ingester join and another one leave for good.
+// replace adds an ingester and removes another.
 func (c *chaos) replace() (heal func()) {
 	c.join()
-	c.work(5, all)
-	c.settled(c.ingesters())
+	c.work(5, fullyAvailable)
+	c.waitSettled(c.ingesters())
 	leaver := c.pick("ingester")
-	c.note("%s leaves", leaver.name)
+	c.logf("removing %s", leaver.name)
 	c.leave(leaver)
 	return func() {}
 }
 
-// loseBucket lets the object storage be away: it hangs, refuses, or is an empty folder's place.
-func (c *chaos) loseBucket() (heal func()) {
+// breakBucket makes the bucket unavailable: S3 returns errors, and a filesystem bucket's directory disappears.
+func (c *chaos) breakBucket() (heal func()) {
 	if c.s3 {
-		c.note("the bucket answers with errors")
-		c.away.Store(true)
+		c.logf("failing all bucket requests")
+		c.bucketDown.Store(true)
 		return func() {
-			c.away.Store(false)
-			c.recover(writes) // a bucket that failed is asked again after five seconds
+			c.bucketDown.Store(false)
+			c.waitReconnect(writesAvailable) // A failed bucket is retried after 5s.
 		}
 	}
-	c.note("the bucket's folder is not mounted")
-	folder := filepath.Join(c.dir, "bucket")
-	require.NoError(c.t, os.Rename(folder, folder+" away"))
+	c.logf("unmounting the bucket directory")
+	dir := filepath.Join(c.dir, "bucket")
+	require.NoError(c.t, os.Rename(dir, dir+".unmounted"))
 	return func() {
-		if err := os.Remove(folder); err != nil {
-			require.ErrorIs(c.t, err, os.ErrNotExist, "somebody has written into the folder where the bucket is not")
+		if err := os.Remove(dir); err != nil {
+			require.ErrorIs(c.t, err, os.ErrNotExist, "a process wrote to the empty mount point")
 		}
-		require.NoError(c.t, os.Rename(folder+" away", folder))
-		c.recover(writes)
+		require.NoError(c.t, os.Rename(dir+".unmounted", dir))
+		c.waitReconnect(writesAvailable)
 	}
 }
 
-// split puts each host on one of two sides, which do not reach each other. Both reach the bucket.
-func (c *chaos) split() (heal func()) {
+// partition splits the nodes randomly into two groups that cannot reach each other. Both can reach the bucket.
+func (c *chaos) partition() (heal func()) {
 	side := map[bool][]*node{}
 	for _, role := range []string{"ingester", "distributor", "querier"} {
 		for _, n := range c.running(role) {
@@ -414,7 +415,7 @@ func (c *chaos) split() (heal func()) {
 			side[left] = append(side[left], n)
 		}
 	}
-	c.note("%s do not reach %s", names(side[true]), names(side[false]))
+	c.logf("partitioning %s from %s", nodeNames(side[true]), nodeNames(side[false]))
 	for _, a := range side[true] {
 		for _, b := range side[false] {
 			a.host.cut(b.host)
@@ -426,11 +427,11 @@ func (c *chaos) split() (heal func()) {
 				a.host.heal(b.host)
 			}
 		}
-		c.recover(nothing)
+		c.waitReconnect(noGuarantee)
 	}
 }
 
-func names(nodes []*node) string {
+func nodeNames(nodes []*node) string {
 	var names []string
 	for _, n := range nodes {
 		names = append(names, n.name)
@@ -438,28 +439,23 @@ func names(nodes []*node) string {
 	return "{" + strings.Join(names, " ") + "}"
 }
 
-// leave lets an ingester leave, while all goes on.
+// leave removes an ingester from the cluster while writes and queries continue.
 func (c *chaos) leave(n *node) {
 	c.t.Helper()
-	require.Equal(c.t, 202, postCode(n.url+"/cluster/leave"))
-	for left := false; !left; {
-		c.work(1, all)
-		select {
-		case <-n.done:
-			left = true
-		case <-time.After(100 * time.Millisecond):
-		}
+	n.requestLeave()
+	for left := false; !left; left = n.exitsWithin(100 * time.Millisecond) {
+		c.work(1, fullyAvailable)
 	}
 }
 
-// killTwo is beyond what is promised: answers may be missing, never wrong.
+// killTwo exceeds the cluster's fault tolerance. Requests may fail, but results must still be correct.
 func (c *chaos) killTwo() (heal func()) {
 	a := c.pick("ingester")
 	b := a
 	for b == a {
 		b = c.pick("ingester")
 	}
-	c.note("%s and %s are both killed", a.name, b.name)
+	c.logf("killing %s and %s", a.name, b.name)
 	a.kill()
 	b.kill()
 	return func() { c.start(a.name, a.role); c.start(b.name, b.role) }
@@ -468,7 +464,7 @@ func (c *chaos) killTwo() (heal func()) {
 func (c *chaos) killRole(role string) func() (heal func()) {
 	return func() (heal func()) {
 		n := c.pick(role)
-		c.note("%s is killed and started again", n.name)
+		c.logf("killing and restarting %s", n.name)
 		n.kill()
 		c.start(n.name, n.role)
 		return func() {}
@@ -476,21 +472,18 @@ func (c *chaos) killRole(role string) func() (heal func()) {
 }
 
 func (c *chaos) killAll() (heal func()) {
-	c.note("all are killed at once and started again")
-	var all []*node
-	for _, role := range []string{"ingester", "distributor", "querier"} {
-		all = append(all, c.running(role)...)
-	}
-	for _, n := range all {
+	c.logf("killing and restarting all processes")
+	nodes := slices.Concat(c.running("ingester"), c.running("distributor"), c.running("querier"))
+	for _, n := range nodes {
 		n.kill()
 	}
-	for _, n := range all {
+	for _, n := range nodes {
 		c.start(n.name, n.role)
 	}
 	return func() {}
 }
 
-// cutOff cuts a node off from those whom others picks.
+// cutOff cuts the links between n and the nodes for which others returns true.
 func (c *chaos) cutOff(n *node, others func(*node) bool) (heal func()) {
 	var cut []*node
 	for _, o := range c.nodes {
@@ -503,78 +496,76 @@ func (c *chaos) cutOff(n *node, others func(*node) bool) (heal func()) {
 		for _, o := range cut {
 			n.host.heal(o.host)
 		}
-		c.recover(all)
+		c.waitReconnect(fullyAvailable)
 	}
 }
 
-// recover waits after a link or the bucket has come back. A connection over which something was lost is noticed and made anew within
-// seconds. Until then the next fault would be a second one.
-func (c *chaos) recover(p promise) {
+// waitReconnect keeps working after a link or the bucket is restored. Broken connections take a few seconds to be
+// detected and reestablished, and a fault injected before then would overlap with this one.
+func (c *chaos) waitReconnect(g guarantee) {
 	for healed := time.Now(); time.Since(healed) < 6*time.Second; time.Sleep(200 * time.Millisecond) {
-		c.work(1, p)
+		c.work(1, g)
 	}
 }
 
-// whole waits until distributors count on all ingesters again: one whose disk was full says only after ten seconds that it takes writes. Until then the next fault would
-// be a second one.
-func (c *chaos) whole() {
+// waitSlotsHealthy waits until all distributors can write to every slot owner, so that the next fault does not overlap
+// with this one. An ingester whose disk was full takes 10s to announce that it accepts writes again.
+func (c *chaos) waitSlotsHealthy() {
 	c.t.Helper()
 	for _, n := range c.running("distributor") {
-		waitFor(c.t, n.name+" sees all owners of all slots at work", func() bool {
-			s, err := n.status()
-			return err == nil && s.Slots.Healthy == s.Slots.Total
-		})
+		n.waitStatus("sees healthy slots", func(s clusterStatus) bool { return s.Slots.Healthy == s.Slots.Total })
 	}
 }
 
 func (c *chaos) ingesters() int { return len(c.running("ingester")) }
 
-// flush brings all that the ingesters have into the bucket: each is restarted as its own successor, one
-// after the other, having left. Last comes the one that has lost something, if there is one: it waits for the others.
+// flush uploads all ingester data to the bucket by making each ingester leave and rejoin in turn. An ingester with data
+// loss must be passed in last, because it cannot leave until the others have uploaded their replicas.
 func (c *chaos) flush(last ...*node) {
 	c.t.Helper()
 	first := slices.DeleteFunc(c.running("ingester"), func(n *node) bool { return slices.Contains(last, n) })
 	for _, n := range append(first, last...) {
 		c.leave(n)
 		c.start(n.name, n.role)
-		c.settled(c.ingesters())
-		c.work(1, all)
+		c.waitSettled(c.ingesters())
+		c.work(1, fullyAvailable)
 	}
 }
 
-// The disk of an ingester that can be filled, and what has to be free of it.
+// Size of each ingester's tmpfs, and the free space below which it rejects writes.
 const (
-	diskSize = 512 << 20
-	diskFree = 64 << 20
+	diskSize    = 512 << 20
+	minFreeDisk = 64 << 20
 )
 
-// mountDisks gives each ingester a disk of its own, in memory, where that is permitted.
+// mountDisks gives each ingester its own tmpfs, if mounting is permitted.
 func (c *chaos) mountDisks() {
-	c.args = append(c.args, fmt.Sprintf("--ingester.min-free-disk=%dMiB", diskFree>>20))
-	c.disks = true
+	c.args = append(c.args, fmt.Sprintf("--ingester.min-free-disk=%dMiB", minFreeDisk>>20))
+	c.tmpfs = true
 	c.beforeStart = func(n *node) {
-		if n.role != "ingester" || !c.disks {
+		if n.role != "ingester" || !c.tmpfs {
 			return
 		}
 		require.NoError(c.t, os.MkdirAll(n.dir(), 0o777))
-		if out, err := exec.Command("mount", "-t", "tmpfs", "-o", fmt.Sprintf("size=%d", diskSize), "varve-test", n.dir()).CombinedOutput(); err != nil {
-			c.t.Logf("no disk can be mounted here: %v: %s", err, out)
-			c.disks = false
+		mount := exec.Command("mount", "-t", "tmpfs", "-o", fmt.Sprintf("size=%d", diskSize), "varve-test", n.dir())
+		if out, err := mount.CombinedOutput(); err != nil {
+			c.t.Logf("cannot mount tmpfs: %v: %s", err, out)
+			c.tmpfs = false
 			return
 		}
 		c.t.Cleanup(func() { _ = exec.Command("umount", "-l", n.dir()).Run() })
 	}
 }
 
-// build makes a cluster of three to five ingesters, two distributors and two queriers, as the seed has it.
-func (c *chaos) build() {
-	patience := []time.Duration{10 * time.Minute, 8 * time.Second}[c.rng.IntN(2)]
-	c.args = append(c.args, "--cluster.restart-timeout="+patience.String())
+// startCluster starts three to five ingesters, two distributors and two queriers, with a random configuration.
+func (c *chaos) startCluster() {
+	restartTimeout := []time.Duration{10 * time.Minute, 8 * time.Second}[c.rng.IntN(2)]
+	c.args = append(c.args, "--cluster.restart-timeout="+restartTimeout.String())
 	if c.s3 = c.rng.IntN(2) == 0; c.s3 {
-		c.onS3(func(s3 http.Handler) http.Handler {
+		c.useS3(func(s3 http.Handler) http.Handler {
 			return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-				if c.away.Load() {
-					http.Error(w, "away", http.StatusServiceUnavailable)
+				if c.bucketDown.Load() {
+					http.Error(w, "unavailable", http.StatusServiceUnavailable)
 					return
 				}
 				s3.ServeHTTP(w, r)
@@ -589,40 +580,46 @@ func (c *chaos) build() {
 		c.start(role, role)
 		c.start(role+"-2", role)
 	}
-	c.note("others take the place of an ingester after %s; the bucket is on S3: %t", patience, c.s3)
-	c.settled(c.ingesters())
+	c.logf("restart timeout: %s, S3 bucket: %t", restartTimeout, c.s3)
+	c.waitSettled(c.ingesters())
 }
 
-// TestClusterFaults lets things happen to a cluster in network namespaces, at random from a seed, while samples of two tenants
-// are written and all that was acknowledged is read again and again.
+// TestClusterFaults injects random faults into a cluster running in network namespaces, while two tenants continuously
+// write samples and verify everything that was acknowledged.
 func TestClusterFaults(t *testing.T) {
 	t.Parallel()
 	seed := faultSeed(t)
-	c := &chaos{t: t, cluster: newCluster(t), rng: rand.New(rand.NewPCG(seed, 0)), luck: rand.New(rand.NewPCG(seed, 1)), seen: map[string]*seen{}}
+	c := &chaos{
+		t:          t,
+		cluster:    newCluster(t),
+		rng:        rand.New(rand.NewPCG(seed, 0)),
+		routingRNG: rand.New(rand.NewPCG(seed, 1)),
+		stats:      map[string]*faultStats{},
+	}
 	c.ledgers = []*ledger{newLedger(t, 40), newLedger(t, 20)}
 	c.ledgers[1].tenant = "another"
 	c.net = newNetwork(t)
 	t.Cleanup(func() {
-		t.Logf("VARVE_SEED=%d\n%s", seed, c.table())
+		t.Logf("VARVE_SEED=%d\n%s", seed, c.statsTable())
 		if t.Failed() {
-			t.Logf("what happened:\n%s", strings.Join(c.history, "\n"))
+			t.Logf("events:\n%s", strings.Join(c.events, "\n"))
 		}
 	})
-	c.account("nothing")
-	c.build()
-	c.work(3, all)
+	c.beginStats("no fault")
+	c.startCluster()
+	c.work(3, fullyAvailable)
 	for k := range faultCount(t) {
-		f := c.next()
-		c.account(f.kind)
-		heal := f.begin()
-		c.last(f.promise)
+		f := c.nextFault()
+		c.beginStats(f.kind)
+		heal := f.inject()
+		c.sustain(f.guarantee)
 		heal()
-		c.settled(c.ingesters())
-		c.whole()
-		c.work(2, all)
-		c.note("fault %d is over", k+1)
+		c.waitSettled(c.ingesters())
+		c.waitSlotsHealthy()
+		c.work(2, fullyAvailable)
+		c.logf("recovered from fault %d", k+1)
 	}
-	c.account("all is brought into the bucket")
+	c.beginStats("final flush")
 	c.flush()
-	c.work(2, all)
+	c.work(2, fullyAvailable)
 }

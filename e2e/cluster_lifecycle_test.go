@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"net/http"
-	"net/url"
 	"os"
 	"strconv"
 	"strings"
@@ -19,22 +18,24 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// A distributor that has not heard that an ingester leaves writes to it until it ends. What is acknowledged is in the bucket
-// when it has left; the rest is refused, so that it comes again and goes to others.
-func TestClusterLeaverKeepsNothingThatItAcknowledged(t *testing.T) {
+// A distributor with a stale view keeps writing to a leaving ingester until it exits. The ingester must upload
+// everything it acknowledges, and reject later writes with a retryable error so that they go to other ingesters.
+func TestClusterLeaveUploadsAcknowledgedWrites(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
-	distributor, querier := c.usual()
-	h := newLedger(t, 40)
-	require.Equal(t, 204, h.write(distributor))
+	distributor, querier := c.startDefault()
+	l := newLedger(t, 40)
+	require.Equal(t, 204, l.write(distributor))
 	leaver := c.nodes["ingester-1"]
-	conn, err := grpc.NewClient("passthrough:///"+leaver.grpc, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	creds := grpc.WithTransportCredentials(insecure.NewCredentials())
+	conn, err := grpc.NewClient("passthrough:///"+leaver.grpc, creds)
 	require.NoError(t, err)
 	defer conn.Close()
 	stale := remote.NewClient(leaver.name, conn)
 	write := func(k int) error {
-		b := &series.Batch{Samples: []series.Sample{{T: h.at(k).UnixMilli(), V: 1}}}
-		b.Entries = []series.Entry{{Labels: series.FromStrings("__name__", "stale", "k", fmt.Sprint(k)), Samples: series.Range{To: 1}}}
+		b := &series.Batch{Samples: []series.Sample{{T: l.at(k).UnixMilli(), V: 1}}}
+		lset := series.FromStrings("__name__", "stale", "k", fmt.Sprint(k))
+		b.Entries = []series.Entry{{Labels: lset, Samples: series.Range{To: 1}}}
 		var res series.AppendResult
 		ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 		defer cancel()
@@ -45,55 +46,49 @@ func TestClusterLeaverKeepsNothingThatItAcknowledged(t *testing.T) {
 		return err
 	}
 	require.NoError(t, write(0))
-	acked, refused := 1, ""
+	acked, rejection := 1, ""
 	const leaving = "this ingester is leaving"
-	require.Equal(t, http.StatusAccepted, postCode(leaver.url+"/cluster/leave"))
-	for left := false; !left; {
+	leaver.requestLeave()
+	for left := false; !left; left = leaver.exitsWithin(20 * time.Millisecond) {
 		err := write(acked)
 		switch {
 		case err == nil:
-			require.Empty(t, refused, "it takes no more after its last flush")
+			require.Empty(t, rejection, "write accepted after the final flush")
 			acked++
-		case !strings.HasSuffix(refused, leaving):
+		case !strings.HasSuffix(rejection, leaving):
 			require.Equal(t, series.Unavailable, series.KindOf(err))
-			refused = err.Error()
+			rejection = err.Error()
 		}
-		if len(h.acked) < 30 {
-			require.Equal(t, 204, h.write(distributor), "the others take it")
-		}
-		select {
-		case <-leaver.done:
-			left = true
-		case <-time.After(20 * time.Millisecond):
+		if len(l.acked) < 30 {
+			require.Equal(t, 204, l.write(distributor), "the other ingesters should accept the write")
 		}
 	}
-	require.Equal(t, 0, leaver.cmd.ProcessState.ExitCode(), leaver.log)
-	t.Logf("it took %d more writes", acked-1)
-	require.True(t, strings.HasSuffix(refused, leaving), refused)
-	waitFor(t, fmt.Sprintf("%d samples that only it had are in the bucket", acked), func() bool {
-		a := querier.get("/api/v1/query", url.Values{"query": {`count(count_over_time(stale[2h]))`}, "time": {fmt.Sprint(h.at(acked + h.next).Unix())}})
-		var data struct{ Result []point }
+	leaver.requireSuccess()
+	t.Logf("the ingester accepted %d writes while leaving", acked-1)
+	require.True(t, strings.HasSuffix(rejection, leaving), rejection)
+	waitFor(t, fmt.Sprintf("the %d unreplicated samples are in the bucket", acked), func() bool {
+		a := querier.query(`count(count_over_time(stale[2h]))`, l.at(acked+l.next))
 		if a.Status != "success" {
 			return false
 		}
-		mustUnmarshal(t, a.Data, &data)
-		if len(data.Result) != 1 {
+		result := a.result(t)
+		if len(result) != 1 {
 			return false
 		}
-		n, err := strconv.Atoi(strings.Trim(string(data.Result[0].Value[1]), `"`))
+		n, err := strconv.Atoi(strings.Trim(string(result[0].Value[1]), `"`))
 		require.NoError(t, err)
-		return n >= acked // one more, if its answer came too late
+		return n >= acked // One more sample may have been stored if its response was lost.
 	})
-	require.NoError(t, h.check(querier))
+	require.NoError(t, l.check(querier))
 }
 
-// One process after the other is restarted as soon as the one before says that it is ready: never are two of them silent, so
-// writes, which need two of three, are never refused.
-func TestClusterReadyMeansThatTheNextMayStop(t *testing.T) {
+// By the time a restarted ingester reports ready, the distributor must see it as active. Otherwise a rolling restart
+// gated on readiness could leave two ingesters unavailable and fail writes.
+func TestClusterReadinessGatesNextRestart(t *testing.T) {
 	c := newCluster(t)
-	distributor, querier := c.usual()
-	h := newLedger(t, 40)
-	late := 0
+	distributor, querier := c.startDefault()
+	l := newLedger(t, 40)
+	premature := 0
 	for round := range 2 {
 		for i := range 3 {
 			n := c.nodes[fmt.Sprintf("ingester-%d", i)]
@@ -104,26 +99,27 @@ func TestClusterReadyMeansThatTheNextMayStop(t *testing.T) {
 			require.NoError(t, err)
 			for _, m := range s.Members {
 				if m.Name == n.name && m.State != "active" {
-					t.Logf("round %d: %s is ready, and the distributor does not know", round, n.name)
-					late++
+					t.Logf("round %d: %s is ready but the distributor does not see it as active", round, n.name)
+					premature++
 				}
 			}
-			c.settled(3)
-			require.Equal(t, 204, h.write(distributor))
-			require.NoError(t, h.check(querier))
+			c.waitSettled(3)
+			require.Equal(t, 204, l.write(distributor))
+			require.NoError(t, l.check(querier))
 		}
 	}
-	require.LessOrEqual(t, late, 1, "who is ready has said so a second before: a machine that stands still can make that too short, once")
+	// An ingester announces itself 1s before it reports ready. Allow one stall of the test machine to exceed that.
+	require.LessOrEqual(t, premature, 1)
 }
 
-// Kubernetes may start an ingester only when the one before it is ready. After all were down the first one finds
-// nobody, and is ready all the same, also with a new disk.
-func TestClusterStartsOneByOne(t *testing.T) {
+// Kubernetes may start each ingester only after the previous one is ready. After a full outage, the first ingester must
+// therefore become ready without any peers, even with an empty disk.
+func TestClusterSequentialStartup(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
-	distributor, querier := c.usual()
-	h := newLedger(t, 40)
-	require.Equal(t, 204, h.write(distributor))
+	distributor, querier := c.startDefault()
+	l := newLedger(t, 40)
+	require.Equal(t, 204, l.write(distributor))
 	for _, n := range c.nodes {
 		n.kill()
 	}
@@ -135,63 +131,63 @@ func TestClusterStartsOneByOne(t *testing.T) {
 	for _, n := range []*node{distributor, querier} {
 		c.start(n.name, n.role).waitReady()
 	}
-	require.Equal(t, 204, h.write(distributor))
-	require.NoError(t, h.check(querier))
+	require.Equal(t, 204, l.write(distributor))
+	require.NoError(t, l.check(querier))
 }
 
-// Who is told to wait does not end by itself, as Kubernetes would start it again and it would join anew. It says when it may be stopped.
-func TestClusterLeaverWaitsToBeStopped(t *testing.T) {
+// With wait=true, an ingester that has left keeps running, because Kubernetes would restart it and it would rejoin. Its
+// status reports when it is safe to stop.
+func TestClusterLeaveWaitsForSignal(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
-	distributor, querier := c.usual()
-	h := newLedger(t, 40)
-	require.Equal(t, 204, h.write(distributor))
+	distributor, querier := c.startDefault()
+	l := newLedger(t, 40)
+	require.Equal(t, 204, l.write(distributor))
 	leaver := c.nodes["ingester-1"]
 	require.Equal(t, http.StatusAccepted, postCode(leaver.url+"/cluster/leave?wait=true"))
-	waitFor(t, "it has left", func() bool {
+	waitFor(t, "the ingester has left", func() bool {
 		s, err := leaver.status()
 		require.NoError(t, err)
 		return s.NotReady == "left the cluster, waiting to be stopped"
 	})
-	require.Equal(t, 204, h.write(distributor))
-	require.NoError(t, h.check(querier))
+	require.Equal(t, 204, l.write(distributor))
+	require.NoError(t, l.check(querier))
 	leaver.interrupt()
-	waitFor(t, "the others know", func() bool { s, err := querier.status(); return err == nil && len(s.Members) == 4 })
-	require.Equal(t, 204, h.write(distributor))
-	require.NoError(t, h.check(querier))
+	querier.waitStatus("sees that the ingester left", func(s clusterStatus) bool { return len(s.Members) == 4 })
+	require.Equal(t, 204, l.write(distributor))
+	require.NoError(t, l.check(querier))
 	c.nodes["ingester-0"].kill()
-	require.NoError(t, h.check(querier), "nobody waits for the one that left")
+	require.NoError(t, l.check(querier), "queries should not depend on the ingester that left")
 }
 
-// One that has lost its disk takes no part of the account with it: it leaves once the others have brought their copies into the bucket, of which there may be one only.
-func TestClusterLeaverOutlivesItsLoss(t *testing.T) {
+// An ingester with data loss must not leave, which would remove the record of the loss, until the others have uploaded
+// their replicas. Some samples may have only one replica left.
+func TestClusterLeaveWaitsForRecovery(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
 	for i := range 4 {
 		c.start(fmt.Sprintf("ingester-%d", i), "ingester")
 	}
 	distributor, querier := c.start("distributor", "distributor"), c.start("querier", "querier")
-	c.settled(4)
-	h := newLedger(t, 80)
+	c.waitSettled(4)
+	l := newLedger(t, 80)
 	for range 3 {
-		require.Equal(t, 204, h.write(distributor))
+		require.Equal(t, 204, l.write(distributor))
 	}
-	absent, lost := c.nodes["ingester-1"], c.nodes["ingester-0"]
-	absent.kill()
+	down, lost := c.nodes["ingester-1"], c.nodes["ingester-0"]
+	down.kill()
 	lost.kill()
 	require.NoError(t, os.RemoveAll(lost.dir()))
 	c.start(lost.name, lost.role)
-	c.settled(3)
+	c.waitSettled(3)
 
-	require.Equal(t, http.StatusAccepted, postCode(lost.url+"/cluster/leave"))
-	waitFor(t, "it has handed over, and stays", func() bool {
-		return strings.Contains(lost.log.String(), "waiting for data loss recovery before leaving")
-	})
-	require.False(t, lost.ended(), "the absent one may have the last copies")
-	c.start(absent.name, absent.role)
-	waitFor(t, "it leaves", lost.ended)
-	require.Equal(t, 0, lost.cmd.ProcessState.ExitCode(), lost.log)
-	c.settled(3)
-	require.Equal(t, 204, h.write(distributor))
-	require.NoError(t, h.check(querier))
+	lost.requestLeave()
+	lost.waitLog("waiting for data loss recovery before leaving")
+	require.False(t, lost.exited(), "the unavailable ingester may hold the last replicas")
+	c.start(down.name, down.role)
+	waitFor(t, "the ingester leaves", lost.exited)
+	lost.requireSuccess()
+	c.waitSettled(3)
+	require.Equal(t, 204, l.write(distributor))
+	require.NoError(t, l.check(querier))
 }

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"regexp"
 	"strconv"
+	"strings"
 	"testing"
 	"time"
 
@@ -13,26 +14,26 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// sender writes one sample of each of many series at a time.
+// sender writes one sample per series in each request, advancing by one second per request.
 type sender struct {
 	t       *testing.T
 	to      *node
-	begin   time.Time
+	start   time.Time
 	seconds int
 }
 
-// write sends the next second of the series numbered from up to below to, and returns how many
-// were refused for the tenant's limit, and the answer.
-func (s *sender) write(from, to int) (refused int, text string) {
+// write sends the next sample of series [from, to). It returns the number of series rejected by the tenant's series
+// limit, and the response body.
+func (s *sender) write(from, to int) (rejected int, text string) {
 	s.t.Helper()
 	e := remotewrite.NewEncoder(remotewrite.Protocol2)
 	s.seconds++
 	for i := from; i < to; i++ {
 		e.Series(series.FromStrings("__name__", "m", "pod", fmt.Sprintf("pod-%d", i)))
-		e.Sample(0, s.begin.Add(time.Duration(s.seconds)*time.Second).UnixMilli(), float64(i))
+		e.Sample(0, s.start.Add(time.Duration(s.seconds)*time.Second).UnixMilli(), float64(i))
 	}
 	code, text := 503, ""
-	waitFor(s.t, "the write is answered", func() bool { // where the machine is slow it is to be sent again
+	waitFor(s.t, "the write stops returning 503", func() bool { // A slow machine may need retries.
 		code, text = s.to.post(remotewrite.Protocol2, e.Snappy())
 		return code != 503
 	})
@@ -42,42 +43,45 @@ func (s *sender) write(from, to int) (refused int, text string) {
 	require.Equal(s.t, 400, code, text)
 	n := regexp.MustCompile(`series_limit: (\d+)`).FindStringSubmatch(text)
 	require.Len(s.t, n, 2, text)
-	refused, err := strconv.Atoi(n[1])
+	rejected, err := strconv.Atoi(n[1])
 	require.NoError(s.t, err)
-	return refused, text
+	return rejected, text
 }
 
-// Case LM-01: a tenant's limit is for the whole cluster, however many ingesters there are. When one
-// joins no known series is refused, and no new one below the limit; above it new ones are.
-func TestClusterLimitsSeries(t *testing.T) {
+// The series limit applies to the whole cluster, however many ingesters there are. When an ingester joins, existing
+// series and new series within the limit are still accepted, and new series above it are rejected.
+func TestClusterSeriesLimit(t *testing.T) {
 	t.Parallel()
 	for _, rf := range []int{1, 3} {
 		t.Run(fmt.Sprintf("replication factor %d", rf), func(t *testing.T) {
 			t.Parallel()
 			if rf > 1 && testing.Short() {
-				t.Skip("the other one is enough for a short run")
+				t.Skip("one replication factor is enough in short mode")
 			}
 			const (
 				limit = 20_000
-				grace = 15 * time.Second // for what moved
-				// With four ingesters and series of no node an ingester is in doubt about 5 % of the whole
-				// at RF=1; it is less if each owns more.
+				grace = 15 * time.Second // For series that move to another ingester.
+				// With four ingesters, a replication factor of 1 and series without a node label, an ingester's
+				// estimate of the total is uncertain by about 5%. That shrinks if each ingester owns more slots.
 				tolerance = limit * 8 / 100
 			)
-			c := newCluster(t, fmt.Sprint("--replication-factor=", rf), fmt.Sprint("--limits.max-global-series-per-tenant=", limit), fmt.Sprint("--limits.series-grace=", grace))
-			distributor, querier := c.usual()
-			s := &sender{t: t, to: distributor, begin: time.Now().Add(-20 * time.Minute).Truncate(time.Second)}
-			none := func(from, to int) {
+			c := newCluster(t,
+				fmt.Sprint("--replication-factor=", rf),
+				fmt.Sprint("--limits.max-global-series-per-tenant=", limit),
+				fmt.Sprint("--limits.series-grace=", grace))
+			distributor, querier := c.startDefault()
+			s := &sender{t: t, to: distributor, start: time.Now().Add(-20 * time.Minute).Truncate(time.Second)}
+			mustAccept := func(from, to int) {
 				t.Helper()
-				refused, text := s.write(from, to)
-				require.Zero(t, refused, text)
+				rejected, text := s.write(from, to)
+				require.Zero(t, rejected, text)
 			}
-			// Known series go on while an ingester joins, and are then on their new owners, too.
+			// join adds an ingester. Existing series must be accepted throughout, including by their new owners.
 			join := func(name string, ingesters int) {
 				t.Helper()
 				c.start(name, "ingester")
 				for owns := 0; owns == 0; {
-					none(0, limit*95/100)
+					mustAccept(0, limit*95/100)
 					st, err := distributor.status()
 					require.NoError(t, err)
 					for _, m := range st.Members {
@@ -86,65 +90,64 @@ func TestClusterLimitsSeries(t *testing.T) {
 						}
 					}
 				}
-				c.settled(ingesters)
+				c.waitSettled(ingesters)
 				for range 3 {
-					none(0, limit*95/100)
+					mustAccept(0, limit*95/100)
 				}
 			}
-			none(0, limit*95/100)
+			mustAccept(0, limit*95/100)
 			join("ingester-3", 4)
-			none(0, limit)
+			mustAccept(0, limit)
 
 			time.Sleep(grace + 2*time.Second)
-			refused, text := s.write(limit, 2*limit)
-			t.Logf("%d series were taken above the limit of %d; %s", limit-refused, limit, text)
-			require.LessOrEqual(t, limit-refused, tolerance)
+			rejected, text := s.write(limit, 2*limit)
+			t.Logf("accepted %d series above the limit of %d: %s", limit-rejected, limit, text)
+			require.LessOrEqual(t, limit-rejected, tolerance)
 			require.Contains(t, text, "the tenant's limit is 20000 series in the cluster")
 			require.Contains(t, text, `pod="pod-`)
-			none(0, limit)
+			mustAccept(0, limit)
 
-			// At its limit, too.
+			// Adding an ingester must also work when the tenant is at its limit.
 			join("ingester-4", 5)
-			none(0, limit)
-			at := s.begin.Add(time.Duration(s.seconds) * time.Second)
+			mustAccept(0, limit)
+			at := s.start.Add(time.Duration(s.seconds) * time.Second)
 			got := querier.instant(fmt.Sprintf(`count(m < %d)`, limit), at)
 			require.Equal(t, fmt.Sprintf(`"%d"`, limit), string(got[0].Value[1]))
 		})
 	}
 }
 
-// A tenant's rate is divided among the distributors that are there.
-func TestClusterLimitsRate(t *testing.T) {
+// A tenant's rate limit is divided among the active distributors.
+func TestClusterRateLimit(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, "--replication-factor=1", "--limits.ingestion-rate=100", "--limits.ingestion-burst-size=100")
 	c.start("ingester-0", "ingester")
 	first, second := c.start("distributor", "distributor"), c.start("distributor-2", "distributor")
-	c.settled(1)
+	c.waitSettled(1)
 	for _, d := range []*node{first, second} {
-		waitFor(t, d.name+" knows the other one", func() bool {
-			s, err := d.status()
+		d.waitStatus("sees both distributors", func(s clusterStatus) bool {
 			active := 0
 			for _, m := range s.Members {
 				if m.Roles == "distributor" && m.State == "active" {
 					active++
 				}
 			}
-			return err == nil && active == 2
+			return active == 2
 		})
 	}
-	s := &sender{t: t, to: first, begin: time.Now().Add(-20 * time.Minute).Truncate(time.Second)}
-	refused, text := s.write(0, 5000)
-	require.Zero(t, refused, text)
+	s := &sender{t: t, to: first, start: time.Now().Add(-20 * time.Minute).Truncate(time.Second)}
+	rejected, text := s.write(0, 5000)
+	require.Zero(t, rejected, text)
 	code, text := first.post(remotewrite.Protocol2, nil)
 	require.Equal(t, 429, code, text)
 	require.Contains(t, text, "its rate of 100 samples per second, of which this distributor has a share of 50, is used up")
 	s.to = second
-	refused, text = s.write(0, 5000)
-	require.Zero(t, refused, text)
+	rejected, text = s.write(0, 5000)
+	require.Zero(t, rejected, text)
 
 	second.kill()
-	waitFor(t, "the other one has the whole rate", func() bool {
+	waitFor(t, "the remaining distributor has the full rate", func() bool {
 		code, text := first.post(remotewrite.Protocol2, nil)
-		return code == 429 && regexp.MustCompile(`its rate of 100 samples per second is used up`).MatchString(text)
+		return code == 429 && strings.Contains(text, "its rate of 100 samples per second is used up")
 	})
 }

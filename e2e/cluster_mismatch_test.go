@@ -1,50 +1,46 @@
 package e2e
 
 import (
-	"os"
 	"path/filepath"
-	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 )
 
-// Who has another bucket than the others, or has not found the cluster that its bucket belongs to, says so and stays out: it takes no samples and answers nothing, and the
-// others do not reckon with it when it is gone.
-func TestClusterKeepsStrangersOut(t *testing.T) {
-	t.Parallel() // it waits most of the time
+// A node that uses a different bucket, or cannot find the cluster that owns its bucket, reports why it is not ready and
+// does not join. The other members must not depend on it after it is gone.
+func TestClusterRejectsMisconfiguredMembers(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
-	distributor, querier := c.usual()
-	h := newLedger(t, 40)
-	require.Equal(t, 204, h.write(distributor))
+	distributor, querier := c.startDefault()
+	l := newLedger(t, 40)
+	require.Equal(t, 204, l.write(distributor))
 
 	dir := t.TempDir()
 	other := filepath.Join(dir, "bucket.yml")
-	require.NoError(t, os.WriteFile(other, []byte("type: FILESYSTEM\nconfig: {directory: "+filepath.Join(dir, "bucket")+"}\n"), 0o666))
-	strangers := []struct {
-		fault string
+	writeBucketConfig(t, other, filepath.Join(dir, "bucket"))
+	otherBucket := "--objstore.config-file=" + other
+	misconfigured := []struct {
+		reason string
 		*node
 	}{
-		{"bucket mismatch: active ingesters ingester-", c.start("elsewhere", "ingester", "--objstore.config-file="+other)},
-		{"bucket mismatch: active ingesters ingester-", c.start("blind", "querier", "--objstore.config-file="+other)},
-		{"bucket belongs to another cluster", c.start("theirs", "ingester", "--cluster.name=theirs")},
-		{"cluster not found", c.start("lonely", "ingester", "--slots.node-labels=machine")},
+		{"bucket mismatch: active ingesters ingester-", c.start("wrong-bucket-ingester", "ingester", otherBucket)},
+		{"bucket mismatch: active ingesters ingester-", c.start("wrong-bucket-querier", "querier", otherBucket)},
+		{"bucket belongs to another cluster", c.start("wrong-cluster", "ingester", "--cluster.name=other")},
+		{"cluster not found", c.start("wrong-labels", "ingester", "--slots.node-labels=machine")},
 	}
-	for _, n := range strangers {
-		waitFor(t, n.name+": "+n.fault, func() bool {
-			s, err := n.status()
-			return err == nil && strings.Contains(s.NotReady, n.fault)
-		})
+	for _, n := range misconfigured {
+		n.waitNotReady(n.reason)
 	}
-	require.Equal(t, 204, h.write(distributor))
-	for _, n := range strangers {
+	require.Equal(t, 204, l.write(distributor))
+	for _, n := range misconfigured {
 		n.kill()
 		delete(c.nodes, n.name)
 	}
 	c.nodes["ingester-1"].kill()
-	require.Equal(t, 204, h.write(distributor))
-	require.NoError(t, h.check(querier))
+	require.Equal(t, 204, l.write(distributor))
+	require.NoError(t, l.check(querier))
 	fresh := c.start("fresh", "querier")
 	fresh.waitReady()
-	require.NoError(t, h.check(fresh))
+	require.NoError(t, l.check(fresh))
 }

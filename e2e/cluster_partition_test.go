@@ -1,9 +1,7 @@
 package e2e
 
 import (
-	"encoding/json"
 	"fmt"
-	"net/url"
 	"os"
 	"path/filepath"
 	"slices"
@@ -20,61 +18,64 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// forgotten waits until the registry forgets what each ingester owned before the others came: it has no more than so many slots.
-func (c *cluster) forgotten(most int) {
+// waitHandover waits until no ingester is registered for more than maxSlots slots, that is, until the slots they owned
+// before the other ingesters joined have expired from the registry.
+func (c *cluster) waitHandover(maxSlots int) {
 	c.t.Helper()
 	bucket, err := filesystem.NewBucket(filepath.Join(c.dir, "bucket"))
 	require.NoError(c.t, err)
-	waitFor(c.t, "the registry forgets what each ingester owned before the others came", func() bool {
+	waitFor(c.t, "formerly owned slots expire from the registry", func() bool {
 		entries, err := registry.NewReader(bucket).List(c.t.Context())
 		require.NoError(c.t, err)
-		return !slices.ContainsFunc(entries, func(e registry.Entry) bool { return e.Held.Len() > most })
+		return !slices.ContainsFunc(entries, func(e registry.Entry) bool { return e.Held.Len() > maxSlots })
 	})
 }
 
-// twoWays makes a path to the bucket for some of the processes, which block and unblock, and returns the flag that has them take it.
-func (c *cluster) twoWays() (flag string, block, unblock func()) {
+// blockableBucket creates a second path to the bucket that can be blocked. It returns the flag that selects this path.
+func (c *cluster) blockableBucket() (flag string, block, unblock func()) {
 	c.t.Helper()
-	folder, way := filepath.Join(c.dir, "bucket"), filepath.Join(c.dir, "way-to-the-bucket")
-	config := way + ".yaml"
-	require.NoError(c.t, os.MkdirAll(folder, 0o777))
-	require.NoError(c.t, os.WriteFile(config, []byte("type: FILESYSTEM\nconfig:\n  directory: "+way+"\n"), 0o666))
-	block = func() { require.NoError(c.t, os.Remove(way)) }
-	unblock = func() { require.NoError(c.t, os.Symlink(folder, way)) }
+	dir, link := filepath.Join(c.dir, "bucket"), filepath.Join(c.dir, "bucket-link")
+	config := link + ".yaml"
+	require.NoError(c.t, os.MkdirAll(dir, 0o777))
+	writeBucketConfig(c.t, config, link)
+	block = func() { require.NoError(c.t, os.Remove(link)) }
+	unblock = func() { require.NoError(c.t, os.Symlink(dir, link)) }
 	unblock()
 	return "--objstore.config-file=" + config, block, unblock
 }
 
-// The network falls in two, and on one side two ingesters take the place of the other three. Queriers on the other side reach all who had some
-// slots before, and know all the same that these are not all any more. As long as the two do not reach the bucket they cannot say so, and take only what they
-// were known for.
-func TestClusterSplitNetwork(t *testing.T) {
+// During a network partition, two ingesters on the distributor's side take over the slots of the other three. The
+// querier on the other side can still reach all previous owners of some slots, but must learn from the registry that
+// they no longer have all the data. While the two ingesters cannot reach the bucket to register the takeover, they must
+// accept writes only for slots they have already registered.
+func TestClusterNetworkPartition(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
 	c.net = newNetwork(t)
-	way, block, unblock := c.twoWays()
+	bucketFlag, block, unblock := c.blockableBucket()
 	var writing, reading []*node
 	for i := range 5 {
 		if i < 2 {
-			writing = append(writing, c.start(fmt.Sprintf("ingester-%d", i), "ingester", way))
+			writing = append(writing, c.start(fmt.Sprintf("ingester-%d", i), "ingester", bucketFlag))
 		} else {
 			reading = append(reading, c.start(fmt.Sprintf("ingester-%d", i), "ingester"))
 		}
 	}
-	distributor, querier := c.start("distributor", "distributor", way), c.start("querier", "querier")
+	distributor, querier := c.start("distributor", "distributor", bucketFlag), c.start("querier", "querier")
 	writing, reading = append(writing, distributor), append(reading, querier)
-	c.settled(5)
+	c.waitSettled(5)
 	const nodes = 30
-	begin, round, acked := time.Now().Add(-10*time.Minute).Truncate(time.Second), 0, [nodes]int{}
+	start, round, acked := time.Now().Add(-10*time.Minute).Truncate(time.Second), 0, [nodes]int{}
 	name := func(i int) string { return fmt.Sprintf("node-%d", i) }
-	// write sends the next sample of each node by itself, and returns how many were taken.
+	// write sends the next sample of each node in its own request and returns the number of successful requests.
 	write := func() (n int) {
 		t.Helper()
 		round++
 		for i := range nodes {
 			e := remotewrite.NewEncoder(remotewrite.Protocol2)
-			e.Series(series.FromStrings("__name__", "m", "cluster", "c", "node", name(i), "round", fmt.Sprint(round/2))) // each is new, half of the time
-			e.Sample(0, begin.Add(time.Duration(round)*time.Second).UnixMilli(), float64(round))
+			// The round label creates a new series in every other round.
+			e.Series(series.FromStrings("__name__", "m", "cluster", "c", "node", name(i), "round", fmt.Sprint(round/2)))
+			e.Sample(0, start.Add(time.Duration(round)*time.Second).UnixMilli(), float64(round))
 			code, text := distributor.post(remotewrite.Protocol2, e.Snappy())
 			require.Contains(t, []int{204, 503}, code, text)
 			if code == 204 {
@@ -84,27 +85,28 @@ func TestClusterSplitNetwork(t *testing.T) {
 		}
 		return n
 	}
-	// answered asks for each node's last sample, and returns how many are answered. None may lack one that was acknowledged.
-	answered := func() (n int) {
+	// query reads each node's latest sample and returns the number of successful queries. A successful query must
+	// include the latest acknowledged sample.
+	query := func() (n int) {
 		t.Helper()
 		for i := range nodes {
-			a := querier.get("/api/v1/query", url.Values{"query": {fmt.Sprintf(`max(m{cluster="c",node="%s"})`, name(i))}, "time": {fmt.Sprint(begin.Unix() + int64(round))}})
+			at := start.Add(time.Duration(round) * time.Second)
+			a := querier.query(fmt.Sprintf(`max(m{cluster="c",node="%s"})`, name(i)), at)
 			if a.Status != "success" {
 				continue
 			}
-			var data struct{ Result []point }
-			require.NoError(t, json.Unmarshal(a.Data, &data))
-			require.Len(t, data.Result, 1)
-			last, err := strconv.Atoi(strings.Trim(string(data.Result[0].Value[1]), `"`))
+			result := a.result(t)
+			require.Len(t, result, 1)
+			last, err := strconv.Atoi(strings.Trim(string(result[0].Value[1]), `"`))
 			require.NoError(t, err)
 			require.GreaterOrEqual(t, last, acked[i], name(i))
 			n++
 		}
 		return n
 	}
-	c.forgotten(750) // of three fifths
+	c.waitHandover(750) // Each ingester owns about three fifths of the 1,024 slots.
 	require.Equal(t, nodes, write())
-	require.Equal(t, nodes, answered())
+	require.Equal(t, nodes, query())
 
 	block()
 	for _, a := range writing {
@@ -112,29 +114,28 @@ func TestClusterSplitNetwork(t *testing.T) {
 			a.host.cut(b.host)
 		}
 	}
-	require.Positive(t, answered(), "the owners of some slots are all on this side")
-	waitFor(t, "two ingesters have all slots", func() bool {
-		s, err := distributor.status()
+	require.Positive(t, query(), "some slots should have all owners on the querier's side")
+	distributor.waitStatus("assigns all slots to the two reachable ingesters", func(s clusterStatus) bool {
 		for _, m := range s.Members {
 			if m.Name == "ingester-0" {
-				return err == nil && m.SlotsOwned == s.Slots.Total
+				return m.SlotsOwned == s.Slots.Total
 			}
 		}
 		return false
 	})
 	for range 5 {
-		taken := write()
-		require.Positive(t, taken, "both had some slots before")
-		require.Less(t, taken, nodes)
-		require.Positive(t, answered())
+		accepted := write()
+		require.Positive(t, accepted, "some slots should already be registered for both ingesters")
+		require.Less(t, accepted, nodes)
+		require.Positive(t, query())
 	}
 
-	t.Log("the bucket is back")
+	t.Log("restoring access to the bucket")
 	unblock()
-	waitFor(t, "all is taken", func() bool {
+	waitFor(t, "all writes succeed", func() bool {
 		n := write()
-		answered()
+		query()
 		return n == nodes
 	})
-	require.Zero(t, answered())
+	require.Zero(t, query())
 }

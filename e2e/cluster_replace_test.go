@@ -2,8 +2,6 @@ package e2e
 
 import (
 	"fmt"
-	"net/http"
-	"net/url"
 	"testing"
 	"time"
 
@@ -12,52 +10,45 @@ import (
 	"github.com/varvedb/varve/pkg/remotewrite"
 )
 
-// Three days of samples come in, and all ingesters are replaced, one after the other, while nobody compacts: live samples
-// are taken all the time, and no answer lacks anything.
-func TestClusterOfNewIngestersWithoutACompactor(t *testing.T) {
+// All ingesters are replaced one by one while holding three days of samples, with compaction disabled. Live writes must
+// succeed and query results must be complete throughout.
+func TestClusterReplaceIngestersWithoutCompactor(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, "--ingester.out-of-order-time-window=96h", "--compactor.interval=1000h")
-	distributor, querier := c.usual()
+	distributor, querier := c.startDefault()
 	const (
 		step   = 10 * time.Minute
 		steps  = 3 * 24 * 6
 		series = 20
 	)
-	begin := time.Now().Add(-steps * step).Truncate(time.Hour)
+	start := time.Now().Add(-steps * step).Truncate(time.Hour)
 	for from := 0; from < steps; from += 72 {
-		distributor.takes(remotewrite.Protocol1, history(series, begin, step, from, from+72))
+		distributor.writeWithRetry(remotewrite.Protocol1, historyRequest(series, start, step, from, from+72))
 	}
 	live := newLedger(t, 10)
 	check := func(when string) {
 		t.Helper()
-		a := querier.get("/api/v1/query", url.Values{
-			"query": {fmt.Sprintf("sum(count_over_time(history[%ds]))", int((steps * step).Seconds()))},
-			"time":  {fmt.Sprint(begin.Add((steps - 1) * step).Unix())},
-		})
+		a := querier.countHistory(start, step, steps)
 		require.Equal(t, "success", a.Status, "%s: %s", when, a.Error)
 		require.Empty(t, a.Warnings, when)
 		require.Contains(t, string(a.Data), fmt.Sprintf(`"%d"`, steps*series), when)
 		require.Equal(t, 204, live.write(distributor), when)
 		require.NoError(t, live.check(querier), when)
 	}
-	check("at first")
+	check("initially")
 	for i := range 3 {
 		c.start(fmt.Sprintf("ingester-%d", 3+i), "ingester")
-		c.settled(4)
-		check("with another ingester")
+		c.waitSettled(4)
+		check("after an ingester joined")
 		leaver := c.nodes[fmt.Sprintf("ingester-%d", i)]
-		require.Equal(t, http.StatusAccepted, postCode(leaver.url+"/cluster/leave"))
+		leaver.requestLeave()
 		for left := false; !left; {
-			select {
-			case <-leaver.done:
-				left = true
-			case <-time.After(500 * time.Millisecond):
-			}
-			check("while one leaves")
+			left = leaver.exitsWithin(500 * time.Millisecond)
+			check("while an ingester is leaving")
 		}
-		require.Equal(t, 0, leaver.cmd.ProcessState.ExitCode(), leaver.log)
-		c.settled(3)
-		check("after it has left")
+		leaver.requireSuccess()
+		c.waitSettled(3)
+		check("after an ingester left")
 	}
-	require.Zero(t, metric(t, c.nodes["ingester-5"].server, "varve_compactor_blocks_written_total"))
+	require.Zero(t, metricValue(t, c.nodes["ingester-5"].server, "varve_compactor_blocks_written_total"))
 }

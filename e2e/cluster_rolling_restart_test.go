@@ -21,33 +21,32 @@ import (
 	"github.com/varvedb/varve/pkg/remotewrite"
 )
 
-// balancer stands before some nodes as a load balancer does: it looks every moment who is ready, keeps connections open, and gives each
-// request to one node, once.
+// balancer is a round-robin load balancer. It polls readiness, reuses connections and never retries a request.
 type balancer struct {
-	nodes  []string // their URLs
-	ready  atomic.Pointer[[]string]
-	looked atomic.Pointer[time.Time]
-	next   atomic.Uint64
-	probe  http.Client
+	nodes     []string // Base URLs.
+	ready     atomic.Pointer[[]string]
+	checkedAt atomic.Pointer[time.Time]
+	next      atomic.Uint64
+	probe     http.Client
 }
 
-// balance returns the nodes as if they were one.
+// balance starts a load balancer for the named nodes and returns a node that sends its requests through it.
 func (c *cluster) balance(names ...string) *node {
 	c.t.Helper()
 	b := &balancer{probe: http.Client{Timeout: time.Second, Transport: &http.Transport{}}}
 	for _, name := range names {
 		b.nodes = append(b.nodes, "http://"+c.nodes[name].http)
 	}
-	b.look()
+	b.checkHealth()
 	stop := make(chan struct{})
-	var looking sync.WaitGroup
-	looking.Go(func() {
+	var wg sync.WaitGroup
+	wg.Go(func() {
 		for {
 			select {
 			case <-stop:
 				return
 			case <-time.After(50 * time.Millisecond):
-				b.look()
+				b.checkHealth()
 			}
 		}
 	})
@@ -55,7 +54,7 @@ func (c *cluster) balance(names ...string) *node {
 	front := httptest.NewServer(&httputil.ReverseProxy{Transport: transport, Rewrite: b.rewrite})
 	c.t.Cleanup(func() {
 		close(stop)
-		looking.Wait()
+		wg.Wait()
 		front.Close()
 		transport.CloseIdleConnections()
 		b.probe.CloseIdleConnections()
@@ -63,8 +62,8 @@ func (c *cluster) balance(names ...string) *node {
 	return &node{server: &server{process: &process{t: c.t, name: strings.Join(names, " or ")}, url: front.URL}, c: c}
 }
 
-// look finds out who is ready. Who says nothing in time stays what it was.
-func (b *balancer) look() {
+// checkHealth updates the list of ready nodes. A node whose probe times out keeps its previous state.
+func (b *balancer) checkHealth() {
 	now := time.Now()
 	var ready []string
 	for _, n := range b.nodes {
@@ -81,13 +80,13 @@ func (b *balancer) look() {
 		}
 	}
 	b.ready.Store(&ready)
-	b.looked.Store(&now)
+	b.checkedAt.Store(&now)
 }
 
 // rewrite sends a request to the next node that is ready.
 func (b *balancer) rewrite(r *httputil.ProxyRequest) {
-	if time.Since(*b.looked.Load()) > time.Second {
-		b.look() // the machine stood still, and who was ready may have stopped since
+	if time.Since(*b.checkedAt.Load()) > time.Second {
+		b.checkHealth() // The test machine stalled, so the list may be stale.
 	}
 	ready := *b.ready.Load()
 	if len(ready) == 0 {
@@ -99,17 +98,19 @@ func (b *balancer) rewrite(r *httputil.ProxyRequest) {
 	}
 	r.SetURL(to)
 	if r.Out.Body == nil {
-		r.Out.Body = io.NopCloser(strings.NewReader("")) // else Go's client would send it again by itself
+		r.Out.Body = io.NopCloser(strings.NewReader("")) // Prevents net/http from retrying the request.
 	}
 }
 
-// Every process is restarted, one at a time, as docs/guides/cluster.md has it, while writes and queries go on: none fails, no answer is wrong or
-// lacks anything, of what is at ingesters as of what is in the bucket.
+// Every process is restarted in turn, as described in docs/guides/cluster.md, under continuous writes and queries. No
+// request may fail, and results must be complete for data both on ingesters and in the bucket.
 func TestClusterRollingRestart(t *testing.T) {
 	t.Parallel()
 	for name, roles := range map[string][]string{
-		"roles apart":    {"ingester", "ingester", "ingester", "distributor", "distributor", "querier", "querier", "compactor"},
-		"roles together": {"all", "all", "all"},
+		"separate roles": {
+			"ingester", "ingester", "ingester", "distributor", "distributor", "querier", "querier", "compactor",
+		},
+		"combined roles": {"all", "all", "all"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -132,22 +133,22 @@ func rollingRestart(t *testing.T, roles []string) {
 		}
 		c.start(name, role)
 	}
-	c.settled(3)
+	c.waitSettled(3)
 
 	const (
 		step   = 5 * time.Minute
 		steps  = 18 * 12
 		series = 20
 	)
-	begin := time.Now().Add(-steps * step).Truncate(time.Hour)
-	past, pastWriter := c.balance(queriers...).as("past"), c.balance(distributors...).as("past")
+	start := time.Now().Add(-steps * step).Truncate(time.Hour)
+	past, pastWriter := c.balance(queriers...).withTenant("past"), c.balance(distributors...).withTenant("past")
 	for from := 0; from < steps; from += 24 {
-		pastWriter.takes(remotewrite.Protocol1, history(series, begin, step, from, from+24))
+		pastWriter.writeWithRetry(remotewrite.Protocol1, historyRequest(series, start, step, from, from+24))
 	}
 	for _, name := range queriers {
-		waitFor(t, name+" knows what is in the bucket", func() bool {
-			_ = c.nodes[name].as("past").instant("count(history)", begin.Add(time.Hour))
-			return metric(t, c.nodes[name].server, "varve_bucket_store_blocks_loaded") >= 3
+		waitFor(t, name+" has loaded the uploaded blocks", func() bool {
+			_ = c.nodes[name].withTenant("past").instant("count(history)", start.Add(time.Hour))
+			return metricValue(t, c.nodes[name].server, "varve_bucket_store_blocks_loaded") >= 3
 		})
 	}
 
@@ -156,7 +157,7 @@ func rollingRestart(t *testing.T, roles []string) {
 	var mu sync.Mutex
 	failed := map[string]int{}
 	done := map[string]int{}
-	again := func(what string, f func() error) {
+	repeat := func(what string, f func() error) {
 		wg.Go(func() {
 			for {
 				select {
@@ -175,47 +176,48 @@ func rollingRestart(t *testing.T, roles []string) {
 		})
 	}
 	const writing = "write and query"
-	written := func() int { mu.Lock(); defer mu.Unlock(); return done[writing] }
+	rounds := func() int { mu.Lock(); defer mu.Unlock(); return done[writing] }
 	var ledgers []*ledger
 	for i := range 3 {
-		h, to, from := newLedger(t, 40), c.balance(distributors...), c.balance(queriers...)
-		h.tenant = fmt.Sprintf("tenant-%d", i)
-		ledgers = append(ledgers, h)
-		again(writing, func() error {
-			if code := h.write(to); code != 204 {
+		l, to, from := newLedger(t, 40), c.balance(distributors...), c.balance(queriers...)
+		l.tenant = fmt.Sprintf("tenant-%d", i)
+		ledgers = append(ledgers, l)
+		repeat(writing, func() error {
+			if code := l.write(to); code != 204 {
 				return fmt.Errorf("write: %d", code)
 			}
-			if err := h.check(from); err != nil {
+			if err := l.check(from); err != nil {
 				return fmt.Errorf("query: %w", err)
 			}
 			time.Sleep(20 * time.Millisecond)
 			return nil
 		})
 	}
-	again("query of the past", func() error {
-		a := past.get("/api/v1/query", url.Values{"query": {fmt.Sprintf("sum(count_over_time(history[%ds]))", int((steps * step).Seconds()))}, "time": {fmt.Sprint(begin.Add((steps - 1) * step).Unix())}})
-		if a.Status != "success" || len(a.Warnings) > 0 || !strings.Contains(string(a.Data), fmt.Sprintf(`"%d"`, steps*series)) {
+	repeat("historical query", func() error {
+		a := past.countHistory(start, step, steps)
+		want := fmt.Sprintf(`"%d"`, steps*series)
+		if a.Status != "success" || len(a.Warnings) > 0 || !strings.Contains(string(a.Data), want) {
 			return fmt.Errorf("%s %s %v %s", a.Status, a.Error, a.Warnings, a.Data)
 		}
 		return nil
 	})
 	for i, name := range names {
-		n, before := c.nodes[name], written()
+		n, before := c.nodes[name], rounds()
 		n.signal(syscall.SIGTERM)
 		<-n.done
-		require.Equal(t, 0, n.cmd.ProcessState.ExitCode(), "%s: %s", name, n.log)
+		n.requireSuccess()
 		c.start(name, roles[i]).waitReady()
-		c.settled(3) // which takes no time, unless the machine stood still: see TestClusterReadyMeansThatTheNextMayStop
-		waitFor(t, "writes and queries go on", func() bool { return written() >= before+5 })
+		c.waitSettled(3) // Returns immediately unless the machine stalled. See TestClusterReadinessGatesNextRestart.
+		waitFor(t, "more writes and queries complete", func() bool { return rounds() >= before+5 })
 	}
 	close(stop)
 	wg.Wait()
 	t.Log(done)
 	require.Empty(t, failed)
-	for _, h := range ledgers {
-		require.NotEmpty(t, h.acked)
+	for _, l := range ledgers {
+		require.NotEmpty(t, l.acked)
 		for _, name := range queriers {
-			require.NoError(t, h.check(c.nodes[name]))
+			require.NoError(t, l.check(c.nodes[name]))
 		}
 	}
 }

@@ -29,7 +29,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// authority is a CA of a test.
+// authority is a certificate authority for tests.
 type authority struct {
 	t    *testing.T
 	cert *x509.Certificate
@@ -41,7 +41,8 @@ func newAuthority(t *testing.T, name string) *authority {
 	a := &authority{t: t, file: filepath.Join(t.TempDir(), name+".pem")}
 	a.key = a.newKey()
 	template := &x509.Certificate{
-		SerialNumber: a.serial(), Subject: pkix.Name{CommonName: name}, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
+		SerialNumber: a.serial(), Subject: pkix.Name{CommonName: name},
+		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
 		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
 	}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, &a.key.PublicKey, a.key)
@@ -52,23 +53,27 @@ func newAuthority(t *testing.T, name string) *authority {
 	return a
 }
 
-// pair is the files of a certificate and its key.
-type pair struct{ cert, key string }
+// keyPair holds the paths of a certificate and its private key.
+type keyPair struct{ cert, key string }
 
-func (a *authority) member() pair {
+func (a *authority) newKeyPair() keyPair {
 	dir := a.t.TempDir()
-	p := pair{filepath.Join(dir, "tls.crt"), filepath.Join(dir, "tls.key")}
+	p := keyPair{filepath.Join(dir, "tls.crt"), filepath.Join(dir, "tls.key")}
 	a.issue(p)
 	return p
 }
 
-// issue writes a new certificate for 127.0.0.1, with a new key, to the files of p.
-func (a *authority) issue(p pair) {
+// issue writes a new key and a certificate for 127.0.0.1 to the files of p.
+func (a *authority) issue(p keyPair) {
 	key := a.newKey()
 	der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{
-		SerialNumber: a.serial(), Subject: pkix.Name{CommonName: "member"}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
-		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
-		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
+		SerialNumber: a.serial(),
+		Subject:      pkix.Name{CommonName: "member"},
+		IPAddresses:  []net.IP{net.IPv4(127, 0, 0, 1)},
+		NotBefore:    time.Now().Add(-time.Hour),
+		NotAfter:     time.Now().Add(time.Hour),
+		KeyUsage:     x509.KeyUsageDigitalSignature,
+		ExtKeyUsage:  []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
 	}, a.cert, &key.PublicKey, a.key)
 	require.NoError(a.t, err)
 	private, err := x509.MarshalPKCS8PrivateKey(key)
@@ -93,7 +98,7 @@ func (a *authority) write(file, kind string, der []byte) {
 	require.NoError(a.t, os.WriteFile(file, pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}), 0o600))
 }
 
-// client speaks HTTPS with those whose certificates the CA signed.
+// client returns an HTTPS client that trusts the authority.
 func (a *authority) client() *http.Client {
 	pool := x509.NewCertPool()
 	pool.AddCert(a.cert)
@@ -102,7 +107,7 @@ func (a *authority) client() *http.Client {
 	return &http.Client{Transport: transport, Timeout: time.Minute}
 }
 
-// newGossipKey returns a line of a key file.
+// newGossipKey returns a random key in the format of --gossip.key-file.
 func newGossipKey(t *testing.T) string {
 	key := make([]byte, 32)
 	_, err := rand.Read(key)
@@ -110,52 +115,54 @@ func newGossipKey(t *testing.T) string {
 	return base64.StdEncoding.EncodeToString(key)
 }
 
-// secured is a cluster of one ingester with everything encrypted.
-type secured struct {
+// secureCluster is a single-ingester cluster with encrypted HTTP, gRPC and gossip.
+type secureCluster struct {
 	*cluster
-	ca   *authority
-	http *http.Client
-	keys string // file
-	web  string // file
+	ca            *authority
+	http          *http.Client
+	gossipKeyFile string
 }
 
-func newSecured(t *testing.T) *secured {
-	s := &secured{cluster: newCluster(t, "--replication-factor=1"), ca: newAuthority(t, "ours")}
+func newSecureCluster(t *testing.T) *secureCluster {
+	s := &secureCluster{cluster: newCluster(t, "--replication-factor=1"), ca: newAuthority(t, "trusted")}
 	s.http = s.ca.client()
-	s.keys = s.file("gossip.keys", "# of this test\n"+newGossipKey(t)+"\n")
-	shown := s.ca.member()
-	s.web = s.file("web.yaml", fmt.Sprintf("tls_server_config:\n  cert_file: %s\n  key_file: %s\n", shown.cert, shown.key))
-	s.args = append(s.args, "--web.config.file="+s.web)
+	s.gossipKeyFile = s.writeFile("gossip.keys", "# Test key.\n"+newGossipKey(t)+"\n")
+	p := s.ca.newKeyPair()
+	webConfig := fmt.Sprintf("tls_server_config:\n  cert_file: %s\n  key_file: %s\n", p.cert, p.key)
+	s.args = append(s.args, "--web.config.file="+s.writeFile("web.yaml", webConfig))
 	return s
 }
 
-func (s *secured) file(name, text string) string {
+func (s *secureCluster) writeFile(name, text string) string {
 	path := filepath.Join(s.dir, name)
 	require.NoError(s.t, os.WriteFile(path, []byte(text), 0o600))
 	return path
 }
 
-// member starts a process of the cluster as it should be: with a certificate of its own.
-func (s *secured) member(name, role string) (*node, pair) {
+// startMember starts a correctly configured node with its own certificate.
+func (s *secureCluster) startMember(name, role string) (*node, keyPair) {
 	s.t.Helper()
-	p := s.ca.member()
-	return s.start(name, role, s.tls(p, s.ca.file)...), p
+	p := s.ca.newKeyPair()
+	return s.start(name, role, s.tlsFlags(p, s.ca.file)...), p
 }
 
-// tls returns the flags of a member that shows p and trusts ca.
-func (s *secured) tls(p pair, ca string) []string {
-	return []string{"--grpc.tls.cert-file=" + p.cert, "--grpc.tls.key-file=" + p.key, "--grpc.tls.ca-file=" + ca, "--gossip.key-file=" + s.keys}
+// tlsFlags returns the flags for a node that presents p, trusts ca and has the gossip key.
+func (s *secureCluster) tlsFlags(p keyPair, ca string) []string {
+	return []string{
+		"--grpc.tls.cert-file=" + p.cert, "--grpc.tls.key-file=" + p.key, "--grpc.tls.ca-file=" + ca,
+		"--gossip.key-file=" + s.gossipKeyFile,
+	}
 }
 
-func (s *secured) start(name, role string, args ...string) *node {
+func (s *secureCluster) start(name, role string, args ...string) *node {
 	s.t.Helper()
 	n := s.cluster.start(name, role, args...)
 	n.url = "https://" + n.http
 	return n
 }
 
-// ask sends a request and returns status and body, 0 if there is no answer.
-func (s *secured) ask(req *http.Request, err error) (int, string) {
+// do sends a request and returns the response status and body, or 0 and the error text if the request failed.
+func (s *secureCluster) do(req *http.Request, err error) (int, string) {
 	s.t.Helper()
 	require.NoError(s.t, err)
 	resp, err := s.http.Do(req)
@@ -168,21 +175,17 @@ func (s *secured) ask(req *http.Request, err error) (int, string) {
 	return resp.StatusCode, string(text)
 }
 
-func (s *secured) ready(n *node) {
+func (s *secureCluster) waitReady(n *node) {
 	s.t.Helper()
 	waitFor(s.t, n.name+" is ready", func() bool {
-		select {
-		case <-n.done:
-			s.t.Fatalf("%s ended:\n%s", n.name, n.log)
-		default:
-		}
-		code, _ := s.ask(http.NewRequest(http.MethodGet, n.url+"/-/ready", nil))
+		n.requireRunning()
+		code, _ := s.do(http.NewRequest(http.MethodGet, n.url+"/-/ready", nil))
 		return code == http.StatusOK
 	})
 }
 
-// write sends a sample of each of four series.
-func (s *secured) write(to *node) (int, string) {
+// write sends one sample for each of four series.
+func (s *secureCluster) write(to *node) (int, string) {
 	s.t.Helper()
 	e := remotewrite.NewEncoder(remotewrite.Protocol2)
 	for i := range 4 {
@@ -193,31 +196,32 @@ func (s *secured) write(to *node) (int, string) {
 	if err == nil {
 		remotewrite.SetRequestHeaders(req.Header, remotewrite.Protocol2)
 	}
-	return s.ask(req, err)
+	return s.do(req, err)
 }
 
-func (s *secured) query(from *node) (int, string) {
+func (s *secureCluster) query(from *node) (int, string) {
 	s.t.Helper()
-	return s.ask(http.NewRequest(http.MethodGet, from.url+"/api/v1/query?"+url.Values{"query": {"count(m)"}}.Encode(), nil))
+	params := url.Values{"query": {"count(m)"}}
+	return s.do(http.NewRequest(http.MethodGet, from.url+"/api/v1/query?"+params.Encode(), nil))
 }
 
-// works writes and reads, once both know the ingester.
-func (s *secured) works(distributor, querier *node) {
+// requireWriteAndQuery checks that a write and a query succeed once both nodes have discovered the ingester.
+func (s *secureCluster) requireWriteAndQuery(distributor, querier *node) {
 	s.t.Helper()
 	code, text := 503, ""
-	waitFor(s.t, "the write is answered", func() bool { code, text = s.write(distributor); return code != 503 })
+	waitFor(s.t, "writes stop returning 503", func() bool { code, text = s.write(distributor); return code != 503 })
 	require.Equal(s.t, 204, code, text)
-	waitFor(s.t, "the query is answered", func() bool { code, text = s.query(querier); return code != 503 })
+	waitFor(s.t, "queries stop returning 503", func() bool { code, text = s.query(querier); return code != 503 })
 	require.Equal(s.t, 200, code, text)
 	require.Contains(s.t, text, `"4"]`)
 }
 
-// members returns the names that are alive for n.
-func (s *secured) members(n *node) (names []string) {
+// members returns the names of the members that n considers alive.
+func (s *secureCluster) members(n *node) (names []string) {
 	s.t.Helper()
-	code, text := s.ask(http.NewRequest(http.MethodGet, n.url+"/cluster?format=json", nil))
+	code, text := s.do(http.NewRequest(http.MethodGet, n.url+"/cluster?format=json", nil))
 	require.Equal(s.t, 200, code, text)
-	var st status
+	var st clusterStatus
 	require.NoError(s.t, json.Unmarshal([]byte(text), &st))
 	for _, m := range st.Members {
 		if m.Alive {
@@ -227,19 +231,19 @@ func (s *secured) members(n *node) (names []string) {
 	return names
 }
 
-// Everything between processes, and to them, is encrypted and works. Who cannot show a certificate of
-// the cluster's CA, or does not trust it, is told why, and loses nothing silently.
-func TestClusterSpeaksTLS(t *testing.T) {
+// The cluster works with TLS on all connections. A node without a certificate from the cluster's CA, or one that does
+// not trust the CA, must fail requests with an explanatory error instead of dropping data silently.
+func TestClusterTLS(t *testing.T) {
 	t.Parallel()
-	s := newSecured(t)
-	theirs := newAuthority(t, "theirs")
-	ingester, shown := s.member("ingester-0", "ingester")
-	distributor, _ := s.member("distributor", "distributor")
-	querier, _ := s.member("querier", "querier")
+	s := newSecureCluster(t)
+	otherCA := newAuthority(t, "untrusted")
+	ingester, ingesterKeys := s.startMember("ingester-0", "ingester")
+	distributor, _ := s.startMember("distributor", "distributor")
+	querier, _ := s.startMember("querier", "querier")
 	for _, n := range []*node{ingester, distributor, querier} {
-		s.ready(n)
+		s.waitReady(n)
 	}
-	s.works(distributor, querier)
+	s.requireWriteAndQuery(distributor, querier)
 
 	t.Log("plain HTTP")
 	resp, err := http.Get("http://" + distributor.http + "/api/v1/write")
@@ -249,32 +253,30 @@ func TestClusterSpeaksTLS(t *testing.T) {
 	require.Equal(t, 400, resp.StatusCode)
 	require.Contains(t, string(text), "HTTP request to an HTTPS server")
 
-	stranger := theirs.member()
+	gossipKey := "--gossip.key-file=" + s.gossipKeyFile
 	for name, c := range map[string]struct {
 		args []string
 		want string
 	}{
-		"foreign":   {s.tls(stranger, s.ca.file), "unknown certificate authority"},
-		"anonymous": {[]string{"--grpc.tls.ca-file=" + s.ca.file, "--gossip.key-file=" + s.keys}, "certificate required"},
-		"plain":     {[]string{"--gossip.key-file=" + s.keys}, "does it want TLS?"},
-		"wary":      {s.tls(s.ca.member(), theirs.file), "certificate signed by unknown authority"},
+		"untrusted-cert": {s.tlsFlags(otherCA.newKeyPair(), s.ca.file), "unknown certificate authority"},
+		"no-cert":        {[]string{"--grpc.tls.ca-file=" + s.ca.file, gossipKey}, "certificate required"},
+		"plaintext":      {[]string{gossipKey}, "does it want TLS?"},
+		"wrong-ca":       {s.tlsFlags(s.ca.newKeyPair(), otherCA.file), "certificate signed by unknown authority"},
 	} {
 		t.Log(name)
 		d := s.start("distributor-"+name, "distributor", c.args...)
-		s.ready(d)
-		waitFor(t, "the distributor says why the ingester does not take it", func() bool {
+		s.waitReady(d)
+		waitFor(t, "the write error names the TLS failure", func() bool {
 			code, text := s.write(d)
 			require.Equal(t, 503, code, text)
 			return strings.Contains(text, c.want) && strings.Contains(text, "ingester-0")
 		})
-		waitFor(t, "the distributor's log says so, too", func() bool {
-			log := d.log.String()
-			return strings.Contains(log, "failed to write to ingester") && strings.Contains(log, c.want)
-		})
+		d.waitLog("failed to write to ingester")
+		d.waitLog(c.want)
 		d.interrupt()
 		q := s.start("querier-"+name, "querier", c.args...)
-		s.ready(q)
-		waitFor(t, "the querier has asked the ingester", func() bool {
+		s.waitReady(q)
+		waitFor(t, "the query error names the TLS failure", func() bool {
 			code, text := s.query(q)
 			require.Equal(t, 503, code, text)
 			require.Contains(t, text, "ingester-0")
@@ -282,43 +284,44 @@ func TestClusterSpeaksTLS(t *testing.T) {
 		})
 		q.interrupt()
 	}
-	s.works(distributor, querier)
-	for _, why := range []string{"certificate signed by unknown authority", "client didn't provide a certificate", "first record does not look like a TLS handshake"} {
-		waitFor(t, "the ingester says whom it refused: "+why, func() bool { return strings.Contains(ingester.log.String(), why) })
-	}
+	s.requireWriteAndQuery(distributor, querier)
+	ingester.waitLog("certificate signed by unknown authority")
+	ingester.waitLog("client didn't provide a certificate")
+	ingester.waitLog("first record does not look like a TLS handshake")
 
-	t.Log("a certificate is renewed")
-	s.ca.issue(shown)
+	t.Log("renewing the ingester's certificate")
+	s.ca.issue(ingesterKeys)
 	distributor.interrupt()
-	again := s.start("distributor", "distributor")
-	s.ready(again)
-	s.works(again, querier)
-	waitFor(t, "the ingester has read the files again", func() bool { return strings.Contains(ingester.log.String(), "TLS files were read again") })
+	distributor = s.start("distributor", "distributor")
+	s.waitReady(distributor)
+	s.requireWriteAndQuery(distributor, querier)
+	ingester.waitLog("TLS files were read again")
 }
 
-// Who has not the key of the cluster's gossip does not join, and says so. A key is changed member
-// by member, while all of them know each other.
-func TestClusterGossipIsEncrypted(t *testing.T) {
+// A node without the gossip key cannot join, and logs an error. The key can be rotated with rolling restarts.
+func TestClusterGossipEncryption(t *testing.T) {
 	t.Parallel()
-	s := newSecured(t)
-	ingester, _ := s.member("ingester-0", "ingester")
-	distributor, _ := s.member("distributor", "distributor")
-	querier, _ := s.member("querier", "querier")
-	all := []*node{ingester, distributor, querier}
-	for _, n := range all {
-		s.ready(n)
+	s := newSecureCluster(t)
+	ingester, _ := s.startMember("ingester-0", "ingester")
+	distributor, _ := s.startMember("distributor", "distributor")
+	querier, _ := s.startMember("querier", "querier")
+	nodes := []*node{ingester, distributor, querier}
+	for _, n := range nodes {
+		s.waitReady(n)
 	}
-	s.works(distributor, querier)
+	s.requireWriteAndQuery(distributor, querier)
 
-	p := s.ca.member()
-	open := []string{"--grpc.tls.cert-file=" + p.cert, "--grpc.tls.key-file=" + p.key, "--grpc.tls.ca-file=" + s.ca.file}
+	p := s.ca.newKeyPair()
+	noKey := []string{
+		"--grpc.tls.cert-file=" + p.cert, "--grpc.tls.key-file=" + p.key, "--grpc.tls.ca-file=" + s.ca.file,
+	}
 	for name, args := range map[string][]string{
-		"keyless": open,
-		"other":   append(open, "--gossip.key-file="+s.file("other.keys", newGossipKey(t))),
+		"no-key":    noKey,
+		"wrong-key": append(noKey, "--gossip.key-file="+s.writeFile("other.keys", newGossipKey(t))),
 	} {
 		t.Log(name)
 		n := s.start("distributor-"+name, "distributor", args...)
-		waitFor(t, name+" says that it cannot join", func() bool { return strings.Contains(n.log.String(), "cannot join") })
+		n.waitLog("cannot join")
 		code, text := s.write(n)
 		require.Equal(t, 503, code, text)
 		require.Equal(t, []string{n.name}, s.members(n))
@@ -326,28 +329,28 @@ func TestClusterGossipIsEncrypted(t *testing.T) {
 		n.kill()
 	}
 
-	t.Log("a new key")
-	former, next := strings.TrimSpace(readFile(t, s.keys)), newGossipKey(t)
+	t.Log("rotating the key")
+	oldKey, newKey := strings.TrimSpace(readFile(t, s.gossipKeyFile)), newGossipKey(t)
 	for step, text := range []string{
-		former + "\n" + next + "\n", // all learn it
-		next + "\n" + former + "\n", // all use it
-		next + "\n",                 // the former one goes
+		oldKey + "\n" + newKey + "\n", // Accept the new key.
+		newKey + "\n" + oldKey + "\n", // Encrypt with the new key.
+		newKey + "\n",                 // Remove the old key.
 	} {
-		s.file("gossip.keys", text)
-		for i, n := range all {
+		s.writeFile("gossip.keys", text)
+		for i, n := range nodes {
 			n.interrupt()
-			all[i] = s.start(n.name, n.role)
-			s.ready(all[i])
+			nodes[i] = s.start(n.name, n.role)
+			s.waitReady(nodes[i])
 		}
-		waitFor(t, fmt.Sprintf("all know each other after step %d", step), func() bool {
-			for _, n := range all {
-				if len(s.members(n)) != len(all) {
+		waitFor(t, fmt.Sprintf("all members see each other after step %d", step), func() bool {
+			for _, n := range nodes {
+				if len(s.members(n)) != len(nodes) {
 					return false
 				}
 			}
 			return true
 		})
-		s.works(all[1], all[2])
+		s.requireWriteAndQuery(nodes[1], nodes[2])
 	}
 }
 

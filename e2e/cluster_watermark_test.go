@@ -16,17 +16,17 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// floors waits until the registry says of all three ingesters that what they have of a time, and of before it, is in the bucket.
-func (c *cluster) floors(upTo time.Time) {
+// waitWatermarks waits until the upload watermarks of all three ingesters in the registry are later than upTo.
+func (c *cluster) waitWatermarks(upTo time.Time) {
 	c.t.Helper()
-	document, err := os.ReadFile(c.bucket)
+	config, err := os.ReadFile(c.bucketConfig)
 	require.NoError(c.t, err)
-	bkt, err := bucket.Open(c.t.Context(), document)
+	bkt, err := bucket.Open(c.t.Context(), config)
 	require.NoError(c.t, err)
 	defer bkt.Close()
 	for i := range 3 {
 		name := fmt.Sprintf("ingester-%d", i)
-		waitFor(c.t, name+" has promised a floor", func() bool {
+		waitFor(c.t, name+" has advanced its watermark", func() bool {
 			e, err := registry.Read(c.t.Context(), bkt, name)
 			require.NoError(c.t, err)
 			return e != nil && e.InBucketBefore() > upTo.UnixMilli()
@@ -34,20 +34,21 @@ func (c *cluster) floors(upTo time.Time) {
 	}
 }
 
-// What is long past is answered though two of three ingesters are gone, as the bucket has it, also by a querier that never knew them. What the bucket may
-// not have is an error, however old it is.
-func TestClusterAnswersForLongAgoWithoutIngesters(t *testing.T) {
+// Queries below the upload watermarks succeed with two of three ingesters down, even on a querier that has never seen
+// them. Queries for data that may not be in the bucket fail, however old the data is.
+func TestClusterQueriesBelowWatermarkWithoutQuorum(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, "--ingester.idle-timeout=1s")
-	distributor, querier := c.usual()
+	distributor, querier := c.startDefault()
 	old, recent := newLedger(t, 40), newLedger(t, 40)
-	old.begin = old.begin.Add(-30 * time.Hour)
-	for _, h := range []*ledger{old, recent} {
+	old.start = old.start.Add(-30 * time.Hour)
+	for _, l := range []*ledger{old, recent} {
 		for range 3 {
-			waitFor(t, "a write is taken", func() bool { return h.write(distributor) == 204 }) // not while a head is cut
+			// Writes may fail while the head is being compacted.
+			waitFor(t, "the write succeeds", func() bool { return l.write(distributor) == 204 })
 		}
 	}
-	c.floors(old.at(old.next + 2))
+	c.waitWatermarks(old.at(old.next + 2))
 	require.NoError(t, old.check(querier))
 	require.NoError(t, recent.check(querier))
 
@@ -58,34 +59,37 @@ func TestClusterAnswersForLongAgoWithoutIngesters(t *testing.T) {
 	one.kill()
 	two.kill()
 	for _, q := range []*node{querier, c.start("querier-2", "querier")} {
-		waitFor(t, q.name+" knows the registry", func() bool { s, err := q.status(); return err == nil && s.NotReady == "" })
-		waitFor(t, q.name+" answers for what is long past", func() bool { return old.check(q) == nil })
-		waitFor(t, q.name+" says who is missing for the rest", func() bool { err := recent.check(q); return err != nil && namesBoth(err.Error()) })
+		q.waitStatus("has read the registry", func(s clusterStatus) bool { return s.NotReady == "" })
+		waitFor(t, q.name+" serves the old range", func() bool { return old.check(q) == nil })
+		waitFor(t, q.name+" names both ingesters for the recent range", func() bool {
+			err := recent.check(q)
+			return err != nil && namesBoth(err.Error())
+		})
 		require.NoError(t, old.check(q))
 	}
 
-	t.Log("something as old comes to a new tenant, and only to the two")
-	c.args = nil // it stays in their heads
+	t.Log("writing an equally old sample for a new tenant to only two ingesters")
+	c.args = nil // Without the idle timeout, the sample stays in the head.
 	c.start(one.name, one.role)
 	c.start(two.name, two.role)
-	c.settled(3)
+	c.waitSettled(3)
 	c.nodes["ingester-0"].kill()
 	encoder := remotewrite.NewEncoder(remotewrite.Protocol2)
 	encoder.Series(series.FromStrings("__name__", "late"))
-	encoder.Sample(0, old.begin.UnixMilli(), 1)
-	waitFor(t, "it is taken", func() bool {
-		code, _ := distributor.as("new").post(remotewrite.Protocol2, encoder.Snappy())
+	encoder.Sample(0, old.start.UnixMilli(), 1)
+	waitFor(t, "the write succeeds", func() bool {
+		code, _ := distributor.withTenant("new").post(remotewrite.Protocol2, encoder.Snappy())
 		return code == 204
 	})
 	c.start("ingester-0", "ingester")
-	c.settled(3)
-	at := url.Values{"query": {"late"}, "time": {fmt.Sprint(old.begin.Unix())}}
-	a := querier.as("new").get("/api/v1/query", at)
+	c.waitSettled(3)
+	at := url.Values{"query": {"late"}, "time": {fmt.Sprint(old.start.Unix())}}
+	a := querier.withTenant("new").get("/api/v1/query", at)
 	require.Equal(t, "success", a.Status, a.Error)
 	require.Contains(t, string(a.Data), `"late"`)
 	one.kill()
 	two.kill()
-	a = querier.as("new").get("/api/v1/query", at)
-	require.Equal(t, "error", a.Status, "nobody else has it")
+	a = querier.withTenant("new").get("/api/v1/query", at)
+	require.Equal(t, "error", a.Status, "no available ingester has the sample")
 	require.True(t, namesBoth(a.Error), a.Error)
 }

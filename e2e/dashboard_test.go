@@ -14,45 +14,46 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// mayBeEmpty are panels that list trouble which a few hours of a small fleet need not
-// have, each with the series that must be there for it to be seen.
+// mayBeEmpty lists the panels for faults that need not occur in a short simulation of a small fleet. It maps each title
+// to a query for the series that the panel depends on.
 var mayBeEmpty = map[string]string{
 	"Thermal throttling over the range": "DCGM_FI_DEV_THERMAL_VIOLATION",
 	"Nodes with missing GPUs":           "DCGM_FI_DEV_GPU_TEMP",
 	"NVLink replays over the range":     "DCGM_FI_DEV_NVLINK_REPLAY_ERROR_COUNT_TOTAL",
-	"PCIe links below their width":      "DCGM_FI_DEV_PCIE_LINK_WIDTH and on (cluster, node, UUID) DCGM_FI_DEV_PCIE_MAX_LINK_WIDTH",
-	"Leaks":                             "coolant_leak_detected",
+	"Degraded PCIe links": "DCGM_FI_DEV_PCIE_LINK_WIDTH and on (cluster, node, UUID) " +
+		"DCGM_FI_DEV_PCIE_MAX_LINK_WIDTH",
+	"Leaks": "coolant_leak_detected",
 }
 
-// greatest returns the greatest value of an instant or range answer.
-func greatest(t *testing.T, data json.RawMessage) float64 {
+// maxValue returns the largest value in the result of an instant or range query, or 0 if there is no positive value.
+func maxValue(t *testing.T, data json.RawMessage) float64 {
 	t.Helper()
-	var answer struct {
+	var resp struct {
 		Result []struct {
 			Value  model.SamplePair
 			Values []model.SamplePair
 		}
 	}
-	mustUnmarshal(t, data, &answer)
-	most := 0.0
-	for _, r := range answer.Result {
+	mustUnmarshal(t, data, &resp)
+	largest := 0.0
+	for _, r := range resp.Result {
 		for _, p := range append(r.Values, r.Value) {
-			most = max(most, float64(p.Value))
+			largest = max(largest, float64(p.Value))
 		}
 	}
-	return most
+	return largest
 }
 
-// TestDashboard asks every query of the fleet dashboard of a store with two hours of a
-// simulated fleet in which much fails: none is an error, and each panel has something to
-// show, or for those listed above, would have.
+// TestDashboard runs every query of the fleet dashboard against two hours of a simulated fleet with frequent failures.
+// No query may fail, and every panel except those in mayBeEmpty must show data.
 func TestDashboard(t *testing.T) {
 	t.Parallel()
 	varve := startVarve(t, t.TempDir())
-	end := time.Date(2026, 11, 2, 12, 0, 0, 0, time.UTC) // any age will do for an empty store; this one is always the same
-	load := exec.Command(filepath.Join(bin, "fleetgen"), "load", "--url="+varve.url+"/api/v1/write", "--nodes=24", "--gpus-per-node=8",
-		"--profile=h100-147", "--interval=1m", "--failures=300", "--churn=20", "--mig=0.2", "--exp", "--garbage=1e-3",
-		"--from="+end.Add(-2*time.Hour).UTC().Format(time.RFC3339), "--to="+end.UTC().Format(time.RFC3339))
+	end := time.Date(2026, 11, 2, 12, 0, 0, 0, time.UTC) // Fixed for determinism. An empty store accepts any age.
+	load := exec.Command(filepath.Join(binDir, "fleetgen"), "load", "--url="+varve.url+"/api/v1/write",
+		"--nodes=24", "--gpus-per-node=8", "--profile=h100-147", "--interval=1m",
+		"--failures=300", "--churn=20", "--mig=0.2", "--exp", "--garbage=1e-3",
+		"--from="+end.Add(-2*time.Hour).Format(time.RFC3339), "--to="+end.Format(time.RFC3339))
 	out, err := load.CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	require.Contains(t, string(out), "0 rejected")
@@ -71,19 +72,19 @@ func TestDashboard(t *testing.T) {
 	require.NoError(t, json.Unmarshal(content, &dashboard))
 	variables := strings.NewReplacer("$__rate_interval", "4m", "$__range", "2h", "$__interval", "1m",
 		"$cluster", ".*", "$rack", ".*", "$node", ".*", "$modelName", ".*", "$namespace", ".*")
-	asked := 0
+	queries := 0
 	for _, panel := range dashboard.Panels {
-		shown := len(panel.Targets) == 0 // a row has none
+		shown := len(panel.Targets) == 0 // Rows have no queries.
 		for _, target := range panel.Targets {
-			asked++
+			queries++
 			params := url.Values{"query": {variables.Replace(target.Expr)}}
 			path := "/api/v1/query"
 			if target.Instant {
-				params.Set("time", unix(end))
+				params.Set("time", formatTime(end))
 			} else {
 				path = "/api/v1/query_range"
-				params.Set("start", unix(end.Add(-2*time.Hour)))
-				params.Set("end", unix(end))
+				params.Set("start", formatTime(end.Add(-2*time.Hour)))
+				params.Set("end", formatTime(end))
 				params.Set("step", "300")
 			}
 			a := varve.get(path, params)
@@ -92,17 +93,18 @@ func TestDashboard(t *testing.T) {
 			if _, n := canonical(t, a.Data, false); n > 0 {
 				shown = true
 			}
-			if strings.Contains(strings.ToLower(panel.Title), "utilisation") && !strings.Contains(target.Expr, "count(") {
-				require.LessOrEqual(t, greatest(t, a.Data), 100.0, "panel %q believes the driver's garbage", panel.Title)
+			isUtilization := strings.Contains(strings.ToLower(panel.Title), "utilization")
+			if isUtilization && !strings.Contains(target.Expr, "count(") {
+				require.LessOrEqual(t, maxValue(t, a.Data), 100.0, "panel %q shows out-of-range values", panel.Title)
 			}
 		}
 		switch base := mayBeEmpty[panel.Title]; {
 		case shown:
 		case base != "":
-			require.NotEmpty(t, varve.instant(base, end), "panel %q could never show anything", panel.Title)
+			require.NotEmpty(t, varve.instant(base, end), "the series for panel %q do not exist", panel.Title)
 		default:
-			t.Errorf("panel %q shows nothing: %s", panel.Title, variables.Replace(panel.Targets[0].Expr))
+			t.Errorf("panel %q is empty: %s", panel.Title, variables.Replace(panel.Targets[0].Expr))
 		}
 	}
-	require.Greater(t, asked, 50)
+	require.Greater(t, queries, 50)
 }

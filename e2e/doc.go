@@ -1,3 +1,11 @@
-// Package e2e tests Varve as its users meet it: real binaries, HTTP on loopback, real
-// senders, hard stops. It holds no code but tests.
+// Package e2e contains Varve's end-to-end tests. They build and run the real binaries, drive them over the network with
+// real clients, and inject crashes and other faults.
+//
+// These environment variables control the tests:
+//
+//   - VARVE_SOAK enables the long version of tests that have one.
+//   - VARVE_RACE builds the binaries with the race detector.
+//   - VARVE_SEED repeats a randomized run.
+//   - VARVE_FAULTS sets the number of faults in TestClusterFaults, and VARVE_FAULT filters them by name.
+//   - VARVE_TOOLS_REQUIRED fails tests that would otherwise be skipped because a program from "make tools" is missing.
 package e2e

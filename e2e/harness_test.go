@@ -3,7 +3,6 @@ package e2e
 import (
 	"bufio"
 	"bytes"
-	"context"
 	"encoding/json"
 	"flag"
 	"fmt"
@@ -28,8 +27,8 @@ import (
 	"github.com/varvedb/varve/pkg/remotewrite"
 )
 
-// bin is the folder with the binaries under test.
-var bin string
+// binDir is the directory that contains the binaries under test.
+var binDir string
 
 func TestMain(m *testing.M) {
 	os.Exit(func() int {
@@ -38,9 +37,9 @@ func TestMain(m *testing.M) {
 			panic(err)
 		}
 		defer os.RemoveAll(dir)
-		bin = dir
+		binDir = dir
 		args := []string{"build", "-o", dir}
-		if os.Getenv("VARVE_RACE") != "" { // make race
+		if os.Getenv("VARVE_RACE") != "" {
 			args = append(args, "-race")
 		}
 		build := exec.Command("go", append(args, "../cmd/...")...)
@@ -49,28 +48,27 @@ func TestMain(m *testing.M) {
 			fmt.Fprintln(os.Stderr, "build the binaries under test:", err)
 			return 1
 		}
-		if err := waitTogether(); err != nil {
+		if err := setDefaultParallelism(); err != nil {
 			panic(err)
 		}
 		return m.Run()
 	}())
 }
 
-// waitTogether lets five of the tests that are parallel run at one time, however few CPUs there are: most wait most of the time. Not parallel are
-// tests that measure memory, or that say how soon something happens. Who says -parallel has that.
-func waitTogether() error {
+// setDefaultParallelism defaults -parallel to 5 regardless of the number of CPUs, because most tests spend their time
+// waiting. Tests that measure memory or timing do not call t.Parallel.
+func setDefaultParallelism() error {
 	flag.Parse()
-	given := false
-	flag.Visit(func(f *flag.Flag) { given = given || f.Name == "test.parallel" })
-	if given {
+	explicit := false
+	flag.Visit(func(f *flag.Flag) { explicit = explicit || f.Name == "test.parallel" })
+	if explicit {
 		return nil
 	}
 	return flag.Set("test.parallel", "5")
 }
 
-// noticeSources lets go test's cache know of the sources of the binaries under test: it
-// would repeat the last result whatever became of them.
-var noticeSources = sync.OnceValue(func() error {
+// statSources stats every Go source file so that go test invalidates cached results when the binaries' sources change.
+var statSources = sync.OnceValue(func() error {
 	return filepath.WalkDir("..", func(path string, e fs.DirEntry, err error) error {
 		switch {
 		case err != nil:
@@ -84,11 +82,12 @@ var noticeSources = sync.OnceValue(func() error {
 	})
 })
 
-// soak tells whether the long form of tests is wanted (make soak).
+// soak reports whether tests should run their long version (make soak).
 func soak() bool { return os.Getenv("VARVE_SOAK") != "" }
 
-// tool finds a program that scripts/tools.sh fetches. Where CI runs it must be there.
-func tool(t *testing.T, name string) string {
+// toolPath returns the path of a program installed by scripts/tools.sh. If the program is missing, it skips the test,
+// or fails it if VARVE_TOOLS_REQUIRED is set.
+func toolPath(t *testing.T, name string) string {
 	t.Helper()
 	path, err := filepath.Abs(filepath.Join("..", ".tools", name))
 	require.NoError(t, err)
@@ -96,21 +95,20 @@ func tool(t *testing.T, name string) string {
 		if os.Getenv("VARVE_TOOLS_REQUIRED") != "" {
 			t.Fatalf("%s is missing: run make tools", path)
 		}
-		t.Skipf("%s is missing: run make tools to have this test", path)
+		t.Skipf("%s is missing: run make tools to enable this test", path)
 	}
 	return path
 }
 
-// given are the ports that freeAddress returned before.
-var given sync.Map
+// usedAddresses holds the addresses that freeAddress has returned.
+var usedAddresses sync.Map
 
-// freeAddress returns a loopback address that nobody listens on, never one twice: who got it
-// first may start a process there any moment.
+// freeAddress returns a loopback address that is free for TCP and UDP. It never returns an address twice, because an
+// earlier caller may not have started listening yet.
 func freeAddress(t *testing.T) string {
 	t.Helper()
 	for range 1000 {
-		// Below the ports that the kernel gives to outgoing connections: one of those could have it
-		// when a process is started again.
+		// Stay below the ephemeral port range, so that an outgoing connection cannot take the port during a restart.
 		address := fmt.Sprintf("127.0.0.1:%d", 10000+rand.IntN(22000))
 		l, err := net.Listen("tcp", address)
 		if err != nil {
@@ -122,7 +120,7 @@ func freeAddress(t *testing.T) string {
 			continue
 		}
 		p.Close()
-		if _, twice := given.LoadOrStore(address, true); twice {
+		if _, used := usedAddresses.LoadOrStore(address, true); used {
 			continue
 		}
 		return address
@@ -131,22 +129,22 @@ func freeAddress(t *testing.T) string {
 	return ""
 }
 
-// process is a program that the test started.
+// process is a child process of a test.
 type process struct {
 	t    *testing.T
 	name string
 	cmd  *exec.Cmd
-	log  *tail
-	done chan struct{} // closed when it has ended
+	log  *logTail
+	done chan struct{} // Closed when the process exits.
 }
 
-// tail keeps the last part of a log, for the failure message.
-type tail struct {
+// logTail keeps the most recent output of a process for failure messages.
+type logTail struct {
 	mu  sync.Mutex
 	buf bytes.Buffer
 }
 
-func (l *tail) Write(p []byte) (int, error) {
+func (l *logTail) Write(p []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.buf.Len() > 1<<20 {
@@ -155,18 +153,25 @@ func (l *tail) Write(p []byte) (int, error) {
 	return l.buf.Write(p)
 }
 
-func (l *tail) String() string {
+func (l *logTail) String() string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.buf.String()
 }
 
-func start(t *testing.T, name string, args ...string) *process {
+// startProcess starts a program and kills it when the test ends.
+func startProcess(t *testing.T, name string, args ...string) *process {
 	t.Helper()
-	require.NoError(t, noticeSources())
-	p := &process{t: t, name: filepath.Base(name), cmd: exec.Command(name, args...), log: &tail{}, done: make(chan struct{})}
+	require.NoError(t, statSources())
+	p := &process{
+		t:    t,
+		name: filepath.Base(name),
+		cmd:  exec.Command(name, args...),
+		log:  &logTail{},
+		done: make(chan struct{}),
+	}
 	p.cmd.Stdout, p.cmd.Stderr = p.log, p.log
-	p.cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL} // nothing outlives the test
+	p.cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL} // Do not outlive a crashed test binary.
 	require.NoError(t, p.cmd.Start())
 	go func() { _ = p.cmd.Wait(); close(p.done) }()
 	t.Cleanup(func() {
@@ -177,7 +182,7 @@ func start(t *testing.T, name string, args ...string) *process {
 		}
 		if t.Failed() {
 			log := p.log.String()
-			t.Logf("end of the log of %s:\n%s", p.name, log[max(0, len(log)-2500):])
+			t.Logf("log tail of %s:\n%s", p.name, log[max(0, len(log)-2500):])
 		}
 	})
 	return p
@@ -185,8 +190,8 @@ func start(t *testing.T, name string, args ...string) *process {
 
 func (p *process) signal(s os.Signal) { _ = p.cmd.Process.Signal(s) }
 
-// ended tells whether the process has.
-func (p *process) ended() bool {
+// exited reports whether the process has exited.
+func (p *process) exited() bool {
 	select {
 	case <-p.done:
 		return true
@@ -195,52 +200,78 @@ func (p *process) ended() bool {
 	}
 }
 
-// kill is kill -9.
+// exitsWithin waits up to timeout and reports whether the process has exited.
+func (p *process) exitsWithin(timeout time.Duration) bool {
+	select {
+	case <-p.done:
+		return true
+	case <-time.After(timeout):
+		return false
+	}
+}
+
+// requireRunning fails the test if the process has exited.
+func (p *process) requireRunning() {
+	p.t.Helper()
+	if p.exited() {
+		p.t.Fatalf("%s exited unexpectedly:\n%s", p.name, p.log)
+	}
+}
+
+// requireSuccess checks that the process, which must have exited, did so with status 0.
+func (p *process) requireSuccess() {
+	p.t.Helper()
+	require.Equal(p.t, 0, p.cmd.ProcessState.ExitCode(), "%s: %s", p.name, p.log)
+}
+
+// waitLog waits until the process's output contains text.
+func (p *process) waitLog(text string) {
+	p.t.Helper()
+	waitFor(p.t, fmt.Sprintf("%s logs %q", p.name, text), func() bool { return strings.Contains(p.log.String(), text) })
+}
+
+// kill sends SIGKILL and waits for the process to exit.
 func (p *process) kill() {
 	p.signal(syscall.SIGKILL)
 	<-p.done
 }
 
-// interrupt is Ctrl-C, and waits for a clean end.
+// interrupt sends SIGINT and waits for a successful exit.
 func (p *process) interrupt() {
 	p.t.Helper()
 	p.signal(os.Interrupt)
-	waitFor(p.t, p.name+" stops", p.ended)
-	require.Equal(p.t, 0, p.cmd.ProcessState.ExitCode(), "%s: %s", p.name, p.log)
+	waitFor(p.t, p.name+" exits", p.exited)
+	p.requireSuccess()
 }
 
-// waitFor polls f until it is true.
-func waitFor(t *testing.T, what string, f func() bool) {
+// waitFor polls f until it returns true, and fails the test with the given condition if that takes too long.
+func waitFor(t *testing.T, condition string, f func() bool) {
 	t.Helper()
 	deadline := time.Now().Add(4 * time.Minute)
 	for !f() {
 		if time.Now().After(deadline) {
-			t.Fatalf("waited in vain: %s", what)
+			t.Fatalf("timed out waiting until %s", condition)
 		}
 		time.Sleep(20 * time.Millisecond)
 	}
 }
 
-// server is something that speaks Prometheus' HTTP API.
+// server is a process that serves the Prometheus HTTP API.
 type server struct {
 	*process
 	url    string
 	tenant string
 }
 
-// as returns the server as another tenant sees it.
-func (s *server) as(tenant string) *server {
+// withTenant returns a copy of s that sends requests as the given tenant.
+func (s *server) withTenant(tenant string) *server {
 	return &server{process: s.process, url: s.url, tenant: tenant}
 }
 
 func (s *server) waitReady() {
 	s.t.Helper()
 	waitFor(s.t, s.name+" is ready", func() bool {
-		select {
-		case <-s.done:
-			s.t.Fatalf("%s ended while starting:\n%s", s.name, s.log)
-		default:
-		}
+		s.requireRunning()
 		resp, err := http.Get(s.url + "/-/ready")
 		if err != nil {
 			return false
@@ -250,7 +281,7 @@ func (s *server) waitReady() {
 	})
 }
 
-// startVarve starts the binary on dir and waits until it is ready.
+// startVarve starts Varve with the data directory dir and waits until it is ready.
 func startVarve(t *testing.T, dir string, args ...string) *server {
 	t.Helper()
 	return startVarveAt(t, freeAddress(t), dir, args...)
@@ -259,13 +290,14 @@ func startVarve(t *testing.T, dir string, args ...string) *server {
 func startVarveAt(t *testing.T, addr, dir string, args ...string) *server {
 	t.Helper()
 	s := &server{url: "http://" + addr}
-	s.process = start(t, filepath.Join(bin, "varve"), append([]string{"--web.listen-address=" + addr, "--storage.path=" + dir}, args...)...)
+	args = append([]string{"--web.listen-address=" + addr, "--storage.path=" + dir}, args...)
+	s.process = startProcess(t, filepath.Join(binDir, "varve"), args...)
 	s.waitReady()
 	return s
 }
 
-// answer is the envelope of Prometheus' HTTP API.
-type answer struct {
+// apiResponse is the response envelope of the Prometheus HTTP API.
+type apiResponse struct {
 	Status    string          `json:"status"`
 	Data      json.RawMessage `json:"data"`
 	ErrorType string          `json:"errorType"`
@@ -276,8 +308,16 @@ type answer struct {
 	header    http.Header
 }
 
-// get asks the API; the caller checks what came.
-func (s *server) get(path string, params url.Values) answer {
+// result decodes the series of a vector or matrix response.
+func (a apiResponse) result(t *testing.T) []resultSeries {
+	t.Helper()
+	var data struct{ Result []resultSeries }
+	mustUnmarshal(t, a.Data, &data)
+	return data.Result
+}
+
+// get sends an API request and decodes the response without checking its status.
+func (s *server) get(path string, params url.Values) apiResponse {
 	s.t.Helper()
 	req, err := http.NewRequest(http.MethodGet, s.url+path+"?"+params.Encode(), nil)
 	require.NoError(s.t, err)
@@ -289,34 +329,37 @@ func (s *server) get(path string, params url.Values) answer {
 	defer resp.Body.Close()
 	body, err := io.ReadAll(resp.Body)
 	require.NoError(s.t, err)
-	a := answer{code: resp.StatusCode, header: resp.Header}
-	require.NoError(s.t, json.Unmarshal(body, &a), "%s answered %d: %.300s", path, resp.StatusCode, body)
+	a := apiResponse{code: resp.StatusCode, header: resp.Header}
+	require.NoError(s.t, json.Unmarshal(body, &a), "%s returned %d: %.300s", path, resp.StatusCode, body)
 	return a
 }
 
-// instant evaluates a query at a moment and returns the decoded result.
-func (s *server) instant(query string, at time.Time) []point {
+// query runs an instant query without checking the response status.
+func (s *server) query(query string, at time.Time) apiResponse {
 	s.t.Helper()
-	a := s.get("/api/v1/query", url.Values{"query": {query}, "time": {fmt.Sprintf("%.3f", float64(at.UnixMilli())/1000)}})
-	require.Equal(s.t, "success", a.Status, "%s: %s", query, a.Error)
-	var data struct {
-		Result []point `json:"result"`
-	}
-	require.NoError(s.t, json.Unmarshal(a.Data, &data))
-	return data.Result
+	return s.get("/api/v1/query", url.Values{"query": {query}, "time": {formatTime(at)}})
 }
 
-// point is one series of an instant vector or of a matrix.
-type point struct {
+// instant runs an instant query that must succeed and returns its result.
+func (s *server) instant(query string, at time.Time) []resultSeries {
+	s.t.Helper()
+	a := s.query(query, at)
+	require.Equal(s.t, "success", a.Status, "%s: %s", query, a.Error)
+	return a.result(s.t)
+}
+
+// resultSeries is one series of an instant vector or a matrix.
+type resultSeries struct {
 	Metric     map[string]string    `json:"metric"`
 	Value      [2]json.RawMessage   `json:"value"`
 	Values     [][2]json.RawMessage `json:"values"`
 	Histograms []json.RawMessage    `json:"histograms"`
 }
 
-// post sends a remote write body.
+// post sends a remote write request and returns the response status and body, or 0 and the error text if the request
+// failed.
 func (s *server) post(p remotewrite.Protocol, body []byte) (int, string) {
-	req, err := http.NewRequestWithContext(context.Background(), http.MethodPost, s.url+"/api/v1/write", bytes.NewReader(body))
+	req, err := http.NewRequest(http.MethodPost, s.url+"/api/v1/write", bytes.NewReader(body))
 	if err != nil {
 		return 0, err.Error()
 	}
@@ -333,10 +376,11 @@ func (s *server) post(p remotewrite.Protocol, body []byte) (int, string) {
 	return resp.StatusCode, strings.TrimSpace(string(text))
 }
 
-// takes sends a remote write body until it is taken, as senders do: where the machine is slow it may be answered 503 before.
-func (s *server) takes(p remotewrite.Protocol, body []byte) {
+// writeWithRetry sends a remote write request that must succeed. Like a real sender, it retries on 503, which a slow
+// machine can cause.
+func (s *server) writeWithRetry(p remotewrite.Protocol, body []byte) {
 	s.t.Helper()
-	waitFor(s.t, "a write is taken", func() bool {
+	waitFor(s.t, "the write succeeds", func() bool {
 		code, text := s.post(p, body)
 		if code != http.StatusServiceUnavailable {
 			require.Equal(s.t, 204, code, text)
@@ -350,8 +394,9 @@ func mustUnmarshal(t *testing.T, data []byte, v any) {
 	require.NoError(t, json.Unmarshal(data, v))
 }
 
-// metric returns the sum of a metric of the server over its labels, 0 if it has none.
-func metric(t *testing.T, s *server, name string) float64 {
+// metricValue scrapes s and returns the sum of the series that match name, or 0 if there are none. The name may include
+// labels, which must be the leading labels of the series.
+func metricValue(t *testing.T, s *server, name string) float64 {
 	t.Helper()
 	resp, err := http.Get(s.url + "/metrics")
 	require.NoError(t, err)

@@ -1,7 +1,6 @@
 package e2e
 
 import (
-	"context"
 	"encoding/json"
 	"fmt"
 	"net/url"
@@ -23,11 +22,11 @@ import (
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
-// TestImport brings the blocks of a Prometheus here, and is killed on the way. Then Varve must answer as Prometheus'
-// engine does over these blocks. Once the bucket is a folder, once an S3 server.
+// TestImport imports TSDB blocks, kills the import partway and reruns it. Varve must then return the same results as
+// the PromQL engine does over the original blocks.
 func TestImport(t *testing.T) {
 	t.Parallel()
-	t.Run("a folder", func(t *testing.T) {
+	t.Run("filesystem", func(t *testing.T) {
 		dir := t.TempDir()
 		bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
 		require.NoError(t, err)
@@ -41,13 +40,13 @@ func TestImport(t *testing.T) {
 }
 
 func testImport(t *testing.T, dir string, bkt *bucket.Client, args ...string) {
-	const blocks, width, step = 9, 20 * time.Hour, time.Minute // eight days
-	begin := time.Now().UTC().Truncate(24*time.Hour).AddDate(0, 0, -20)
+	const blocks, width, step = 9, 20 * time.Hour, time.Minute // Eight days.
+	start := time.Now().UTC().Truncate(24*time.Hour).AddDate(0, 0, -20)
 	source, options := t.TempDir(), storage.AppendV2Options{}
 	for i := range blocks {
-		made := blocktest.Write(t, func(app storage.AppenderV2) {
+		blockDir := blocktest.Write(t, func(app storage.AppenderV2) {
 			for k := range int(width / step) {
-				at := begin.Add(time.Duration(i)*width + time.Duration(k)*step)
+				at := start.Add(time.Duration(i)*width + time.Duration(k)*step)
 				for gpu := range 20 {
 					ls := labels.FromStrings("__name__", "energy_total", "gpu", fmt.Sprint(gpu), "job", fmt.Sprint(i/3))
 					_, err := app.Append(0, ls, 0, at.UnixMilli(), float64(k*gpu)/8, nil, nil, options)
@@ -55,89 +54,90 @@ func testImport(t *testing.T, dir string, bkt *bucket.Client, args ...string) {
 				}
 			}
 		})
-		require.NoError(t, os.Rename(made, filepath.Join(source, filepath.Base(made))))
+		require.NoError(t, os.Rename(blockDir, filepath.Join(source, filepath.Base(blockDir))))
 	}
 	args = append(args, "--storage.path="+dir)
-	command := append([]string{"import", "--tenant=acme", source}, args...)
-	there := func() int {
-		all, err := catalog.List(t.Context(), bkt, "acme", nil)
+	importArgs := append([]string{"--tenant=acme", source}, args...)
+	numBlocks := func() int {
+		manifests, err := catalog.List(t.Context(), bkt, "acme", nil)
 		require.NoError(t, err)
-		return len(all)
+		return len(manifests)
 	}
-	first := start(t, filepath.Join(bin, "varve"), command...)
-	waitFor(t, "a day is there", func() bool { return there() > 0 })
+	first := startProcess(t, filepath.Join(binDir, "varve"), append([]string{"import"}, importArgs...)...)
+	waitFor(t, "the first block is imported", func() bool { return numBlocks() > 0 })
 	first.kill()
-	second := start(t, filepath.Join(bin, "varve"), command...)
-	waitFor(t, "the import ends", second.ended)
-	require.Zero(t, second.cmd.ProcessState.ExitCode(), second.log)
-	require.Contains(t, second.log.String(), "already imported: ")
-	require.Equal(t, 8, there())
+	require.Contains(t, runImport(t, importArgs...), "already imported: ")
+	require.Equal(t, 8, numBlocks())
 
-	require.NoError(t, os.Mkdir(filepath.Join(source, "wal"), 0o777)) // else Prometheus does not open it
+	require.NoError(t, os.Mkdir(filepath.Join(source, "wal"), 0o777)) // Required by OpenDBReadOnly.
 	prometheus, err := tsdb.OpenDBReadOnly(source, t.TempDir(), nil)
 	require.NoError(t, err)
 	defer prometheus.Close()
 	engine := promql.NewEngine(promql.EngineOpts{MaxSamples: 1e8, Timeout: time.Minute})
-	varve := startVarve(t, dir, args...).as("acme")
-	end := begin.Add(blocks * width)
+	varve := startVarve(t, dir, args...).withTenant("acme")
+	end := start.Add(blocks * width)
 	for _, query := range []string{
 		`sum(rate(energy_total[1h]))`, `energy_total{gpu="3"}`, `count by (job) (energy_total)`,
 		`max_over_time(energy_total{gpu=~"1.*"}[1d])`, `energy_total offset 1d - energy_total`,
 	} {
-		q, err := engine.NewRangeQuery(context.Background(), prometheus, nil, query, begin, end, time.Hour)
+		q, err := engine.NewRangeQuery(t.Context(), prometheus, nil, query, start, end, time.Hour)
 		require.NoError(t, err)
 		result := q.Exec(t.Context())
 		require.NoError(t, result.Err)
 		value, err := json.Marshal(map[string]any{"resultType": "matrix", "result": result.Value})
 		require.NoError(t, err)
-		over := url.Values{"query": {query}, "start": {unix(begin)}, "end": {unix(end)}, "step": {"3600"}}
-		a := varve.get("/api/v1/query_range", over)
+		params := url.Values{"query": {query}, "start": {formatTime(start)}, "end": {formatTime(end)}, "step": {"3600"}}
+		a := varve.get("/api/v1/query_range", params)
 		require.Equal(t, "success", a.Status, a.Error)
 		require.Empty(t, a.Warnings)
 		want, n := canonical(t, value, false)
 		got, _ := canonical(t, a.Data, false)
 		require.NotZero(t, n)
-		require.True(t, slices.EqualFunc(want, got, nearlyEqual), "%s: want %.500q, got %.500q", query, want, got)
+		require.True(t, slices.EqualFunc(want, got, nearlyEqual), "%s: got %.500q, want %.500q", query, got, want)
 	}
 	varve.interrupt()
 }
 
-// TestImportOfTwins brings two streams of Thanos to a Varve that runs. They are one series, before and after compactors
-// have merged them, and are not imported again then.
-func TestImportOfTwins(t *testing.T) {
+// runImport runs "varve import" to successful completion and returns its output.
+func runImport(t *testing.T, args ...string) string {
+	t.Helper()
+	p := startProcess(t, filepath.Join(binDir, "varve"), append([]string{"import"}, args...)...)
+	waitFor(t, "the import finishes", p.exited)
+	p.requireSuccess()
+	return p.log.String()
+}
+
+// TestImportHAReplicas imports the Thanos blocks of an HA pair into a running Varve. Queries must return one series
+// before and after the compactor deduplicates them, and a second import must skip the blocks.
+func TestImportHAReplicas(t *testing.T) {
 	t.Parallel()
 	source, dir, options := t.TempDir(), t.TempDir(), storage.AppendV2Options{}
-	begin := time.Now().UTC().Truncate(24*time.Hour).AddDate(0, 0, -50)
+	start := time.Now().UTC().Truncate(24*time.Hour).AddDate(0, 0, -50)
 	for i, replica := range []string{"a", "b"} {
-		made := blocktest.Write(t, func(app storage.AppenderV2) {
+		blockDir := blocktest.Write(t, func(app storage.AppenderV2) {
 			for k := range 24 * 60 {
 				if k/100 == 3+i {
-					continue // it was away
+					continue // Each replica has a gap at a different time.
 				}
-				at := begin.Add(time.Duration(k)*time.Minute + time.Duration(i)*7*time.Second)
+				at := start.Add(time.Duration(k)*time.Minute + time.Duration(i)*7*time.Second)
 				_, err := app.Append(0, labels.FromStrings("__name__", "util"), 0, at.UnixMilli(), 5, nil, nil, options)
 				require.NoError(t, err)
 			}
 		})
-		document, err := os.ReadFile(filepath.Join(made, bucket.MetaFile))
+		metaJSON, err := os.ReadFile(filepath.Join(blockDir, bucket.MetaFile))
 		require.NoError(t, err)
-		meta, err := bucket.ParseMeta(document)
+		meta, err := bucket.ParseMeta(metaJSON)
 		require.NoError(t, err)
 		meta.Thanos.Labels = map[string]string{"cluster": "eu", "replica": replica}
-		require.NoError(t, bucket.WriteMeta(meta, made))
-		require.NoError(t, os.Rename(made, filepath.Join(source, filepath.Base(made))))
+		require.NoError(t, bucket.WriteMeta(meta, blockDir))
+		require.NoError(t, os.Rename(blockDir, filepath.Join(source, filepath.Base(blockDir))))
 	}
-	varve := startVarve(t, dir, "--deduplication.replica-label=replica", "--compactor.interval=500ms", "--compactor.wait-period=1s",
-		"--bucket-store.sync-interval=500ms").as("acme")
-	bring := func() string {
-		p := start(t, filepath.Join(bin, "varve"), "import", "--tenant=acme", "--storage.path="+dir, source)
-		waitFor(t, "the import ends", p.ended)
-		require.Zero(t, p.cmd.ProcessState.ExitCode(), p.log)
-		return p.log.String()
-	}
-	bring()
-	whole := func() bool {
-		got := varve.instant(`count_over_time(util{cluster="eu"}[1d])`, begin.Add(24*time.Hour-time.Millisecond))
+	varve := startVarve(t, dir, "--deduplication.replica-label=replica", "--compactor.interval=500ms",
+		"--compactor.wait-period=1s", "--bucket-store.sync-interval=500ms").withTenant("acme")
+	importArgs := []string{"--tenant=acme", "--storage.path=" + dir, source}
+	runImport(t, importArgs...)
+	complete := func() bool {
+		got := varve.instant(`count_over_time(util{cluster="eu"}[1d])`, start.Add(24*time.Hour-time.Millisecond))
 		if len(got) == 0 {
 			return false
 		}
@@ -150,9 +150,11 @@ func TestImportOfTwins(t *testing.T) {
 		require.InDelta(t, 24*60, count, 10)
 		return true
 	}
-	waitFor(t, "queriers know the day", whole)
-	waitFor(t, "twins are merged", func() bool { return metric(t, varve, "varve_compactor_blocks_written_total") > 0 })
-	require.True(t, whole())
-	require.Contains(t, bring(), "already imported: 1 day")
+	waitFor(t, "the imported day is queryable", complete)
+	waitFor(t, "the HA replicas are deduplicated", func() bool {
+		return metricValue(t, varve, "varve_compactor_blocks_written_total") > 0
+	})
+	require.True(t, complete())
+	require.Contains(t, runImport(t, importArgs...), "already imported: 1 day")
 	varve.interrupt()
 }

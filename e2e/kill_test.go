@@ -17,10 +17,9 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// TestKill9 kills Varve eight times (a hundred in make soak) at random instants while writers send known
-// sequences, some of them late and some of new series, and after every restart reads
-// everything back: each acknowledged sample is there exactly once with its value, and
-// nothing is there that was not sent.
+// TestKill9 kills Varve at random times (8 times, or 100 with VARVE_SOAK) while writers send known sequences that
+// include out-of-order samples and new series. After each restart, every acknowledged sample must be present exactly
+// once with the right value, and no sample may be present that was not sent.
 func TestKill9(t *testing.T) {
 	t.Parallel()
 	seed := uint64(time.Now().UnixNano())
@@ -31,10 +30,10 @@ func TestKill9(t *testing.T) {
 	random := rand.New(rand.NewPCG(seed, 1))
 
 	dir := t.TempDir()
-	begin := time.Now().Add(-50 * time.Minute).Truncate(time.Second)
+	start := time.Now().Add(-50 * time.Minute).Truncate(time.Second)
 	writers := make([]*killWriter, 4)
 	for i := range writers {
-		writers[i] = &killWriter{id: i, protocol: remotewrite.Protocol(1 + i%2), begin: begin}
+		writers[i] = &killWriter{id: i, protocol: remotewrite.Protocol(1 + i%2), start: start}
 	}
 	varve := startVarve(t, dir)
 	kills := 8
@@ -44,7 +43,7 @@ func TestKill9(t *testing.T) {
 	for round := range kills {
 		var stop atomic.Bool
 		var wg sync.WaitGroup
-		var acknowledged atomic.Int64 // requests of this round
+		var acknowledged atomic.Int64 // Requests in this round.
 		for _, w := range writers {
 			wg.Go(func() {
 				for !stop.Load() && w.send(varve) {
@@ -53,7 +52,8 @@ func TestKill9(t *testing.T) {
 			})
 		}
 		time.Sleep(time.Duration(50+random.IntN(350)) * time.Millisecond)
-		waitFor(t, "some requests are acknowledged", func() bool { return acknowledged.Load() >= 20 }) // a slow machine takes longer
+		// A slow machine may not have acknowledged anything yet.
+		waitFor(t, "some requests are acknowledged", func() bool { return acknowledged.Load() >= 20 })
 		varve.kill()
 		stop.Store(true)
 		wg.Wait()
@@ -64,30 +64,29 @@ func TestKill9(t *testing.T) {
 	}
 	total := 0
 	for _, w := range writers {
-		total += w.acknowledged
+		total += w.ackedSamples
 	}
-	t.Logf("%d samples were acknowledged over %d kills, all are there", total, kills)
+	t.Logf("all %d acknowledged samples survived %d kills", total, kills)
 	varve.interrupt()
 	varve = startVarve(t, dir)
 	for _, w := range writers {
-		w.check(t, varve, "after a clean stop")
+		w.check(t, varve, "after a graceful shutdown")
 	}
 }
 
-// killWriter sends one sample for each of its series per request; sample k of a series
-// has the time begin+k*step and the value k. Two writers share their series, one with
-// the even k and one with the odd, so that new ones come on two connections at once. Every tenth request is held back and sent
-// five requests later, so that late samples are killed, too.
+// killWriter sends one sample per series in each request. Sample k has the value k at start+k*killStep. Writers work in
+// pairs on the same series, one sending even k and the other odd, so that new series arrive on two connections
+// concurrently. Every tenth request is delayed by five requests to produce out-of-order samples.
 type killWriter struct {
 	id       int
 	protocol remotewrite.Protocol
-	begin    time.Time
+	start    time.Time
 
 	next         int
-	held         []int
-	sent         map[int]bool // requests that were sent, acknowledged or not
+	delayed      []int
+	sent         map[int]bool // Includes unacknowledged requests.
 	acked        map[int]bool
-	acknowledged int
+	ackedSamples int
 }
 
 const (
@@ -95,26 +94,29 @@ const (
 	killStep   = 250 * time.Millisecond
 )
 
-func (w *killWriter) seriesOf(k, i int) []string {
-	// A third of the series change their name every 50 requests of each writer, as pods do.
+func (w *killWriter) labelPairs(k, i int) []string {
+	// A third of the series churn every 50 requests of each writer, like pod labels.
 	generation := 0
 	if i%3 == 0 {
 		generation = k / 100
 	}
-	return []string{"__name__", "kill_total", "UUID", fmt.Sprintf("GPU-%04d", i), "generation", strconv.Itoa(generation), "pair", strconv.Itoa(w.id / 2)}
+	return []string{
+		"__name__", "kill_total", "UUID", fmt.Sprintf("GPU-%04d", i),
+		"generation", strconv.Itoa(generation), "pair", strconv.Itoa(w.id / 2),
+	}
 }
 
-// send sends the next request and reports whether it was answered at all.
+// send sends the next request and reports whether it was acknowledged.
 func (w *killWriter) send(s *server) bool {
 	if w.sent == nil {
 		w.sent, w.acked = map[int]bool{}, map[int]bool{}
 	}
 	n := w.next
 	switch {
-	case len(w.held) > 0 && n >= w.held[0]+5:
-		n, w.held = w.held[0], w.held[1:]
+	case len(w.delayed) > 0 && n >= w.delayed[0]+5:
+		n, w.delayed = w.delayed[0], w.delayed[1:]
 	case n%10 == 3:
-		w.held = append(w.held, n)
+		w.delayed = append(w.delayed, n)
 		n++
 		w.next += 2
 	default:
@@ -123,27 +125,27 @@ func (w *killWriter) send(s *server) bool {
 	k := 2*n + w.id%2
 	e := remotewrite.NewEncoder(w.protocol)
 	for i := range killSeries {
-		e.Series(series.FromStrings(w.seriesOf(k, i)...))
-		e.Sample(0, w.begin.Add(time.Duration(k)*killStep).UnixMilli(), float64(k))
+		e.Series(series.FromStrings(w.labelPairs(k, i)...))
+		e.Sample(0, w.start.Add(time.Duration(k)*killStep).UnixMilli(), float64(k))
 	}
 	w.sent[k] = true
 	code, text := s.post(w.protocol, e.Snappy())
 	switch code {
 	case 204:
 		w.acked[k] = true
-		w.acknowledged += killSeries
+		w.ackedSamples += killSeries
 		return true
 	case 0, 503:
-		return false // it was killed
+		return false // Varve was killed.
 	}
 	panic(fmt.Sprintf("request %d of writer %d: %d %s", k, w.id, code, text))
 }
 
 func (w *killWriter) check(t *testing.T, s *server, when string) {
 	t.Helper()
-	end := w.begin.Add(time.Duration(2*w.next+2) * killStep)
-	result := s.instant(fmt.Sprintf(`kill_total{pair="%d"}[%ds]`, w.id/2, int(end.Sub(w.begin).Seconds())+2), end)
-	got := map[string]map[int]int{} // series -> k -> how often
+	end := w.start.Add(time.Duration(2*w.next+2) * killStep)
+	result := s.instant(fmt.Sprintf(`kill_total{pair="%d"}[%ds]`, w.id/2, int(end.Sub(w.start).Seconds())+2), end)
+	got := map[string]map[int]int{} // Occurrences by series and k.
 	for _, r := range result {
 		seen := map[int]int{}
 		for _, v := range r.Values {
@@ -153,11 +155,11 @@ func (w *killWriter) check(t *testing.T, s *server, when string) {
 			mustUnmarshal(t, v[1], &text)
 			k, err := strconv.Atoi(text)
 			require.NoError(t, err, "%s: value %s", when, text)
-			if want := w.begin.Add(time.Duration(k) * killStep).UnixMilli(); want != int64(at*1000+0.5) {
-				t.Fatalf("%s: sample %d stands at %f, want %d ms", when, k, at, want)
+			if want := w.start.Add(time.Duration(k) * killStep).UnixMilli(); want != int64(at*1000+0.5) {
+				t.Fatalf("%s: sample %d has timestamp %f s, want %d ms", when, k, at, want)
 			}
 			if k%2 != w.id%2 {
-				continue // the other writer's
+				continue // Sent by the other writer.
 			}
 			if !w.sent[k] {
 				t.Fatalf("%s: sample %d was never sent", when, k)
@@ -166,15 +168,15 @@ func (w *killWriter) check(t *testing.T, s *server, when string) {
 		}
 		got[labels.FromMap(r.Metric).String()] = seen
 	}
-	names := map[[2]int]string{} // by generation and series
+	names := map[[2]int]string{} // Keyed by generation and series number.
 	for k := range w.acked {
 		for i := range killSeries {
 			id := [2]int{k / 100, i}
 			if names[id] == "" {
-				names[id] = labels.FromStrings(w.seriesOf(k, i)...).String()
+				names[id] = labels.FromStrings(w.labelPairs(k, i)...).String()
 			}
 			if n := got[names[id]][k]; n != 1 {
-				t.Fatalf("%s: acknowledged sample %d of %s is there %d times", when, k, names[id], n)
+				t.Fatalf("%s: acknowledged sample %d of %s appears %d times, want 1", when, k, names[id], n)
 			}
 		}
 	}

@@ -11,29 +11,32 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// What others send takes nothing from a sender: neither the series that have ended, nor the sample of a clock that is
-// ahead. Both hold after kill -9, too.
-func TestNobodyIsRefusedForOthers(t *testing.T) {
+// Valid writes must not be rejected because of other data in the tenant: inactive series do not count toward the series
+// limit, and a sample from a fast clock does not shrink the out-of-order window. Both must also hold after kill -9.
+func TestNoCollateralRejections(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	varve, now := startVarve(t, dir, "--limits.max-global-series-per-tenant=3000"), time.Now().Add(-time.Minute).Truncate(time.Second)
-	late, ended := lateBesideTheFuture(t, varve.as("ahead"), now), upgrade(t, varve.as("upgrade"), now)
+	varve := startVarve(t, dir, "--limits.max-global-series-per-tenant=3000")
+	now := time.Now().Add(-time.Minute).Truncate(time.Second)
+	checkOutOfOrder := outOfOrderWithFutureSample(t, varve.withTenant("ahead"), now)
+	checkUpgrade := driverUpgrade(t, varve.withTenant("upgrade"), now)
 	varve.kill()
 	varve = startVarve(t, dir, "--limits.max-global-series-per-tenant=3000")
-	late(t, varve.as("ahead"))
-	ended(t, varve.as("upgrade"))
+	checkOutOfOrder(t, varve.withTenant("ahead"))
+	checkUpgrade(t, varve.withTenant("upgrade"))
 }
 
-// lateBesideTheFuture: the clock of one sender is ahead by nearly as much as is accepted.
-func lateBesideTheFuture(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
-	write := func(s *server, name string, from time.Duration) (int, string) {
-		return s.write(ts(time.Now().Add(from), 1, "__name__", name))
+// outOfOrderWithFutureSample writes a sample almost at the end of the creation grace period, followed by one almost at
+// the start of the out-of-order window. It returns the check to run after a restart.
+func outOfOrderWithFutureSample(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
+	write := func(s *server, name string, offset time.Duration) (int, string) {
+		return s.write(ts(time.Now().Add(offset), 1, "__name__", name))
 	}
 	for _, x := range []struct {
-		name string
-		from time.Duration
+		name   string
+		offset time.Duration
 	}{{"a", 0}, {"b", 590 * time.Second}, {"c", -6900 * time.Second}} {
-		code, text := write(s, x.name, x.from)
+		code, text := write(s, x.name, x.offset)
 		require.Equal(t, 204, code, "%s: %s", x.name, text)
 	}
 	return func(t *testing.T, s *server) {
@@ -46,11 +49,12 @@ func lateBesideTheFuture(t *testing.T, s *server, now time.Time) func(*testing.T
 	}
 }
 
-// upgrade: all 2,000 series of a fleet end and come back with another label. Below the limit are those that live.
-func upgrade(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
+// driverUpgrade replaces all 2,000 series of a fleet with series that have a different driver label. Only active series
+// may count toward the limit. It returns the check to run after a restart.
+func driverUpgrade(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
 	send := func(t *testing.T, s *server, list []prompb.TimeSeries) (int, string) {
 		code, text := s.write(list...)
-		for code == 503 { // series that have ended are being dropped just now
+		for code == 503 { // Inactive series are being evicted.
 			time.Sleep(100 * time.Millisecond)
 			code, text = s.write(list...)
 		}
@@ -76,7 +80,8 @@ func upgrade(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
 		got := s.instant("count by (driver) (x)", now.Add(time.Duration(second)*time.Second))
 		require.Len(t, got, 2)
 		for _, p := range got {
-			require.Equal(t, map[string]string{"2": `"2000"`, other: `"1000"`}[p.Metric["driver"]], string(p.Value[1]))
+			want := map[string]string{"2": `"2000"`, other: `"1000"`}[p.Metric["driver"]]
+			require.Equal(t, want, string(p.Value[1]))
 		}
 		code, text = send(t, s, gpus(other, 1000, second+1, stale))
 		require.Equal(t, 204, code, text)

@@ -19,14 +19,12 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// TestOverload sends what the machine cannot take: connections without end of new series
-// until memory is used up, and beside them more samples of known series than two cores
-// can store, none of them waiting for anything. Varve must refuse the new series with
-// 503, take known ones, answer queries, stay within its memory, and have every sample that
-// it acknowledged, also after kill -9.
+// TestOverload floods Varve with new series until its memory is full, and concurrently with more samples for existing
+// series than two cores can ingest. Varve must reject new series with 503, keep accepting existing series, serve
+// queries, stay within its memory limit, and retain every acknowledged sample across a kill -9.
 func TestOverload(t *testing.T) {
 	if os.Getenv("VARVE_RACE") != "" {
-		t.Skip("the race detector takes memory of its own, and is too slow to have this one filled")
+		t.Skip("the race detector uses extra memory and is too slow to reach the limit")
 	}
 	const limit = 512 << 20
 	duration := 10 * time.Second
@@ -34,17 +32,20 @@ func TestOverload(t *testing.T) {
 		duration = time.Minute
 	}
 	dir := t.TempDir()
-	args := []string{fmt.Sprintf("--memory.limit=%dMiB", limit>>20), "--write.max-body=2MiB", "--write.max-decoded=4MiB", "--write.max-inflight-bytes=128MiB"}
+	args := []string{
+		fmt.Sprintf("--memory.limit=%dMiB", limit>>20),
+		"--write.max-body=2MiB", "--write.max-decoded=4MiB", "--write.max-inflight-bytes=128MiB",
+	}
 	varve := startVarve(t, dir, args...)
-	begin := time.Now().Add(-time.Hour).Truncate(time.Second)
+	start := time.Now().Add(-time.Hour).Truncate(time.Second)
 
 	known := make([]*overloader, 16)
 	fresh := make([]*overloader, 16)
 	var stop atomic.Bool
 	var wg sync.WaitGroup
 	for i := range known {
-		known[i] = newOverloader(fmt.Sprintf("known_%d", i), remotewrite.Protocol(1+i%2), begin, false)
-		fresh[i] = newOverloader(fmt.Sprintf("fresh_%d", i), remotewrite.Protocol(1+i%2), begin, true)
+		known[i] = newOverloader(fmt.Sprintf("known_%d", i), remotewrite.Protocol(1+i%2), start, false)
+		fresh[i] = newOverloader(fmt.Sprintf("fresh_%d", i), remotewrite.Protocol(1+i%2), start, true)
 		require.Equal(t, 204, known[i].send(varve))
 	}
 	for i := range known {
@@ -57,29 +58,33 @@ func TestOverload(t *testing.T) {
 		}
 	}
 	peak, queries := 0, 0
-	takenBefore := -1 // of known series, until memory was seen to be full
-	begun := time.Now()
-	full := func() bool { return metric(t, varve, "varve_ingester_memory_full") == 1 }
-	seen := func() bool { return refusedBy(fresh) > 0 && takenBefore >= 0 && taken(known) > takenBefore && full() }
-	for time.Since(begun) < duration || time.Since(begun) < duration+4*time.Minute && !seen() { // a slow machine takes longer to fill it
-		require.NotEmpty(t, varve.instant("count(known_0)", begin.Add(time.Second)), "a query during the overload")
+	acceptedBefore := -1 // Requests for existing series accepted before memory was full.
+	loadStart := time.Now()
+	full := func() bool { return metricValue(t, varve, "varve_ingester_memory_full") == 1 }
+	overloaded := func() bool {
+		return totalRejected(fresh) > 0 && acceptedBefore >= 0 && totalAccepted(known) > acceptedBefore && full()
+	}
+	// A slow machine gets extra time to fill the memory.
+	for time.Since(loadStart) < duration || time.Since(loadStart) < duration+4*time.Minute && !overloaded() {
+		require.NotEmpty(t, varve.instant("count(known_0)", start.Add(time.Second)), "query during overload")
 		queries++
 		peak = max(peak, residentMemory(t, varve))
-		if takenBefore < 0 && full() {
-			takenBefore = taken(known)
+		if acceptedBefore < 0 && full() {
+			acceptedBefore = totalAccepted(known)
 		}
 		time.Sleep(500 * time.Millisecond)
 	}
 	wasFull := full()
 	stop.Store(true)
 	wg.Wait()
-	takenWhileFull := taken(known) - takenBefore
-	t.Logf("%d requests of known series were taken, %d of them while memory was full; %d of %d requests of new series; %d queries; %d MiB of memory at most",
-		taken(known), takenWhileFull, taken(fresh), taken(fresh)+refusedBy(fresh), queries, peak>>20)
-	require.True(t, wasFull && takenBefore >= 0, "memory was never full: the test proves nothing")
-	require.Positive(t, takenWhileFull, "known series go on")
-	require.Positive(t, refusedBy(fresh), "new series are refused")
-	require.Less(t, peak, limit*11/10, "memory")
+	acceptedWhileFull := totalAccepted(known) - acceptedBefore
+	t.Logf("existing series: accepted %d requests, %d while memory was full", totalAccepted(known), acceptedWhileFull)
+	t.Logf("new series: accepted %d requests, rejected %d", totalAccepted(fresh), totalRejected(fresh))
+	t.Logf("%d queries, peak memory %d MiB", queries, peak>>20)
+	require.True(t, wasFull && acceptedBefore >= 0, "memory was never full")
+	require.Positive(t, acceptedWhileFull, "existing series should be accepted")
+	require.Positive(t, totalRejected(fresh), "new series should be rejected")
+	require.Less(t, peak, limit*11/10, "peak memory")
 
 	varve.kill()
 	varve = startVarve(t, dir, args...)
@@ -88,22 +93,23 @@ func TestOverload(t *testing.T) {
 	}
 }
 
-// TestRecovery fills memory with new series until all who send some are refused. Then the load falls to 80 %: the
-// same clients repeat what was refused, and known series go on, whose time passes faster than ours, so that the
-// head is cut. All must be taken in the end, with nobody's help (case LM-02).
-func TestRecovery(t *testing.T) {
-	varve := startVarve(t, t.TempDir(), "--memory.limit=128MiB", "--write.max-body=2MiB", "--write.max-decoded=4MiB", "--write.max-inflight-bytes=32MiB", "--ingester.block-duration=1m")
-	begin := time.Now().Add(-time.Hour).Truncate(time.Minute)
-	known := newOverloader("known", remotewrite.Protocol2, begin, false)
+// TestRecoveryFromMemoryPressure fills memory until every sender of new series is rejected. The senders then retry at
+// 80% of the load, while existing series advance faster than real time so that the head is compacted. All rejected
+// requests must eventually succeed without operator action.
+func TestRecoveryFromMemoryPressure(t *testing.T) {
+	varve := startVarve(t, t.TempDir(), "--memory.limit=128MiB", "--ingester.block-duration=1m",
+		"--write.max-body=2MiB", "--write.max-decoded=4MiB", "--write.max-inflight-bytes=32MiB")
+	start := time.Now().Add(-time.Hour).Truncate(time.Minute)
+	known := newOverloader("known", remotewrite.Protocol2, start, false)
 	known.step = 5 * time.Second
 	fresh := make([]*overloader, 8)
 	for i := range fresh {
-		fresh[i] = newOverloader(fmt.Sprintf("fresh_%d", i), remotewrite.Protocol2, begin, true)
-		fresh[i].insist = true
+		fresh[i] = newOverloader(fmt.Sprintf("fresh_%d", i), remotewrite.Protocol2, start, true)
+		fresh[i].retry = true
 	}
 	require.Equal(t, 204, known.send(varve))
 	var wg sync.WaitGroup
-	waitFor(t, "memory to be full for all", func() bool {
+	waitFor(t, "memory is full and all senders are rejected", func() bool {
 		for _, o := range fresh {
 			wg.Go(func() {
 				for o.send(varve) == 204 {
@@ -111,7 +117,7 @@ func TestRecovery(t *testing.T) {
 			})
 		}
 		wg.Wait()
-		return metric(t, varve, "varve_ingester_memory_full") == 1
+		return metricValue(t, varve, "varve_ingester_memory_full") == 1
 	})
 
 	atMost80Percent := func(o *overloader) int {
@@ -119,22 +125,22 @@ func TestRecovery(t *testing.T) {
 		defer func() { time.Sleep(time.Since(began) / 4) }()
 		return o.send(varve)
 	}
-	var again atomic.Int64
+	var recovered atomic.Int64
 	for _, o := range fresh {
 		wg.Go(func() {
 			for atMost80Percent(o) != 204 {
 			}
-			again.Add(1)
+			recovered.Add(1)
 		})
 	}
-	waitFor(t, "all that was refused to be taken", func() bool {
+	waitFor(t, "all rejected requests succeed", func() bool {
 		if known.at(known.next).Before(time.Now()) {
-			require.Equal(t, 204, atMost80Percent(known), "known series go on")
+			require.Equal(t, 204, atMost80Percent(known), "existing series should be accepted")
 		}
-		return again.Load() == int64(len(fresh))
+		return recovered.Load() == int64(len(fresh))
 	})
 	wg.Wait()
-	t.Logf("%d requests of new series were refused, all of them were taken in the end", refusedBy(fresh))
+	t.Logf("recovered after %d rejected requests", totalRejected(fresh))
 	for _, o := range append(fresh, known) {
 		o.check(t, varve)
 	}
@@ -142,46 +148,48 @@ func TestRecovery(t *testing.T) {
 
 const overloadSeries = 1000
 
-// overloader sends one request after the other, each with a sample of 1,000 series: the
-// same ones each time, or others.
+// overloader sends back-to-back requests, each with one sample for overloadSeries series.
 type overloader struct {
 	name     string
 	protocol remotewrite.Protocol
-	begin    time.Time
-	step     time.Duration // from the samples of one request to those of the next
-	fresh    bool
-	insist   bool // what is refused is sent again
+	start    time.Time
+	step     time.Duration // Timestamp increment between requests.
+	churn    bool          // Whether each request creates new series.
+	retry    bool          // Whether rejected requests are retried.
 
-	encoder remotewrite.Encoder
-	labels  []series.LabelBytes // of each series
-	request []int               // where in them the number of the request stands
+	encoder        remotewrite.Encoder
+	labels         []series.LabelBytes
+	requestOffsets []int // Offset of the request number in each element of labels.
 
-	next    int
-	taken   []int        // of the one who sends
-	count   atomic.Int64 // of taken
-	refused atomic.Int64
+	next        int
+	accepted    []int // Accepted request numbers. Not safe for concurrent use.
+	numAccepted atomic.Int64
+	numRejected atomic.Int64
 }
 
-func newOverloader(name string, p remotewrite.Protocol, begin time.Time, fresh bool) *overloader {
-	o := &overloader{name: name, protocol: p, begin: begin, step: time.Millisecond, fresh: fresh, encoder: remotewrite.NewEncoder(p)}
+func newOverloader(name string, p remotewrite.Protocol, start time.Time, churn bool) *overloader {
+	o := &overloader{
+		name: name, protocol: p, start: start, step: time.Millisecond, churn: churn, encoder: remotewrite.NewEncoder(p),
+	}
 	const placeholder = "########"
 	for i := range overloadSeries {
-		ls := series.FromStrings("__name__", o.name, "UUID", fmt.Sprintf("GPU-%04d", i), "request", placeholder, "modelName", "NVIDIA H100 80GB HBM3")
+		ls := series.FromStrings("__name__", o.name, "UUID", fmt.Sprintf("GPU-%04d", i),
+			"request", placeholder, "modelName", "NVIDIA H100 80GB HBM3")
 		o.labels = append(o.labels, ls)
-		o.request = append(o.request, bytes.Index(ls, []byte(placeholder)))
+		o.requestOffsets = append(o.requestOffsets, bytes.Index(ls, []byte(placeholder)))
 	}
 	return o
 }
 
-func (o *overloader) at(k int) time.Time { return o.begin.Add(time.Duration(k) * o.step) }
+func (o *overloader) at(k int) time.Time { return o.start.Add(time.Duration(k) * o.step) }
 
 func (o *overloader) send(s *server) int {
 	k := o.next
 	o.next++
 	o.encoder.Reset()
 	for i, ls := range o.labels {
-		if o.fresh {
-			copy(ls[o.request[i]:], fmt.Sprintf("%08d", k))
+		if o.churn {
+			copy(ls[o.requestOffsets[i]:], fmt.Sprintf("%08d", k))
 		}
 		o.encoder.Series(ls)
 		o.encoder.Sample(0, o.at(k).UnixMilli(), float64(k))
@@ -189,11 +197,11 @@ func (o *overloader) send(s *server) int {
 	code, text := s.post(o.protocol, o.encoder.Snappy())
 	switch {
 	case code == 204:
-		o.taken = append(o.taken, k)
-		o.count.Add(1)
+		o.accepted = append(o.accepted, k)
+		o.numAccepted.Add(1)
 	case code == 503 && text != "":
-		o.refused.Add(1)
-		if o.insist {
+		o.numRejected.Add(1)
+		if o.retry {
 			o.next = k
 		}
 	default:
@@ -202,23 +210,24 @@ func (o *overloader) send(s *server) int {
 	return code
 }
 
-// check asks for what was acknowledged.
+// check verifies that all acknowledged samples are queryable.
 func (o *overloader) check(t *testing.T, s *server) {
 	t.Helper()
 	end := o.at(o.next)
-	window := end.Sub(o.begin).Milliseconds() + 1000
-	if o.fresh {
+	window := end.Sub(o.start).Milliseconds() + 1000
+	if o.churn {
 		counts := map[string]string{}
-		for _, p := range s.instant(fmt.Sprintf("count by (request) (last_over_time(%s[%dms]))", o.name, window), end) {
+		query := fmt.Sprintf("count by (request) (last_over_time(%s[%dms]))", o.name, window)
+		for _, p := range s.instant(query, end) {
 			counts[p.Metric["request"]] = string(p.Value[1])
 		}
-		for _, k := range o.taken {
-			require.Equal(t, fmt.Sprintf(`"%d"`, overloadSeries), counts[fmt.Sprintf("%08d", k)], "series of request %d of %s", k, o.name)
+		for _, k := range o.accepted {
+			got := counts[fmt.Sprintf("%08d", k)]
+			require.Equal(t, fmt.Sprintf(`"%d"`, overloadSeries), got, "series in request %d of %s", k, o.name)
 		}
 		return
 	}
-	// Each acknowledged value of the first series, by value; and the others have as many and
-	// the same.
+	// Check the first series sample by sample, then check that all series have the same count, sum and last value.
 	values := map[int64]string{}
 	got := s.instant(fmt.Sprintf(`%s{UUID="GPU-0000"}[%dms]`, o.name, window), end)
 	require.Len(t, got, 1)
@@ -227,35 +236,35 @@ func (o *overloader) check(t *testing.T, s *server) {
 		require.NoError(t, json.Unmarshal(v[0], &at))
 		values[int64(math.Round(at*1000))] = string(v[1])
 	}
-	for _, k := range o.taken {
+	for _, k := range o.accepted {
 		require.Equal(t, fmt.Sprintf(`"%d"`, k), values[o.at(k).UnixMilli()], "request %d of %s", k, o.name)
 	}
 	require.LessOrEqual(t, len(values), o.next)
-	for _, what := range []string{"count", "sum", "last"} {
-		got := s.instant(fmt.Sprintf("count(count_values(\"v\", %s_over_time(%s[%dms])))", what, o.name, window), end)
+	for _, fn := range []string{"count", "sum", "last"} {
+		got := s.instant(fmt.Sprintf("count(count_values(\"v\", %s_over_time(%s[%dms])))", fn, o.name, window), end)
 		require.Len(t, got, 1)
-		require.Equal(t, `"1"`, string(got[0].Value[1]), "%s of %s: series of one request differ", what, o.name)
+		require.Equal(t, `"1"`, string(got[0].Value[1]), "%s_over_time differs between series of %s", fn, o.name)
 	}
 	got = s.instant(fmt.Sprintf("count(%s)", o.name), end)
 	require.Equal(t, fmt.Sprintf(`"%d"`, overloadSeries), string(got[0].Value[1]))
 }
 
-func taken(list []*overloader) (n int) {
+func totalAccepted(list []*overloader) (n int) {
 	for _, o := range list {
-		n += int(o.count.Load())
+		n += int(o.numAccepted.Load())
 	}
 	return n
 }
 
-func refusedBy(list []*overloader) (n int) {
+func totalRejected(list []*overloader) (n int) {
 	for _, o := range list {
-		n += int(o.refused.Load())
+		n += int(o.numRejected.Load())
 	}
 	return n
 }
 
-// residentMemory is the anonymous memory of s, in bytes: without mapped files, which the
-// kernel takes back when it needs to.
+// residentMemory returns the anonymous resident memory of s in bytes. It excludes mapped files, which the kernel can
+// reclaim.
 func residentMemory(t *testing.T, s *server) int {
 	t.Helper()
 	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", s.cmd.Process.Pid))

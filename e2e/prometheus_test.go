@@ -24,118 +24,133 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestEndToEndPrometheus: two real Prometheus scrape a simulated fleet and write to
-// Varve, Debian's old one by remote write 1.0 and a current one by 2.0, each as a tenant
-// of its own. Varve is killed and started again on the way. In the end Varve must have
-// every sample that they have, and answer every query of the corpus as the current
-// Prometheus does over its own data.
+// TestEndToEndPrometheus has two Prometheus servers scrape a simulated fleet and write to separate Varve tenants:
+// Debian's 2.x with remote write 1.0, and the current version with 2.0. Varve is killed and restarted halfway. It must
+// end up with every sample they have, and return the same results as the current Prometheus for the query corpus.
 func TestEndToEndPrometheus(t *testing.T) {
 	t.Parallel()
-	old, current := tool(t, "prometheus-2"), tool(t, "prometheus-3")
+	old, current := toolPath(t, "prometheus-2"), toolPath(t, "prometheus-3")
 	scrapeFor := 20 * time.Second
 	if soak() {
 		scrapeFor = 10 * time.Minute
 	}
 
 	fleetAddr := freeAddress(t)
-	start(t, filepath.Join(bin, "fleetgen"), "serve", "--listen="+fleetAddr, "--nodes=3", "--gpus-per-node=4",
+	startProcess(t, filepath.Join(binDir, "fleetgen"), "serve", "--listen="+fleetAddr, "--nodes=3", "--gpus-per-node=4",
 		"--collect=2s", "--interval=1s", "--mig=0.3", "--inference=0.5", "--exp", "--churn=200")
 	varveAddr, dir := freeAddress(t), t.TempDir()
 	varve := startVarveAt(t, varveAddr, dir)
 
-	// 2.42 does not send the headers that it is configured with, so it is the default tenant.
+	// Prometheus 2.42 does not send the configured headers, so it writes to the default tenant.
 	trainer := startTrainer(t)
-	p2 := startPrometheus(t, old, fleetAddr, trainer, varveAddr, "anonymous", "", "", "--enable-feature=exemplar-storage,native-histograms")
-	p3 := startPrometheus(t, current, fleetAddr, trainer, varveAddr, "current", "protobuf_message: io.prometheus.write.v2.Request", "scrape_native_histograms: true",
-		"--enable-feature=promql-experimental-functions,metadata-wal-records,exemplar-storage,promql-binop-fill-modifiers")
+	p2 := startPrometheus(t, old, fleetAddr, trainer, varveAddr, "anonymous", "", "",
+		"--enable-feature=exemplar-storage,native-histograms")
+	p3 := startPrometheus(t, current, fleetAddr, trainer, varveAddr, "current",
+		"protobuf_message: io.prometheus.write.v2.Request", "scrape_native_histograms: true",
+		"--enable-feature=promql-experimental-functions,promql-binop-fill-modifiers",
+		"--enable-feature=metadata-wal-records,exemplar-storage")
 
 	for _, p := range []*server{p2, p3} {
-		waitFor(t, "the first scrapes", func() bool { return len(p.instant("up", time.Now())) > 0 })
+		waitFor(t, "the first scrape completes", func() bool { return len(p.instant("up", time.Now())) > 0 })
 	}
-	begin := time.Now()
+	start := time.Now()
 	time.Sleep(scrapeFor / 2)
 	varve.kill()
 	varve = startVarveAt(t, varveAddr, dir)
 	time.Sleep(scrapeFor / 2)
 	end := time.Now().Truncate(time.Second).Add(-500 * time.Millisecond)
-	window := int(end.Sub(begin).Seconds()) + 10
+	window := int(end.Sub(start).Seconds()) + 10
+	instantParams := func(query string) url.Values { return url.Values{"query": {query}, "time": {formatTime(end)}} }
+	rangeParams := func(params url.Values) url.Values {
+		params.Set("start", formatTime(start))
+		params.Set("end", formatTime(end))
+		return params
+	}
 
 	for _, side := range []struct {
 		reference *server
 		tenant    string
 	}{{p2, "anonymous"}, {p3, "current"}} {
-		mine := varve.as(side.tenant)
-		waitFor(t, "scrapes that began before the end to be over", func() bool {
-			return len(side.reference.instant("up", time.Now())) > 0 && len(side.reference.instant("timestamp(up) <= "+unix(end), time.Now())) == 0
+		reference, actual := side.reference, varve.withTenant(side.tenant)
+		waitFor(t, "all scrapes in the compared range complete", func() bool {
+			return len(reference.instant("up", time.Now())) > 0 &&
+				len(reference.instant("timestamp(up) <= "+formatTime(end), time.Now())) == 0
 		})
 		raw := fmt.Sprintf(`{__name__=~".+"}[%ds]`, window)
-		want := samplesIn(side.reference.instant(raw, end))
-		waitFor(t, fmt.Sprintf("all of %d samples of %s to arrive", want, side.tenant), func() bool {
-			return samplesIn(mine.instant(raw, end)) >= want
+		want := countSamples(reference.instant(raw, end))
+		waitFor(t, fmt.Sprintf("all %d samples of tenant %s arrive", want, side.tenant), func() bool {
+			return countSamples(actual.instant(raw, end)) >= want
 		})
-		sameAnswer(t, side.reference, mine, "/api/v1/query", url.Values{"query": {raw}, "time": {unix(end)}})
+		compareResponses(t, reference, actual, "/api/v1/query", instantParams(raw))
 		for _, path := range []string{"/api/v1/labels", "/api/v1/label/__name__/values", "/api/v1/label/UUID/values"} {
-			sameAnswer(t, side.reference, mine, path, url.Values{"start": {unix(begin)}, "end": {unix(end)}})
+			compareResponses(t, reference, actual, path, rangeParams(url.Values{}))
 		}
-		sameAnswer(t, side.reference, mine, "/api/v1/series", url.Values{"match[]": {`{__name__=~"DCGM_FI_DEV_(GPU_TEMP|POWER_USAGE)"}`, "up"}, "start": {unix(begin)}, "end": {unix(end)}})
-		t.Logf("%s: %d samples are the same", side.tenant, want)
-		require.NotZero(t, histogramsIn(mine.instant(fmt.Sprintf(`step_seconds[%ds]`, window), end)), "native histograms")
+		matchers := url.Values{"match[]": {`{__name__=~"DCGM_FI_DEV_(GPU_TEMP|POWER_USAGE)"}`, "up"}}
+		compareResponses(t, reference, actual, "/api/v1/series", rangeParams(matchers))
+		t.Logf("%s: compared %d samples", side.tenant, want)
+		histograms := actual.instant(fmt.Sprintf(`step_seconds[%ds]`, window), end)
+		require.NotZero(t, countHistograms(histograms), "native histograms")
 
-		exemplars := url.Values{"query": {"steps_total"}, "start": {unix(begin)}, "end": {unix(end)}}
-		waitFor(t, "exemplars of "+side.tenant, func() bool {
-			want, got := exemplarsIn(t, side.reference.get("/api/v1/query_exemplars", exemplars)), exemplarsIn(t, mine.get("/api/v1/query_exemplars", exemplars))
+		exemplars := rangeParams(url.Values{"query": {"steps_total"}})
+		waitFor(t, "the exemplars of tenant "+side.tenant+" arrive", func() bool {
+			want := countExemplars(t, reference.get("/api/v1/query_exemplars", exemplars))
+			got := countExemplars(t, actual.get("/api/v1/query_exemplars", exemplars))
 			return want > 0 && got >= want
 		})
-		sameAnswer(t, side.reference, mine, "/api/v1/query_exemplars", exemplars)
+		compareResponses(t, reference, actual, "/api/v1/query_exemplars", exemplars)
 	}
 
-	asked, answered := 0, 0
-	for _, query := range corpus(t) {
-		asked++
-		at := url.Values{"query": {query.text}, "time": {unix(end)}}
-		n := sameAnswer(t, p3, varve.as("current"), "/api/v1/query", at)
+	queries, nonEmpty := corpus(t), 0
+	for _, query := range queries {
+		n := compareResponses(t, p3, varve.withTenant("current"), "/api/v1/query", instantParams(query.text))
 		if !query.instant {
-			over := url.Values{"query": {query.text}, "start": {unix(begin)}, "end": {unix(end)}, "step": {"3"}}
-			n += sameAnswer(t, p3, varve.as("current"), "/api/v1/query_range", over)
+			params := rangeParams(url.Values{"query": {query.text}, "step": {"3"}})
+			n += compareResponses(t, p3, varve.withTenant("current"), "/api/v1/query_range", params)
 		}
 		if n > 0 {
-			answered++
+			nonEmpty++
 		}
 	}
-	t.Logf("%d queries agree, %d of them with results", asked, answered)
-	require.Greater(t, asked, 120)
-	require.Greater(t, answered, 120, "too few queries met data to prove anything")
+	t.Logf("compared %d queries, %d with results", len(queries), nonEmpty)
+	require.Greater(t, len(queries), 120)
+	require.Greater(t, nonEmpty, 120, "too few queries returned data")
 
 	for _, tenant := range []string{"anonymous", "current"} {
-		var facts map[string][]map[string]string
-		waitFor(t, "metadata of "+tenant, func() bool {
-			a := varve.as(tenant).get("/api/v1/metadata", url.Values{"metric": {"DCGM_FI_DEV_GPU_TEMP"}})
-			mustUnmarshal(t, a.Data, &facts)
-			return len(facts["DCGM_FI_DEV_GPU_TEMP"]) > 0
+		var metadata map[string][]map[string]string
+		waitFor(t, "the metadata of tenant "+tenant+" arrives", func() bool {
+			a := varve.withTenant(tenant).get("/api/v1/metadata", url.Values{"metric": {"DCGM_FI_DEV_GPU_TEMP"}})
+			mustUnmarshal(t, a.Data, &metadata)
+			return len(metadata["DCGM_FI_DEV_GPU_TEMP"]) > 0
 		})
-		require.Equal(t, "gauge", facts["DCGM_FI_DEV_GPU_TEMP"][0]["type"], tenant)
+		require.Equal(t, "gauge", metadata["DCGM_FI_DEV_GPU_TEMP"][0]["type"], tenant)
 	}
 	varve.interrupt()
 }
 
-// startTrainer serves what the fleet's exporters have none of: a native histogram, and a counter with exemplars.
+// startTrainer serves a native histogram and a counter with exemplars, which the fleet's exporters do not have.
 func startTrainer(t *testing.T) (addr string) {
 	registry := prometheus.NewRegistry()
 	steps := promauto.With(registry).NewCounter(prometheus.CounterOpts{Name: "steps_total"})
-	seconds := promauto.With(registry).NewHistogram(prometheus.HistogramOpts{Name: "step_seconds", NativeHistogramBucketFactor: 1.1})
-	page := promhttp.HandlerFor(registry, promhttp.HandlerOpts{EnableOpenMetrics: true})
+	seconds := promauto.With(registry).NewHistogram(prometheus.HistogramOpts{
+		Name: "step_seconds", NativeHistogramBucketFactor: 1.1,
+	})
+	handler := promhttp.HandlerFor(registry, promhttp.HandlerOpts{EnableOpenMetrics: true})
 	var scrapes atomic.Int64
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		n := scrapes.Add(1)
 		steps.(prometheus.ExemplarAdder).AddWithExemplar(1, prometheus.Labels{"trace_id": fmt.Sprint(n)})
 		seconds.Observe(float64(n))
-		page.ServeHTTP(w, r)
+		handler.ServeHTTP(w, r)
 	}))
 	t.Cleanup(s.Close)
 	return s.Listener.Addr().String()
 }
 
-func startPrometheus(t *testing.T, binary, fleetAddr, trainerAddr, varveAddr, tenant, write, scrape string, args ...string) *server {
+// startPrometheus starts a Prometheus that scrapes the fleet and the trainer and writes to Varve. write and scrape are
+// additional YAML lines for the remote write configuration and the trainer's scrape job.
+func startPrometheus(
+	t *testing.T, binary, fleetAddr, trainerAddr, varveAddr, tenant, write, scrape string, args ...string,
+) *server {
 	t.Helper()
 	dir := t.TempDir()
 	config := fmt.Sprintf(`
@@ -151,7 +166,8 @@ remote_write:
     headers: {X-Scope-OrgID: %s}
     send_exemplars: true
     send_native_histograms: true
-    queue_config: {batch_send_deadline: 200ms, max_backoff: 500ms, max_shards: 1} # more, on a slow machine, bring series in another order: topk and limitk go by it
+    # With several shards, series may be created in a different order, which affects topk and limitk.
+    queue_config: {batch_send_deadline: 200ms, max_backoff: 500ms, max_shards: 1}
     metadata_config: {send: %v, send_interval: 2s}
     %s
 `, fleetAddr, trainerAddr, scrape, varveAddr, tenant, write == "", write)
@@ -159,22 +175,25 @@ remote_write:
 	require.NoError(t, os.WriteFile(file, []byte(config), 0o666))
 	addr := freeAddress(t)
 	s := &server{url: "http://" + addr}
-	s.process = start(t, binary, append([]string{"--config.file=" + file, "--storage.tsdb.path=" + filepath.Join(dir, "data"), "--web.listen-address=" + addr}, args...)...)
+	s.process = startProcess(t, binary, append([]string{
+		"--config.file=" + file, "--storage.tsdb.path=" + filepath.Join(dir, "data"), "--web.listen-address=" + addr,
+	}, args...)...)
 	s.waitReady()
 	return s
 }
 
-// sameAnswer asks both and fails where data, error type or annotations differ. It
-// returns the number of results.
-func sameAnswer(t *testing.T, reference, mine *server, path string, params url.Values) int {
+// compareResponses sends a request to both servers and reports a test error if the data, error or annotations differ.
+// It returns the number of results.
+func compareResponses(t *testing.T, reference, actual *server, path string, params url.Values) int {
 	t.Helper()
-	want, got := reference.get(path, params), mine.get(path, params)
+	want, got := reference.get(path, params), actual.get(path, params)
 	if want.Status != got.Status || want.ErrorType != got.ErrorType || want.Error != got.Error {
-		t.Errorf("%s %s: want %s %s %s, got %s %s %s", path, params.Get("query"), want.Status, want.ErrorType, want.Error, got.Status, got.ErrorType, got.Error)
+		t.Errorf("%s %s: got %s %s %s, want %s %s %s", path, params.Get("query"),
+			got.Status, got.ErrorType, got.Error, want.Status, want.ErrorType, want.Error)
 		return 0
 	}
 	if want.Status != "success" {
-		return 0 // both refuse it, with the same words
+		return 0 // Both returned the same error.
 	}
 	ordered := strings.HasPrefix(params.Get("query"), "sort")
 	wantList, n := canonical(t, want.Data, ordered)
@@ -184,28 +203,27 @@ func sameAnswer(t *testing.T, reference, mine *server, path string, params url.V
 		for i < min(len(wantList), len(gotList)) && nearlyEqual(wantList[i], gotList[i]) {
 			i++
 		}
-		t.Errorf("%s %s: %d results against %d, first difference at %d:\nwant %s\ngot  %s", path, params.Encode(), len(wantList), len(gotList), i, element(wantList, i), element(gotList, i))
+		t.Errorf("%s %s: got %d results, want %d; first difference at %d:\ngot  %s\nwant %s",
+			path, params.Encode(), len(gotList), len(wantList), i, element(gotList, i), element(wantList, i))
 	}
-	for _, notes := range [][2][]string{{want.Warnings, got.Warnings}, {want.Infos, got.Infos}} {
-		slices.Sort(notes[0])
-		slices.Sort(notes[1])
-		if !slices.Equal(notes[0], notes[1]) {
-			t.Errorf("%s %s: annotations %q, want %q", path, params.Get("query"), notes[1], notes[0])
-		}
-	}
+	require.ElementsMatch(t, want.Warnings, got.Warnings, "%s %s: warnings", path, params.Get("query"))
+	require.ElementsMatch(t, want.Infos, got.Infos, "%s %s: infos", path, params.Get("query"))
 	return n
 }
 
-// number is a value in an answer.
-var number = regexp.MustCompile(`"[-+]?[0-9]+(\.[0-9]+)?(e[-+]?[0-9]+)?"`)
+// quotedNumber matches a sample value in a JSON response.
+var quotedNumber = regexp.MustCompile(`"[-+]?[0-9]+(\.[0-9]+)?(e[-+]?[0-9]+)?"`)
 
-// nearlyEqual compares two results. Their last digits depend on the order in which series were added up, which is nobody's promise.
+// nearlyEqual reports whether two JSON results are equal, allowing for rounding errors from the order of summation.
 func nearlyEqual(a, b string) bool {
 	if a == b {
 		return true
 	}
-	as, bs := number.FindAllString(a, -1), number.FindAllString(b, -1)
-	return number.ReplaceAllString(a, "") == number.ReplaceAllString(b, "") && slices.EqualFunc(as, bs, func(a, b string) bool {
+	if quotedNumber.ReplaceAllString(a, "") != quotedNumber.ReplaceAllString(b, "") {
+		return false
+	}
+	as, bs := quotedNumber.FindAllString(a, -1), quotedNumber.FindAllString(b, -1)
+	return slices.EqualFunc(as, bs, func(a, b string) bool {
 		x, errX := strconv.ParseFloat(strings.Trim(a, `"`), 64)
 		y, errY := strconv.ParseFloat(strings.Trim(b, `"`), 64)
 		return errX == nil && errY == nil && math.Abs(x-y) <= 1e-12*max(math.Abs(x), math.Abs(y))
@@ -214,13 +232,13 @@ func nearlyEqual(a, b string) bool {
 
 func element(list []string, i int) string {
 	if i >= len(list) {
-		return "nothing"
+		return "<none>"
 	}
 	return list[i][:min(len(list[i]), 400)]
 }
 
-// canonical turns an answer's data into a list that can be compared: each result as
-// text, sorted unless the query sorts.
+// canonical converts response data to a comparable list with one string per result, and returns the number of results.
+// The list is sorted unless ordered is set.
 func canonical(t *testing.T, data json.RawMessage, ordered bool) (list []string, n int) {
 	t.Helper()
 	var results []json.RawMessage
@@ -236,21 +254,21 @@ func canonical(t *testing.T, data json.RawMessage, ordered bool) (list []string,
 		mustUnmarshal(t, typed.Result, &results)
 		list = append(list, "type "+typed.Type)
 	}
-	begin := len(list)
+	start := len(list)
 	for i, r := range results {
-		// Where the order is that of values, series with the same value come in any order.
-		if ordered && i > 0 && valueOf(t, r) != valueOf(t, results[i-1]) {
-			slices.Sort(list[begin:])
-			begin = len(list)
+		// Series with equal values may appear in any order.
+		if ordered && i > 0 && vectorValue(t, r) != vectorValue(t, results[i-1]) {
+			slices.Sort(list[start:])
+			start = len(list)
 		}
 		list = append(list, string(r))
 	}
-	slices.Sort(list[begin:])
+	slices.Sort(list[start:])
 	return list, len(results)
 }
 
-// valueOf returns the value of one series of a vector.
-func valueOf(t *testing.T, result json.RawMessage) string {
+// vectorValue returns the value of one element of an instant vector.
+func vectorValue(t *testing.T, result json.RawMessage) string {
 	var one struct{ Value [2]json.RawMessage }
 	mustUnmarshal(t, result, &one)
 	return string(one.Value[1])
@@ -274,7 +292,7 @@ func corpus(t *testing.T) []corpusQuery {
 			continue
 		}
 		if strings.Contains(line, "offset -") {
-			continue // it reads the future, of which more may come between two questions
+			continue // Negative offsets read data that may still be arriving between the two requests.
 		}
 		query, instant := strings.CutPrefix(line, "instant ")
 		queries = append(queries, corpusQuery{query, instant})
@@ -283,22 +301,22 @@ func corpus(t *testing.T) []corpusQuery {
 	return queries
 }
 
-func samplesIn(matrix []point) int {
-	n := histogramsIn(matrix)
+func countSamples(matrix []resultSeries) int {
+	n := countHistograms(matrix)
 	for _, p := range matrix {
 		n += len(p.Values)
 	}
 	return n
 }
 
-func histogramsIn(matrix []point) (n int) {
+func countHistograms(matrix []resultSeries) (n int) {
 	for _, p := range matrix {
 		n += len(p.Histograms)
 	}
 	return n
 }
 
-func exemplarsIn(t *testing.T, a answer) (n int) {
+func countExemplars(t *testing.T, a apiResponse) (n int) {
 	t.Helper()
 	var list []struct{ Exemplars []json.RawMessage }
 	mustUnmarshal(t, a.Data, &list)
@@ -308,4 +326,5 @@ func exemplarsIn(t *testing.T, a answer) (n int) {
 	return n
 }
 
-func unix(at time.Time) string { return fmt.Sprintf("%.3f", float64(at.UnixMilli())/1000) }
+// formatTime formats a timestamp for the HTTP API, with millisecond precision.
+func formatTime(at time.Time) string { return fmt.Sprintf("%.3f", float64(at.UnixMilli())/1000) }

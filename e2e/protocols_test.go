@@ -1,7 +1,6 @@
 package e2e
 
 import (
-	"context"
 	"encoding/json"
 	"fmt"
 	"net/url"
@@ -25,63 +24,81 @@ import (
 	"go.opentelemetry.io/otel/trace"
 )
 
-// TestSenders writes all that remote write 2.0 and OTLP can carry, by the libraries that
-// senders use, and reads it back with the client of Prometheus' remote read and over
-// HTTP; once from memory, once after kill -9.
-func TestSenders(t *testing.T) {
+// TestIngestionProtocols writes every data type of remote write 2.0 and OTLP with the official client libraries. It
+// reads the data back through the HTTP API and Prometheus' remote read client, before and after kill -9.
+func TestIngestionProtocols(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	varve := startVarve(t, dir, "--query.start-timestamps")
-	remoteWrite := sendRemoteWrite(t, varve)
-	otlp := sendOTLP(t, varve)
+	checkRemoteWrite := sendRemoteWrite(t, varve)
+	checkOTLP := sendOTLP(t, varve)
 	for _, when := range []string{"from memory", "after kill -9"} {
 		t.Run(when, func(t *testing.T) {
 			if when != "from memory" {
 				varve.kill()
 				varve = startVarve(t, dir, "--query.start-timestamps")
 			}
-			remoteWrite(t, varve)
-			otlp(t, varve)
+			checkRemoteWrite(t, varve)
+			checkOTLP(t, varve)
 		})
 	}
 }
 
-// sendRemoteWrite sends by client_golang's remote write client, and returns what reads it back.
+// sendRemoteWrite writes with client_golang's remote write client and returns a function that verifies the data.
 func sendRemoteWrite(t *testing.T, varve *server) (check func(*testing.T, *server)) {
 	now := time.Now().Add(-time.Minute).Truncate(time.Second)
 	started := now.Add(-time.Hour)
-	integer := &histogram.Histogram{Schema: 3, ZeroThreshold: 0.001, ZeroCount: 1, Count: 9, Sum: 21.5, PositiveSpans: []histogram.Span{{Offset: 2, Length: 2}, {Offset: 1, Length: 1}},
-		PositiveBuckets: []int64{2, 1, -1}, NegativeSpans: []histogram.Span{{Length: 1}}, NegativeBuckets: []int64{1}}
-	custom := &histogram.Histogram{Schema: histogram.CustomBucketsSchema, Count: 6, Sum: 4, CustomValues: []float64{0.5, 1}, PositiveSpans: []histogram.Span{{Length: 3}}, PositiveBuckets: []int64{3, -1, -1}}
+	integer := &histogram.Histogram{
+		Schema: 3, ZeroThreshold: 0.001, ZeroCount: 1, Count: 9, Sum: 21.5,
+		PositiveSpans:   []histogram.Span{{Offset: 2, Length: 2}, {Offset: 1, Length: 1}},
+		PositiveBuckets: []int64{2, 1, -1},
+		NegativeSpans:   []histogram.Span{{Length: 1}},
+		NegativeBuckets: []int64{1},
+	}
+	custom := &histogram.Histogram{
+		Schema: histogram.CustomBucketsSchema, Count: 6, Sum: 4, CustomValues: []float64{0.5, 1},
+		PositiveSpans: []histogram.Span{{Length: 3}}, PositiveBuckets: []int64{3, -1, -1},
+	}
 	gauge := integer.Copy()
 	gauge.CounterResetHint = histogram.GaugeType
 	kinds := map[string]*histogram.Histogram{"integer": integer, "custom": custom, "gauge": gauge}
 
 	symbols := writev2.NewSymbolTable()
+	refs := func(pairs ...string) []uint32 { return symbols.SymbolizeLabels(labels.FromStrings(pairs...), nil) }
 	list := []writev2.TimeSeries{{
-		LabelsRefs: symbols.SymbolizeLabels(labels.FromStrings("__name__", "steps_total", "gpu", "0"), nil),
+		LabelsRefs: refs("__name__", "steps_total", "gpu", "0"),
 		Samples:    []writev2.Sample{{Value: 5, Timestamp: now.UnixMilli(), StartTimestamp: started.UnixMilli()}},
-		Exemplars:  []writev2.Exemplar{{LabelsRefs: symbols.SymbolizeLabels(labels.FromStrings("trace_id", "abc"), nil), Value: 2, Timestamp: now.UnixMilli()}},
-		Metadata:   writev2.Metadata{Type: writev2.Metadata_METRIC_TYPE_COUNTER, HelpRef: symbols.Symbolize("Steps done."), UnitRef: symbols.Symbolize("steps")},
+		Exemplars:  []writev2.Exemplar{{LabelsRefs: refs("trace_id", "abc"), Value: 2, Timestamp: now.UnixMilli()}},
+		Metadata: writev2.Metadata{
+			Type:    writev2.Metadata_METRIC_TYPE_COUNTER,
+			HelpRef: symbols.Symbolize("Steps done."),
+			UnitRef: symbols.Symbolize("steps"),
+		},
 	}}
 	for kind, h := range kinds {
 		for name, h := range map[string]writev2.Histogram{
 			kind:            writev2.FromIntHistogram(0, now.UnixMilli(), h),
 			kind + "_float": writev2.FromFloatHistogram(0, now.UnixMilli(), h.ToFloat(nil)),
 		} {
-			list = append(list, writev2.TimeSeries{LabelsRefs: symbols.SymbolizeLabels(labels.FromStrings("__name__", "hist", "kind", name), nil), Histograms: []writev2.Histogram{h}})
+			list = append(list, writev2.TimeSeries{
+				LabelsRefs: refs("__name__", "hist", "kind", name), Histograms: []writev2.Histogram{h},
+			})
 		}
 	}
 	api, err := remote.NewAPI(varve.url, remote.WithAPIPath("api/v1/write"))
 	require.NoError(t, err)
-	stats, err := api.Write(t.Context(), remote.WriteV2MessageType, &writev2.Request{Symbols: symbols.Symbols(), Timeseries: list})
+	req := &writev2.Request{Symbols: symbols.Symbols(), Timeseries: list}
+	stats, err := api.Write(t.Context(), remote.WriteV2MessageType, req)
 	require.NoError(t, err)
 	require.Equal(t, []int{1, 6, 1}, []int{stats.Samples, stats.Histograms, stats.Exemplars})
 
 	return func(t *testing.T, varve *server) {
 		require.Equal(t, `"5"`, varve.value(t, `steps_total{gpu="0"}`, now))
 		require.Equal(t, fmt.Sprintf(`"%d"`, started.Unix()), varve.value(t, `start_timestamp(steps_total)`, now))
-		require.JSONEq(t, `{"exemplars":[{"labels":{"trace_id":"abc"},"value":"2","timestamp":`+fmt.Sprint(now.Unix())+`}],"seriesLabels":{"__name__":"steps_total","gpu":"0"}}`, varve.exemplar(t, "steps_total"))
+		require.JSONEq(t, fmt.Sprintf(`{
+			"seriesLabels": {"__name__": "steps_total", "gpu": "0"},
+			"exemplars": [{"labels": {"trace_id": "abc"}, "value": "2", "timestamp": %d}]
+		}`, now.Unix()), varve.exemplar(t, "steps_total"))
 		require.Equal(t, `[{"type":"counter","unit":"steps","help":"Steps done."}]`, varve.metadata(t, "steps_total"))
 		require.Equal(t, `"9"`, varve.value(t, `histogram_count(hist{kind="integer"})`, now))
 		require.Equal(t, `"0.75"`, varve.value(t, `histogram_quantile(2/3, hist{kind="custom"})`, now))
@@ -90,23 +107,30 @@ func sendRemoteWrite(t *testing.T, varve *server) (check func(*testing.T, *serve
 		require.Len(t, got, 6)
 		for kind, want := range kinds {
 			h, ok := got[kind].(*histogram.Histogram)
-			require.True(t, ok && h.Equals(want), "%s: want %v, got %v", kind, want, got[kind])
+			require.True(t, ok && h.Equals(want), "%s: got %v, want %v", kind, got[kind], want)
 			fh, ok := got[kind+"_float"].(*histogram.FloatHistogram)
-			require.True(t, ok && fh.Equals(want.ToFloat(nil)), "%s, float: want %v, got %v", kind, want, got[kind+"_float"])
+			require.True(t, ok && fh.Equals(want.ToFloat(nil)),
+				"%s_float: got %v, want %v", kind, got[kind+"_float"], want)
 			require.Equal(t, kind == "gauge", h.CounterResetHint == histogram.GaugeType)
 			require.Equal(t, kind == "gauge", fh.CounterResetHint == histogram.GaugeType)
 		}
 	}
 }
 
-// sendOTLP sends by OpenTelemetry's SDK, and returns what reads it back.
+// sendOTLP writes with the OpenTelemetry SDK and returns a function that verifies the data.
 func sendOTLP(t *testing.T, varve *server) (check func(*testing.T, *server)) {
 	started := time.Now()
-	exporter, err := otlpmetrichttp.New(t.Context(), otlpmetrichttp.WithEndpointURL(varve.url+"/otlp/v1/metrics"), otlpmetrichttp.WithCompression(otlpmetrichttp.GzipCompression))
+	exporter, err := otlpmetrichttp.New(t.Context(),
+		otlpmetrichttp.WithEndpointURL(varve.url+"/otlp/v1/metrics"),
+		otlpmetrichttp.WithCompression(otlpmetrichttp.GzipCompression))
 	require.NoError(t, err)
-	provider := sdkmetric.NewMeterProvider(sdkmetric.WithReader(sdkmetric.NewPeriodicReader(exporter, sdkmetric.WithInterval(time.Hour))),
+	exponential := sdkmetric.NewView(
+		sdkmetric.Instrument{Name: "native"},
+		sdkmetric.Stream{Aggregation: sdkmetric.AggregationBase2ExponentialHistogram{MaxSize: 160, MaxScale: 20}})
+	provider := sdkmetric.NewMeterProvider(
+		sdkmetric.WithReader(sdkmetric.NewPeriodicReader(exporter, sdkmetric.WithInterval(time.Hour))),
 		sdkmetric.WithResource(resource.NewSchemaless(attribute.String("service.name", "trainer"))),
-		sdkmetric.WithView(sdkmetric.NewView(sdkmetric.Instrument{Name: "native"}, sdkmetric.Stream{Aggregation: sdkmetric.AggregationBase2ExponentialHistogram{MaxSize: 160, MaxScale: 20}})))
+		sdkmetric.WithView(exponential))
 	meter := provider.Meter("test")
 	tokens, err := meter.Int64Counter("tokens", otelmetric.WithDescription("Tokens seen."))
 	require.NoError(t, err)
@@ -114,8 +138,10 @@ func sendOTLP(t *testing.T, varve *server) (check func(*testing.T, *server)) {
 	require.NoError(t, err)
 	native, err := meter.Float64Histogram("native")
 	require.NoError(t, err)
-	// The SDK keeps exemplars of what is measured within a sampled span.
-	span := trace.ContextWithSpanContext(t.Context(), trace.NewSpanContext(trace.SpanContextConfig{TraceID: trace.TraceID{1}, SpanID: trace.SpanID{2}, TraceFlags: trace.FlagsSampled}))
+	// The SDK records exemplars for measurements made within a sampled span.
+	span := trace.ContextWithSpanContext(t.Context(), trace.NewSpanContext(trace.SpanContextConfig{
+		TraceID: trace.TraceID{1}, SpanID: trace.SpanID{2}, TraceFlags: trace.FlagsSampled,
+	}))
 	tokens.Add(span, 45, otelmetric.WithAttributes(attribute.String("job.kind", "train")))
 	for i := range 10 {
 		wait.Record(t.Context(), float64(i))
@@ -139,7 +165,7 @@ func sendOTLP(t *testing.T, varve *server) (check func(*testing.T, *server)) {
 	}
 }
 
-// value is the value of the only series that a query finds, as it stands in the answer.
+// value returns the JSON-encoded value of a query that must return exactly one series.
 func (s *server) value(t *testing.T, query string, at time.Time) string {
 	t.Helper()
 	got := s.instant(query, at)
@@ -147,16 +173,18 @@ func (s *server) value(t *testing.T, query string, at time.Time) string {
 	return string(got[0].Value[1])
 }
 
-// exemplar is the only series with exemplars that a query finds, as it stands in the answer.
+// exemplar returns the JSON result of an exemplar query that must return exactly one series.
 func (s *server) exemplar(t *testing.T, query string) string {
 	t.Helper()
 	var got []json.RawMessage
-	mustUnmarshal(t, s.get("/api/v1/query_exemplars", url.Values{"query": {query}, "start": {unix(time.Now().Add(-time.Hour))}, "end": {unix(time.Now())}}).Data, &got)
+	now := time.Now()
+	params := url.Values{"query": {query}, "start": {formatTime(now.Add(-time.Hour))}, "end": {formatTime(now)}}
+	mustUnmarshal(t, s.get("/api/v1/query_exemplars", params).Data, &got)
 	require.Len(t, got, 1, query)
 	return string(got[0])
 }
 
-// metadata is what is known of a metric, as it stands in the answer.
+// metadata returns the JSON-encoded metadata of a metric.
 func (s *server) metadata(t *testing.T, name string) string {
 	t.Helper()
 	var got map[string]json.RawMessage
@@ -164,16 +192,20 @@ func (s *server) metadata(t *testing.T, name string) string {
 	return string(got[name])
 }
 
-// remoteRead reads the histograms of a metric at a moment by Prometheus' own client, by their label kind.
+// remoteRead reads a metric's histograms at one timestamp with Prometheus' remote read client. The result is keyed by
+// the "kind" label.
 func (s *server) remoteRead(t *testing.T, name string, at time.Time) map[string]any {
 	t.Helper()
 	address, err := url.Parse(s.url + "/api/v1/read")
 	require.NoError(t, err)
-	client, err := promremote.NewReadClient("test", &promremote.ClientConfig{URL: &config.URL{URL: address}, Timeout: model.Duration(time.Minute), ChunkedReadLimit: 1 << 20})
+	client, err := promremote.NewReadClient("test", &promremote.ClientConfig{
+		URL: &config.URL{URL: address}, Timeout: model.Duration(time.Minute), ChunkedReadLimit: 1 << 20,
+	})
 	require.NoError(t, err)
-	query, err := promremote.ToQuery(at.UnixMilli(), at.UnixMilli(), []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "__name__", name)}, nil)
+	matchers := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "__name__", name)}
+	query, err := promremote.ToQuery(at.UnixMilli(), at.UnixMilli(), matchers, nil)
 	require.NoError(t, err)
-	set, err := client.Read(context.Background(), query, true)
+	set, err := client.Read(t.Context(), query, true)
 	require.NoError(t, err)
 	got := map[string]any{}
 	for set.Next() {

@@ -12,7 +12,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/golang/snappy"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/prompb"
@@ -23,10 +22,10 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// TestFaultsAndARestart lets senders do what they should not, or do again what they did, then
-// stops the binary by kill -9 and looks at what is left. Each fault has a tenant of its own;
-// blocks are ten minutes wide, so that they are cut meanwhile.
-func TestFaultsAndARestart(t *testing.T) {
+// TestWriteFaultsAcrossRestart sends invalid and repeated writes, kills Varve, and checks the stored data after the
+// restart. Each scenario has its own tenant and returns the check to run after the restart. The block duration is 10
+// minutes, so that blocks are cut during the test.
+func TestWriteFaultsAcrossRestart(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	start := func() *server { return startVarve(t, dir, "--ingester.block-duration=10m") }
@@ -36,29 +35,30 @@ func TestFaultsAndARestart(t *testing.T) {
 		name, tenant string
 		before       func(t *testing.T, s *server, now time.Time) (after func(*testing.T, *server))
 	}{
-		{"samples of the future (RW-03)", "future", futureSamples},
-		{"one bad series among 500 (RW-05)", "one-bad", oneBadAmongMany},
-		{"the same timestamp twice (RW-06)", "twice", sameTimestampTwice},
-		{"a backlog (RW-10)", "backlog", backlog},
-		{"bad exemplars (RW-13)", "exemplars", badExemplars},
-		{"a series twice in a request (RW-15)", "series-twice", seriesTwice},
-		{"two series with one hash (RW-18)", "hash", sameHash},
-		{"a record that is cut off (IN-02)", "torn", lastRecordTorn},
-		{"flipped bytes in the log", "flipped", flippedBytes},
+		{"future samples", "future", futureSamples},
+		{"one bad series among 500", "one-bad", oneBadAmongMany},
+		{"duplicate timestamps", "duplicate-timestamps", duplicateTimestamps},
+		{"backlog", "backlog", backlog},
+		{"bad exemplars", "exemplars", badExemplars},
+		{"duplicate series in a request", "duplicate-series", duplicateSeries},
+		{"hash collision", "hash", hashCollision},
+		{"torn WAL record", "torn", tornRecord},
+		{"corrupt WAL records", "corrupt", corruptRecords},
 	}
 	after := make([]func(*testing.T, *server), len(faults))
 	for i, f := range faults {
-		t.Run(f.name, func(t *testing.T) { after[i] = f.before(t, varve.as(f.tenant), now) })
+		t.Run(f.name, func(t *testing.T) { after[i] = f.before(t, varve.withTenant(f.tenant), now) })
 	}
 	if t.Failed() {
 		return
 	}
 	varve.kill()
-	tearLog(t, filepath.Join(dir, "ingester", "torn", "wal"))
-	flipRecords(t, filepath.Join(dir, "ingester", "flipped", "wal"), 0, 2) // the series, and the samples of the second request
+	tearWAL(t, filepath.Join(dir, "ingester", "torn", "wal"))
+	// Corrupt the series record and the samples of the second request.
+	corruptWAL(t, filepath.Join(dir, "ingester", "corrupt", "wal"), 0, 2)
 	varve = start()
 	for i, f := range faults {
-		t.Run(f.name+", after kill -9", func(t *testing.T) { after[i](t, varve.as(f.tenant)) })
+		t.Run(f.name+", after kill -9", func(t *testing.T) { after[i](t, varve.withTenant(f.tenant)) })
 	}
 	blocks, err := filepath.Glob(filepath.Join(dir, "ingester", "*", "*", "meta.json"))
 	require.NoError(t, err)
@@ -68,48 +68,43 @@ func TestFaultsAndARestart(t *testing.T) {
 		require.NoError(t, err)
 		var meta struct{ MaxTime int64 }
 		mustUnmarshal(t, text, &meta)
-		require.Less(t, meta.MaxTime, time.Now().Add(20*time.Minute).UnixMilli(), "a block of the future: %s", file)
+		require.Less(t, meta.MaxTime, time.Now().Add(20*time.Minute).UnixMilli(), "block %s ends in the future", file)
 	}
 }
 
-// write sends a request of remote write 1.0.
-func (s *server) write(list ...prompb.TimeSeries) (int, string) {
-	s.t.Helper()
-	code, text, _ := s.send("/api/v1/write", snappy.Encode(nil, rw1(s.t, list...)), "Content-Type", "application/x-protobuf", "Content-Encoding", "snappy")
-	return code, text
-}
-
-// samples are the values of all series that a selector finds in the last three hours, as text.
+// samples returns the values of the matching series in the three hours before until, keyed by label set.
 func (s *server) samples(selector string, until time.Time) map[string][]string {
 	s.t.Helper()
 	got := map[string][]string{}
 	for _, p := range s.instant(selector+"[3h]", until) {
+		key := labels.FromMap(p.Metric).String()
 		for _, v := range p.Values {
-			got[labels.FromMap(p.Metric).String()] = append(got[labels.FromMap(p.Metric).String()], strings.Trim(string(v[1]), `"`))
+			got[key] = append(got[key], strings.Trim(string(v[1]), `"`))
 		}
 	}
 	return got
 }
 
-// minutes is a series with the values from..to, value m standing m minutes after begin.
-func minutes(name string, begin time.Time, from, to int) prompb.TimeSeries {
-	s := ts(begin, 0, "__name__", name)
+// minuteSeries returns a series with the value m at m minutes after start, for each m in [from, to].
+func minuteSeries(name string, start time.Time, from, to int) prompb.TimeSeries {
+	s := ts(start, 0, "__name__", name)
 	s.Samples = s.Samples[:0]
 	for m := from; m <= to; m++ {
-		s.Samples = append(s.Samples, prompb.Sample{Timestamp: begin.Add(time.Duration(m) * time.Minute).UnixMilli(), Value: float64(m)})
+		at := start.Add(time.Duration(m) * time.Minute)
+		s.Samples = append(s.Samples, prompb.Sample{Timestamp: at.UnixMilli(), Value: float64(m)})
 	}
 	return s
 }
 
 func waitForBlocks(t *testing.T, s *server) {
 	t.Helper()
-	waitFor(t, "blocks of "+s.tenant, func() bool {
-		return metric(t, s, fmt.Sprintf(`prometheus_tsdb_blocks_loaded{tenant="%s"}`, s.tenant)) > 0
+	waitFor(t, "tenant "+s.tenant+" has a TSDB block", func() bool {
+		return metricValue(t, s, fmt.Sprintf(`prometheus_tsdb_blocks_loaded{tenant="%s"}`, s.tenant)) > 0
 	})
 }
 
 func futureSamples(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
-	refused := func(t *testing.T, s *server) {
+	requireRejected := func(t *testing.T, s *server) {
 		for _, at := range []int64{now.Add(2 * time.Hour).UnixMilli(), now.UnixNano(), math.MaxInt64} {
 			x := ts(now, 1, "__name__", "x")
 			x.Samples[0].Timestamp = at
@@ -117,17 +112,18 @@ func futureSamples(t *testing.T, s *server, now time.Time) func(*testing.T, *ser
 			require.Equal(t, 400, code, text)
 		}
 	}
-	refused(t, s)
-	code, text := s.write(minutes("y", now.Add(-time.Hour), 0, 60))
+	requireRejected(t, s)
+	code, text := s.write(minuteSeries("y", now.Add(-time.Hour), 0, 60))
 	require.Equal(t, 204, code, text)
-	refused(t, s)
+	requireRejected(t, s)
 	waitForBlocks(t, s)
 	return func(t *testing.T, s *server) {
-		refused(t, s)
+		requireRejected(t, s)
 		code, text := s.write(ts(now.Add(time.Second), 61, "__name__", "y"))
 		require.Equal(t, 204, code, text)
 		require.Len(t, s.samples("y", now.Add(time.Second))[`{__name__="y"}`], 62)
-		require.EqualValues(t, now.Add(time.Second).UnixMilli(), metric(t, s, `prometheus_tsdb_head_max_time{tenant="future"}`))
+		maxTime := metricValue(t, s, `prometheus_tsdb_head_max_time{tenant="future"}`)
+		require.EqualValues(t, now.Add(time.Second).UnixMilli(), maxTime)
 	}
 }
 
@@ -164,7 +160,7 @@ func oneBadAmongMany(t *testing.T, s *server, now time.Time) func(*testing.T, *s
 				require.Equal(t, c.stored, s.value(t, fmt.Sprintf("sum(%s)", c.name), now))
 			}
 			check(t, s)
-			check(t, s) // an identical resend changes nothing
+			check(t, s) // An identical retry must not change anything.
 			checks = append(checks, check)
 		}
 	}
@@ -175,34 +171,34 @@ func oneBadAmongMany(t *testing.T, s *server, now time.Time) func(*testing.T, *s
 	}
 }
 
-func sameTimestampTwice(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
+func duplicateTimestamps(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
 	stale := math.Float64frombits(value.StaleNaN)
 	cases := []struct {
 		name          string
 		first, second float64
 		want          int
 	}{
-		{"a number again", 5, 5, 204},
-		{"another number", 5, 6, 400},
+		{"same number", 5, 5, 204},
+		{"different number", 5, 6, 400},
 		{"0, then -0", 0, math.Copysign(0, -1), 400},
-		{"-0 again", math.Copysign(0, -1), math.Copysign(0, -1), 204},
-		{"NaN again", math.NaN(), math.NaN(), 204},
-		{"a stale marker again", stale, stale, 204},
-		{"a stale marker, then a number", stale, 7, 400},
-		{"NaN, then a stale marker", math.NaN(), stale, 400},
-		{"+Inf again", math.Inf(1), math.Inf(1), 204},
+		{"-0 twice", math.Copysign(0, -1), math.Copysign(0, -1), 204},
+		{"NaN twice", math.NaN(), math.NaN(), 204},
+		{"stale marker twice", stale, stale, 204},
+		{"stale marker, then number", stale, 7, 400},
+		{"NaN, then stale marker", math.NaN(), stale, 400},
+		{"+Inf twice", math.Inf(1), math.Inf(1), 204},
 		{"+Inf, then -Inf", math.Inf(1), math.Inf(-1), 400},
 	}
-	// Prometheus' own encoder makes 0 of -0.
+	// Use Varve's encoder because Prometheus' encodes -0 as 0.
 	write := func(s *server, at time.Time, v float64, name, place string) (int, string) {
 		e := remotewrite.NewEncoder(remotewrite.Protocol1)
 		e.Series(series.FromStrings("__name__", "x", "case", name, "place", place))
 		e.Sample(0, at.UnixMilli(), v)
 		return s.post(remotewrite.Protocol1, e.Snappy())
 	}
-	for _, place := range []string{"newest", "late"} {
+	for _, place := range []string{"in-order", "out-of-order"} {
 		for _, c := range cases {
-			if place == "late" {
+			if place == "out-of-order" {
 				code, text := write(s, now.Add(time.Second), 42, c.name, place)
 				require.Equal(t, 204, code, text)
 			}
@@ -211,32 +207,33 @@ func sameTimestampTwice(t *testing.T, s *server, now time.Time) func(*testing.T,
 		}
 	}
 	want := s.samples("x", now.Add(time.Second))
-	again := func(t *testing.T, s *server) {
-		for _, place := range []string{"newest", "late"} {
+	check := func(t *testing.T, s *server) {
+		for _, place := range []string{"in-order", "out-of-order"} {
 			for _, c := range cases {
 				code, text := write(s, now, c.second, c.name, place)
 				require.Equal(t, c.want, code, "%s, %s: %s", c.name, place, text)
 				code, text = write(s, now, c.first, c.name, place)
-				require.Equal(t, 204, code, "%s, %s: the first value: %s", c.name, place, text)
+				require.Equal(t, 204, code, "%s, %s: resending the first value: %s", c.name, place, text)
 			}
 		}
-		require.Equal(t, want, s.samples("x", now.Add(time.Second)), "what was stored first stays")
+		require.Equal(t, want, s.samples("x", now.Add(time.Second)), "the first value should be kept")
 	}
-	again(t, s)
-	return again
+	check(t, s)
+	return check
 }
 
-// backlog: a is cut off for 105 minutes while b goes on and blocks are cut.
+// backlog simulates a sender (series a) that is disconnected for 105 minutes while another (series b) keeps writing and
+// blocks are cut.
 func backlog(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
-	begin := now.Add(-150 * time.Minute)
-	for _, list := range []prompb.TimeSeries{minutes("a", begin, 0, 45), minutes("b", begin, 0, 150)} {
+	start := now.Add(-150 * time.Minute)
+	for _, list := range []prompb.TimeSeries{minuteSeries("a", start, 0, 45), minuteSeries("b", start, 0, 150)} {
 		code, text := s.write(list)
 		require.Equal(t, 204, code, text)
 	}
 	waitForBlocks(t, s)
 	catchUp := func(t *testing.T, s *server, from, to int) {
 		for ; from < to; from += 5 {
-			code, text := s.write(minutes("a", begin, from, from+5))
+			code, text := s.write(minuteSeries("a", start, from, from+5))
 			require.Equal(t, 204, code, "from minute %d: %s", from, text)
 		}
 		var want []string
@@ -248,10 +245,10 @@ func backlog(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
 	catchUp(t, s, 35, 95)
 	return func(t *testing.T, s *server) {
 		catchUp(t, s, 85, 150)
-		code, text := s.write(ts(begin.Add(40*time.Minute), 7, "__name__", "a"))
+		code, text := s.write(ts(start.Add(40*time.Minute), 7, "__name__", "a"))
 		require.Equal(t, 400, code, text)
-		require.Contains(t, text, "conflicting_value: 1", "the first copy is in a block")
-		code, text = s.write(ts(begin.Add(-24*time.Hour), 7, "__name__", "a"))
+		require.Contains(t, text, "conflicting_value: 1", "the original sample is in a block")
+		code, text = s.write(ts(start.Add(-24*time.Hour), 7, "__name__", "a"))
 		require.Equal(t, 400, code, text)
 		require.Contains(t, text, "26h30m0s behind")
 		require.Contains(t, text, "2h0m0s")
@@ -260,38 +257,49 @@ func backlog(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
 
 func badExemplars(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
 	symbols := writev2.NewSymbolTable()
+	refs := func(pairs ...string) []uint32 { return symbols.SymbolizeLabels(labels.FromStrings(pairs...), nil) }
 	exemplar := func(id string, at time.Time) writev2.Exemplar {
-		return writev2.Exemplar{LabelsRefs: symbols.SymbolizeLabels(labels.FromStrings("trace_id", id), nil), Value: 1, Timestamp: at.UnixMilli()}
+		return writev2.Exemplar{LabelsRefs: refs("trace_id", id), Value: 1, Timestamp: at.UnixMilli()}
 	}
 	good := exemplar("good", now.Add(time.Second))
-	without := exemplar("no time", now)
-	without.Timestamp = 0
-	bad := []writev2.Exemplar{good, without, exemplar(strings.Repeat("x", 200), now), exemplar("future", now.Add(50*time.Hour))}
-	of := func(replica string, exemplars ...writev2.Exemplar) writev2.TimeSeries {
-		list := writev2.TimeSeries{LabelsRefs: symbols.SymbolizeLabels(labels.FromStrings("__name__", "x_total", "prometheus_replica", replica), nil), Exemplars: exemplars}
-		for i := range 3 {
-			list.Samples = append(list.Samples, writev2.Sample{Timestamp: now.Add(time.Duration(i) * time.Second).UnixMilli(), Value: float64(i)})
-		}
-		return list
+	bad := []writev2.Exemplar{
+		good,
+		exemplar("no time", time.UnixMilli(0)),
+		exemplar(strings.Repeat("x", 200), now),
+		exemplar("future", now.Add(50*time.Hour)),
 	}
-	orphan := writev2.TimeSeries{LabelsRefs: symbols.SymbolizeLabels(labels.FromStrings("__name__", "no_samples"), nil), Exemplars: []writev2.Exemplar{good}}
+	replica := func(name string, exemplars ...writev2.Exemplar) writev2.TimeSeries {
+		lset := refs("__name__", "x_total", "prometheus_replica", name)
+		x := writev2.TimeSeries{LabelsRefs: lset, Exemplars: exemplars}
+		for i := range 3 {
+			at := now.Add(time.Duration(i) * time.Second)
+			x.Samples = append(x.Samples, writev2.Sample{Timestamp: at.UnixMilli(), Value: float64(i)})
+		}
+		return x
+	}
+	orphan := writev2.TimeSeries{LabelsRefs: refs("__name__", "no_samples"), Exemplars: []writev2.Exemplar{good}}
 	send := func(t *testing.T, s *server, written string, list ...writev2.TimeSeries) {
 		t.Helper()
-		code, text, header := s.send("/api/v1/write", snappy.Encode(nil, rw2(t, symbols.Symbols(), list...)), "Content-Type", "application/x-protobuf;proto=io.prometheus.write.v2.Request", "Content-Encoding", "snappy")
+		code, text, header := s.sendProto(contentTypeV2, rw2(t, symbols.Symbols(), list...))
 		require.Equal(t, 204, code, text)
 		require.Equal(t, written, header.Get("X-Prometheus-Remote-Write-Exemplars-Written"))
 	}
 	check := func(t *testing.T, s *server) {
-		require.Equal(t, map[string][]string{`{__name__="x_total"}`: {"0", "1", "2"}}, s.samples("x_total", now.Add(2*time.Second)))
-		require.JSONEq(t, fmt.Sprintf(`{"seriesLabels":{"__name__":"x_total"},"exemplars":[{"labels":{"trace_id":"good"},"value":"1","timestamp":%d}]}`, now.Unix()+1), s.exemplar(t, "x_total"))
+		want := map[string][]string{`{__name__="x_total"}`: {"0", "1", "2"}}
+		require.Equal(t, want, s.samples("x_total", now.Add(2*time.Second)))
+		require.JSONEq(t, fmt.Sprintf(`{
+			"seriesLabels": {"__name__": "x_total"},
+			"exemplars": [{"labels": {"trace_id": "good"}, "value": "1", "timestamp": %d}]
+		}`, now.Unix()+1), s.exemplar(t, "x_total"))
 	}
-	send(t, s, "7", of("a", append(bad, good)...), orphan, of("b", good)) // what is dropped on purpose counts, or senders would log errors
-	send(t, s, "1", of("a", exemplar("too late", now.Add(-5*time.Hour))))
+	// Deliberately dropped exemplars count as written. Otherwise senders would log errors.
+	send(t, s, "7", replica("a", append(bad, good)...), orphan, replica("b", good))
+	send(t, s, "1", replica("a", exemplar("too old", now.Add(-5*time.Hour))))
 	check(t, s)
 	return check
 }
 
-func seriesTwice(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
+func duplicateSeries(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
 	entry := func(pairs []string, samples ...prompb.Sample) prompb.TimeSeries {
 		x := ts(now, 0, pairs...)
 		x.Samples = samples
@@ -300,37 +308,41 @@ func seriesTwice(t *testing.T, s *server, now time.Time) func(*testing.T, *serve
 	at := func(seconds int, v float64) prompb.Sample {
 		return prompb.Sample{Timestamp: now.Add(time.Duration(seconds) * time.Second).UnixMilli(), Value: v}
 	}
-	x, turned := []string{"__name__", "x", "a", "1"}, []string{"a", "1", "__name__", "x"}
-	again := func(t *testing.T, s *server) {
-		code, text := s.write(entry(x, at(0, 1), at(15, 2)), entry(turned, at(0, 1), at(15, 3)), entry(x, at(-15, 0)))
+	x, reordered := []string{"__name__", "x", "a", "1"}, []string{"a", "1", "__name__", "x"}
+	check := func(t *testing.T, s *server) {
+		code, text := s.write(entry(x, at(0, 1), at(15, 2)), entry(reordered, at(0, 1), at(15, 3)), entry(x, at(-15, 0)))
 		require.Equal(t, 400, code, text)
 		require.Contains(t, text, "refused 1 in all (conflicting_value: 1)")
-		require.Equal(t, map[string][]string{`{__name__="x", a="1"}`: {"0", "1", "2"}}, s.samples("x", now.Add(15*time.Second)))
+		want := map[string][]string{`{__name__="x", a="1"}`: {"0", "1", "2"}}
+		require.Equal(t, want, s.samples("x", now.Add(15*time.Second)))
 	}
-	again(t, s)
-	return again
+	check(t, s)
+	return check
 }
 
-// sameHash: storage, selectors and series keep apart what Prometheus' labels give the same hash.
-func sameHash(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
-	// One pair for each way in which labels can be built.
+// hashCollision checks that label sets with the same Prometheus hash remain distinct series.
+func hashCollision(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
+	// The hash depends on the labels implementation selected by build tags, so there is one colliding pair for each.
 	pairs := [][2][]string{
-		{{"__name__", "metric", "lbl1", "value", "lbl2", "l6CQ5y"}, {"__name__", "metric", "lbl1", "value", "lbl2", "v7uDlF"}},
+		{
+			{"__name__", "metric", "lbl1", "value", "lbl2", "l6CQ5y"},
+			{"__name__", "metric", "lbl1", "value", "lbl2", "v7uDlF"},
+		},
 		{{"__name__", "metric", "lbl", "HFnEaGl"}, {"__name__", "metric", "lbl", "RqcXatm"}},
 	}
 	require.True(t, slices.ContainsFunc(pairs, func(p [2][]string) bool {
 		return labels.FromStrings(p[0]...).Hash() == labels.FromStrings(p[1]...).Hash()
-	}), "the test proves nothing")
-	var all []prompb.TimeSeries
+	}), "no pair collides in this build")
+	var batch []prompb.TimeSeries
 	want := map[string][]string{}
 	for i, p := range slices.Concat(pairs[0][:], pairs[1][:]) {
 		code, text := s.write(ts(now, float64(i), p...))
 		require.Equal(t, 204, code, text)
-		all = append(all, ts(now.Add(time.Second), float64(i+10), p...))
+		batch = append(batch, ts(now.Add(time.Second), float64(i+10), p...))
 		want[labels.FromStrings(p...).String()] = []string{fmt.Sprint(i), fmt.Sprint(i + 10)}
 	}
-	again := func(t *testing.T, s *server) {
-		code, text := s.write(all...)
+	check := func(t *testing.T, s *server) {
+		code, text := s.write(batch...)
 		require.Equal(t, 204, code, text)
 		require.Equal(t, want, s.samples("metric", now.Add(time.Second)))
 		for series, values := range want {
@@ -340,29 +352,31 @@ func sameHash(t *testing.T, s *server, now time.Time) func(*testing.T, *server) 
 		mustUnmarshal(t, s.get("/api/v1/series", url.Values{"match[]": {"metric"}}).Data, &list)
 		require.Len(t, list, len(want))
 	}
-	again(t, s)
-	return again
+	check(t, s)
+	return check
 }
 
-func lastRecordTorn(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
+func tornRecord(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
 	for i := range 3 {
 		code, text := s.write(ts(now.Add(time.Duration(i)*time.Second), float64(i), "__name__", "x"))
 		require.Equal(t, 204, code, text)
 	}
 	return func(t *testing.T, s *server) {
-		damage := map[string]float64{}
+		got := map[string]float64{}
 		for _, kind := range []string{"torn tail", "corruption", "missing segment"} {
-			damage[kind] = metric(t, s, fmt.Sprintf(`varve_ingester_wal_corruptions_total{kind="%s"}`, kind))
+			got[kind] = metricValue(t, s, fmt.Sprintf(`varve_ingester_wal_corruptions_total{kind="%s"}`, kind))
 		}
-		require.Equal(t, map[string]float64{"torn tail": 1, "corruption": 2, "missing segment": 0}, damage, "flippedBytes has the other two")
-		require.Equal(t, []string{"0", "1"}, s.samples("x", now.Add(time.Minute))[`{__name__="x"}`], "what was torn is lost, nothing else")
+		// The two corruptions come from the corruptRecords scenario.
+		require.Equal(t, map[string]float64{"torn tail": 1, "corruption": 2, "missing segment": 0}, got)
+		values := s.samples("x", now.Add(time.Minute))[`{__name__="x"}`]
+		require.Equal(t, []string{"0", "1"}, values, "only the torn record should be lost")
 		code, text := s.write(ts(now.Add(2*time.Second), 2, "__name__", "x"))
 		require.Equal(t, 204, code, text)
 	}
 }
 
-// tearLog cuts the last record of a log, as a loss of power does.
-func tearLog(t *testing.T, dir string) {
+// tearWAL truncates the last record of a WAL, as a power loss would.
+func tearWAL(t *testing.T, dir string) {
 	t.Helper()
 	segments, err := filepath.Glob(filepath.Join(dir, "[0-9]*"))
 	require.NoError(t, err)
@@ -373,33 +387,34 @@ func tearLog(t *testing.T, dir string) {
 	require.NoError(t, os.Truncate(last, info.Size()-3))
 }
 
-// flippedBytes: a record costs its own samples, and nothing if it names series. Answers say what they may lack.
-func flippedBytes(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
+// corruptRecords checks that a corrupt samples record loses only its own samples, that a corrupt series record loses
+// nothing, and that queries over the affected range return a warning.
+func corruptRecords(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
 	for i := range 4 {
 		at := now.Add(time.Duration(i) * time.Second)
-		code, text := s.write(ts(at, float64(i), "__name__", "x", "i", "1"), ts(at, float64(i), "__name__", "x", "i", "2"))
+		v := float64(i)
+		code, text := s.write(ts(at, v, "__name__", "x", "i", "1"), ts(at, v, "__name__", "x", "i", "2"))
 		require.Equal(t, 204, code, text)
 	}
 	return func(t *testing.T, s *server) {
-		left := []string{"0", "2", "3"}
-		want := map[string][]string{`{__name__="x", i="1"}`: left, `{__name__="x", i="2"}`: left}
+		remaining := []string{"0", "2", "3"}
+		want := map[string][]string{`{__name__="x", i="1"}`: remaining, `{__name__="x", i="2"}`: remaining}
 		require.Equal(t, want, s.samples("x", now.Add(time.Minute)))
-		warnings := func(at time.Time) []string {
-			return s.get("/api/v1/query", url.Values{"query": {"x"}, "time": {fmt.Sprint(at.Unix())}}).Warnings
-		}
+		warnings := func(at time.Time) []string { return s.query("x", at).Warnings }
 		require.Len(t, warnings(now.Add(3*time.Second)), 1)
 		require.Contains(t, warnings(now.Add(3 * time.Second))[0], "may be missing")
 		require.Empty(t, warnings(now.Add(-12*time.Hour)))
 	}
 }
 
-// What was not on the disk when the machine lost power is gone, and the log that is left may look whole.
-func TestLossOfPower(t *testing.T) {
+// A power loss discards unsynced writes and may leave a WAL that looks intact. Varve must detect it from the changed
+// boot ID and warn that samples may be missing.
+func TestPowerLoss(t *testing.T) {
 	t.Parallel()
 	dir, now := t.TempDir(), time.Now()
 	boot := filepath.Join(dir, "boot-id")
 	if _, err := os.Stat("/proc/sys/kernel/random/boot_id"); err != nil {
-		t.Skip("a loss of power is noticed on Linux only")
+		t.Skip("power loss detection requires Linux")
 	}
 	varve := startVarve(t, dir)
 	code, text := varve.write(ts(now, 1, "__name__", "x"))
@@ -409,27 +424,28 @@ func TestLossOfPower(t *testing.T) {
 	}
 	varve.kill()
 	varve = startVarve(t, dir)
-	require.Empty(t, warnings(now.Add(time.Second)), "the log has all after kill -9")
+	require.Empty(t, warnings(now.Add(time.Second)), "kill -9 should not lose data")
 
 	varve.kill()
-	require.NoError(t, os.WriteFile(boot, []byte("another start of the machine"), 0o666))
+	require.NoError(t, os.WriteFile(boot, []byte("different boot ID"), 0o666))
 	varve = startVarve(t, dir)
 	require.Len(t, warnings(now.Add(time.Second)), 1)
 	require.Contains(t, warnings(now.Add(time.Second))[0], "may be missing")
 	require.Empty(t, warnings(now.Add(-12*time.Hour)))
 	varve.interrupt()
-	require.NoFileExists(t, boot, "all is on the disk")
+	require.NoFileExists(t, boot, "a graceful shutdown should remove the marker")
 }
 
-// flipRecords flips a byte in records of a log's first segment, each of which is in a frame of its own.
-func flipRecords(t *testing.T, dir string, which ...int) {
+// corruptWAL flips a bit in the records with the given indexes in the first WAL segment. Each record must fit in a
+// single fragment.
+func corruptWAL(t *testing.T, dir string, indexes ...int) {
 	t.Helper()
 	file := filepath.Join(dir, "00000000")
 	content, err := os.ReadFile(file)
 	require.NoError(t, err)
-	for i, at := 0, 0; i <= slices.Max(which); i++ {
+	for i, at := 0, 0; i <= slices.Max(indexes); i++ {
 		length := int(binary.BigEndian.Uint16(content[at+1:]))
-		if slices.Contains(which, i) {
+		if slices.Contains(indexes, i) {
 			content[at+7+length/2] ^= 1
 		}
 		at += 7 + length
