@@ -260,7 +260,7 @@ func TestClusterTLS(t *testing.T) {
 	}{
 		"untrusted-cert": {s.tlsFlags(otherCA.newKeyPair(), s.ca.file), "unknown certificate authority"},
 		"no-cert":        {[]string{"--grpc.tls.ca-file=" + s.ca.file, gossipKey}, "certificate required"},
-		"plaintext":      {[]string{gossipKey}, "does it want TLS?"},
+		"plaintext":      {[]string{gossipKey}, "the server may require TLS"},
 		"wrong-ca":       {s.tlsFlags(s.ca.newKeyPair(), otherCA.file), "certificate signed by unknown authority"},
 	} {
 		t.Log(name)
@@ -295,7 +295,7 @@ func TestClusterTLS(t *testing.T) {
 	distributor = s.start("distributor", "distributor")
 	s.waitReady(distributor)
 	s.requireWriteAndQuery(distributor, querier)
-	ingester.waitLog("TLS files were read again")
+	ingester.waitLog("reloaded TLS files")
 }
 
 // A node without the gossip key cannot join, and logs an error. The key can be rotated with rolling restarts.

@@ -75,7 +75,7 @@ func driverUpgrade(t *testing.T, s *server, now time.Time) func(*testing.T, *ser
 	check := func(t *testing.T, s *server, other string, second int) {
 		code, text := send(t, s, append(gpus("2", 2000, second, 1), gpus(other, 1500, second, 1)...))
 		require.Equal(t, 400, code, text)
-		require.Contains(t, text, "refused 500 in all (series_limit: 500)")
+		require.Contains(t, text, "rejected 500 in total (series_limit: 500)")
 		require.Contains(t, text, "the tenant has 3000 live series already, which is its limit")
 		got := s.instant("count by (driver) (x)", now.Add(time.Duration(second)*time.Second))
 		require.Len(t, got, 2)

@@ -121,8 +121,8 @@ func TestRecoveryFromMemoryPressure(t *testing.T) {
 	})
 
 	atMost80Percent := func(o *overloader) int {
-		began := time.Now()
-		defer func() { time.Sleep(time.Since(began) / 4) }()
+		start := time.Now()
+		defer func() { time.Sleep(time.Since(start) / 4) }()
 		return o.send(varve)
 	}
 	var recovered atomic.Int64

@@ -312,7 +312,7 @@ func duplicateSeries(t *testing.T, s *server, now time.Time) func(*testing.T, *s
 	check := func(t *testing.T, s *server) {
 		code, text := s.write(entry(x, at(0, 1), at(15, 2)), entry(reordered, at(0, 1), at(15, 3)), entry(x, at(-15, 0)))
 		require.Equal(t, 400, code, text)
-		require.Contains(t, text, "refused 1 in all (conflicting_value: 1)")
+		require.Contains(t, text, "rejected 1 in total (conflicting_value: 1)")
 		want := map[string][]string{`{__name__="x", a="1"}`: {"0", "1", "2"}}
 		require.Equal(t, want, s.samples("x", now.Add(15*time.Second)))
 	}
