@@ -67,22 +67,24 @@ type Call struct {
 	lastTime int64
 }
 
-// Begin encodes b as a call, without sending it.
+// NewCall encodes b as a call, without sending it.
 func (c *Client) NewCall(tenant string, b *series.Batch) *Call {
 	call := c.newCall(tenant)
 	for i := range b.Entries {
 		call.add(b, i)
 	}
 	for _, m := range b.Metadata {
-		call.in.Metadata = append(call.in.Metadata, &ingesterpb.Metadata{Family: m.Family, Type: string(m.Type), Unit: m.Unit, Help: m.Help})
+		call.in.Metadata = append(call.in.Metadata, &ingesterpb.MetricMetadata{
+			MetricFamilyName: m.Family, Type: string(m.Type), Unit: m.Unit, Help: m.Help,
+		})
 	}
 	return call.finish()
 }
 
-// Again encodes the given entries of b with labels instead of references, for resending.
+// NewRetryCall encodes the given entries of b with labels instead of references, for resending.
 func (c *Client) NewRetryCall(tenant string, b *series.Batch, entries []int) *Call {
 	call := c.newCall(tenant)
-	call.entries = append([]int{}, entries...)
+	call.entries = append([]int{}, entries...) // Must be non-nil.
 	for _, i := range entries {
 		call.addLabeled(b, i)
 	}
@@ -100,9 +102,9 @@ func (c *Client) newCall(tenant string) *Call {
 }
 
 func (call *Call) finish() *Call {
-	if len(call.in.Places) > 0 {
+	if len(call.in.LabeledIndexes) > 0 {
 		call.body = call.encoder.AppendBody(call.body[:0])
-		call.in.Rest = call.body
+		call.in.Labeled = call.body
 	}
 	return call
 }
@@ -112,7 +114,9 @@ func (call *Call) finish() *Call {
 func (call *Call) add(b *series.Batch, i int) {
 	e, in := &b.Entries[i], &call.in
 	samples := b.SamplesOf(e)
-	if e.Ref.ID == 0 || in.Epoch != 0 && in.Epoch != e.Ref.Epoch || e.Histograms.Len() > 0 || e.Exemplars.Len() > 0 || len(samples) == 0 || slices.ContainsFunc(samples, startEqualsTime) {
+	validRef := e.Ref.ID != 0 && (in.Epoch == 0 || in.Epoch == e.Ref.Epoch)
+	onlyFloats := len(samples) > 0 && e.Histograms.Len() == 0 && e.Exemplars.Len() == 0
+	if !validRef || !onlyFloats || slices.ContainsFunc(samples, startEqualsTime) {
 		call.addLabeled(b, i)
 		return
 	}
@@ -125,11 +129,11 @@ func (call *Call) add(b *series.Batch, i int) {
 	for _, s := range samples {
 		switch {
 		case s.ST != 0:
-			in.Starts = append(pad(in.Starts, len(in.Values), 0), s.T-s.ST)
-		case len(in.Starts) > 0:
-			in.Starts = append(in.Starts, 0)
+			in.StartOffsets = append(pad(in.StartOffsets, len(in.Values), 0), s.T-s.ST)
+		case len(in.StartOffsets) > 0:
+			in.StartOffsets = append(in.StartOffsets, 0)
 		}
-		in.Times = append(in.Times, s.T-call.lastTime)
+		in.Timestamps = append(in.Timestamps, s.T-call.lastTime)
 		call.lastTime = s.T
 		in.Values = append(in.Values, s.V)
 	}
@@ -160,14 +164,15 @@ func (call *Call) addLabeled(b *series.Batch, i int) {
 	for _, x := range b.ExemplarsOf(e) {
 		call.encoder.Exemplar(x)
 	}
-	call.in.Places = append(call.in.Places, uint32(call.n))
+	call.in.LabeledIndexes = append(call.in.LabeledIndexes, uint32(call.n))
 	call.n++
 }
 
 // Size returns the request's in-memory size in bytes.
 func (call *Call) Size() int {
 	in := &call.in
-	return 8*(len(in.Refs)+len(in.Times)+len(in.Values)+len(in.Starts)) + 4*(len(in.Counts)+len(in.Places)) + call.encoder.Len() + len(in.Rest)
+	return 8*(len(in.Refs)+len(in.Timestamps)+len(in.Values)+len(in.StartOffsets)) +
+		4*(len(in.Counts)+len(in.LabeledIndexes)) + call.encoder.Len() + len(in.Labeled)
 }
 
 // Do sends the request and waits for the response.
@@ -187,34 +192,38 @@ func (call *Call) Do(ctx context.Context) error {
 }
 
 func (call *Call) validate(out *ingesterpb.AppendResponse) error {
-	if len(out.GetRefs()) != len(call.in.Places) {
-		return fmt.Errorf("%d references for %d series", len(out.GetRefs()), len(call.in.Places))
+	if len(out.GetRefs()) != len(call.in.LabeledIndexes) {
+		return fmt.Errorf("%d references for %d series", len(out.GetRefs()), len(call.in.LabeledIndexes))
 	}
 	for _, i := range out.GetUnknown() {
 		if int(i) >= call.n {
 			return fmt.Errorf("unknown entry %d out of range (%d entries)", i, call.n)
 		}
 	}
-	for _, r := range out.GetRefused() {
-		if int(r.GetEntry()) >= call.n {
-			return fmt.Errorf("rejected entry %d out of range (%d entries)", r.GetEntry(), call.n)
-		}
-		if n := len(r.GetWhich()); n > 0 && n != int(r.GetCount()) {
-			return fmt.Errorf("%d samples rejected in entry %d, but %d indexes listed", r.GetCount(), r.GetEntry(), n)
+	for _, r := range out.GetRejected() {
+		if err := call.validateEntry(r.GetEntry(), r.GetCount(), r.GetPositions()); err != nil {
+			return fmt.Errorf("rejected samples: %w", err)
 		}
 	}
 	for _, s := range out.GetShed() {
-		if int(s.GetEntry()) >= call.n {
-			return fmt.Errorf("shed entry %d out of range (%d entries)", s.GetEntry(), call.n)
-		}
-		if n := len(s.GetWhich()); n > 0 && n != int(s.GetCount()) {
-			return fmt.Errorf("%d samples shed in entry %d, but %d indexes listed", s.GetCount(), s.GetEntry(), n)
+		if err := call.validateEntry(s.GetEntry(), s.GetCount(), s.GetPositions()); err != nil {
+			return fmt.Errorf("shed samples: %w", err)
 		}
 	}
 	for _, d := range out.GetDropped() {
-		if len(d.GetWhich()) > 0 && int(d.GetEntry()) >= call.n {
+		if len(d.GetPositions()) > 0 && int(d.GetEntry()) >= call.n {
 			return fmt.Errorf("dropped exemplar entry %d out of range (%d entries)", d.GetEntry(), call.n)
 		}
+	}
+	return nil
+}
+
+func (call *Call) validateEntry(entry, count uint32, positions []uint32) error {
+	if int(entry) >= call.n {
+		return fmt.Errorf("entry %d out of range (%d entries)", entry, call.n)
+	}
+	if len(positions) > 0 && len(positions) != int(count) {
+		return fmt.Errorf("entry %d: got %d positions for %d samples", entry, len(positions), count)
 	}
 	return nil
 }
@@ -237,11 +246,12 @@ func (call *Call) AddTo(res *series.AppendResult) {
 	res.Samples += int(out.GetSamples())
 	res.Histograms += int(out.GetHistograms())
 	res.Exemplars += int(out.GetExemplars())
-	for _, r := range out.GetRefused() {
+	for _, r := range out.GetRejected() {
 		reason := series.Reason(r.GetReason())
 		res.Rejected.Add(reason, int(r.GetCount()), r.GetMessage)
 		if res.OnRejected != nil {
-			eachIndex(r.GetWhich(), r.GetCount(), func(idx int) { res.OnRejected(call.batchIndex(r.GetEntry()), idx, reason) })
+			entry := call.batchIndex(r.GetEntry())
+			eachPosition(r.GetPositions(), r.GetCount(), func(pos int) { res.OnRejected(entry, pos, reason) })
 		}
 	}
 	for _, s := range out.GetShed() {
@@ -250,26 +260,29 @@ func (call *Call) AddTo(res *series.AppendResult) {
 			res.ShedErr = series.Errorf(series.Unavailable, "ingester %s: %s", call.client.name, s.GetMessage())
 		}
 		if res.OnShed != nil {
-			eachIndex(s.GetWhich(), s.GetCount(), func(idx int) { res.OnShed(call.batchIndex(s.GetEntry()), idx) })
+			entry := call.batchIndex(s.GetEntry())
+			eachPosition(s.GetPositions(), s.GetCount(), func(pos int) { res.OnShed(entry, pos) })
 		}
 	}
 	for _, d := range out.GetDropped() {
 		reason := series.Reason(d.GetReason())
 		res.Dropped.Add(reason, int(d.GetCount()), d.GetMessage)
 		if res.OnDropped != nil {
-			eachIndex(d.GetWhich(), 0, func(idx int) { res.OnDropped(call.batchIndex(d.GetEntry()), idx, reason) })
+			for _, pos := range d.GetPositions() {
+				res.OnDropped(call.batchIndex(d.GetEntry()), int(pos), reason)
+			}
 		}
 	}
 }
 
-// eachIndex calls f for each of indexes, or for 0 to n-1 if indexes is empty.
-func eachIndex(indexes []uint32, n uint32, f func(idx int)) {
-	for _, idx := range indexes {
-		f(int(idx))
+// eachPosition calls f for each of positions, or for 0 to n-1 if positions is empty.
+func eachPosition(positions []uint32, n uint32, f func(pos int)) {
+	for _, pos := range positions {
+		f(int(pos))
 	}
-	if len(indexes) == 0 {
-		for idx := range n {
-			f(int(idx))
+	if len(positions) == 0 {
+		for pos := range n {
+			f(int(pos))
 		}
 	}
 }
@@ -277,7 +290,7 @@ func eachIndex(indexes []uint32, n uint32, f func(idx int)) {
 // EachRef calls f for each entry whose reference may have changed. A zero Ref means that the entry has no valid
 // reference.
 func (call *Call) EachRef(f func(entry int, ref series.Ref)) {
-	for k, idx := range call.in.Places {
+	for k, idx := range call.in.LabeledIndexes {
 		ref := series.Ref{Epoch: call.out.GetEpoch(), ID: call.out.GetRefs()[k]}
 		if ref.ID == 0 {
 			ref = series.Ref{}
@@ -289,16 +302,17 @@ func (call *Call) EachRef(f func(entry int, ref series.Ref)) {
 	}
 }
 
-// End releases the call's buffers. The call must not be used afterward.
+// Release returns the call's buffers to the pool. The call must not be used afterward.
 func (call *Call) Release() {
 	const maxPooled = 1 << 20
 	if cap(call.in.Values) > maxPooled || cap(call.body) > 4*maxPooled {
 		return
 	}
 	in := &call.in
-	refs, counts, times, values, starts, positions := in.Refs[:0], in.Counts[:0], in.Times[:0], in.Values[:0], in.Starts[:0], in.Places[:0]
-	in.Reset()
-	in.Refs, in.Counts, in.Times, in.Values, in.Starts, in.Places = refs, counts, times, values, starts, positions
+	*in = ingesterpb.AppendRequest{
+		Refs: in.Refs[:0], Counts: in.Counts[:0], Timestamps: in.Timestamps[:0], Values: in.Values[:0],
+		StartOffsets: in.StartOffsets[:0], LabeledIndexes: in.LabeledIndexes[:0],
+	}
 	call.encoder.Reset()
 	call.out, call.entries, call.n, call.unknown, call.lastRef, call.lastTime = nil, nil, 0, call.unknown[:0], 0, 0
 	call.client.calls.Put(call)

@@ -5,6 +5,7 @@ import (
 	"unsafe"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/proto/ingesterpb"
@@ -19,16 +20,14 @@ type inflightLimiter struct {
 }
 
 func (l *inflightLimiter) register(reg prometheus.Registerer) {
-	l.rejected = prometheus.NewCounter(prometheus.CounterOpts{
+	l.rejected = promauto.With(reg).NewCounter(prometheus.CounterOpts{
 		Name: "varve_ingester_inflight_rejected_total",
 		Help: "Total number of append requests rejected because the in-flight bytes limit was reached.",
 	})
-	if reg != nil {
-		reg.MustRegister(l.rejected, prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: "varve_ingester_inflight_bytes",
-			Help: "Estimated memory used by in-flight append requests, in bytes.",
-		}, func() float64 { return float64(l.used.Load()) }))
-	}
+	promauto.With(reg).NewGaugeFunc(prometheus.GaugeOpts{
+		Name: "varve_ingester_inflight_bytes",
+		Help: "Estimated memory used by in-flight append requests, in bytes.",
+	}, func() float64 { return float64(l.used.Load()) })
 }
 
 // admit reserves memory for a request and returns the number of bytes the caller must release. The request's own size
@@ -36,14 +35,15 @@ func (l *inflightLimiter) register(reg prometheus.Registerer) {
 // long time, so they are only admitted up to half the limit.
 func (l *inflightLimiter) admit(in *ingesterpb.AppendRequest) (reserved int64, err error) {
 	limit := l.limit
-	if len(in.GetRest()) > 0 {
+	if len(in.GetLabeled()) > 0 {
 		limit /= 2
 	}
 	reserved = requestSize(in)
 	if before := l.used.Add(reserved) - reserved; before >= limit {
 		l.used.Add(-reserved)
 		l.rejected.Inc()
-		return 0, series.Errorf(series.Unavailable, "ingester overloaded: %d bytes of writes in flight (limit %d)", before, limit)
+		return 0, series.Errorf(series.Unavailable,
+			"ingester overloaded: %d bytes of writes in flight (limit %d)", before, limit)
 	}
 	return reserved, nil
 }
@@ -55,11 +55,12 @@ func requestSize(in *ingesterpb.AppendRequest) int64 {
 		perSample = int(unsafe.Sizeof(series.Sample{}))
 		perEntry  = int(unsafe.Sizeof(series.Entry{}))
 	)
-	numbers := len(in.GetRefs()) + len(in.GetCounts()) + len(in.GetTimes()) + len(in.GetValues()) + len(in.GetStarts()) + len(in.GetPlaces())
-	size := perNumber*numbers + perSample*len(in.GetValues()) + perEntry*(len(in.GetRefs())+len(in.GetPlaces()))
-	size += 2 * len(in.GetRest()) // The decoded form is about as large as the encoded one.
+	entries, samples := len(in.GetRefs())+len(in.GetLabeledIndexes()), len(in.GetValues())
+	numbers := entries + samples + len(in.GetCounts()) + len(in.GetTimestamps()) + len(in.GetStartOffsets())
+	size := perNumber*numbers + perSample*samples + perEntry*entries
+	size += 2 * len(in.GetLabeled()) // The decoded form is about as large as the encoded one.
 	for _, m := range in.GetMetadata() {
-		size += 2 * (len(m.GetFamily()) + len(m.GetType()) + len(m.GetUnit()) + len(m.GetHelp()))
+		size += 2 * (len(m.GetMetricFamilyName()) + len(m.GetType()) + len(m.GetUnit()) + len(m.GetHelp()))
 	}
 	return int64(size)
 }

@@ -88,7 +88,8 @@ func TestInflightLimit(t *testing.T) {
 // A request larger than the limit is admitted if no other is in flight.
 func TestInflightLimitOversizedRequest(t *testing.T) {
 	s := NewServer(countingAppender{}, 2, nil)
-	_, err := s.Append(context.Background(), &ingesterpb.AppendRequest{Tenant: "a", Refs: []int64{1}, Times: []int64{1}, Values: []float64{1}})
+	in := &ingesterpb.AppendRequest{Tenant: "a", Refs: []int64{1}, Timestamps: []int64{1}, Values: []float64{1}}
+	_, err := s.Append(context.Background(), in)
 	require.NoError(t, err)
 	require.Zero(t, s.inflight.used.Load())
 }

@@ -65,7 +65,8 @@ func (r *testIngester) start() {
 	cfg := ingester.DefaultConfig()
 	cfg.Dir, cfg.MaintenanceInterval, cfg.HeadStripes = r.dir, time.Hour, 64
 	var err error
-	r.Ingester, err = ingester.New(cfg, ingester.Options{Bucket: objstore.NewInMemBucket(), Logger: slog.New(slog.DiscardHandler)})
+	opts := ingester.Options{Bucket: objstore.NewInMemBucket(), Logger: slog.New(slog.DiscardHandler)}
+	r.Ingester, err = ingester.New(cfg, opts)
 	require.NoError(r.t, err)
 	require.NoError(r.t, r.Start(context.Background()))
 }
@@ -87,8 +88,8 @@ type testWriter struct {
 
 func (s *testWriter) send(t *testing.T, b *series.Batch) (res series.AppendResult) {
 	s.rejected = map[string]int{}
-	res.OnRejected = func(entry, idx int, reason series.Reason) {
-		s.rejected[fmt.Sprintf("%s %d %s", b.Labels(entry), idx, reason)]++
+	res.OnRejected = func(entry, pos int, reason series.Reason) {
+		s.rejected[fmt.Sprintf("%s %d %s", b.Labels(entry), pos, reason)]++
 	}
 	res.OnDropped = res.OnRejected
 	for i := range b.Entries {
@@ -146,7 +147,8 @@ func randomBatch(rnd *rand.Rand, round int) *series.Batch {
 		used[n] = true
 		ls := series.FromStrings("__name__", fmt.Sprintf("m%d", n%10), "gpu", fmt.Sprint(n))
 		e := series.Entry{Labels: ls}
-		e.Samples.From, e.Histograms.From, e.Exemplars.From = uint32(len(b.Samples)), uint32(len(b.Histograms)), uint32(len(b.Exemplars))
+		e.Samples.From, e.Histograms.From = uint32(len(b.Samples)), uint32(len(b.Histograms))
+		e.Exemplars.From = uint32(len(b.Exemplars))
 		ts := at(time.Duration(round) * 15 * time.Second)
 		switch rnd.IntN(12) {
 		case 0: // out of order
@@ -155,9 +157,11 @@ func randomBatch(rnd *rand.Rand, round int) *series.Batch {
 			ts -= 5 * 3_600_000
 		}
 		if n >= 35 {
-			h := &histogram.Histogram{Count: uint64(rnd.IntN(3)), Sum: 1, Schema: 1, ZeroCount: 0, PositiveSpans: []histogram.Span{{Offset: 0, Length: 1}}}
-			h.ZeroCount = h.Count
-			h.PositiveBuckets = []int64{0}
+			count := uint64(rnd.IntN(3))
+			h := &histogram.Histogram{
+				Count: count, ZeroCount: count, Sum: 1, Schema: 1,
+				PositiveSpans: []histogram.Span{{Length: 1}}, PositiveBuckets: []int64{0},
+			}
 			sample := series.Histogram{T: ts, H: h}
 			if n == 39 {
 				sample.H, sample.FH = nil, h.ToFloat(nil)
@@ -175,16 +179,27 @@ func randomBatch(rnd *rand.Rand, round int) *series.Batch {
 				b.Samples = append(b.Samples, s)
 			}
 			if rnd.IntN(10) == 0 {
-				b.Exemplars = append(b.Exemplars, series.Exemplar{Labels: series.FromStrings("trace_id", fmt.Sprint(round)), T: ts, V: 1})
+				trace := series.FromStrings("trace_id", fmt.Sprint(round))
+				b.Exemplars = append(b.Exemplars, series.Exemplar{Labels: trace, T: ts, V: 1})
 			}
 		}
-		e.Samples.To, e.Histograms.To, e.Exemplars.To = uint32(len(b.Samples)), uint32(len(b.Histograms)), uint32(len(b.Exemplars))
+		e.Samples.To, e.Histograms.To = uint32(len(b.Samples)), uint32(len(b.Histograms))
+		e.Exemplars.To = uint32(len(b.Exemplars))
 		b.Entries = append(b.Entries, e)
 	}
 	if round%7 == 0 {
-		b.Metadata = append(b.Metadata, series.Metadata{Family: fmt.Sprintf("m%d", round%10), Metadata: metadata.Metadata{Type: "gauge", Unit: "C", Help: "heat"}})
+		m := metadata.Metadata{Type: "gauge", Unit: "C", Help: "Temperature."}
+		b.Metadata = append(b.Metadata, series.Metadata{Family: fmt.Sprintf("m%d", round%10), Metadata: m})
 	}
 	return b
+}
+
+// oneSample returns a batch with a single float sample of the series x.
+func oneSample(t int64, v float64) *series.Batch {
+	return &series.Batch{
+		Samples: []series.Sample{{T: t, V: v}},
+		Entries: []series.Entry{{Labels: series.FromStrings("__name__", "x"), Samples: series.Range{To: 1}}},
+	}
 }
 
 // Local and gRPC appends of the same batches must produce the same per-sample results and stored data. Periodic
@@ -231,19 +246,18 @@ func TestAppendByRef(t *testing.T) {
 	c := dial(t, i)
 	s := &testWriter{ingester: i, appender: c, refs: map[string]series.Ref{}}
 	ls := series.FromStrings("__name__", "x")
-	send := func(at int64, v float64) series.AppendResult {
-		return s.send(t, &series.Batch{Samples: []series.Sample{{T: at, V: v}}, Entries: []series.Entry{{Labels: ls, Samples: series.Range{To: 1}}}})
-	}
+	send := func(ts int64, v float64) series.AppendResult { return s.send(t, oneSample(ts, v)) }
 	require.Equal(t, 1, send(at(0), 1).Samples)
 	require.Equal(t, 1, send(at(time.Minute), 2).Samples)
 	require.Equal(t, 1, send(at(time.Second), 3).Samples, "out-of-order sample")
 	res := send(at(time.Second), 4)
 	require.Equal(t, 1, res.Rejected.Total())
-	require.Contains(t, res.Rejected.First, "x{}: at ", "error should identify the series")
+	require.Contains(t, res.Rejected.First, "x{}", "error should identify the series")
 
 	// An invalid reference without labels is reported as unknown, not appended or rejected.
 	b := &series.Batch{Samples: []series.Sample{{T: at(time.Hour), V: 1}}, LabelsOf: noLabels}
-	b.Entries = []series.Entry{{Ref: series.Ref{Epoch: s.refs[string(ls)].Epoch, ID: 4711}, Samples: series.Range{To: 1}}}
+	invalidRef := series.Ref{Epoch: s.refs[string(ls)].Epoch, ID: 4711}
+	b.Entries = []series.Entry{{Ref: invalidRef, Samples: series.Range{To: 1}}}
 	var out series.AppendResult
 	require.NoError(t, i.Append(context.Background(), "a", b, &out))
 	require.Equal(t, []int{0}, out.Unknown)
@@ -258,8 +272,9 @@ func (f failingAppender) Append(context.Context, string, *series.Batch, *series.
 }
 
 func TestErrorKindPropagation(t *testing.T) {
-	b := &series.Batch{Samples: []series.Sample{{T: 1, V: 1}}, Entries: []series.Entry{{Labels: series.FromStrings("__name__", "x"), Samples: series.Range{To: 1}}}}
-	for _, kind := range []series.Kind{series.Invalid, series.Limited, series.Unavailable, series.Corrupt, series.Internal} {
+	b := oneSample(1, 1)
+	kinds := []series.Kind{series.Invalid, series.Limited, series.Unavailable, series.Corrupt, series.Internal}
+	for _, kind := range kinds {
 		c := dial(t, failingAppender{series.Errorf(kind, "injected error")})
 		var res series.AppendResult
 		err := c.Append(context.Background(), "a", b, &res)
@@ -276,7 +291,7 @@ func TestErrorKindPropagation(t *testing.T) {
 	conn, err := grpc.NewClient(listener.Addr().String(), grpc.WithTransportCredentials(insecure.NewCredentials()))
 	require.NoError(t, err)
 	defer conn.Close()
-	err = NewClient("gone", conn).Append(context.Background(), "a", b, &series.AppendResult{})
+	err = NewClient("unreachable", conn).Append(context.Background(), "a", b, &series.AppendResult{})
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
@@ -296,17 +311,20 @@ func (countingAppender) Append(_ context.Context, _ string, b *series.Batch, res
 
 func TestMalformedRequests(t *testing.T) {
 	s := NewServer(countingAppender{}, 1<<30, nil)
+	one, two, three := []int64{1}, []int64{1, 1}, []int64{1, 1, 1}
+	oneValue, twoValues := []float64{1}, []float64{1, 2}
+	oneSeries := []byte{0x22, 0x00, 0x22, 0x01, 0x61, 0x2a, 0x04, 0x0a, 0x02, 0x01, 0x01}
 	for wantErr, in := range map[string]*ingesterpb.AppendRequest{
-		"1 times and 0 starts for 2 values": {Refs: []int64{1, 1}, Times: []int64{1}, Values: []float64{1, 2}},
-		"3 references, 0 counts, 2 values":  {Refs: []int64{1, 1, 1}, Times: []int64{1, 1}, Values: []float64{1, 2}},
-		"add up to more than 1 values":      {Refs: []int64{1}, Counts: []uint32{math.MaxUint32}, Times: []int64{1}, Values: []float64{1}},
-		"add up to 0, expected 1":           {Refs: []int64{1}, Counts: []uint32{0}, Times: []int64{1}, Values: []float64{1}},
-		"series with labels":                {Rest: []byte{0xff}},
-		"1 positions for 0 series":          {Places: []uint32{0}},
-		"0 positions for 1 series":          {Rest: []byte{0x22, 0x00, 0x22, 0x01, 0x61, 0x2a, 0x04, 0x0a, 0x02, 0x01, 0x01}},
-		"there are no labels":               {Rest: []byte{0x22, 0x00, 0x2a, 0x02, 0x12, 0x00}},
-		"2 times and 1 starts for 2 values": {Refs: []int64{1, 1}, Times: []int64{1, 1}, Values: []float64{1, 2}, Starts: []int64{1}},
-		"1 references, 2 counts":            {Refs: []int64{1}, Counts: []uint32{1, 1}, Times: []int64{1, 1}, Values: []float64{1, 2}},
+		"1 timestamps and 0 start offsets": {Refs: two, Timestamps: one, Values: twoValues},
+		"2 timestamps and 1 start offsets": {Refs: two, Timestamps: two, Values: twoValues, StartOffsets: one},
+		"3 references, 0 counts, 2 values": {Refs: three, Timestamps: two, Values: twoValues},
+		"1 references, 2 counts":           {Refs: one, Counts: []uint32{1, 1}, Timestamps: two, Values: twoValues},
+		"add up to more than 1 values":     {Refs: one, Counts: []uint32{1<<32 - 1}, Timestamps: one, Values: oneValue},
+		"add up to 0, expected 1":          {Refs: one, Counts: []uint32{0}, Timestamps: one, Values: oneValue},
+		"series with labels":               {Labeled: []byte{0xff}},
+		"1 indexes for 0 series":           {LabeledIndexes: []uint32{0}},
+		"0 indexes for 1 series":           {Labeled: oneSeries},
+		"empty label set":                  {Labeled: []byte{0x22, 0x00, 0x2a, 0x02, 0x12, 0x00}},
 	} {
 		in.Tenant = "a"
 		_, err := s.Append(context.Background(), in)
@@ -318,9 +336,11 @@ func TestMalformedRequests(t *testing.T) {
 func FuzzServer(f *testing.F) {
 	f.Add([]byte{0x2a, 0x02, 0x12, 0x00}, uint64(1), uint32(2), int64(3))
 	s := NewServer(countingAppender{}, 1<<30, nil)
-	f.Fuzz(func(t *testing.T, rest []byte, ref uint64, count uint32, time int64) {
+	f.Fuzz(func(_ *testing.T, labeled []byte, ref uint64, count uint32, ts int64) {
 		_, _ = s.Append(context.Background(), &ingesterpb.AppendRequest{
-			Rest: rest, Refs: []int64{int64(ref), 1}, Counts: []uint32{count, 1}, Times: []int64{time, time, time}, Values: []float64{1, 2, 3}, Starts: []int64{0, time, 1}, Places: []uint32{count, count + 1},
+			Refs: []int64{int64(ref), 1}, Counts: []uint32{count, 1},
+			Timestamps: []int64{ts, ts, ts}, Values: []float64{1, 2, 3}, StartOffsets: []int64{0, ts, 1},
+			Labeled: labeled, LabeledIndexes: []uint32{count, count + 1},
 		})
 	})
 }
@@ -331,7 +351,10 @@ func BenchmarkAppend(b *testing.B) {
 	batch := &series.Batch{}
 	for i := range 2000 {
 		batch.Samples = append(batch.Samples, series.Sample{T: at(0), V: float64(i)})
-		batch.Entries = append(batch.Entries, series.Entry{Ref: series.Ref{Epoch: 1, ID: uint64(100_000 + i)}, Samples: series.Range{From: uint32(i), To: uint32(i + 1)}})
+		batch.Entries = append(batch.Entries, series.Entry{
+			Ref:     series.Ref{Epoch: 1, ID: uint64(100_000 + i)},
+			Samples: series.Range{From: uint32(i), To: uint32(i + 1)},
+		})
 	}
 	b.ReportAllocs()
 	for b.Loop() {
@@ -364,7 +387,7 @@ func (sheddingAppender) Append(_ context.Context, _ string, b *series.Batch, res
 	return nil
 }
 
-func TestShedSampleIndexes(t *testing.T) {
+func TestShedSamplePositions(t *testing.T) {
 	client := dial(t, sheddingAppender{})
 	b := &series.Batch{}
 	for i := range 4 {
@@ -372,18 +395,23 @@ func TestShedSampleIndexes(t *testing.T) {
 		for k := range i + 1 {
 			b.Samples = append(b.Samples, series.Sample{T: at(time.Duration(k) * time.Second)})
 		}
-		b.Entries = append(b.Entries, series.Entry{Labels: series.FromStrings("__name__", fmt.Sprint("m", i)), Samples: series.Range{From: from, To: uint32(len(b.Samples))}})
+		b.Entries = append(b.Entries, series.Entry{
+			Labels:  series.FromStrings("__name__", fmt.Sprint("m", i)),
+			Samples: series.Range{From: from, To: uint32(len(b.Samples))},
+		})
 	}
 	for range 2 { // The second pass uses the references from the first.
 		var res series.AppendResult
 		shed := map[int][]int{}
-		res.OnShed = func(entry, idx int) { shed[entry] = append(shed[entry], idx) }
+		res.OnShed = func(entry, pos int) { shed[entry] = append(shed[entry], pos) }
 		require.NoError(t, client.Append(context.Background(), "a", b, &res))
 		require.Equal(t, map[int][]int{1: {0, 1}, 3: {0, 1, 2, 3}}, shed)
 		require.Equal(t, []int{4, 6}, []int{res.Samples, res.Shed})
 		require.ErrorContains(t, res.ShedErr, "memory is full")
 		require.Equal(t, series.Unavailable, series.KindOf(res.ShedErr))
-		require.Equal(t, []series.Ref{{Epoch: 7, ID: 1}, {}, {Epoch: 7, ID: 3}, {}}, []series.Ref{b.Entries[0].Ref, b.Entries[1].Ref, b.Entries[2].Ref, b.Entries[3].Ref})
+		for i, want := range []series.Ref{{Epoch: 7, ID: 1}, {}, {Epoch: 7, ID: 3}, {}} {
+			require.Equal(t, want, b.Entries[i].Ref)
+		}
 	}
 }
 
@@ -395,7 +423,7 @@ func (rejectingAppender) Append(_ context.Context, _ string, b *series.Batch, re
 		samples := b.Entries[i].Samples.Len()
 		for k := range samples {
 			if reason := []series.Reason{"", series.ReasonTooOld, series.ReasonConflict}[(k+i)%3]; reason != "" {
-				res.Rejected.Add(reason, 1, func() string { return "the first" })
+				res.Rejected.Add(reason, 1, func() string { return "first rejection" })
 				res.OnRejected(i, k, reason)
 			} else {
 				res.Samples++
@@ -408,11 +436,13 @@ func (rejectingAppender) Append(_ context.Context, _ string, b *series.Batch, re
 	return nil
 }
 
-func TestRejectedSampleIndexes(t *testing.T) {
+func TestRejectedSamplePositions(t *testing.T) {
 	b := &series.Batch{}
 	for i := range uint32(3) {
 		ls := series.FromStrings("__name__", fmt.Sprint("m", i))
-		b.Entries = append(b.Entries, series.Entry{Labels: ls, Samples: series.Range{From: 7 * i, To: 7*i + 7}, Exemplars: series.Range{From: i, To: i + 1}})
+		b.Entries = append(b.Entries, series.Entry{
+			Labels: ls, Samples: series.Range{From: 7 * i, To: 7*i + 7}, Exemplars: series.Range{From: i, To: i + 1},
+		})
 		for k := range 7 {
 			b.Samples = append(b.Samples, series.Sample{T: at(time.Duration(k) * time.Second)})
 		}
@@ -422,11 +452,11 @@ func TestRejectedSampleIndexes(t *testing.T) {
 	for i, app := range []Appender{rejectingAppender{}, dial(t, rejectingAppender{})} {
 		var res series.AppendResult
 		reported[i] = map[string]int{}
-		res.OnRejected = func(entry, idx int, reason series.Reason) { reported[i][fmt.Sprint(entry, idx, reason)]++ }
+		res.OnRejected = func(entry, pos int, reason series.Reason) { reported[i][fmt.Sprint(entry, pos, reason)]++ }
 		res.OnDropped = res.OnRejected
 		require.NoError(t, app.Append(context.Background(), "a", b, &res))
 		require.Equal(t, []int{7, 14, 5}, []int{res.Samples, res.Rejected.Total(), res.Dropped.Total()})
-		require.Equal(t, "the first", res.Rejected.First)
+		require.Equal(t, "first rejection", res.Rejected.First)
 	}
 	require.Len(t, reported[0], 14+3)
 	require.Equal(t, reported[0], reported[1])

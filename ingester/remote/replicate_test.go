@@ -35,7 +35,8 @@ func TestPerSampleQuorum(t *testing.T) {
 		return series.Histogram{T: at(time.Duration(second) * time.Second), H: h}
 	}
 	batch := func(floats []series.Sample, histograms ...series.Histogram) *series.Batch {
-		e := series.Entry{Labels: ls, Samples: series.Range{To: uint32(len(floats))}, Histograms: series.Range{To: uint32(len(histograms))}}
+		e := series.Entry{Labels: ls}
+		e.Samples.To, e.Histograms.To = uint32(len(floats)), uint32(len(histograms))
 		return &series.Batch{Samples: floats, Histograms: histograms, Entries: []series.Entry{e}}
 	}
 	var members []slots.Member
@@ -56,16 +57,18 @@ func TestPerSampleQuorum(t *testing.T) {
 		r, err := replicate.New(replicate.DefaultConfig(), func() *replicate.View { return view }, nil)
 		require.NoError(t, err)
 		defer r.Close()
-		b := batch([]series.Sample{float(5, 1), float(2, 1), float(4, 1), float(3, 1), float(1, 1)}, hist(13, 1), hist(11, 1), hist(12, 1))
+		floats := []series.Sample{float(5, 1), float(2, 1), float(4, 1), float(3, 1), float(1, 1)}
+		b := batch(floats, hist(13, 1), hist(11, 1), hist(12, 1))
 		require.NoError(t, r.Append(context.Background(), "a", b, &res))
 		return res
 	}
 	third := view.Ingesters[2]
 	view.Ingesters[2] = replicate.NewOwner("c", nil)
 	res := send()
-	require.Equal(t, []int{2, 1, 5}, []int{res.Samples, res.Histograms, res.Shed}, "samples that the unavailable replica could accept should be retryable: %v", res.ShedErr)
+	require.Equal(t, []int{2, 1, 5}, []int{res.Samples, res.Histograms, res.Shed},
+		"samples that the unavailable replica could accept should be retryable: %v", res.ShedErr)
 	view.Ingesters[2] = third
 	res = send()
-	require.Equal(t, []int{4, 3, 1}, []int{res.Samples, res.Histograms, res.Rejected.Total()}, "%s", res.Rejected.Error())
+	require.Equal(t, []int{4, 3, 1}, []int{res.Samples, res.Histograms, res.Rejected.Total()}, res.Rejected.Error())
 	require.Contains(t, res.Rejected.Error(), "conflicting_value: 1")
 }

@@ -48,7 +48,7 @@ type request struct {
 	cursor   remotewrite.Cursor
 	arena    []byte // backs the label bytes in labeled
 	labeled  []series.Entry
-	rejected []*ingesterpb.Refusal
+	rejected []*ingesterpb.Rejection
 	shed     []*ingesterpb.Shed
 	dropped  []*ingesterpb.Dropped // exemplars
 }
@@ -69,7 +69,8 @@ func (s *Server) Append(ctx context.Context, in *ingesterpb.AppendRequest) (*ing
 	if err := req.decode(in); err != nil {
 		// The distributor encoded this request and may run a different version. A client error would make the remote
 		// write sender drop its samples.
-		return nil, transport.ToStatus(series.Errorf(series.Internal, "decode append request for tenant %s: %w", in.GetTenant(), err))
+		err = series.Errorf(series.Internal, "decode append request for tenant %s: %w", in.GetTenant(), err)
+		return nil, transport.ToStatus(err)
 	}
 	if n := int64(len(req.arena)); n > 0 { // The label size is only known after decoding.
 		reserved += n
@@ -78,7 +79,7 @@ func (s *Server) Append(ctx context.Context, in *ingesterpb.AppendRequest) (*ing
 	if err := s.appender.Append(ctx, in.GetTenant(), &req.batch, &req.res); err != nil {
 		return nil, transport.ToStatus(err)
 	}
-	return req.response(in.GetPlaces()), nil
+	return req.response(in.GetLabeledIndexes()), nil
 }
 
 func (s *Server) recycle(req *request) {
@@ -104,15 +105,15 @@ func (req *request) decode(in *ingesterpb.AppendRequest) error {
 	if err := req.decodeByRef(in); err != nil {
 		return err
 	}
-	if err := req.decodeLabeled(in.GetRest()); err != nil {
+	if err := req.decodeLabeled(in.GetLabeled()); err != nil {
 		return fmt.Errorf("series with labels: %w", err)
 	}
-	if err := req.restoreOrder(in.GetPlaces()); err != nil {
+	if err := req.restoreOrder(in.GetLabeledIndexes()); err != nil {
 		return err
 	}
 	for _, m := range in.GetMetadata() {
 		req.batch.Metadata = append(req.batch.Metadata, series.Metadata{
-			Family:   m.GetFamily(),
+			Family:   m.GetMetricFamilyName(),
 			Metadata: metadata.Metadata{Type: model.MetricType(m.GetType()), Unit: m.GetUnit(), Help: m.GetHelp()},
 		})
 	}
@@ -124,9 +125,10 @@ func noLabels(int) series.LabelBytes { return nil }
 
 // decodeByRef decodes the delta-encoded entries that were sent by reference.
 func (req *request) decodeByRef(in *ingesterpb.AppendRequest) error {
-	refs, counts, times, values, starts := in.GetRefs(), in.GetCounts(), in.GetTimes(), in.GetValues(), in.GetStarts()
+	refs, counts := in.GetRefs(), in.GetCounts()
+	times, values, starts := in.GetTimestamps(), in.GetValues(), in.GetStartOffsets()
 	if len(times) != len(values) || len(starts) != 0 && len(starts) != len(values) {
-		return fmt.Errorf("%d times and %d starts for %d values", len(times), len(starts), len(values))
+		return fmt.Errorf("%d timestamps and %d start offsets for %d values", len(times), len(starts), len(values))
 	}
 	if len(counts) != 0 && len(counts) != len(refs) || len(counts) == 0 && len(refs) != len(values) {
 		return fmt.Errorf("%d references, %d counts, %d values", len(refs), len(counts), len(values))
@@ -143,7 +145,9 @@ func (req *request) decodeByRef(in *ingesterpb.AppendRequest) error {
 		if uint64(from)+uint64(n) > uint64(len(values)) {
 			return fmt.Errorf("sample counts of %d references add up to more than %d values", len(refs), len(values))
 		}
-		b.Entries = append(b.Entries, series.Entry{Ref: series.Ref{Epoch: in.GetEpoch(), ID: ref}, Samples: series.Range{From: from, To: from + n}})
+		b.Entries = append(b.Entries, series.Entry{
+			Ref: series.Ref{Epoch: in.GetEpoch(), ID: ref}, Samples: series.Range{From: from, To: from + n},
+		})
 		from += n
 	}
 	if int(from) != len(values) {
@@ -169,7 +173,8 @@ func (req *request) decodeLabeled(body []byte) error {
 	if len(body) == 0 {
 		return nil
 	}
-	req.cursor.Reset(remotewrite.Protocol2, body, &req.batch, remotewrite.Limits{Run: maxLabelBytes, Memory: maxLabelBytes, Resolved: maxLabelBytes})
+	limits := remotewrite.Limits{Run: maxLabelBytes, Memory: maxLabelBytes, Resolved: maxLabelBytes}
+	req.cursor.Reset(remotewrite.Protocol2, body, &req.batch, limits)
 	for req.cursor.Next() {
 		lbls, ok := req.cursor.Labels()
 		if !ok {
@@ -185,89 +190,95 @@ func (req *request) decodeLabeled(body []byte) error {
 			return fmt.Errorf("series %s: %s", series.LabelBytes(lbls), s.HistogramError)
 		}
 		req.labeled = append(req.labeled, series.Entry{
-			Labels: req.arena[start:len(req.arena):len(req.arena)], Samples: s.Samples, Histograms: s.Histograms, Exemplars: s.Exemplars,
+			Labels:  req.arena[start:len(req.arena):len(req.arena)],
+			Samples: s.Samples, Histograms: s.Histograms, Exemplars: s.Exemplars,
 		})
 	}
 	return req.cursor.Err()
 }
 
-// restoreOrder inserts the labeled entries into the batch at their original positions.
-func (req *request) restoreOrder(positions []uint32) error {
-	if len(positions) != len(req.labeled) {
-		return fmt.Errorf("%d positions for %d series with labels", len(positions), len(req.labeled))
+// restoreOrder inserts the labeled entries into the batch at their original indexes.
+func (req *request) restoreOrder(indexes []uint32) error {
+	if len(indexes) != len(req.labeled) {
+		return fmt.Errorf("%d indexes for %d series with labels", len(indexes), len(req.labeled))
 	}
-	if len(req.labeled) == 0 {
-		return nil
-	}
-	known := len(req.batch.Entries)
-	all := append(req.batch.Entries, req.labeled...) // Merge backward to avoid overwriting unread entries.
-	for i, r := len(all)-1, len(req.labeled)-1; r >= 0; i-- {
+	byRef := len(req.batch.Entries)
+	entries := append(req.batch.Entries, req.labeled...) // Merge backward to avoid overwriting unread entries.
+	for i, r := len(entries)-1, len(req.labeled)-1; r >= 0; i-- {
 		switch {
-		case int(positions[r]) == i:
-			all[i] = req.labeled[r]
+		case int(indexes[r]) == i:
+			entries[i] = req.labeled[r]
 			r--
-		case int(positions[r]) > i || known == 0:
-			return fmt.Errorf("invalid series position %d: must be increasing and less than %d", positions[r], len(all))
+		case int(indexes[r]) > i || byRef == 0:
+			return fmt.Errorf("invalid series index %d: must be increasing and less than %d", indexes[r], len(entries))
 		default:
-			known--
-			all[i] = all[known]
+			byRef--
+			entries[i] = entries[byRef]
 		}
 	}
-	req.batch.Entries = all
+	req.batch.Entries = entries
 	return nil
 }
 
 // onRejected records a rejected sample, grouped by entry and reason.
-func (req *request) onRejected(entry, idx int, reason series.Reason) {
+func (req *request) onRejected(entry, pos int, reason series.Reason) {
 	for i := len(req.rejected) - 1; i >= 0 && req.rejected[i].Entry == uint32(entry); i-- {
 		if r := req.rejected[i]; r.Reason == string(reason) {
-			r.Which = appendIndex(r.Which, r.Count, idx)
+			r.Positions = appendPosition(r.Positions, r.Count, pos)
 			r.Count++
 			return
 		}
 	}
-	req.rejected = append(req.rejected, &ingesterpb.Refusal{Entry: uint32(entry), Reason: string(reason), Count: 1, Which: appendIndex(nil, 0, idx)})
+	req.rejected = append(req.rejected, &ingesterpb.Rejection{
+		Entry: uint32(entry), Reason: string(reason), Count: 1, Positions: appendPosition(nil, 0, pos),
+	})
 }
 
 // onShed records a sample rejected with a retryable error.
-func (req *request) onShed(entry, idx int) {
+func (req *request) onShed(entry, pos int) {
 	if n := len(req.shed); n > 0 && req.shed[n-1].Entry == uint32(entry) {
 		s := req.shed[n-1]
-		s.Which = appendIndex(s.Which, s.Count, idx)
+		s.Positions = appendPosition(s.Positions, s.Count, pos)
 		s.Count++
 		return
 	}
-	req.shed = append(req.shed, &ingesterpb.Shed{Entry: uint32(entry), Count: 1, Which: appendIndex(nil, 0, idx)})
+	req.shed = append(req.shed, &ingesterpb.Shed{
+		Entry: uint32(entry), Count: 1, Positions: appendPosition(nil, 0, pos),
+	})
 }
 
-// appendIndex adds idx to a list of n sample indexes. The list 0 to n-1 is represented as nil, which keeps the response
-// small when an entire entry is rejected.
-func appendIndex(indexes []uint32, n uint32, idx int) []uint32 {
-	if len(indexes) == 0 {
-		if uint32(idx) == n {
+// appendPosition adds pos to a list of n sample positions. The list 0 to n-1 is represented as nil, which keeps the
+// response small when an entire entry is rejected.
+func appendPosition(positions []uint32, n uint32, pos int) []uint32 {
+	if len(positions) == 0 {
+		if uint32(pos) == n {
 			return nil
 		}
 		for k := range n {
-			indexes = append(indexes, k)
+			positions = append(positions, k)
 		}
 	}
-	return append(indexes, uint32(idx))
+	return append(positions, uint32(pos))
 }
 
 // onDropped records a dropped exemplar.
-func (req *request) onDropped(entry, idx int, reason series.Reason) {
+func (req *request) onDropped(entry, pos int, reason series.Reason) {
 	for i := len(req.dropped) - 1; i >= 0 && req.dropped[i].Entry == uint32(entry); i-- {
 		if d := req.dropped[i]; d.Reason == string(reason) {
-			d.Count, d.Which = d.Count+1, append(d.Which, uint32(idx))
+			d.Count, d.Positions = d.Count+1, append(d.Positions, uint32(pos))
 			return
 		}
 	}
-	req.dropped = append(req.dropped, &ingesterpb.Dropped{Entry: uint32(entry), Reason: string(reason), Count: 1, Which: []uint32{uint32(idx)}})
+	req.dropped = append(req.dropped, &ingesterpb.Dropped{
+		Entry: uint32(entry), Reason: string(reason), Count: 1, Positions: []uint32{uint32(pos)},
+	})
 }
 
-func (req *request) response(positions []uint32) *ingesterpb.AppendResponse {
-	out := &ingesterpb.AppendResponse{Samples: uint64(req.res.Samples), Histograms: uint64(req.res.Histograms), Exemplars: uint64(req.res.Exemplars)}
-	for _, i := range positions {
+func (req *request) response(labeledIndexes []uint32) *ingesterpb.AppendResponse {
+	out := &ingesterpb.AppendResponse{
+		Samples: uint64(req.res.Samples), Histograms: uint64(req.res.Histograms), Exemplars: uint64(req.res.Exemplars),
+	}
+	for _, i := range labeledIndexes {
 		ref := req.batch.Entries[i].Ref
 		if ref.Epoch != 0 {
 			out.Epoch = ref.Epoch
@@ -277,9 +288,9 @@ func (req *request) response(positions []uint32) *ingesterpb.AppendResponse {
 	for _, i := range req.res.Unknown {
 		out.Unknown = append(out.Unknown, uint32(i))
 	}
-	out.Refused = append(out.Refused, req.rejected...)
-	if len(out.Refused) > 0 {
-		out.Refused[0].Message = req.res.Rejected.First
+	out.Rejected = append(out.Rejected, req.rejected...)
+	if len(out.Rejected) > 0 {
+		out.Rejected[0].Message = req.res.Rejected.First
 	}
 	out.Shed = append(out.Shed, req.shed...)
 	if len(out.Shed) > 0 && req.res.ShedErr != nil {

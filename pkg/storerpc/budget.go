@@ -10,15 +10,15 @@ import (
 
 // Pool limits the label and chunk bytes fetched by all in-flight queries. It is safe for concurrent use.
 type Pool struct {
-	limit   int64
-	setting string
+	limit int64
+	flag  string
 
 	mu   sync.Mutex // guards used and the mutable fields of the pool's budgets
 	used int64
 }
 
-// NewPool returns a pool of limit bytes. setting is the flag name to cite in errors.
-func NewPool(limit int64, setting string) *Pool { return &Pool{limit: limit, setting: setting} }
+// NewPool returns a pool of limit bytes. Its errors cite the given flag.
+func NewPool(limit int64, flag string) *Pool { return &Pool{limit: limit, flag: flag} }
 
 // Used returns the number of bytes held by in-flight queries.
 func (p *Pool) Used() int64 {
@@ -31,15 +31,15 @@ func (p *Pool) Used() int64 {
 // before evaluating any. It is safe for concurrent use.
 type Budget struct {
 	limit    int64
-	setting  string
+	flag     string
 	pool     *Pool
 	used     int64
 	released bool
 }
 
-// NewBudget returns a budget of limit bytes, which the caller must Release. setting is the flag name to cite in errors.
-func (p *Pool) NewBudget(limit int64, setting string) *Budget {
-	return &Budget{limit: limit, setting: setting, pool: p}
+// NewBudget returns a budget of limit bytes, which the caller must Release. Its errors cite the given flag.
+func (p *Pool) NewBudget(limit int64, flag string) *Budget {
+	return &Budget{limit: limit, flag: flag, pool: p}
 }
 
 // Release returns the budget's bytes to the pool. Bytes that arrive later are not counted.
@@ -78,11 +78,13 @@ func (b *Budget) charge(bytes int) error {
 	used, poolUsed := b.add(int64(bytes))
 	switch p := b.pool; {
 	case used > b.limit:
-		return series.Errorf(series.Limited, "%w: query fetched %d bytes, limit is %d (%s); select fewer series or a shorter range",
-			ErrBudget, used, b.limit, b.setting)
+		return series.Errorf(series.Limited,
+			"%w: query fetched %d bytes, limit is %d (%s); select fewer series or a shorter range",
+			ErrBudget, used, b.limit, b.flag)
 	case poolUsed > p.limit && used > p.limit/smallShare:
-		return series.Errorf(series.Unavailable, "%w: in-flight queries fetched %d bytes, limit is %d (%s); retry later",
-			ErrBudget, poolUsed, p.limit, p.setting)
+		return series.Errorf(series.Unavailable,
+			"%w: in-flight queries fetched %d bytes, limit is %d (%s); retry later",
+			ErrBudget, poolUsed, p.limit, p.flag)
 	}
 	return nil
 }

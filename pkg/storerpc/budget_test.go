@@ -62,9 +62,10 @@ func TestBudgetLabelValues(t *testing.T) {
 	q, _, err := c.ChunkQuerier(t.Context(), "a", at(0), at(1e9), nil)
 	require.NoError(t, err)
 	defer q.Close()
-	_, _, err = q.LabelValues(WithBudget(t.Context(), NewPool(1<<30, "").NewBudget(1000, "")), "i", &storage.LabelHints{})
+	pool := NewPool(1<<30, "")
+	_, _, err = q.LabelValues(WithBudget(t.Context(), pool.NewBudget(1000, "")), "i", &storage.LabelHints{})
 	require.ErrorIs(t, err, ErrBudget)
-	_, _, err = q.LabelValues(WithBudget(t.Context(), NewPool(1<<30, "").NewBudget(1<<20, "")), "i", &storage.LabelHints{})
+	_, _, err = q.LabelValues(WithBudget(t.Context(), pool.NewBudget(1<<20, "")), "i", &storage.LabelHints{})
 	require.NoError(t, err)
 }
 

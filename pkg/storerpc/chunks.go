@@ -32,7 +32,7 @@ type chunkSet struct {
 	cur      *chunkSeries
 	pending  *chunkSeries // next series, which may continue in the next frame
 	warnings annotations.Annotations
-	ended    bool
+	eof      bool
 	err      error
 }
 
@@ -40,11 +40,11 @@ func (s *chunkSet) Next() bool {
 	s.cur = nil
 	for s.err == nil {
 		switch {
-		case s.frame.more():
+		case s.frame.hasNext():
 			if s.step() {
 				return true
 			}
-		case s.ended:
+		case s.eof:
 			s.cur, s.pending = s.pending, nil
 			return s.cur != nil
 		default:
@@ -87,7 +87,7 @@ func (s *chunkSet) receive() {
 	in, err := s.stream.Recv()
 	switch {
 	case errors.Is(err, io.EOF):
-		s.ended = true
+		s.eof = true
 		s.stop()
 		return
 	case err != nil:
@@ -128,16 +128,17 @@ type frame struct {
 // reset starts a new frame. It validates the column lengths so that decoding cannot index out of range.
 func (f *frame) reset(in *storepb.SelectFrame) error {
 	n := len(in.GetSizes())
-	if len(in.GetEncodings()) != n || len(in.GetStarts()) != n || len(in.GetSpans()) != n {
-		return fmt.Errorf("chunk column lengths differ: %d sizes, %d encodings, %d starts, %d spans",
-			n, len(in.GetEncodings()), len(in.GetStarts()), len(in.GetSpans()))
+	if len(in.GetEncodings()) != n || len(in.GetMinTimes()) != n || len(in.GetDurations()) != n {
+		return fmt.Errorf("chunk column lengths differ: %d sizes, %d encodings, %d min times, %d durations",
+			n, len(in.GetEncodings()), len(in.GetMinTimes()), len(in.GetDurations()))
 	}
 	labelSets := len(in.GetChunkCounts())
-	if in.GetGoesOn() {
+	if in.GetContinuation() {
 		labelSets--
 	}
 	chunkSum, dataSum, labelSum := sum(in.GetChunkCounts()), sum(in.GetSizes()), sum(in.GetLabelSizes())
-	if chunkSum != uint64(n) || dataSum != uint64(len(in.GetData())) || labelSum != uint64(len(in.GetLabels())) || labelSets != len(in.GetLabelSizes()) {
+	if chunkSum != uint64(n) || dataSum != uint64(len(in.GetData())) ||
+		labelSum != uint64(len(in.GetLabels())) || labelSets != len(in.GetLabelSizes()) {
 		return fmt.Errorf("inconsistent frame: %d/%d chunks, %d/%d chunk bytes, %d/%d label bytes, %d/%d label sets",
 			chunkSum, n, dataSum, len(in.GetData()), labelSum, len(in.GetLabels()), len(in.GetLabelSizes()), labelSets)
 	}
@@ -152,10 +153,10 @@ func sum(counts []uint32) (total uint64) {
 	return total
 }
 
-func (f *frame) more() bool { return f.in != nil && f.series < len(f.in.ChunkCounts) }
+func (f *frame) hasNext() bool { return f.in != nil && f.series < len(f.in.ChunkCounts) }
 
 // continued reports whether the next entry continues the previous frame's last series.
-func (f *frame) continued() bool { return f.series == 0 && f.in.GoesOn }
+func (f *frame) continued() bool { return f.series == 0 && f.in.Continuation }
 
 func (f *frame) next(s *chunkSet) (*chunkSeries, error) {
 	size := int(f.in.LabelSizes[f.labelSets])
@@ -191,19 +192,22 @@ func (f *frame) readChunks(s *chunkSeries) error {
 	in := f.in
 	for range in.ChunkCounts[f.series] {
 		i, size := f.chunk, int(in.Sizes[f.chunk])
-		if in.Encodings[i] > 255 || size < headerBytes(chunkenc.Encoding(in.Encodings[i])) {
-			return fmt.Errorf("chunk %d of series %s has encoding %d and %d bytes", len(s.chunks), s.bytes, in.Encodings[i], size)
+		enc := in.Encodings[i]
+		if enc > 255 || size < headerBytes(chunkenc.Encoding(enc)) {
+			return fmt.Errorf("chunk %d of series %s: invalid encoding %d or size %d",
+				len(s.chunks), s.bytes, enc, size)
 		}
-		c, err := chunkenc.FromData(chunkenc.Encoding(in.Encodings[i]), in.Data[f.data:f.data+size:f.data+size])
+		c, err := chunkenc.FromData(chunkenc.Encoding(enc), in.Data[f.data:f.data+size:f.data+size])
 		if err != nil {
 			return fmt.Errorf("chunk %d of series %s: %w", len(s.chunks), s.bytes, err)
 		}
-		f.start += in.Starts[i]
+		f.start += in.MinTimes[i]
 		f.data += size
 		f.chunk++
-		m := chunks.Meta{MinTime: f.start, MaxTime: f.start + in.Spans[i], Chunk: c}
+		m := chunks.Meta{MinTime: f.start, MaxTime: f.start + in.Durations[i], Chunk: c}
 		if n := len(s.chunks); m.MaxTime < m.MinTime || n > 0 && m.MinTime < s.chunks[n-1].MinTime {
-			return fmt.Errorf("chunk %d of series %s: range [%d, %d] is inverted or out of order", n, s.bytes, m.MinTime, m.MaxTime)
+			return fmt.Errorf("chunk %d of series %s: range [%d, %d] is inverted or out of order",
+				n, s.bytes, m.MinTime, m.MaxTime)
 		}
 		s.chunks = append(s.chunks, m)
 	}

@@ -49,16 +49,12 @@ func (c *Client) invalidResponse(err error) error {
 func (c *Client) ChunkQuerier(
 	_ context.Context, tenant string, mint, maxt int64, _ series.BlockSet,
 ) (storage.ChunkQuerier, series.BlockSet, error) {
-	return c.reader(tenant, mint, maxt), nil, nil
-}
-
-func (c *Client) reader(tenant string, mint, maxt int64) *reader {
 	lifetime, stop := context.WithCancel(context.Background())
-	return &reader{c: c, tenant: tenant, mint: mint, maxt: maxt, lifetime: lifetime, stop: stop}
+	return &querier{c: c, tenant: tenant, mint: mint, maxt: maxt, lifetime: lifetime, stop: stop}, nil, nil
 }
 
-// reader is a remote storage.ChunkQuerier.
-type reader struct {
+// querier is a remote storage.ChunkQuerier.
+type querier struct {
 	c          *Client
 	tenant     string
 	mint, maxt int64
@@ -68,7 +64,7 @@ type reader struct {
 }
 
 // Close cancels unfinished streams.
-func (r *reader) Close() error {
+func (r *querier) Close() error {
 	r.stop()
 	return nil
 }
@@ -88,24 +84,27 @@ func DisableTrimming(mint, maxt int64, hints *storage.SelectHints) (untrimmed *s
 	return &h, from, to
 }
 
-func (r *reader) LabelNames(
+func (r *querier) LabelNames(
 	ctx context.Context, hints *storage.LabelHints, matchers ...*labels.Matcher,
 ) ([]string, annotations.Annotations, error) {
 	return r.labels(ctx, r.c.rpc.LabelNames, "", hints, matchers)
 }
 
-func (r *reader) LabelValues(
+func (r *querier) LabelValues(
 	ctx context.Context, name string, hints *storage.LabelHints, matchers ...*labels.Matcher,
 ) ([]string, annotations.Annotations, error) {
 	return r.labels(ctx, r.c.rpc.LabelValues, name, hints, matchers)
 }
 
-type labelsCall = func(context.Context, *storepb.LabelsRequest, ...grpc.CallOption) (grpc.ServerStreamingClient[storepb.LabelsFrame], error)
+// labelsCall abstracts over the LabelNames and LabelValues RPCs.
+type labelsCall = func(
+	context.Context, *storepb.LabelsRequest, ...grpc.CallOption,
+) (storepb.Store_LabelNamesClient, error)
 
-func (r *reader) labels(
-	ctx context.Context, call labelsCall, name string, hints *storage.LabelHints, matchers []*labels.Matcher,
+func (r *querier) labels(
+	ctx context.Context, call labelsCall, name string, hints *storage.LabelHints, ms []*labels.Matcher,
 ) (values []string, warnings annotations.Annotations, err error) {
-	in := &storepb.LabelsRequest{Tenant: r.tenant, Mint: r.mint, Maxt: r.maxt, Name: name, Matchers: toMatchers(matchers)}
+	in := &storepb.LabelsRequest{Tenant: r.tenant, Mint: r.mint, Maxt: r.maxt, Name: name, Matchers: toMatchers(ms)}
 	if hints != nil {
 		in.Limit = int64(hints.Limit)
 	}
@@ -118,7 +117,7 @@ func (r *reader) labels(
 		if f, err = stream.Recv(); err != nil {
 			break
 		}
-		if err := budget.charge(len(f.GetText())); err != nil {
+		if err := budget.charge(len(f.GetData())); err != nil {
 			return nil, nil, err
 		}
 		if values, err = appendStrings(values, f); err != nil {
@@ -133,7 +132,7 @@ func (r *reader) labels(
 }
 
 func appendStrings(values []string, f *storepb.LabelsFrame) ([]string, error) {
-	text, off := string(f.GetText()), 0 // one allocation for all values
+	text, off := string(f.GetData()), 0 // one allocation for all values
 	for _, n := range f.GetSizes() {
 		if uint64(n) > uint64(len(text)-off) {
 			return nil, fmt.Errorf("sizes of %d strings exceed the %d-byte payload", len(f.GetSizes()), len(text))
@@ -147,22 +146,18 @@ func appendStrings(values []string, f *storepb.LabelsFrame) ([]string, error) {
 	return values, nil
 }
 
-func (c *Client) warnings(texts []string) (all annotations.Annotations) {
-	for _, t := range texts {
-		all.Add(fmt.Errorf("%s: %s", c.peer, t))
+func (c *Client) warnings(messages []string) (annos annotations.Annotations) {
+	for _, msg := range messages {
+		annos.Add(fmt.Errorf("%s: %s", c.peer, msg))
 	}
-	return all
+	return annos
 }
 
 // Select implements storage.ChunkQuerier. It sends the request immediately so that ingesters work in parallel, and
 // reads the response lazily.
-func (r *reader) Select(
+func (r *querier) Select(
 	ctx context.Context, _ bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
 ) storage.ChunkSeriesSet {
-	return r.selectChunks(ctx, hints, matchers)
-}
-
-func (r *reader) selectChunks(ctx context.Context, hints *storage.SelectHints, matchers []*labels.Matcher) *chunkSet {
 	ctx, cancel := context.WithCancel(ctx)
 	unwatch := context.AfterFunc(r.lifetime, cancel)
 	s := &chunkSet{
@@ -180,39 +175,40 @@ func (r *reader) selectChunks(ctx context.Context, hints *storage.SelectHints, m
 	return s
 }
 
-func toMatchers(matchers []*labels.Matcher) (all []*storepb.Matcher) {
+func toMatchers(matchers []*labels.Matcher) (out []*storepb.LabelMatcher) {
 	for _, m := range matchers {
-		all = append(all, &storepb.Matcher{Type: uint32(m.Type), Name: []byte(m.Name), Value: []byte(m.Value)})
+		out = append(out, &storepb.LabelMatcher{Type: uint32(m.Type), Name: []byte(m.Name), Value: []byte(m.Value)})
 	}
-	return all
+	return out
 }
 
-func toHints(h *storage.SelectHints) *storepb.Hints {
+func toHints(h *storage.SelectHints) *storepb.ReadHints {
 	if h == nil {
 		return nil
 	}
-	return &storepb.Hints{
+	return &storepb.ReadHints{
 		Start: h.Start, End: h.End, Limit: int64(h.Limit), Step: h.Step, Func: h.Func,
 		Grouping: h.Grouping, By: h.By, Range: h.Range, DisableTrimming: h.DisableTrimming,
-		ShardCount: h.ShardCount, ShardIndex: h.ShardIndex, ProjectionLabels: h.ProjectionLabels, ProjectionInclude: h.ProjectionInclude,
+		ShardCount: h.ShardCount, ShardIndex: h.ShardIndex,
+		ProjectionLabels: h.ProjectionLabels, ProjectionInclude: h.ProjectionInclude,
 	}
 }
 
 // ExemplarQuerier implements Reader.
 func (c *Client) ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error) {
-	return exemplarReader{c, ctx, tenant}, nil
+	return exemplarQuerier{c, ctx, tenant}, nil
 }
 
-type exemplarReader struct {
+type exemplarQuerier struct {
 	c      *Client
 	ctx    context.Context
 	tenant string
 }
 
-func (r exemplarReader) Select(start, end int64, sets ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
+func (r exemplarQuerier) Select(start, end int64, sets ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
 	in := &storepb.ExemplarsRequest{Tenant: r.tenant, Mint: start, Maxt: end}
 	for _, matchers := range sets {
-		in.Any = append(in.Any, &storepb.Matchers{Matchers: toMatchers(matchers)})
+		in.Selectors = append(in.Selectors, &storepb.LabelMatchers{Matchers: toMatchers(matchers)})
 	}
 	out, err := r.c.rpc.Exemplars(r.ctx, in)
 	if err != nil {
@@ -220,12 +216,13 @@ func (r exemplarReader) Select(start, end int64, sets ...[]*labels.Matcher) ([]e
 	}
 	b := labels.NewScratchBuilder(8)
 	parse := func(encoded []byte) (labels.Labels, error) {
-		if err := series.LabelBytes(encoded).Validate(); err != nil && len(encoded) > 0 { // exemplar labels may be empty
+		// Exemplar labels may be empty.
+		if err := series.LabelBytes(encoded).Validate(); err != nil && len(encoded) > 0 {
 			return labels.EmptyLabels(), r.c.invalidResponse(fmt.Errorf("invalid exemplar labels: %w", err))
 		}
 		return series.LabelBytes(encoded).Labels(&b), nil
 	}
-	var all []exemplar.QueryResult
+	var results []exemplar.QueryResult
 	for _, s := range out.GetSeries() {
 		res := exemplar.QueryResult{}
 		if res.SeriesLabels, err = parse(s.GetLabels()); err != nil {
@@ -236,43 +233,51 @@ func (r exemplarReader) Select(start, end int64, sets ...[]*labels.Matcher) ([]e
 			if err != nil {
 				return nil, err
 			}
-			res.Exemplars = append(res.Exemplars, exemplar.Exemplar{Labels: ls, Value: x.GetValue(), Ts: x.GetTime(), HasTs: x.GetHasTime()})
+			res.Exemplars = append(res.Exemplars, exemplar.Exemplar{
+				Labels: ls, Value: x.GetValue(), Ts: x.GetTimestamp(), HasTs: x.GetHasTimestamp(),
+			})
 		}
-		all = append(all, res)
+		results = append(results, res)
 	}
-	return all, nil
+	return results, nil
 }
 
 // Metadata implements Reader.
 func (c *Client) Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error) {
-	out, err := c.rpc.Metadata(ctx, &storepb.MetadataRequest{Tenant: tenant, Family: family})
+	out, err := c.rpc.Metadata(ctx, &storepb.MetadataRequest{Tenant: tenant, MetricFamilyName: family})
 	if err != nil {
 		return nil, c.rpcError(ctx, err)
 	}
-	var all map[string][]metadata.Metadata
-	if len(out.GetFacts()) > 0 {
-		all = map[string][]metadata.Metadata{}
+	if len(out.GetMetadata()) == 0 {
+		return nil, nil
 	}
-	for _, f := range out.GetFacts() {
-		all[f.GetFamily()] = append(all[f.GetFamily()], metadata.Metadata{Type: model.MetricType(f.GetType()), Unit: f.GetUnit(), Help: f.GetHelp()})
+	families := map[string][]metadata.Metadata{}
+	for _, m := range out.GetMetadata() {
+		meta := metadata.Metadata{Type: model.MetricType(m.GetType()), Unit: m.GetUnit(), Help: m.GetHelp()}
+		families[m.GetMetricFamilyName()] = append(families[m.GetMetricFamilyName()], meta)
 	}
-	return all, nil
+	return families, nil
 }
 
 // HeadStats implements Reader.
 func (c *Client) HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error) {
-	out, err := c.rpc.HeadStats(ctx, &storepb.HeadStatsRequest{Tenant: tenant, Label: label, Limit: int64(limit)})
+	out, err := c.rpc.HeadStats(ctx, &storepb.HeadStatsRequest{Tenant: tenant, LabelName: label, Limit: int64(limit)})
 	if err != nil {
 		return nil, 0, c.rpcError(ctx, err)
 	}
 	if !out.GetHasHead() {
 		return nil, 0, nil
 	}
-	return &tsdb.Stats{NumSeries: out.GetSeries(), MinTime: out.GetMint(), MaxTime: out.GetMaxt(), IndexPostingStats: &index.PostingsStats{
-		NumLabelPairs:           int(out.GetLabelPairs()),
-		CardinalityMetricsStats: fromStats(out.GetMetrics()), CardinalityLabelStats: fromStats(out.GetLabels()),
-		LabelValueStats: fromStats(out.GetLabelBytes()), LabelValuePairsStats: fromStats(out.GetPairs()),
-	}}, out.GetChunks(), nil
+	return &tsdb.Stats{
+		NumSeries: out.GetNumSeries(), MinTime: out.GetMint(), MaxTime: out.GetMaxt(),
+		IndexPostingStats: &index.PostingsStats{
+			NumLabelPairs:           int(out.GetNumLabelPairs()),
+			CardinalityMetricsStats: fromStats(out.GetSeriesByMetric()),
+			CardinalityLabelStats:   fromStats(out.GetValuesByLabel()),
+			LabelValueStats:         fromStats(out.GetBytesByLabel()),
+			LabelValuePairsStats:    fromStats(out.GetSeriesByLabelPair()),
+		},
+	}, out.GetChunkCount(), nil
 }
 
 func fromStats(in []*storepb.Stat) (stats []index.Stat) {

@@ -28,9 +28,11 @@ func Register(s grpc.ServiceRegistrar, ingester Reader) {
 	storepb.RegisterStoreServer(s, newServer(ingester))
 }
 
-// Reader is an ingester's read API. See querier.Recent for the method contracts.
+// Reader is an ingester's read API. See ingester.Ingester for the method contracts.
 type Reader interface {
-	ChunkQuerier(ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet) (storage.ChunkQuerier, series.BlockSet, error)
+	ChunkQuerier(
+		ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
+	) (storage.ChunkQuerier, series.BlockSet, error)
 	ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error)
 	Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error)
 	HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error)
@@ -51,7 +53,7 @@ const frameBytes = 256 << 10
 func (s *storeServer) Select(in *storepb.SelectRequest, stream grpc.ServerStreamingServer[storepb.SelectFrame]) error {
 	matchers, err := parseRequest(in.GetHints().GetLimit(), in.GetMatchers())
 	if err != nil {
-		return transport.ToStatus(series.Errorf(series.Invalid, "select for tenant %s: %w", in.GetTenant(), err))
+		return invalidRequest("select", in.GetTenant(), err)
 	}
 	ctx := stream.Context()
 	q, _, err := s.ingester.ChunkQuerier(ctx, in.GetTenant(), in.GetMint(), in.GetMaxt(), nil)
@@ -59,9 +61,14 @@ func (s *storeServer) Select(in *storepb.SelectRequest, stream grpc.ServerStream
 		return transport.ToStatus(err)
 	}
 	defer q.Close()
-	w := s.frameWriter(stream, q.Select(ctx, true, fromHints(in.GetHints()), matchers...))
-	defer s.recycle(w)
+	frame := s.getFrame()
+	defer s.putFrame(frame)
+	w := &frameWriter{set: q.Select(ctx, true, fromHints(in.GetHints()), matchers...), stream: stream, frame: frame}
 	return w.writeAll(ctx, in.GetLabelsOnly())
+}
+
+func invalidRequest(op, tenant string, err error) error {
+	return transport.ToStatus(series.Errorf(series.Invalid, "%s for tenant %s: %w", op, tenant, err))
 }
 
 func (w *frameWriter) writeAll(ctx context.Context, labelsOnly bool) error {
@@ -94,7 +101,7 @@ func (w *frameWriter) writeAll(ctx context.Context, labelsOnly bool) error {
 }
 
 // parseRequest validates the limit and decodes the matchers.
-func parseRequest(limit int64, matchers []*storepb.Matcher) ([]*labels.Matcher, error) {
+func parseRequest(limit int64, matchers []*storepb.LabelMatcher) ([]*labels.Matcher, error) {
 	if limit < 0 {
 		return nil, fmt.Errorf("limit %d is negative", limit)
 	}
@@ -111,18 +118,14 @@ type frameWriter struct {
 	warned annotations.Annotations
 }
 
-func (s *storeServer) frameWriter(
-	stream grpc.ServerStreamingServer[storepb.SelectFrame], set storage.ChunkSeriesSet,
-) *frameWriter {
-	f, _ := s.frames.Get().(*storepb.SelectFrame)
-	if f == nil {
-		f = &storepb.SelectFrame{}
+func (s *storeServer) getFrame() *storepb.SelectFrame {
+	if f, ok := s.frames.Get().(*storepb.SelectFrame); ok {
+		return f
 	}
-	return &frameWriter{set: set, stream: stream, frame: f}
+	return &storepb.SelectFrame{}
 }
 
-func (s *storeServer) recycle(w *frameWriter) {
-	f := w.frame
+func (s *storeServer) putFrame(f *storepb.SelectFrame) {
 	if cap(f.Data) > 4*frameBytes || cap(f.Labels) > 4*frameBytes {
 		return // do not pool oversized frames
 	}
@@ -132,9 +135,10 @@ func (s *storeServer) recycle(w *frameWriter) {
 
 // resetFrame empties f but keeps its buffers.
 func resetFrame(f *storepb.SelectFrame) {
-	f.Labels, f.LabelSizes, f.ChunkCounts, f.GoesOn = f.Labels[:0], f.LabelSizes[:0], f.ChunkCounts[:0], false
-	f.Encodings, f.Starts, f.Spans, f.Sizes, f.Data = f.Encodings[:0], f.Starts[:0], f.Spans[:0], f.Sizes[:0], f.Data[:0]
-	f.Warnings = nil
+	*f = storepb.SelectFrame{
+		Labels: f.Labels[:0], LabelSizes: f.LabelSizes[:0], ChunkCounts: f.ChunkCounts[:0], Encodings: f.Encodings[:0],
+		MinTimes: f.MinTimes[:0], Durations: f.Durations[:0], Sizes: f.Sizes[:0], Data: f.Data[:0],
+	}
 }
 
 func (w *frameWriter) addSeries(ls labels.Labels) error {
@@ -158,13 +162,13 @@ func (w *frameWriter) addChunk(m chunks.Meta) error {
 		if err := w.flush(); err != nil {
 			return err
 		}
-		f.GoesOn = true
+		f.Continuation = true
 		f.ChunkCounts = append(f.ChunkCounts, 0)
 	}
 	f.ChunkCounts[len(f.ChunkCounts)-1]++
 	f.Encodings = append(f.Encodings, uint32(m.Chunk.Encoding()))
-	f.Starts = append(f.Starts, m.MinTime-w.start)
-	f.Spans = append(f.Spans, m.MaxTime-m.MinTime)
+	f.MinTimes = append(f.MinTimes, m.MinTime-w.start)
+	f.Durations = append(f.Durations, m.MaxTime-m.MinTime)
 	f.Sizes = append(f.Sizes, uint32(len(data)))
 	f.Data = append(f.Data, data...)
 	w.start = m.MinTime
@@ -211,18 +215,11 @@ func (w *frameWriter) finish() error {
 	return w.flush()
 }
 
-func warningStrings(warnings annotations.Annotations) (all []string) {
-	for _, err := range warnings.AsErrors() {
-		all = append(all, strings.ToValidUTF8(err.Error(), "\uFFFD"))
-	}
-	return all
-}
-
-func (s *storeServer) LabelNames(in *storepb.LabelsRequest, stream grpc.ServerStreamingServer[storepb.LabelsFrame]) error {
+func (s *storeServer) LabelNames(in *storepb.LabelsRequest, stream labelsStream) error {
 	return s.labels(in, stream, storage.LabelQuerier.LabelNames)
 }
 
-func (s *storeServer) LabelValues(in *storepb.LabelsRequest, stream grpc.ServerStreamingServer[storepb.LabelsFrame]) error {
+func (s *storeServer) LabelValues(in *storepb.LabelsRequest, stream labelsStream) error {
 	return s.labels(in, stream, func(
 		q storage.LabelQuerier, ctx context.Context, hints *storage.LabelHints, matchers ...*labels.Matcher,
 	) ([]string, annotations.Annotations, error) {
@@ -230,17 +227,17 @@ func (s *storeServer) LabelValues(in *storepb.LabelsRequest, stream grpc.ServerS
 	})
 }
 
+type labelsStream = grpc.ServerStreamingServer[storepb.LabelsFrame]
+
 // labelsFunc abstracts over LabelNames and LabelValues.
 type labelsFunc = func(
 	storage.LabelQuerier, context.Context, *storage.LabelHints, ...*labels.Matcher,
 ) ([]string, annotations.Annotations, error)
 
-func (s *storeServer) labels(
-	in *storepb.LabelsRequest, stream grpc.ServerStreamingServer[storepb.LabelsFrame], query labelsFunc,
-) error {
+func (s *storeServer) labels(in *storepb.LabelsRequest, stream labelsStream, query labelsFunc) error {
 	matchers, err := parseRequest(in.GetLimit(), in.GetMatchers())
 	if err != nil {
-		return transport.ToStatus(series.Errorf(series.Invalid, "query labels for tenant %s: %w", in.GetTenant(), err))
+		return invalidRequest("query labels", in.GetTenant(), err)
 	}
 	q, _, err := s.ingester.ChunkQuerier(stream.Context(), in.GetTenant(), in.GetMint(), in.GetMaxt(), nil)
 	if err != nil {
@@ -251,32 +248,34 @@ func (s *storeServer) labels(
 	if err != nil {
 		return transport.ToStatus(err)
 	}
-	return sendLabels(stream, values, warningStrings(warnings))
+	return sendLabels(stream, values, warnings)
 }
 
-// sendLabels copies values, which may point into a memory-mapped block.
-func sendLabels(stream grpc.ServerStreamingServer[storepb.LabelsFrame], values, warnings []string) error {
+// sendLabels streams values in frames. It copies them, because they may point into a memory-mapped block.
+func sendLabels(stream labelsStream, values []string, warnings annotations.Annotations) error {
 	f := &storepb.LabelsFrame{}
 	for _, v := range values {
-		if len(f.Text) >= frameBytes {
+		if len(f.Data) >= frameBytes {
 			if err := stream.Send(f); err != nil {
 				return err
 			}
 			f = &storepb.LabelsFrame{}
 		}
-		f.Text = append(f.Text, v...)
+		f.Data = append(f.Data, v...)
 		f.Sizes = append(f.Sizes, uint32(len(v)))
 	}
-	f.Warnings = warnings
+	for _, err := range warnings {
+		f.Warnings = append(f.Warnings, strings.ToValidUTF8(err.Error(), "\uFFFD"))
+	}
 	return stream.Send(f)
 }
 
 func (s *storeServer) Exemplars(ctx context.Context, in *storepb.ExemplarsRequest) (*storepb.ExemplarsResponse, error) {
 	var sets [][]*labels.Matcher
-	for i, m := range in.GetAny() {
+	for i, m := range in.GetSelectors() {
 		matchers, err := fromMatchers(m.GetMatchers())
 		if err != nil {
-			return nil, transport.ToStatus(series.Errorf(series.Invalid, "query exemplars for tenant %s: matcher set %d: %w", in.GetTenant(), i, err))
+			return nil, invalidRequest("query exemplars", in.GetTenant(), fmt.Errorf("selector %d: %w", i, err))
 		}
 		sets = append(sets, matchers)
 	}
@@ -284,15 +283,17 @@ func (s *storeServer) Exemplars(ctx context.Context, in *storepb.ExemplarsReques
 	if err != nil {
 		return nil, transport.ToStatus(err)
 	}
-	found, err := q.Select(in.GetMint(), in.GetMaxt(), sets...)
+	results, err := q.Select(in.GetMint(), in.GetMaxt(), sets...)
 	if err != nil {
 		return nil, transport.ToStatus(err)
 	}
 	out := &storepb.ExemplarsResponse{}
-	for _, r := range found {
+	for _, r := range results {
 		es := &storepb.ExemplarSeries{Labels: series.AppendLabels(nil, r.SeriesLabels)}
 		for _, x := range r.Exemplars {
-			es.Exemplars = append(es.Exemplars, &storepb.Exemplar{Labels: series.AppendLabels(nil, x.Labels), Value: x.Value, Time: x.Ts, HasTime: x.HasTs})
+			es.Exemplars = append(es.Exemplars, &storepb.Exemplar{
+				Labels: series.AppendLabels(nil, x.Labels), Value: x.Value, Timestamp: x.Ts, HasTimestamp: x.HasTs,
+			})
 		}
 		out.Series = append(out.Series, es)
 	}
@@ -300,14 +301,16 @@ func (s *storeServer) Exemplars(ctx context.Context, in *storepb.ExemplarsReques
 }
 
 func (s *storeServer) Metadata(ctx context.Context, in *storepb.MetadataRequest) (*storepb.MetadataResponse, error) {
-	families, err := s.ingester.Metadata(ctx, in.GetTenant(), in.GetFamily())
+	families, err := s.ingester.Metadata(ctx, in.GetTenant(), in.GetMetricFamilyName())
 	if err != nil {
 		return nil, transport.ToStatus(err)
 	}
 	out := &storepb.MetadataResponse{}
 	for _, family := range slices.Sorted(maps.Keys(families)) {
 		for _, m := range families[family] {
-			out.Facts = append(out.Facts, &storepb.Fact{Family: family, Type: string(m.Type), Unit: m.Unit, Help: m.Help})
+			out.Metadata = append(out.Metadata, &storepb.MetricMetadata{
+				MetricFamilyName: family, Type: string(m.Type), Unit: m.Unit, Help: m.Help,
+			})
 		}
 	}
 	return out, nil
@@ -317,18 +320,19 @@ func (s *storeServer) HeadStats(ctx context.Context, in *storepb.HeadStatsReques
 	if in.GetLimit() < 0 || in.GetLimit() > math.MaxInt32 {
 		return nil, transport.ToStatus(series.Errorf(series.Invalid, "invalid head stats limit %d", in.GetLimit()))
 	}
-	stats, n, err := s.ingester.HeadStats(ctx, in.GetTenant(), in.GetLabel(), int(in.GetLimit()))
+	stats, n, err := s.ingester.HeadStats(ctx, in.GetTenant(), in.GetLabelName(), int(in.GetLimit()))
 	if err != nil {
 		return nil, transport.ToStatus(err)
 	}
-	out := &storepb.HeadStatsResponse{Chunks: n}
+	out := &storepb.HeadStatsResponse{ChunkCount: n}
 	if stats == nil {
 		return out, nil
 	}
-	out.HasHead, out.Series, out.Mint, out.Maxt = true, stats.NumSeries, stats.MinTime, stats.MaxTime
+	out.HasHead, out.NumSeries, out.Mint, out.Maxt = true, stats.NumSeries, stats.MinTime, stats.MaxTime
 	if p := stats.IndexPostingStats; p != nil {
-		out.LabelPairs = int64(p.NumLabelPairs)
-		out.Metrics, out.Labels, out.LabelBytes, out.Pairs = toStats(p.CardinalityMetricsStats), toStats(p.CardinalityLabelStats), toStats(p.LabelValueStats), toStats(p.LabelValuePairsStats)
+		out.NumLabelPairs = int64(p.NumLabelPairs)
+		out.SeriesByMetric, out.ValuesByLabel = toStats(p.CardinalityMetricsStats), toStats(p.CardinalityLabelStats)
+		out.BytesByLabel, out.SeriesByLabelPair = toStats(p.LabelValueStats), toStats(p.LabelValuePairsStats)
 	}
 	return out, nil
 }
@@ -340,8 +344,8 @@ func toStats(stats []index.Stat) (out []*storepb.Stat) {
 	return out
 }
 
-func fromMatchers(in []*storepb.Matcher) ([]*labels.Matcher, error) {
-	all := make([]*labels.Matcher, 0, len(in))
+func fromMatchers(in []*storepb.LabelMatcher) ([]*labels.Matcher, error) {
+	out := make([]*labels.Matcher, 0, len(in))
 	for i, m := range in {
 		if m.GetType() > uint32(labels.MatchNotRegexp) {
 			return nil, fmt.Errorf("matcher %d: unknown type %d", i, m.GetType())
@@ -350,18 +354,19 @@ func fromMatchers(in []*storepb.Matcher) ([]*labels.Matcher, error) {
 		if err != nil {
 			return nil, fmt.Errorf("matcher %d of label %q: %w", i, m.GetName(), err)
 		}
-		all = append(all, matcher)
+		out = append(out, matcher)
 	}
-	return all, nil
+	return out, nil
 }
 
-func fromHints(h *storepb.Hints) *storage.SelectHints {
+func fromHints(h *storepb.ReadHints) *storage.SelectHints {
 	if h == nil {
 		return nil
 	}
 	return &storage.SelectHints{
 		Start: h.GetStart(), End: h.GetEnd(), Limit: int(h.GetLimit()), Step: h.GetStep(), Func: h.GetFunc(),
 		Grouping: h.GetGrouping(), By: h.GetBy(), Range: h.GetRange(), DisableTrimming: h.GetDisableTrimming(),
-		ShardCount: h.GetShardCount(), ShardIndex: h.GetShardIndex(), ProjectionLabels: h.GetProjectionLabels(), ProjectionInclude: h.GetProjectionInclude(),
+		ShardCount: h.GetShardCount(), ShardIndex: h.GetShardIndex(),
+		ProjectionLabels: h.GetProjectionLabels(), ProjectionInclude: h.GetProjectionInclude(),
 	}
 }

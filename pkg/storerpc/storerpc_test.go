@@ -16,7 +16,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/storage"
@@ -66,7 +65,8 @@ func at(d time.Duration) int64 { return base.Add(d).UnixMilli() }
 func newIngester(t testing.TB) *ingester.Ingester {
 	cfg := ingester.DefaultConfig()
 	cfg.Dir, cfg.MaintenanceInterval, cfg.HeadStripes = filepath.Join(t.TempDir(), "ingester"), time.Hour, 64
-	i, err := ingester.New(cfg, ingester.Options{Bucket: objstore.NewInMemBucket(), Logger: slog.New(slog.DiscardHandler)})
+	opts := ingester.Options{Bucket: objstore.NewInMemBucket(), Logger: slog.New(slog.DiscardHandler)}
+	i, err := ingester.New(cfg, opts)
 	require.NoError(t, err)
 	require.NoError(t, i.Start(context.Background()))
 	t.Cleanup(func() { require.NoError(t, i.Close()) })
@@ -77,7 +77,6 @@ func newIngester(t testing.TB) *ingester.Ingester {
 type rawSeries struct {
 	labels string
 	chunks []string
-	resets []histogram.CounterResetHint
 }
 
 func readRaw(t testing.TB, r Reader, hints *storage.SelectHints, ms ...*labels.Matcher) (all []rawSeries) {
@@ -92,7 +91,8 @@ func readRaw(t testing.TB, r Reader, hints *storage.SelectHints, ms ...*labels.M
 		it = set.At().Iterator(it)
 		for it.Next() {
 			m := it.At()
-			s.chunks = append(s.chunks, fmt.Sprintf("%d-%d %s %x", m.MinTime, m.MaxTime, m.Chunk.Encoding(), m.Chunk.Bytes()))
+			chunk := fmt.Sprintf("%d-%d %s %x", m.MinTime, m.MaxTime, m.Chunk.Encoding(), m.Chunk.Bytes())
+			s.chunks = append(s.chunks, chunk)
 		}
 		require.NoError(t, it.Err())
 		all = append(all, s)
@@ -122,11 +122,11 @@ func fill(t testing.TB, r *ingester.Ingester) {
 		require.NoError(t, r.Append(context.Background(), "a", b, &res))
 		require.Zero(t, res.Rejected.Total(), res.Rejected.First)
 		b.Reset()
-		b.LabelsOf = nil
 	}
-	var many, random []series.Sample
+	type sample = series.Sample
+	var many, random []sample
 	for i := range 1000 {
-		many = append(many, series.Sample{ST: at(-time.Minute), T: at(time.Duration(i) * time.Second), V: float64(i) * 1.1})
+		many = append(many, sample{ST: at(-time.Minute), T: at(time.Duration(i) * time.Second), V: float64(i) * 1.1})
 	}
 	rnd := rand.New(rand.NewPCG(1, 2))
 	for i := range 80_000 { // about 9 bytes each, spanning more than two frames
@@ -134,41 +134,48 @@ func fill(t testing.TB, r *ingester.Ingester) {
 	}
 	put(series.Entry{Samples: floats(many...)}, "__name__", "long")
 	put(series.Entry{Samples: floats(random...)}, "__name__", "huge")
-	put(series.Entry{Samples: floats(series.Sample{T: at(time.Hour), V: 1}, series.Sample{T: at(time.Hour + time.Second), V: math.Float64frombits(value.StaleNaN)})}, "__name__", "stale", "Ä", "ö")
+	staleMarker := sample{T: at(time.Hour + time.Second), V: math.Float64frombits(value.StaleNaN)}
+	put(series.Entry{Samples: floats(sample{T: at(time.Hour), V: 1}, staleMarker)}, "__name__", "stale", "Ä", "ö")
 	b.Exemplars = []series.Exemplar{
 		{Labels: series.FromStrings("trace_id", "x"), T: at(time.Second), V: 2},
 		{T: at(2 * time.Second), V: 3},
 	}
-	put(series.Entry{Samples: floats(series.Sample{T: at(0), V: 1}), Exemplars: series.Range{From: 0, To: 2}}, "__name__", "exemplary")
+	put(series.Entry{Samples: floats(sample{T: at(0), V: 1}), Exemplars: series.Range{To: 2}}, "__name__", "exemplary")
 	put(series.Entry{Histograms: series.Range{From: 0, To: 400}}, "__name__", "h")
 	put(series.Entry{Histograms: series.Range{From: 400, To: 800}}, "__name__", "fh")
 	put(series.Entry{Histograms: series.Range{From: 800, To: 801}}, "__name__", "ch")
 	put(series.Entry{Histograms: series.Range{From: 801, To: 1201}}, "__name__", "hst")
+	addHistogram := func(h series.Histogram) { b.Histograms = append(b.Histograms, h) }
+	step := func(i int64) int64 { return at(time.Duration(i) * 2 * time.Second) }
 	for i := range int64(400) { // with a reset in the middle
-		b.Histograms = append(b.Histograms, series.Histogram{T: at(time.Duration(i) * 2 * time.Second), H: tsdbutil.GenerateTestHistogram(i % 200)})
+		addHistogram(series.Histogram{T: step(i), H: tsdbutil.GenerateTestHistogram(i % 200)})
 	}
 	for i := range int64(400) {
-		b.Histograms = append(b.Histograms, series.Histogram{T: at(time.Duration(i) * 2 * time.Second), FH: tsdbutil.GenerateTestFloatHistogram(i % 200)})
+		addHistogram(series.Histogram{T: step(i), FH: tsdbutil.GenerateTestFloatHistogram(i % 200)})
 	}
-	b.Histograms = append(b.Histograms, series.Histogram{ST: at(-time.Second), T: at(time.Second), H: tsdbutil.GenerateTestCustomBucketsHistogram(2)})
+	st := at(-time.Second)
+	addHistogram(series.Histogram{ST: st, T: at(time.Second), H: tsdbutil.GenerateTestCustomBucketsHistogram(2)})
 	for i := range int64(400) {
-		b.Histograms = append(b.Histograms, series.Histogram{ST: at(-time.Second), T: at(time.Duration(i) * 2 * time.Second), H: tsdbutil.GenerateTestHistogram(i)})
+		addHistogram(series.Histogram{ST: st, T: step(i), H: tsdbutil.GenerateTestHistogram(i)})
 	}
+	const filler = "padding that brings each label set to a realistic size of over 100 bytes"
 	for i := range fixtureSeries - len(b.Entries) {
-		put(series.Entry{Samples: floats(series.Sample{T: at(0), V: float64(i)}, series.Sample{T: at(time.Minute), V: float64(-i)})},
-			"__name__", "many", "i", fmt.Sprint(i), "filler", "padding that brings each label set to a realistic size of over 100 bytes")
+		samples := floats(sample{T: at(0), V: float64(i)}, sample{T: at(time.Minute), V: float64(-i)})
+		put(series.Entry{Samples: samples}, "__name__", "many", "i", fmt.Sprint(i), "filler", filler)
 	}
 	b.Metadata = []series.Metadata{{Family: "h"}, {Family: "k"}}
 	b.Metadata[0].Help, b.Metadata[1].Help = "A histogram.", "K."
 	send()
 	// Out-of-order samples create overlapping chunks.
-	put(series.Entry{Samples: floats(series.Sample{T: at(500*time.Millisecond + 10*time.Second), V: 7}, series.Sample{T: at(500*time.Millisecond + 600*time.Second), V: 8})}, "__name__", "long")
+	overlapping := floats(sample{T: at(10*time.Second) + 500, V: 7}, sample{T: at(600*time.Second) + 500, V: 8})
+	put(series.Entry{Samples: overlapping}, "__name__", "long")
 	var ooo []series.Sample
 	for i := range 300 {
 		ooo = append(ooo, series.Sample{T: at(time.Duration(i)*time.Second + 33*time.Millisecond), V: float64(i)})
 	}
 	put(series.Entry{Samples: floats(ooo...)}, "__name__", "huge")
-	b.Histograms = []series.Histogram{{T: at(101 * time.Second), H: tsdbutil.GenerateTestHistogram(51)}, {T: at(103 * time.Second), FH: tsdbutil.GenerateTestFloatHistogram(52)}}
+	addHistogram(series.Histogram{T: at(101 * time.Second), H: tsdbutil.GenerateTestHistogram(51)})
+	addHistogram(series.Histogram{T: at(103 * time.Second), FH: tsdbutil.GenerateTestFloatHistogram(52)})
 	put(series.Entry{Histograms: series.Range{From: 0, To: 1}}, "__name__", "h")
 	put(series.Entry{Histograms: series.Range{From: 1, To: 2}}, "__name__", "fh")
 	send()
@@ -182,9 +189,12 @@ func TestClientMatchesIngester(t *testing.T) {
 	fill(t, r)
 	c := dialStore(t, newServer(r))
 	ranges := map[string]*storage.SelectHints{
-		"none":      nil,
-		"all":       {Start: math.MinInt64, End: math.MaxInt64},
-		"trimmed":   {Start: at(90*time.Second + 1), End: at(700 * time.Second), Step: 1000, Func: "rate", Range: 1000, Grouping: []string{"i"}, By: true},
+		"none": nil,
+		"all":  {Start: math.MinInt64, End: math.MaxInt64},
+		"trimmed": {
+			Start: at(90*time.Second + 1), End: at(700 * time.Second),
+			Step: 1000, Func: "rate", Range: 1000, Grouping: []string{"i"}, By: true,
+		},
 		"untrimmed": {Start: at(90*time.Second + 1), End: at(700 * time.Second), DisableTrimming: true},
 		"instant":   {Start: at(100 * time.Second), End: at(100 * time.Second)},
 		"nothing":   {Start: at(5 * time.Hour), End: at(6 * time.Hour)},
@@ -197,7 +207,8 @@ func TestClientMatchesIngester(t *testing.T) {
 	}
 	require.Len(t, readRaw(t, c, nil, matchAll), fixtureSeries)
 	for _, m := range []*labels.Matcher{
-		labels.MustNewMatcher(labels.MatchEqual, "__name__", "none"), labels.MustNewMatcher(labels.MatchNotRegexp, "__name__", ".+"),
+		labels.MustNewMatcher(labels.MatchEqual, "__name__", "none"),
+		labels.MustNewMatcher(labels.MatchNotRegexp, "__name__", ".+"),
 		labels.MustNewMatcher(labels.MatchEqual, "__name__", "\xff"), // invalid UTF-8
 	} {
 		require.Empty(t, readRaw(t, c, nil, m), m)
@@ -257,12 +268,12 @@ func checkMetadataAPIs(t *testing.T, reader Reader) {
 	require.Empty(t, values)
 	xq, err := reader.ExemplarQuerier(ctx, "a")
 	require.NoError(t, err)
-	found, err := xq.Select(at(0), at(time.Hour), []*labels.Matcher{matchAll})
+	results, err := xq.Select(at(0), at(time.Hour), []*labels.Matcher{matchAll})
 	require.NoError(t, err)
-	require.Len(t, found, 1)
-	require.Equal(t, `{trace_id="x"}`, found[0].Exemplars[0].Labels.String())
-	require.Equal(t, at(time.Second), found[0].Exemplars[0].Ts)
-	require.Equal(t, `{}`, found[0].Exemplars[1].Labels.String())
+	require.Len(t, results, 1)
+	require.Equal(t, `{trace_id="x"}`, results[0].Exemplars[0].Labels.String())
+	require.Equal(t, at(time.Second), results[0].Exemplars[0].Ts)
+	require.Equal(t, `{}`, results[0].Exemplars[1].Labels.String())
 	meta, err := reader.Metadata(ctx, "a", "")
 	require.NoError(t, err)
 	require.Equal(t, "A histogram.", meta["h"][0].Help)
@@ -286,7 +297,8 @@ func checkMetadataAPIs(t *testing.T, reader Reader) {
 }
 
 func selectAll(ctx context.Context, c *Client) *chunkSet {
-	return c.reader("a", math.MinInt64, math.MaxInt64).selectChunks(ctx, nil, []*labels.Matcher{matchAll})
+	q, _, _ := c.ChunkQuerier(ctx, "a", math.MinInt64, math.MaxInt64, nil) // Never fails.
+	return q.Select(ctx, true, nil, matchAll).(*chunkSet)
 }
 
 func TestCloseCancelsSelect(t *testing.T) {
@@ -311,7 +323,9 @@ type fakeReader struct {
 	open     atomic.Int64
 }
 
-func (l *fakeReader) ChunkQuerier(context.Context, string, int64, int64, series.BlockSet) (storage.ChunkQuerier, series.BlockSet, error) {
+func (l *fakeReader) ChunkQuerier(
+	context.Context, string, int64, int64, series.BlockSet,
+) (storage.ChunkQuerier, series.BlockSet, error) {
 	l.open.Add(1)
 	return &fakeQuerier{storage.NoopChunkedQuerier(), l}, nil, nil
 }
@@ -382,7 +396,8 @@ func TestSelectAllEncodings(t *testing.T) {
 		newSeries(labels.FromStrings("a", "c")),
 		newSeries(labels.FromStrings("a", "d"), chunks.Meta{Chunk: large}, chunks.Meta{Chunk: large}),
 		newSeries(labels.FromStrings("a", "d", "e", strings.Repeat("f", 2*frameBytes)), want...),
-		newSeries(labels.FromStrings("b", "a"), chunks.Meta{MinTime: math.MinInt64, MaxTime: math.MaxInt64, Chunk: large}),
+		newSeries(labels.FromStrings("b", "a"),
+			chunks.Meta{MinTime: math.MinInt64, MaxTime: math.MaxInt64, Chunk: large}),
 	}}
 	c := dialStore(t, newServer(l))
 	require.Equal(t, readRaw(t, l, nil, matchAll), readRaw(t, c, nil, matchAll))
@@ -390,13 +405,16 @@ func TestSelectAllEncodings(t *testing.T) {
 	require.Eventually(t, func() bool { return l.open.Load() == 0 }, time.Minute, time.Millisecond)
 }
 
+var errorKinds = []series.Kind{series.Invalid, series.Limited, series.Unavailable, series.Corrupt, series.Internal}
+
 func TestSelectMidStreamError(t *testing.T) {
-	for _, kind := range []series.Kind{series.Invalid, series.Limited, series.Unavailable, series.Corrupt, series.Internal} {
-		l := &fakeReader{err: series.Errorf(kind, "the block is on fire")}
+	for _, kind := range errorKinds {
+		l := &fakeReader{err: series.Errorf(kind, "injected error")}
 		chunk, err := chunkenc.FromData(chunkenc.EncXOR, make([]byte, 1000))
 		require.NoError(t, err)
 		for i := range 2000 {
-			l.series = append(l.series, newSeries(labels.FromStrings("n", fmt.Sprintf("%09d", i)), chunks.Meta{Chunk: chunk}))
+			ls := labels.FromStrings("n", fmt.Sprintf("%09d", i))
+			l.series = append(l.series, newSeries(ls, chunks.Meta{Chunk: chunk}))
 		}
 		c := dialStore(t, newServer(l))
 		set := selectAll(t.Context(), c)
@@ -406,7 +424,7 @@ func TestSelectMidStreamError(t *testing.T) {
 		}
 		require.Greater(t, n, 1000)
 		require.Equal(t, kind, series.KindOf(set.Err()))
-		require.ErrorContains(t, set.Err(), "ingester ingester-1: the block is on fire")
+		require.ErrorContains(t, set.Err(), "ingester ingester-1: injected error")
 		set.stop()
 		require.Zero(t, l.open.Load())
 	}
@@ -432,19 +450,21 @@ type failingReader struct {
 	err error
 }
 
-func (f failingReader) ChunkQuerier(context.Context, string, int64, int64, series.BlockSet) (storage.ChunkQuerier, series.BlockSet, error) {
+func (f failingReader) ChunkQuerier(
+	context.Context, string, int64, int64, series.BlockSet,
+) (storage.ChunkQuerier, series.BlockSet, error) {
 	return nil, nil, f.err
 }
 
 func TestErrorKindPreserved(t *testing.T) {
-	for _, kind := range []series.Kind{series.Invalid, series.Limited, series.Unavailable, series.Corrupt, series.Internal} {
-		c := dialStore(t, newServer(failingReader{err: series.Errorf(kind, "the block is on fire")}))
+	for _, kind := range errorKinds {
+		c := dialStore(t, newServer(failingReader{err: series.Errorf(kind, "injected error")}))
 		q, _, err := c.ChunkQuerier(t.Context(), "a", 0, 1, nil)
 		require.NoError(t, err)
 		set := q.Select(t.Context(), true, nil, matchAll)
 		require.False(t, set.Next())
 		require.Equal(t, kind, series.KindOf(set.Err()), kind)
-		require.ErrorContains(t, set.Err(), "ingester ingester-1: the block is on fire")
+		require.ErrorContains(t, set.Err(), "ingester ingester-1: injected error")
 		require.NoError(t, q.Close())
 		lq, _, err := c.ChunkQuerier(t.Context(), "a", 0, 1, nil)
 		require.NoError(t, err)
@@ -456,20 +476,25 @@ func TestErrorKindPreserved(t *testing.T) {
 
 func TestInvalidRequests(t *testing.T) {
 	c := dialStore(t, newServer(newIngester(t)))
-	for _, m := range []*storepb.Matcher{{Type: 4, Name: []byte("a")}, {Type: 2, Name: []byte("a"), Value: []byte("(")}} {
-		stream, err := c.rpc.Select(t.Context(), &storepb.SelectRequest{Tenant: "a", Matchers: []*storepb.Matcher{m}})
+	for _, m := range []*storepb.LabelMatcher{
+		{Type: 4, Name: []byte("a")},
+		{Type: 2, Name: []byte("a"), Value: []byte("(")},
+	} {
+		ms := []*storepb.LabelMatcher{m}
+		stream, err := c.rpc.Select(t.Context(), &storepb.SelectRequest{Tenant: "a", Matchers: ms})
 		require.NoError(t, err)
 		_, err = stream.Recv()
 		require.Equal(t, codes.InvalidArgument, status.Code(err), err)
 		require.ErrorContains(t, err, "matcher 0")
-		names, err := c.rpc.LabelNames(t.Context(), &storepb.LabelsRequest{Tenant: "a", Matchers: []*storepb.Matcher{m}})
+		names, err := c.rpc.LabelNames(t.Context(), &storepb.LabelsRequest{Tenant: "a", Matchers: ms})
 		require.NoError(t, err)
 		_, err = names.Recv()
 		require.Equal(t, codes.InvalidArgument, status.Code(err), err)
-		_, err = c.rpc.Exemplars(t.Context(), &storepb.ExemplarsRequest{Tenant: "a", Any: []*storepb.Matchers{{Matchers: []*storepb.Matcher{m}}}})
+		selectors := []*storepb.LabelMatchers{{Matchers: ms}}
+		_, err = c.rpc.Exemplars(t.Context(), &storepb.ExemplarsRequest{Tenant: "a", Selectors: selectors})
 		require.Equal(t, codes.InvalidArgument, status.Code(err), err)
 	}
-	stream, err := c.rpc.Select(t.Context(), &storepb.SelectRequest{Tenant: "a", Hints: &storepb.Hints{Limit: -1}})
+	stream, err := c.rpc.Select(t.Context(), &storepb.SelectRequest{Tenant: "a", Hints: &storepb.ReadHints{Limit: -1}})
 	require.NoError(t, err)
 	_, err = stream.Recv()
 	require.Equal(t, codes.InvalidArgument, status.Code(err), err)
@@ -488,7 +513,9 @@ type endlessReader struct {
 	read   atomic.Int64 // series
 }
 
-func (e *endlessReader) ChunkQuerier(context.Context, string, int64, int64, series.BlockSet) (storage.ChunkQuerier, series.BlockSet, error) {
+func (e *endlessReader) ChunkQuerier(
+	context.Context, string, int64, int64, series.BlockSet,
+) (storage.ChunkQuerier, series.BlockSet, error) {
 	return endlessQuerier{storage.NoopChunkedQuerier(), e}, nil, nil
 }
 
@@ -499,7 +526,9 @@ type endlessQuerier struct {
 
 func (q endlessQuerier) Close() error { close(q.e.closed); return nil }
 
-func (q endlessQuerier) Select(ctx context.Context, _ bool, _ *storage.SelectHints, _ ...*labels.Matcher) storage.ChunkSeriesSet {
+func (q endlessQuerier) Select(
+	ctx context.Context, _ bool, _ *storage.SelectHints, _ ...*labels.Matcher,
+) storage.ChunkSeriesSet {
 	return &endlessSet{storage.EmptyChunkSeriesSet(), ctx, 0, q.e}
 }
 
@@ -556,8 +585,8 @@ func TestStreamCleanup(t *testing.T) {
 
 func FuzzFrame(f *testing.F) {
 	f.Add([]byte("\x0a\x06\x0a\x01a\x12\x01b"), []byte{8, 1, 1, 0, 10, 5}, []byte{0, 2, 1, 2}, false)
-	f.Fuzz(func(t *testing.T, ls, numbers, data []byte, continued bool) {
-		in := &storepb.SelectFrame{Labels: ls, Data: data, GoesOn: continued}
+	f.Fuzz(func(_ *testing.T, ls, numbers, data []byte, continued bool) {
+		in := &storepb.SelectFrame{Labels: ls, Data: data, Continuation: continued}
 		for i, n := range numbers {
 			switch i % 6 {
 			case 0:
@@ -567,14 +596,14 @@ func FuzzFrame(f *testing.F) {
 			case 2:
 				in.Encodings = append(in.Encodings, uint32(n))
 			case 3:
-				in.Starts = append(in.Starts, int64(n))
+				in.MinTimes = append(in.MinTimes, int64(n))
 			case 4:
-				in.Spans = append(in.Spans, int64(n))
+				in.Durations = append(in.Durations, int64(n))
 			case 5:
 				in.Sizes = append(in.Sizes, uint32(n))
 			}
 		}
-		set := &chunkSet{c: &Client{}, builder: &labelBuilder{}, stop: func() {}, ended: true}
+		set := &chunkSet{c: &Client{}, builder: &labelBuilder{}, stop: func() {}, eof: true}
 		if continued {
 			set.pending = &chunkSeries{}
 		}
@@ -596,7 +625,7 @@ type cannedServer struct {
 	labels *storepb.LabelsFrame
 }
 
-func (l cannedServer) LabelNames(_ *storepb.LabelsRequest, stream grpc.ServerStreamingServer[storepb.LabelsFrame]) error {
+func (l cannedServer) LabelNames(_ *storepb.LabelsRequest, stream labelsStream) error {
 	return stream.Send(l.labels)
 }
 
@@ -611,19 +640,28 @@ func (l cannedServer) Select(_ *storepb.SelectRequest, stream grpc.ServerStreami
 
 func TestMalformedSelectFrames(t *testing.T) {
 	ls := []byte("\x0a\x06\x0a\x01a\x12\x01b")
+	noChunks := func(encoded []byte, sizes ...uint32) *storepb.SelectFrame {
+		return &storepb.SelectFrame{Labels: encoded, LabelSizes: sizes, ChunkCounts: make([]uint32, len(sizes))}
+	}
+	oneChunk := func(encoding, size uint32, duration int64) *storepb.SelectFrame {
+		return &storepb.SelectFrame{
+			Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{1}, Encodings: []uint32{encoding},
+			MinTimes: []int64{0}, Durations: []int64{duration}, Sizes: []uint32{size}, Data: make([]byte, size),
+		}
+	}
 	for name, frames := range map[string][]*storepb.SelectFrame{
-		"counts":              {{Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{1}}},
-		"bytes":               {{Labels: ls, LabelSizes: []uint32{7}, ChunkCounts: []uint32{0}}},
-		"labels":              {{Labels: []byte("nonsense"), LabelSizes: []uint32{8}, ChunkCounts: []uint32{0}}},
-		"orphan continuation": {{GoesOn: true, ChunkCounts: []uint32{0}}},
-		"unknown encoding":    {{Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{1}, Encodings: []uint32{77}, Starts: []int64{0}, Spans: []int64{0}, Sizes: []uint32{2}, Data: []byte{0, 0}}},
-		"no labels":           {{LabelSizes: []uint32{0}, ChunkCounts: []uint32{0}}},
-		"order":               {{Labels: slices.Concat(ls, ls), LabelSizes: []uint32{8, 8}, ChunkCounts: []uint32{0, 0}}},
-		"order of frames":     {{Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{0}}, {Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{0}}},
-		"lengths":             {{Labels: []byte("\x0a\x87\x00\x0a\x01a\x12\x02bb"), LabelSizes: []uint32{10}, ChunkCounts: []uint32{0}}},
-		"negative span":       {{Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{1}, Encodings: []uint32{1}, Starts: []int64{0}, Spans: []int64{-1}, Sizes: []uint32{2}, Data: []byte{0, 0}}},
-		"short header":        {{Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{1}, Encodings: []uint32{2}, Starts: []int64{0}, Spans: []int64{0}, Sizes: []uint32{2}, Data: []byte{0, 0}}},
-		"short chunk":         {{Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{1}, Encodings: []uint32{1}, Starts: []int64{0}, Spans: []int64{0}, Sizes: []uint32{1}, Data: []byte{0}}},
+		"wrong chunk count":       {{Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{1}}},
+		"orphan continuation":     {{Continuation: true, ChunkCounts: []uint32{0}}},
+		"wrong label size":        {noChunks(ls, 7)},
+		"malformed labels":        {noChunks([]byte("nonsense"), 8)},
+		"empty labels":            {noChunks(nil, 0)},
+		"non-minimal length":      {noChunks([]byte("\x0a\x87\x00\x0a\x01a\x12\x02bb"), 10)},
+		"duplicate in frame":      {noChunks(slices.Concat(ls, ls), 8, 8)},
+		"duplicate across frames": {noChunks(ls, 8), noChunks(ls, 8)},
+		"unknown encoding":        {oneChunk(77, 2, 0)},
+		"negative duration":       {oneChunk(1, 2, -1)},
+		"short histogram chunk":   {oneChunk(2, 2, 0)},
+		"short XOR chunk":         {oneChunk(1, 1, 0)},
 	} {
 		c := dialStore(t, cannedServer{frames: frames})
 		q, _, err := c.ChunkQuerier(t.Context(), "a", 0, 1, nil)
@@ -637,7 +675,11 @@ func TestMalformedSelectFrames(t *testing.T) {
 }
 
 func TestMalformedLabelsFrames(t *testing.T) {
-	for _, out := range []*storepb.LabelsFrame{{Sizes: []uint32{1}}, {Text: []byte("ab"), Sizes: []uint32{1}}, {Text: []byte("ab"), Sizes: []uint32{1, math.MaxUint32}}} {
+	for _, out := range []*storepb.LabelsFrame{
+		{Sizes: []uint32{1}},
+		{Data: []byte("ab"), Sizes: []uint32{1}},
+		{Data: []byte("ab"), Sizes: []uint32{1, math.MaxUint32}},
+	} {
 		q, _, err := dialStore(t, cannedServer{labels: out}).ChunkQuerier(t.Context(), "a", 0, 1, nil)
 		require.NoError(t, err)
 		_, _, err = q.LabelNames(t.Context(), nil)
@@ -648,8 +690,9 @@ func TestMalformedLabelsFrames(t *testing.T) {
 // LabelBytes.Compare must agree with labels.Compare.
 func TestCompareLabels(t *testing.T) {
 	all := []labels.Labels{
-		labels.EmptyLabels(), labels.FromStrings("A", "b"), labels.FromStrings("a", "b"), labels.FromStrings("a", "b", "c", "d"),
-		labels.FromStrings("a", "ba"), labels.FromStrings("ab", "a"), labels.FromStrings("Ä", "ö"), labels.FromStrings("a", strings.Repeat("b", 300)),
+		labels.EmptyLabels(), labels.FromStrings("A", "b"), labels.FromStrings("a", "b"),
+		labels.FromStrings("a", "b", "c", "d"), labels.FromStrings("a", "ba"), labels.FromStrings("ab", "a"),
+		labels.FromStrings("Ä", "ö"), labels.FromStrings("a", strings.Repeat("b", 300)),
 	}
 	sign := func(n int) int { return max(-1, min(n, 1)) }
 	b := labels.NewScratchBuilder(0)
@@ -658,7 +701,8 @@ func TestCompareLabels(t *testing.T) {
 		require.Equal(t, x.IsEmpty(), encoded.Validate() != nil)
 		require.Equal(t, x.String(), encoded.Labels(&b).String())
 		for _, y := range all {
-			require.Equal(t, sign(labels.Compare(x, y)), sign(encoded.Compare(series.AppendLabels(nil, y))), "%s %s", x, y)
+			got := encoded.Compare(series.AppendLabels(nil, y))
+			require.Equal(t, sign(labels.Compare(x, y)), sign(got), "%s %s", x, y)
 		}
 	}
 }
@@ -669,9 +713,11 @@ func BenchmarkStoreSelect(b *testing.B) {
 	for i := range samples {
 		batch := &series.Batch{}
 		for k := range n {
-			batch.Samples = append(batch.Samples, series.Sample{T: at(time.Duration(i) * 15 * time.Second), V: float64((i * k) % 100)})
+			ts := at(time.Duration(i) * 15 * time.Second)
+			batch.Samples = append(batch.Samples, series.Sample{T: ts, V: float64((i * k) % 100)})
 			batch.Entries = append(batch.Entries, series.Entry{
-				Labels:  series.FromStrings("__name__", "m", "UUID", fmt.Sprintf("GPU-%08d", k), "node", fmt.Sprintf("node-%d", k/8), "cluster", "c", "modelName", "NVIDIA H100 80GB HBM3"),
+				Labels: series.FromStrings("__name__", "m", "UUID", fmt.Sprintf("GPU-%08d", k),
+					"node", fmt.Sprintf("node-%d", k/8), "cluster", "c", "modelName", "NVIDIA H100 80GB HBM3"),
 				Samples: series.Range{From: uint32(k), To: uint32(k + 1)},
 			})
 		}
@@ -680,7 +726,9 @@ func BenchmarkStoreSelect(b *testing.B) {
 	}
 	c := dialStore(b, newServer(r))
 	size := 0
-	stream, err := c.rpc.Select(context.Background(), &storepb.SelectRequest{Tenant: "a", Mint: math.MinInt64, Maxt: math.MaxInt64, Matchers: toMatchers([]*labels.Matcher{matchAll})})
+	stream, err := c.rpc.Select(context.Background(), &storepb.SelectRequest{
+		Tenant: "a", Mint: math.MinInt64, Maxt: math.MaxInt64, Matchers: toMatchers([]*labels.Matcher{matchAll}),
+	})
 	require.NoError(b, err)
 	for f, err := stream.Recv(); err != io.EOF; f, err = stream.Recv() {
 		require.NoError(b, err)

@@ -21,25 +21,25 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// AppendRequest carries a batch of series in two parts: known series as numbers in
-// columns, all else with its labels.
+// AppendRequest is a batch of entries, each holding data of one series. An entry is sent either by reference, in a
+// columnar encoding, or with its labels. Entries are identified by their index in the batch.
 type AppendRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Tenant string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
-	// Float samples of series that the ingester gave references to.
-	Epoch  uint64    `protobuf:"fixed64,2,opt,name=epoch,proto3" json:"epoch,omitempty"`         // of all these references
-	Refs   []int64   `protobuf:"zigzag64,3,rep,packed,name=refs,proto3" json:"refs,omitempty"`   // each minus the one before
-	Counts []uint32  `protobuf:"varint,4,rep,packed,name=counts,proto3" json:"counts,omitempty"` // samples of each series; empty: one of each
-	Times  []int64   `protobuf:"zigzag64,5,rep,packed,name=times,proto3" json:"times,omitempty"` // Unix ms, each minus the one before
-	Values []float64 `protobuf:"fixed64,6,rep,packed,name=values,proto3" json:"values,omitempty"`
-	Starts []int64   `protobuf:"zigzag64,7,rep,packed,name=starts,proto3" json:"starts,omitempty"` // start times: each sample's time minus its start, 0 for none; empty: no sample has one
-	// The body of a remote write 2.0 request, not compressed, and where in the batch each
-	// of its series stands; known ones stand in between, in their order.
-	Rest          []byte      `protobuf:"bytes,8,opt,name=rest,proto3" json:"rest,omitempty"`
-	Places        []uint32    `protobuf:"varint,9,rep,packed,name=places,proto3" json:"places,omitempty"`
-	Metadata      []*Metadata `protobuf:"bytes,10,rep,name=metadata,proto3" json:"metadata,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// Entries sent by reference. They contain only float samples.
+	Epoch        uint64    `protobuf:"fixed64,2,opt,name=epoch,proto3" json:"epoch,omitempty"`                   // Epoch of all references.
+	Refs         []int64   `protobuf:"zigzag64,3,rep,packed,name=refs,proto3" json:"refs,omitempty"`             // Delta-encoded series references.
+	Counts       []uint32  `protobuf:"varint,4,rep,packed,name=counts,proto3" json:"counts,omitempty"`           // Number of samples per entry. Empty if every entry has one sample.
+	Timestamps   []int64   `protobuf:"zigzag64,5,rep,packed,name=timestamps,proto3" json:"timestamps,omitempty"` // Delta-encoded Unix milliseconds.
+	Values       []float64 `protobuf:"fixed64,6,rep,packed,name=values,proto3" json:"values,omitempty"`
+	StartOffsets []int64   `protobuf:"zigzag64,7,rep,packed,name=start_offsets,json=startOffsets,proto3" json:"start_offsets,omitempty"` // Timestamp minus start timestamp, or 0 for none. Empty if no sample has one.
+	// Entries sent with labels, as an uncompressed remote write 2.0 request.
+	Labeled []byte `protobuf:"bytes,8,opt,name=labeled,proto3" json:"labeled,omitempty"`
+	// Batch index of each labeled entry, in increasing order. Entries sent by reference fill the other indexes in order.
+	LabeledIndexes []uint32          `protobuf:"varint,9,rep,packed,name=labeled_indexes,json=labeledIndexes,proto3" json:"labeled_indexes,omitempty"`
+	Metadata       []*MetricMetadata `protobuf:"bytes,10,rep,name=metadata,proto3" json:"metadata,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *AppendRequest) Reset() {
@@ -100,9 +100,9 @@ func (x *AppendRequest) GetCounts() []uint32 {
 	return nil
 }
 
-func (x *AppendRequest) GetTimes() []int64 {
+func (x *AppendRequest) GetTimestamps() []int64 {
 	if x != nil {
-		return x.Times
+		return x.Timestamps
 	}
 	return nil
 }
@@ -114,59 +114,59 @@ func (x *AppendRequest) GetValues() []float64 {
 	return nil
 }
 
-func (x *AppendRequest) GetStarts() []int64 {
+func (x *AppendRequest) GetStartOffsets() []int64 {
 	if x != nil {
-		return x.Starts
+		return x.StartOffsets
 	}
 	return nil
 }
 
-func (x *AppendRequest) GetRest() []byte {
+func (x *AppendRequest) GetLabeled() []byte {
 	if x != nil {
-		return x.Rest
+		return x.Labeled
 	}
 	return nil
 }
 
-func (x *AppendRequest) GetPlaces() []uint32 {
+func (x *AppendRequest) GetLabeledIndexes() []uint32 {
 	if x != nil {
-		return x.Places
+		return x.LabeledIndexes
 	}
 	return nil
 }
 
-func (x *AppendRequest) GetMetadata() []*Metadata {
+func (x *AppendRequest) GetMetadata() []*MetricMetadata {
 	if x != nil {
 		return x.Metadata
 	}
 	return nil
 }
 
-// Metadata says what a metric family is.
-type Metadata struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Family        string                 `protobuf:"bytes,1,opt,name=family,proto3" json:"family,omitempty"`
-	Type          string                 `protobuf:"bytes,2,opt,name=type,proto3" json:"type,omitempty"`
-	Unit          string                 `protobuf:"bytes,3,opt,name=unit,proto3" json:"unit,omitempty"`
-	Help          string                 `protobuf:"bytes,4,opt,name=help,proto3" json:"help,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+// MetricMetadata describes a metric family.
+type MetricMetadata struct {
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	MetricFamilyName string                 `protobuf:"bytes,1,opt,name=metric_family_name,json=metricFamilyName,proto3" json:"metric_family_name,omitempty"`
+	Type             string                 `protobuf:"bytes,2,opt,name=type,proto3" json:"type,omitempty"`
+	Unit             string                 `protobuf:"bytes,3,opt,name=unit,proto3" json:"unit,omitempty"`
+	Help             string                 `protobuf:"bytes,4,opt,name=help,proto3" json:"help,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
-func (x *Metadata) Reset() {
-	*x = Metadata{}
+func (x *MetricMetadata) Reset() {
+	*x = MetricMetadata{}
 	mi := &file_ingester_proto_msgTypes[1]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Metadata) String() string {
+func (x *MetricMetadata) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Metadata) ProtoMessage() {}
+func (*MetricMetadata) ProtoMessage() {}
 
-func (x *Metadata) ProtoReflect() protoreflect.Message {
+func (x *MetricMetadata) ProtoReflect() protoreflect.Message {
 	mi := &file_ingester_proto_msgTypes[1]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -178,53 +178,54 @@ func (x *Metadata) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Metadata.ProtoReflect.Descriptor instead.
-func (*Metadata) Descriptor() ([]byte, []int) {
+// Deprecated: Use MetricMetadata.ProtoReflect.Descriptor instead.
+func (*MetricMetadata) Descriptor() ([]byte, []int) {
 	return file_ingester_proto_rawDescGZIP(), []int{1}
 }
 
-func (x *Metadata) GetFamily() string {
+func (x *MetricMetadata) GetMetricFamilyName() string {
 	if x != nil {
-		return x.Family
+		return x.MetricFamilyName
 	}
 	return ""
 }
 
-func (x *Metadata) GetType() string {
+func (x *MetricMetadata) GetType() string {
 	if x != nil {
 		return x.Type
 	}
 	return ""
 }
 
-func (x *Metadata) GetUnit() string {
+func (x *MetricMetadata) GetUnit() string {
 	if x != nil {
 		return x.Unit
 	}
 	return ""
 }
 
-func (x *Metadata) GetHelp() string {
+func (x *MetricMetadata) GetHelp() string {
 	if x != nil {
 		return x.Help
 	}
 	return ""
 }
 
+// AppendResponse reports the outcome for each sample. In each of the lists rejected, dropped and shed, only the first
+// element has a message.
 type AppendResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Epoch uint64                 `protobuf:"fixed64,1,opt,name=epoch,proto3" json:"epoch,omitempty"`     // of the references below
-	Refs  []uint64               `protobuf:"varint,2,rep,packed,name=refs,proto3" json:"refs,omitempty"` // of the series in rest, in order; 0 where none is stored
-	// Known series, by their places in the batch, whose reference is not known (any more): nothing of them is stored or
-	// refused, they are to be sent with their labels.
-	Unknown    []uint32   `protobuf:"varint,3,rep,packed,name=unknown,proto3" json:"unknown,omitempty"`
-	Samples    uint64     `protobuf:"varint,4,opt,name=samples,proto3" json:"samples,omitempty"` // stored; what was there already counts
-	Histograms uint64     `protobuf:"varint,5,opt,name=histograms,proto3" json:"histograms,omitempty"`
-	Exemplars  uint64     `protobuf:"varint,6,opt,name=exemplars,proto3" json:"exemplars,omitempty"`
-	Refused    []*Refusal `protobuf:"bytes,7,rep,name=refused,proto3" json:"refused,omitempty"`
-	Dropped    []*Dropped `protobuf:"bytes,8,rep,name=dropped,proto3" json:"dropped,omitempty"`
-	// Refused for now, for want of memory: the reason stands in the message of the first.
-	Shed          []*Shed `protobuf:"bytes,9,rep,name=shed,proto3" json:"shed,omitempty"`
+	Epoch uint64                 `protobuf:"fixed64,1,opt,name=epoch,proto3" json:"epoch,omitempty"`     // Epoch of refs.
+	Refs  []uint64               `protobuf:"varint,2,rep,packed,name=refs,proto3" json:"refs,omitempty"` // Reference for each labeled entry, or 0 if its series was not stored.
+	// Entries whose reference was not recognized. They were neither stored nor rejected and must be resent with labels.
+	Unknown []uint32 `protobuf:"varint,3,rep,packed,name=unknown,proto3" json:"unknown,omitempty"`
+	// Numbers of stored items, including exact duplicates of existing samples.
+	Samples       uint64       `protobuf:"varint,4,opt,name=samples,proto3" json:"samples,omitempty"`
+	Histograms    uint64       `protobuf:"varint,5,opt,name=histograms,proto3" json:"histograms,omitempty"`
+	Exemplars     uint64       `protobuf:"varint,6,opt,name=exemplars,proto3" json:"exemplars,omitempty"`
+	Rejected      []*Rejection `protobuf:"bytes,7,rep,name=rejected,proto3" json:"rejected,omitempty"`
+	Dropped       []*Dropped   `protobuf:"bytes,8,rep,name=dropped,proto3" json:"dropped,omitempty"`
+	Shed          []*Shed      `protobuf:"bytes,9,rep,name=shed,proto3" json:"shed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -301,9 +302,9 @@ func (x *AppendResponse) GetExemplars() uint64 {
 	return 0
 }
 
-func (x *AppendResponse) GetRefused() []*Refusal {
+func (x *AppendResponse) GetRejected() []*Rejection {
 	if x != nil {
-		return x.Refused
+		return x.Rejected
 	}
 	return nil
 }
@@ -322,34 +323,34 @@ func (x *AppendResponse) GetShed() []*Shed {
 	return nil
 }
 
-// Refusal is about samples or histograms of one series that are refused for good, for one reason.
-type Refusal struct {
+// Rejection lists the samples and histograms of one entry that were permanently rejected for one reason.
+type Rejection struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
-	Entry   uint32                 `protobuf:"varint,1,opt,name=entry,proto3" json:"entry,omitempty"` // its place in the batch
-	Reason  string                 `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
+	Entry   uint32                 `protobuf:"varint,1,opt,name=entry,proto3" json:"entry,omitempty"`
+	Reason  string                 `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"` // A series.Reason.
 	Count   uint32                 `protobuf:"varint,3,opt,name=count,proto3" json:"count,omitempty"`
-	Message string                 `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"` // of the first refusal of a request; empty in the others
-	// Which ones of the entry: its floats are counted first, then its histograms, then its exemplars, each in order
-	// of time, and those of one time as they came. Empty: the first count of them.
-	Which         []uint32 `protobuf:"varint,5,rep,packed,name=which,proto3" json:"which,omitempty"`
+	Message string                 `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
+	// Positions of the items within the entry: floats first, then histograms, then exemplars, each stably sorted by
+	// timestamp. Empty means positions 0 to count-1.
+	Positions     []uint32 `protobuf:"varint,5,rep,packed,name=positions,proto3" json:"positions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Refusal) Reset() {
-	*x = Refusal{}
+func (x *Rejection) Reset() {
+	*x = Rejection{}
 	mi := &file_ingester_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Refusal) String() string {
+func (x *Rejection) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Refusal) ProtoMessage() {}
+func (*Rejection) ProtoMessage() {}
 
-func (x *Refusal) ProtoReflect() protoreflect.Message {
+func (x *Rejection) ProtoReflect() protoreflect.Message {
 	mi := &file_ingester_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -361,53 +362,53 @@ func (x *Refusal) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Refusal.ProtoReflect.Descriptor instead.
-func (*Refusal) Descriptor() ([]byte, []int) {
+// Deprecated: Use Rejection.ProtoReflect.Descriptor instead.
+func (*Rejection) Descriptor() ([]byte, []int) {
 	return file_ingester_proto_rawDescGZIP(), []int{3}
 }
 
-func (x *Refusal) GetEntry() uint32 {
+func (x *Rejection) GetEntry() uint32 {
 	if x != nil {
 		return x.Entry
 	}
 	return 0
 }
 
-func (x *Refusal) GetReason() string {
+func (x *Rejection) GetReason() string {
 	if x != nil {
 		return x.Reason
 	}
 	return ""
 }
 
-func (x *Refusal) GetCount() uint32 {
+func (x *Rejection) GetCount() uint32 {
 	if x != nil {
 		return x.Count
 	}
 	return 0
 }
 
-func (x *Refusal) GetMessage() string {
+func (x *Rejection) GetMessage() string {
 	if x != nil {
 		return x.Message
 	}
 	return ""
 }
 
-func (x *Refusal) GetWhich() []uint32 {
+func (x *Rejection) GetPositions() []uint32 {
 	if x != nil {
-		return x.Which
+		return x.Positions
 	}
 	return nil
 }
 
-// Shed is about samples or histograms of one series that are to be sent again, though all else is stored.
+// Shed lists the samples and histograms of one entry that were rejected for lack of memory and should be retried.
 type Shed struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Entry         uint32                 `protobuf:"varint,1,opt,name=entry,proto3" json:"entry,omitempty"` // its place in the batch
+	Entry         uint32                 `protobuf:"varint,1,opt,name=entry,proto3" json:"entry,omitempty"`
 	Count         uint32                 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
-	Message       string                 `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`     // of the first of a request; empty in the others
-	Which         []uint32               `protobuf:"varint,4,rep,packed,name=which,proto3" json:"which,omitempty"` // as in Refusal
+	Message       string                 `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`
+	Positions     []uint32               `protobuf:"varint,4,rep,packed,name=positions,proto3" json:"positions,omitempty"` // As in Rejection.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -463,22 +464,22 @@ func (x *Shed) GetMessage() string {
 	return ""
 }
 
-func (x *Shed) GetWhich() []uint32 {
+func (x *Shed) GetPositions() []uint32 {
 	if x != nil {
-		return x.Which
+		return x.Positions
 	}
 	return nil
 }
 
-// Dropped counts exemplars of one series, or metadata, that were not kept, which is no error.
+// Dropped counts discarded metadata, or the discarded exemplars of one entry. Neither fails the request.
 type Dropped struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
-	Reason  string                 `protobuf:"bytes,1,opt,name=reason,proto3" json:"reason,omitempty"`
+	Reason  string                 `protobuf:"bytes,1,opt,name=reason,proto3" json:"reason,omitempty"` // A series.Reason.
 	Count   uint64                 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
-	Message string                 `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"` // of the first of a request; empty in the others
-	// Of exemplars: the place of their series in the batch, and which ones of the entry, as in Refusal, but never empty.
+	Message string                 `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`
+	// Set only for exemplars. Positions are as in Rejection but are always listed explicitly.
 	Entry         uint32   `protobuf:"varint,4,opt,name=entry,proto3" json:"entry,omitempty"`
-	Which         []uint32 `protobuf:"varint,5,rep,packed,name=which,proto3" json:"which,omitempty"`
+	Positions     []uint32 `protobuf:"varint,5,rep,packed,name=positions,proto3" json:"positions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -541,9 +542,9 @@ func (x *Dropped) GetEntry() uint32 {
 	return 0
 }
 
-func (x *Dropped) GetWhich() []uint32 {
+func (x *Dropped) GetPositions() []uint32 {
 	if x != nil {
-		return x.Which
+		return x.Positions
 	}
 	return nil
 }
@@ -552,24 +553,26 @@ var File_ingester_proto protoreflect.FileDescriptor
 
 const file_ingester_proto_rawDesc = "" +
 	"\n" +
-	"\x0eingester.proto\x12\x11varve.ingester.v1\"\x94\x02\n" +
+	"\x0eingester.proto\x12\x11varve.ingester.v1\"\xc8\x02\n" +
 	"\rAppendRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x06R\x05epoch\x12\x12\n" +
 	"\x04refs\x18\x03 \x03(\x12R\x04refs\x12\x16\n" +
-	"\x06counts\x18\x04 \x03(\rR\x06counts\x12\x14\n" +
-	"\x05times\x18\x05 \x03(\x12R\x05times\x12\x16\n" +
-	"\x06values\x18\x06 \x03(\x01R\x06values\x12\x16\n" +
-	"\x06starts\x18\a \x03(\x12R\x06starts\x12\x12\n" +
-	"\x04rest\x18\b \x01(\fR\x04rest\x12\x16\n" +
-	"\x06places\x18\t \x03(\rR\x06places\x127\n" +
+	"\x06counts\x18\x04 \x03(\rR\x06counts\x12\x1e\n" +
+	"\n" +
+	"timestamps\x18\x05 \x03(\x12R\n" +
+	"timestamps\x12\x16\n" +
+	"\x06values\x18\x06 \x03(\x01R\x06values\x12#\n" +
+	"\rstart_offsets\x18\a \x03(\x12R\fstartOffsets\x12\x18\n" +
+	"\alabeled\x18\b \x01(\fR\alabeled\x12'\n" +
+	"\x0flabeled_indexes\x18\t \x03(\rR\x0elabeledIndexes\x12=\n" +
 	"\bmetadata\x18\n" +
-	" \x03(\v2\x1b.varve.ingester.v1.MetadataR\bmetadata\"^\n" +
-	"\bMetadata\x12\x16\n" +
-	"\x06family\x18\x01 \x01(\tR\x06family\x12\x12\n" +
+	" \x03(\v2!.varve.ingester.v1.MetricMetadataR\bmetadata\"z\n" +
+	"\x0eMetricMetadata\x12,\n" +
+	"\x12metric_family_name\x18\x01 \x01(\tR\x10metricFamilyName\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x12\n" +
 	"\x04unit\x18\x03 \x01(\tR\x04unit\x12\x12\n" +
-	"\x04help\x18\x04 \x01(\tR\x04help\"\xc5\x02\n" +
+	"\x04help\x18\x04 \x01(\tR\x04help\"\xc9\x02\n" +
 	"\x0eAppendResponse\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x06R\x05epoch\x12\x12\n" +
 	"\x04refs\x18\x02 \x03(\x04R\x04refs\x12\x18\n" +
@@ -578,27 +581,27 @@ const file_ingester_proto_rawDesc = "" +
 	"\n" +
 	"histograms\x18\x05 \x01(\x04R\n" +
 	"histograms\x12\x1c\n" +
-	"\texemplars\x18\x06 \x01(\x04R\texemplars\x124\n" +
-	"\arefused\x18\a \x03(\v2\x1a.varve.ingester.v1.RefusalR\arefused\x124\n" +
+	"\texemplars\x18\x06 \x01(\x04R\texemplars\x128\n" +
+	"\brejected\x18\a \x03(\v2\x1c.varve.ingester.v1.RejectionR\brejected\x124\n" +
 	"\adropped\x18\b \x03(\v2\x1a.varve.ingester.v1.DroppedR\adropped\x12+\n" +
-	"\x04shed\x18\t \x03(\v2\x17.varve.ingester.v1.ShedR\x04shed\"}\n" +
-	"\aRefusal\x12\x14\n" +
+	"\x04shed\x18\t \x03(\v2\x17.varve.ingester.v1.ShedR\x04shed\"\x87\x01\n" +
+	"\tRejection\x12\x14\n" +
 	"\x05entry\x18\x01 \x01(\rR\x05entry\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\x14\n" +
 	"\x05count\x18\x03 \x01(\rR\x05count\x12\x18\n" +
-	"\amessage\x18\x04 \x01(\tR\amessage\x12\x14\n" +
-	"\x05which\x18\x05 \x03(\rR\x05which\"b\n" +
+	"\amessage\x18\x04 \x01(\tR\amessage\x12\x1c\n" +
+	"\tpositions\x18\x05 \x03(\rR\tpositions\"j\n" +
 	"\x04Shed\x12\x14\n" +
 	"\x05entry\x18\x01 \x01(\rR\x05entry\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\x12\x18\n" +
-	"\amessage\x18\x03 \x01(\tR\amessage\x12\x14\n" +
-	"\x05which\x18\x04 \x03(\rR\x05which\"}\n" +
+	"\amessage\x18\x03 \x01(\tR\amessage\x12\x1c\n" +
+	"\tpositions\x18\x04 \x03(\rR\tpositions\"\x85\x01\n" +
 	"\aDropped\x12\x16\n" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\x04R\x05count\x12\x18\n" +
 	"\amessage\x18\x03 \x01(\tR\amessage\x12\x14\n" +
-	"\x05entry\x18\x04 \x01(\rR\x05entry\x12\x14\n" +
-	"\x05which\x18\x05 \x03(\rR\x05which2Y\n" +
+	"\x05entry\x18\x04 \x01(\rR\x05entry\x12\x1c\n" +
+	"\tpositions\x18\x05 \x03(\rR\tpositions2Y\n" +
 	"\bIngester\x12M\n" +
 	"\x06Append\x12 .varve.ingester.v1.AppendRequest\x1a!.varve.ingester.v1.AppendResponseB+Z)github.com/varvedb/varve/proto/ingesterpbb\x06proto3"
 
@@ -617,15 +620,15 @@ func file_ingester_proto_rawDescGZIP() []byte {
 var file_ingester_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_ingester_proto_goTypes = []any{
 	(*AppendRequest)(nil),  // 0: varve.ingester.v1.AppendRequest
-	(*Metadata)(nil),       // 1: varve.ingester.v1.Metadata
+	(*MetricMetadata)(nil), // 1: varve.ingester.v1.MetricMetadata
 	(*AppendResponse)(nil), // 2: varve.ingester.v1.AppendResponse
-	(*Refusal)(nil),        // 3: varve.ingester.v1.Refusal
+	(*Rejection)(nil),      // 3: varve.ingester.v1.Rejection
 	(*Shed)(nil),           // 4: varve.ingester.v1.Shed
 	(*Dropped)(nil),        // 5: varve.ingester.v1.Dropped
 }
 var file_ingester_proto_depIdxs = []int32{
-	1, // 0: varve.ingester.v1.AppendRequest.metadata:type_name -> varve.ingester.v1.Metadata
-	3, // 1: varve.ingester.v1.AppendResponse.refused:type_name -> varve.ingester.v1.Refusal
+	1, // 0: varve.ingester.v1.AppendRequest.metadata:type_name -> varve.ingester.v1.MetricMetadata
+	3, // 1: varve.ingester.v1.AppendResponse.rejected:type_name -> varve.ingester.v1.Rejection
 	5, // 2: varve.ingester.v1.AppendResponse.dropped:type_name -> varve.ingester.v1.Dropped
 	4, // 3: varve.ingester.v1.AppendResponse.shed:type_name -> varve.ingester.v1.Shed
 	0, // 4: varve.ingester.v1.Ingester.Append:input_type -> varve.ingester.v1.AppendRequest

@@ -26,11 +26,13 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Ingester is what distributors ask of an ingester.
+// Ingester is the write API that distributors call on ingesters.
 type IngesterClient interface {
-	// Append stores samples of one tenant. When it returns, all that it does not name as
-	// refused or unknown is in the write-ahead log. An error's status code gives its kind:
-	// InvalidArgument, ResourceExhausted (limited), Unavailable, DataLoss (corrupt), Internal.
+	// Append stores a batch of series for one tenant. On success, everything that the response does not list as unknown,
+	// rejected, shed or dropped has been written to the WAL.
+	//
+	// The status code of an error encodes its series.Kind: InvalidArgument (invalid), ResourceExhausted (limited),
+	// Unavailable, DataLoss (corrupt) or Internal.
 	Append(ctx context.Context, in *AppendRequest, opts ...grpc.CallOption) (*AppendResponse, error)
 }
 
@@ -56,11 +58,13 @@ func (c *ingesterClient) Append(ctx context.Context, in *AppendRequest, opts ...
 // All implementations must embed UnimplementedIngesterServer
 // for forward compatibility.
 //
-// Ingester is what distributors ask of an ingester.
+// Ingester is the write API that distributors call on ingesters.
 type IngesterServer interface {
-	// Append stores samples of one tenant. When it returns, all that it does not name as
-	// refused or unknown is in the write-ahead log. An error's status code gives its kind:
-	// InvalidArgument, ResourceExhausted (limited), Unavailable, DataLoss (corrupt), Internal.
+	// Append stores a batch of series for one tenant. On success, everything that the response does not list as unknown,
+	// rejected, shed or dropped has been written to the WAL.
+	//
+	// The status code of an error encodes its series.Kind: InvalidArgument (invalid), ResourceExhausted (limited),
+	// Unavailable, DataLoss (corrupt) or Internal.
 	Append(context.Context, *AppendRequest) (*AppendResponse, error)
 	mustEmbedUnimplementedIngesterServer()
 }

@@ -21,29 +21,30 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-type Matcher struct {
+// LabelMatcher is a PromQL label matcher. Name and value are bytes because a query may contain invalid UTF-8.
+type LabelMatcher struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Type          uint32                 `protobuf:"varint,1,opt,name=type,proto3" json:"type,omitempty"` // 0 =, 1 !=, 2 =~, 3 !~
-	Name          []byte                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`  // any bytes may be asked for, though only UTF-8 is ever found
+	Type          uint32                 `protobuf:"varint,1,opt,name=type,proto3" json:"type,omitempty"` // A labels.MatchType: 0 is =, 1 is !=, 2 is =~ and 3 is !~.
+	Name          []byte                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	Value         []byte                 `protobuf:"bytes,3,opt,name=value,proto3" json:"value,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Matcher) Reset() {
-	*x = Matcher{}
+func (x *LabelMatcher) Reset() {
+	*x = LabelMatcher{}
 	mi := &file_store_proto_msgTypes[0]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Matcher) String() string {
+func (x *LabelMatcher) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Matcher) ProtoMessage() {}
+func (*LabelMatcher) ProtoMessage() {}
 
-func (x *Matcher) ProtoReflect() protoreflect.Message {
+func (x *LabelMatcher) ProtoReflect() protoreflect.Message {
 	mi := &file_store_proto_msgTypes[0]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -55,54 +56,54 @@ func (x *Matcher) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Matcher.ProtoReflect.Descriptor instead.
-func (*Matcher) Descriptor() ([]byte, []int) {
+// Deprecated: Use LabelMatcher.ProtoReflect.Descriptor instead.
+func (*LabelMatcher) Descriptor() ([]byte, []int) {
 	return file_store_proto_rawDescGZIP(), []int{0}
 }
 
-func (x *Matcher) GetType() uint32 {
+func (x *LabelMatcher) GetType() uint32 {
 	if x != nil {
 		return x.Type
 	}
 	return 0
 }
 
-func (x *Matcher) GetName() []byte {
+func (x *LabelMatcher) GetName() []byte {
 	if x != nil {
 		return x.Name
 	}
 	return nil
 }
 
-func (x *Matcher) GetValue() []byte {
+func (x *LabelMatcher) GetValue() []byte {
 	if x != nil {
 		return x.Value
 	}
 	return nil
 }
 
-// Matchers must all match.
-type Matchers struct {
+// LabelMatchers selects the series that match all of its matchers.
+type LabelMatchers struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Matchers      []*Matcher             `protobuf:"bytes,1,rep,name=matchers,proto3" json:"matchers,omitempty"`
+	Matchers      []*LabelMatcher        `protobuf:"bytes,1,rep,name=matchers,proto3" json:"matchers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Matchers) Reset() {
-	*x = Matchers{}
+func (x *LabelMatchers) Reset() {
+	*x = LabelMatchers{}
 	mi := &file_store_proto_msgTypes[1]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Matchers) String() string {
+func (x *LabelMatchers) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Matchers) ProtoMessage() {}
+func (*LabelMatchers) ProtoMessage() {}
 
-func (x *Matchers) ProtoReflect() protoreflect.Message {
+func (x *LabelMatchers) ProtoReflect() protoreflect.Message {
 	mi := &file_store_proto_msgTypes[1]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -114,12 +115,12 @@ func (x *Matchers) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Matchers.ProtoReflect.Descriptor instead.
-func (*Matchers) Descriptor() ([]byte, []int) {
+// Deprecated: Use LabelMatchers.ProtoReflect.Descriptor instead.
+func (*LabelMatchers) Descriptor() ([]byte, []int) {
 	return file_store_proto_rawDescGZIP(), []int{1}
 }
 
-func (x *Matchers) GetMatchers() []*Matcher {
+func (x *LabelMatchers) GetMatchers() []*LabelMatcher {
 	if x != nil {
 		return x.Matchers
 	}
@@ -131,9 +132,9 @@ type SelectRequest struct {
 	Tenant        string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
 	Mint          int64                  `protobuf:"varint,2,opt,name=mint,proto3" json:"mint,omitempty"`
 	Maxt          int64                  `protobuf:"varint,3,opt,name=maxt,proto3" json:"maxt,omitempty"`
-	Matchers      []*Matcher             `protobuf:"bytes,4,rep,name=matchers,proto3" json:"matchers,omitempty"`
-	Hints         *Hints                 `protobuf:"bytes,5,opt,name=hints,proto3" json:"hints,omitempty"`
-	LabelsOnly    bool                   `protobuf:"varint,6,opt,name=labels_only,json=labelsOnly,proto3" json:"labels_only,omitempty"` // no chunks are sent: who asks wants to know which series there are
+	Matchers      []*LabelMatcher        `protobuf:"bytes,4,rep,name=matchers,proto3" json:"matchers,omitempty"`
+	Hints         *ReadHints             `protobuf:"bytes,5,opt,name=hints,proto3" json:"hints,omitempty"`
+	LabelsOnly    bool                   `protobuf:"varint,6,opt,name=labels_only,json=labelsOnly,proto3" json:"labels_only,omitempty"` // Omit chunks, as for the series API.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -189,14 +190,14 @@ func (x *SelectRequest) GetMaxt() int64 {
 	return 0
 }
 
-func (x *SelectRequest) GetMatchers() []*Matcher {
+func (x *SelectRequest) GetMatchers() []*LabelMatcher {
 	if x != nil {
 		return x.Matchers
 	}
 	return nil
 }
 
-func (x *SelectRequest) GetHints() *Hints {
+func (x *SelectRequest) GetHints() *ReadHints {
 	if x != nil {
 		return x.Hints
 	}
@@ -210,8 +211,8 @@ func (x *SelectRequest) GetLabelsOnly() bool {
 	return false
 }
 
-// Hints say what the samples are for: see Prometheus' storage.SelectHints.
-type Hints struct {
+// ReadHints mirrors Prometheus' storage.SelectHints.
+type ReadHints struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
 	Start             int64                  `protobuf:"varint,1,opt,name=start,proto3" json:"start,omitempty"`
 	End               int64                  `protobuf:"varint,2,opt,name=end,proto3" json:"end,omitempty"`
@@ -230,20 +231,20 @@ type Hints struct {
 	sizeCache         protoimpl.SizeCache
 }
 
-func (x *Hints) Reset() {
-	*x = Hints{}
+func (x *ReadHints) Reset() {
+	*x = ReadHints{}
 	mi := &file_store_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Hints) String() string {
+func (x *ReadHints) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Hints) ProtoMessage() {}
+func (*ReadHints) ProtoMessage() {}
 
-func (x *Hints) ProtoReflect() protoreflect.Message {
+func (x *ReadHints) ProtoReflect() protoreflect.Message {
 	mi := &file_store_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -255,138 +256,137 @@ func (x *Hints) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Hints.ProtoReflect.Descriptor instead.
-func (*Hints) Descriptor() ([]byte, []int) {
+// Deprecated: Use ReadHints.ProtoReflect.Descriptor instead.
+func (*ReadHints) Descriptor() ([]byte, []int) {
 	return file_store_proto_rawDescGZIP(), []int{3}
 }
 
-func (x *Hints) GetStart() int64 {
+func (x *ReadHints) GetStart() int64 {
 	if x != nil {
 		return x.Start
 	}
 	return 0
 }
 
-func (x *Hints) GetEnd() int64 {
+func (x *ReadHints) GetEnd() int64 {
 	if x != nil {
 		return x.End
 	}
 	return 0
 }
 
-func (x *Hints) GetLimit() int64 {
+func (x *ReadHints) GetLimit() int64 {
 	if x != nil {
 		return x.Limit
 	}
 	return 0
 }
 
-func (x *Hints) GetStep() int64 {
+func (x *ReadHints) GetStep() int64 {
 	if x != nil {
 		return x.Step
 	}
 	return 0
 }
 
-func (x *Hints) GetFunc() string {
+func (x *ReadHints) GetFunc() string {
 	if x != nil {
 		return x.Func
 	}
 	return ""
 }
 
-func (x *Hints) GetGrouping() []string {
+func (x *ReadHints) GetGrouping() []string {
 	if x != nil {
 		return x.Grouping
 	}
 	return nil
 }
 
-func (x *Hints) GetBy() bool {
+func (x *ReadHints) GetBy() bool {
 	if x != nil {
 		return x.By
 	}
 	return false
 }
 
-func (x *Hints) GetRange() int64 {
+func (x *ReadHints) GetRange() int64 {
 	if x != nil {
 		return x.Range
 	}
 	return 0
 }
 
-func (x *Hints) GetDisableTrimming() bool {
+func (x *ReadHints) GetDisableTrimming() bool {
 	if x != nil {
 		return x.DisableTrimming
 	}
 	return false
 }
 
-func (x *Hints) GetShardCount() uint64 {
+func (x *ReadHints) GetShardCount() uint64 {
 	if x != nil {
 		return x.ShardCount
 	}
 	return 0
 }
 
-func (x *Hints) GetShardIndex() uint64 {
+func (x *ReadHints) GetShardIndex() uint64 {
 	if x != nil {
 		return x.ShardIndex
 	}
 	return 0
 }
 
-func (x *Hints) GetProjectionLabels() []string {
+func (x *ReadHints) GetProjectionLabels() []string {
 	if x != nil {
 		return x.ProjectionLabels
 	}
 	return nil
 }
 
-func (x *Hints) GetProjectionInclude() bool {
+func (x *ReadHints) GetProjectionInclude() bool {
 	if x != nil {
 		return x.ProjectionInclude
 	}
 	return false
 }
 
-// SelectFrame carries some 256 KiB of series, in columns. The labels of all its series stand one after
-// the other in labels, those of series i in label_sizes[i] bytes: each as a field 1 with a name
-// (field 1) and a value (field 2), as in remote write 1.0, sorted by name (pkg/series, LabelBytes). Chunks
-// stand one after the other in data, unchanged:
+// SelectFrame holds about 256 KiB of series in a columnar encoding. Label sets are concatenated in labels, each encoded
+// as the sorted label fields of a remote write 1.0 TimeSeries (see series.LabelBytes). Chunks are concatenated in data,
+// unmodified. For example:
 //
 //	series         0           1
 //	labels       | l l l l   | l l l l l |
 //	label_sizes  | 30        | 41        |
 //	chunk_counts | 2         | 1         |
 //
-//	chunks         0     1     2
+//	chunk          0     1     2
 //	encodings    | 1   | 1   | 5   |
-//	starts       | s0  | +d1 | +d2 |      first time: the first chunk's as it is, then minus that of the chunk before
-//	spans        | n0  | n1  | n2  |      last time minus first time, not below 0
+//	min_times    | t0  | +d1 | +d2 |
+//	durations    | n0  | n1  | n2  |
 //	sizes        | 310 | 97  | 204 |
 //	data         | ... | ... | ... |
 //
-// A series that does not fit goes on in the next frame, which then has goes_on set. Its first entry in chunk_counts
-// is of that series, and there is none for it in labels and label_sizes:
+// A series that does not fit continues in the next frame, which has continuation set. The first chunk count of that
+// frame belongs to the continued series, whose labels are not repeated:
 //
 //	frame k      chunk_counts | 2 | 9 |     label_sizes | 30 | 41 |
-//	frame k+1    chunk_counts | 7 | 3 |     label_sizes |    | 28 |    goes_on
+//	frame k+1    chunk_counts | 7 | 3 |     label_sizes |    | 28 |    continuation
 //
-// Frames without series carry warnings only.
+// A frame without series carries only warnings.
 type SelectFrame struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Labels        []byte                 `protobuf:"bytes,1,opt,name=labels,proto3" json:"labels,omitempty"`
 	LabelSizes    []uint32               `protobuf:"varint,2,rep,packed,name=label_sizes,json=labelSizes,proto3" json:"label_sizes,omitempty"`
 	ChunkCounts   []uint32               `protobuf:"varint,3,rep,packed,name=chunk_counts,json=chunkCounts,proto3" json:"chunk_counts,omitempty"`
-	GoesOn        bool                   `protobuf:"varint,4,opt,name=goes_on,json=goesOn,proto3" json:"goes_on,omitempty"` // the first series is the last one of the frame before, and has no labels here
-	Encodings     []uint32               `protobuf:"varint,5,rep,packed,name=encodings,proto3" json:"encodings,omitempty"`  // as Prometheus numbers them
-	Starts        []int64                `protobuf:"zigzag64,6,rep,packed,name=starts,proto3" json:"starts,omitempty"`
-	Spans         []int64                `protobuf:"zigzag64,7,rep,packed,name=spans,proto3" json:"spans,omitempty"`
+	Continuation  bool                   `protobuf:"varint,4,opt,name=continuation,proto3" json:"continuation,omitempty"`
+	Encodings     []uint32               `protobuf:"varint,5,rep,packed,name=encodings,proto3" json:"encodings,omitempty"`                 // Values of chunkenc.Encoding.
+	MinTimes      []int64                `protobuf:"zigzag64,6,rep,packed,name=min_times,json=minTimes,proto3" json:"min_times,omitempty"` // Delta-encoded within the frame.
+	Durations     []int64                `protobuf:"zigzag64,7,rep,packed,name=durations,proto3" json:"durations,omitempty"`               // Max time minus min time.
 	Sizes         []uint32               `protobuf:"varint,8,rep,packed,name=sizes,proto3" json:"sizes,omitempty"`
 	Data          []byte                 `protobuf:"bytes,9,opt,name=data,proto3" json:"data,omitempty"`
-	Warnings      []string               `protobuf:"bytes,10,rep,name=warnings,proto3" json:"warnings,omitempty"` // in the first and in the last frame
+	Warnings      []string               `protobuf:"bytes,10,rep,name=warnings,proto3" json:"warnings,omitempty"` // First and last frames only.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -442,9 +442,9 @@ func (x *SelectFrame) GetChunkCounts() []uint32 {
 	return nil
 }
 
-func (x *SelectFrame) GetGoesOn() bool {
+func (x *SelectFrame) GetContinuation() bool {
 	if x != nil {
-		return x.GoesOn
+		return x.Continuation
 	}
 	return false
 }
@@ -456,16 +456,16 @@ func (x *SelectFrame) GetEncodings() []uint32 {
 	return nil
 }
 
-func (x *SelectFrame) GetStarts() []int64 {
+func (x *SelectFrame) GetMinTimes() []int64 {
 	if x != nil {
-		return x.Starts
+		return x.MinTimes
 	}
 	return nil
 }
 
-func (x *SelectFrame) GetSpans() []int64 {
+func (x *SelectFrame) GetDurations() []int64 {
 	if x != nil {
-		return x.Spans
+		return x.Durations
 	}
 	return nil
 }
@@ -496,8 +496,8 @@ type LabelsRequest struct {
 	Tenant        string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
 	Mint          int64                  `protobuf:"varint,2,opt,name=mint,proto3" json:"mint,omitempty"`
 	Maxt          int64                  `protobuf:"varint,3,opt,name=maxt,proto3" json:"maxt,omitempty"`
-	Name          string                 `protobuf:"bytes,4,opt,name=name,proto3" json:"name,omitempty"` // of LabelValues
-	Matchers      []*Matcher             `protobuf:"bytes,5,rep,name=matchers,proto3" json:"matchers,omitempty"`
+	Name          string                 `protobuf:"bytes,4,opt,name=name,proto3" json:"name,omitempty"` // LabelValues only.
+	Matchers      []*LabelMatcher        `protobuf:"bytes,5,rep,name=matchers,proto3" json:"matchers,omitempty"`
 	Limit         int64                  `protobuf:"varint,6,opt,name=limit,proto3" json:"limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -561,7 +561,7 @@ func (x *LabelsRequest) GetName() string {
 	return ""
 }
 
-func (x *LabelsRequest) GetMatchers() []*Matcher {
+func (x *LabelsRequest) GetMatchers() []*LabelMatcher {
 	if x != nil {
 		return x.Matchers
 	}
@@ -575,12 +575,12 @@ func (x *LabelsRequest) GetLimit() int64 {
 	return 0
 }
 
-// LabelsFrame carries some 256 KiB of strings one after the other, string i in sizes[i] bytes of text.
+// LabelsFrame holds about 256 KiB of label names or values.
 type LabelsFrame struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Text          []byte                 `protobuf:"bytes,1,opt,name=text,proto3" json:"text,omitempty"`
-	Sizes         []uint32               `protobuf:"varint,2,rep,packed,name=sizes,proto3" json:"sizes,omitempty"`
-	Warnings      []string               `protobuf:"bytes,3,rep,name=warnings,proto3" json:"warnings,omitempty"` // in the last frame
+	Data          []byte                 `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"`           // Concatenated strings.
+	Sizes         []uint32               `protobuf:"varint,2,rep,packed,name=sizes,proto3" json:"sizes,omitempty"` // Length of each string.
+	Warnings      []string               `protobuf:"bytes,3,rep,name=warnings,proto3" json:"warnings,omitempty"`   // Last frame only.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -615,9 +615,9 @@ func (*LabelsFrame) Descriptor() ([]byte, []int) {
 	return file_store_proto_rawDescGZIP(), []int{6}
 }
 
-func (x *LabelsFrame) GetText() []byte {
+func (x *LabelsFrame) GetData() []byte {
 	if x != nil {
-		return x.Text
+		return x.Data
 	}
 	return nil
 }
@@ -641,7 +641,7 @@ type ExemplarsRequest struct {
 	Tenant        string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
 	Mint          int64                  `protobuf:"varint,2,opt,name=mint,proto3" json:"mint,omitempty"`
 	Maxt          int64                  `protobuf:"varint,3,opt,name=maxt,proto3" json:"maxt,omitempty"`
-	Any           []*Matchers            `protobuf:"bytes,4,rep,name=any,proto3" json:"any,omitempty"`
+	Selectors     []*LabelMatchers       `protobuf:"bytes,4,rep,name=selectors,proto3" json:"selectors,omitempty"` // A series must match at least one.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -697,19 +697,19 @@ func (x *ExemplarsRequest) GetMaxt() int64 {
 	return 0
 }
 
-func (x *ExemplarsRequest) GetAny() []*Matchers {
+func (x *ExemplarsRequest) GetSelectors() []*LabelMatchers {
 	if x != nil {
-		return x.Any
+		return x.Selectors
 	}
 	return nil
 }
 
 type Exemplar struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Labels        []byte                 `protobuf:"bytes,1,opt,name=labels,proto3" json:"labels,omitempty"` // as in SelectFrame
+	Labels        []byte                 `protobuf:"bytes,1,opt,name=labels,proto3" json:"labels,omitempty"` // Encoded as in SelectFrame.
 	Value         float64                `protobuf:"fixed64,2,opt,name=value,proto3" json:"value,omitempty"`
-	Time          int64                  `protobuf:"varint,3,opt,name=time,proto3" json:"time,omitempty"`
-	HasTime       bool                   `protobuf:"varint,4,opt,name=has_time,json=hasTime,proto3" json:"has_time,omitempty"`
+	Timestamp     int64                  `protobuf:"varint,3,opt,name=timestamp,proto3" json:"timestamp,omitempty"`
+	HasTimestamp  bool                   `protobuf:"varint,4,opt,name=has_timestamp,json=hasTimestamp,proto3" json:"has_timestamp,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -758,16 +758,16 @@ func (x *Exemplar) GetValue() float64 {
 	return 0
 }
 
-func (x *Exemplar) GetTime() int64 {
+func (x *Exemplar) GetTimestamp() int64 {
 	if x != nil {
-		return x.Time
+		return x.Timestamp
 	}
 	return 0
 }
 
-func (x *Exemplar) GetHasTime() bool {
+func (x *Exemplar) GetHasTimestamp() bool {
 	if x != nil {
-		return x.HasTime
+		return x.HasTimestamp
 	}
 	return false
 }
@@ -869,11 +869,11 @@ func (x *ExemplarsResponse) GetSeries() []*ExemplarSeries {
 }
 
 type MetadataRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Tenant        string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
-	Family        string                 `protobuf:"bytes,2,opt,name=family,proto3" json:"family,omitempty"` // empty: all
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	Tenant           string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	MetricFamilyName string                 `protobuf:"bytes,2,opt,name=metric_family_name,json=metricFamilyName,proto3" json:"metric_family_name,omitempty"` // Empty selects all families.
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *MetadataRequest) Reset() {
@@ -913,37 +913,38 @@ func (x *MetadataRequest) GetTenant() string {
 	return ""
 }
 
-func (x *MetadataRequest) GetFamily() string {
+func (x *MetadataRequest) GetMetricFamilyName() string {
 	if x != nil {
-		return x.Family
+		return x.MetricFamilyName
 	}
 	return ""
 }
 
-type Fact struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Family        string                 `protobuf:"bytes,1,opt,name=family,proto3" json:"family,omitempty"`
-	Type          string                 `protobuf:"bytes,2,opt,name=type,proto3" json:"type,omitempty"`
-	Unit          string                 `protobuf:"bytes,3,opt,name=unit,proto3" json:"unit,omitempty"`
-	Help          string                 `protobuf:"bytes,4,opt,name=help,proto3" json:"help,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+// MetricMetadata describes a metric family.
+type MetricMetadata struct {
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	MetricFamilyName string                 `protobuf:"bytes,1,opt,name=metric_family_name,json=metricFamilyName,proto3" json:"metric_family_name,omitempty"`
+	Type             string                 `protobuf:"bytes,2,opt,name=type,proto3" json:"type,omitempty"`
+	Unit             string                 `protobuf:"bytes,3,opt,name=unit,proto3" json:"unit,omitempty"`
+	Help             string                 `protobuf:"bytes,4,opt,name=help,proto3" json:"help,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
-func (x *Fact) Reset() {
-	*x = Fact{}
+func (x *MetricMetadata) Reset() {
+	*x = MetricMetadata{}
 	mi := &file_store_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Fact) String() string {
+func (x *MetricMetadata) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Fact) ProtoMessage() {}
+func (*MetricMetadata) ProtoMessage() {}
 
-func (x *Fact) ProtoReflect() protoreflect.Message {
+func (x *MetricMetadata) ProtoReflect() protoreflect.Message {
 	mi := &file_store_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -955,33 +956,33 @@ func (x *Fact) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Fact.ProtoReflect.Descriptor instead.
-func (*Fact) Descriptor() ([]byte, []int) {
+// Deprecated: Use MetricMetadata.ProtoReflect.Descriptor instead.
+func (*MetricMetadata) Descriptor() ([]byte, []int) {
 	return file_store_proto_rawDescGZIP(), []int{12}
 }
 
-func (x *Fact) GetFamily() string {
+func (x *MetricMetadata) GetMetricFamilyName() string {
 	if x != nil {
-		return x.Family
+		return x.MetricFamilyName
 	}
 	return ""
 }
 
-func (x *Fact) GetType() string {
+func (x *MetricMetadata) GetType() string {
 	if x != nil {
 		return x.Type
 	}
 	return ""
 }
 
-func (x *Fact) GetUnit() string {
+func (x *MetricMetadata) GetUnit() string {
 	if x != nil {
 		return x.Unit
 	}
 	return ""
 }
 
-func (x *Fact) GetHelp() string {
+func (x *MetricMetadata) GetHelp() string {
 	if x != nil {
 		return x.Help
 	}
@@ -990,7 +991,7 @@ func (x *Fact) GetHelp() string {
 
 type MetadataResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Facts         []*Fact                `protobuf:"bytes,1,rep,name=facts,proto3" json:"facts,omitempty"`
+	Metadata      []*MetricMetadata      `protobuf:"bytes,1,rep,name=metadata,proto3" json:"metadata,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1025,9 +1026,9 @@ func (*MetadataResponse) Descriptor() ([]byte, []int) {
 	return file_store_proto_rawDescGZIP(), []int{13}
 }
 
-func (x *MetadataResponse) GetFacts() []*Fact {
+func (x *MetadataResponse) GetMetadata() []*MetricMetadata {
 	if x != nil {
-		return x.Facts
+		return x.Metadata
 	}
 	return nil
 }
@@ -1035,7 +1036,7 @@ func (x *MetadataResponse) GetFacts() []*Fact {
 type HeadStatsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Tenant        string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
-	Label         string                 `protobuf:"bytes,2,opt,name=label,proto3" json:"label,omitempty"`
+	LabelName     string                 `protobuf:"bytes,2,opt,name=label_name,json=labelName,proto3" json:"label_name,omitempty"`
 	Limit         int64                  `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1078,9 +1079,9 @@ func (x *HeadStatsRequest) GetTenant() string {
 	return ""
 }
 
-func (x *HeadStatsRequest) GetLabel() string {
+func (x *HeadStatsRequest) GetLabelName() string {
 	if x != nil {
-		return x.Label
+		return x.LabelName
 	}
 	return ""
 }
@@ -1144,20 +1145,21 @@ func (x *Stat) GetCount() uint64 {
 	return 0
 }
 
+// HeadStatsResponse mirrors the response of Prometheus' /api/v1/status/tsdb.
 type HeadStatsResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	HasHead       bool                   `protobuf:"varint,1,opt,name=has_head,json=hasHead,proto3" json:"has_head,omitempty"`
-	Series        uint64                 `protobuf:"varint,2,opt,name=series,proto3" json:"series,omitempty"`
-	Mint          int64                  `protobuf:"varint,3,opt,name=mint,proto3" json:"mint,omitempty"`
-	Maxt          int64                  `protobuf:"varint,4,opt,name=maxt,proto3" json:"maxt,omitempty"`
-	Chunks        int64                  `protobuf:"varint,5,opt,name=chunks,proto3" json:"chunks,omitempty"`
-	LabelPairs    int64                  `protobuf:"varint,6,opt,name=label_pairs,json=labelPairs,proto3" json:"label_pairs,omitempty"`
-	Metrics       []*Stat                `protobuf:"bytes,7,rep,name=metrics,proto3" json:"metrics,omitempty"`
-	Labels        []*Stat                `protobuf:"bytes,8,rep,name=labels,proto3" json:"labels,omitempty"`
-	LabelBytes    []*Stat                `protobuf:"bytes,9,rep,name=label_bytes,json=labelBytes,proto3" json:"label_bytes,omitempty"`
-	Pairs         []*Stat                `protobuf:"bytes,10,rep,name=pairs,proto3" json:"pairs,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	HasHead           bool                   `protobuf:"varint,1,opt,name=has_head,json=hasHead,proto3" json:"has_head,omitempty"` // False if the tenant has no open TSDB.
+	NumSeries         uint64                 `protobuf:"varint,2,opt,name=num_series,json=numSeries,proto3" json:"num_series,omitempty"`
+	Mint              int64                  `protobuf:"varint,3,opt,name=mint,proto3" json:"mint,omitempty"`
+	Maxt              int64                  `protobuf:"varint,4,opt,name=maxt,proto3" json:"maxt,omitempty"`
+	ChunkCount        int64                  `protobuf:"varint,5,opt,name=chunk_count,json=chunkCount,proto3" json:"chunk_count,omitempty"`
+	NumLabelPairs     int64                  `protobuf:"varint,6,opt,name=num_label_pairs,json=numLabelPairs,proto3" json:"num_label_pairs,omitempty"`
+	SeriesByMetric    []*Stat                `protobuf:"bytes,7,rep,name=series_by_metric,json=seriesByMetric,proto3" json:"series_by_metric,omitempty"`
+	ValuesByLabel     []*Stat                `protobuf:"bytes,8,rep,name=values_by_label,json=valuesByLabel,proto3" json:"values_by_label,omitempty"`
+	BytesByLabel      []*Stat                `protobuf:"bytes,9,rep,name=bytes_by_label,json=bytesByLabel,proto3" json:"bytes_by_label,omitempty"`
+	SeriesByLabelPair []*Stat                `protobuf:"bytes,10,rep,name=series_by_label_pair,json=seriesByLabelPair,proto3" json:"series_by_label_pair,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *HeadStatsResponse) Reset() {
@@ -1197,9 +1199,9 @@ func (x *HeadStatsResponse) GetHasHead() bool {
 	return false
 }
 
-func (x *HeadStatsResponse) GetSeries() uint64 {
+func (x *HeadStatsResponse) GetNumSeries() uint64 {
 	if x != nil {
-		return x.Series
+		return x.NumSeries
 	}
 	return 0
 }
@@ -1218,44 +1220,44 @@ func (x *HeadStatsResponse) GetMaxt() int64 {
 	return 0
 }
 
-func (x *HeadStatsResponse) GetChunks() int64 {
+func (x *HeadStatsResponse) GetChunkCount() int64 {
 	if x != nil {
-		return x.Chunks
+		return x.ChunkCount
 	}
 	return 0
 }
 
-func (x *HeadStatsResponse) GetLabelPairs() int64 {
+func (x *HeadStatsResponse) GetNumLabelPairs() int64 {
 	if x != nil {
-		return x.LabelPairs
+		return x.NumLabelPairs
 	}
 	return 0
 }
 
-func (x *HeadStatsResponse) GetMetrics() []*Stat {
+func (x *HeadStatsResponse) GetSeriesByMetric() []*Stat {
 	if x != nil {
-		return x.Metrics
+		return x.SeriesByMetric
 	}
 	return nil
 }
 
-func (x *HeadStatsResponse) GetLabels() []*Stat {
+func (x *HeadStatsResponse) GetValuesByLabel() []*Stat {
 	if x != nil {
-		return x.Labels
+		return x.ValuesByLabel
 	}
 	return nil
 }
 
-func (x *HeadStatsResponse) GetLabelBytes() []*Stat {
+func (x *HeadStatsResponse) GetBytesByLabel() []*Stat {
 	if x != nil {
-		return x.LabelBytes
+		return x.BytesByLabel
 	}
 	return nil
 }
 
-func (x *HeadStatsResponse) GetPairs() []*Stat {
+func (x *HeadStatsResponse) GetSeriesByLabelPair() []*Stat {
 	if x != nil {
-		return x.Pairs
+		return x.SeriesByLabelPair
 	}
 	return nil
 }
@@ -1264,22 +1266,22 @@ var File_store_proto protoreflect.FileDescriptor
 
 const file_store_proto_rawDesc = "" +
 	"\n" +
-	"\vstore.proto\x12\x0evarve.store.v1\"G\n" +
-	"\aMatcher\x12\x12\n" +
+	"\vstore.proto\x12\x0evarve.store.v1\"L\n" +
+	"\fLabelMatcher\x12\x12\n" +
 	"\x04type\x18\x01 \x01(\rR\x04type\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\fR\x04name\x12\x14\n" +
-	"\x05value\x18\x03 \x01(\fR\x05value\"?\n" +
-	"\bMatchers\x123\n" +
-	"\bmatchers\x18\x01 \x03(\v2\x17.varve.store.v1.MatcherR\bmatchers\"\xde\x01\n" +
+	"\x05value\x18\x03 \x01(\fR\x05value\"I\n" +
+	"\rLabelMatchers\x128\n" +
+	"\bmatchers\x18\x01 \x03(\v2\x1c.varve.store.v1.LabelMatcherR\bmatchers\"\xdb\x01\n" +
 	"\rSelectRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x12\n" +
 	"\x04mint\x18\x02 \x01(\x03R\x04mint\x12\x12\n" +
-	"\x04maxt\x18\x03 \x01(\x03R\x04maxt\x123\n" +
-	"\bmatchers\x18\x04 \x03(\v2\x17.varve.store.v1.MatcherR\bmatchers\x12+\n" +
-	"\x05hints\x18\x05 \x01(\v2\x15.varve.store.v1.HintsR\x05hints\x12\x1f\n" +
+	"\x04maxt\x18\x03 \x01(\x03R\x04maxt\x128\n" +
+	"\bmatchers\x18\x04 \x03(\v2\x1c.varve.store.v1.LabelMatcherR\bmatchers\x12/\n" +
+	"\x05hints\x18\x05 \x01(\v2\x19.varve.store.v1.ReadHintsR\x05hints\x12\x1f\n" +
 	"\vlabels_only\x18\x06 \x01(\bR\n" +
-	"labelsOnlyJ\x04\b\a\x10\bJ\x04\b\b\x10\t\"\xf8\x02\n" +
-	"\x05Hints\x12\x14\n" +
+	"labelsOnly\"\xfc\x02\n" +
+	"\tReadHints\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\x03R\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\x03R\x03end\x12\x14\n" +
 	"\x05limit\x18\x03 \x01(\x03R\x05limit\x12\x12\n" +
@@ -1295,77 +1297,78 @@ const file_store_proto_rawDesc = "" +
 	"\vshard_index\x18\v \x01(\x04R\n" +
 	"shardIndex\x12+\n" +
 	"\x11projection_labels\x18\f \x03(\tR\x10projectionLabels\x12-\n" +
-	"\x12projection_include\x18\r \x01(\bR\x11projectionInclude\"\xa0\x02\n" +
+	"\x12projection_include\x18\r \x01(\bR\x11projectionInclude\"\xac\x02\n" +
 	"\vSelectFrame\x12\x16\n" +
 	"\x06labels\x18\x01 \x01(\fR\x06labels\x12\x1f\n" +
 	"\vlabel_sizes\x18\x02 \x03(\rR\n" +
 	"labelSizes\x12!\n" +
-	"\fchunk_counts\x18\x03 \x03(\rR\vchunkCounts\x12\x17\n" +
-	"\agoes_on\x18\x04 \x01(\bR\x06goesOn\x12\x1c\n" +
-	"\tencodings\x18\x05 \x03(\rR\tencodings\x12\x16\n" +
-	"\x06starts\x18\x06 \x03(\x12R\x06starts\x12\x14\n" +
-	"\x05spans\x18\a \x03(\x12R\x05spans\x12\x14\n" +
+	"\fchunk_counts\x18\x03 \x03(\rR\vchunkCounts\x12\"\n" +
+	"\fcontinuation\x18\x04 \x01(\bR\fcontinuation\x12\x1c\n" +
+	"\tencodings\x18\x05 \x03(\rR\tencodings\x12\x1b\n" +
+	"\tmin_times\x18\x06 \x03(\x12R\bminTimes\x12\x1c\n" +
+	"\tdurations\x18\a \x03(\x12R\tdurations\x12\x14\n" +
 	"\x05sizes\x18\b \x03(\rR\x05sizes\x12\x12\n" +
 	"\x04data\x18\t \x01(\fR\x04data\x12\x1a\n" +
 	"\bwarnings\x18\n" +
-	" \x03(\tR\bwarningsJ\x04\b\v\x10\fJ\x04\b\f\x10\r\"\xb4\x01\n" +
+	" \x03(\tR\bwarnings\"\xb3\x01\n" +
 	"\rLabelsRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x12\n" +
 	"\x04mint\x18\x02 \x01(\x03R\x04mint\x12\x12\n" +
 	"\x04maxt\x18\x03 \x01(\x03R\x04maxt\x12\x12\n" +
-	"\x04name\x18\x04 \x01(\tR\x04name\x123\n" +
-	"\bmatchers\x18\x05 \x03(\v2\x17.varve.store.v1.MatcherR\bmatchers\x12\x14\n" +
-	"\x05limit\x18\x06 \x01(\x03R\x05limitJ\x04\b\a\x10\b\"Y\n" +
+	"\x04name\x18\x04 \x01(\tR\x04name\x128\n" +
+	"\bmatchers\x18\x05 \x03(\v2\x1c.varve.store.v1.LabelMatcherR\bmatchers\x12\x14\n" +
+	"\x05limit\x18\x06 \x01(\x03R\x05limit\"S\n" +
 	"\vLabelsFrame\x12\x12\n" +
-	"\x04text\x18\x01 \x01(\fR\x04text\x12\x14\n" +
+	"\x04data\x18\x01 \x01(\fR\x04data\x12\x14\n" +
 	"\x05sizes\x18\x02 \x03(\rR\x05sizes\x12\x1a\n" +
-	"\bwarnings\x18\x03 \x03(\tR\bwarningsJ\x04\b\x04\x10\x05\"~\n" +
+	"\bwarnings\x18\x03 \x03(\tR\bwarnings\"\x8f\x01\n" +
 	"\x10ExemplarsRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x12\n" +
 	"\x04mint\x18\x02 \x01(\x03R\x04mint\x12\x12\n" +
-	"\x04maxt\x18\x03 \x01(\x03R\x04maxt\x12*\n" +
-	"\x03any\x18\x04 \x03(\v2\x18.varve.store.v1.MatchersR\x03any\"g\n" +
+	"\x04maxt\x18\x03 \x01(\x03R\x04maxt\x12;\n" +
+	"\tselectors\x18\x04 \x03(\v2\x1d.varve.store.v1.LabelMatchersR\tselectors\"{\n" +
 	"\bExemplar\x12\x16\n" +
 	"\x06labels\x18\x01 \x01(\fR\x06labels\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x01R\x05value\x12\x12\n" +
-	"\x04time\x18\x03 \x01(\x03R\x04time\x12\x19\n" +
-	"\bhas_time\x18\x04 \x01(\bR\ahasTime\"`\n" +
+	"\x05value\x18\x02 \x01(\x01R\x05value\x12\x1c\n" +
+	"\ttimestamp\x18\x03 \x01(\x03R\ttimestamp\x12#\n" +
+	"\rhas_timestamp\x18\x04 \x01(\bR\fhasTimestamp\"`\n" +
 	"\x0eExemplarSeries\x12\x16\n" +
 	"\x06labels\x18\x01 \x01(\fR\x06labels\x126\n" +
 	"\texemplars\x18\x02 \x03(\v2\x18.varve.store.v1.ExemplarR\texemplars\"K\n" +
 	"\x11ExemplarsResponse\x126\n" +
-	"\x06series\x18\x01 \x03(\v2\x1e.varve.store.v1.ExemplarSeriesR\x06series\"A\n" +
+	"\x06series\x18\x01 \x03(\v2\x1e.varve.store.v1.ExemplarSeriesR\x06series\"W\n" +
 	"\x0fMetadataRequest\x12\x16\n" +
-	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x16\n" +
-	"\x06family\x18\x02 \x01(\tR\x06family\"Z\n" +
-	"\x04Fact\x12\x16\n" +
-	"\x06family\x18\x01 \x01(\tR\x06family\x12\x12\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12,\n" +
+	"\x12metric_family_name\x18\x02 \x01(\tR\x10metricFamilyName\"z\n" +
+	"\x0eMetricMetadata\x12,\n" +
+	"\x12metric_family_name\x18\x01 \x01(\tR\x10metricFamilyName\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x12\n" +
 	"\x04unit\x18\x03 \x01(\tR\x04unit\x12\x12\n" +
-	"\x04help\x18\x04 \x01(\tR\x04help\">\n" +
-	"\x10MetadataResponse\x12*\n" +
-	"\x05facts\x18\x01 \x03(\v2\x14.varve.store.v1.FactR\x05facts\"V\n" +
+	"\x04help\x18\x04 \x01(\tR\x04help\"N\n" +
+	"\x10MetadataResponse\x12:\n" +
+	"\bmetadata\x18\x01 \x03(\v2\x1e.varve.store.v1.MetricMetadataR\bmetadata\"_\n" +
 	"\x10HeadStatsRequest\x12\x16\n" +
-	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
-	"\x05label\x18\x02 \x01(\tR\x05label\x12\x14\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1d\n" +
+	"\n" +
+	"label_name\x18\x02 \x01(\tR\tlabelName\x12\x14\n" +
 	"\x05limit\x18\x03 \x01(\x03R\x05limit\"0\n" +
 	"\x04Stat\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05count\x18\x02 \x01(\x04R\x05count\"\xe8\x02\n" +
+	"\x05count\x18\x02 \x01(\x04R\x05count\"\xbf\x03\n" +
 	"\x11HeadStatsResponse\x12\x19\n" +
-	"\bhas_head\x18\x01 \x01(\bR\ahasHead\x12\x16\n" +
-	"\x06series\x18\x02 \x01(\x04R\x06series\x12\x12\n" +
+	"\bhas_head\x18\x01 \x01(\bR\ahasHead\x12\x1d\n" +
+	"\n" +
+	"num_series\x18\x02 \x01(\x04R\tnumSeries\x12\x12\n" +
 	"\x04mint\x18\x03 \x01(\x03R\x04mint\x12\x12\n" +
-	"\x04maxt\x18\x04 \x01(\x03R\x04maxt\x12\x16\n" +
-	"\x06chunks\x18\x05 \x01(\x03R\x06chunks\x12\x1f\n" +
-	"\vlabel_pairs\x18\x06 \x01(\x03R\n" +
-	"labelPairs\x12.\n" +
-	"\ametrics\x18\a \x03(\v2\x14.varve.store.v1.StatR\ametrics\x12,\n" +
-	"\x06labels\x18\b \x03(\v2\x14.varve.store.v1.StatR\x06labels\x125\n" +
-	"\vlabel_bytes\x18\t \x03(\v2\x14.varve.store.v1.StatR\n" +
-	"labelBytes\x12*\n" +
-	"\x05pairs\x18\n" +
-	" \x03(\v2\x14.varve.store.v1.StatR\x05pairs2\xdb\x03\n" +
+	"\x04maxt\x18\x04 \x01(\x03R\x04maxt\x12\x1f\n" +
+	"\vchunk_count\x18\x05 \x01(\x03R\n" +
+	"chunkCount\x12&\n" +
+	"\x0fnum_label_pairs\x18\x06 \x01(\x03R\rnumLabelPairs\x12>\n" +
+	"\x10series_by_metric\x18\a \x03(\v2\x14.varve.store.v1.StatR\x0eseriesByMetric\x12<\n" +
+	"\x0fvalues_by_label\x18\b \x03(\v2\x14.varve.store.v1.StatR\rvaluesByLabel\x12:\n" +
+	"\x0ebytes_by_label\x18\t \x03(\v2\x14.varve.store.v1.StatR\fbytesByLabel\x12E\n" +
+	"\x14series_by_label_pair\x18\n" +
+	" \x03(\v2\x14.varve.store.v1.StatR\x11seriesByLabelPair2\xdb\x03\n" +
 	"\x05Store\x12F\n" +
 	"\x06Select\x12\x1d.varve.store.v1.SelectRequest\x1a\x1b.varve.store.v1.SelectFrame0\x01\x12J\n" +
 	"\n" +
@@ -1389,10 +1392,10 @@ func file_store_proto_rawDescGZIP() []byte {
 
 var file_store_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_store_proto_goTypes = []any{
-	(*Matcher)(nil),           // 0: varve.store.v1.Matcher
-	(*Matchers)(nil),          // 1: varve.store.v1.Matchers
+	(*LabelMatcher)(nil),      // 0: varve.store.v1.LabelMatcher
+	(*LabelMatchers)(nil),     // 1: varve.store.v1.LabelMatchers
 	(*SelectRequest)(nil),     // 2: varve.store.v1.SelectRequest
-	(*Hints)(nil),             // 3: varve.store.v1.Hints
+	(*ReadHints)(nil),         // 3: varve.store.v1.ReadHints
 	(*SelectFrame)(nil),       // 4: varve.store.v1.SelectFrame
 	(*LabelsRequest)(nil),     // 5: varve.store.v1.LabelsRequest
 	(*LabelsFrame)(nil),       // 6: varve.store.v1.LabelsFrame
@@ -1401,25 +1404,25 @@ var file_store_proto_goTypes = []any{
 	(*ExemplarSeries)(nil),    // 9: varve.store.v1.ExemplarSeries
 	(*ExemplarsResponse)(nil), // 10: varve.store.v1.ExemplarsResponse
 	(*MetadataRequest)(nil),   // 11: varve.store.v1.MetadataRequest
-	(*Fact)(nil),              // 12: varve.store.v1.Fact
+	(*MetricMetadata)(nil),    // 12: varve.store.v1.MetricMetadata
 	(*MetadataResponse)(nil),  // 13: varve.store.v1.MetadataResponse
 	(*HeadStatsRequest)(nil),  // 14: varve.store.v1.HeadStatsRequest
 	(*Stat)(nil),              // 15: varve.store.v1.Stat
 	(*HeadStatsResponse)(nil), // 16: varve.store.v1.HeadStatsResponse
 }
 var file_store_proto_depIdxs = []int32{
-	0,  // 0: varve.store.v1.Matchers.matchers:type_name -> varve.store.v1.Matcher
-	0,  // 1: varve.store.v1.SelectRequest.matchers:type_name -> varve.store.v1.Matcher
-	3,  // 2: varve.store.v1.SelectRequest.hints:type_name -> varve.store.v1.Hints
-	0,  // 3: varve.store.v1.LabelsRequest.matchers:type_name -> varve.store.v1.Matcher
-	1,  // 4: varve.store.v1.ExemplarsRequest.any:type_name -> varve.store.v1.Matchers
+	0,  // 0: varve.store.v1.LabelMatchers.matchers:type_name -> varve.store.v1.LabelMatcher
+	0,  // 1: varve.store.v1.SelectRequest.matchers:type_name -> varve.store.v1.LabelMatcher
+	3,  // 2: varve.store.v1.SelectRequest.hints:type_name -> varve.store.v1.ReadHints
+	0,  // 3: varve.store.v1.LabelsRequest.matchers:type_name -> varve.store.v1.LabelMatcher
+	1,  // 4: varve.store.v1.ExemplarsRequest.selectors:type_name -> varve.store.v1.LabelMatchers
 	8,  // 5: varve.store.v1.ExemplarSeries.exemplars:type_name -> varve.store.v1.Exemplar
 	9,  // 6: varve.store.v1.ExemplarsResponse.series:type_name -> varve.store.v1.ExemplarSeries
-	12, // 7: varve.store.v1.MetadataResponse.facts:type_name -> varve.store.v1.Fact
-	15, // 8: varve.store.v1.HeadStatsResponse.metrics:type_name -> varve.store.v1.Stat
-	15, // 9: varve.store.v1.HeadStatsResponse.labels:type_name -> varve.store.v1.Stat
-	15, // 10: varve.store.v1.HeadStatsResponse.label_bytes:type_name -> varve.store.v1.Stat
-	15, // 11: varve.store.v1.HeadStatsResponse.pairs:type_name -> varve.store.v1.Stat
+	12, // 7: varve.store.v1.MetadataResponse.metadata:type_name -> varve.store.v1.MetricMetadata
+	15, // 8: varve.store.v1.HeadStatsResponse.series_by_metric:type_name -> varve.store.v1.Stat
+	15, // 9: varve.store.v1.HeadStatsResponse.values_by_label:type_name -> varve.store.v1.Stat
+	15, // 10: varve.store.v1.HeadStatsResponse.bytes_by_label:type_name -> varve.store.v1.Stat
+	15, // 11: varve.store.v1.HeadStatsResponse.series_by_label_pair:type_name -> varve.store.v1.Stat
 	2,  // 12: varve.store.v1.Store.Select:input_type -> varve.store.v1.SelectRequest
 	5,  // 13: varve.store.v1.Store.LabelNames:input_type -> varve.store.v1.LabelsRequest
 	5,  // 14: varve.store.v1.Store.LabelValues:input_type -> varve.store.v1.LabelsRequest

@@ -31,10 +31,10 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Store is what queriers ask of ingesters. Errors have the status codes of varve.ingester.v1.Ingester. Times are Unix ms.
+// Store is the read API that queriers call on ingesters. Timestamps are in Unix milliseconds, and errors use the same
+// status codes as varve.ingester.v1.Ingester.
 type StoreClient interface {
-	// Select streams the series that match, sorted by their labels: by the name, then by the
-	// value of the first label in which they differ, bytewise.
+	// Select streams the series that match, in the order of Prometheus' labels.Compare.
 	Select(ctx context.Context, in *SelectRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SelectFrame], error)
 	LabelNames(ctx context.Context, in *LabelsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[LabelsFrame], error)
 	LabelValues(ctx context.Context, in *LabelsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[LabelsFrame], error)
@@ -142,10 +142,10 @@ func (c *storeClient) HeadStats(ctx context.Context, in *HeadStatsRequest, opts 
 // All implementations must embed UnimplementedStoreServer
 // for forward compatibility.
 //
-// Store is what queriers ask of ingesters. Errors have the status codes of varve.ingester.v1.Ingester. Times are Unix ms.
+// Store is the read API that queriers call on ingesters. Timestamps are in Unix milliseconds, and errors use the same
+// status codes as varve.ingester.v1.Ingester.
 type StoreServer interface {
-	// Select streams the series that match, sorted by their labels: by the name, then by the
-	// value of the first label in which they differ, bytewise.
+	// Select streams the series that match, in the order of Prometheus' labels.Compare.
 	Select(*SelectRequest, grpc.ServerStreamingServer[SelectFrame]) error
 	LabelNames(*LabelsRequest, grpc.ServerStreamingServer[LabelsFrame]) error
 	LabelValues(*LabelsRequest, grpc.ServerStreamingServer[LabelsFrame]) error
