@@ -30,7 +30,7 @@ func TestOpenInvalidConfig(t *testing.T) {
 
 func TestLocalDirIncludesPrefix(t *testing.T) {
 	dir := t.TempDir()
-	b, err := Open(context.Background(), []byte("type: filesystem\nprefix: /some/where/\nconfig: {directory: "+dir+"}\n"))
+	b, err := Open(t.Context(), []byte("type: filesystem\nprefix: /some/where/\nconfig: {directory: "+dir+"}\n"))
 	require.NoError(t, err)
 	require.Equal(t, filepath.Join(dir, "some", "where"), b.LocalDir)
 	require.NoError(t, b.Upload(context.Background(), "a/b", bytes.NewReader([]byte("x"))))
@@ -50,7 +50,8 @@ func TestFilesystemUploadIsAtomic(t *testing.T) {
 	require.Error(t, b.Upload(ctx, "t/meta.json", failing))
 	require.ErrorIs(t, b.Upload(canceled, "t/meta.json", bytes.NewReader([]byte("new"))), context.Canceled)
 	var names []string
-	require.NoError(t, b.Iter(ctx, "", func(name string) error { names = append(names, name); return nil }, objstore.WithRecursiveIter()))
+	collect := func(name string) error { names = append(names, name); return nil }
+	require.NoError(t, b.Iter(ctx, "", collect, objstore.WithRecursiveIter()))
 	require.Equal(t, []string{"t/meta.json"}, names)
 	r, err := b.Get(ctx, "t/meta.json")
 	require.NoError(t, err)
@@ -72,7 +73,8 @@ func TestParseMeta(t *testing.T) {
 		_, err := ParseMeta([]byte(input))
 		require.Error(t, err, name)
 	}
-	m, err := ParseMeta([]byte(`{` + id + `,"version":1,"minTime":1,"maxTime":2,"thanos":{"downsample":{"resolution":300000}}}`))
+	const thanos = `"thanos":{"downsample":{"resolution":300000}}`
+	m, err := ParseMeta([]byte(`{` + id + `,"version":1,"minTime":1,"maxTime":2,` + thanos + `}`))
 	require.NoError(t, err)
 	require.EqualValues(t, 300_000, m.Thanos.Downsample.Resolution)
 	require.Equal(t, []ulid.ULID{m.ULID}, m.Compaction.Sources, "a block without sources is its own source")

@@ -185,7 +185,7 @@ func (b *fsBucket) Delete(ctx context.Context, name string) error {
 	if err := os.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("delete object %s: %w", name, err)
 	}
-	for dir := filepath.Dir(path); dir != b.root && len(dir) > len(b.root); dir = filepath.Dir(dir) {
+	for dir := filepath.Dir(path); len(dir) > len(b.root); dir = filepath.Dir(dir) {
 		if os.Remove(dir) != nil {
 			break // not empty
 		}
@@ -206,9 +206,10 @@ func (b *fsBucket) IterWithAttributes(
 		return err
 	}
 	var objects []objstore.IterObjectAttributes
+	collect := func(o objstore.IterObjectAttributes) error { objects = append(objects, o); return nil }
 	for attempt := 0; ; attempt++ {
 		objects = objects[:0]
-		err := b.Bucket.IterWithAttributes(ctx, dir, func(o objstore.IterObjectAttributes) error { objects = append(objects, o); return nil }, options...)
+		err := b.Bucket.IterWithAttributes(ctx, dir, collect, options...)
 		if err == nil {
 			break
 		}

@@ -31,7 +31,8 @@ func (c *Client) CheckIdentity(stateFile string) error {
 		return err
 	}
 	if savedID != "" && id != savedID {
-		return fmt.Errorf("bucket directory %s has changed since the last start (is it mounted?); if this is intended, remove %s", c.LocalDir, stateFile)
+		return fmt.Errorf("bucket directory %s has changed since the last start (is it mounted?); "+
+			"if this is intended, remove %s", c.LocalDir, stateFile)
 	}
 	if id == "" {
 		if id, err = createIdentity(idFile); err != nil {
@@ -51,10 +52,9 @@ func createIdentity(idFile string) (string, error) {
 		return "", err
 	}
 	defer os.Remove(tmp)
-	err := os.Link(tmp, idFile)
-	if err != nil && !errors.Is(err, fs.ErrExist) {
-		err = os.Rename(tmp, idFile) // some file systems do not support hard links
-		if err != nil {
+	if err := os.Link(tmp, idFile); err != nil && !errors.Is(err, fs.ErrExist) {
+		// Some file systems do not support hard links.
+		if err := os.Rename(tmp, idFile); err != nil {
 			return "", fmt.Errorf("write bucket ID: %w", err)
 		}
 	}

@@ -34,11 +34,20 @@ func (c *Client) Probe(ctx context.Context, write bool) error {
 }
 
 // IsRejection reports whether err is a provider response that a retry would not change.
-func IsRejection(err error) bool { return isPermanentStatus(httpStatus(err)) }
+func IsRejection(err error) bool {
+	switch status := httpStatus(err); status {
+	case http.StatusRequestTimeout, http.StatusTooManyRequests:
+		return false
+	case http.StatusMovedPermanently: // S3 responds with 301 if the region is wrong.
+		return true
+	default:
+		return status >= 400 && status < 500
+	}
+}
 
 func (c *Client) probeError(op string, err error) error {
 	kind, hint := series.Unavailable, ""
-	if isPermanentStatus(httpStatus(err)) {
+	if IsRejection(err) {
 		kind, hint = series.Invalid, "; check the bucket name, credentials and permissions"
 	}
 	return series.Errorf(kind, "probe bucket %s: %s: %w%s", c.Location, op, err, hint)
@@ -58,13 +67,4 @@ func httpStatus(err error) int {
 		return azure.StatusCode
 	}
 	return 0
-}
-
-// isPermanentStatus reports whether a retry would get the same status. S3 returns 301 if the region is wrong.
-func isPermanentStatus(status int) bool {
-	switch status {
-	case http.StatusRequestTimeout, http.StatusTooManyRequests:
-		return false
-	}
-	return status == http.StatusMovedPermanently || status >= 400 && status < 500
 }

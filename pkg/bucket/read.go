@@ -15,9 +15,15 @@ import (
 // ReadMeta reads the meta.json of a TSDB block at the bucket root. It returns a series.Corrupt error if the file is
 // invalid.
 func ReadMeta(ctx context.Context, bkt objstore.BucketReader, id ulid.ULID) (*Meta, error) {
-	data, err := readObject(ctx, bkt, path.Join(id.String(), MetaFile))
+	name := path.Join(id.String(), MetaFile)
+	r, err := bkt.Get(ctx, name)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("read %s: %w", name, err)
+	}
+	defer r.Close()
+	data, err := ReadAllLimited(r, MaxMetadataBytes)
+	if err != nil {
+		return nil, fmt.Errorf("read %s: %w", name, err)
 	}
 	m, err := ParseMeta(data)
 	if err == nil && m.ULID != id {
@@ -32,19 +38,6 @@ func ReadMeta(ctx context.Context, bkt objstore.BucketReader, id ulid.ULID) (*Me
 // MaxMetadataBytes limits the size of metadata objects that are read into memory. A large meta.json is a few hundred
 // kilobytes.
 const MaxMetadataBytes = 32 << 20
-
-func readObject(ctx context.Context, bkt objstore.BucketReader, name string) ([]byte, error) {
-	r, err := bkt.Get(ctx, name)
-	if err != nil {
-		return nil, fmt.Errorf("read %s: %w", name, err)
-	}
-	defer r.Close()
-	data, err := ReadAllLimited(r, MaxMetadataBytes)
-	if err != nil {
-		return nil, fmt.Errorf("read %s: %w", name, err)
-	}
-	return data, nil
-}
 
 // ReadAllLimited is like io.ReadAll but returns an error if r yields more than limit bytes.
 func ReadAllLimited(r io.Reader, limit int64) ([]byte, error) {

@@ -85,13 +85,14 @@ func (b *resumingReader) resume(cause error) error {
 		return io.EOF
 	}
 	if b.resumes++; b.resumes > maxResumes {
-		return series.Errorf(series.Unavailable, "read %s: response truncated at byte %d of %d: %w", b.name, b.offset, b.end, cause)
+		return series.Errorf(series.Unavailable,
+			"read %s: response truncated at byte %d of %d: %w", b.name, b.offset, b.end, cause)
 	}
 	rest, err := b.bucket.GetRange(b.ctx, b.name, b.offset, b.end-b.offset)
 	if err != nil {
 		return series.Errorf(series.Unavailable, "read %s from byte %d: %w", b.name, b.offset, err)
 	}
-	_ = b.ReadCloser.Close()
+	_ = b.Close()
 	b.ReadCloser = rest
 	return nil
 }

@@ -27,13 +27,11 @@ func Bytes(n int64) string {
 
 // Count formats a number, such as "1.5 million".
 func Count(n int64) string {
-	for _, unit := range []struct {
-		size float64
-		name string
-	}{{1e9, " billion"}, {1e6, " million"}} {
-		if float64(n) >= unit.size {
-			return fmt.Sprintf("%.1f%s", float64(n)/unit.size, unit.name)
-		}
+	switch {
+	case n >= 1e9:
+		return fmt.Sprintf("%.1f billion", float64(n)/1e9)
+	case n >= 1e6:
+		return fmt.Sprintf("%.1f million", float64(n)/1e6)
 	}
 	return fmt.Sprint(n)
 }

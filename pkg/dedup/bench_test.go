@@ -60,7 +60,7 @@ func benchmarkPair(b *testing.B, name string, x, y []sample, consume func(chunke
 		{"flaky", newReplicas(b, flaky(x, 1), flaky(y, 2))},
 	}
 	b.Run(name+"/baseline", func(b *testing.B) {
-		benchmarkIterate(b, consume, func(it chunkenc.Iterator) chunkenc.Iterator { return cases[0].replicas[0].Samples.Iterator(it) })
+		benchmarkIterate(b, consume, cases[0].replicas[0].Samples.Iterator)
 	})
 	b.Run(name+"/single", func(b *testing.B) {
 		benchmarkIterate(b, consume, func(it chunkenc.Iterator) chunkenc.Iterator {
@@ -76,7 +76,9 @@ func benchmarkPair(b *testing.B, name string, x, y []sample, consume func(chunke
 	}
 }
 
-func benchmarkIterate(b *testing.B, consume func(chunkenc.Iterator) int, open func(chunkenc.Iterator) chunkenc.Iterator) {
+func benchmarkIterate(
+	b *testing.B, consume func(chunkenc.Iterator) int, open func(chunkenc.Iterator) chunkenc.Iterator,
+) {
 	var it chunkenc.Iterator
 	n := 0
 	b.ReportAllocs()
@@ -113,7 +115,7 @@ func sumHistograms() func(chunkenc.Iterator) int {
 // latencies returns histogram samples of a log-normal latency.
 func latencies(from, to, step float64) []sample {
 	rng := rand.New(rand.NewPCG(3, 4))
-	counts := newBucketCounts()
+	var counts bucketCounts
 	var all []sample
 	for at := from; at < to; at += step {
 		for range 40 {
@@ -126,19 +128,19 @@ func latencies(from, to, step float64) []sample {
 
 type bucketCounts struct{ buckets [24]int64 }
 
-func newBucketCounts() *bucketCounts { return &bucketCounts{} }
-
 func (o *bucketCounts) observe(bucket int) {
 	o.buckets[min(max(bucket+len(o.buckets)/2, 0), len(o.buckets)-1)]++
 }
 
 func (o *bucketCounts) histogram() *histogram.Histogram {
-	h := &histogram.Histogram{Schema: 0, ZeroThreshold: 1e-9, PositiveSpans: []histogram.Span{{Offset: -12, Length: uint32(len(o.buckets))}}}
-	before := int64(0)
+	h := &histogram.Histogram{
+		ZeroThreshold: 1e-9, PositiveSpans: []histogram.Span{{Offset: -12, Length: uint32(len(o.buckets))}},
+	}
+	prev := int64(0)
 	for _, n := range o.buckets {
-		h.PositiveBuckets = append(h.PositiveBuckets, n-before)
+		h.PositiveBuckets = append(h.PositiveBuckets, n-prev)
 		h.Count += uint64(n)
-		before = n
+		prev = n
 	}
 	h.Sum = float64(h.Count)
 	return h
@@ -165,14 +167,13 @@ func BenchmarkQuery(b *testing.B) {
 
 func benchmarkQuery(b *testing.B, queryable fakeQueryable) {
 	engine := promql.NewEngine(promql.EngineOpts{MaxSamples: 1e9, Timeout: time.Minute})
-	query := func(text string, step time.Duration) {
-		q, err := engine.NewRangeQuery(context.Background(), queryable, nil, text, time.UnixMilli(0), time.UnixMilli(6*3600_000), step)
-		require.NoError(b, err)
-		require.NoError(b, q.Exec(context.Background()).Err)
-		q.Close()
-	}
+	const query = "sum by (cluster) (rate(x[5m]))"
+	start, end := time.UnixMilli(0), time.UnixMilli(6*3600_000)
 	for b.Loop() {
-		query("sum by (cluster) (rate(x[5m]))", time.Minute)
+		q, err := engine.NewRangeQuery(b.Context(), queryable, nil, query, start, end, time.Minute)
+		require.NoError(b, err)
+		require.NoError(b, q.Exec(b.Context()).Err)
+		q.Close()
 	}
 }
 

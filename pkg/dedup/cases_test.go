@@ -33,7 +33,8 @@ func TestFailoverNoFalseReset(t *testing.T) {
 	at := func(offset, v float64) []sample {
 		return generate(offset, 1000, 20, func(at float64) float64 { return v + 6*math.Floor((at-offset)/20) })
 	}
-	got := deduplicate(t, newReplicas(t, without(at(0, 1001), 300, 1000), without(at(0.8, 1000), 600, 1000), at(0.9, 999))...)
+	a, b := without(at(0, 1001), 300, 1000), without(at(0.8, 1000), 600, 1000)
+	got := deduplicate(t, newReplicas(t, a, b, at(0.9, 999))...)
 	_, resets := counterStats(got)
 	require.Zero(t, resets, format(got))
 	require.LessOrEqual(t, maxGap(got), 41.0, format(got))
@@ -81,7 +82,6 @@ func TestNoOldValueAfterReset(t *testing.T) {
 }
 
 func TestGapFilled(t *testing.T) {
-	linear := func(at float64) float64 { return at }
 	a := without(generate(0, 1200, 15, linear), 300, 480)
 	var flaps []sample
 	for i, s := range a {
@@ -137,7 +137,8 @@ func TestStaleMarkerEmittedOnce(t *testing.T) {
 	requireSamples(t, a, deduplicate(t, newReplicas(t, a, b)...))
 	// One replica stopped much earlier without a stale marker.
 	requireSamples(t, a, deduplicate(t, newReplicas(t, a, b[:4])...))
-	got = deduplicate(t, newReplicas(t, generate(0, 100, 15, flat), append(generate(7, 300, 15, flat), secs(307, stale)...))...)
+	a, b = generate(0, 100, 15, flat), append(generate(7, 300, 15, flat), secs(307, stale)...)
+	got = deduplicate(t, newReplicas(t, a, b)...)
 	require.True(t, got[len(got)-1].stale())
 	require.Equal(t, int64(307_000), got[len(got)-1].t)
 }
@@ -200,7 +201,6 @@ func TestSparseSamplesKept(t *testing.T) {
 }
 
 func TestFailoverContinuity(t *testing.T) {
-	linear := func(at float64) float64 { return at }
 	unmarked := generate(0, 301, 30, linear)
 	marked := append(generate(0, 301, 30, linear), secs(330, stale)...)
 	b := generate(13, 600, 30, linear)
@@ -221,8 +221,8 @@ func TestFailoverContinuity(t *testing.T) {
 
 func TestIdenticalSamples(t *testing.T) {
 	x := generate(0, 3600, 30, func(at float64) float64 { return math.Sin(at) })
-	for _, in := range [][]dedup.Replica{newReplicas(t, x), newReplicas(t, x, x), newReplicas(t, x, x, x), newReplicas(t, x[:60], x, x[50:])} {
-		requireSamples(t, x, deduplicate(t, in...))
+	for _, in := range [][][]sample{{x}, {x, x}, {x, x, x}, {x[:60], x, x[50:]}} {
+		requireSamples(t, x, deduplicate(t, newReplicas(t, in...)...))
 	}
 	requireSamples(t, x, deduplicate(t, newReplicas(t, x[:61], x[60:])...))
 	requireSamples(t, x, deduplicate(t, newReplicas(t, x[:61], x[55:])...))

@@ -15,10 +15,10 @@ type cursor struct {
 	out     chunkenc.Iterator // valid if outOpen; otherwise kept for reuse
 	outOpen bool
 
-	ahead     chunkenc.Iterator // valid if aheadOpen
-	aheadOpen bool
-	typ       chunkenc.ValueType // type of ahead's current sample
-	plain     bool               // the window so far has only floats without start timestamps
+	ahead      chunkenc.Iterator // valid if aheadOpen
+	aheadOpen  bool
+	typ        chunkenc.ValueType // type of ahead's current sample
+	floatsOnly bool               // the window so far has only floats without start timestamps
 
 	h *histogram.FloatHistogram // decoding buffer
 }
@@ -36,7 +36,8 @@ func (c *cursor) open() chunkenc.Iterator {
 	return c.out
 }
 
-// seek advances the lookahead to the first sample at or after t and returns its timestamp, or never.
+// seek advances the lookahead to the first sample at or after t and returns its timestamp. It returns never if there is
+// no such sample.
 func (c *cursor) seek(t int64) int64 {
 	if !c.aheadOpen {
 		c.ahead, c.aheadOpen = c.source.Iterator(c.ahead), true
@@ -59,7 +60,7 @@ func (c *cursor) err() error {
 
 // read appends lookahead points with timestamps before to, until len(points) is n.
 func (c *cursor) read(points []point, to int64, n int) []point {
-	c.plain = c.plain || len(points) == 0
+	c.floatsOnly = c.floatsOnly || len(points) == 0
 	for it := inner(c.ahead); len(points) < n && c.typ != chunkenc.ValNone; {
 		var p point
 		if c.typ == chunkenc.ValFloat && !c.up { // fast path
@@ -70,7 +71,7 @@ func (c *cursor) read(points []point, to int64, n int) []point {
 		if p.t >= to {
 			break
 		}
-		c.plain = c.plain && c.typ == chunkenc.ValFloat && it.AtST() == 0
+		c.floatsOnly = c.floatsOnly && c.typ == chunkenc.ValFloat && it.AtST() == 0
 		points = append(points, p)
 		if c.typ = it.Next(); c.typ == chunkenc.ValNone && it != c.ahead {
 			c.typ = c.ahead.Next()

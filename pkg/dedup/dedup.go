@@ -97,9 +97,9 @@ type iterator struct {
 	to       int64 // inclusive end of the output
 	readEnd  int64 // end of ReadRange; later input may be incomplete
 
-	from int64 // start of the first unplanned window, or never
-	runs []run // planned but not started
-	span span  // window being planned
+	from int64        // start of the first unplanned window, or never
+	runs []run        // planned but not started
+	win  windowPoints // window being planned
 	free [][]point
 
 	run  run               // current run
@@ -161,7 +161,7 @@ func (s *iterator) load(typ chunkenc.ValueType) chunkenc.ValueType {
 	case chunkenc.ValNone:
 		if s.fail(s.it.Err()); s.err == nil {
 			id := s.replicas[s.run.replica].id
-			s.fail(series.Errorf(series.Internal, "deduplicate: HA replica %q ended unexpectedly before %d", id, s.run.to))
+			s.fail(series.Errorf(series.Internal, "deduplicate: HA replica %q ended before %d", id, s.run.to))
 		}
 	default:
 		s.t = s.it.AtT()
@@ -192,7 +192,8 @@ func (s *iterator) nextRun(t int64) bool {
 	}
 	for {
 		// Plan ahead, because a switch shortly after a run can truncate it.
-		for s.err == nil && s.from < never && (len(s.runs) == 0 || s.runs[0].to > s.from-switchMargin(s.runs[0].interval)) {
+		for s.err == nil && s.from < never &&
+			(len(s.runs) == 0 || s.runs[0].to > s.from-switchMargin(s.runs[0].interval)) {
 			s.plan()
 		}
 		if len(s.runs) == 0 || s.err != nil {
@@ -252,18 +253,18 @@ func (s *iterator) plan() {
 // choose selects the runs of the window that ends at to; no samples are expected at or after end. If one HA replica has
 // no gaps, the others are decoded only far enough to estimate their scrape interval.
 func (s *iterator) choose(to, end int64) {
-	sp := &s.span
-	sp.start, sp.end = s.from, end
-	sp.points = slices.Grow(sp.points[:0], len(s.replicas))[:len(s.replicas)]
+	w := &s.win
+	w.start, w.end = s.from, end
+	w.points = slices.Grow(w.points[:0], len(s.replicas))[:len(s.replicas)]
 	for i := range s.replicas {
-		sp.points[i] = sp.points[i][:0]
+		w.points[i] = w.points[i][:0]
 		s.read(i, to, probeSamples)
 	}
-	for _, r := range sp.candidates(math.MinInt64) {
-		sp.points[r.replica] = s.replicas[r.replica].readRun(sp.points[r.replica], to)
+	for _, r := range w.candidates(math.MinInt64) {
+		w.points[r.replica] = s.replicas[r.replica].readRun(w.points[r.replica], to)
 		s.fail(s.replicas[r.replica].err())
-		if r, _ := sp.runAfter(r.replica, math.MinInt64); r.reaches(end) {
-			if _, ended := sp.markers(run{replica: -1, to: math.MinInt64}, r.from); ended {
+		if r, _ := w.runAfter(r.replica, math.MinInt64); r.reaches(end) {
+			if _, ok := w.markers(run{replica: -1, to: math.MinInt64}, r.from); ok {
 				break // the window starts with a stale marker that must be emitted
 			}
 			s.add(s.withPoints(r))
@@ -273,24 +274,24 @@ func (s *iterator) choose(to, end int64) {
 	for i := range s.replicas {
 		s.read(i, to, math.MaxInt)
 	}
-	for _, r := range sp.cover() {
+	for _, r := range w.cover() {
 		s.add(r)
 	}
 }
 
-// read buffers a replica's points until the span holds n of them.
+// read buffers a replica's points until the window holds n of them.
 func (s *iterator) read(replica int, to int64, n int) {
-	s.span.points[replica] = s.replicas[replica].read(s.span.points[replica], to, n)
+	s.win.points[replica] = s.replicas[replica].read(s.win.points[replica], to, n)
 	s.fail(s.replicas[replica].err())
 }
 
 // withPoints moves the buffered points to r to avoid decoding them twice.
 func (s *iterator) withPoints(r run) run {
-	if s.replicas[r.replica].plain {
-		r.points = s.span.points[r.replica]
-		s.span.points[r.replica] = nil
+	if s.replicas[r.replica].floatsOnly {
+		r.points = s.win.points[r.replica]
+		s.win.points[r.replica] = nil
 		if n := len(s.free); n > 0 {
-			s.span.points[r.replica], s.free = s.free[n-1], s.free[:n-1]
+			s.win.points[r.replica], s.free = s.free[n-1], s.free[:n-1]
 		}
 	}
 	return r
@@ -314,7 +315,8 @@ func (s *iterator) splice(r, next *run) bool {
 	if next.from-r.to > switchMargin(interval) {
 		return true
 	}
-	if (s.isDeduplicated(r.replica) || s.isDeduplicated(next.replica)) && windowStart(r.to, s.now) != windowStart(next.from, s.now) {
+	crossesWindow := windowStart(r.to, s.now) != windowStart(next.from, s.now)
+	if crossesWindow && (s.isDeduplicated(r.replica) || s.isDeduplicated(next.replica)) {
 		return true // the earlier deduplication already fixed this boundary
 	}
 	// Stay within these two windows, because not every query reads beyond them.
@@ -339,8 +341,8 @@ func (s *iterator) isDeduplicated(replica int) bool {
 
 // pointsBetween returns a replica's points in [from, to], decoding them again only if they are not buffered.
 func (s *iterator) pointsBetween(replica int, points []point, from, to int64) []point {
-	if points == nil && from >= s.span.start {
-		points = s.span.points[replica]
+	if points == nil && from >= s.win.start {
+		points = s.win.points[replica]
 	}
 	if points == nil {
 		return s.replicas[replica].between(nil, from, to)
@@ -354,7 +356,7 @@ func (s *iterator) At() (int64, float64) { return s.t, s.v }
 // refer to a sample that was not emitted.
 func (s *iterator) AtHistogram(h *histogram.Histogram) (int64, *histogram.Histogram) {
 	t, h := s.it.AtHistogram(h)
-	if s.t <= s.run.first && h.CounterResetHint != histogram.GaugeType {
+	if s.t <= s.run.firstT && h.CounterResetHint != histogram.GaugeType {
 		h.CounterResetHint = histogram.UnknownCounterReset
 	}
 	return t, h
@@ -362,7 +364,7 @@ func (s *iterator) AtHistogram(h *histogram.Histogram) (int64, *histogram.Histog
 
 func (s *iterator) AtFloatHistogram(h *histogram.FloatHistogram) (int64, *histogram.FloatHistogram) {
 	t, h := s.it.AtFloatHistogram(h)
-	if s.t <= s.run.first && h.CounterResetHint != histogram.GaugeType {
+	if s.t <= s.run.firstT && h.CounterResetHint != histogram.GaugeType {
 		h.CounterResetHint = histogram.UnknownCounterReset
 	}
 	return t, h

@@ -16,6 +16,8 @@ import (
 
 func linear(at float64) float64 { return at }
 
+func constant(v float64) func(float64) float64 { return func(float64) float64 { return v } }
+
 func TestEmptyInput(t *testing.T) {
 	require.Empty(t, deduplicate(t))
 	require.Empty(t, deduplicate(t, newReplicas(t, nil)...))
@@ -48,7 +50,7 @@ type countingIterable struct {
 	samples int
 }
 
-func (c *countingIterable) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
+func (c *countingIterable) Iterator(chunkenc.Iterator) chunkenc.Iterator {
 	return &countingIterator{Iterator: c.in.Iterator(nil), c: c}
 }
 
@@ -100,8 +102,8 @@ func TestIntervalChange(t *testing.T) {
 		require.LessOrEqual(t, maxGap(got), 35.0)
 	}
 	// One replica is reconfigured before the other.
-	late := append(generate(2, 1300, 5, linear), generate(1308, 3000, 30, linear)...)
-	got = deduplicate(t, newReplicas(t, a[:260], late)...)
+	lagging := append(generate(2, 1300, 5, linear), generate(1308, 3000, 30, linear)...)
+	got = deduplicate(t, newReplicas(t, a[:260], lagging)...)
 	require.LessOrEqual(t, maxGap(got), 35.0)
 }
 
@@ -111,8 +113,7 @@ func TestGaugeDecreaseAtSwitch(t *testing.T) {
 	got := deduplicate(t, newReplicas(t, without(a, 500, 1000), b)...)
 	require.LessOrEqual(t, maxGap(got), 15.0)
 	// A gauge that is constant within each replica.
-	up := func(v float64) func(float64) float64 { return func(float64) float64 { return v } }
-	a, b = generate(0, 1000, 15, up(1)), generate(7, 1000, 15, up(0))
+	a, b = generate(0, 1000, 15, constant(1)), generate(7, 1000, 15, constant(0))
 	require.LessOrEqual(t, maxGap(deduplicate(t, newReplicas(t, without(a, 500, 1000), b)...)), 15.0)
 }
 
@@ -160,14 +161,15 @@ func TestStartTimestampsAcrossRestart(t *testing.T) {
 		return all
 	}
 	// After the restart at 300, the counter exceeds its old value within one scrape.
-	a := withST(generate(0, 280, 15, func(at float64) float64 { return at / 100 }), -1000)
-	b := append(withST(generate(7, 300, 15, func(at float64) float64 { return at / 100 }), -1000), withST(generate(307, 600, 15, linear), 300)...)
+	slow := func(at float64) float64 { return at / 100 }
+	a := withST(generate(0, 280, 15, slow), -1000)
+	b := append(withST(generate(7, 300, 15, slow), -1000), withST(generate(307, 600, 15, linear), 300)...)
 	got := deduplicate(t, newReplicas(t, a, b)...)
 	require.LessOrEqual(t, maxGap(got), 15.0)
 	require.Equal(t, int64(300_000), got[len(got)-1].st)
 	// b scrapes through a caching proxy that still serves the value from before the restart.
-	a = append(withST(generate(0, 300, 15, func(float64) float64 { return 1 }), -1000), withST(generate(300, 400, 15, linear), 300)...)
-	b = append(withST(generate(7, 450, 15, func(float64) float64 { return 1e6 }), -1000), withST(generate(457, 600, 15, linear), 300)...)
+	a = append(withST(generate(0, 300, 15, constant(1)), -1000), withST(generate(300, 400, 15, linear), 300)...)
+	b = append(withST(generate(7, 450, 15, constant(1e6)), -1000), withST(generate(457, 600, 15, linear), 300)...)
 	got = deduplicate(t, newReplicas(t, a, b)...)
 	for i := 1; i < len(got); i++ {
 		require.GreaterOrEqual(t, got[i].st, got[i-1].st, format(got))
@@ -182,7 +184,8 @@ func TestSyntheticStartTimestamps(t *testing.T) {
 		return all
 	}
 	for _, st := range [][2]int64{{1, 200_000}, {200_000, 1}} {
-		a, b := withST(generate(30, 300, 15, linear), st[0]), withST(generate(32, 600, 15, func(at float64) float64 { return at - 20 }), st[1])
+		a := withST(generate(30, 300, 15, linear), st[0])
+		b := withST(generate(32, 600, 15, func(at float64) float64 { return at - 20 }), st[1])
 		got := deduplicate(t, newReplicas(t, a, b)...)
 		_, resets := counterStats(got)
 		require.Zero(t, resets, format(got))
@@ -323,8 +326,8 @@ func TestSeekSkipsChunks(t *testing.T) {
 // Stores return whole chunks, so only some replicas may have samples beyond the read range.
 func TestSamplesBeyondReadRangeIgnored(t *testing.T) {
 	const hour, from, to = 3600., 6000, 6600
-	a := generate(0, 2*hour, 60, func(t float64) float64 { return t })
-	b := append(generate(0, hour/2, 60, func(t float64) float64 { return t }), secs(2*hour, 0)...) // counter reset
+	a := generate(0, 2*hour, 60, linear)
+	b := append(generate(0, hour/2, 60, linear), secs(2*hour, 0)...) // counter reset
 	it := dedup.Iterate(nil, dedup.Series{
 		Replicas: []dedup.Replica{{ID: "a", Samples: cutChunks(t, a)}, {ID: "b", Samples: cutChunks(t, b)}},
 		From:     from * 1000, To: to * 1000, Now: 100 * hour * 1000,

@@ -180,7 +180,8 @@ func requireSamples(t testing.TB, want, got []sample, msgAndArgs ...any) {
 		if a.h != nil && b.h != nil {
 			return a.t == b.t && a.h.Equals(b.h) && a.h.CounterResetHint == b.h.CounterResetHint
 		}
-		return a.t == b.t && a.st == b.st && (a.h == nil) == (b.h == nil) && math.Float64bits(a.v) == math.Float64bits(b.v)
+		return a.t == b.t && a.st == b.st && (a.h == nil) == (b.h == nil) &&
+			math.Float64bits(a.v) == math.Float64bits(b.v)
 	}
 	if !slices.EqualFunc(want, got, equal) {
 		require.Equal(t, format(want), format(got), msgAndArgs...)

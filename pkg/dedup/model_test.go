@@ -166,11 +166,11 @@ func (c scraper) scrape(rng *rand.Rand, p *process) (all []sample, failed int) {
 		if c.jitter && rng.IntN(100) == 0 {
 			stamp += (3 + rng.Int64N(47)) * (1 - 2*rng.Int64N(2))
 		}
-		lost := rng.Float64() < c.failRate
-		if lost {
+		scrapeFailed := rng.Float64() < c.failRate
+		if scrapeFailed {
 			failed++
 		}
-		if lost || !p.up(at) {
+		if scrapeFailed || !p.up(at) {
 			if alive {
 				all = append(all, p.marker(stamp))
 			}
@@ -223,28 +223,30 @@ func newScenario(seed uint64, k kind, skew int64) *scenario {
 	rng := rand.New(rand.NewPCG(seed, uint64(k)))
 	const window = 2 * 3600 * 1000
 	base := int64(200_000)*window + rng.Int64N(window)/1000*1000
-	s := &scenario{skew: skew, process: newProcess(rng, k, base), interval: []int64{5000, 15000, 30000, 60_000, 120_000}[rng.IntN(5)]}
+	s := &scenario{skew: skew, process: newProcess(rng, k, base)}
+	s.interval = []int64{5000, 15000, 30000, 60_000, 120_000}[rng.IntN(5)]
 	n := 2 + rng.IntN(2)
-	free := base
+	cursor := base
 	outages := make([][]span, n)
 	for {
-		free += int64(rng.ExpFloat64() * 1800_000)
-		o := span{free, free + 20_000 + int64(rng.ExpFloat64()*600_000)}
+		cursor += int64(rng.ExpFloat64() * 1800_000)
+		o := span{cursor, cursor + 20_000 + int64(rng.ExpFloat64()*600_000)}
 		if o.to >= s.to {
 			break
 		}
 		i := rng.IntN(n)
 		outages[i] = append(outages[i], o)
 		s.outages++
-		if free = o.to + 4*s.interval; rng.IntN(8) == 0 {
-			free = o.from + 10_000 // overlap with the next outage
+		if cursor = o.to + 4*s.interval; rng.IntN(8) == 0 {
+			cursor = o.from + 10_000 // overlap with the next outage
 		}
 	}
 	failRate := []float64{0, 0, 0.003, 0.02}[rng.IntN(4)]
 	for i := range n {
 		c := scraper{
 			interval: s.interval, offset: rng.Int64N(s.interval), skew: rng.Int64N(50), jitter: true,
-			failRate: failRate, outages: outages[i], shiftOffset: rng.IntN(2) == 0, maxDelay: []int64{0, 1000, 2000}[rng.IntN(3)],
+			failRate: failRate, outages: outages[i], shiftOffset: rng.IntN(2) == 0,
+			maxDelay: []int64{0, 1000, 2000}[rng.IntN(3)],
 		}
 		if len(s.down) == 0 && rng.IntN(3) == 0 {
 			c.cached = rng.IntN(3)

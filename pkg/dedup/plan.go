@@ -24,14 +24,14 @@ type run struct {
 	replica  int
 	from, to int64 // first and last timestamp, Unix ms
 	interval int64 // scrape interval, ms
-	ended    bool  // followed by a stale marker
-	first    int64 // counter reset hints up to this timestamp are unreliable
+	stale    bool  // followed by a stale marker
+	firstT   int64 // counter reset hints up to this timestamp are unreliable
 
 	points []point // optional buffer; only for floats without start timestamps
 }
 
 // reaches reports whether r continues to end without a gap.
-func (r run) reaches(end int64) bool { return !r.ended && withinInterval(end-r.to, r.interval) }
+func (r run) reaches(end int64) bool { return !r.stale && withinInterval(end-r.to, r.interval) }
 
 // withinInterval reports whether elapsed is at most 1.1 intervals, the extrapolation threshold of PromQL's rate.
 func withinInterval(elapsed, interval int64) bool { return elapsed <= interval+interval/10 }
@@ -54,8 +54,8 @@ func estimateInterval(points []point) int64 {
 	return steps[(n-1)/2]
 }
 
-// span holds every HA replica's points for one window.
-type span struct {
+// windowPoints holds every HA replica's points for one window.
+type windowPoints struct {
 	points [][]point // indexed by replica
 	start  int64     // Unix ms
 	end    int64     // Unix ms; no later samples are expected
@@ -63,7 +63,7 @@ type span struct {
 }
 
 // runAfter returns the run that starts at the replica's first value after t, if any.
-func (s *span) runAfter(replica int, t int64) (run, bool) {
+func (s *windowPoints) runAfter(replica int, t int64) (run, bool) {
 	points := s.points[replica]
 	i := search(points, t+1)
 	for i < len(points) && points[i].missing() {
@@ -72,18 +72,18 @@ func (s *span) runAfter(replica int, t int64) (run, bool) {
 	if i == len(points) {
 		return run{}, false
 	}
-	at, interval := points[i].t, estimateInterval(points[max(0, min(i, len(points)-probeSamples)):])
-	r := run{replica: replica, from: at, to: at, first: at, interval: interval}
+	ts, interval := points[i].t, estimateInterval(points[max(0, min(i, len(points)-probeSamples)):])
+	r := run{replica: replica, from: ts, to: ts, firstT: ts, interval: interval}
 	for i++; i < len(points) && !points[i].missing() && points[i].t-r.to <= r.interval+r.interval/2; i++ {
 		r.to = points[i].t
 	}
-	r.ended = i < len(points) && points[i].missing()
+	r.stale = i < len(points) && points[i].missing()
 	return r, true
 }
 
 // candidates returns, in replica order, the runs after t that leave no avoidable gap and have about the shortest scrape
 // interval. Pass math.MinInt64 for the start of the window. The result is valid until the next call.
-func (s *span) candidates(t int64) []run {
+func (s *windowPoints) candidates(t int64) []run {
 	s.runs = s.runs[:0]
 	first, fastest := int64(math.MaxInt64), int64(math.MaxInt64)
 	for replica := range s.points {
@@ -106,7 +106,7 @@ func (s *span) candidates(t int64) []run {
 
 // longest returns the candidate after t that extends furthest. Runs tie if they end within one interval of each other
 // or both reach the end; the first wins.
-func (s *span) longest(t int64) (best run, ok bool) {
+func (s *windowPoints) longest(t int64) (best run, ok bool) {
 	for _, r := range s.candidates(t) {
 		if r.reaches(s.end) {
 			return r, true
@@ -119,13 +119,13 @@ func (s *span) longest(t int64) (best run, ok bool) {
 }
 
 // cover greedily selects runs for a window in which every HA replica has gaps.
-func (s *span) cover() (selected []run) {
+func (s *windowPoints) cover() (selected []run) {
 	last := run{replica: -1, to: math.MinInt64}
 	for {
 		next, ok := s.longest(last.to)
 		if ok && last.replica >= 0 && next.replica != last.replica && next.to-last.to <= last.interval &&
-			(next.ended || len(s.candidates(last.to+last.interval)) == 0) {
-			last.to = next.to // the series ended, and this replica only noticed later
+			(next.stale || len(s.candidates(last.to+last.interval)) == 0) {
+			last.to = next.to // the series ended, and this replica merely scraped it last
 			continue
 		}
 		if !ok {
@@ -142,7 +142,7 @@ func (s *span) cover() (selected []run) {
 }
 
 // markers returns the stale markers to emit between last and until, preferring those of last's replica.
-func (s *span) markers(last run, until int64) (m run, ok bool) {
+func (s *windowPoints) markers(last run, until int64) (m run, ok bool) {
 	if last.replica >= 0 {
 		if m, ok = s.replicaMarkers(last.replica, last.to, until); ok {
 			return m, true
@@ -158,7 +158,7 @@ func (s *span) markers(last run, until int64) (m run, ok bool) {
 
 // replicaMarkers returns a replica's stale markers in (after, until), ignoring those for which another replica has a
 // value.
-func (s *span) replicaMarkers(replica int, after, until int64) (m run, ok bool) {
+func (s *windowPoints) replicaMarkers(replica int, after, until int64) (m run, ok bool) {
 	for _, p := range s.points[replica][search(s.points[replica], after+1):] {
 		if p.t >= until {
 			break
@@ -178,7 +178,7 @@ func (s *span) replicaMarkers(replica int, after, until int64) (m run, ok bool) 
 const deliveryDelay = 15_000
 
 // hasValueAt reports whether a replica other than exclude has a value shortly after t, or may still deliver one.
-func (s *span) hasValueAt(t int64, exclude int) bool {
+func (s *windowPoints) hasValueAt(t int64, exclude int) bool {
 	for replica, points := range s.points {
 		if replica == exclude || len(points) == 0 {
 			continue

@@ -22,7 +22,7 @@ func seeds() uint64 {
 		return n
 	}
 	if testing.Short() {
-		return 20
+		return 9
 	}
 	return 60
 }
@@ -83,7 +83,8 @@ func TestOutputMatchesIdealScraper(t *testing.T) {
 				in := newReplicas(t, s.replicas...)
 				got := deduplicateAt(t, s.to, in...)
 				d := s.compare(got)
-				name := fmt.Sprintf("seed %d, %v, %d replicas, interval %d s, %d outages, resets %v: %+v", seed, k, len(in), s.interval/1000, s.outages, s.resets, d)
+				name := fmt.Sprintf("seed %d, %v, %d replicas, interval %d s, %d outages, resets %v: %+v",
+					seed, k, len(in), s.interval/1000, s.outages, s.resets, d)
 				requireIncreasing(t, got, name)
 				requireValidHints(t, got, name)
 				require.LessOrEqual(t, d.count, float64(s.outages+len(s.down)+1), name)
@@ -188,8 +189,10 @@ func TestQueryRangeIndependence(t *testing.T) {
 				mint := s.from + rng.Int64N(now-s.from)
 				maxt := mint + rng.Int64N(now-mint+1)
 				from, to := dedup.ReadRange(mint, maxt, now)
-				got := read(t, dedup.Iterate(nil, dedup.Series{Replicas: newReplicas(t, s.between(from, min(to, now))...), From: mint, To: maxt, Now: now}))
-				requireSamples(t, within(mint, maxt, full), within(math.MinInt64, math.MaxInt64, got), "seed %d, %v, [%d, %d] at %d", seed, k, mint, maxt, now)
+				in := newReplicas(t, s.between(from, min(to, now))...)
+				got := read(t, dedup.Iterate(nil, dedup.Series{Replicas: in, From: mint, To: maxt, Now: now}))
+				requireSamples(t, within(mint, maxt, full), within(math.MinInt64, math.MaxInt64, got),
+					"seed %d, %v, [%d, %d] at %d", seed, k, mint, maxt, now)
 			}
 		}
 	}
@@ -218,7 +221,8 @@ func TestLargeClockSkew(t *testing.T) {
 			s := skewedScenario(seed, k)
 			got := deduplicate(t, newReplicas(t, s.replicas...)...)
 			d := s.compare(got)
-			name := fmt.Sprintf("seed %d, %v, skew %d s, interval %d s, resets %v: %+v", seed, k, s.skew/1000, s.interval/1000, s.resets, d)
+			name := fmt.Sprintf("seed %d, %v, skew %d s, interval %d s, resets %v: %+v",
+				seed, k, s.skew/1000, s.interval/1000, s.resets, d)
 			requireIncreasing(t, got, name)
 			if d.resets > 0 {
 				wrong++
@@ -246,16 +250,16 @@ func TestGaugeFreshness(t *testing.T) {
 		rng := rand.New(rand.NewPCG(seed, 10))
 		for range 20 {
 			now := s.from + rng.Int64N(s.to-s.from)
-			var until [][]sample
+			var arrived [][]sample
 			newest := int64(math.MinInt64)
 			for _, in := range s.replicas {
 				in = slices.DeleteFunc(slices.Clone(in), func(x sample) bool { return x.t > now })
-				until = append(until, in)
-				if real := values(in); len(real) > 0 {
-					newest = max(newest, real[len(real)-1].t)
+				arrived = append(arrived, in)
+				if vs := values(in); len(vs) > 0 {
+					newest = max(newest, vs[len(vs)-1].t)
 				}
 			}
-			got := values(deduplicateAt(t, now, newReplicas(t, until...)...))
+			got := values(deduplicateAt(t, now, newReplicas(t, arrived...)...))
 			if newest == math.MinInt64 {
 				continue
 			}

@@ -22,7 +22,8 @@ func evalRange(t *testing.T, query string, from, to, step float64, now int64, in
 		return dedup.Iterate(it, seriesAt(now, in...))
 	}
 	ms := func(s float64) time.Time { return time.UnixMilli(int64(s * 1000)) }
-	q, err := engine.NewRangeQuery(context.Background(), fakeQueryable{[][]dedup.Replica{in}, iterate}, nil, query, ms(from), ms(to), time.Duration(step*1000)*time.Millisecond)
+	queryable, interval := fakeQueryable{[][]dedup.Replica{in}, iterate}, time.Duration(step*1000)*time.Millisecond
+	q, err := engine.NewRangeQuery(context.Background(), queryable, nil, query, ms(from), ms(to), interval)
 	require.NoError(t, err)
 	defer q.Close()
 	m, err := q.Exec(context.Background()).Matrix()
@@ -57,13 +58,13 @@ func steadyCounter(at float64) float64 { return 10 * at }
 func TestRatesMatchHealthyReplica(t *testing.T) {
 	from, to := 100*hour, 101*hour-15
 	for _, offset := range []float64{0.001, 1.5, 3, 7.5, 10, 14} {
-		healthy := generate(from+offset, to, 15, steadyCounter)
+		healthy, full := generate(from+offset, to, 15, steadyCounter), generate(from, to, 15, steadyCounter)
 		for name, lossy := range map[string][]sample{
-			"one scrape":  without(generate(from, to, 15, steadyCounter), from+1800, from+1815),
-			"every fifth": dropFunc(generate(from, to, 15, steadyCounter), func(i int) bool { return i%5 == 4 }),
-			"two outages": without(without(generate(from, to, 15, steadyCounter), from+600, from+900), from+2000, from+2600),
-			"first half":  without(generate(from, to, 15, steadyCounter), from, from+1800),
-			"second half": without(generate(from, to, 15, steadyCounter), from+1800, to),
+			"one scrape":  without(full, from+1800, from+1815),
+			"every fifth": dropFunc(full, func(i int) bool { return i%5 == 4 }),
+			"two outages": without(without(full, from+600, from+900), from+2000, from+2600),
+			"first half":  without(full, from, from+1800),
+			"second half": without(full, from+1800, to),
 		} {
 			for _, in := range [][]dedup.Replica{newReplicas(t, lossy, healthy), newReplicas(t, healthy, lossy)} {
 				for _, query := range rates {
@@ -103,9 +104,10 @@ func TestRatesAcrossSwitches(t *testing.T) {
 			}
 		}
 		start := from + 600 + 15*rng.Float64()
+		ideal := newReplicas(t, generate(from, to, 15, steadyCounter))
 		for _, query := range rates {
 			got := evalRange(t, query, start, to-60, 15, int64(to*1000), newReplicas(t, a, b)...)
-			for at, v := range evalRange(t, query, start, to-60, 15, int64(to*1000), newReplicas(t, generate(from, to, 15, steadyCounter))...) {
+			for at, v := range evalRange(t, query, start, to-60, 15, int64(to*1000), ideal...) {
 				relErr := math.Abs(got[at]/v - 1)
 				worst[query] = max(worst[query], relErr)
 				if steps[query]++; relErr > 0.05 {
@@ -115,7 +117,8 @@ func TestRatesAcrossSwitches(t *testing.T) {
 		}
 	}
 	for _, query := range rates {
-		t.Logf("%s: %d of %d steps are more than 5%% off, the worst by %.0f%%", query, off[query], steps[query], 100*worst[query])
+		t.Logf("%s: %d of %d steps are off by more than 5%%, the worst by %.0f%%",
+			query, off[query], steps[query], 100*worst[query])
 		require.LessOrEqual(t, off[query], steps[query]/200, query)
 		require.LessOrEqual(t, worst[query], 0.4, query)
 	}

@@ -10,6 +10,9 @@ import (
 func TestMain(m *testing.M) { leaks.Main(m) }
 
 // A goroutine that exits within the grace period is not a leak.
-func TestSlowExit(*testing.T) {
+func TestSlowExit(t *testing.T) {
+	if testing.Short() {
+		t.Skip("waits for a slow goroutine")
+	}
 	go time.Sleep(2 * time.Second)
 }

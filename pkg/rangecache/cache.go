@@ -38,22 +38,22 @@ type key struct {
 	Segment uint32
 }
 
-// blockSize is the checksum granularity, which lets a small read avoid loading the whole segment.
-const blockSize = 4 << 10
+// pageSize is the checksum granularity, which lets a small read avoid loading the whole segment.
+const pageSize = 4 << 10
 
 // record is an index entry. It is stored in little-endian order, followed by a CRC-32C.
 type record struct {
 	Key  key
 	Slot uint32
 	Seq  uint64 // write order; rewritten in LRU order on close
-	Sums [segmentSize / blockSize]uint32
+	Sums [segmentSize / pageSize]uint32
 }
 
 var (
 	castagnoli = crc32.MakeTable(crc32.Castagnoli)
 	recordSize = int64(binary.Size(record{})) + crc32.Size
 	// formatSeed seeds record checksums, which invalidates records written in another format.
-	formatSeed = crc32.Checksum(fmt.Appendf(nil, "varve ranges 1, %d, %d", segmentSize, blockSize), castagnoli)
+	formatSeed = crc32.Checksum(fmt.Appendf(nil, "varve ranges 1, %d, %d", segmentSize, pageSize), castagnoli)
 )
 
 func openCache(cfg Config, log *slog.Logger, m *metrics) (*cache, error) {
@@ -84,18 +84,18 @@ func (c *cache) load() error {
 	if err != nil {
 		return err
 	}
-	var found []*record
+	var records []*record
 	for slot := c.numSlots - 1; slot >= 0; slot-- {
 		if off := slot * recordSize; off+recordSize <= int64(len(index)) {
 			if r := (&record{}); r.decode(index[off:off+recordSize]) && int64(r.Slot) == slot {
-				found = append(found, r)
+				records = append(records, r)
 				continue
 			}
 		}
 		c.free = append(c.free, uint32(slot))
 	}
-	slices.SortFunc(found, func(a, b *record) int { return cmp.Compare(a.Seq, b.Seq) })
-	for _, r := range found {
+	slices.SortFunc(records, func(a, b *record) int { return cmp.Compare(a.Seq, b.Seq) })
+	for _, r := range records {
 		c.add(r)
 		c.seq = r.Seq
 	}
@@ -167,12 +167,12 @@ func (c *cache) read(k key, dst []byte, from, size int64) bool {
 	r := e.Value.(*record)
 	buffer := c.buffers.Get().(*[segmentSize]byte)
 	defer c.buffers.Put(buffer)
-	first := from / blockSize * blockSize
-	end := min((from+int64(len(dst))+blockSize-1)/blockSize*blockSize, size)
+	first := from / pageSize * pageSize
+	end := min((from+int64(len(dst))+pageSize-1)/pageSize*pageSize, size)
 	_, err := c.segments.ReadAt(buffer[first:end], int64(r.Slot)*segmentSize+first)
 	intact := err == nil
-	for off := first; off < end && intact; off += blockSize {
-		intact = crc32.Checksum(buffer[off:min(off+blockSize, end)], castagnoli) == r.Sums[off/blockSize]
+	for off := first; off < end && intact; off += pageSize {
+		intact = crc32.Checksum(buffer[off:min(off+pageSize, end)], castagnoli) == r.Sums[off/pageSize]
 	}
 	if intact {
 		copy(dst, buffer[from:])
@@ -183,8 +183,7 @@ func (c *cache) read(k key, dst []byte, from, size int64) bool {
 	if c.entries[k] == e { // otherwise the slot was reused during the read
 		c.drop(e)
 		c.metrics.corruptions.Inc()
-		c.log.Warn("dropping corrupt range cache segment",
-			"file", c.segments.Name(), "slot", r.Slot, "err", err)
+		c.log.Warn("dropping corrupt range cache segment", "file", c.segments.Name(), "slot", r.Slot, "err", err)
 	}
 	return false
 }
@@ -195,8 +194,8 @@ func (c *cache) write(k key, data []byte) {
 	if !c.allocate(r) {
 		return
 	}
-	for off := 0; off < len(data); off += blockSize {
-		r.Sums[off/blockSize] = crc32.Checksum(data[off:min(off+blockSize, len(data))], castagnoli)
+	for off := 0; off < len(data); off += pageSize {
+		r.Sums[off/pageSize] = crc32.Checksum(data[off:min(off+pageSize, len(data))], castagnoli)
 	}
 	_, err := c.segments.WriteAt(data, int64(r.Slot)*segmentSize)
 	if err == nil {

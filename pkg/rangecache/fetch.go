@@ -61,8 +61,8 @@ func (o *object) fetch(first, end int64) (*flight, error) {
 func (o *object) execute(fl *flight) {
 	defer func() {
 		o.r.mu.Lock()
-		for at := fl.first; at < fl.end; at++ {
-			delete(o.r.inflight, o.key(at))
+		for segment := fl.first; segment < fl.end; segment++ {
+			delete(o.r.inflight, o.key(segment))
 		}
 		o.r.mu.Unlock()
 		close(fl.done)

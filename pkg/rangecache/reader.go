@@ -107,12 +107,12 @@ func (r *Reader) Prefetch(ctx context.Context, name string, size, from, to int64
 	end := (min(to, size) + segmentSize - 1) / segmentSize
 	for first := max(from, 0) / segmentSize; first < end; first += maxPrefetchSegments {
 		group.Go(func() error {
-			for at, end := first, min(first+maxPrefetchSegments, end); at < end; {
-				fl, err := o.fetch(at, end)
+			for segment, end := first, min(first+maxPrefetchSegments, end); segment < end; {
+				fl, err := o.fetch(segment, end)
 				if err != nil {
 					return err
 				}
-				at = fl.end
+				segment = fl.end
 			}
 			return nil
 		})

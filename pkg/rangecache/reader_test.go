@@ -92,8 +92,8 @@ func (s *fixture) checkRead(from, to int) int {
 }
 
 func TestReadAtRandomRanges(t *testing.T) {
-	document := "type: FILESYSTEM\nprefix: some/where\nconfig: {directory: " + t.TempDir() + "}"
-	fsBucket, err := bucket.Open(t.Context(), []byte(document))
+	config := "type: FILESYSTEM\nprefix: some/where\nconfig: {directory: " + t.TempDir() + "}"
+	fsBucket, err := bucket.Open(t.Context(), []byte(config))
 	require.NoError(t, err)
 	unused := filepath.Join(t.TempDir(), "unused")
 	t.Cleanup(func() { require.NoDirExists(t, unused) })
@@ -118,16 +118,16 @@ func TestReadAtRandomRanges(t *testing.T) {
 			var readers sync.WaitGroup
 			for seed := range uint64(4) {
 				readers.Go(func() {
-					random := rand.New(rand.NewPCG(seed, 0))
+					rng := rand.New(rand.NewPCG(seed, 0))
 					ctx, cancel := context.WithCancel(t.Context())
 					defer cancel()
 					at := r.At(ctx, name, size)
 					for range 50 {
-						p := make([]byte, random.IntN([]int{100, 100_000, 3 * segment}[random.IntN(3)]))
-						off := random.Int64N(size + 10)
-						if random.IntN(5) == 0 {
+						p := make([]byte, rng.IntN([]int{100, 100_000, 3 * segment}[rng.IntN(3)]))
+						off := rng.Int64N(size + 10)
+						if rng.IntN(5) == 0 {
 							if err := r.Prefetch(ctx, name, size, off, off+int64(len(p))); err != nil {
-								t.Errorf("load %d bytes from %d: %v", len(p), off, err)
+								t.Errorf("prefetch %d bytes from %d: %v", len(p), off, err)
 							}
 						}
 						n, err := at.ReadAt(p, off)
@@ -144,13 +144,16 @@ func TestReadAtRandomRanges(t *testing.T) {
 }
 
 func TestBucketFaults(t *testing.T) {
-	const errorXML = "<Error><Code>%s</Code><Message>no</Message></Error>"
+	if testing.Short() {
+		t.Skip("waits for stall timeouts and provider retries")
+	}
+	const errorXML = "<Error><Code>%s</Code><Message>injected error</Message></Error>"
 	for desc, fault := range map[string]func(w http.ResponseWriter, r *http.Request, response []byte){
-		"503": func(w http.ResponseWriter, r *http.Request, _ []byte) {
+		"503": func(w http.ResponseWriter, _ *http.Request, _ []byte) {
 			w.WriteHeader(http.StatusServiceUnavailable)
 			fmt.Fprintf(w, errorXML, "SlowDown")
 		},
-		"no response": func(w http.ResponseWriter, r *http.Request, _ []byte) { <-r.Context().Done() },
+		"no response": func(_ http.ResponseWriter, r *http.Request, _ []byte) { <-r.Context().Done() },
 		"stalled response": func(w http.ResponseWriter, r *http.Request, response []byte) {
 			w.Header().Set("Content-Length", fmt.Sprint(len(response)))
 			w.WriteHeader(http.StatusPartialContent)
@@ -158,7 +161,7 @@ func TestBucketFaults(t *testing.T) {
 			_ = http.NewResponseController(w).Flush()
 			<-r.Context().Done()
 		},
-		"broken connection": func(w http.ResponseWriter, r *http.Request, response []byte) {
+		"broken connection": func(w http.ResponseWriter, _ *http.Request, response []byte) {
 			w.Header().Set("Content-Length", fmt.Sprint(len(response)))
 			w.WriteHeader(http.StatusPartialContent)
 			_, _ = w.Write(response[:len(response)/2])
@@ -191,7 +194,7 @@ func TestBucketFaults(t *testing.T) {
 	t.Run("access denied", func(t *testing.T) {
 		t.Parallel()
 		s := newFixture(t, rangecache.Config{}, 10)
-		s.intercept(func(w http.ResponseWriter, r *http.Request) bool {
+		s.intercept(func(w http.ResponseWriter, _ *http.Request) bool {
 			w.WriteHeader(http.StatusForbidden)
 			fmt.Fprintf(w, errorXML, "AccessDenied")
 			return true
@@ -245,7 +248,7 @@ func TestCacheSurvivesRestart(t *testing.T) {
 
 func TestCacheCorruption(t *testing.T) {
 	for desc, corrupt := range map[string]func(t *testing.T, segments, index *os.File){
-		"a flipped bit": func(t *testing.T, segments, _ *os.File) {
+		"bit flip in segment": func(t *testing.T, segments, _ *os.File) {
 			b := make([]byte, 1)
 			_, err := segments.ReadAt(b, segment+70_000)
 			require.NoError(t, err)
@@ -253,9 +256,11 @@ func TestCacheCorruption(t *testing.T) {
 			_, err = segments.WriteAt(b, segment+70_000)
 			require.NoError(t, err)
 		},
-		"a short file":  func(t *testing.T, segments, _ *os.File) { require.NoError(t, segments.Truncate(segment+70_000)) },
-		"a short index": func(t *testing.T, _, index *os.File) { require.NoError(t, index.Truncate(100)) },
-		"a flipped bit in the index": func(t *testing.T, _, index *os.File) {
+		"truncated segments": func(t *testing.T, segments, _ *os.File) {
+			require.NoError(t, segments.Truncate(segment+70_000))
+		},
+		"truncated index": func(t *testing.T, _, index *os.File) { require.NoError(t, index.Truncate(100)) },
+		"corrupt index": func(t *testing.T, _, index *os.File) {
 			_, err := index.WriteAt([]byte{0xa5, 0xa5}, 100)
 			require.NoError(t, err)
 		},

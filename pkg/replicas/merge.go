@@ -50,17 +50,17 @@ func (r *Series) InheritStandby(o *Series) {
 
 // withStandby returns a new series that includes the standby replicas.
 func (r *Series) withStandby() (*Series, error) {
-	more, err := r.standby.Chunks(r.bytes)
+	metas, err := r.standby.Chunks(r.bytes)
 	if err != nil {
 		return nil, fmt.Errorf("read standby replicas to resolve conflict: %w", err)
 	}
-	more = slices.Clone(more)
-	for i := range more {
-		more[i].Ref = 1
+	metas = slices.Clone(metas)
+	for i := range metas {
+		metas[i].Ref = 1
 	}
-	all := MergeWeighted(r.labels, [][]chunks.Meta{r.chunks, more}, r.mint, r.maxt)
-	all.numReplicas = r.numReplicas + 1
-	return all, nil
+	merged := MergeWeighted(r.labels, [][]chunks.Meta{r.chunks, metas}, r.mint, r.maxt)
+	merged.numReplicas = r.numReplicas + 1
+	return merged, nil
 }
 
 // Merge merges one chunk list per replica into a series limited to [mint, maxt] (Unix ms). It may modify and retain the
@@ -80,14 +80,7 @@ func MergeWeighted(ls labels.Labels, sets [][]chunks.Meta, mint, maxt int64) *Se
 	if len(sets) == 1 {
 		r.chunks = sets[0]
 	} else {
-		n := 0
-		for _, metas := range sets {
-			n += len(metas)
-		}
-		r.chunks = make([]chunks.Meta, 0, n)
-		for _, metas := range sets {
-			r.chunks = append(r.chunks, metas...)
-		}
+		r.chunks = slices.Concat(sets...)
 	}
 	byStart := func(a, b chunks.Meta) int {
 		if c := cmp.Or(cmp.Compare(a.MinTime, b.MinTime), cmp.Compare(a.MaxTime, b.MaxTime)); c != 0 {
@@ -99,18 +92,19 @@ func MergeWeighted(ls labels.Labels, sets [][]chunks.Meta, mint, maxt int64) *Se
 		slices.SortStableFunc(r.chunks, byStart)
 	}
 	if len(sets) > 1 {
-		r.dropEqual()
+		r.collapseIdentical()
 	}
 	return r
 }
 
-// dropEqual collapses identical chunks and sums their weights for voting.
-func (r *Series) dropEqual() {
+// collapseIdentical collapses identical chunks and sums their weights for voting.
+func (r *Series) collapseIdentical() {
 	kept := r.chunks[:0]
 	for _, m := range r.chunks {
 		if n := len(kept); n > 0 {
 			last := &kept[n-1]
-			if last.MinTime == m.MinTime && last.MaxTime == m.MaxTime && last.Chunk.Encoding() == m.Chunk.Encoding() && bytes.Equal(last.Chunk.Bytes(), m.Chunk.Bytes()) {
+			if last.MinTime == m.MinTime && last.MaxTime == m.MaxTime &&
+				last.Chunk.Encoding() == m.Chunk.Encoding() && bytes.Equal(last.Chunk.Bytes(), m.Chunk.Bytes()) {
 				last.Ref += m.Ref
 				continue
 			}
@@ -142,12 +136,12 @@ type mergeIterator struct {
 	series *Series
 	next   int // index of the first unopened chunk
 	// open holds the chunks being read, usually just one.
-	open []cursor
-	at   int // index in open of the current sample
-	typ  chunkenc.ValueType
-	t    int64
-	done bool
-	err  error
+	open   []cursor
+	winner int // index in open of the current sample
+	typ    chunkenc.ValueType
+	t      int64
+	done   bool
+	err    error
 
 	free []chunkenc.Iterator
 }
@@ -166,7 +160,7 @@ func (m *mergeIterator) reset(r *Series) {
 	for i := range m.open {
 		m.free = append(m.free, m.open[i].it)
 	}
-	m.series, m.next, m.open, m.at, m.typ, m.done, m.err = r, 0, m.open[:0], 0, chunkenc.ValNone, false, nil
+	m.series, m.next, m.open, m.winner, m.typ, m.done, m.err = r, 0, m.open[:0], 0, chunkenc.ValNone, false, nil
 }
 
 func (m *mergeIterator) Next() chunkenc.ValueType {
@@ -179,8 +173,9 @@ func (m *mergeIterator) Next() chunkenc.ValueType {
 	if len(m.open) > 1 {
 		return m.advance(m.t + 1)
 	}
-	cur := &m.open[0] // fast path
-	if !m.step(cur, m.t+1) || cur.t > m.series.maxt || m.next < len(m.series.chunks) && m.series.chunks[m.next].MinTime <= cur.t {
+	cur := &m.open[0] // Fast path: stay in the only open chunk until it ends or the next one overlaps.
+	if !m.step(cur, m.t+1) || cur.t > m.series.maxt ||
+		m.next < len(m.series.chunks) && m.series.chunks[m.next].MinTime <= cur.t {
 		return m.advance(m.t + 1)
 	}
 	m.typ, m.t = cur.typ, cur.t
@@ -200,18 +195,19 @@ func (m *mergeIterator) Seek(t int64) chunkenc.ValueType {
 // advance moves to the first sample at or after t.
 func (m *mergeIterator) advance(t int64) chunkenc.ValueType {
 	m.skip(t)
-	first := m.first()
-	for m.err == nil && m.next < len(m.series.chunks) && (first < 0 || m.series.chunks[m.next].MinTime <= m.open[first].t) {
-		m.openChunk(&m.series.chunks[m.next], t)
+	first := m.earliest()
+	metas := m.series.chunks
+	for m.err == nil && m.next < len(metas) && (first < 0 || metas[m.next].MinTime <= m.open[first].t) {
+		m.openChunk(&metas[m.next], t)
 		m.next++
-		first = m.first()
+		first = m.earliest()
 	}
 	if m.err != nil || first < 0 || m.open[first].t > m.series.maxt {
 		m.typ, m.done = chunkenc.ValNone, true
 		return m.typ
 	}
 	var conflict bool
-	if m.at, conflict = m.vote(first); conflict && m.series.standby != nil {
+	if m.winner, conflict = m.vote(first); conflict && m.series.standby != nil {
 		withStandby, err := m.series.withStandby()
 		if err != nil {
 			m.err, m.typ, m.done = err, chunkenc.ValNone, true
@@ -221,7 +217,7 @@ func (m *mergeIterator) advance(t int64) chunkenc.ValueType {
 		m.reset(withStandby)
 		return m.advance(t)
 	}
-	m.typ, m.t = m.open[m.at].typ, m.open[m.at].t
+	m.typ, m.t = m.open[m.winner].typ, m.open[m.winner].t
 	return m.typ
 }
 
@@ -272,8 +268,8 @@ func (m *mergeIterator) step(cur *cursor, t int64) bool {
 	}
 }
 
-// first returns the index of the open chunk with the earliest sample, or -1.
-func (m *mergeIterator) first() int {
+// earliest returns the index of the open chunk with the earliest sample, or -1.
+func (m *mergeIterator) earliest() int {
 	first := -1
 	for i := range m.open {
 		if first < 0 || m.open[i].t < m.open[first].t {
@@ -334,12 +330,12 @@ func sameValue(a, b *cursor) bool {
 	return false
 }
 
-func (m *mergeIterator) At() (int64, float64) { return m.open[m.at].it.At() }
+func (m *mergeIterator) At() (int64, float64) { return m.open[m.winner].it.At() }
 
 // AtHistogram implements chunkenc.Iterator. It clears the counter reset hint if the previous sample may have come from
 // another replica.
 func (m *mergeIterator) AtHistogram(h *histogram.Histogram) (int64, *histogram.Histogram) {
-	t, h := m.open[m.at].it.AtHistogram(h)
+	t, h := m.open[m.winner].it.AtHistogram(h)
 	if m.hintUnreliable() && h.CounterResetHint != histogram.GaugeType {
 		h.CounterResetHint = histogram.UnknownCounterReset
 	}
@@ -347,7 +343,7 @@ func (m *mergeIterator) AtHistogram(h *histogram.Histogram) (int64, *histogram.H
 }
 
 func (m *mergeIterator) AtFloatHistogram(h *histogram.FloatHistogram) (int64, *histogram.FloatHistogram) {
-	t, h := m.open[m.at].it.AtFloatHistogram(h)
+	t, h := m.open[m.winner].it.AtFloatHistogram(h)
 	if m.hintUnreliable() && h.CounterResetHint != histogram.GaugeType {
 		h.CounterResetHint = histogram.UnknownCounterReset
 	}
@@ -355,11 +351,11 @@ func (m *mergeIterator) AtFloatHistogram(h *histogram.FloatHistogram) (int64, *h
 }
 
 func (m *mergeIterator) hintUnreliable() bool {
-	return len(m.open) > 1 || m.open[m.at].first && m.series.numReplicas > 1
+	return len(m.open) > 1 || m.open[m.winner].first && m.series.numReplicas > 1
 }
 
 func (m *mergeIterator) AtT() int64 { return m.t }
 
-func (m *mergeIterator) AtST() int64 { return m.open[m.at].it.AtST() }
+func (m *mergeIterator) AtST() int64 { return m.open[m.winner].it.AtST() }
 
 func (m *mergeIterator) Err() error { return m.err }

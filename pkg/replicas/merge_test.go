@@ -188,7 +188,7 @@ func BenchmarkMerge(b *testing.B) {
 	}{
 		{"one", func() [][]chunks.Meta { return [][]chunks.Meta{replica()} }},
 		{"three equal", func() [][]chunks.Meta { return [][]chunks.Meta{replica(), replica(), replica()} }},
-		{"three different", func() [][]chunks.Meta { return [][]chunks.Meta{replica(), replica(), slices.Clone(withGap)} }},
+		{"one with a gap", func() [][]chunks.Meta { return [][]chunks.Meta{replica(), replica(), withGap} }},
 	} {
 		b.Run(c.name, func(b *testing.B) {
 			sets := c.sets()

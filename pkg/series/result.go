@@ -34,7 +34,7 @@ const (
 
 	// The tenant has reached its series limit.
 	ReasonSeriesLimit Reason = "series_limit"
-	// Memory has been exhausted for so long that further retries would only block the sender.
+	// The ingester's memory has been exhausted for so long that further retries would only block the sender.
 	ReasonMemoryFull Reason = "memory_full"
 	// Ingesters rejected their whole share of the request, for example because of the tenant limit.
 	ReasonRequestRejected Reason = "request_rejected"

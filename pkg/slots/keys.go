@@ -141,15 +141,10 @@ func firstValues(names []string, matchers []*labels.Matcher) (values []string, o
 		if !ok {
 			return nil, false
 		}
-		absent := false
-		for _, v := range allowed {
-			if v == "" {
-				absent = true
-				continue
-			}
-			values = append(values, v)
-		}
-		if !absent {
+		n := len(allowed)
+		allowed = slices.DeleteFunc(allowed, func(v string) bool { return v == "" })
+		values = append(values, allowed...)
+		if len(allowed) == n { // The label must be present, so later names are never used.
 			return values, true
 		}
 	}

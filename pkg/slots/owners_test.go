@@ -87,7 +87,8 @@ func TestAssignMinimalMovement(t *testing.T) {
 		before, after := Assign(members[:len(members)-1], rf).names(), Assign(members, rf).names()
 		for slot := range Count {
 			for _, name := range after[slot] {
-				require.True(t, name == joiner.Name || slices.Contains(before[slot], name), "slot %d went to %s when %s joined", slot, name, joiner.Name)
+				require.True(t, name == joiner.Name || slices.Contains(before[slot], name),
+					"slot %d moved to %s when %s joined", slot, name, joiner.Name)
 			}
 			removed := 0
 			for _, name := range before[slot] {
@@ -104,7 +105,8 @@ func TestAssignOrderIndependent(t *testing.T) {
 	members := cluster(12, 3)
 	want := Assign(members, 3).names()
 	slices.Reverse(members)
-	require.Equal(t, want, Assign(append(members, Member{Name: "ingester-3", Zone: "elsewhere"}), 3).names(), "first duplicate must win")
+	duplicate := Member{Name: "ingester-3", Zone: "other"}
+	require.Equal(t, want, Assign(append(members, duplicate), 3).names(), "first duplicate must win")
 	require.Empty(t, Assign(nil, 3).Of(5))
 	sets := Assign(members, 3).Slots()
 	total := 0
@@ -126,7 +128,8 @@ func TestBalance(t *testing.T) {
 		members, zones int
 		maxRatio       float64 // limit on maximum load / mean load
 	}{
-		{3, 3, 1.01}, {4, 1, 1.1}, {6, 3, 1.15}, {12, 3, 1.2}, {12, 1, 1.2}, {30, 3, 1.4}, {48, 3, 1.5}, {100, 4, 1.8}, {300, 3, 2.6}, {1000, 5, 5},
+		{3, 3, 1.01}, {4, 1, 1.1}, {6, 3, 1.15}, {12, 3, 1.2}, {12, 1, 1.2},
+		{30, 3, 1.4}, {48, 3, 1.5}, {100, 4, 1.8}, {300, 3, 2.6}, {1000, 5, 5},
 	} {
 		members := cluster(c.members, c.zones)
 		load := func(members []Member) (out map[string]int, maxLoad int) {
@@ -179,15 +182,9 @@ func TestAssignDownMembers(t *testing.T) {
 		rf := rapid.IntRange(1, 5).Draw(t, "rf")
 		before := Assign(members, rf).names()
 		down := map[string]bool{}
-		up := map[string]bool{} // hosts
 		for i := range members {
 			members[i].Down = rapid.Float64Range(0, 1).Draw(t, "down") < 0.3
 			down[members[i].Name] = members[i].Down
-		}
-		for _, m := range members {
-			if !m.Down {
-				up[m.Host] = true
-			}
 		}
 		after := Assign(members, rf).names()
 		for slot := range Slot(Count) {

@@ -46,9 +46,6 @@ func Of(slots ...Slot) Set {
 // Add adds slot to the set.
 func (s *Set) Add(slot Slot) { s[slot/64] |= 1 << (slot % 64) }
 
-// Remove removes slot from the set.
-func (s *Set) Remove(slot Slot) { s[slot/64] &^= 1 << (slot % 64) }
-
 // Has reports whether slot is in the set.
 func (s *Set) Has(slot Slot) bool { return s[slot/64]>>(slot%64)&1 == 1 }
 

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/stretchr/testify/require"
 	"pgregory.net/rapid"
 
@@ -49,16 +50,14 @@ func TestSet(t *testing.T) {
 	})
 	all := All()
 	require.Equal(t, Count, all.Len())
-	all.Remove(7)
+	all = all.Without(Of(7))
 	require.False(t, all.Has(7))
 	require.Equal(t, Count-1, all.Len())
 	_, err := Decode(make([]byte, 127))
 	require.ErrorContains(t, err, "128 bytes, got 127")
 }
 
-func encodeLabels(pairs ...string) series.LabelBytes {
-	return series.FromStrings(pairs...)
-}
+var encodeLabels = series.FromStrings
 
 func decodeLabels(ls series.LabelBytes) labels.Labels {
 	builder := labels.NewScratchBuilder(0)
@@ -68,7 +67,8 @@ func decodeLabels(ls series.LabelBytes) labels.Labels {
 // Slots are persisted in the bucket, so the hashes must be stable across versions.
 func TestHashStability(t *testing.T) {
 	k := DefaultKeys()
-	require.Equal(t, Slot(0xe3), k.Slot("anonymous", encodeLabels("__name__", "DCGM_FI_DEV_GPU_TEMP", "cluster", "eu-1", "Hostname", "gpu-node-0001", "gpu", "3")))
+	gpu := encodeLabels("__name__", "DCGM_FI_DEV_GPU_TEMP", "cluster", "eu-1", "Hostname", "gpu-node-0001", "gpu", "3")
+	require.Equal(t, Slot(0xe3), k.Slot("anonymous", gpu))
 	require.Equal(t, Slot(0xdd), k.Slot("anonymous", encodeLabels("__name__", "up", "cluster", "eu-1", "job", "cdu")))
 	o := Assign([]Member{{Name: "ingester-0"}, {Name: "ingester-1"}, {Name: "ingester-2"}, {Name: "ingester-3"}}, 3)
 	require.Equal(t, []uint16{0, 1, 2}, o.Of(0))
@@ -77,12 +77,12 @@ func TestHashStability(t *testing.T) {
 
 func TestSlotSharedByNode(t *testing.T) {
 	k := DefaultKeys()
-	want := k.Slot("a", encodeLabels("__name__", "DCGM_FI_DEV_GPU_TEMP", "cluster", "eu", "Hostname", "n1", "gpu", "0", "replica", "x"))
+	want := k.Slot("a", encodeLabels("__name__", "temp", "cluster", "eu", "Hostname", "n1", "gpu", "0", "replica", "x"))
 	for name, ls := range map[string]series.LabelBytes{
-		"another metric, GPU and pod": encodeLabels("__name__", "DCGM_FI_DEV_POWER_USAGE", "cluster", "eu", "Hostname", "n1", "gpu", "7", "pod", "p"),
-		"another HA replica":          encodeLabels("__name__", "DCGM_FI_DEV_GPU_TEMP", "cluster", "eu", "Hostname", "n1", "gpu", "0", "replica", "y"),
-		"another alias":               encodeLabels("__name__", "node_load1", "cluster", "eu", "node", "n1"),
-		"first alias wins":            encodeLabels("__name__", "x", "cluster", "eu", "node", "n1", "Hostname", "n2", "hostname", "n3"),
+		"other metric":     encodeLabels("__name__", "power", "cluster", "eu", "Hostname", "n1", "gpu", "7", "pod", "p"),
+		"other HA replica": encodeLabels("__name__", "temp", "cluster", "eu", "Hostname", "n1", "replica", "y"),
+		"other node label": encodeLabels("__name__", "node_load1", "cluster", "eu", "node", "n1"),
+		"first label wins": encodeLabels("cluster", "eu", "node", "n1", "Hostname", "n2", "hostname", "n3"),
 	} {
 		require.Equal(t, want, k.Slot("a", ls), name)
 		require.Equal(t, want, k.SlotForLabels("a", decodeLabels(ls)), name)
@@ -91,7 +91,9 @@ func TestSlotSharedByNode(t *testing.T) {
 	same := 0
 	for i := range 100 {
 		for _, ls := range []series.LabelBytes{
-			encodeLabels("cluster", "eu", "node", fmt.Sprint("other", i)), encodeLabels("cluster", fmt.Sprint("us", i), "node", "n1"), encodeLabels("cluster", "eu", "other", fmt.Sprint(i)),
+			encodeLabels("cluster", "eu", "node", fmt.Sprint("other", i)),
+			encodeLabels("cluster", fmt.Sprint("us", i), "node", "n1"),
+			encodeLabels("cluster", "eu", "other", fmt.Sprint(i)),
 		} {
 			if k.Slot("a", ls) == want {
 				same++
@@ -119,42 +121,38 @@ func TestSlotWithoutNodeLabel(t *testing.T) {
 
 func TestMatching(t *testing.T) {
 	k := Keys{Cluster: []string{"cluster"}, Node: []string{"node", "Hostname"}, Replica: []string{"replica"}}
-	m := func(pairs ...string) (ms []*labels.Matcher) {
-		types := map[string]labels.MatchType{"=": labels.MatchEqual, "!=": labels.MatchNotEqual, "=~": labels.MatchRegexp, "!~": labels.MatchNotRegexp}
-		for i := 0; i < len(pairs); i += 3 {
-			ms = append(ms, labels.MustNewMatcher(types[pairs[i+1]], pairs[i], pairs[i+2]))
-		}
-		return ms
+	matching := func(selector string) Set {
+		matchers, err := parser.NewParser(parser.Options{}).ParseMetricSelector("m{" + selector + "}")
+		require.NoError(t, err)
+		return k.Matching("a", matchers)
 	}
 	node := func(cluster, node string) Slot { return nodeSlot("a", cluster, node) }
-	for name, c := range map[string]struct {
-		matchers []*labels.Matcher
-		want     Set
-	}{
-		"one node":                   {m("cluster", "=", "eu", "node", "=", "n1"), Of(node("eu", "n1"))},
-		"several":                    {m("cluster", "=", "eu", "node", "=~", "n1|n2"), Of(node("eu", "n1"), node("eu", "n2"))},
-		"in several clusters":        {m("cluster", "=~", "eu|us", "node", "=~", "n[12]"), Of(node("eu", "n1"), node("eu", "n2"), node("us", "n1"), node("us", "n2"))},
-		"two matchers, one label":    {m("cluster", "=", "eu", "node", "=~", "n1|n2", "node", "!=", "n2"), Of(node("eu", "n1"))},
-		"nothing can match":          {m("cluster", "=", "eu", "node", "=", "n1", "node", "=", "n2"), Set{}},
-		"no cluster":                 {m("node", "=", "n1"), All()},
-		"no node":                    {m("cluster", "=", "eu"), All()},
-		"negated cluster":            {m("cluster", "!=", "eu", "node", "=", "n1"), All()},
-		"unbounded regexp":           {m("cluster", "=", "eu", "node", "=~", "n.*"), All()},
-		"case folded":                {m("cluster", "=", "eu", "node", "=~", "(?i)n1"), All()},
-		"the second alias alone":     {m("cluster", "=", "eu", "Hostname", "=", "n1"), All()},
-		"the second alias, no first": {m("cluster", "=", "eu", "Hostname", "=", "n1", "node", "=", ""), Of(node("eu", "n1"))},
-		"both aliases":               {m("cluster", "=", "eu", "Hostname", "=", "n1", "node", "=", "n2"), Of(node("eu", "n2"))},
-		"optional first alias":       {m("cluster", "=", "eu", "Hostname", "=", "n1", "node", "=~", "n2|"), Of(node("eu", "n1"), node("eu", "n2"))},
-		"no node label at all":       {m("cluster", "=", "eu", "node", "=", "", "Hostname", "=", ""), All()},
-		"no cluster label":           {m("cluster", "=", "", "node", "=", "n1"), Of(node("", "n1"))},
+	eu1, eu2 := node("eu", "n1"), node("eu", "n2")
+	for selector, want := range map[string]Set{
+		`cluster="eu", node="n1"`:                  Of(eu1),
+		`cluster="eu", node=~"n1|n2"`:              Of(eu1, eu2),
+		`cluster=~"eu|us", node=~"n[12]"`:          Of(eu1, eu2, node("us", "n1"), node("us", "n2")),
+		`cluster="eu", node=~"n1|n2", node!="n2"`:  Of(eu1),
+		`cluster="eu", node="n1", node="n2"`:       {},
+		`node="n1"`:                                All(),
+		`cluster="eu"`:                             All(),
+		`cluster!="eu", node="n1"`:                 All(),
+		`cluster="eu", node=~"n.*"`:                All(),
+		`cluster="eu", node=~"(?i)n1"`:             All(),
+		`cluster="eu", Hostname="n1"`:              All(), // An unconstrained node label takes precedence.
+		`cluster="eu", Hostname="n1", node=""`:     Of(eu1),
+		`cluster="eu", Hostname="n1", node="n2"`:   Of(eu2),
+		`cluster="eu", Hostname="n1", node=~"n2|"`: Of(eu1, eu2),
+		`cluster="eu", node="", Hostname=""`:       All(),
+		`cluster="", node="n1"`:                    Of(node("", "n1")),
 	} {
-		require.Equal(t, c.want, k.Matching("a", c.matchers), name)
+		require.Equal(t, want, matching(selector), selector)
 	}
 	var many string
 	for i := range 3 * Count {
 		many += fmt.Sprintf("|n%d", i)
 	}
-	require.Equal(t, All(), k.Matching("a", m("cluster", "=", "eu", "node", "=~", "x"+many)))
+	require.Equal(t, All(), matching(`cluster="eu", node=~"x`+many+`"`))
 }
 
 func TestMatchingNoFalseNegatives(t *testing.T) {
@@ -165,10 +163,10 @@ func TestMatchingNoFalseNegatives(t *testing.T) {
 	narrowed := 0
 	for seed := range uint64(100_000) {
 		rnd := rand.New(rand.NewPCG(seed, 1))
-		has, pairs := map[string]string{}, []string(nil)
+		lset, pairs := map[string]string{}, []string(nil)
 		for _, name := range names {
 			if v := values[rnd.IntN(len(values))]; v != "" {
-				has[name], pairs = v, append(pairs, name, v)
+				lset[name], pairs = v, append(pairs, name, v)
 			}
 		}
 		var matchers []*labels.Matcher
@@ -176,14 +174,14 @@ func TestMatchingNoFalseNegatives(t *testing.T) {
 			name, typ := names[rnd.IntN(len(names)-1)], labels.MatchType(rnd.IntN(4))
 			value := values[rnd.IntN(len(values))]
 			if rnd.IntN(2) == 0 {
-				value = has[name] // force a match
+				value = lset[name] // force a match
 			}
 			if typ == labels.MatchRegexp || typ == labels.MatchNotRegexp {
 				value = patterns[rnd.IntN(len(patterns))]
 			}
 			matchers = append(matchers, labels.MustNewMatcher(typ, name, value))
 		}
-		if !slices.ContainsFunc(matchers, func(m *labels.Matcher) bool { return !m.Matches(has[m.Name]) }) {
+		if !slices.ContainsFunc(matchers, func(m *labels.Matcher) bool { return !m.Matches(lset[m.Name]) }) {
 			set := k.Matching("a", matchers)
 			slot := k.Slot("a", encodeLabels(pairs...))
 			require.True(t, set.Has(slot), "%s is in slot %d, which %v excludes", pairs, slot, matchers)
@@ -209,7 +207,8 @@ func TestKeysValidate(t *testing.T) {
 
 func BenchmarkSlot(b *testing.B) {
 	k := DefaultKeys()
-	ls := encodeLabels("__name__", "DCGM_FI_DEV_GPU_TEMP", "UUID", "GPU-00000001-1f3a-4c5d-9e7b-000000000001", "Hostname", "gpu-node-0001", "cluster", "eu-1", "device", "nvidia0",
+	ls := encodeLabels("__name__", "DCGM_FI_DEV_GPU_TEMP", "UUID", "GPU-00000001-1f3a-4c5d-9e7b-000000000001",
+		"Hostname", "gpu-node-0001", "cluster", "eu-1", "device", "nvidia0",
 		"gpu", "0", "instance", "10.1.2.3:9400", "job", "dcgm-exporter", "modelName", "NVIDIA H100 80GB HBM3")
 	b.Run("bytes", func(b *testing.B) {
 		b.ReportAllocs()

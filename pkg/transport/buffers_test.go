@@ -30,7 +30,10 @@ func TestDefaultBufferPool(t *testing.T) {
 }
 
 func BenchmarkBuffers(b *testing.B) {
-	for name, pool := range map[string]mem.BufferPool{"ours": &bufferPool{}, "gRPC's": mem.NewTieredBufferPool(256, 4<<10, 16<<10, 32<<10, 1<<20)} {
+	for name, pool := range map[string]mem.BufferPool{
+		"varve": &bufferPool{},
+		"grpc":  mem.NewTieredBufferPool(256, 4<<10, 16<<10, 32<<10, 1<<20),
+	} {
 		b.Run(name, func(b *testing.B) {
 			for b.Loop() {
 				pool.Put(pool.Get(40 << 10))

@@ -24,8 +24,7 @@ func codeToKind(c codes.Code) series.Kind {
 			return kind
 		}
 	}
-	switch c {
-	case codes.Canceled, codes.DeadlineExceeded, codes.Aborted:
+	if c == codes.Canceled || c == codes.DeadlineExceeded || c == codes.Aborted {
 		return series.Unavailable
 	}
 	return series.Internal

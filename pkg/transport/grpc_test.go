@@ -54,7 +54,8 @@ func probe(t *testing.T, m TLS, target string) (string, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	var server peer.Peer
-	if _, err = healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{}, grpc.Peer(&server)); err != nil {
+	_, err = healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{}, grpc.Peer(&server))
+	if err != nil {
 		return "", err
 	}
 	if info, ok := server.AuthInfo.(credentials.TLSInfo); ok {
@@ -65,19 +66,19 @@ func probe(t *testing.T, m TLS, target string) (string, error) {
 }
 
 func TestHandshake(t *testing.T) {
-	ca := newAuthority(t, "ours")
+	ca := newAuthority(t, "trusted")
 	member := ca.member("varve.internal")
 	named := member
 	named.ServerName = "varve.internal"
 	nameOnly := ca.member("varve.internal")
-	open := member
-	open.CAFile = ""
+	noClientAuth := member
+	noClientAuth.CAFile = ""
 	for name, c := range map[string]struct {
 		server, client TLS
 		encrypted      bool
 	}{
 		"plaintext":                      {TLS{}, TLS{}, false},
-		"TLS without client certificate": {open, TLS{CAFile: ca.file}, true},
+		"TLS without client certificate": {noClientAuth, TLS{CAFile: ca.file}, true},
 		"mTLS with IP address":           {member, ca.member(), true},
 		"mTLS with shared server name":   {named, named, true},
 		"mTLS ignores client names":      {member, nameOnly, true},
@@ -91,7 +92,7 @@ func TestHandshake(t *testing.T) {
 }
 
 func TestHandshakeErrors(t *testing.T) {
-	ca, otherCA := newAuthority(t, "ours"), newAuthority(t, "theirs")
+	ca, otherCA := newAuthority(t, "trusted"), newAuthority(t, "untrusted")
 	member, untrusted := ca.member("varve.internal"), otherCA.member("varve.internal")
 	trusting := untrusted // trusts the server, but presents an untrusted certificate
 	trusting.CAFile = ca.file
@@ -99,6 +100,7 @@ func TestHandshakeErrors(t *testing.T) {
 	ca.issue(expired, -time.Hour)
 	misnamed := member
 	misnamed.ServerName = "other.internal"
+	systemRoots := TLS{CertFile: member.CertFile, KeyFile: member.KeyFile}
 	for name, c := range map[string]struct {
 		server, client TLS
 		want           []string
@@ -106,12 +108,12 @@ func TestHandshakeErrors(t *testing.T) {
 		"missing client certificate":    {member, TLS{CAFile: ca.file}, []string{"certificate required"}},
 		"untrusted client":              {member, trusting, []string{"unknown certificate authority"}},
 		"expired client certificate":    {member, expired, []string{"expired certificate"}},
-		"a plaintext client":            {member, TLS{}, []string{"connected in plaintext", "may require TLS"}},
+		"plaintext client":              {member, TLS{}, []string{"connected in plaintext", "may require TLS"}},
 		"untrusted server":              {untrusted, member, []string{"signed by unknown authority", "127.0.0.1"}},
 		"server name mismatch":          {member, misnamed, []string{"valid for varve.internal, not other.internal"}},
 		"expired server certificate":    {expired, member, []string{"has expired"}},
-		"a plaintext server":            {TLS{}, member, []string{"does not look like a TLS handshake"}},
-		"server CA not in system roots": {member, TLS{CertFile: member.CertFile, KeyFile: member.KeyFile}, []string{"unknown authority"}},
+		"plaintext server":              {TLS{}, member, []string{"does not look like a TLS handshake"}},
+		"server CA not in system roots": {member, systemRoots, []string{"unknown authority"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			address := serve(t, c.server)
@@ -127,7 +129,7 @@ func TestHandshakeErrors(t *testing.T) {
 }
 
 func TestHandshakeErrorsLogged(t *testing.T) {
-	ca, otherCA := newAuthority(t, "ours"), newAuthority(t, "theirs")
+	ca, otherCA := newAuthority(t, "trusted"), newAuthority(t, "untrusted")
 	var log logBuffer
 	server := ca.member()
 	server.Log = slog.New(slog.NewTextHandler(&log, nil))
@@ -145,12 +147,12 @@ func TestHandshakeErrorsLogged(t *testing.T) {
 	_, err = probe(t, TLS{CAFile: ca.file}, address)
 	require.Error(t, err)
 	eventually(t, func() bool { return log.count("client didn't provide a certificate") > 0 })
-	require.Equal(t, 2, log.count("rejected TLS connection"), "each reason once")
+	require.Equal(t, 2, log.count("rejected TLS connection"), "each reason must be logged once")
 	require.Equal(t, 2, log.count("from=127.0.0.1"))
 }
 
 func TestHostnameMismatch(t *testing.T) {
-	ca := newAuthority(t, "ours")
+	ca := newAuthority(t, "trusted")
 	member := ca.member("varve.internal")
 	_, port, err := net.SplitHostPort(serve(t, member))
 	require.NoError(t, err)
@@ -159,12 +161,13 @@ func TestHostnameMismatch(t *testing.T) {
 }
 
 func TestMinTLSVersion(t *testing.T) {
-	ca := newAuthority(t, "ours")
+	ca := newAuthority(t, "trusted")
 	member := ca.member()
 	address := serve(t, member)
 	pool, err := readCAs(ca.file)
 	require.NoError(t, err)
-	_, err = tls.Dial("tcp", address, &tls.Config{RootCAs: pool, MinVersion: tls.VersionTLS10, MaxVersion: tls.VersionTLS11})
+	outdated := &tls.Config{RootCAs: pool, MinVersion: tls.VersionTLS10, MaxVersion: tls.VersionTLS11}
+	_, err = tls.Dial("tcp", address, outdated)
 	require.ErrorContains(t, err, "protocol version")
 }
 
@@ -187,6 +190,9 @@ func (l *logBuffer) count(s string) int {
 }
 
 func TestRenewalWithoutRestart(t *testing.T) {
+	if testing.Short() {
+		t.Skip("waits for several reload intervals")
+	}
 	old, next := newAuthority(t, "old"), newAuthority(t, "next")
 	var log logBuffer
 	server, client := old.member(), old.member()
@@ -251,6 +257,9 @@ func TestRenewalWithoutRestart(t *testing.T) {
 
 // One set of credentials must pick up new files when it reconnects.
 func TestClientRenewal(t *testing.T) {
+	if testing.Short() {
+		t.Skip("waits for the reload interval")
+	}
 	old, next := newAuthority(t, "old"), newAuthority(t, "next")
 	client, server := old.member(), next.member()
 	client.CAFile = filepath.Join(t.TempDir(), "ca.pem")
@@ -271,7 +280,7 @@ func TestClientRenewal(t *testing.T) {
 }
 
 func TestLargeMessages(t *testing.T) {
-	ca := newAuthority(t, "ours")
+	ca := newAuthority(t, "trusted")
 	m := ca.member()
 	options, err := DialOptions(m)
 	require.NoError(t, err)
@@ -282,12 +291,13 @@ func TestLargeMessages(t *testing.T) {
 	// NotFound proves that the server read the whole message.
 	_, err = client.Check(context.Background(), &healthpb.HealthCheckRequest{Service: strings.Repeat("x", 32<<20)})
 	require.Equal(t, codes.NotFound, status.Code(err), "%.200v", err)
-	_, err = client.Check(context.Background(), &healthpb.HealthCheckRequest{Service: strings.Repeat("x", MaxMessage+1)})
+	tooLarge := strings.Repeat("x", MaxMessage+1)
+	_, err = client.Check(context.Background(), &healthpb.HealthCheckRequest{Service: tooLarge})
 	require.Equal(t, codes.ResourceExhausted, status.Code(err), "%.200v", err)
 }
 
 func TestValidate(t *testing.T) {
-	ca := newAuthority(t, "ours")
+	ca := newAuthority(t, "trusted")
 	good, other := ca.member(), ca.member()
 	dir := t.TempDir()
 	file := func(name string, content ...[]byte) string {
@@ -296,25 +306,29 @@ func TestValidate(t *testing.T) {
 		return name
 	}
 	caPEM := encode("CERTIFICATE", ca.cert.Raw)
+	cert, key := good.CertFile, good.KeyFile
+	twoCAs := file("two.pem", caPEM, []byte("# a comment\n"), caPEM)
+	emptyCA, truncatedCA := file("empty.pem", []byte("not PEM")), file("cut.pem", caPEM, caPEM[:100])
+	malformedCA := file("junk.pem", encode("CERTIFICATE", []byte("junk")))
 	for name, c := range map[string]struct {
 		tls  TLS
 		want []string // nil if valid
 	}{
-		"nothing":                        {TLS{}, nil},
-		"all":                            {good, nil},
-		"a CA alone":                     {TLS{CAFile: ca.file}, nil},
-		"several CAs":                    {TLS{CAFile: file("two.pem", caPEM, []byte("# a comment\n"), caPEM)}, nil},
-		"a certificate without a key":    {TLS{CertFile: good.CertFile}, []string{good.CertFile, "no key file"}},
-		"a key without a certificate":    {TLS{KeyFile: good.KeyFile, CAFile: ca.file}, []string{good.KeyFile, "no certificate file"}},
-		"a name alone":                   {TLS{ServerName: "varve"}, []string{`"varve"`, "requires a certificate or CA"}},
-		"missing certificate":            {TLS{CertFile: "/none.crt", KeyFile: good.KeyFile}, []string{"read TLS certificate", "/none.crt"}},
-		"missing key":                    {TLS{CertFile: good.CertFile, KeyFile: "/none.key"}, []string{"read TLS key", "/none.key"}},
-		"another certificate's key":      {TLS{CertFile: good.CertFile, KeyFile: other.KeyFile}, []string{other.KeyFile, "does not match"}},
-		"missing CA file":                {TLS{CAFile: "/none.pem"}, []string{"read TLS CA file", "/none.pem"}},
-		"a CA file without certificates": {TLS{CAFile: file("empty.pem", []byte("nothing here"))}, []string{"empty.pem", "no certificates found"}},
-		"a CA file with a key":           {TLS{CAFile: good.KeyFile}, []string{good.KeyFile, "PRIVATE KEY"}},
-		"truncated CA file":              {TLS{CAFile: file("cut.pem", caPEM, caPEM[:100])}, []string{"cut.pem", "after certificate 1"}},
-		"malformed CA":                   {TLS{CAFile: file("junk.pem", encode("CERTIFICATE", []byte("junk")))}, []string{"junk.pem", "certificate 1"}},
+		"plaintext":           {TLS{}, nil},
+		"mutual TLS":          {good, nil},
+		"only a CA":           {TLS{CAFile: ca.file}, nil},
+		"several CAs":         {TLS{CAFile: twoCAs}, nil},
+		"no key":              {TLS{CertFile: cert}, []string{cert, "no key file"}},
+		"no certificate":      {TLS{KeyFile: key, CAFile: ca.file}, []string{key, "no certificate file"}},
+		"only a server name":  {TLS{ServerName: "varve"}, []string{`"varve"`, "requires a certificate or CA"}},
+		"missing certificate": {TLS{CertFile: "/no.crt", KeyFile: key}, []string{"read TLS certificate", "/no.crt"}},
+		"missing key":         {TLS{CertFile: cert, KeyFile: "/no.key"}, []string{"read TLS key", "/no.key"}},
+		"mismatched key":      {TLS{CertFile: cert, KeyFile: other.KeyFile}, []string{other.KeyFile, "does not match"}},
+		"missing CA file":     {TLS{CAFile: "/no.pem"}, []string{"read TLS CA file", "/no.pem"}},
+		"empty CA file":       {TLS{CAFile: emptyCA}, []string{"empty.pem", "no certificates found"}},
+		"key in CA file":      {TLS{CAFile: key}, []string{key, "PRIVATE KEY"}},
+		"truncated CA file":   {TLS{CAFile: truncatedCA}, []string{"cut.pem", "after certificate 1"}},
+		"malformed CA":        {TLS{CAFile: malformedCA}, []string{"junk.pem", "certificate 1"}},
 	} {
 		err := c.tls.Validate()
 		if c.want == nil {
@@ -345,7 +359,7 @@ func copyFiles(t *testing.T, to string, from ...string) {
 
 func eventually(t *testing.T, ok func() bool) {
 	t.Helper()
-	for until := time.Now().Add(time.Minute); !ok(); time.Sleep(100 * time.Millisecond) {
-		require.True(t, time.Now().Before(until), "not within a minute")
+	for deadline := time.Now().Add(time.Minute); !ok(); time.Sleep(100 * time.Millisecond) {
+		require.True(t, time.Now().Before(deadline), "condition not met within a minute")
 	}
 }

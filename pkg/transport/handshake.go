@@ -21,10 +21,11 @@ type serverCredentials struct {
 }
 
 func newServerCredentials(f *reloader) serverCredentials {
-	return serverCredentials{credentials.NewTLS(&tls.Config{
+	creds := credentials.NewTLS(&tls.Config{
 		MinVersion:         tls.VersionTLS12,
 		GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) { return f.latest().server, nil },
-	}), &rejectionLog{log: f.log, last: map[string]time.Time{}}}
+	})
+	return serverCredentials{creds, &rejectionLog{log: f.cfg.Log, last: map[string]time.Time{}}}
 }
 
 func (c serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
@@ -44,7 +45,7 @@ func (c serverCredentials) Clone() credentials.TransportCredentials {
 
 // rejectionLog logs failed handshakes, which gRPC does not report.
 type rejectionLog struct {
-	log func(level slog.Level, message string, args ...any)
+	log *slog.Logger
 
 	mu   sync.Mutex           // guards last
 	last map[string]time.Time // last log time by host and error
@@ -74,7 +75,7 @@ func (r *rejectionLog) record(from net.Addr, err error, now time.Time) {
 		clear(r.last)
 	}
 	r.last[key] = now
-	r.log(slog.LevelWarn, "rejected TLS connection", "from", host, "err", err)
+	r.log.Warn("rejected TLS connection", "from", host, "err", err)
 }
 
 // lingerTimeout is how long a rejected client has to read the TLS alert.
@@ -89,7 +90,7 @@ type lingerConn struct {
 
 func (l *lingerConn) Close() error {
 	if half, ok := l.Conn.(interface{ CloseWrite() error }); ok && !l.accepted && half.CloseWrite() == nil {
-		_ = l.Conn.SetReadDeadline(time.Now().Add(lingerTimeout))
+		_ = l.SetReadDeadline(time.Now().Add(lingerTimeout))
 		_, _ = io.Copy(io.Discard, l.Conn) // until EOF or the deadline
 	}
 	return l.Conn.Close()
@@ -101,7 +102,9 @@ type clientCredentials struct {
 	name  string // defaults to the dialed host
 }
 
-func (c *clientCredentials) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+func (c *clientCredentials) ClientHandshake(
+	ctx context.Context, authority string, raw net.Conn,
+) (net.Conn, credentials.AuthInfo, error) {
 	if c.name != "" {
 		authority = c.name
 	}
@@ -137,7 +140,9 @@ type plainCredentials struct {
 	credentials.TransportCredentials
 }
 
-func (c plainCredentials) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+func (c plainCredentials) ClientHandshake(
+	ctx context.Context, authority string, raw net.Conn,
+) (net.Conn, credentials.AuthInfo, error) {
 	conn, info, err := c.TransportCredentials.ClientHandshake(ctx, authority, raw)
 	if err != nil {
 		return nil, nil, err
@@ -161,7 +166,8 @@ func (c *hintConn) Read(p []byte) (int, error) {
 		c.received = true
 	}
 	if err != nil && !c.received {
-		err = fmt.Errorf("%w before first byte from %s (connected in plaintext; the server may require TLS)", err, c.RemoteAddr())
+		err = fmt.Errorf("%w before first byte from %s (connected in plaintext; the server may require TLS)",
+			err, c.RemoteAddr())
 	}
 	return n, err
 }

@@ -19,10 +19,13 @@ import (
 const passwordHash = "$2a$04$FXAZ4kB0UpgqGmdsZVLFNe7O21ytfApFTHNVR43RjbQPiUl5nPUVW"
 
 func TestHTTP(t *testing.T) {
-	ca := newAuthority(t, "ours")
+	ca := newAuthority(t, "trusted")
 	m := ca.member()
 	config := filepath.Join(t.TempDir(), "web.yml")
-	write(t, config, fmt.Appendf(nil, "tls_server_config: {cert_file: %s, key_file: %s}\nbasic_auth_users: {varve: %s}\n", m.CertFile, m.KeyFile, passwordHash))
+	write(t, config, fmt.Appendf(nil, `
+tls_server_config: {cert_file: %s, key_file: %s}
+basic_auth_users: {varve: %s}
+`, m.CertFile, m.KeyFile, passwordHash))
 	pool, err := readCAs(ca.file)
 	require.NoError(t, err)
 
@@ -48,12 +51,12 @@ func TestHTTP(t *testing.T) {
 		code                int
 		body                string
 	}{
-		"without a config":              {"http://" + plain, "", "", 200, "hello"},
-		"with a password":               {"https://" + secured, "varve", "geheim", 200, "hello"},
-		"with a wrong password":         {"https://" + secured, "varve", "wrong", 401, "Unauthorized"},
-		"with an unknown user":          {"https://" + secured, "unknown", "geheim", 401, "Unauthorized"},
-		"without a password":            {"https://" + secured, "", "", 401, "Unauthorized"},
-		"in plaintext, with a password": {"http://" + secured, "varve", "geheim", 400, "HTTP request to an HTTPS server"},
+		"without a config":      {"http://" + plain, "", "", 200, "hello"},
+		"with a password":       {"https://" + secured, "varve", "geheim", 200, "hello"},
+		"with a wrong password": {"https://" + secured, "varve", "wrong", 401, "Unauthorized"},
+		"with an unknown user":  {"https://" + secured, "unknown", "geheim", 401, "Unauthorized"},
+		"without a password":    {"https://" + secured, "", "", 401, "Unauthorized"},
+		"plaintext request":     {"http://" + secured, "varve", "geheim", 400, "HTTP request to an HTTPS server"},
 	} {
 		code, body := get(c.url, c.user, c.password)
 		require.Equal(t, c.code, code, name)
@@ -66,7 +69,8 @@ func serveHTTP(t *testing.T, config string) string {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	quiet := slog.NewLogLogger(slog.DiscardHandler, slog.LevelInfo)
-	s := &http.Server{ErrorLog: quiet, Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "hello") })}
+	hello := func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "hello") }
+	s := &http.Server{ErrorLog: quiet, Handler: http.HandlerFunc(hello)}
 	done := make(chan error, 1)
 	go func() { done <- ServeHTTP(l, s, config, slog.New(slog.DiscardHandler)) }()
 	t.Cleanup(func() {
@@ -77,10 +81,12 @@ func serveHTTP(t *testing.T, config string) string {
 }
 
 func TestHTTPClientCertificates(t *testing.T) {
-	ca, otherCA := newAuthority(t, "ours"), newAuthority(t, "theirs")
+	ca, otherCA := newAuthority(t, "trusted"), newAuthority(t, "untrusted")
 	m := ca.member()
 	config := filepath.Join(t.TempDir(), "web.yml")
-	write(t, config, fmt.Appendf(nil, "tls_server_config: {cert_file: %s, key_file: %s, client_ca_file: %s, client_auth_type: RequireAndVerifyClientCert}\n", m.CertFile, m.KeyFile, ca.file))
+	write(t, config, fmt.Appendf(nil, `
+tls_server_config: {cert_file: %s, key_file: %s, client_ca_file: %s, client_auth_type: RequireAndVerifyClientCert}
+`, m.CertFile, m.KeyFile, ca.file))
 	address := serveHTTP(t, config)
 	get := func(client TLS) error {
 		client.CAFile = ca.file
@@ -102,10 +108,10 @@ func TestHTTPClientCertificates(t *testing.T) {
 func TestBadWebConfig(t *testing.T) {
 	dir := t.TempDir()
 	for name, c := range map[string]struct{ content, want string }{
-		"an unknown key":          {"tls: {}\n", "field tls not found"},
-		"a file that is missing":  {"tls_server_config: {cert_file: none.crt, key_file: none.key}\n", "none.crt"},
-		"a certificate only":      {"tls_server_config: {cert_file: none.crt}\n", "missing one of key or key_file"},
-		"a password in the clear": {"basic_auth_users: {varve: geheim}\n", "bcrypt"},
+		"unknown key":             {"tls: {}\n", "field tls not found"},
+		"missing file":            {"tls_server_config: {cert_file: none.crt, key_file: none.key}\n", "none.crt"},
+		"certificate without key": {"tls_server_config: {cert_file: none.crt}\n", "missing one of key or key_file"},
+		"unhashed password":       {"basic_auth_users: {varve: geheim}\n", "bcrypt"},
 	} {
 		file := filepath.Join(dir, "web.yml")
 		write(t, file, []byte(c.content))

@@ -15,15 +15,15 @@ func TestParseKeys(t *testing.T) {
 		sizes []int
 		want  string // error substring
 	}{
-		"one":                          {key(32), []int{32}, ""},
-		"all sizes, the order is kept": {key(24) + "\n" + key(16) + "\r\n" + key(32) + "\n", []int{24, 16, 32}, ""},
-		"comments and empty lines":     {"# new\n\n  " + key(32) + " # since March\n\t\n#" + key(16) + "\n", []int{32}, ""},
-		"invalid base64":               {"# gossip\n" + key(32) + "\nnot/a*key\n", nil, "line 3 is not base64"},
-		"invalid key size":             {"\n" + key(20), nil, "line 2 has a key of 20 bytes"},
-		"two on a line":                {key(32) + " " + key(32), nil, "line 1 is not base64"},
-		"no padding":                   {strings.TrimRight(key(32), "="), nil, "line 1 is not base64"},
-		"nothing":                      {"", nil, "no key"},
-		"comments only":                {"# none yet\n", nil, "no key"},
+		"one":              {key(32), []int{32}, ""},
+		"order preserved":  {key(24) + "\n" + key(16) + "\r\n" + key(32) + "\n", []int{24, 16, 32}, ""},
+		"comments":         {"# new\n\n  " + key(32) + " # since March\n\t\n#" + key(16) + "\n", []int{32}, ""},
+		"invalid base64":   {"# gossip\n" + key(32) + "\nnot/a*key\n", nil, "line 3 is not base64"},
+		"invalid key size": {"\n" + key(20), nil, "line 2 has a key of 20 bytes"},
+		"two on a line":    {key(32) + " " + key(32), nil, "line 1 is not base64"},
+		"no padding":       {strings.TrimRight(key(32), "="), nil, "line 1 is not base64"},
+		"empty file":       {"", nil, "no key"},
+		"comments only":    {"# none yet\n", nil, "no key"},
 	} {
 		keys, err := ParseKeys([]byte(c.text))
 		if c.want != "" {

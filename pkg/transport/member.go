@@ -24,14 +24,19 @@ func ForMember(name string, process uint64) []grpc.DialOption {
 	if process != 0 {
 		headers = append(headers, processKey, formatProcess(process))
 	}
-	return []grpc.DialOption{
-		grpc.WithChainUnaryInterceptor(func(ctx context.Context, method string, in, out any, conn *grpc.ClientConn, call grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-			return call(metadata.AppendToOutgoingContext(ctx, headers...), method, in, out, conn, opts...)
-		}),
-		grpc.WithChainStreamInterceptor(func(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, call grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
-			return call(metadata.AppendToOutgoingContext(ctx, headers...), desc, conn, method, opts...)
-		}),
+	unary := func(
+		ctx context.Context, method string, in, out any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker,
+		opts ...grpc.CallOption,
+	) error {
+		return invoke(metadata.AppendToOutgoingContext(ctx, headers...), method, in, out, conn, opts...)
 	}
+	stream := func(
+		ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, streamer grpc.Streamer,
+		opts ...grpc.CallOption,
+	) (grpc.ClientStream, error) {
+		return streamer(metadata.AppendToOutgoingContext(ctx, headers...), desc, conn, method, opts...)
+	}
+	return []grpc.DialOption{grpc.WithChainUnaryInterceptor(unary), grpc.WithChainStreamInterceptor(stream)}
 }
 
 func formatProcess(process uint64) string { return strconv.FormatUint(process, 36) }
@@ -41,30 +46,29 @@ func formatProcess(process uint64) string { return strconv.FormatUint(process, 3
 func AsMember(name string, process uint64) []grpc.ServerOption {
 	self := formatProcess(process)
 	check := func(ctx context.Context) error {
-		for _, wanted := range metadata.ValueFromIncomingContext(ctx, memberKey) {
-			if wanted != name {
-				return status.Errorf(codes.Unavailable, "address now belongs to %s, not %s", name, wanted)
+		for _, recipient := range metadata.ValueFromIncomingContext(ctx, memberKey) {
+			if recipient != name {
+				return status.Errorf(codes.Unavailable, "address now belongs to %s, not %s", name, recipient)
 			}
 		}
-		for _, wanted := range metadata.ValueFromIncomingContext(ctx, processKey) {
-			if wanted != self {
+		for _, recipient := range metadata.ValueFromIncomingContext(ctx, processKey) {
+			if recipient != self {
 				return status.Errorf(codes.Unavailable, "%s has restarted", name)
 			}
 		}
 		return nil
 	}
-	return []grpc.ServerOption{
-		grpc.ChainUnaryInterceptor(func(ctx context.Context, in any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-			if err := check(ctx); err != nil {
-				return nil, err
-			}
-			return handler(ctx, in)
-		}),
-		grpc.ChainStreamInterceptor(func(server any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
-			if err := check(stream.Context()); err != nil {
-				return err
-			}
-			return handler(server, stream)
-		}),
+	unary := func(ctx context.Context, in any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+		if err := check(ctx); err != nil {
+			return nil, err
+		}
+		return handler(ctx, in)
 	}
+	stream := func(server any, ss grpc.ServerStream, _ *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+		if err := check(ss.Context()); err != nil {
+			return err
+		}
+		return handler(server, ss)
+	}
+	return []grpc.ServerOption{grpc.ChainUnaryInterceptor(unary), grpc.ChainStreamInterceptor(stream)}
 }

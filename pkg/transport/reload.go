@@ -2,13 +2,13 @@ package transport
 
 import (
 	"bytes"
-	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/pem"
 	"fmt"
 	"log/slog"
 	"os"
+	"slices"
 	"sync"
 	"time"
 )
@@ -32,6 +32,9 @@ type reloader struct {
 type configs struct{ server, client *tls.Config }
 
 func newReloader(t TLS) (*reloader, error) {
+	if t.Log == nil {
+		t.Log = slog.New(slog.DiscardHandler)
+	}
 	r := &reloader{cfg: t}
 	// Stat before reading, so that the next check detects a concurrent change.
 	r.stats = statFiles(t)
@@ -52,7 +55,7 @@ func (r *reloader) latest() configs {
 	}
 	r.checked = time.Now()
 	stats := statFiles(r.cfg)
-	if sameFiles(stats, r.stats) {
+	if slices.EqualFunc(stats, r.stats, sameFile) {
 		return r.current
 	}
 	c, err := loadConfigs(r.cfg)
@@ -60,47 +63,30 @@ func (r *reloader) latest() configs {
 		// The certificate may have been replaced before its key. Keep the old stats so that the next check retries.
 		if err.Error() != r.lastErr {
 			r.lastErr = err.Error()
-			r.log(slog.LevelError, "failed to reload TLS files, keeping previous configuration", "err", err)
+			r.cfg.Log.Error("failed to reload TLS files, keeping previous configuration", "err", err)
 		}
 		return r.current
 	}
 	r.stats, r.current, r.lastErr = stats, c, ""
-	r.log(slog.LevelInfo, "reloaded TLS files", "cert", r.cfg.CertFile, "ca", r.cfg.CAFile)
+	r.cfg.Log.Info("reloaded TLS files", "cert", r.cfg.CertFile, "ca", r.cfg.CAFile)
 	return c
 }
 
-func (r *reloader) log(level slog.Level, message string, args ...any) {
-	if r.cfg.Log != nil {
-		r.cfg.Log.Log(context.Background(), level, message, args...)
-	}
-}
-
 // statFiles returns a nil entry for each missing file.
-func statFiles(t TLS) []os.FileInfo {
-	stats := make([]os.FileInfo, 0, 3)
+func statFiles(t TLS) (stats []os.FileInfo) {
 	for _, name := range []string{t.CertFile, t.KeyFile, t.CAFile} {
-		info, err := os.Stat(name)
-		if err != nil {
-			info = nil
-		}
+		info, _ := os.Stat(name)
 		stats = append(stats, info)
 	}
 	return stats
 }
 
-func sameFiles(a, b []os.FileInfo) bool {
-	for i := range a {
-		switch {
-		case a[i] == nil || b[i] == nil:
-			if a[i] != b[i] {
-				return false
-			}
-		// A file replaced by a rename may have the same mtime and size.
-		case !a[i].ModTime().Equal(b[i].ModTime()), a[i].Size() != b[i].Size(), !os.SameFile(a[i], b[i]):
-			return false
-		}
+func sameFile(a, b os.FileInfo) bool {
+	if a == nil || b == nil {
+		return a == b
 	}
-	return true
+	// A file replaced by a rename may have the same mtime and size.
+	return a.ModTime().Equal(b.ModTime()) && a.Size() == b.Size() && os.SameFile(a, b)
 }
 
 func loadConfigs(t TLS) (configs, error) {
@@ -120,7 +106,9 @@ func loadConfigs(t TLS) (configs, error) {
 		c.server.Certificates = []tls.Certificate{cert}
 		// Always send the certificate. With Certificates, the client omits one that does not match the server's CAs,
 		// and the error becomes "certificate required" instead of "unknown authority".
-		c.client.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &cert, nil }
+		c.client.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+			return &cert, nil
+		}
 	}
 	if t.CAFile != "" {
 		cas, err := readCAs(t.CAFile)

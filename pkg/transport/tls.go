@@ -24,7 +24,7 @@ type TLS struct {
 	// which may be an IP address from gossip.
 	ServerName string
 	// Log, if non-nil, receives reload events and handshake failures.
-	Log *slog.Logger `kong:"-" yaml:"-"`
+	Log *slog.Logger
 }
 
 // Validate checks that t is consistent and that its files can be loaded.

@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/pkg/bucket"
 )
@@ -27,20 +28,18 @@ func Write(t testing.TB, fill func(storage.AppenderV2)) string {
 	opts.EnableHistogramSTEncoding.Store(true)
 	opts.FloatChunkEncoding.Store(uint32(chunkenc.EncXOR2))
 	head, err := tsdb.NewHead(nil, nil, nil, nil, opts, nil)
-	check(t, err)
+	require.NoError(t, err)
 	defer head.Close()
 	app := head.AppenderV2(context.Background())
 	fill(app)
-	check(t, app.Commit())
+	require.NoError(t, app.Commit())
 	log := slog.New(slog.DiscardHandler)
 	compactor, err := tsdb.NewLeveledCompactor(context.Background(), nil, log, []int64{opts.ChunkRange}, nil, nil)
-	check(t, err)
+	require.NoError(t, err)
 	parent := t.TempDir()
 	ids, err := compactor.Write(parent, head, head.MinTime(), head.MaxTime()+1, nil)
-	check(t, err)
-	if len(ids) != 1 {
-		t.Fatalf("wrote %d blocks, want 1", len(ids))
-	}
+	require.NoError(t, err)
+	require.Len(t, ids, 1)
 	return filepath.Join(parent, ids[0].String())
 }
 
@@ -49,22 +48,15 @@ func Clone(t testing.TB, dir string) string {
 	t.Helper()
 	id := ulid.MustNew(ulid.Now(), ulid.DefaultEntropy())
 	clone := filepath.Join(t.TempDir(), id.String())
-	check(t, os.CopyFS(clone, os.DirFS(dir)))
+	require.NoError(t, os.CopyFS(clone, os.DirFS(dir)))
 	name := filepath.Join(clone, bucket.MetaFile)
 	data, err := os.ReadFile(name)
-	check(t, err)
+	require.NoError(t, err)
 	var meta map[string]any
-	check(t, json.Unmarshal(data, &meta))
+	require.NoError(t, json.Unmarshal(data, &meta))
 	meta["ulid"] = id.String()
 	data, err = json.Marshal(meta)
-	check(t, err)
-	check(t, os.WriteFile(name, data, 0o666))
+	require.NoError(t, err)
+	require.NoError(t, os.WriteFile(name, data, 0o666))
 	return clone
-}
-
-func check(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/johannesboyne/gofakes3"
 	"github.com/johannesboyne/gofakes3/backend/s3mem"
+	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/pkg/bucket"
 )
@@ -34,7 +35,7 @@ type S3 struct {
 func NewS3(t testing.TB) *S3 {
 	t.Helper()
 	backend := s3mem.New()
-	check(t, backend.CreateBucket("varve"))
+	require.NoError(t, backend.CreateBucket("varve"))
 	s := &S3{server: gofakes3.New(backend).Server(), truncations: map[string]int{}}
 	server := httptest.NewServer(s)
 	t.Cleanup(func() {
@@ -55,7 +56,7 @@ config:
 `, server.Listener.Addr())
 	var err error
 	s.Client, err = bucket.Open(context.Background(), s.Config)
-	check(t, err)
+	require.NoError(t, err)
 	return s
 }
 
