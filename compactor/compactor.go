@@ -71,7 +71,7 @@ type backoff struct {
 
 // New returns a Compactor. Call Run to start it.
 func New(cfg Config, opts Options) (*Compactor, error) {
-	if err := cfg.validate(); err != nil {
+	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
 	if opts.Owns == nil {

@@ -53,7 +53,8 @@ func DefaultConfig(blockDuration time.Duration) Config {
 	}
 }
 
-func (c Config) validate() error {
+// Validate returns an error for the first invalid setting.
+func (c Config) Validate() error {
 	switch {
 	case c.Dir == "":
 		return series.Errorf(series.Invalid, "compactor: directory is required")

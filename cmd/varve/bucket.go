@@ -1,20 +1,16 @@
 package main
 
 import (
-	"context"
-	"errors"
 	"fmt"
-	"io"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 	"time"
 
-	"github.com/alecthomas/kong"
-
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/inventory"
+	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
@@ -23,212 +19,279 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// bucketFlags are those of varve bucket. Each of its commands is a struct with its flags and a method Run.
-type bucketFlags struct {
-	List    bucketList    `cmd:"" name:"ls" help:"List tenants, or what a tenant has by time."`
-	Inspect bucketInspect `cmd:"" name:"inspect" help:"What the metrics of a tenant take: all of a day, or one on each day."`
-	Verify  bucketVerify  `cmd:"" name:"verify" help:"Read back all files that queries need, and compare them with what was written."`
-
-	Expired   bucketRetention `cmd:"" name:"retention" help:"What retention rules no longer keep, when it is deleted, and how much space that frees. Nothing is changed: try rules with --retention before the server has them."`
-	Deletions bucketDeletions `cmd:"" name:"deletions" help:"Deletions of series, and whether files still have these."`
+type bucketCmd struct {
+	Ls               bucketLsCmd         `cmd:"" help:"List tenants, or the blocks of one tenant."`
+	Inspect          bucketInspectCmd    `cmd:"" help:"Show storage usage by metric."`
+	Verify           bucketVerifyCmd     `cmd:"" help:"Verify the checksums of all live blocks."`
+	Tombstones       bucketTombstonesCmd `cmd:"" help:"List tombstones and the progress of purging them."`
+	RetentionPreview bucketRetentionCmd  `cmd:"" help:"Show what retention rules would delete, and when."`
 
 	JSON bool `name:"json" help:"Print JSON instead of a table."`
-	twinFlags
-	ruleFlags
-	places
+	dedupFlags
+	retentionFlags
+	storageFlags
 }
 
-// bucketCommand is what the commands of varve bucket get.
-type bucketCommand struct {
-	ctx            context.Context
-	flags          *bucketFlags
-	bucket         *bucket.Client
-	reader         *scan.Reader
-	stdout, stderr io.Writer
+func (*bucketCmd) Help() string {
+	return `These commands do not modify any blocks. Pass the server's --config.file or storage flags to select the
+bucket. The server can keep running.
+
+Examples:
+
+	varve bucket ls --tenant=anonymous
+	varve bucket inspect --tenant=anonymous --resolution=1h --top=10
+	varve bucket retention-preview --retention='{} raw 90d, 1h 5y'`
 }
 
-// runBucket is varve bucket.
-func runBucket(ctx context.Context, args []string, stdout, stderr io.Writer) error {
-	var f bucketFlags
-	parsed, _, err := parseInto(&f, args, stdout, stderr, kong.Name("varve bucket"),
-		kong.Description("Looks at the bucket of the server with the same flags or --config.file, which may run meanwhile."))
-	if errors.Is(err, errHelp) {
-		return nil
+// bucketEnv is the environment of the bucket subcommands.
+type bucketEnv struct {
+	env
+	flags    *bucketCmd
+	bucket   *bucket.Client
+	reader   *scan.Reader
+	progress *cliutil.Progress
+}
+
+// run opens the bucket and calls f.
+func (c *bucketCmd) run(e env, f func(*bucketEnv) error) error {
+	// openBucket would create the directory, and a mistyped path would then verify successfully.
+	if _, err := os.Stat(filepath.Join(c.StoragePath, "bucket")); err != nil && c.ObjstoreConfigFile == "" {
+		return fmt.Errorf("no bucket under --storage.path: %w", err)
 	}
+	bkt, err := c.openBucket(e.ctx)
 	if err != nil {
 		return err
 	}
-	// A server would make the folder. Here that would hide a typing error: an empty bucket has no damage.
-	if _, err := os.Stat(filepath.Join(f.Storage.Path, "bucket")); err != nil && f.Bucket.ConfigFile == "" {
-		return fmt.Errorf("find the bucket by --storage.path: %w", err)
-	}
-	opened, err := openBucket(ctx, &f.places)
+	objects, err := rangecache.New(rangecache.Config{}, bkt, nil, nil)
 	if err != nil {
 		return err
 	}
-	objects, err := rangecache.New(rangecache.Config{}, opened, nil, nil)
-	if err != nil {
-		return err
-	}
-	defer objects.Close() // which keeps nothing
-	return parsed.Run(&bucketCommand{ctx, &f, opened, scan.NewReader(objects, 64<<20, nil), stdout, stderr})
+	defer objects.Close()
+	progress := cliutil.NewProgress(e.stderr, time.Now)
+	defer progress.End()
+	return f(&bucketEnv{e, c, bkt, scan.NewReader(objects, 64<<20, nil), progress})
 }
 
-// stock looks at what a tenant has, which must be something.
-func (c *bucketCommand) stock(name string) (*inventory.Inventory, error) {
+// load returns a tenant's inventory. If the tenant has no blocks, it returns an error along with the empty inventory.
+func (e *bucketEnv) load(name string) (*inventory.Inventory, error) {
 	if err := tenant.Validate(name); err != nil {
 		return nil, err
 	}
-	s, err := inventory.Load(c.ctx, c.bucket, name, nil)
-	if err == nil && len(s.Manifests) == 0 {
-		err = series.Errorf(series.Invalid,
-			"tenant %s has nothing in the bucket; \"varve bucket ls\" lists those who have", name)
+	inv, err := inventory.Load(e.ctx, e.bucket, name, nil)
+	if err == nil && len(inv.Manifests) == 0 {
+		err = series.Errorf(series.Invalid, `tenant %s has no blocks; run "varve bucket ls" to list tenants`, name)
 	}
-	return s, err
+	return inv, err
 }
 
-func (c *bucketCommand) progress() *cliutil.Progress { return cliutil.NewProgress(c.stderr, time.Now) }
-
-type bucketList struct {
-	Tenant string `name:"tenant" placeholder:"NAME" help:"List what this one has: days, and parts of days."`
+// tenants returns the named tenant, or all tenants if name is empty.
+func (e *bucketEnv) tenants(name string) ([]string, error) {
+	if name != "" {
+		return []string{name}, nil
+	}
+	return catalog.Tenants(e.ctx, e.bucket)
 }
 
-// Run lists tenants, or the manifests of one.
-func (l *bucketList) Run(c *bucketCommand) error {
-	if l.Tenant == "" {
-		progress := c.progress()
-		rows, err := inventory.Summaries(c.ctx, c.bucket, progress)
-		progress.End()
+func (e *bucketEnv) showProgress(done, total int, unit string) {
+	e.progress.Show(fmt.Sprintf("%d of %d %s%s", done, total, unit, e.progress.ETA(int64(done), int64(total))))
+}
+
+func printRows[R cliutil.Row](e *bucketEnv, headers []string, rows []R) error {
+	e.progress.End()
+	return cliutil.List(e.stdout, e.flags.JSON, headers, rows)
+}
+
+type bucketLsCmd struct {
+	Tenant string `placeholder:"NAME" help:"List the blocks of this tenant."`
+}
+
+func (c *bucketLsCmd) Run(e env, parent *bucketCmd) error { return parent.run(e, c.list) }
+
+func (c *bucketLsCmd) list(e *bucketEnv) error {
+	if c.Tenant == "" {
+		rows, err := inventory.Summaries(e.ctx, e.bucket, e.progress)
 		if err != nil {
 			return err
 		}
-		return cliutil.List(c.stdout, c.flags.JSON, inventory.TenantHeaders, rows)
+		return printRows(e, inventory.TenantHeaders, rows)
 	}
-	s, err := c.stock(l.Tenant)
+	inv, err := e.load(c.Tenant)
 	if err != nil {
 		return err
 	}
-	rows := s.Blocks(c.flags.replicaLabelsOf(l.Tenant))
-	return cliutil.List(c.stdout, c.flags.JSON, inventory.BlockHeaders, rows)
+	return printRows(e, inventory.BlockHeaders, inv.Blocks(e.flags.replicaLabels(c.Tenant)))
 }
 
-type bucketInspect struct {
-	Tenant string `name:"tenant" required:"" placeholder:"NAME" help:"Whose metrics."`
-	Day    string `name:"day" placeholder:"DATE" help:"Day in UTC, such as 2026-12-20. By default the last one that is there, or with --metric all."`
-	Level  string `name:"level" enum:"raw,5m,1h" default:"raw" help:"Samples, or windows: ${enum}."`
-	Metric string `name:"metric" placeholder:"NAME" help:"Only this metric."`
-	Top    int    `name:"top" default:"30" help:"How many metrics are listed, the largest first. 0 for all."`
+type bucketInspectCmd struct {
+	Tenant     string `required:"" placeholder:"NAME" help:"Tenant to inspect."`
+	Day        string `placeholder:"DATE" help:"UTC day to inspect, such as 2026-12-20. Defaults to the latest day, or to all days if --metric is set."`
+	Resolution string `enum:"raw,5m,1h" default:"raw" help:"Resolution to inspect. One of: ${enum}."`
+	Metric     string `placeholder:"NAME" help:"Show only this metric."`
+	Top        int    `default:"30" help:"Number of metrics to show, largest first. 0 for all."`
 }
 
-// Run lists what metrics take.
-func (i *bucketInspect) Run(c *bucketCommand) error {
-	s, err := c.stock(i.Tenant)
+func (c *bucketInspectCmd) Run(e env, parent *bucketCmd) error { return parent.run(e, c.inspect) }
+
+func (c *bucketInspectCmd) inspect(e *bucketEnv) error {
+	inv, err := e.load(c.Tenant)
 	if err != nil {
 		return err
 	}
-	of, err := i.days(s)
+	periods, err := c.selectPeriods(inv.Periods(c.Resolution))
 	if err != nil {
 		return err
 	}
-	progress := c.progress()
-	defer progress.End()
 	var rows []inventory.Usage
-	for n, day := range of {
-		progress.Show(fmt.Sprintf("%d of %d days%s", n, len(of), progress.ETA(int64(n), int64(len(of)))))
-		more, err := s.Usage(c.ctx, c.reader, i.Level, day, i.Metric)
+	for i, period := range periods {
+		e.showProgress(i, len(periods), "days")
+		usage, err := inv.Usage(e.ctx, e.reader, c.Resolution, period, c.Metric)
 		if err != nil {
 			return err
 		}
-		rows = append(rows, more...)
+		rows = append(rows, usage...)
 	}
-	if i.Metric == "" && i.Top > 0 {
-		rows = rows[:min(i.Top, len(rows))]
+	if c.Metric == "" && c.Top > 0 {
+		rows = rows[:min(c.Top, len(rows))]
 	}
-	progress.End()
 	if len(rows) == 0 {
-		fmt.Fprintf(c.stderr, "level %s has nothing of that; \"varve bucket ls\" lists all levels\n", i.Level)
+		e.progress.End()
+		fmt.Fprintf(e.stderr, "no matching data at resolution %s; run \"varve bucket ls\" to list blocks\n", c.Resolution)
 	}
-	return cliutil.List(c.stdout, c.flags.JSON, inventory.UsageHeaders, rows)
+	return printRows(e, inventory.UsageHeaders, rows)
 }
 
-// days returns those that are listed.
-func (i *bucketInspect) days(s *inventory.Inventory) ([]string, error) {
-	all := s.Periods(i.Level)
+// selectPeriods filters the available days (2026-12-20) and months (2026-12) by the flags.
+func (c *bucketInspectCmd) selectPeriods(periods []string) ([]string, error) {
 	switch {
-	case i.Day != "":
-		if _, err := time.Parse(time.DateOnly, i.Day); err != nil && !slices.Contains(all, i.Day) { // a month
-			return nil, series.Errorf(series.Invalid, "--day=%s: want a date such as 2026-12-20", i.Day)
+	case c.Day != "":
+		if _, err := time.Parse(time.DateOnly, c.Day); err != nil && !slices.Contains(periods, c.Day) {
+			return nil, series.Errorf(series.Invalid, "--day: expected a date such as 2026-12-20, got %q", c.Day)
 		}
-		return slices.DeleteFunc(all, func(period string) bool { return !strings.HasPrefix(i.Day, period) }), nil
-	case i.Metric == "" && len(all) > 0:
-		return all[len(all)-1:], nil
+		return slices.DeleteFunc(periods, func(period string) bool { return !strings.HasPrefix(c.Day, period) }), nil
+	case c.Metric == "" && len(periods) > 0:
+		return periods[len(periods)-1:], nil
 	}
-	return all, nil
+	return periods, nil
 }
 
-type bucketDeletions struct {
-	Tenant string `name:"tenant" required:"" placeholder:"NAME" help:"Whose deletions."`
+type bucketVerifyCmd struct {
+	Tenant string `placeholder:"NAME" help:"Verify only this tenant."`
 }
 
-// Run lists the deletions that compactors have not forgotten yet.
-func (b *bucketDeletions) Run(c *bucketCommand) error {
-	if err := tenant.Validate(b.Tenant); err != nil {
-		return err
+func (c *bucketVerifyCmd) Run(e env, parent *bucketCmd) error { return parent.run(e, c.verify) }
+
+func (c *bucketVerifyCmd) verify(e *bucketEnv) error {
+	if c.Tenant != "" {
+		if _, err := e.load(c.Tenant); err != nil {
+			return err
+		}
 	}
-	all, err := catalog.ListTombstones(c.ctx, c.bucket, b.Tenant)
+	tenants, err := e.tenants(c.Tenant)
 	if err != nil {
 		return err
 	}
-	s, err := c.stock(b.Tenant)
-	if err != nil && (s == nil || len(all) == 0) { // with a deletion, the tenant is no typing error
-		return err
-	}
-	rows, progress := make([]inventory.Tombstone, len(all)), c.progress()
-	defer progress.End()
-	for i, d := range all {
-		progress.Show(fmt.Sprintf("%d of %d deletions%s", i, len(all), progress.ETA(int64(i), int64(len(all)))))
-		if rows[i], err = s.Tombstone(c.ctx, c.reader, d, c.flags.replicaLabelsOf(b.Tenant)); err != nil {
-			return err
-		}
-	}
-	progress.End()
-	return cliutil.List(c.stdout, c.flags.JSON, inventory.TombstoneHeaders, rows)
-}
-
-type bucketVerify struct {
-	Tenant string `name:"tenant" placeholder:"NAME" help:"Only what this one has."`
-}
-
-// Run reads everything, and returns an error if something is damaged.
-func (v *bucketVerify) Run(c *bucketCommand) (err error) {
-	tenants := []string{v.Tenant}
-	if v.Tenant == "" {
-		if tenants, err = catalog.Tenants(c.ctx, c.bucket); err != nil {
-			return err
-		}
-	} else if _, err := c.stock(v.Tenant); err != nil {
-		return err
-	}
-	verifier := inventory.Verifier{
-		Bucket: c.bucket, ReplicaLabels: c.flags.replicaLabelsOf, Progress: c.progress(),
-	}
-	defer verifier.Progress.End()
-	var damage []inventory.Corruption
+	verifier := inventory.Verifier{Bucket: e.bucket, ReplicaLabels: e.flags.replicaLabels, Progress: e.progress}
+	var rows []inventory.Corruption
 	for _, name := range tenants {
-		more, err := verifier.Verify(c.ctx, name)
-		damage = append(damage, more...)
+		corrupt, err := verifier.Verify(e.ctx, name)
 		if err != nil {
-			return fmt.Errorf("verify what tenant %s has: %w", name, err)
+			return fmt.Errorf("verify tenant %s: %w", name, err)
 		}
+		rows = append(rows, corrupt...)
 	}
-	verifier.Progress.End()
-	fmt.Fprintf(c.stderr, "read %s, %s\n",
-		cliutil.Plural(verifier.Blocks, "manifest"), cliutil.Bytes(verifier.Bytes))
-	if len(damage) > 0 || c.flags.JSON {
-		err = cliutil.List(c.stdout, c.flags.JSON, inventory.CorruptionHeaders, damage)
+	e.progress.End()
+	fmt.Fprintf(e.stderr, "read %s, %s\n", cliutil.Plural(verifier.Blocks, "block"), cliutil.Bytes(verifier.Bytes))
+	if len(rows) > 0 || e.flags.JSON {
+		err = printRows(e, inventory.CorruptionHeaders, rows)
 	}
-	if err == nil && len(damage) > 0 {
-		err = series.Errorf(series.Corrupt, "%s cannot be read back as written", cliutil.Plural(len(damage), "object"))
+	if err == nil && len(rows) > 0 {
+		err = series.Errorf(series.Corrupt, "found %s", cliutil.Plural(len(rows), "corrupt object"))
 	}
 	return err
+}
+
+type bucketTombstonesCmd struct {
+	Tenant string `required:"" placeholder:"NAME" help:"Tenant whose tombstones to list."`
+}
+
+func (c *bucketTombstonesCmd) Run(e env, parent *bucketCmd) error { return parent.run(e, c.list) }
+
+func (c *bucketTombstonesCmd) list(e *bucketEnv) error {
+	if err := tenant.Validate(c.Tenant); err != nil {
+		return err
+	}
+	tombstones, err := catalog.ListTombstones(e.ctx, e.bucket, c.Tenant)
+	if err != nil {
+		return err
+	}
+	inv, err := e.load(c.Tenant)
+	if err != nil && (inv == nil || len(tombstones) == 0) { // A tenant may have tombstones but no blocks left.
+		return err
+	}
+	rows := make([]inventory.Tombstone, len(tombstones))
+	for i, t := range tombstones {
+		e.showProgress(i, len(tombstones), "tombstones")
+		if rows[i], err = inv.Tombstone(e.ctx, e.reader, t, e.flags.replicaLabels(c.Tenant)); err != nil {
+			return err
+		}
+	}
+	return printRows(e, inventory.TombstoneHeaders, rows)
+}
+
+type bucketRetentionCmd struct {
+	Tenant string `placeholder:"NAME" help:"Show only this tenant."`
+}
+
+func (c *bucketRetentionCmd) Run(e env, parent *bucketCmd) error { return parent.run(e, c.preview) }
+
+func (c *bucketRetentionCmd) preview(e *bucketEnv) error {
+	rules, err := e.flags.parseRules()
+	if err != nil {
+		return err
+	}
+	tenants, err := e.tenants(c.Tenant)
+	if err != nil {
+		return err
+	}
+	rows := []inventory.Expiry{}
+	for i, name := range tenants {
+		e.showProgress(i, len(tenants), "tenants")
+		expired, err := e.expired(name, rules.ForTenant(name))
+		if err != nil {
+			return err
+		}
+		rows = append(rows, expired...)
+	}
+	e.progress.End()
+	for _, r := range rules {
+		if c.Tenant == "" && r.Tenant != "" && !slices.Contains(tenants, r.Tenant) {
+			fmt.Fprintf(e.stderr, "warning: a rule names tenant %s, which has no blocks\n", r.Tenant)
+		}
+	}
+	fmt.Fprintln(e.stderr, "preview only: nothing was deleted")
+	if len(rows) == 0 && !e.flags.JSON {
+		_, err := fmt.Fprintf(e.stdout, "no data has expired under %s\n", cliutil.Plural(len(rules), "rule"))
+		return err
+	}
+	return printRows(e, inventory.ExpiryHeaders, rows)
+}
+
+// expired returns a tenant's expired data. Rules that no server has recorded yet are assumed to take effect now.
+func (e *bucketEnv) expired(name string, rules retention.Rules) ([]inventory.Expiry, error) {
+	if len(rules) == 0 {
+		return nil, nil
+	}
+	inv, err := e.load(name)
+	if err != nil {
+		return nil, err
+	}
+	now := time.Now()
+	since, recorded, err := retention.ActiveSince(e.ctx, e.bucket, name, rules)
+	if err != nil {
+		return nil, err
+	}
+	if !recorded {
+		since = now
+	}
+	return inv.Expired(e.ctx, e.reader, rules, e.flags.replicaLabels(name), since, now)
 }

@@ -22,7 +22,7 @@ import (
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
-// cells returns the words of each line of a table.
+// cells splits a table into lines and collapses the padding between columns.
 func cells(table string) (lines []string) {
 	for line := range strings.Lines(table) {
 		lines = append(lines, strings.Join(strings.Fields(line), " "))
@@ -30,67 +30,66 @@ func cells(table string) (lines []string) {
 	return lines
 }
 
-func TestBucketLists(t *testing.T) {
+func TestBucketLsAndInspect(t *testing.T) {
 	dir := testStore(t, time.Date(2026, 12, 20, 14, 0, 0, 0, time.UTC))
-	look := func(args ...string) string {
+	runBucket := func(args ...string) string {
 		t.Helper()
 		out, err := execute(t, append([]string{"bucket", "--storage.path", dir}, args...)...)
 		require.NoError(t, err)
 		return out
 	}
-	tenants := cells(look("ls"))
+	tenants := cells(runBucket("ls"))
 	require.Len(t, tenants, 2)
 	require.Regexp(t, `^acme 2026-12-20 14:00 2026-12-20 16:00 1 480 \d.* KiB$`, tenants[1])
-	all := cells(look("ls", "--tenant=acme"))
-	require.Len(t, all, 2)
-	require.Regexp(t, `^2026-12-20 14:00 2026-12-20 16:00 raw 2 480 \d.* separate live$`, all[1])
+	blocks := cells(runBucket("ls", "--tenant=acme"))
+	require.Len(t, blocks, 2)
+	require.Regexp(t, `^2026-12-20 14:00 2026-12-20 16:00 raw 2 480 \d.* separate live$`, blocks[1])
 	var rows []inventory.Block
-	require.NoError(t, json.Unmarshal([]byte(look("ls", "--tenant=acme", "--json")), &rows))
+	require.NoError(t, json.Unmarshal([]byte(runBucket("ls", "--tenant=acme", "--json")), &rows))
 	require.Len(t, rows, 1)
 	require.EqualValues(t, 480, rows[0].Samples)
 
-	require.Len(t, cells(look("inspect", "--tenant=acme")), 3)
-	require.Len(t, cells(look("inspect", "--tenant=acme", "--top=1")), 2)
-	require.Regexp(t, `^2026-12-20 up 2 240 \d+ B \d`, cells(look("inspect", "--tenant=acme", "--metric=up"))[1])
-	require.Equal(t, "[]\n", look("inspect", "--tenant=acme", "--day=2026-12-21", "--json"))
+	require.Len(t, cells(runBucket("inspect", "--tenant=acme")), 3)
+	require.Len(t, cells(runBucket("inspect", "--tenant=acme", "--top=1")), 2)
+	require.Regexp(t, `^2026-12-20 up 2 240 \d+ B \d`, cells(runBucket("inspect", "--tenant=acme", "--metric=up"))[1])
+	require.Equal(t, "[]\n", runBucket("inspect", "--tenant=acme", "--day=2026-12-21", "--json"))
 
 	_, err := execute(t, "bucket", "--storage.path", dir, "ls", "--tenant=other")
-	require.ErrorContains(t, err, "tenant other has nothing in the bucket")
+	require.ErrorContains(t, err, "tenant other has no blocks")
 	_, err = execute(t, "bucket", "--storage.path", dir, "inspect", "--tenant=acme", "--day=today")
-	require.ErrorContains(t, err, "want a date")
+	require.ErrorContains(t, err, "expected a date")
 }
 
-// A dry run tells what rules would delete, and when. Rules that the server has not yet begin now.
-func TestBucketRetention(t *testing.T) {
+// Rules that no server has recorded yet are previewed as if they took effect now.
+func TestBucketRetentionPreview(t *testing.T) {
 	from := time.Now().UTC().Add(-72 * time.Hour).Truncate(24 * time.Hour)
 	dir := testStore(t, from)
-	look := func(args ...string) (rows []inventory.Expiry) {
+	runBucket := func(args ...string) (rows []inventory.Expiry) {
 		t.Helper()
-		out, err := execute(t, append([]string{"bucket", "--storage.path", dir, "retention", "--json"}, args...)...)
+		out, err := execute(t, append([]string{"bucket", "--storage.path", dir, "retention-preview", "--json"}, args...)...)
 		require.NoError(t, err)
 		require.NoError(t, json.Unmarshal([]byte(out), &rows))
 		return rows
 	}
-	require.Empty(t, look())
-	require.Empty(t, look("--retention={} raw 30d"))
-	require.Empty(t, look("--retention={} raw 1d, 1h 1y"), "there is no such level yet")
-	require.Empty(t, look("--retention=other {} raw 1d"))
-	all := look("--retention={} raw 1d", "--tenant=acme")
+	require.Empty(t, runBucket())
+	require.Empty(t, runBucket("--retention={} raw 30d"))
+	require.Empty(t, runBucket("--retention={} raw 1d, 1h 1y"), "raw data must not expire before it is downsampled")
+	require.Empty(t, runBucket("--retention=other {} raw 1d"))
+	all := runBucket("--retention={} raw 1d", "--tenant=acme")
 	require.Len(t, all, 1)
 	require.Equal(t, from, all[0].From)
 	require.WithinDuration(t, time.Now().Add(7*24*time.Hour), all[0].FirstDeletion, time.Hour)
-	some := look(`--retention={__name__="up"} raw 1d`, "--retention={} raw 1d")
-	require.Len(t, some, 2)
-	for _, e := range some {
+	byRule := runBucket(`--retention={__name__="up"} raw 1d`, "--retention={} raw 1d")
+	require.Len(t, byRule, 2)
+	for _, e := range byRule {
 		require.Positive(t, e.Bytes)
 		require.Less(t, e.Bytes, all[0].Bytes)
 	}
-	out, err := execute(t, "bucket", "--storage.path", dir, "retention", "--retention={} raw 1d")
+	out, err := execute(t, "bucket", "--storage.path", dir, "retention-preview", "--retention={} raw 1d")
 	require.NoError(t, err)
 	require.Regexp(t, `^acme \{\} raw 1d raw `, cells(out)[1])
 }
 
-// Damage of a file that queries need is found and named.
 func TestBucketVerify(t *testing.T) {
 	dir := testStore(t, time.Date(2026, 12, 20, 14, 0, 0, 0, time.UTC))
 	bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
@@ -113,15 +112,14 @@ func TestBucketVerify(t *testing.T) {
 		require.NoError(t, os.WriteFile(name, content, 0o600))
 	}
 	out, err = execute(t, append(command, "--tenant=acme")...)
-	require.ErrorContains(t, err, "2 objects cannot be read back as written")
+	require.ErrorContains(t, err, "found 2 corrupt objects")
 	require.Contains(t, out, filepath.Base(files[0]))
 	require.Contains(t, out, filepath.Base(files[len(files)-1]))
 }
 
-// Levels can be inspected like samples, and a deletion is listed until no file has its series any more.
-func TestBucketLevelsAndDeletions(t *testing.T) {
+func TestBucketResolutionsAndTombstones(t *testing.T) {
 	dir := testStore(t, time.Date(2026, 10, 20, 14, 0, 0, 0, time.UTC))
-	look := func(args ...string) []string {
+	runBucket := func(args ...string) []string {
 		t.Helper()
 		out, err := execute(t, append(append([]string{"bucket", "--storage.path", dir}, args...), "--tenant=acme")...)
 		require.NoError(t, err)
@@ -145,19 +143,19 @@ func TestBucketLevelsAndDeletions(t *testing.T) {
 		}
 	}
 	compact()
-	require.Regexp(t, `^2026-10-21 junk 1 1 `, look("inspect", "--level=5m")[1])
-	require.Regexp(t, `^2026-10 up 2 6 `, look("inspect", "--level=1h", "--day=2026-10-20", "--metric=up")[1])
+	require.Regexp(t, `^2026-10-21 junk 1 1 `, runBucket("inspect", "--resolution=5m")[1])
+	require.Regexp(t, `^2026-10 up 2 6 `, runBucket("inspect", "--resolution=1h", "--day=2026-10-20", "--metric=up")[1])
 
-	require.Len(t, look("inspect", "--level=1h", "--day=2026-10"), 4)
+	require.Len(t, runBucket("inspect", "--resolution=1h", "--day=2026-10"), 4)
 
 	junk := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "__name__", "junk")}
-	d, err := block.NewTombstone(math.MinInt64, math.MaxInt64, junk, time.Now())
+	tombstone, err := block.NewTombstone(math.MinInt64, math.MaxInt64, junk, time.Now())
 	require.NoError(t, err)
-	require.NoError(t, catalog.PublishTombstone(t.Context(), bkt, "acme", d))
-	require.Regexp(t, `{__name__="junk"} - .* masked; 3 blocks to rewrite$`, look("deletions")[1])
+	require.NoError(t, catalog.PublishTombstone(t.Context(), bkt, "acme", tombstone))
+	require.Regexp(t, `{__name__="junk"} - .* masked; 3 blocks to rewrite$`, runBucket("tombstones")[1])
 	for c.RunOnce(t.Context()) {
 	}
-	require.Contains(t, look("deletions")[1], "superseded blocks remain")
+	require.Contains(t, runBucket("tombstones")[1], "superseded blocks remain")
 	compact()
-	require.Regexp(t, `purged$`, look("deletions")[1])
+	require.Regexp(t, `purged$`, runBucket("tombstones")[1])
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"os"
 	"slices"
 	"strings"
@@ -13,18 +14,15 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// configFile is a YAML file that gives flags their values: a flag's name is the path
-// of its key, so ingester.out-of-order-time-window is
+// configFile is a kong.Resolver that reads flag values from a YAML file. Each flag name is a key path, so
+// --query.timeout=3m is written as:
 //
-//	ingester:
-//	  late-window: 3h
-//
-// Flags on the command line win. Keys that are no flag are errors.
+//	query:
+//	  timeout: 3m
 type configFile struct {
 	path   string
 	text   string
-	values map[string]configValue
-	known  *kong.Application // has the flags that may stand there
+	values map[string]configValue // By flag name.
 }
 
 type configValue struct {
@@ -32,105 +30,106 @@ type configValue struct {
 	line  int
 }
 
-// readConfigFile reads and flattens the file.
+// configFileArg returns the value of --config.file. It is needed before parsing, because the file supplies flag values.
+func configFileArg(args []string) string {
+	for i, a := range args {
+		if value, ok := strings.CutPrefix(a, "--config.file="); ok {
+			return value
+		}
+		if a == "--config.file" && i+1 < len(args) {
+			return args[i+1]
+		}
+	}
+	return ""
+}
+
+// readConfigFile reads the file at path. An empty path yields an empty configuration.
 func readConfigFile(path string) (*configFile, error) {
+	c := &configFile{path: path, values: map[string]configValue{}}
+	if path == "" {
+		return c, nil
+	}
 	text, err := os.ReadFile(path)
 	if err != nil {
 		return nil, fmt.Errorf("read config file: %w", err)
 	}
-	c := &configFile{path: path, text: string(text), values: map[string]configValue{}}
-	var document, second yaml.Node
+	c.text = string(text)
+	var doc, extra yaml.Node
 	decoder := yaml.NewDecoder(bytes.NewReader(text))
-	switch err := decoder.Decode(&document); {
+	switch err := decoder.Decode(&doc); {
 	case errors.Is(err, io.EOF):
 		return c, nil
 	case err != nil:
 		return nil, fmt.Errorf("parse %s: %w", path, err)
 	}
-	if decoder.Decode(&second) == nil {
-		return nil, fmt.Errorf("%s line %d: a second document begins, one is read", path, second.Line)
+	if decoder.Decode(&extra) == nil {
+		return nil, c.errorf(extra.Line, "multiple YAML documents are not supported")
 	}
-	if err := c.flatten("", document.Content[0]); err != nil {
-		return nil, err
-	}
-	return c, nil
+	return c, c.flatten("", doc.Content[0])
 }
 
-func (c *configFile) flatten(prefix string, n *yaml.Node) error {
+func (c *configFile) flatten(key string, n *yaml.Node) error {
 	switch n.Kind {
 	case yaml.MappingNode:
 		for i := 0; i < len(n.Content); i += 2 {
-			if err := c.flatten(prefix+"."+n.Content[i].Value, n.Content[i+1]); err != nil {
+			if err := c.flatten(strings.TrimPrefix(key+"."+n.Content[i].Value, "."), n.Content[i+1]); err != nil {
 				return err
 			}
 		}
 		return nil
-	case yaml.ScalarNode:
-		return c.set(prefix, n, n.Value)
 	case yaml.SequenceNode:
 		items := make([]any, 0, len(n.Content))
 		for _, item := range n.Content {
 			if item.Kind != yaml.ScalarNode {
-				return fmt.Errorf("%s line %d: the items of %s must be plain values", c.path, item.Line, strings.TrimPrefix(prefix, "."))
+				return c.errorf(item.Line, "items of %s must be scalars", key)
 			}
 			items = append(items, item.Value)
 		}
-		return c.set(prefix, n, items)
+		return c.set(key, n.Line, items)
 	case yaml.AliasNode:
-		return c.flatten(prefix, n.Alias)
+		return c.flatten(key, n.Alias)
+	default:
+		return c.set(key, n.Line, n.Value)
 	}
-	return fmt.Errorf("%s line %d: cannot be read", c.path, n.Line)
 }
 
-func (c *configFile) set(key string, n *yaml.Node, value any) error {
-	key = strings.TrimPrefix(key, ".")
+func (c *configFile) set(key string, line int, value any) error {
 	if key == "" {
-		return fmt.Errorf("%s line %d: want keys and values", c.path, n.Line)
+		return c.errorf(line, "expected a mapping")
 	}
-	if first, twice := c.values[key]; twice {
-		return fmt.Errorf("%s line %d: %s stands in line %d already", c.path, n.Line, key, first.line)
+	if prev, ok := c.values[key]; ok {
+		return c.errorf(line, "key %s is already set on line %d", key, prev.line)
 	}
-	c.values[key] = configValue{value, n.Line}
+	c.values[key] = configValue{value, line}
 	return nil
 }
 
-// Validate implements kong.Resolver: every key must be a flag.
-func (c *configFile) Validate(*kong.Application) error {
-	known := map[string]bool{}
-	for _, group := range c.known.AllFlags(false) {
-		for _, flag := range group {
-			known[flag.Name] = true
+func (c *configFile) errorf(line int, format string, args ...any) error {
+	return fmt.Errorf("%s:%d: %w", c.path, line, fmt.Errorf(format, args...))
+}
+
+// Validate implements kong.Resolver. Keys are checked against the server's flags, whichever command runs, so that all
+// commands can share the server's file.
+func (c *configFile) Validate(app *kong.Application) error {
+	var errs []error
+	for _, key := range slices.Sorted(maps.Keys(c.values)) {
+		if !slices.ContainsFunc(app.DefaultCmd.Flags, func(f *kong.Flag) bool { return f.Name == key }) {
+			errs = append(errs, c.errorf(c.values[key].line, "unknown key %s", key))
 		}
 	}
-	var unknown []string
-	for key, v := range c.values {
-		if !known[key] {
-			unknown = append(unknown, fmt.Sprintf("%s line %d: unknown key %s", c.path, v.line, key))
-		}
-	}
-	slices.Sort(unknown)
-	if len(unknown) > 0 {
-		return errors.New(strings.Join(unknown, "; "))
-	}
-	return nil
+	return errors.Join(errs...)
 }
 
 // Resolve implements kong.Resolver.
 func (c *configFile) Resolve(_ *kong.Context, _ *kong.Path, flag *kong.Flag) (any, error) {
-	if v, ok := c.values[flag.Name]; ok {
-		return v.value, nil
-	}
-	return nil, nil
+	return c.values[flag.Name].value, nil
 }
 
-// locate adds the place in the file to an error about a flag whose value may have come from there.
-func (c *configFile) locate(err error) error {
-	if c == nil || err == nil {
-		return err
-	}
+// annotate adds the position in the file to an error about a flag that the file sets.
+func (c *configFile) annotate(err error) error {
 	for key, v := range c.values {
-		if strings.HasPrefix(err.Error(), "--"+key+":") {
-			return fmt.Errorf("%s line %d: %w", c.path, v.line, err)
+		if err != nil && strings.HasPrefix(err.Error(), "--"+key+":") {
+			return c.errorf(v.line, "%w", err)
 		}
 	}
 	return err

@@ -12,7 +12,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/alecthomas/kong"
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/promql/parser"
 
@@ -20,93 +19,85 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// exportFlags are those of varve export. The bucket is given as for a server.
-type exportFlags struct {
-	Target string   `arg:"" name:"target" type:"path" help:"A folder for blocks, or a file for text. - is the standard output."`
-	Tenant string   `name:"tenant" required:"" placeholder:"NAME" help:"Tenant whose samples are exported."`
-	From   string   `name:"from" placeholder:"TIME" help:"Time of the first samples: as RFC 3339, a date, Unix seconds, or how long ago, such as -7d. By default that of the oldest."`
-	To     string   `name:"to" placeholder:"TIME" help:"Time before which the last samples are. By default that of the newest."`
-	Match  []string `name:"match" sep:"none" placeholder:"SELECTOR" help:"Only series that a selector of PromQL matches, such as '{cluster=\"eu-1\"}'. May be given several times; series then match one of them."`
-	Format string   `name:"format" enum:"blocks,openmetrics" default:"blocks" help:"What is written: ${enum}."`
-	Dedup  bool     `name:"dedup" default:"true" negatable:"" help:"Make one series of HA twins, as queries show them. --no-dedup exports them as they were sent."`
+type exportCmd struct {
+	Output  string   `arg:"" type:"path" help:"Directory for TSDB blocks, or file for OpenMetrics text (- for standard output)."`
+	Tenant  string   `required:"" placeholder:"NAME" help:"Tenant to export."`
+	MinTime string   `placeholder:"TIME" help:"Start of the time range, inclusive: an RFC 3339 timestamp, a date, Unix seconds, or a duration relative to now such as -7d. Defaults to the oldest sample."`
+	MaxTime string   `placeholder:"TIME" help:"End of the time range, exclusive, in the same formats. Defaults to all uploaded samples."`
+	Match   []string `sep:"none" placeholder:"SELECTOR" help:"Series selector, such as '{cluster=\"eu-1\"}'. Can be repeated to export the union."`
+	Format  string   `enum:"blocks,openmetrics" default:"blocks" help:"Output format. One of: ${enum}."`
+	Dedup   bool     `default:"true" negatable:"" help:"Deduplicate HA replicas, as queries do."`
 
-	twinFlags
-	places
+	dedupFlags
+	storageFlags
 }
 
-const aboutExport = `Writes what a tenant has in the bucket as blocks of Prometheus, one for each day (UTC), or as
-OpenMetrics text.
+func (*exportCmd) Help() string {
+	return `Pass the server's --config.file or storage flags to select the source. The server can keep running. Samples
+that ingesters have not uploaded yet, about the last three hours, are not exported. Each TSDB block covers one UTC day,
+and running the command again writes only the missing blocks.
 
-The bucket is that of the server with the same flags or --config.file, which may run meanwhile. What ingesters have not
-uploaded yet is left out: the last three hours or so. The same command again makes only the blocks that are missing.`
+Examples:
 
-// runExport is varve export.
-func runExport(ctx context.Context, args []string, stdout, stderr io.Writer) error {
-	var f exportFlags
-	_, _, err := parseInto(&f, args, stdout, stderr, kong.Name("varve export"), kong.Description(aboutExport))
-	if errors.Is(err, errHelp) {
-		return nil
-	}
-	if err != nil {
-		return err
-	}
-	cfg, err := f.config(time.Now())
-	if err != nil {
-		return err
-	}
-	if cfg.Bucket, err = openBucket(ctx, &f.places); err != nil {
-		return err
-	}
-	cfg.Out, cfg.Progress = stdout, stderr
-	if f.Format == "blocks" {
-		return exporter.Run(ctx, cfg, exporter.NewTSDBTarget(f.Target))
-	}
-	if f.Target == "-" {
-		cfg.Out = stderr
-		return exportText(ctx, cfg, stdout)
-	}
-	file, err := os.Create(f.Target)
-	if err != nil {
-		return err
-	}
-	return errors.Join(exportText(ctx, cfg, file), file.Close())
+	varve export --tenant=anonymous --min-time=-30d blocks/
+	varve export --tenant=anonymous --match=DCGM_FI_DEV_GPU_TEMP --format=openmetrics -`
 }
 
-// exportText ends the text if all days are through, those included that could not be read.
-func exportText(ctx context.Context, cfg exporter.Config, w io.Writer) error {
-	text := exporter.NewOpenMetricsTarget(w)
-	err := exporter.Run(ctx, cfg, text)
+func (c *exportCmd) Run(e env) error {
+	cfg, err := c.config(time.Now())
+	if err != nil {
+		return err
+	}
+	if cfg.Bucket, err = c.openBucket(e.ctx); err != nil {
+		return err
+	}
+	cfg.Out, cfg.Progress = e.stdout, e.stderr
+	if c.Format == "blocks" {
+		return exporter.Run(e.ctx, cfg, exporter.NewTSDBTarget(c.Output))
+	}
+	if c.Output == "-" {
+		cfg.Out = e.stderr
+		return exportOpenMetrics(e.ctx, cfg, e.stdout)
+	}
+	file, err := os.Create(c.Output)
+	if err != nil {
+		return err
+	}
+	return errors.Join(exportOpenMetrics(e.ctx, cfg, file), file.Close())
+}
+
+// exportOpenMetrics writes the EOF marker only if the export ran to the end, even if it skipped corrupt blocks.
+func exportOpenMetrics(ctx context.Context, cfg exporter.Config, w io.Writer) error {
+	target := exporter.NewOpenMetricsTarget(w)
+	err := exporter.Run(ctx, cfg, target)
 	if err == nil || series.KindOf(err) == series.Corrupt {
-		err = errors.Join(err, text.Close())
+		err = errors.Join(err, target.Close())
 	}
 	return err
 }
 
-func (f *exportFlags) config(now time.Time) (cfg exporter.Config, err error) {
-	cfg = exporter.Config{
-		Tenant: f.Tenant, From: math.MinInt64, To: math.MaxInt64, Dir: filepath.Join(f.Storage.Path, "export"), Now: time.Now,
+func (c *exportCmd) config(now time.Time) (cfg exporter.Config, err error) {
+	cfg = exporter.Config{Tenant: c.Tenant, Dir: filepath.Join(c.StoragePath, "export"), Now: time.Now}
+	if c.Dedup {
+		cfg.ReplicaLabels = c.replicaLabels(c.Tenant)
 	}
-	if f.Dedup {
-		cfg.ReplicaLabels = f.replicaLabelsOf(f.Tenant)
+	if cfg.From, err = parseTime(c.MinTime, now, math.MinInt64); err != nil {
+		return cfg, fmt.Errorf("--min-time: %w", err)
 	}
-	if f.From != "" {
-		if cfg.From, err = parseTime(f.From, now); err != nil {
-			return cfg, fmt.Errorf("--from: %w", err)
-		}
+	if cfg.To, err = parseTime(c.MaxTime, now, math.MaxInt64); err != nil {
+		return cfg, fmt.Errorf("--max-time: %w", err)
 	}
-	if f.To != "" {
-		if cfg.To, err = parseTime(f.To, now); err != nil {
-			return cfg, fmt.Errorf("--to: %w", err)
-		}
-	}
-	if cfg.Match, err = parser.NewParser(parser.Options{}).ParseMetricSelectors(f.Match); err != nil {
+	if cfg.Match, err = parser.NewParser(parser.Options{}).ParseMetricSelectors(c.Match); err != nil {
 		return cfg, fmt.Errorf("--match: %w", err)
 	}
 	return cfg, nil
 }
 
-// parseTime reads a time as people give it, and returns it in Unix ms.
-func parseTime(text string, now time.Time) (int64, error) {
+// parseTime converts the value of a time flag to Unix ms. It returns fallback if text is empty.
+func parseTime(text string, now time.Time, fallback int64) (int64, error) {
+	if text == "" {
+		return fallback, nil
+	}
 	for _, layout := range []string{time.RFC3339, time.DateOnly} {
 		if t, err := time.Parse(layout, text); err == nil {
 			return t.UnixMilli(), nil
@@ -120,5 +111,6 @@ func parseTime(text string, now time.Time) (int64, error) {
 	if seconds, err := strconv.ParseFloat(text, 64); err == nil && math.Abs(seconds) < 1e12 {
 		return int64(math.Round(seconds * 1000)), nil
 	}
-	return 0, fmt.Errorf("%q is no time such as 2026-12-20T14:00:00Z, 2026-12-20, 1797775200 or -7d", text)
+	return 0, fmt.Errorf("invalid time %q: expected a value such as 2026-12-20T14:00:00Z, 2026-12-20, 1797775200 or -7d",
+		text)
 }

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bytes"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -19,15 +18,15 @@ import (
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
-// store makes a store whose tenant acme has two hours of a pair of HA twins in the bucket, and returns its folder.
+// testStore returns a storage path whose bucket holds two hours of samples from an HA pair, for tenant acme.
 func testStore(t *testing.T, from time.Time) string {
 	dir := t.TempDir()
 	bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
 	require.NoError(t, err)
 	buildtest.Ship(t, bkt, "acme", blocktest.Write(t, func(app storage.AppenderV2) {
-		for _, twin := range []string{"a", "b"} {
+		for _, replica := range []string{"a", "b"} {
 			for _, name := range []string{"up", "temperature"} {
-				ls := labels.FromStrings("__name__", name, "gpu", "0", "__replica__", twin)
+				ls := labels.FromStrings("__name__", name, "gpu", "0", "__replica__", replica)
 				for at := from; at.Before(from.Add(2 * time.Hour)); at = at.Add(time.Minute) {
 					_, err := app.Append(0, ls, 0, at.UnixMilli(), float64(at.Minute())/4, nil, nil, storage.AppendV2Options{})
 					require.NoError(t, err)
@@ -38,38 +37,31 @@ func testStore(t *testing.T, from time.Time) string {
 	return dir
 }
 
-// execute runs a command of varve, and returns what it prints.
-func execute(t *testing.T, args ...string) (string, error) {
-	t.Helper()
-	var out, errs bytes.Buffer
-	err := run(t.Context(), args, &out, &errs)
-	return out.String(), err
-}
-
-// promtool runs that of an older Prometheus.
+// promtool runs promtool from Prometheus 2.
 func promtool(t *testing.T, args ...string) string {
 	t.Helper()
 	tool := filepath.Join("..", "..", ".tools", "promtool-2")
 	if _, err := os.Stat(tool); err != nil && os.Getenv("VARVE_TOOLS_REQUIRED") == "" {
-		t.Skipf("%s is missing: run make tools to have this test", tool)
+		t.Skipf("%s not found; run make tools", tool)
 	}
 	out, err := exec.Command(tool, args...).CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	return string(out)
 }
 
-// An older Prometheus reads the same samples out of exported blocks, and out of blocks that it makes of exported text.
+// Prometheus 2 must read the same samples from exported blocks as from blocks it builds out of exported OpenMetrics.
 func TestExport(t *testing.T) {
 	from := time.Date(2026, 12, 20, 14, 0, 0, 0, time.UTC)
 	dir := testStore(t, from)
 	command := []string{"export", "--storage.path", dir, "--tenant=acme", "--match=up", "--match={__name__=~'temp.*'}"}
-	blocks, text := filepath.Join(t.TempDir(), "made"), filepath.Join(t.TempDir(), "text")
-	out, err := execute(t, append(command, "--from=2026-12-20T15:00:00Z", blocks)...)
+	blocks, text := filepath.Join(t.TempDir(), "blocks"), filepath.Join(t.TempDir(), "text")
+	out, err := execute(t, append(command, "--min-time=2026-12-20T15:00:00Z", blocks)...)
 	require.NoError(t, err)
-	require.Contains(t, out, "exported 1 day from tenant acme: 120 samples\nno data after 2026-12-20 16:00:00 has been uploaded yet")
-	_, err = execute(t, append(command, "--from=1797778800", "--format=openmetrics", text)...)
+	require.Contains(t, out, "exported 1 day from tenant acme: 120 samples\n")
+	require.Contains(t, out, "no data after 2026-12-20 16:00:00 has been uploaded yet")
+	_, err = execute(t, append(command, "--min-time=1797778800", "--format=openmetrics", text)...)
 	require.NoError(t, err)
-	toStdout, err := execute(t, append(command, "--from=1797778800", "--format=openmetrics", "-")...)
+	toStdout, err := execute(t, append(command, "--min-time=1797778800", "--format=openmetrics", "-")...)
 	require.NoError(t, err)
 	written, err := os.ReadFile(text)
 	require.NoError(t, err)
@@ -78,15 +70,17 @@ func TestExport(t *testing.T) {
 	require.True(t, strings.HasSuffix(toStdout, "\n# EOF\n"))
 
 	for _, c := range []struct{ args, want string }{
-		{"--from=yesterday", "--from: \"yesterday\" is no time"}, {"--to=2025-01-01", "has no samples"},
-		{"--match=a{", "--match: "}, {"--from=2026-12-21 --to=2026-12-20", "invalid time range"},
+		{"--min-time=yesterday", "--min-time: invalid time \"yesterday\""},
+		{"--max-time=2025-01-01", "has no samples"},
+		{"--match=a{", "--match: "},
+		{"--min-time=2026-12-21 --max-time=2026-12-20", "invalid time range"},
 	} {
 		_, err := execute(t, append(append(command, strings.Fields(c.args)...), blocks)...)
 		require.ErrorContains(t, err, c.want)
 	}
 
 	dump := func(dir string) []string {
-		require.NoError(t, os.MkdirAll(filepath.Join(dir, "wal"), 0o777)) // it looks there, too
+		require.NoError(t, os.MkdirAll(filepath.Join(dir, "wal"), 0o777)) // promtool requires it.
 		lines := strings.Split(strings.TrimSpace(promtool(t, "tsdb", "dump", dir)), "\n")
 		slices.Sort(lines)
 		return lines

@@ -1,55 +1,46 @@
 package main
 
 import (
-	"context"
-	"errors"
-	"io"
 	"path/filepath"
 	"runtime"
 	"time"
 
-	"github.com/alecthomas/kong"
-
 	"github.com/varvedb/varve/blocks/importer"
 )
 
-// importFlags are those of varve import. The bucket is given as for a server.
-type importFlags struct {
-	Source     string            `arg:"" name:"source" type:"path" help:"A folder with blocks, such as Prometheus' data folder, or objstore's YAML file of a bucket, as Thanos has it."`
-	Tenant     string            `name:"tenant" required:"" placeholder:"NAME" help:"Tenant who gets the history."`
-	FromTenant string            `name:"from-tenant" placeholder:"NAME" help:"Tenant whose history it is, if the source is a bucket of Mimir or Cortex."`
-	Label      map[string]string `name:"label" mapsep:"none" placeholder:"NAME=VALUE" help:"Label for all series that have none of this name. Blocks of Prometheus lack its external labels: give them here as in its configuration, so that the past has the same series as what it sends now. May be given several times."`
-	DryRun     bool              `name:"dry-run" help:"Only list what would be done."`
+type importCmd struct {
+	Source     string            `arg:"" type:"path" help:"Directory of TSDB blocks, such as Prometheus' data directory, or the object store configuration file of a Thanos, Mimir or Cortex bucket."`
+	Tenant     string            `required:"" placeholder:"NAME" help:"Tenant to import into."`
+	FromTenant string            `placeholder:"NAME" help:"Tenant to import from, if the source is a Mimir or Cortex bucket."`
+	Label      map[string]string `mapsep:"none" placeholder:"NAME=VALUE" help:"Label to add to series that lack it. Prometheus does not store its external labels in blocks, so pass them here to make imported series match remote-written ones. Can be repeated."`
+	DryRun     bool              `help:"Print what would be imported without writing anything."`
 
-	places
+	storageFlags
 }
 
-const aboutImport = `Makes the history of a Prometheus, Thanos, Mimir or Cortex history of a tenant of Varve.
+func (*importCmd) Help() string {
+	return `Pass the server's --config.file or storage flags to select the destination. The server can keep running.
+Days that were already imported are skipped, so an interrupted import can be resumed by running it again.
 
-The bucket is that of the server with the same flags or --config.file, which may run meanwhile. Days that are there
-already are passed over, so an import may be stopped at any moment and started again.`
+Examples:
 
-// runImport is varve import.
-func runImport(ctx context.Context, args []string, stdout, stderr io.Writer) error {
-	var f importFlags
-	_, _, err := parseInto(&f, args, stdout, stderr, kong.Name("varve import"), kong.Description(aboutImport))
-	if errors.Is(err, errHelp) {
-		return nil
-	}
+	varve import --tenant=anonymous --label=cluster=eu-1 /var/lib/prometheus/data
+	varve import --tenant=anonymous thanos-bucket.yaml
+	varve import --tenant=team-a --from-tenant=team-a mimir-bucket.yaml`
+}
+
+func (c *importCmd) Run(e env) error {
+	source, err := importer.OpenSource(e.ctx, c.Source, c.FromTenant)
 	if err != nil {
 		return err
 	}
-	source, err := importer.OpenSource(ctx, f.Source, f.FromTenant)
+	bkt, err := c.openBucket(e.ctx)
 	if err != nil {
 		return err
 	}
-	bucket, err := openBucket(ctx, &f.places)
-	if err != nil {
-		return err
-	}
-	return importer.Run(ctx, importer.Config{
-		Source: source, Bucket: bucket, Tenant: f.Tenant, Labels: f.Label,
-		Dir: filepath.Join(f.Storage.Path, "import"), Concurrency: runtime.GOMAXPROCS(0), DryRun: f.DryRun,
-		Now: time.Now, Out: stdout, Progress: stderr,
+	return importer.Run(e.ctx, importer.Config{
+		Source: source, Bucket: bkt, Tenant: c.Tenant, Labels: c.Label,
+		Dir: filepath.Join(c.StoragePath, "import"), Concurrency: runtime.GOMAXPROCS(0), DryRun: c.DryRun,
+		Now: time.Now, Out: e.stdout, Progress: e.stderr,
 	})
 }

@@ -3,106 +3,129 @@ package main
 import (
 	"os"
 	"os/exec"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/stretchr/testify/require"
 )
 
 const module = "github.com/varvedb/varve/"
 
-// layer says which folders of the module a folder may import from, itself and its
-// own subfolders aside. Dependencies point one way: cmd -> roles -> blocks -> pkg -> proto.
-var layers = map[string][]string{
-	"cluster":     {"distributor", "ingester", "querier", "compactor", "blocks", "pkg", "proto"},
-	"cmd":         {"cluster", "benchmarks", "distributor", "ingester", "querier", "compactor", "blocks", "pkg", "proto"},
-	"distributor": {"pkg", "proto"},
-	"ingester":    {"blocks", "pkg", "proto"},
-	"querier":     {"blocks", "pkg", "proto"},
-	"compactor":   {"blocks", "pkg", "proto"},
-	"blocks":      {"pkg"},
-	"benchmarks":  {"blocks", "pkg"},
-	"deploy":      {},
-	"e2e":         {"pkg"},
-	"pkg":         {"proto"},
-	"proto":       {},
+// layerings order the packages from top to bottom, with layers separated by ">". A package may import only from lower
+// layers, so packages in the same layer never import each other. A name also covers its subpackages, unless they are
+// listed themselves.
+var layerings = []string{
+	"cmd > benchmarks e2e deploy docs > cluster > distributor ingester querier compactor > blocks > pkg > proto",
+	"blocks/exporter > blocks/importer blocks/inventory blocks/store > blocks/build > blocks/scan > " +
+		"blocks/catalog blocks/retention > blocks/block > blocks/downsample > blocks/encoding",
+	"querier/internal/queriertest > querier/api > querier > querier/pushdown querier/quorum > querier/plan > " +
+		"querier/internal",
+	"cluster > cluster/state > cluster/gossip cluster/registry",
+	"pkg > pkg/series",
 }
 
-// leaves are packages that import nothing of the module.
-var leaves = []string{"pkg/series"}
+// restricted lists the only packages that may import a dependency, so that replacing it touches few places.
+var restricted = map[string]string{
+	module + "benchmarks": "benchmarks cmd/fleetgen",
 
-// owners names the only packages that may import a library, so that a change of it
-// touches one place.
-var owners = map[string][]string{
-	"github.com/alecthomas/kong":                                     {"cmd", "benchmarks"},
-	"google.golang.org/grpc":                                         {"ingester/remote", "proto", "cluster", "pkg/transport", "pkg/storerpc"},
-	"github.com/hashicorp/memberlist":                                {"cluster/gossip"},
-	"github.com/golang/snappy":                                       {"pkg/remotewrite", "benchmarks", "ingester/walrepair", "querier"},
-	"github.com/prometheus/prometheus/tsdb":                          {"ingester", "querier", "compactor", "blocks", "pkg/bucket", "pkg/dedup", "pkg/alias", "pkg/replicas", "pkg/storerpc", "benchmarks"},
-	"github.com/prometheus/prometheus/web/api/v1":                    {"querier"},
-	"github.com/thanos-io/objstore/providers/s3":                     {"pkg/bucket"},
-	"github.com/thanos-io/objstore/providers/gcs":                    {"pkg/bucket"},
-	"github.com/thanos-io/objstore/providers/azure":                  {"pkg/bucket"},
-	"github.com/prometheus/prometheus/storage/remote/otlptranslator": {"distributor"},
+	"github.com/alecthomas/kong":              "cmd benchmarks",
+	"github.com/golang/snappy":                "pkg/remotewrite benchmarks ingester/walrepair querier",
+	"github.com/hashicorp/memberlist":         "cluster/gossip",
+	"github.com/thanos-io/objstore/providers": "pkg/bucket",
+	"google.golang.org/grpc":                  "ingester/remote proto cluster pkg/transport pkg/storerpc",
+
+	"github.com/prometheus/prometheus/storage/remote/otlptranslator": "distributor",
+	"github.com/prometheus/prometheus/web/api/v1":                    "querier",
+	"github.com/prometheus/prometheus/tsdb": "ingester querier compactor blocks benchmarks " +
+		"pkg/bucket pkg/dedup pkg/alias pkg/replicas pkg/storerpc",
 }
 
-// TestImportsPointOneWay reads the imports of every package, without those of tests,
-// which may reach where they need to.
-func TestImportsPointOneWay(t *testing.T) {
-	out, err := exec.Command("go", "list", "-f", `{{.ImportPath}} {{join .Imports " "}}`, module+"...").Output()
-	if err != nil {
-		t.Fatalf("go list: %v", err)
+func within(pkg, dir string) bool { return pkg == dir || strings.HasPrefix(pkg, dir+"/") }
+
+// locate returns the longest name in layering that covers pkg, and the index of its layer.
+func locate(layering, pkg string) (name string, layer int) {
+	for i, names := range strings.Split(layering, ">") {
+		for _, n := range strings.Fields(names) {
+			if within(pkg, n) && len(n) > len(name) {
+				name, layer = n, i
+			}
+		}
 	}
+	return name, layer
+}
+
+// importAllowed reports whether pkg, a path relative to the module, may import the package with the full path imported.
+func importAllowed(pkg, imported string) bool {
+	for dependency, dirs := range restricted {
+		if within(imported, dependency) &&
+			!slices.ContainsFunc(strings.Fields(dirs), func(dir string) bool { return within(pkg, dir) }) {
+			return false
+		}
+	}
+	target, ok := strings.CutPrefix(imported, module)
+	if !ok {
+		return true
+	}
+	if within(pkg, "benchmarks") && !within(target, "benchmarks") {
+		return within(target, "blocks") || within(target, "pkg") // Servers are driven only over HTTP.
+	}
+	for _, layering := range layerings {
+		from, fromLayer := locate(layering, pkg)
+		to, toLayer := locate(layering, target)
+		if from != "" && to != "" && from != to && fromLayer >= toLayer {
+			return false
+		}
+	}
+	return true
+}
+
+// TestImports checks the layering of non-test code.
+func TestImports(t *testing.T) {
+	out, err := exec.Command("go", "list", "-f", `{{.ImportPath}} {{join .Imports " "}}`, module+"...").Output()
+	require.NoError(t, err)
 	for line := range strings.Lines(string(out)) {
 		fields := strings.Fields(line)
 		pkg := strings.TrimPrefix(fields[0], module)
-		top, _, _ := strings.Cut(pkg, "/")
-		allowed, known := layers[top]
-		if !known {
-			t.Errorf("package %s is in no layer: add it to the table or move it", pkg)
-			continue
+		top, _ := locate(layerings[0], pkg)
+		inBlocks, _ := locate(layerings[1], pkg)
+		if top == "" || top == "blocks" && inBlocks == "" {
+			t.Errorf("package %s is missing from layerings", pkg)
 		}
 		for _, imported := range fields[1:] {
-			checkOwner(t, pkg, imported)
-			target, inside := strings.CutPrefix(imported, module)
-			if !inside {
-				continue
-			}
-			if slices.Contains(leaves, pkg) {
-				t.Errorf("%s is a leaf and imports %s", pkg, target)
-			}
-			targetTop, _, _ := strings.Cut(target, "/")
-			if targetTop != top && !slices.Contains(allowed, targetTop) {
-				t.Errorf("%s imports %s: %s may import only %v", pkg, target, top, allowed)
+			if !importAllowed(pkg, imported) {
+				t.Errorf("%s must not import %s", pkg, imported)
 			}
 		}
 	}
 }
 
-// TestEveryDependencyHasAReason holds docs/dependencies.md against go.mod.
-func TestEveryDependencyHasAReason(t *testing.T) {
+func TestImportsRulesRejectViolations(t *testing.T) {
+	for _, c := range [][2]string{
+		{"querier/api", module + "ingester"},
+		{"distributor", module + "cluster/gossip"},
+		{"cmd/varve", module + "benchmarks/fleet"},
+		{"benchmarks", module + "querier"},
+		{"blocks/catalog", module + "blocks/scan"},
+		{"blocks/store", module + "blocks/importer"},
+		{"querier/plan", module + "querier/pushdown"},
+		{"cluster/state", module + "cluster"},
+		{"pkg/series", module + "pkg/tenant"},
+		{"ingester", "google.golang.org/grpc/codes"},
+	} {
+		require.False(t, importAllowed(c[0], c[1]), "%s imports %s", c[0], c[1])
+	}
+}
+
+func TestDependenciesAreDocumented(t *testing.T) {
 	out, err := exec.Command("go", "list", "-m", "-f", "{{if not (or .Indirect .Main)}}{{.Path}}{{end}}", "all").Output()
-	if err != nil {
-		t.Fatalf("go list -m: %v", err)
-	}
-	reasons, err := os.ReadFile("../../docs/dependencies.md")
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
+	page, err := os.ReadFile("../../docs/reference/dependencies.md")
+	require.NoError(t, err)
+	words := strings.FieldsFunc(string(page), func(r rune) bool { return strings.ContainsRune("`, \n", r) })
 	for _, path := range strings.Fields(string(out)) {
-		if !regexp.MustCompile(regexp.QuoteMeta(path) + `[, ]`).Match(reasons) {
-			t.Errorf("%s is in go.mod and not in docs/dependencies.md", path)
-		}
-	}
-}
-
-func checkOwner(t *testing.T, pkg, imported string) {
-	for library, may := range owners {
-		if imported != library && !strings.HasPrefix(imported, library+"/") {
-			continue
-		}
-		if !slices.ContainsFunc(may, func(owner string) bool { return pkg == owner || strings.HasPrefix(pkg, owner+"/") }) {
-			t.Errorf("%s imports %s, which only %v may", pkg, imported, may)
+		if !slices.Contains(words, path) {
+			t.Errorf("%s is in go.mod but not in docs/reference/dependencies.md", path)
 		}
 	}
 }

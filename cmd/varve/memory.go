@@ -9,14 +9,15 @@ import (
 	"runtime/metrics"
 
 	"github.com/KimMachineGun/automemlimit/memlimit"
+	"github.com/alecthomas/units"
 )
 
-// leastMemory is the least that --memory.limit may be: below it, not even a small head has room.
-const leastMemory = 128 << 20
+// minMemoryLimit is the smallest --memory.limit that leaves space for a TSDB head.
+const minMemoryLimit = 128 * units.MiB
 
-// memoryLimit is how many bytes the process may use where no flag says it: GOMEMLIMIT,
-// else nine tenths of what the cgroup or the machine has. Not known is no limit.
-func memoryLimit() int64 {
+// defaultMemoryLimit returns GOMEMLIMIT if it is set, or else 90% of the cgroup's or host's memory. If that is unknown,
+// memory is unlimited.
+func defaultMemoryLimit() int64 {
 	if limit := debug.SetMemoryLimit(-1); limit != math.MaxInt64 {
 		return limit
 	}
@@ -27,18 +28,16 @@ func memoryLimit() int64 {
 	return int64(available / 10 * 9)
 }
 
-// Go lets the heap double between two collections, which suits a program whose heap is
-// small. Here the heap is the series of the head, gigabytes that stay, and known samples
-// allocate nothing: collections are rare whatever the target is. So what may be added to
-// the heap is 16 % of what lives, and not less than a small heap needs to be left
-// in peace. The figures behind it are in benchmarks/README.md.
+// By default, Go lets the heap double between collections. Varve's heap is mostly long-lived head series, and appending
+// to an existing series does not allocate, so collections are rare at any GOGC. A smaller headroom therefore saves
+// gigabytes of memory at little CPU cost.
 const (
 	minHeadroom     = 64 << 20 // bytes
 	headroomPercent = 16       // of the live heap
-	maxGCPercent    = 100      // Go's own default
+	maxGCPercent    = 100      // Go's default
 )
 
-// gcPercent is the GOGC for a live heap of so many bytes.
+// gcPercent returns the GOGC value for a live heap size in bytes.
 func gcPercent(live uint64) int {
 	headroom := max(minHeadroom, live*headroomPercent/100)
 	if live == 0 || headroom >= live*maxGCPercent/100 {
@@ -47,9 +46,7 @@ func gcPercent(live uint64) int {
 	return int((headroom*100 + live/2) / live)
 }
 
-// tuneGC sets GOGC after each collection to what gcPercent says, until ctx ends. A GOGC
-// given in the environment is left as it is. Near the memory limit the collector runs
-// more often than GOGC asks for.
+// tuneGC adjusts GOGC after each collection until ctx is canceled. It does nothing if GOGC is set in the environment.
 func tuneGC(ctx context.Context) {
 	if os.Getenv("GOGC") != "" {
 		return
@@ -58,7 +55,7 @@ func tuneGC(ctx context.Context) {
 	current := maxGCPercent
 	for {
 		metrics.Read(live)
-		// Setting it stops all goroutines for a moment, so small changes are let be.
+		// SetGCPercent stops the world, so skip small changes.
 		if p := gcPercent(live[0].Value.Uint64()); p < current*9/10 || p > current*11/10 {
 			current = p
 			debug.SetGCPercent(p)
@@ -71,10 +68,10 @@ func tuneGC(ctx context.Context) {
 	}
 }
 
-// nextCollection returns a channel that is closed once the collector has run.
+// nextCollection returns a channel that is closed after the next garbage collection.
 func nextCollection() <-chan struct{} {
 	collected := make(chan struct{})
-	garbage := new(*byte) // with a pointer, so that it does not share its memory with others
+	garbage := new(*byte) // A pointer type keeps it out of the tiny allocator, which batches objects.
 	runtime.AddCleanup(garbage, func(c chan struct{}) { close(c) }, collected)
 	return collected
 }

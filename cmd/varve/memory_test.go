@@ -18,18 +18,18 @@ func TestGCPercent(t *testing.T) {
 		want int
 	}{
 		{0, 100},
-		{10 * mib, 100}, // Go's own choice
+		{10 * mib, 100}, // Go's default
 		{64 * mib, 100},
 		{128 * mib, 50}, // 64 MiB of headroom
 		{256 * mib, 25},
-		{1024 * mib, 16}, // from there on
+		{1024 * mib, 16}, // headroomPercent from here on
 		{64 * 1024 * mib, 16},
 	} {
 		require.Equal(t, test.want, gcPercent(test.live), "%d MiB live", test.live/mib)
 	}
 }
 
-// TestTuneGC: the target follows the heap, and stays away from a GOGC that the user set.
+// GOGC follows the live heap unless the user has set it.
 func TestTuneGC(t *testing.T) {
 	defer debug.SetGCPercent(debug.SetGCPercent(100))
 	percent := func() uint64 {
@@ -37,10 +37,10 @@ func TestTuneGC(t *testing.T) {
 		metrics.Read(s)
 		return s[0].Value.Uint64()
 	}
-	held := make([]byte, 300<<20)
+	ballast := make([]byte, 300<<20)
 
 	t.Setenv("GOGC", "77")
-	tuneGC(t.Context()) // returns at once
+	tuneGC(t.Context()) // Returns immediately.
 	require.EqualValues(t, 100, percent())
 
 	t.Setenv("GOGC", "")
@@ -48,8 +48,7 @@ func TestTuneGC(t *testing.T) {
 	done := make(chan struct{})
 	go func() { tuneGC(ctx); close(done) }()
 	require.Eventually(t, func() bool { runtime.GC(); return percent() < 30 }, time.Minute, time.Millisecond)
-	runtime.KeepAlive(held)
-	held = nil
+	runtime.KeepAlive(ballast)
 	require.Eventually(t, func() bool { runtime.GC(); return percent() > 60 }, time.Minute, time.Millisecond)
 	stop()
 	<-done

@@ -2,93 +2,95 @@ package main
 
 import (
 	"context"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"sync/atomic"
 	"time"
 
 	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// bucketTrial finds out whether the bucket works for this process. With one that is refused, as its name or key is
-// wrong, a process is not ready, so that whoever has just configured it notices. But where this disk remembers that the
-// same bucket once worked, the process is ready whatever the bucket answers now: its samples are kept here, and nobody
-// else may have room for them.
-type bucketTrial struct {
-	v      *varve
-	note   string // the file that remembers which bucket worked
-	worked bool
-	found  atomic.Pointer[trialResult] // nil: nothing yet
-}
-
-type trialResult struct{ err error }
-
-// trialEvery is how long a bucket that did not work is left alone, trialTime how long one may take to answer.
 const (
-	trialEvery = 10 * time.Second
-	trialTime  = 15 * time.Second
+	probeInterval = 10 * time.Second
+	probeTimeout  = 15 * time.Second
 )
 
-// newBucketTrial returns nil where there is nothing to find out: a folder was looked at when it was opened, and a
-// distributor does its work without the bucket.
-func newBucketTrial(v *varve) *bucketTrial {
-	if v.bucket.LocalDir != "" || v.flags.roles() == gossip.Distributor {
-		return nil
-	}
-	t := &bucketTrial{v: v, note: filepath.Join(v.flags.Storage.Path, "bucket-worked")}
-	before, _ := os.ReadFile(t.note) // one that cannot be read is none
-	t.worked = string(before) == v.bucket.Location
-	return t
+// bucketProbe checks access to the bucket at startup. If the bucket rejects the probe, the process is not ready, which
+// exposes a wrong bucket name or wrong credentials at deployment. The check is waived for a bucket that has worked
+// before, because ingesters must keep accepting samples through a bucket outage.
+//
+// A nil *bucketProbe is always ready.
+type bucketProbe struct {
+	bucket       *bucket.Client
+	log          *slog.Logger
+	write        bool   // Whether the process needs write access.
+	markerFile   string // Records the location of the last bucket that passed.
+	passedBefore bool
+	result       atomic.Pointer[error] // Nil until the first attempt finishes.
 }
 
-// run tries the bucket until it works.
-func (t *bucketTrial) run(ctx context.Context) {
-	if t == nil {
+// newBucketProbe returns nil for a filesystem bucket, which is checked when it is opened, and for a pure distributor,
+// which can work without the bucket.
+func newBucketProbe(bkt *bucket.Client, roles gossip.Role, dir string, log *slog.Logger) *bucketProbe {
+	if bkt.LocalDir != "" || roles == gossip.Distributor {
+		return nil
+	}
+	p := &bucketProbe{bucket: bkt, log: log, markerFile: filepath.Join(dir, "bucket-probed")}
+	p.write = roles.Has(gossip.Ingester) || roles.Has(gossip.Compactor)
+	location, _ := os.ReadFile(p.markerFile) // An unreadable marker counts as absent.
+	p.passedBefore = string(location) == bkt.Location
+	return p
+}
+
+// run probes the bucket until it succeeds or ctx is canceled.
+func (p *bucketProbe) run(ctx context.Context) {
+	if p == nil {
 		return
 	}
-	said := ""
+	lastLogged := ""
 	for {
-		err := t.try(ctx)
+		err := p.try(ctx)
 		if err == nil || ctx.Err() != nil {
 			return
 		}
-		if err.Error() != said {
-			said = err.Error()
-			t.v.log.Error("the bucket is tried again until it works", "err", err)
+		if err.Error() != lastLogged {
+			lastLogged = err.Error()
+			p.log.Error("bucket probe failed, retrying", "err", err)
 		}
 		select {
 		case <-ctx.Done():
 			return
-		case <-time.After(trialEvery):
+		case <-time.After(probeInterval):
 		}
 	}
 }
 
-func (t *bucketTrial) try(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, trialTime)
+func (p *bucketProbe) try(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	roles := t.v.flags.roles()
-	err := t.v.bucket.Probe(ctx, roles.Has(gossip.Ingester) || roles.Has(gossip.Compactor))
-	if err == nil && !t.worked {
-		err = disk.WriteFile(t.note, []byte(t.v.bucket.Location))
+	err := p.bucket.Probe(ctx, p.write)
+	if err == nil && !p.passedBefore {
+		err = disk.WriteFile(p.markerFile, []byte(p.bucket.Location))
 	}
-	t.found.Store(&trialResult{err})
+	p.result.Store(&err)
 	return err
 }
 
-// ready returns why the process is not ready as far as the bucket is concerned.
-func (t *bucketTrial) ready() error {
-	if t == nil || t.worked {
+// ready returns an error while the first probe is pending or the bucket rejects it. Transient errors are tolerated.
+func (p *bucketProbe) ready() error {
+	if p == nil || p.passedBefore {
 		return nil
 	}
-	found := t.found.Load()
-	if found == nil {
-		return series.Errorf(series.Unavailable, "the bucket %s has not answered yet", t.v.bucket.Location)
+	result := p.result.Load()
+	if result == nil {
+		return series.Errorf(series.Unavailable, "waiting for bucket %s to respond", p.bucket.Location)
 	}
-	if series.KindOf(found.err) == series.Invalid {
-		return found.err
+	if series.KindOf(*result) == series.Invalid {
+		return *result
 	}
-	return nil // it works, or is away, which passes
+	return nil
 }

@@ -12,7 +12,13 @@ import (
 // version is set by the linker: -X main.version=1.2.3.
 var version = ""
 
-// buildInfo says what build this is.
+type versionCmd struct{}
+
+func (versionCmd) Run(e env) error {
+	_, err := fmt.Fprintln(e.stdout, versionText())
+	return err
+}
+
 func buildInfo() api.BuildInfo {
 	b := api.BuildInfo{Version: version}
 	if info, ok := debug.ReadBuildInfo(); ok {
@@ -31,7 +37,6 @@ func buildInfo() api.BuildInfo {
 	return b
 }
 
-// versionText describes the build in a line.
 func versionText() string {
 	b := buildInfo()
 	return fmt.Sprintf("varve %s (revision %s, %s)", b.Version, cmp.Or(b.Revision, "unknown"), runtime.Version())

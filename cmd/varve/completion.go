@@ -1,0 +1,45 @@
+package main
+
+import (
+	"fmt"
+	"io"
+
+	"github.com/posener/complete"
+	"github.com/willabides/kongplete"
+)
+
+type completionCmd struct {
+	Shell string `arg:"" enum:"bash,zsh,fish" help:"One of: ${enum}."`
+}
+
+func (*completionCmd) Help() string {
+	return `The script expects varve on the PATH. Add one of these lines to the shell's startup file:
+
+	source <(varve completion bash)
+	source <(varve completion zsh)
+	varve completion fish | source`
+}
+
+func (c *completionCmd) Run(e env) error {
+	const bash = "complete -o default -C varve varve"
+	script := map[string]string{
+		"bash": bash,
+		"zsh":  "autoload -U +X bashcompinit && bashcompinit\n" + bash,
+		"fish": `complete -c varve -f -a '(COMP_LINE=(commandline -cp) varve)'`,
+	}
+	_, err := fmt.Fprintln(e.stdout, script[c.Shell])
+	return err
+}
+
+// completeCommandLine prints the completions for $COMP_LINE, which the shell sets when the user presses Tab. It
+// returns false if the variable is not set.
+func completeCommandLine(stdout io.Writer) (bool, error) {
+	cmd, err := kongplete.Command(newParser(&cli{}))
+	if err != nil {
+		return false, err
+	}
+	cmd.Flags = cmd.Sub["serve"].GlobalFlags // The default command needs no name.
+	completer := complete.New("varve", cmd)
+	completer.Out = stdout
+	return completer.Complete(), nil
+}

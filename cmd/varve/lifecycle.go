@@ -1,0 +1,193 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/varvedb/varve/cluster"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/transport"
+)
+
+// run serves until ctx is canceled, the member leaves its cluster or the HTTP server fails, and then shuts down.
+func (s *server) run(ctx context.Context) error {
+	ctx, s.shutdown = context.WithCancel(ctx)
+	defer s.shutdown()
+	serveErr := make(chan error, 1)
+	go func() { serveErr <- transport.ServeHTTP(s.listener, s.http, s.flags.Web.ConfigFile, s.log) }()
+	s.log.Info("listening", "http", "http://"+s.listener.Addr().String(), "data", s.flags.StoragePath,
+		"bucket", s.bucket.Name(), "version", versionText())
+
+	backgroundCtx, stopBackground := context.WithCancel(context.Background())
+	s.background.Go(func() error { s.probe.run(backgroundCtx); return nil })
+	if s.distributor != nil {
+		s.background.Go(func() error { return s.distributor.Run(backgroundCtx) })
+	}
+	var left <-chan struct{}
+	if s.cluster != nil {
+		left = s.cluster.Left()
+	}
+
+	err := s.start(ctx)
+	if err == nil {
+		s.log.Info("ready")
+		if s.compactor != nil {
+			s.background.Go(func() error { return s.compactor.Run(backgroundCtx) })
+		}
+		select {
+		case <-ctx.Done():
+			s.log.Info("shutting down")
+			s.drain()
+		case <-left:
+			s.log.Info("left the cluster, shutting down")
+			s.drain()
+		case err = <-serveErr:
+			err = fmt.Errorf("serve HTTP: %w", err)
+		}
+	} else if ctx.Err() != nil {
+		err = nil // Interrupted during startup.
+	}
+
+	stopBackground()
+	err = errors.Join(err, s.stop())
+	if s.cluster != nil {
+		err = errors.Join(s.cluster.Err(), err)
+	}
+	return err
+}
+
+// start starts the stateful components. Gossip starts before the WAL replay, so that peers wait for this ingester
+// instead of reassigning its slots.
+func (s *server) start(ctx context.Context) error {
+	// Lock before gossiping: otherwise a running process with the same directory and name would yield to this one.
+	if s.ingester != nil {
+		if err := s.ingester.Lock(); err != nil {
+			return err
+		}
+	}
+	if s.cluster != nil {
+		if err := s.cluster.Start(s.registry); err != nil {
+			return err
+		}
+	}
+	if s.ingester != nil {
+		if err := s.ingester.Start(ctx); err != nil {
+			return err
+		}
+	}
+	if s.cluster != nil {
+		return s.cluster.Activate(ctx)
+	}
+	s.bootMarker = cluster.NewBootMarker(s.flags.StoragePath)
+	if err := s.bootMarker.Set(); err != nil {
+		s.log.Warn("failed to write boot marker, data loss from a host crash will go undetected", "err", err)
+	}
+	return nil
+}
+
+// ready returns the reason why the process cannot serve requests, or nil.
+func (s *server) ready() error {
+	if s.stopping.Load() {
+		return series.Errorf(series.Unavailable, "shutting down")
+	}
+	if err := s.probe.ready(); err != nil {
+		return err
+	}
+	if s.ingester != nil {
+		if err := s.ingester.Ready(); err != nil {
+			return err
+		}
+	}
+	if s.cluster != nil {
+		return s.cluster.Ready()
+	}
+	return nil
+}
+
+// readyForNext returns the reason why a rolling restart must not proceed to the next member, or nil. It is stricter
+// than ready, because a process can serve requests while it still relies on other replicas.
+func (s *server) readyForNext() error {
+	if err := s.ready(); err != nil || s.cluster == nil {
+		return err
+	}
+	return s.cluster.ReadyForNext()
+}
+
+// loadBalanced reports whether the process serves client requests that another member could take over.
+func (s *server) loadBalanced() bool {
+	return s.cluster != nil && (s.distributor != nil || s.queryAPI != nil)
+}
+
+// drain marks the process as not ready and gives load balancers time to notice.
+func (s *server) drain() {
+	s.stopping.Store(true)
+	if s.loadBalanced() {
+		s.log.Info("waiting for shutdown delay", "delay", s.flags.ShutdownDelay)
+		time.Sleep(s.flags.ShutdownDelay)
+	}
+}
+
+// stop stops each component before those that it depends on.
+func (s *server) stop() error {
+	var errs []error
+	for _, c := range []struct {
+		name    string
+		enabled bool
+		stop    func() error
+	}{
+		{"http", true, s.stopHTTP},
+		{"background", true, s.background.Wait},
+		{"cluster", s.cluster != nil, s.stopCluster},
+		{"bucket-store", s.bucketStore != nil, s.bucketStore.Close},
+		{"range-cache", s.rangeCache != nil, s.rangeCache.Close},
+		{"ingester", s.ingester != nil, s.ingester.Close},
+		{"bucket", true, s.bucket.Close},
+	} {
+		if !c.enabled {
+			continue
+		}
+		start := time.Now()
+		if err := c.stop(); err != nil {
+			errs = append(errs, fmt.Errorf("stop %s: %w", c.name, err))
+		}
+		s.log.Info("stopped", "component", c.name, "duration", time.Since(start).Round(time.Millisecond))
+	}
+	if len(errs) > 0 {
+		return errors.Join(errs...)
+	}
+	return s.bootMarker.Remove()
+}
+
+// shutdownTimeout returns how long to wait for in-flight requests at shutdown. A cluster member waits for the full
+// query timeout, because a query that lost a replica at each step of a rolling restart would fail.
+func (f *serveCmd) shutdownTimeout() time.Duration {
+	const minTimeout = 30 * time.Second
+	if f.clustered() {
+		return max(minTimeout, f.Query.Timeout)
+	}
+	return minTimeout
+}
+
+// stopHTTP waits for in-flight requests and aborts those that outlast the shutdown timeout.
+func (s *server) stopHTTP() error {
+	ctx, cancel := context.WithTimeout(context.Background(), s.flags.shutdownTimeout())
+	defer cancel()
+	err := s.http.Shutdown(ctx)
+	if errors.Is(err, context.DeadlineExceeded) {
+		s.log.Warn("shutdown timeout exceeded, aborting requests", "timeout", s.flags.shutdownTimeout())
+		return s.http.Close()
+	}
+	return err
+}
+
+// stopCluster waits for in-flight replication and then stops gossip and gRPC.
+func (s *server) stopCluster() error {
+	ctx, cancel := context.WithTimeout(context.Background(), s.flags.shutdownTimeout())
+	defer cancel()
+	if s.replicator != nil {
+		s.replicator.Close()
+	}
+	return s.cluster.Close(ctx)
+}

@@ -1,0 +1,101 @@
+package main
+
+import (
+	"bytes"
+	"io"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+// execute runs a command line and returns its standard output.
+func execute(t *testing.T, args ...string) (string, error) {
+	t.Helper()
+	var out bytes.Buffer
+	err := run(t.Context(), args, &out, io.Discard)
+	return out.String(), err
+}
+
+func TestServeIsTheDefaultCommand(t *testing.T) {
+	implicit, err := parseServe(t, "", "--query.timeout=1d")
+	require.NoError(t, err)
+	explicit, err := parseServe(t, "", "serve", "--query.timeout=1d")
+	require.NoError(t, err)
+	require.Equal(t, "24h0m0s", implicit.flagValues["query.timeout"])
+	require.Equal(t, implicit.flagValues, explicit.flagValues)
+
+	_, err = execute(t, "improt")
+	require.ErrorContains(t, err, "improt")
+}
+
+func TestHelp(t *testing.T) {
+	for command, want := range map[string][]string{
+		"":             {"GPU fleets", "serve", "import", "export", "bucket ls", "config check", "version", "completion"},
+		"serve":        {"Examples:", "\nWrites\n", "\nQueries\n", "--web.listen-address", "Default: 127.0.0.1:9433"},
+		"import":       {"Examples:", "--from-tenant", "--storage.path"},
+		"export":       {"Examples:", "--max-time"},
+		"bucket":       {"Examples:", "retention-preview"},
+		"config check": {"Examples:"},
+		"completion":   {"varve completion fish"},
+	} {
+		out, err := execute(t, append(strings.Fields(command), "--help")...)
+		require.NoError(t, err, command)
+		for _, text := range want {
+			require.Contains(t, out, text, command)
+		}
+		require.NotContains(t, out, "block-duration", "flags for tests must be hidden")
+		for line := range strings.Lines(out) {
+			require.LessOrEqual(t, len(line), 121, line)
+		}
+	}
+}
+
+func TestVersion(t *testing.T) {
+	for _, arg := range []string{"version", "--version"} {
+		out, err := execute(t, arg)
+		require.NoError(t, err)
+		require.Equal(t, versionText()+"\n", out)
+	}
+}
+
+func TestConfigCheck(t *testing.T) {
+	storage := t.TempDir() + "/data"
+	out, err := execute(t, "config", "check", writeConfig(t, "storage.path: "+storage))
+	require.NoError(t, err)
+	require.Contains(t, out, "varve.yaml is valid")
+	require.NoDirExists(t, storage)
+
+	for _, c := range []struct{ config, flags, want string }{
+		{"query: {timeuot: 1m}", "", "varve.yaml:1: unknown key query.timeuot"},
+		{"retention: ['{} raw 8x']", "", "varve.yaml:1: --retention: rule 1"},
+		{"limits.max-tenants: 0", "", "tenants"}, // Rejected by a component, not by the parser.
+		{"objstore.config-file: /no/such/file", "", "--objstore.config-file: "},
+		{"replication-factor: 0", "--target=ingester", "varve.yaml:1: --replication-factor"},
+	} {
+		out, err := execute(t, append([]string{"config", "check", writeConfig(t, c.config)}, strings.Fields(c.flags)...)...)
+		require.ErrorContains(t, err, c.want)
+		require.Empty(t, out)
+	}
+}
+
+func TestCompletion(t *testing.T) {
+	script, err := execute(t, "completion", "bash")
+	require.NoError(t, err)
+	require.Contains(t, script, "-C varve varve")
+
+	for line, want := range map[string][]string{
+		"varve co":                     {"config", "completion"},
+		"varve bucket ve":              {"verify"},
+		"varve --query.ti":             {"--query.timeout"},
+		"varve serve --log.format ":    {"logfmt", "json"},
+		"varve export --m":             {"--min-time", "--max-time", "--match"},
+		"varve export --query.ti":      nil,
+		"varve --ingester.block-durat": nil,
+	} {
+		t.Setenv("COMP_LINE", line)
+		out, err := execute(t)
+		require.NoError(t, err)
+		require.ElementsMatch(t, want, strings.Fields(out), line)
+	}
+}
