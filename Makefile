@@ -1,83 +1,95 @@
-# Bare `make` prints the targets.
 SHELL := /bin/bash
 GO ?= go
-# Label sets as numbers of strings that are kept once: half the memory of a series. The
-# code builds and passes without the tag as well; see benchmarks/README.md.
+# dedupelabels interns label strings, which halves the memory per series. The code also works without the tag.
 export GOFLAGS := $(strip $(GOFLAGS) -tags=dedupelabels)
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null)
 LDFLAGS := -s -w -X main.version=$(VERSION)
 FUZZTIME ?= 30s
+GOLANGCI_LINT_VERSION := v2.15.0
+GOLANGCI_LINT := .tools/golangci-lint-$(GOLANGCI_LINT_VERSION)
+INSTALL_TOOL := GOFLAGS= GOBIN=$(CURDIR)/.tools/bin $(GO) install
 
 .PHONY: help
-help: ## print the targets
-	@awk -F':.*## ' '/^[a-z0-9-]+:.*## /{printf "  make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+help: ## List the targets.
+	@awk -F':.*## ' '/^[a-z0-9-]+:.*## /{printf "  make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 .PHONY: run
-run: build ## run Varve on 127.0.0.1:9433 with its data in ./data
+run: build ## Run Varve on 127.0.0.1:9433 with its data in ./data.
 	@./bin/varve
 
 .PHONY: demo
-demo: build ## run Varve with a simulated GPU fleet beside it (Ctrl-C ends both)
+demo: build ## Run Varve with a simulated GPU fleet.
 	./scripts/demo.sh
 
 .PHONY: cluster
-cluster: build ## run a cluster of eight processes on loopback with a simulated GPU fleet (Ctrl-C ends all)
+cluster: build ## Run an eight-process cluster on loopback with a simulated GPU fleet.
 	./scripts/cluster.sh
 
 .PHONY: build
-build: ## build bin/varve and bin/fleetgen
+build: ## Build bin/varve and bin/fleetgen.
 	CGO_ENABLED=0 $(GO) build -trimpath -ldflags '$(LDFLAGS)' -o bin/ ./cmd/...
 
 .PHONY: tools
-tools: ## fetch what some tests compare with: two Prometheus, into .tools
+tools: ## Install Prometheus and DuckDB, which some tests compare against, into .tools.
 	./scripts/tools.sh
 
+# e2e takes longest, so it is listed first.
 .PHONY: test
-test: ## run all tests
-	$(GO) vet -stdmethods=false ./...  # Prometheus' iterators have a Seek of their own
-	$(GO) test -vet=off -timeout 20m ./e2e ./...  # the longest first
+test: ## Run all tests.
+	$(GO) test -timeout 30m ./e2e ./...
+
+.PHONY: test-short
+test-short: ## Run the tests except e2e and the slowest cases, in about two minutes.
+	$(GO) test -short $$($(GO) list ./... | grep -v '/e2e$$')
 
 .PHONY: race
-race: ## run all tests with the race detector, in the binaries under test, too
-	VARVE_RACE=1 $(GO) test -race -short -timeout 40m ./...
+race: ## Run the tests, and the binaries they start, with the race detector.
+	VARVE_RACE=1 $(GO) test -race -short -timeout 40m ./e2e ./...
 
 .PHONY: soak
-soak: ## kill -9 under load a hundred times, real Prometheus and a pair of twins for ten minutes each, a minute of overload
+soak: ## Run long versions of the SIGKILL, Prometheus, HA and overload tests.
 	VARVE_SOAK=1 $(GO) test -count=1 -timeout 60m -v -run 'TestKill|TestEndToEnd|TestOverload|TestTwins' ./e2e
 
 .PHONY: explore
-explore: ## run the random tests of queries and of old days with ten new seeds; VARVE_SEED repeats a run
+explore: ## Run the randomized query tests with ten new seeds. Set VARVE_SEED to reproduce a run.
 	VARVE_SOAK=1 $(GO) test -count=10 -timeout 60m -run 'TestOracle|TestWindowsAgree|TestLifeOf|Unreliable' ./querier
 
 .PHONY: faults
-faults: ## let a hundred things happen to a cluster in network namespaces (takes root); VARVE_SEED repeats a run
+faults: ## Inject 100 faults into a cluster in network namespaces (needs root). Set VARVE_SEED to reproduce a run.
 	VARVE_FAULTS=100 $(GO) test -count=1 -timeout 60m -v -run 'TestClusterFaults' ./e2e
 
 .PHONY: gossip300
-gossip300: ## start 300 gossip members in one process and tell how soon all know all, a change, and a death
+gossip300: ## Measure gossip convergence with 300 members in one process.
 	VARVE_SOAK=1 $(GO) test -count=1 -timeout 20m -v -run 'TestConverge' ./cluster/gossip
 
 .PHONY: fuzz
-fuzz: ## fuzz every decoder that meets the network or a damaged disk, FUZZTIME each
+fuzz: ## Run each fuzz test for FUZZTIME.
 	@set -e; grep -rl --include='*_test.go' '^func Fuzz' . | while read -r f; do \
 	  for t in $$(grep -oE '^func Fuzz[A-Za-z0-9_]*' $$f | cut -d' ' -f2); do \
 	    echo "== $$t in $$(dirname $$f)"; $(GO) test -run '^$$' -fuzz "^$$t$$" -fuzztime $(FUZZTIME) ./$$(dirname $$f); \
 	  done; done
 
 .PHONY: bench
-bench: ## run the Go benchmarks beside the hot functions
+bench: ## Run the Go microbenchmarks.
 	$(GO) test -run '^$$' -bench . -benchmem ./pkg/... ./distributor/... ./ingester/... ./querier/...
 
 .PHONY: lint
-lint: ## gofmt, vet, and the rules of who imports whom
-	@out=$$(gofmt -l .); if [ -n "$$out" ]; then echo "not gofmt-clean:"; echo "$$out"; exit 1; fi
-	$(GO) vet -stdmethods=false ./...  # Prometheus' iterators have a Seek of their own
+lint: $(GOLANGCI_LINT) ## Run golangci-lint, and check go.mod and the import rules.
+	$(GOLANGCI_LINT) run
 	$(GO) mod tidy -diff
 	$(GO) test -run 'TestImports' ./cmd/varve
 
+$(GOLANGCI_LINT):
+	$(INSTALL_TOOL) github.com/golangci/golangci-lint/v2/cmd/golangci-lint@$(GOLANGCI_LINT_VERSION)
+	mv .tools/bin/golangci-lint $@
+
+.PHONY: docs
+docs: ## Regenerate the configuration and metrics references.
+	$(GO) test -run 'Reference$$' ./cmd/varve -update
+
 .PHONY: proto
-proto: ## generate code from proto/*.proto (needs Debian's protobuf-compiler)
-	GOFLAGS= GOBIN=$(CURDIR)/.tools/bin $(GO) install google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.12
-	GOFLAGS= GOBIN=$(CURDIR)/.tools/bin $(GO) install google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.2
+proto: ## Regenerate code from proto/*.proto (needs protoc).
+	$(INSTALL_TOOL) google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.12
+	$(INSTALL_TOOL) google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.2
 	PATH=$(CURDIR)/.tools/bin:$$PATH protoc -I proto --go_out=. --go_opt=module=github.com/varvedb/varve \
 	  --go-grpc_out=. --go-grpc_opt=module=github.com/varvedb/varve proto/*.proto

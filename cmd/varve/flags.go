@@ -36,8 +36,8 @@ type serveCmd struct {
 		Required bool   `help:"Reject requests without an X-Scope-OrgID header."`
 	} `embed:"" prefix:"tenant." group:"Server"`
 	MemoryLimit   units.Base2Bytes `name:"memory.limit" placeholder:"SIZE" group:"Server" help:"Memory limit of the process, such as 16GiB. Above 80% of it, new series are rejected with 503 while existing series are still accepted. Defaults to GOMEMLIMIT, or else 90% of the cgroup's or host's memory."`
-	ClockSkew     time.Duration    `hidden:"" help:"Offset added to the clock. For tests."`
-	ClockSkewFrom int64            `hidden:"" help:"Time (Unix ms) from which --clock-skew applies. For tests."`
+	ClockSkew     time.Duration    `hidden:"" group:"Server" help:"Offset added to the clock. For tests."`
+	ClockSkewFrom int64            `hidden:"" group:"Server" help:"Time (Unix ms) from which --clock-skew applies. For tests."`
 
 	storageFlags
 	retentionFlags

@@ -94,7 +94,8 @@ func newParser(c *cli, options ...kong.Option) *kong.Kong {
 	return kong.Must(c, append(options,
 		kong.Name("varve"),
 		kong.Description(description),
-		kong.ConfigureHelp(kong.HelpOptions{Compact: true, WrapUpperBound: 120, FlagsLast: true, ValueFormatter: flagHelp}),
+		kong.ConfigureHelp(kong.HelpOptions{Compact: true, WrapUpperBound: 120, FlagsLast: true}),
+		kong.ValueFormatter(flagHelp),
 		kong.Vars{"version": versionText()},
 		kong.TypeMapper(reflect.TypeFor[time.Duration](), kong.MapperFunc(decodeDuration)),
 	)...)

@@ -1,0 +1,23 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  ci:
+    runs-on: ubuntu-latest
+    # scripts/tools.sh takes Prometheus 2 from Debian 12 and needs root to update the package index.
+    container: golang:1.26-bookworm
+    timeout-minutes: 90
+    env:
+      GOTOOLCHAIN: auto
+    steps:
+      - uses: actions/checkout@v4
+      # The container's user does not own the checkout, which would make Go's VCS stamping fail.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: .ci/run
