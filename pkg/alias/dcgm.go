@@ -1,6 +1,9 @@
 package alias
 
-import "github.com/prometheus/prometheus/model/labels"
+import (
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+)
 
 // RenamedLabels lists the labels that dcgm-exporter has renamed on all of its series, as {old, new} pairs. Either name
 // identifies the same series.
@@ -19,7 +22,7 @@ func NormalizeLabels(ls labels.Labels) labels.Labels {
 
 // SeriesKey returns a key that is equal for series that differ only in their metric name and in RenamedLabels.
 func SeriesKey(ls labels.Labels) string {
-	return string(NormalizeLabels(labels.NewBuilder(ls).Del(labels.MetricName).Labels()).Bytes(nil))
+	return string(NormalizeLabels(labels.NewBuilder(ls).Del(model.MetricNameLabel).Labels()).Bytes(nil))
 }
 
 // DCGM returns the aliases for the metrics that dcgm-exporter renamed in version 4.9, and for their names in 1.x.

@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/grafana/regexp"
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/util/annotations"
 
@@ -104,9 +105,9 @@ func Matchers(matchers []*labels.Matcher, names []string) []*labels.Matcher {
 	for i, name := range names {
 		quoted[i] = regexp.QuoteMeta(name)
 	}
-	isName := func(m *labels.Matcher) bool { return m.Name == labels.MetricName }
+	isName := func(m *labels.Matcher) bool { return m.Name == model.MetricNameLabel }
 	out := slices.DeleteFunc(slices.Clone(matchers), isName)
-	return append(out, labels.MustNewMatcher(labels.MatchRegexp, labels.MetricName, strings.Join(quoted, "|")))
+	return append(out, labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, strings.Join(quoted, "|")))
 }
 
 // Annotation returns the info annotation for a query of metric whose result includes samples of alias.

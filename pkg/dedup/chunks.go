@@ -77,7 +77,10 @@ func (c *chunksIterator) Seek(t int64) chunkenc.ValueType {
 		}
 		c.open, c.typ = false, chunkenc.ValNone
 	}
-	for c.Next() != chunkenc.ValNone && c.it.AtT() < t {
+	for c.Next() != chunkenc.ValNone {
+		if c.it.AtT() >= t {
+			break
+		}
 	}
 	return c.typ
 }

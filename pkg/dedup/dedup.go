@@ -336,7 +336,8 @@ func (s *iterator) splice(r, next *run) bool {
 
 // isDeduplicated reports whether the input has no replica labels, as is the case after compaction deduplicates it.
 func (s *iterator) isDeduplicated(replica int) bool {
-	return strings.Trim(s.replicas[replica].id, "\xff") == ""
+	id := s.replicas[replica].id
+	return strings.Count(id, "\xff") == len(id)
 }
 
 // pointsBetween returns a replica's points in [from, to], decoding them again only if they are not buffered.

@@ -18,6 +18,14 @@ func linear(at float64) float64 { return at }
 
 func constant(v float64) func(float64) float64 { return func(float64) float64 { return v } }
 
+// drain exhausts it and returns the number of samples.
+func drain(it chunkenc.Iterator) (n int) {
+	for it.Next() != chunkenc.ValNone {
+		n++
+	}
+	return n
+}
+
 func TestEmptyInput(t *testing.T) {
 	require.Empty(t, deduplicate(t))
 	require.Empty(t, deduplicate(t, newReplicas(t, nil)...))
@@ -36,11 +44,7 @@ func TestUnselectedReplicaNotDecoded(t *testing.T) {
 	in := newReplicas(t, generate(0, hours*3600, 15, linear), generate(7, hours*3600, 15, linear))
 	read := &countingIterable{in: in[1].Samples}
 	in[1].Samples = read
-	n := 0
-	for it := dedup.Iterate(nil, pastSeries(in...)); it.Next() != chunkenc.ValNone; {
-		n++
-	}
-	require.Equal(t, hours*240, n)
+	require.Equal(t, hours*240, drain(dedup.Iterate(nil, pastSeries(in...))))
 	require.LessOrEqual(t, read.samples, hours*5+1, "expected one seek and four probe samples per hour")
 }
 
@@ -219,8 +223,7 @@ func TestErrorsPropagated(t *testing.T) {
 	}
 	for _, in := range [][]dedup.Replica{{bad(a, 20), b}, {bad(a, 0), b}, {a, bad(b, 2)}} {
 		it := dedup.Iterate(nil, pastSeries(in...))
-		for it.Next() != chunkenc.ValNone {
-		}
+		drain(it)
 		require.ErrorIs(t, it.Err(), broken)
 		require.Equal(t, chunkenc.ValNone, it.Next())
 		require.Equal(t, chunkenc.ValNone, it.Seek(0))
@@ -303,8 +306,7 @@ func TestIteratorReuseAllocs(t *testing.T) {
 	it := dedup.Iterate(nil, in)
 	require.Zero(t, testing.AllocsPerRun(10, func() {
 		it = dedup.Iterate(it, in)
-		for it.Next() != chunkenc.ValNone {
-		}
+		drain(it)
 	}))
 }
 

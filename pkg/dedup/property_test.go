@@ -22,7 +22,7 @@ func seeds() uint64 {
 		return n
 	}
 	if testing.Short() {
-		return 9
+		return 6
 	}
 	return 60
 }

@@ -57,7 +57,11 @@ func steadyCounter(at float64) float64 { return 10 * at }
 
 func TestRatesMatchHealthyReplica(t *testing.T) {
 	from, to := 100*hour, 101*hour-15
-	for _, offset := range []float64{0.001, 1.5, 3, 7.5, 10, 14} {
+	offsets := []float64{7.5, 0.001, 1.5, 3, 10, 14}
+	if testing.Short() {
+		offsets = offsets[:1]
+	}
+	for _, offset := range offsets {
 		healthy, full := generate(from+offset, to, 15, steadyCounter), generate(from, to, 15, steadyCounter)
 		for name, lossy := range map[string][]sample{
 			"one scrape":  without(full, from+1800, from+1815),

@@ -55,7 +55,7 @@ func newFixture(t *testing.T, cfg rangecache.Config, size int) *fixture {
 	require.NoError(t, s.Upload(t.Context(), name, bytes.NewReader(s.content)))
 	s.intercept(func(http.ResponseWriter, *http.Request) bool { return false })
 	s.restart(cfg)
-	t.Cleanup(func() { require.NoError(t, s.Reader.Close()) })
+	t.Cleanup(func() { require.NoError(t, s.Close()) })
 	return s
 }
 
@@ -72,7 +72,7 @@ func (s *fixture) intercept(f func(http.ResponseWriter, *http.Request) bool) {
 
 func (s *fixture) restart(cfg rangecache.Config) {
 	if s.Reader != nil {
-		require.NoError(s.t, s.Reader.Close())
+		require.NoError(s.t, s.Close())
 	}
 	var err error
 	s.Reader, err = rangecache.New(cfg, s.Client, nil, prometheus.NewRegistry())
@@ -271,7 +271,7 @@ func TestCacheCorruption(t *testing.T) {
 				s := newFixture(t, cfg, 2*segment)
 				s.checkRead(0, 2*segment)
 				if restart {
-					require.NoError(t, s.Reader.Close())
+					require.NoError(t, s.Close())
 				}
 				open := func(name string) *os.File {
 					f, err := os.OpenFile(filepath.Join(cfg.Dir, name), os.O_RDWR, 0)

@@ -267,7 +267,7 @@ func (c *Cursor) sample(msg []byte) bool {
 			return c.fail(msg, i, varintError(j))
 		}
 		var v uint64
-		next := j
+		var next int
 		switch {
 		case tag == 1<<3|wireFixed64:
 			s.V, next = fixed64(msg, j)

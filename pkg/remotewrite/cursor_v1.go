@@ -184,7 +184,7 @@ func (c *Cursor) exemplarV1(msg []byte) bool {
 		if j < 0 {
 			return c.fail(msg, i, varintError(j))
 		}
-		next := j
+		var next int
 		switch tag {
 		case 1<<3 | wireBytes:
 			var data []byte
@@ -236,7 +236,7 @@ func (c *Cursor) metadataV1(msg []byte) bool {
 		if j < 0 {
 			return c.fail(msg, i, varintError(j))
 		}
-		next := j
+		var next int
 		switch tag {
 		case 1<<3 | wireVarint:
 			var v uint64

@@ -251,7 +251,7 @@ func (c *Cursor) exemplarV2(msg []byte) bool {
 		if j < 0 {
 			return c.fail(msg, i, varintError(j))
 		}
-		next := j
+		var next int
 		switch tag {
 		case 1<<3 | wireVarint:
 			if next = c.ref(msg, j); next < 0 {
@@ -308,7 +308,7 @@ func (c *Cursor) metadataV2(msg []byte, m *metadataRefs) bool {
 			return c.fail(msg, i, varintError(j))
 		}
 		var v uint64
-		next := j
+		var next int
 		switch tag {
 		case 1<<3 | wireVarint:
 			v, next = uvarint(msg, j)

@@ -149,19 +149,6 @@ func (b LabelBytes) Get(name string) []byte {
 	}
 }
 
-// Len returns the number of labels.
-func (b LabelBytes) Len() int {
-	n := 0
-	for {
-		_, _, rest, ok := b.Next()
-		if !ok {
-			return n
-		}
-		n++
-		b = rest
-	}
-}
-
 // Labels decodes b. The result does not alias b.
 func (b LabelBytes) Labels(builder *labels.ScratchBuilder) labels.Labels {
 	builder.Reset()
@@ -217,7 +204,7 @@ func (b LabelBytes) String() string {
 
 // appendQuotedOrBare appends name, quoting it unless it is a legacy metric name of at most limit bytes.
 func appendQuotedOrBare(dst, name []byte, limit int) []byte {
-	if len(name) <= limit && model.IsValidLegacyMetricName(string(name)) {
+	if len(name) <= limit && model.LegacyValidation.IsValidMetricName(string(name)) {
 		return append(dst, name...)
 	}
 	return appendQuoted(dst, name, limit)

@@ -14,6 +14,13 @@ import (
 	"pgregory.net/rapid"
 )
 
+func countLabels(b LabelBytes) (n int) {
+	for _, _, rest, ok := b.Next(); ok; _, _, rest, ok = rest.Next() {
+		n++
+	}
+	return n
+}
+
 // Every label set survives a round trip, and encodings are equal if and only if the label sets are.
 func TestLabelBytesRoundTrip(t *testing.T) {
 	text := rapid.StringMatching(`[A-Za-z_.é]{1,40}|x{100,300}`)
@@ -25,8 +32,8 @@ func TestLabelBytesRoundTrip(t *testing.T) {
 		if got := ab.Labels(&builder); !labels.Equal(got, a) {
 			t.Fatalf("got %s, want %s", got, a)
 		}
-		if ab.Len() != a.Len() {
-			t.Fatalf("got %d labels, want %d", ab.Len(), a.Len())
+		if countLabels(ab) != a.Len() {
+			t.Fatalf("got %d labels, want %d", countLabels(ab), a.Len())
 		}
 		if (string(ab) == string(bb)) != labels.Equal(a, b) {
 			t.Fatalf("encodings of %s and %s: got equal = %v", a, b, string(ab) == string(bb))
@@ -89,7 +96,7 @@ func FuzzLabelBytes(f *testing.F) {
 			t.Errorf("String of %x is not valid UTF-8", b)
 		}
 		lb.Get("a")
-		if n := lb.Len(); n > len(b)/6+1 {
+		if n := countLabels(lb); n > len(b)/6+1 {
 			t.Errorf("%d labels in %d bytes", n, len(b))
 		}
 	})

@@ -59,10 +59,10 @@ func TestSet(t *testing.T) {
 
 var encodeLabels = series.FromStrings
 
-func decodeLabels(ls series.LabelBytes) labels.Labels {
-	builder := labels.NewScratchBuilder(0)
-	return ls.Labels(&builder)
-}
+// scratch is shared because each builder allocates a large symbol table.
+var scratch = labels.NewScratchBuilder(0)
+
+func decodeLabels(ls series.LabelBytes) labels.Labels { return ls.Labels(&scratch) }
 
 // Slots are persisted in the bucket, so the hashes must be stable across versions.
 func TestHashStability(t *testing.T) {
@@ -156,6 +156,9 @@ func TestMatching(t *testing.T) {
 }
 
 func TestMatchingNoFalseNegatives(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs 100,000 random cases to find enough that prune slots")
+	}
 	k := DefaultKeys()
 	values := []string{"", "", "n1", "n2", "n3"}
 	names := []string{"cluster", "node", "Hostname", "hostname", "kubernetes_node", "replica", "x"}

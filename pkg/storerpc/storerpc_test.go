@@ -200,6 +200,9 @@ func TestClientMatchesIngester(t *testing.T) {
 		"nothing":   {Start: at(5 * time.Hour), End: at(6 * time.Hour)},
 		"limited":   {Start: at(0), End: at(time.Hour), Limit: 10},
 	}
+	if testing.Short() {
+		ranges = map[string]*storage.SelectHints{"trimmed": ranges["trimmed"]}
+	}
 	for name, hints := range ranges {
 		t.Run("chunks "+name, func(t *testing.T) {
 			require.Equal(t, readRaw(t, r, hints, matchAll), readRaw(t, c, hints, matchAll))
@@ -408,7 +411,11 @@ func TestSelectAllEncodings(t *testing.T) {
 var errorKinds = []series.Kind{series.Invalid, series.Limited, series.Unavailable, series.Corrupt, series.Internal}
 
 func TestSelectMidStreamError(t *testing.T) {
-	for _, kind := range errorKinds {
+	kinds := errorKinds
+	if testing.Short() {
+		kinds = kinds[:1]
+	}
+	for _, kind := range kinds {
 		l := &fakeReader{err: series.Errorf(kind, "injected error")}
 		chunk, err := chunkenc.FromData(chunkenc.EncXOR, make([]byte, 1000))
 		require.NoError(t, err)
@@ -552,6 +559,9 @@ func (s *endlessSet) Err() error { return s.ctx.Err() }
 
 // Abandoning a stream must close the server's querier.
 func TestStreamCleanup(t *testing.T) {
+	if testing.Short() {
+		t.Skip("fills the flow control window")
+	}
 	for name, end := range map[string]func(cancel func(), q storage.ChunkQuerier){
 		"canceled": func(cancel func(), _ storage.ChunkQuerier) { cancel() },
 		"closed":   func(_ func(), q storage.ChunkQuerier) { _ = q.Close() },

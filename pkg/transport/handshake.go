@@ -121,6 +121,7 @@ func (c *clientCredentials) ServerHandshake(net.Conn) (net.Conn, credentials.Aut
 
 // Info includes the server name, which gRPC uses as the :authority header.
 func (c *clientCredentials) Info() credentials.ProtocolInfo {
+	//nolint:staticcheck // gRPC still reads the deprecated field, and it keeps :authority equal to the verified name.
 	return credentials.ProtocolInfo{SecurityProtocol: "tls", ServerName: c.name}
 }
 
