@@ -19,119 +19,120 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// A tenant's limit is for series that live. Those that have ended stay in the head until it is cut, and do not
-// count. TSDB counts the series that end with a stale marker. Others just fall silent: their sender was killed, or
-// sends no markers, as with OTLP. To find them takes a look at all series, 0.15 s for a million: only a tenant at its
-// limit costs that.
+// The series limit applies to active series. Inactive series stay in the head until they are compacted or evicted, but
+// do not count. A series is inactive if it is stale or idle. TSDB counts the stale ones, which end in a staleness
+// marker. Idle series simply stopped receiving samples, because the client was killed or, as with OTLP, sends no
+// markers. Counting them takes a scan of the head (0.15 s per million series), so it is only done for a tenant at its
+// limit.
 
-// silence is for how long a series lives after its last sample: as long as queries show it.
-const silence = 5 * time.Minute
+// seriesIdleTimeout is how long a series stays active after its last sample. It matches PromQL's default lookback.
+const seriesIdleTimeout = 5 * time.Minute
 
-// lookAge is for how long the result of a look counts.
-const lookAge = time.Minute
+// idleCountTTL is how long the result of a scan is used.
+const idleCountTTL = time.Minute
 
-// silent is what the last look at all series of a head has found.
-type silent struct {
-	looking sync.Mutex // held by who looks
-	found   atomic.Pointer[silentSeries]
+// idleCountCache holds the result of the last scan for idle series.
+type idleCountCache struct {
+	scanMu sync.Mutex // Held during a scan.
+	count  atomic.Pointer[idleCount]
 }
 
-// silentSeries is how many series had ended without a marker.
-type silentSeries struct {
-	number uint64
-	until  time.Time // later nobody knows
+// idleCount is the number of idle series that are not also stale.
+type idleCount struct {
+	n       uint64
+	expires time.Time
 }
 
-// countSeries returns how many series there are in the head, and how many of them live, as far as is known.
-func (t *tenantDB) countSeries(head *tsdb.Head) (all, live uint64) {
-	all, ended := head.NumSeries(), head.NumStaleSeries()
-	if s := t.silent.found.Load(); s != nil && t.owner.now().Before(s.until) {
-		ended += s.number
+// countSeries returns the total number of series in the head and an estimate of the active ones.
+func (t *tenantDB) countSeries(head *tsdb.Head) (total, active uint64) {
+	total, inactive := head.NumSeries(), head.NumStaleSeries()
+	if s := t.idleCache.count.Load(); s != nil && t.ing.now().Before(s.expires) {
+		inactive += s.n
 	}
-	return all, all - min(all, ended)
+	return total, total - min(total, inactive)
 }
 
-// findSilent finds out how many series have ended without a marker when b comes, unless that is known.
-func (t *tenantDB) findSilent(ctx context.Context, b *series.Batch) error {
-	s, now := &t.silent, t.owner.now()
-	s.looking.Lock()
-	defer s.looking.Unlock()
-	if found := s.found.Load(); found != nil && now.Before(found.until) {
+// updateIdleCount counts the series that are idle as of the arrival of b, unless the cached count is still valid.
+func (t *tenantDB) updateIdleCount(ctx context.Context, b *series.Batch) error {
+	s, now := &t.idleCache, t.ing.now()
+	s.scanMu.Lock()
+	defer s.scanMu.Unlock()
+	if cached := s.count.Load(); cached != nil && now.Before(cached.expires) {
 		return nil
 	}
 	head := t.db.Head()
-	// Before the look: a marker that comes meanwhile is counted at once.
-	marked := head.NumStaleSeries()
-	since := t.silentSince(max(head.MaxTime(), newestIn(b)))
+	// Read before the scan, so that a staleness marker that arrives during the scan takes effect immediately.
+	stale := head.NumStaleSeries()
+	since := t.idleCutoff(max(head.MaxTime(), batchMaxTime(b)))
 	owned := slots.All()
 	if t.bySlot != nil {
-		owned = t.owner.owned() // series of slots that moved are silent here, and live elsewhere
+		owned = t.ing.opts.OwnedSlots() // Series in slots that moved away look idle here, but are active elsewhere.
 	}
-	all, quiet := uint64(0), uint64(0)
+	total, idle := uint64(0), uint64(0)
 	recent := tsdb.NewRangeHead(head, since, math.MaxInt64)
-	var lately []chunks.Meta
-	err := eachSeries(ctx, recent, &lately, func(_ storage.SeriesRef, ls labels.Labels) error {
-		if t.bySlot != nil && !owned.Has(t.owner.held.keys.SlotForLabels(t.name, ls)) {
+	var recentChunks []chunks.Meta
+	err := forEachSeries(ctx, recent, &recentChunks, func(_ storage.SeriesRef, ls labels.Labels) error {
+		if t.bySlot != nil && !owned.Has(t.slotOf(ls)) {
 			return nil
 		}
-		all++
-		if len(lately) == 0 {
-			quiet++
+		total++
+		if len(recentChunks) == 0 {
+			idle++
 		}
 		return nil
 	})
 	if err != nil {
-		return series.Errorf(series.Unavailable, "find series of tenant %s that are silent: %w", t.name, err)
+		return series.Errorf(series.Unavailable, "count idle series of tenant %s: %w", t.name, err)
 	}
-	if all > 0 {
-		quiet = quiet * head.NumSeries() / all // in the whole head, as marked is
+	if total > 0 {
+		idle = idle * head.NumSeries() / total // Extrapolate to the whole head, which is what stale refers to.
 	}
-	// Who is silent for that long and has a marker is among both.
-	s.found.Store(&silentSeries{quiet - min(quiet, marked), now.Add(lookAge)})
+	// A series can be both stale and idle. Assume that all stale series are, to avoid counting any twice.
+	s.count.Store(&idleCount{idle - min(idle, stale), now.Add(idleCountTTL)})
 	return nil
 }
 
-// forget has the next one who needs it find out anew, also if somebody looks now.
-func (s *silent) forget() {
-	s.looking.Lock()
-	defer s.looking.Unlock()
-	s.found.Store(nil)
+// invalidate discards the cached count, including the result of a scan in progress.
+func (s *idleCountCache) invalidate() {
+	s.scanMu.Lock()
+	defer s.scanMu.Unlock()
+	s.count.Store(nil)
 }
 
-// silentSince returns since when (Unix ms) a series has no samples that has ended without a marker. newest is the time
-// of the tenant's newest sample: not now, as they may all be of long ago.
-func (t *tenantDB) silentSince(newest int64) int64 {
-	return min(newest, t.owner.now().UnixMilli()) - silence.Milliseconds()
+// idleCutoff returns the time before which a series' last sample makes it idle. It is relative to the tenant's newest
+// timestamp, capped at now, because the tenant may be backfilling. Times are in Unix ms.
+func (t *tenantDB) idleCutoff(newest int64) int64 {
+	return min(newest, t.ing.now().UnixMilli()) - seriesIdleTimeout.Milliseconds()
 }
 
-// silentSeries returns the series in the head that have ended without a marker, or long ago.
-func (t *tenantDB) silentSeries(ctx context.Context) (silent []storage.SeriesRef, err error) {
+// idleSeries returns the head's idle series, except those that were already evicted.
+func (t *tenantDB) idleSeries(ctx context.Context) (refs []storage.SeriesRef, err error) {
 	head := t.db.Head()
-	recent := tsdb.NewRangeHead(head, t.silentSince(head.MaxTime()), math.MaxInt64)
-	var lately []chunks.Meta
-	err = eachSeries(ctx, recent, &lately, func(ref storage.SeriesRef, _ labels.Labels) error {
-		if len(lately) == 0 && !t.evictions.keeps(ref) {
-			silent = append(silent, ref)
+	recent := tsdb.NewRangeHead(head, t.idleCutoff(head.MaxTime()), math.MaxInt64)
+	var recentChunks []chunks.Meta
+	err = forEachSeries(ctx, recent, &recentChunks, func(ref storage.SeriesRef, _ labels.Labels) error {
+		if len(recentChunks) == 0 && !t.eviction.isRetained(ref) {
+			refs = append(refs, ref)
 		}
 		return nil
 	})
 	if err != nil {
-		return nil, fmt.Errorf("find series of tenant %s that are silent: %w", t.name, err)
+		return nil, fmt.Errorf("find idle series of tenant %s: %w", t.name, err)
 	}
-	return silent, nil
+	return refs, nil
 }
 
-// indexed is a head, a part of one, or a block.
-type indexed interface {
+// indexSource is a head, a range of a head, or a block.
+type indexSource interface {
 	Index() (tsdb.IndexReader, error)
 }
 
-// eachSeries calls f with each series in an index, until f returns an error. metas, unless it is nil, holds the chunks
-// of that series meanwhile.
-func eachSeries(
-	ctx context.Context, of indexed, metas *[]chunks.Meta, f func(ref storage.SeriesRef, ls labels.Labels) error,
+// forEachSeries calls f for each series in src until f returns an error. If metas is not nil, it holds the series'
+// chunks during the call.
+func forEachSeries(
+	ctx context.Context, src indexSource, metas *[]chunks.Meta, f func(ref storage.SeriesRef, ls labels.Labels) error,
 ) error {
-	ix, err := of.Index()
+	ix, err := src.Index()
 	if err != nil {
 		return err
 	}
@@ -141,11 +142,11 @@ func eachSeries(
 	if err != nil {
 		return err
 	}
-	builder := labels.NewScratchBuilder(0) // of a block it needs a table of symbols
+	builder := labels.NewScratchBuilder(0) // Reading a block's index requires a builder with a symbol table.
 	for postings.Next() {
 		err := ix.Series(postings.At(), &builder, metas)
 		if errors.Is(err, storage.ErrNotFound) {
-			continue // it has just left the head
+			continue // The series was just removed from the head.
 		}
 		if err == nil {
 			err = f(postings.At(), builder.Labels())

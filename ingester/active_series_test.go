@@ -63,11 +63,11 @@ func TestEndedSeriesDoNotCount(t *testing.T) {
 		},
 		"without markers": func(w *world) {
 			require.Equal(t, 10, w.limited(new(batch).gpus("2", 0, 20, second, false)))
-			require.Zero(t, w.limited(new(batch).gpus("2", 0, 10, silence, false)))
-			require.Equal(t, 10, w.limited(new(batch).gpus("2", 10, 20, silence, false)), "queries show them still")
-			w.clock.advance(lookAge)
-			require.Zero(t, w.limited(new(batch).gpus("2", 0, 20, silence+second, false)))
-			w.clock.advance(lookAge) // what was found is found again
+			require.Zero(t, w.limited(new(batch).gpus("2", 0, 10, seriesIdleTimeout, false)))
+			require.Equal(t, 10, w.limited(new(batch).gpus("2", 10, 20, seriesIdleTimeout, false)), "queries show them still")
+			w.clock.advance(idleCountTTL)
+			require.Zero(t, w.limited(new(batch).gpus("2", 0, 20, seriesIdleTimeout+second, false)))
+			w.clock.advance(idleCountTTL) // what was found is found again
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -92,7 +92,7 @@ func TestEndedSeriesDoNotCount(t *testing.T) {
 // Series that end without end are evicted before they take more memory than as many that live.
 func TestEndedSeriesMakeRoom(t *testing.T) {
 	const limit = 20
-	w := newWorld(t, func(c *Config) { c.MaxSeries, c.MemoryFullTimeout = limit, time.Minute })
+	w := newWorld(t, func(c *Config) { c.MaxSeries, c.memoryFullTimeout = limit, time.Minute })
 	sent := func(minute int) *batch {
 		at := time.Duration(minute) * time.Minute
 		return new(batch).gpus(fmt.Sprint(minute), 0, limit, at, false).gpus(fmt.Sprint(minute-1), 0, limit, at, true)
@@ -101,23 +101,23 @@ func TestEndedSeriesMakeRoom(t *testing.T) {
 	for minute := 1; minute <= 10; minute++ {
 		require.Zero(t, w.limited(sent(minute)), "minute %d", minute)
 		require.EqualValues(t, 2*limit, w.headSeries())
-		w.MakeRoom(context.Background())
+		w.runEviction(context.Background())
 		require.EqualValues(t, limit, w.headSeries())
 	}
 	require.Zero(t, w.limited(sent(11)))
 
 	// Where that takes longer than they last, senders wait, and then what they know must not wait any more.
-	w.room.Lock() // an eviction goes on
+	w.evictMu.Lock() // an eviction goes on
 	var res series.AppendResult
 	b := sent(12)
 	require.NoError(t, w.Append(context.Background(), "a", &b.Batch, &res))
 	require.Equal(t, []int{limit, limit}, []int{res.Samples, res.Shed})
 	require.ErrorContains(t, res.ShedErr, "twice as many series in memory as its limit")
-	w.clock.advance(w.cfg.MemoryFullTimeout)
+	w.clock.advance(w.cfg.memoryFullTimeout)
 	res = w.append("a", b)
 	require.Equal(t, map[series.Reason]int{series.ReasonMemoryFull: limit}, counts(&res.Rejected))
-	w.room.Unlock()
-	w.MakeRoom(context.Background())
+	w.evictMu.Unlock()
+	w.runEviction(context.Background())
 	require.Zero(t, w.limited(b), "a resend")
 	for minute := range 13 {
 		got := w.read("a", named("m"))[fmt.Sprintf(`{__name__="m", driver="%d", gpu="7"}`, minute)]
@@ -128,7 +128,7 @@ func TestEndedSeriesMakeRoom(t *testing.T) {
 
 // So are those that end without a marker, as those of OTLP and of killed senders do.
 func TestSilentSeriesMakeRoom(t *testing.T) {
-	const limit, rounds, apart = 20, 30, silence + time.Minute
+	const limit, rounds, apart = 20, 30, seriesIdleTimeout + time.Minute
 	w := newWorld(t, func(c *Config) { c.MaxSeries = limit })
 	sent := func(round int) *batch {
 		return new(batch).gpus(fmt.Sprint(round), 0, limit, time.Duration(round)*apart, false)
@@ -136,11 +136,11 @@ func TestSilentSeriesMakeRoom(t *testing.T) {
 	for round := range rounds {
 		w.clock.advance(apart)
 		require.Zero(t, w.limited(sent(round)), "round %d", round)
-		w.MakeRoom(t.Context())
+		w.runEviction(t.Context())
 		require.EqualValues(t, limit, w.headSeries())
 	}
 	blocks := len(w.tenants["a"].db.Blocks())
-	w.MakeRoom(t.Context())
+	w.runEviction(t.Context())
 	require.Len(t, w.tenants["a"].db.Blocks(), blocks, "those that live stay")
 	require.Equal(t, limit, w.limited(new(batch).gpus("new", 0, limit, rounds*apart-apart, false)), "they count")
 
@@ -170,22 +170,22 @@ func TestEndedSeriesDoNotCountInACluster(t *testing.T) {
 		require.Equal(t, live, w.limited(new(batch).gpus("3", 0, limit, time.Second, false)))
 	}
 	for _, w := range f.at {
-		w.MakeRoom(context.Background())
+		w.runEviction(context.Background())
 		require.EqualValues(t, limit, w.headSeries())
-		f.clock.advance(lookAge)
-		require.Equal(t, live, w.limited(new(batch).gpus("4", 0, live, silence+time.Second, false)))
-		f.clock.advance(lookAge)
-		require.Zero(t, w.limited(new(batch).gpus("4", 0, live, silence+2*time.Second, false)), "all others are silent")
+		f.clock.advance(idleCountTTL)
+		require.Equal(t, live, w.limited(new(batch).gpus("4", 0, live, seriesIdleTimeout+time.Second, false)))
+		f.clock.advance(idleCountTTL)
+		require.Zero(t, w.limited(new(batch).gpus("4", 0, live, seriesIdleTimeout+2*time.Second, false)), "all others are silent")
 	}
 }
 
 func BenchmarkFindSilent(b *testing.B) {
 	const n = 100_000
 	w := newBenchWorld(b, n)
-	tenant := w.all()[0]
+	tenant := w.sortedTenants()[0]
 	for b.Loop() {
-		tenant.silent.found.Store(nil)
-		if err := tenant.findSilent(context.Background(), &series.Batch{}); err != nil {
+		tenant.idleCache.count.Store(nil)
+		if err := tenant.updateIdleCount(context.Background(), &series.Batch{}); err != nil {
 			b.Fatal(err)
 		}
 	}

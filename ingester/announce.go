@@ -9,38 +9,40 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// Queriers ask those of whom they know that they may have something, and not all of these. So the first series of a slot waits until this ingester was announced where all read it: what
-// nobody expects here would be missing in answers, and nobody would know.
-
-// announcement is which slots others know of.
+// announcement records the slots that queriers know this ingester may hold. A querier only contacts ingesters that it
+// expects to have data, so samples in an unannounced slot would silently be missing from results. The first series of a
+// slot is therefore rejected until the announcement has had time to reach every querier.
 type announcement struct {
-	now   slots.Set
-	later slots.Set // from then on
-	from  time.Time
+	current slots.Set // In effect before from.
+	next    slots.Set // In effect starting at from.
+	from    time.Time
 }
 
-// at returns the slots that are known at a time.
+// at returns the slots in effect at the given time.
 func (a *announcement) at(now time.Time) slots.Set {
 	if now.Before(a.from) {
-		return a.now
+		return a.current
 	}
-	return a.later
+	return a.next
 }
 
-// Announce says of which slots others know that there may be samples here: of what is new in s from a time on. New series of other slots are refused for now; before it is called first
-// none are. Who is to tell the others of fewer slots calls it before that, and looks at Held then: it has the slots of all series that were let in.
+// AnnounceSlots sets the slots in which series may be created. Additions take effect at from, and removals immediately.
+// New series in other slots are rejected with a retryable error. Before the first call, all slots are allowed.
+//
+// To publish a smaller set, call AnnounceSlots first and then read HeldSlots, which at that point covers every series
+// that was admitted.
 func (i *Ingester) AnnounceSlots(s slots.Set, from time.Time) {
-	now := slots.All()
+	current := slots.All()
 	if a := i.announced.Load(); a != nil {
-		now = a.at(i.now())
-		if more := s.Without(a.later); more.Empty() && a.from.Before(from) {
-			from = a.from // that they know already
+		current = a.at(i.now())
+		if added := s.Without(a.next); added.Empty() && a.from.Before(from) {
+			from = a.from // Nothing was added, so the earlier time still applies.
 		}
 	}
-	i.announced.Store(&announcement{now: now.Intersection(s), later: s, from: from})
+	i.announced.Store(&announcement{current: current.Intersection(s), next: s, from: from})
 }
 
-// AnnouncedIn returns in how long new series of all slots are taken that were announced; not above 0 if they are by now.
+// AnnouncementDelay returns the time until all announced slots are in effect. It is zero or negative if they are.
 func (i *Ingester) AnnouncementDelay() time.Duration {
 	if a := i.announced.Load(); a != nil && !a.from.IsZero() {
 		return a.from.Sub(i.now())
@@ -48,10 +50,10 @@ func (i *Ingester) AnnouncementDelay() time.Duration {
 	return 0
 }
 
-// Announced returns the slots of which new series are taken, or will be once the time has come.
+// AnnouncedSlots returns the announced slots, including those that are not in effect yet.
 func (i *Ingester) AnnouncedSlots() slots.Set {
 	if a := i.announced.Load(); a != nil {
-		return a.later
+		return a.next
 	}
 	return slots.All()
 }
@@ -59,22 +61,22 @@ func (i *Ingester) AnnouncedSlots() slots.Set {
 type unannouncedError struct{ slot slots.Slot }
 
 func (e *unannouncedError) Error() string {
-	return fmt.Sprintf("slot %d is new to this ingester, and the cluster's registry in the bucket does not say so yet; its series are refused until then", e.slot)
+	return fmt.Sprintf("slot %d is new to this ingester and not yet announced in the cluster registry", e.slot)
 }
 
-// unexpected is about a series that is about to be made, also by a replay: its slot is held from now on, and others have to know that first.
-func (t *tenantDB) unexpected(ls labels.Labels) error {
-	o := t.owner
-	if o.held.keys == nil {
+// claimSlot marks the slot of a series that is about to be created as held, and returns an error if the slot has not
+// been announced. It never fails during WAL replay.
+func (t *tenantDB) claimSlot(ls labels.Labels) error {
+	if t.ing.held.keys == nil {
 		return nil
 	}
-	slot := o.held.keys.SlotForLabels(t.name, ls)
-	o.held.add(slot) // before the look: see Announce
-	a := o.announced.Load()
+	slot := t.slotOf(ls)
+	t.ing.held.add(slot) // Must precede the load; see AnnounceSlots.
+	a := t.ing.announced.Load()
 	if a == nil || t.head.Load() == nil {
 		return nil
 	}
-	if known := a.at(o.now()); known.Has(slot) {
+	if allowed := a.at(t.ing.now()); allowed.Has(slot) {
 		return nil
 	}
 	return &unannouncedError{slot}

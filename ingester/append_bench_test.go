@@ -156,11 +156,11 @@ func BenchmarkStages(b *testing.B) {
 		x, at := w.nth(n)
 		x.setTime(at)
 		var res series.AppendResult
-		q := w.writes.Get().(*write)
+		q := w.appenders.Get().(*batchAppender)
 		start := time.Now()
 		q.start(context.Background(), t, &x.Batch, &res, at)
 		for e := range x.Entries {
-			if err := q.entry(e); err != nil {
+			if err := q.appendEntry(e); err != nil {
 				b.Fatal(err)
 			}
 		}

@@ -28,7 +28,7 @@ func BenchmarkHistory(b *testing.B) {
 		}
 	}
 	b.ReportMetric(b.Elapsed().Seconds(), "s-to-write")
-	for t, due := w.tenants["a"], true; due || t.cutting.Load(); _, _, due = t.nextBlock() {
+	for t, due := w.tenants["a"], true; due || t.compacting.Load(); _, _, due = t.nextBlock() {
 		time.Sleep(10 * time.Millisecond)
 	}
 	look()

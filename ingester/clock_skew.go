@@ -7,53 +7,49 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// A clock that was ahead once leaves samples from the future. How late a sample is must not be measured from them: all that
-// is sent would be refused until that time has come.
-
-// followClock widens TSDB's window for late samples by what the newest sample is too new, and narrows it again as time goes on.
-func (t *tenantDB) followClock(now time.Time) error {
-	latest := now.Add(t.owner.cfg.CreationGracePeriod).UnixMilli()
-	if t.db.Head().MaxTime() <= latest && t.ahead.Load() == 0 {
+// adjustForSkew widens TSDB's out-of-order window by the distance that the newest sample lies in the future, and
+// narrows it again as time catches up. A clock that was once ahead leaves such samples behind. TSDB measures its window
+// from the newest sample, so it would otherwise reject all current samples as too old.
+func (t *tenantDB) adjustForSkew(now time.Time) error {
+	latest := now.Add(t.ing.cfg.CreationGracePeriod).UnixMilli()
+	if t.db.Head().MaxTime() <= latest && t.skew.Load() == 0 {
 		return nil
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	newest, before := t.db.Head().MaxTime(), t.ahead.Load()
-	ahead := tooNew(newest, latest)
-	if ahead == before {
+	newest, before := t.db.Head().MaxTime(), t.skew.Load()
+	skew := futureSkew(newest, latest)
+	if skew == before {
 		return nil
 	}
-	exemplars := int64(t.owner.cfg.MaxExemplars)
-	if !t.exemplars.Load() {
-		exemplars = min(exemplars, smallRing)
+	if err := t.applyConfig(t.exemplarCapacity(), skew); err != nil {
+		return series.Errorf(series.Unavailable, "adjust out-of-order time window of tenant %s: %w", t.name, err)
 	}
-	if err := t.configure(exemplars, ahead); err != nil {
-		return series.Errorf(series.Unavailable, "tenant %s: widen the window for late samples: %w", t.name, err)
-	}
-	t.ahead.Store(ahead)
+	t.skew.Store(skew)
 	if before == 0 {
-		t.lateCut.Store(now.UnixMilli())
-		t.log.Warn("the newest sample is in the future: a clock was ahead. Late is what is late by the clock of now", "newest", formatTime(newest))
+		t.lastOOOCompaction.Store(now.UnixMilli())
+		t.log.Warn("newest sample is in the future, widening the out-of-order window", "newest", formatTime(newest))
 	}
 	return nil
 }
 
-// cutLate writes late samples into blocks once in a block's time while the newest one is far in the future: for TSDB
-// all that comes is late then, and it cuts nothing until that time has come.
-func (t *tenantDB) cutLate(ctx context.Context, now time.Time) error {
-	since := now.UnixMilli() - t.lateCut.Load()
-	if t.ahead.Load() == 0 || since < t.owner.cfg.BlockDuration.Milliseconds() {
+// compactOOOIfSkewed compacts the out-of-order head once per block range while the newest sample is in the future. In
+// that state TSDB treats every new sample as out of order, and no regular compaction becomes due.
+func (t *tenantDB) compactOOOIfSkewed(ctx context.Context, now time.Time) error {
+	since := now.UnixMilli() - t.lastOOOCompaction.Load()
+	if t.skew.Load() == 0 || since < t.ing.cfg.BlockDuration.Milliseconds() {
 		return nil
 	}
-	if err := t.cutLateSamples(ctx); err != nil {
+	if err := t.compactOOO(ctx); err != nil {
 		return err
 	}
-	t.lateCut.Store(now.UnixMilli())
+	t.lastOOOCompaction.Store(now.UnixMilli())
 	return nil
 }
 
-// tooNew returns by how much newest is beyond latest, in whole hours, so that it changes seldom. All are ms.
-func tooNew(newest, latest int64) int64 {
+// futureSkew returns how far newest exceeds latest, rounded up to whole hours so that it rarely changes. All values are
+// in ms.
+func futureSkew(newest, latest int64) int64 {
 	if newest <= latest {
 		return 0
 	}
@@ -61,29 +57,29 @@ func tooNew(newest, latest int64) int64 {
 	return (newest - latest + hour - 1) / hour * hour
 }
 
-// newest returns the time (Unix ms) from which it is measured how late a sample is: that of the tenant's newest
-// sample, or now (Unix ms) if that sample is of the future.
-func (t *tenantDB) newest(now int64) int64 { return min(t.db.Head().MaxTime(), now) }
+// referenceTime returns the time from which the out-of-order window is measured: the tenant's newest timestamp, capped
+// at now. Both are in Unix ms.
+func (t *tenantDB) referenceTime(now int64) int64 { return min(t.db.Head().MaxTime(), now) }
 
-// oldest returns the time (Unix ms) of the oldest sample that may come out of order now (Unix ms).
-func (t *tenantDB) oldest(now int64) int64 {
-	window := t.owner.cfg.OutOfOrderTimeWindow
-	if t.ahead.Load() != 0 {
-		// For TSDB each sample is out of order then. What is in order it takes up to half a block late, whatever the
-		// window is.
-		window = max(window, t.owner.cfg.BlockDuration/2)
+// minOOOTime returns the oldest timestamp accepted for an out-of-order sample, in Unix ms.
+func (t *tenantDB) minOOOTime(now int64) int64 {
+	window := t.ing.cfg.OutOfOrderTimeWindow
+	if t.skew.Load() != 0 {
+		// Every sample now looks out of order to TSDB. Match its tolerance for in-order samples, which is half a block
+		// range regardless of the window.
+		window = max(window, t.ing.cfg.BlockDuration/2)
 	}
-	return t.newest(now) - window.Milliseconds()
+	return t.referenceTime(now) - window.Milliseconds()
 }
 
-// clocksApart is how much earlier than this ingester a distributor may take a sample to be of now.
-const clocksApart = time.Minute
+// maxClockSkew is how far a distributor's clock may be ahead of the ingester's.
+const maxClockSkew = time.Minute
 
-// lateWindow returns the window for late samples (ms) that TSDB gets. TSDB counts from the newest sample, which may be
-// of the future. With that on top it is the ingester's own check that decides.
-func (c *Config) lateWindow() int64 {
+// tsdbOOOWindow returns the out-of-order window to configure in TSDB, in ms. TSDB measures it from the newest sample,
+// which may be slightly in the future, so it includes enough slack for minOOOTime to be the deciding check.
+func (c *Config) tsdbOOOWindow() int64 {
 	if c.OutOfOrderTimeWindow == 0 {
-		return 0 // TSDB keeps no log of late samples then
+		return 0 // Disables the WBL.
 	}
-	return (c.OutOfOrderTimeWindow + c.CreationGracePeriod + clocksApart).Milliseconds()
+	return (c.OutOfOrderTimeWindow + c.CreationGracePeriod + maxClockSkew).Milliseconds()
 }

@@ -78,11 +78,11 @@ func TestFutureSampleLeavesTheLateWindowAsItIs(t *testing.T) {
 				}
 				res := late("d", oldest-time.Millisecond)
 				require.Equal(t, map[series.Reason]int{series.ReasonTooOld: 1}, counts(&res.Rejected))
-				from := "the present"
+				from := "the current time"
 				if newest < 0 {
 					from = "the tenant's newest sample"
 				}
-				require.Contains(t, res.Rejected.First, "is 2h0m0.001s behind "+from+", at most 2h0m0s is accepted")
+				require.Contains(t, res.Rejected.First, "is 2h0m0.001s behind "+from+", outside the out-of-order time window of 2h0m0s")
 			}
 			check("at once")
 			w.restart()
@@ -99,7 +99,7 @@ func TestBlocksAreCutAfterAClockWasAhead(t *testing.T) {
 		now := 3*time.Hour + time.Duration(minute)*time.Minute
 		w.append("a", new(batch).floats(bytesOf("__name__", "y"), sampleAt(now, 1)))
 		w.clock.advance(time.Minute)
-		w.Maintain(context.Background())
+		w.runMaintenance(context.Background())
 	}
 	require.EqualValues(t, 120, w.samplesInBucket(), "one round, of the first two hours")
 }

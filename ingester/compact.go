@@ -3,163 +3,173 @@ package ingester
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"math"
 	"time"
 
+	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// A head is cut into blocks while it goes on. TSDB could do that by itself, in blocks of one width. A block costs much,
-// however little is in it, and each one that is here makes the next one dearer: a sender of history, who writes a month
-// in a minute, would outrun that.
+// The ingester schedules head compactions itself, because TSDB only writes blocks of a single width. Every block has a
+// fixed cost, and every local block makes the next compaction slower, so a backfill that sends a month of data per
+// minute would outpace 2h blocks. Historical data is therefore compacted into daily blocks.
 
-// day is the width of blocks of the past (ms). In the bucket there are days, of UTC.
-const day = int64(24 * time.Hour / time.Millisecond)
+// dayMillis is the width of historical blocks. It matches the bucket's daily blocks, which are aligned to UTC.
+const dayMillis = int64(24 * time.Hour / time.Millisecond)
 
-// past tells whether something ended (Unix ms) so long ago that nobody waits for a block of it.
-func past(end, now int64) bool { return now-end > day }
+// isHistorical reports whether end is more than a day before now, so that shipping it is not urgent. Both are in Unix
+// ms.
+func isHistorical(end, now int64) bool { return now-end > dayMillis }
 
-// manySeries is from how many series on a head is cut into short blocks always. What a block costs is what its series
-// cost then, a day of them would take much memory until it is cut, and the block would be hard to carry.
-const manySeries = 30_000
+// maxDailyBlockSeries is the head size from which daily blocks are no longer used. At that size the per-series cost
+// outweighs the fixed cost, and a full day would take too much memory and produce an unwieldy block.
+const maxDailyBlockSeries = 30_000
 
-// blockWidth returns the width (ms) of the block that is cut at the time from (Unix ms): a day that is past becomes
-// one.
-func blockWidth(from, now, usual int64, inHead uint64) int64 {
-	if usual < day && inHead < manySeries && past(from-from%day+day, now) {
-		return day
+// blockWidth returns the width of the block that starts at from: a day for historical data in a small head, and
+// defaultWidth otherwise. Times are in ms.
+func blockWidth(from, now, defaultWidth int64, numSeries uint64) int64 {
+	if defaultWidth < dayMillis && numSeries < maxDailyBlockSeries && isHistorical(from-from%dayMillis+dayMillis, now) {
+		return dayMillis
 	}
-	return usual
+	return defaultWidth
 }
 
-// blockWidth returns the width (ms) of the block that is cut at a time (Unix ms).
 func (t *tenantDB) blockWidth(from int64) int64 {
-	return blockWidth(from, t.owner.now().UnixMilli(), t.owner.cfg.BlockDuration.Milliseconds(), t.db.Head().NumSeries())
+	return blockWidth(from, t.ing.now().UnixMilli(), t.ing.cfg.BlockDuration.Milliseconds(), t.db.Head().NumSeries())
 }
 
-// nextBlock returns the first and the last ms of the next block of the head. due tells whether all of it is there: what
-// comes for that time from now on is late.
+// nextBlock returns the inclusive time range of the head's oldest block. It is due once it can no longer receive
+// in-order samples.
 func (t *tenantDB) nextBlock() (from, to int64, due bool) {
 	oldest, newest := t.db.Head().MinTime(), t.db.Head().MaxTime()
 	if oldest > newest {
-		return 0, 0, false // it is empty
+		return 0, 0, false // The head is empty.
 	}
-	from, to = window(oldest, newest, t.blockWidth(oldest))
-	// TSDB takes samples in order until they are half a block behind the newest one.
-	return from, to, newest-to > t.owner.cfg.BlockDuration.Milliseconds()/2
+	from, to = firstBlockRange(oldest, newest, t.blockWidth(oldest))
+	// TSDB accepts in-order samples up to half a block range behind the newest one.
+	return from, to, newest-to > t.ing.cfg.BlockDuration.Milliseconds()/2
 }
 
-// cutRetry is how long after a failure a head is cut again, at the earliest.
-const cutRetry = time.Second
+// compactionBackoff is the minimum delay before a failed head compaction is retried.
+const compactionBackoff = time.Second
 
-// cutDue has the blocks cut that are due, unless somebody does it already. It does not wait for that.
-func (t *tenantDB) cutDue() {
-	if _, _, due := t.nextBlock(); !due || t.unlogged.Load() || !t.cutting.CompareAndSwap(false, true) {
+// triggerCompaction starts compacting the head in the background if a block is due and no compaction is running.
+func (t *tenantDB) triggerCompaction() {
+	if _, _, due := t.nextBlock(); !due || t.walDeleted.Load() || !t.compacting.CompareAndSwap(false, true) {
 		return
 	}
-	if !t.peek() { // whoever closes the tenant waits until it is done
-		t.cutting.Store(false)
+	if !t.retainIfOpen() { // The reference makes close wait for the compaction.
+		t.compacting.Store(false)
 		return
 	}
 	go func() {
 		defer t.release()
-		defer t.cutting.Store(false)
-		ctx := t.owner.life
-		if err := t.cutBlocks(ctx); err != nil && ctx.Err() == nil {
-			t.log.Error("cut blocks of the head", "err", err)
+		defer t.compacting.Store(false)
+		ctx := t.ing.ctx
+		if err := t.compactDue(ctx); err != nil && ctx.Err() == nil {
+			t.log.Error("failed to compact head", "err", err)
 			select {
 			case <-ctx.Done():
-			case <-time.After(cutRetry):
+			case <-time.After(compactionBackoff):
 			}
 		}
 	}()
 }
 
-// cutBlocks cuts all blocks that are due, and then late samples.
-func (t *tenantDB) cutBlocks(ctx context.Context) error {
-	for cut := true; cut; {
-		if err := ctx.Err(); err != nil {
+// compactDue compacts all blocks that are due, and then the out-of-order head.
+func (t *tenantDB) compactDue(ctx context.Context) error {
+	for ctx.Err() == nil {
+		if compacted, err := t.compactNextBlock(); err != nil {
 			return err
-		}
-		var err error
-		if cut, err = t.cutBlock(); err != nil {
-			return err
+		} else if !compacted {
+			return t.compactOOO(ctx)
 		}
 	}
-	return t.cutLateSamples(ctx)
+	return ctx.Err()
 }
 
-// cutLateSamples writes the late samples of the head into blocks.
-func (t *tenantDB) cutLateSamples(ctx context.Context) error {
-	t.emptying.Lock()
-	defer t.emptying.Unlock()
-	if t.logsAreGone() {
-		return nil // salvage saves them
+// compactOOO writes the head's out-of-order samples to blocks.
+func (t *tenantDB) compactOOO(ctx context.Context) error {
+	t.compactMu.Lock()
+	defer t.compactMu.Unlock()
+	if t.headDirsDeleted() {
+		return nil // The samples are left for salvage.
 	}
+	return t.compactOOOLocked(ctx)
+}
+
+func (t *tenantDB) compactOOOLocked(ctx context.Context) error {
 	if err := t.db.CompactOOOHead(ctx); err != nil {
-		return fmt.Errorf("cut late samples of tenant %s: %w", t.name, err)
+		return fmt.Errorf("compact out-of-order head of tenant %s: %w", t.name, err)
 	}
 	return nil
 }
 
-// cutBlock cuts the next block if it is due.
-func (t *tenantDB) cutBlock() (cut bool, err error) {
-	t.emptying.Lock()
-	defer t.emptying.Unlock()
+// compactNextBlock compacts the head's oldest block if it is due, and reports whether it did.
+func (t *tenantDB) compactNextBlock() (compacted bool, err error) {
+	t.compactMu.Lock()
+	defer t.compactMu.Unlock()
 	from, to, due := t.nextBlock()
-	if !due || t.unlogged.Load() {
+	if !due || t.walDeleted.Load() {
 		return false, nil
 	}
 	if err := t.db.CompactHead(tsdb.NewRangeHeadWithIsolationDisabled(t.db.Head(), from, to)); err != nil {
-		return false, fmt.Errorf("from %s to %s: %w", formatTime(from), formatTime(to), err)
+		return false, fmt.Errorf("compact head from %s to %s: %w", formatTime(from), formatTime(to), err)
 	}
 	return true, nil
 }
 
-// By how much a sender of history may be ahead. Memory, logs and local blocks would grow without end otherwise.
+// Limits on how far a backfill may run ahead of compaction and shipping. They bound memory, WAL and disk usage.
 const (
-	// blocksAhead is how many blocks the head may have: one that is cut, one that comes in, and one between them.
-	blocksAhead = 3
-	// localAhead is how many blocks may be here. They stay until every querier knows them from the bucket, and TSDB
-	// looks at each when it cuts one.
-	localAhead = 1000
+	// maxHeadBlockRanges allows for one block being compacted, one being filled, and one in between.
+	maxHeadBlockRanges = 3
+	// maxLocalBlocks is needed because blocks are kept until they are visible in the bucket, and TSDB examines all of
+	// them after each compaction.
+	maxLocalBlocks = 1000
 )
 
-// outrun tells whether there is so much here that the past has to wait.
-func (t *tenantDB) outrun() bool {
+// backlogged reports whether backfill must wait for compaction or shipping.
+func (t *tenantDB) backlogged() bool {
 	oldest, newest := t.db.Head().MinTime(), t.db.Head().MaxTime()
-	return newest > oldest && newest-oldest > blocksAhead*t.blockWidth(oldest) || len(t.db.Blocks()) >= localAhead
+	headTooWide := newest > oldest && newest-oldest > maxHeadBlockRanges*t.blockWidth(oldest)
+	return headTooWide || len(t.db.Blocks()) >= maxLocalBlocks
 }
 
-// Most blocks are cut in less than historyWait, so a request with samples of the past waits for so long before its
-// sender is asked to come back.
+// Most compactions finish within backfillTimeout, so a backfill request waits that long before it fails with a
+// retryable error.
 const (
-	historyWait = time.Second
-	historyLook = 10 * time.Millisecond
+	backfillTimeout      = time.Second
+	backfillPollInterval = 10 * time.Millisecond
 )
 
-// pace holds up a request that brings only samples of the past, while there is too much of it here. Others never wait.
-func (t *tenantDB) pace(ctx context.Context, b *series.Batch, now int64) error {
-	if !t.outrun() {
+// throttleBackfill delays a request that contains only historical samples while the tenant is backlogged. Other
+// requests never wait.
+func (t *tenantDB) throttleBackfill(ctx context.Context, b *series.Batch, now int64) error {
+	if !t.backlogged() {
 		return nil
 	}
-	if newest := newestIn(b); !past(newest, now) || newest < t.oldest(now) { // what is too late is refused at once
+	// Samples that are too old will be rejected anyway, so there is no point in delaying them.
+	if newest := batchMaxTime(b); !isHistorical(newest, now) || newest < t.minOOOTime(now) {
 		return nil
 	}
-	for deadline := time.Now().Add(historyWait); t.outrun(); time.Sleep(historyLook) {
+	for deadline := time.Now().Add(backfillTimeout); t.backlogged(); time.Sleep(backfillPollInterval) {
 		if ctx.Err() != nil || time.Now().After(deadline) {
-			return series.Errorf(series.Unavailable, "tenant %s: samples of the past come faster than blocks of them are cut and uploaded; the head begins at %s, and %d blocks are here",
+			return series.Errorf(series.Unavailable,
+				"tenant %s: backfill is outpacing compaction and upload (head starts at %s, %d local blocks)",
 				t.name, formatTime(t.db.Head().MinTime()), len(t.db.Blocks()))
 		}
-		t.cutDue()
+		t.triggerCompaction()
 	}
 	return nil
 }
 
-// newestIn returns the time (Unix ms) of the newest sample of a request, math.MaxInt64 if it has none.
-func newestIn(b *series.Batch) int64 {
+// batchMaxTime returns the newest timestamp in b, or math.MaxInt64 if b has no samples.
+func batchMaxTime(b *series.Batch) int64 {
 	if len(b.Samples)+len(b.Histograms) == 0 {
 		return math.MaxInt64
 	}
@@ -171,4 +181,90 @@ func newestIn(b *series.Batch) int64 {
 		newest = max(newest, b.Histograms[i].T)
 	}
 	return newest
+}
+
+// compactHead compacts the entire head, including out-of-order samples, into aligned blocks. Writes fail while it runs.
+// The caller must hold a reference.
+func (t *tenantDB) compactHead(ctx context.Context) error {
+	t.compactMu.Lock()
+	defer t.compactMu.Unlock()
+	t.writeGate.Lock()
+	defer t.writeGate.Unlock()
+	if t.headDirsDeleted() {
+		return t.writeErr()
+	}
+	head := t.db.Head()
+	// Capture the bounds, because compaction changes both the head's minimum and maximum time.
+	mint, maxt := head.MinTime(), head.MaxTime()
+	for mint <= maxt {
+		if err := ctx.Err(); err != nil {
+			return err
+		}
+		from, to := firstBlockRange(mint, maxt, t.blockWidth(mint))
+		if err := t.db.CompactHead(tsdb.NewRangeHead(head, from, to)); err != nil {
+			return fmt.Errorf("compact head of tenant %s from %s to %s: %w",
+				t.name, formatTime(from), formatTime(to), err)
+		}
+		mint = max(to+1, head.MinTime())
+	}
+	return t.compactOOOLocked(ctx)
+}
+
+// firstBlockRange returns the longest prefix of [mint, maxt] that lies within one aligned block of the given width.
+func firstBlockRange(mint, maxt, width int64) (from, to int64) {
+	end := mint - mint%width + width
+	return mint, min(end-1, maxt)
+}
+
+// barrierCompactor waits for in-flight appends before it writes a block from the head. An append that started while the
+// block's range was still writable could otherwise add a sample after its series was written, and head truncation would
+// then drop that sample. TSDB only does this itself if isolation is enabled.
+type barrierCompactor struct {
+	tsdb.Compactor
+	t *tenantDB
+}
+
+// maxChunkSegmentSize limits the size of a block's chunk files. TSDB preallocates each file, and its default of 512 MiB
+// exceeds the default Config.MinFreeDisk, so a nearly full disk could accept writes but never compact and ship them.
+const maxChunkSegmentSize = 128 << 20
+
+// newCompactor returns a barrierCompactor that wraps the equivalent of TSDB's default compactor. It forwards only the
+// options that tsdbOptions sets.
+func (t *tenantDB) newCompactor(
+	ctx context.Context, r prometheus.Registerer, l *slog.Logger,
+	ranges []int64, pool chunkenc.Pool, opts *tsdb.Options,
+) (tsdb.Compactor, error) {
+	c, err := tsdb.NewLeveledCompactorWithOptions(t.ing.ctx, r, l, ranges, pool, tsdb.LeveledCompactorOptions{
+		EnableOverlappingCompaction: opts.EnableOverlappingCompaction,
+		MaxBlockChunkSegmentSize:    maxChunkSegmentSize,
+		FloatChunkEncoding:          func() chunkenc.Encoding { return opts.FloatChunkEncoding },
+	})
+	if err != nil {
+		return nil, err
+	}
+	return barrierCompactor{c, t}, nil
+}
+
+// Write implements tsdb.Compactor.
+func (c barrierCompactor) Write(
+	dest string, b tsdb.BlockReader, mint, maxt int64, base *tsdb.BlockMeta,
+) ([]ulid.ULID, error) {
+	c.t.writingBlock.Store(true)
+	defer c.t.writingBlock.Store(false)
+	c.t.waitForAppends()
+	if base == nil || !isEvictionBlock(base) {
+		return c.Compactor.Write(dest, b, mint, maxt, base)
+	}
+	c.t.eviction.beginWrite(c.t.referenceTime(c.t.ing.now().UnixMilli()))
+	ids, err := c.Compactor.Write(dest, b, mint, maxt, base)
+	if err == nil {
+		c.t.eviction.endWrite(c.t.ing.now())
+	}
+	return ids, err
+}
+
+// waitForAppends returns once all in-flight appends have finished. New appends block in the meantime.
+func (t *tenantDB) waitForAppends() {
+	t.appendBarrier.Lock()
+	defer t.appendBarrier.Unlock()
 }

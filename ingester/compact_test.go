@@ -12,18 +12,18 @@ import (
 
 func TestBlocksOfThePastAreDays(t *testing.T) {
 	hour := time.Hour.Milliseconds()
-	now := 100*day + 5*hour
+	now := 100*dayMillis + 5*hour
 	for name, c := range map[string]struct {
 		from   int64
 		inHead uint64
 		want   int64
 	}{
-		"long past":                         {10 * day, 100, day},
-		"long past, in the middle of a day": {10*day + 13*hour, 100, day},
-		"the last day that is past":         {98*day + 23*hour, 100, day},
-		"yesterday":                         {99 * day, 100, 2 * hour},
-		"today":                             {100 * day, 100, 2 * hour},
-		"long past, many series":            {10 * day, manySeries, 2 * hour},
+		"long past":                         {10 * dayMillis, 100, dayMillis},
+		"long past, in the middle of a day": {10*dayMillis + 13*hour, 100, dayMillis},
+		"the last day that is past":         {98*dayMillis + 23*hour, 100, dayMillis},
+		"yesterday":                         {99 * dayMillis, 100, 2 * hour},
+		"today":                             {100 * dayMillis, 100, 2 * hour},
+		"long past, many series":            {10 * dayMillis, maxDailyBlockSeries, 2 * hour},
 	} {
 		require.Equal(t, c.want, blockWidth(c.from, now, 2*hour, c.inHead), name)
 	}
@@ -36,7 +36,7 @@ func TestHistoryIsCutAsFastAsItComes(t *testing.T) {
 	const days = 60
 	w := newWorld(t, nil)
 	x := bytesOf("__name__", "x")
-	begin := w.clock.now().UnixMilli()/day*day - (days+3)*day
+	begin := w.clock.now().UnixMilli()/dayMillis*dayMillis - (days+3)*dayMillis
 	head := func() int64 { return w.tenants["a"].db.Head().MaxTime() - w.tenants["a"].db.Head().MinTime() }
 	sent := 0
 	for h := range int64(days * 24) {
@@ -48,7 +48,7 @@ func TestHistoryIsCutAsFastAsItComes(t *testing.T) {
 		b.floats(x, samples...)
 		w.resend("a", b)
 		sent += len(samples)
-		require.LessOrEqual(t, head(), blocksAhead*day+time.Hour.Milliseconds(), "hour %d", h)
+		require.LessOrEqual(t, head(), maxHeadBlockRanges*dayMillis+time.Hour.Milliseconds(), "hour %d", h)
 		if h%200 == 0 {
 			require.Len(t, w.read("a", named("x"))[`{__name__="x"}`], sent, "hour %d", h)
 		}
@@ -64,8 +64,8 @@ func TestHistoryIsCutAsFastAsItComes(t *testing.T) {
 	written := w.written()
 	require.Len(t, written, days+1, "each day, and the present")
 	for _, m := range written[:days] {
-		require.Equal(t, day, m.To-m.From)
-		require.Zero(t, m.From%day)
+		require.Equal(t, dayMillis, m.To-m.From)
+		require.Zero(t, m.From%dayMillis)
 	}
 }
 
@@ -75,25 +75,25 @@ func TestThePastWaitsForBlocksAndThePresentDoesNot(t *testing.T) {
 	w := newWorld(t, nil)
 	x := bytesOf("__name__", "x")
 	now := w.clock.now().UnixMilli()
-	begin := now/day*day - 10*day
+	begin := now/dayMillis*dayMillis - 10*dayMillis
 	w.append("a", new(batch).floats(x, series.Sample{T: begin}))
 	a := w.tenants["a"]
-	a.cutting.Store(true)
-	w.append("a", new(batch).floats(x, series.Sample{T: begin + blocksAhead*day + 1}))
+	a.compacting.Store(true)
+	w.append("a", new(batch).floats(x, series.Sample{T: begin + maxHeadBlockRanges*dayMillis + 1}))
 
-	next := new(batch).floats(x, series.Sample{T: begin + blocksAhead*day + 2})
+	next := new(batch).floats(x, series.Sample{T: begin + maxHeadBlockRanges*dayMillis + 2})
 	err := w.Append(t.Context(), "a", &next.Batch, new(series.AppendResult))
 	require.Equal(t, series.Unavailable, series.KindOf(err), "%v", err)
-	require.ErrorContains(t, err, "samples of the past come faster")
+	require.ErrorContains(t, err, "backfill is outpacing compaction")
 
-	a.cutting.Store(false)
+	a.compacting.Store(false)
 	w.resend("a", next)
-	a.cutting.Store(true)
+	a.compacting.Store(true)
 	w.append("a", new(batch).floats(x, series.Sample{T: now}))
 	w.append("a", new(batch).floats(x, series.Sample{T: now + 1}))
 	res := w.append("a", new(batch).floats(x, series.Sample{T: begin + 1}))
 	require.True(t, res.Rejected.Has(series.ReasonTooOld), "no resend mends that")
-	a.cutting.Store(false)
+	a.compacting.Store(false)
 	require.Len(t, w.read("a", named("x"))[`{__name__="x"}`], 5)
 }
 

@@ -1,67 +1,64 @@
 package ingester
 
 import (
+	"errors"
 	"fmt"
 	"time"
 )
 
 // Config configures an Ingester. Start from DefaultConfig.
 type Config struct {
-	// Dir is where every tenant has a folder with its WAL, head and recent blocks.
+	// Dir is the storage directory. Each tenant has a subdirectory with its WAL, head chunks and TSDB blocks.
 	Dir string
-	// BlockDuration is the width of the blocks that are cut from the head. 2h is
-	// what Prometheus, Thanos and Mimir expect; tests use less.
+	// BlockDuration is the time range of the TSDB blocks compacted from the head. Only tests use less than 2h.
 	BlockDuration time.Duration
-	// LateWindow is how far behind the tenant's newest sample a sample may be and
-	// still be stored. It bounds the backlog that a sender may bring after an outage.
+	// OutOfOrderTimeWindow is how far a sample may lag behind the tenant's newest sample. It bounds the backlog that a
+	// client can deliver after an outage.
 	OutOfOrderTimeWindow time.Duration
-	// LocalRetention is how long a block stays on this disk after its newest sample,
-	// although it is in the bucket. Recent queries are then answered without the
-	// bucket. A block that is not uploaded yet is never deleted.
+	// LocalRetention is how long an uploaded block is kept on disk, measured from its newest sample, so that queries
+	// for recent data do not need the bucket. A block is never deleted before it has been uploaded.
 	LocalRetention time.Duration
-	// VisibleAfter is how long after its upload a block is deleted at the earliest:
-	// longer than queriers take to learn of it.
+	// VisibleAfter is the minimum time between uploading a block and deleting it locally. It must exceed the time that
+	// queriers take to discover the block.
 	VisibleAfter time.Duration
-	// MaintenanceInterval is how often blocks are uploaded and idle tenants looked for.
+	// MaintenanceInterval is how often blocks are uploaded and idle tenants are closed.
 	MaintenanceInterval time.Duration
-	// IdleTimeout is how long a tenant may be silent before its head is cut, uploaded
-	// and closed, so that it costs no memory. 0 keeps tenants open for ever.
+	// IdleTimeout is how long a tenant may go without writes before its head is compacted and uploaded, and its TSDB
+	// closed to free memory. 0 keeps tenants open indefinitely.
 	IdleTimeout time.Duration
-	// MaxSeries bounds the series of a tenant that live in its head, or with Options.Owned, in the heads of
-	// the whole cluster, each counted once; new ones beyond it are refused, known ones go on. With those that
-	// have ended there are at most twice as many. 0 is no bound.
+	// MaxSeries limits a tenant's active series: in this ingester or, if Options.OwnedSlots is set, across the cluster,
+	// not counting replicas. Only new series are rejected. Including inactive series, a tenant can have at most twice
+	// as many. 0 means no limit.
 	MaxSeries int
-	// LimitGrace is how long new series of slots that moved here are let in although the tenant has
-	// MaxSeries, up to twice as many: they may be known elsewhere.
+	// SeriesLimitGracePeriod is how long after a slot moves to this ingester its series may exceed MaxSeries, up to
+	// twice the limit. They look new here, but may already exist in the cluster.
 	SeriesLimitGracePeriod time.Duration
-	// MaxTenants bounds the tenants with samples or metadata here; writes of others are
-	// refused. Each costs about a megabyte while it is open (measured: 0.97 MB of resident
-	// memory for one with a single series).
+	// MaxTenants limits the tenants with local samples or metadata. Writes from further tenants are rejected. An open
+	// tenant with a single series was measured at 0.97 MB of resident memory.
 	MaxTenants int
-	// MaxExemplars is the size of a tenant's ring of exemplars; 0 keeps none. The ring
-	// gets its memory when the first exemplar comes.
+	// MaxExemplars is the capacity of a tenant's circular exemplar buffer, which is allocated when the first exemplar
+	// arrives. 0 disables exemplar storage.
 	MaxExemplars int
-	// MaxMetadataFamilies bounds the metric families a tenant's metadata may name.
-	MaxMetadataFamilies int
-	// MinFreeDisk is how many bytes of Dir's file system stay free: below it writes
-	// are refused as unavailable, so that the head can still be cut and uploaded.
+	// maxMetadataFamilies limits the metric families for which a tenant can store metadata.
+	maxMetadataFamilies int
+	// MinFreeDisk is the number of bytes to keep free on Dir's file system, so that the head can still be compacted and
+	// uploaded. Below it, writes fail with a retryable error.
 	MinFreeDisk int64
-	// MemoryLimit is how many bytes the process may use. When its heap comes near, new
-	// series are refused as unavailable; known ones go on. 0 is no limit.
+	// MemoryLimit is the number of bytes that the process may use. When the heap approaches it, new series are rejected
+	// with a retryable error. Existing series are unaffected. 0 means no limit.
 	MemoryLimit int64
-	// MemoryPatience is how long memory may be full before new series are refused for good.
-	// Until then their senders are asked to send them again, and wait: Prometheus sends
-	// nothing else of that shard meanwhile.
-	MemoryFullTimeout time.Duration
-	// FutureTolerance is how far ahead of this machine's clock an exemplar may be.
+	// memoryFullTimeout is how long new series are rejected with a retryable error when memory is full. After that the
+	// error is permanent, because Prometheus sends nothing else from a shard while it retries.
+	memoryFullTimeout time.Duration
+	// CreationGracePeriod is how far a timestamp may be ahead of the local clock. Newer exemplars are dropped, and
+	// newer samples in the head are treated as clock skew.
 	CreationGracePeriod time.Duration
-	// HeadStripes is the number of stripes of a head's series map: more costs
-	// memory per tenant, fewer costs time per sample. 0 lets each tenant have what its
-	// series need, see stripesFor.
+	// HeadStripes is the number of stripes in a head's series map, a power of two. More stripes cost memory per tenant;
+	// fewer cost time per sample. 0 sizes each head automatically (see stripesFor).
 	HeadStripes int
 }
 
-// DefaultConfig is an ingester for one machine; Dir is left to the caller.
+// DefaultConfig returns the default configuration. The caller must set Dir.
 func DefaultConfig() Config {
 	return Config{
 		BlockDuration:          2 * time.Hour,
@@ -73,22 +70,22 @@ func DefaultConfig() Config {
 		SeriesLimitGracePeriod: time.Hour,
 		MaxTenants:             1000,
 		MaxExemplars:           20_000,
-		MaxMetadataFamilies:    20_000,
+		maxMetadataFamilies:    20_000,
 		MinFreeDisk:            256 << 20,
-		MemoryFullTimeout:      2 * time.Minute,
+		memoryFullTimeout:      2 * time.Minute,
 		CreationGracePeriod:    10 * time.Minute,
 	}
 }
 
-// Validate names the first setting that cannot work.
+// Validate returns an error for the first invalid setting.
 func (c Config) Validate() error {
 	switch {
 	case c.Dir == "":
-		return fmt.Errorf("ingester: dir is empty")
+		return errors.New("ingester: storage directory is not set")
 	case c.BlockDuration < time.Second:
 		return fmt.Errorf("ingester: block duration %s is below 1s", c.BlockDuration)
 	case c.OutOfOrderTimeWindow < 0:
-		return fmt.Errorf("ingester: late window %s is negative", c.OutOfOrderTimeWindow)
+		return fmt.Errorf("ingester: out-of-order time window %s is negative", c.OutOfOrderTimeWindow)
 	case c.LocalRetention < 0:
 		return fmt.Errorf("ingester: local retention %s is negative", c.LocalRetention)
 	case c.VisibleAfter < 0:
@@ -98,15 +95,15 @@ func (c Config) Validate() error {
 	case c.IdleTimeout < 0:
 		return fmt.Errorf("ingester: idle timeout %s is negative", c.IdleTimeout)
 	case c.SeriesLimitGracePeriod < 0:
-		return fmt.Errorf("ingester: limit grace %s is negative", c.SeriesLimitGracePeriod)
+		return fmt.Errorf("ingester: series limit grace period %s is negative", c.SeriesLimitGracePeriod)
 	case c.MaxTenants < 1:
-		return fmt.Errorf("ingester: %d tenants are allowed, at least 1 is needed", c.MaxTenants)
-	case c.MaxSeries < 0, c.MaxExemplars < 0, c.MaxMetadataFamilies < 0:
-		return fmt.Errorf("ingester: a limit is negative: series %d, exemplars %d, metadata families %d", c.MaxSeries, c.MaxExemplars, c.MaxMetadataFamilies)
-	case c.MemoryLimit < 0, c.MemoryFullTimeout < 0:
-		return fmt.Errorf("ingester: memory limit %d or patience %s is negative", c.MemoryLimit, c.MemoryFullTimeout)
+		return fmt.Errorf("ingester: max tenants %d is below 1", c.MaxTenants)
+	case c.MaxSeries < 0, c.MaxExemplars < 0:
+		return fmt.Errorf("ingester: max series %d or max exemplars %d is negative", c.MaxSeries, c.MaxExemplars)
+	case c.MemoryLimit < 0:
+		return fmt.Errorf("ingester: memory limit %d is negative", c.MemoryLimit)
 	case c.HeadStripes < 0 || c.HeadStripes&(c.HeadStripes-1) != 0:
-		return fmt.Errorf("ingester: %d head stripes are not a power of two", c.HeadStripes)
+		return fmt.Errorf("ingester: head stripe count %d is not a power of two", c.HeadStripes)
 	}
 	return nil
 }

@@ -16,136 +16,137 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 )
 
-// Local blocks that turn out to be damaged while they are read: the query fails, the block is
-// looked through, and if the bucket has it too, it is dropped here and read from there. If the bucket has it not, what
-// can be read of it becomes a new block.
+// This file handles corruption that is discovered while a local block is open. A query that hits it fails and marks the
+// block as suspect, and maintenance then verifies the block. If the block has been shipped, it is deleted so that
+// queries read it from the bucket. If corruption instead makes the upload fail, the readable part is rescued into a new
+// block.
 
-// watched is a block whose readers tell the tenant of chunks that cannot be read.
-type watched struct {
+// monitoredBlock marks its block as suspect when a chunk is corrupt.
+type monitoredBlock struct {
 	tsdb.BlockReader
 	t *tenantDB
 }
 
 // Chunks implements tsdb.BlockReader.
-func (b watched) Chunks() (tsdb.ChunkReader, error) {
+func (b monitoredBlock) Chunks() (tsdb.ChunkReader, error) {
 	r, err := b.BlockReader.Chunks()
 	if err != nil {
 		return nil, err
 	}
-	return watchedChunks{r, b}, nil
+	return monitoredChunkReader{r, b}, nil
 }
 
-type watchedChunks struct {
+type monitoredChunkReader struct {
 	tsdb.ChunkReader
-	of watched
+	block monitoredBlock
 }
 
 // ChunkOrIterable implements tsdb.ChunkReader.
-func (c watchedChunks) ChunkOrIterable(meta chunks.Meta) (chunkenc.Chunk, chunkenc.Iterable, error) {
+func (c monitoredChunkReader) ChunkOrIterable(meta chunks.Meta) (chunkenc.Chunk, chunkenc.Iterable, error) {
 	chunk, iterable, err := c.ChunkReader.ChunkOrIterable(meta)
 	if bucket.Classify(err) == bucket.Corrupt {
-		c.of.t.suspects.Store(c.of.Meta().ULID, true)
+		c.block.t.suspectBlocks.Store(c.block.Meta().ULID, true)
 	}
 	return chunk, iterable, err
 }
 
 func (t *tenantDB) blockQuerier(b tsdb.BlockReader, mint, maxt int64) (storage.Querier, error) {
-	return tsdb.NewBlockQuerier(t.watch(b), mint, maxt)
+	return tsdb.NewBlockQuerier(t.monitor(b), mint, maxt)
 }
 
 func (t *tenantDB) blockChunkQuerier(b tsdb.BlockReader, mint, maxt int64) (storage.ChunkQuerier, error) {
-	return tsdb.NewBlockChunkQuerier(t.watch(b), mint, maxt)
+	return tsdb.NewBlockChunkQuerier(t.monitor(b), mint, maxt)
 }
 
-// watch returns b watched, if it is a block on disk. The head is none, and its chunk readers can do more: copy a chunk that grows.
-func (t *tenantDB) watch(b tsdb.BlockReader) tsdb.BlockReader {
+// monitor wraps b in a monitoredBlock if it is a persisted block. The head is not wrapped because that would hide an
+// optional interface of its chunk reader, which copies chunks that are still being appended to.
+func (t *tenantDB) monitor(b tsdb.BlockReader) tsdb.BlockReader {
 	if _, onDisk := b.(*tsdb.Block); !onDisk {
 		return b
 	}
-	return watched{b, t}
+	return monitoredBlock{b, t}
 }
 
-// checkSuspects looks through the blocks that could not be read. What is damaged and has been
-// in the bucket for so long that queriers know of it may go.
-func (t *tenantDB) checkSuspects() {
+// verifySuspectBlocks verifies the suspect blocks, and marks those that fail as corrupt.
+func (t *tenantDB) verifySuspectBlocks() {
 	for _, b := range t.db.Blocks() {
 		id := b.Meta().ULID
-		if _, suspect := t.suspects.Load(id); !suspect {
+		if _, suspect := t.suspectBlocks.Load(id); !suspect {
 			continue
 		}
 		if err := bucket.VerifyTSDBBlock(context.Background(), b); err == nil {
-			t.suspects.Delete(id)
+			t.suspectBlocks.Delete(id)
 		} else if bucket.Classify(err) != bucket.Corrupt {
-			t.log.Warn("a local block in which a query found damage cannot be read again now", "block", id, "err", err)
-		} else if _, known := t.damaged.LoadOrStore(id, true); !known {
-			t.owner.metrics.damagedBlocks.Inc()
-			t.log.Error("a local block is damaged: it is dropped here as soon as it can be read from the bucket, until then queries fail that need it", "block", id, "err", err)
+			t.log.Warn("failed to verify suspect block", "block", id, "err", err)
+		} else if _, known := t.corruptBlocks.LoadOrStore(id, true); !known {
+			t.ing.metrics.corruptBlocks.Inc()
+			t.log.Error("local block is corrupt, queries will fail until it is served from the bucket",
+				"block", id, "err", err)
 		}
 	}
 }
 
-// replaceable tells whether a local block is damaged and all queriers can read it elsewhere.
+// replaceable reports whether a block is corrupt and its upload, at the given Unix ms, is visible to all queriers.
 func (t *tenantDB) replaceable(id ulid.ULID, uploaded int64) bool {
-	_, damaged := t.damaged.Load(id)
-	return damaged && t.owner.now().UnixMilli()-uploaded >= t.owner.cfg.VisibleAfter.Milliseconds()
+	_, corrupt := t.corruptBlocks.Load(id)
+	return corrupt && t.ing.now().UnixMilli()-uploaded >= t.ing.cfg.VisibleAfter.Milliseconds()
 }
 
-// rescued is a damaged block that is not needed any more.
-type rescued struct {
-	rest   []ulid.ULID // blocks with what could be read of it: TSDB finds them when it looks for blocks next
-	damage error
+// rescuedBlock describes a corrupt block whose readable data has been rewritten.
+type rescuedBlock struct {
+	replacements []ulid.ULID // TSDB loads these on its next reload.
+	cause        error
 }
 
-// shipRest puts what can be read of a local block into the bucket, which has nothing of it. The rest is lost here.
-func (t *tenantDB) shipRest(ctx context.Context, b *tsdb.Block, damage error) error {
+// shipRescued uploads the readable part of a corrupt block that was never shipped. The rest is lost on this replica.
+func (t *tenantDB) shipRescued(ctx context.Context, b *tsdb.Block, corruption error) error {
 	id := b.Meta().ULID
-	r, done := t.rescued.Load(id)
+	r, done := t.rescuedBlocks.Load(id)
 	if !done {
-		t.owner.metrics.damagedBlocks.Inc()
-		rest, err := t.rescue(ctx, b, damage)
+		t.ing.metrics.corruptBlocks.Inc()
+		ids, err := t.rescue(ctx, b, corruption)
 		if err != nil {
 			return err
 		}
-		r = rescued{rest, damage}
-		t.rescued.Store(id, r)
+		r = rescuedBlock{ids, corruption}
+		t.rescuedBlocks.Store(id, r)
 	}
-	for _, id := range r.(rescued).rest {
-		if err := t.uploadCopy(ctx, filepath.Join(t.dir, id.String())); err != nil {
+	for _, id := range r.(rescuedBlock).replacements {
+		if err := t.uploadBlockDir(ctx, filepath.Join(t.dir, id.String())); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// rescue makes a new block of what can be read of a damaged one.
-func (t *tenantDB) rescue(ctx context.Context, b *tsdb.Block, damage error) (rest []ulid.ULID, err error) {
+// rescue reports data loss and writes the readable part of a corrupt block to a new block, whose ID it returns.
+func (t *tenantDB) rescue(ctx context.Context, b *tsdb.Block, corruption error) (ids []ulid.ULID, err error) {
 	meta := b.Meta()
-	t.log.Error("a local block is damaged, and in no bucket: what can be read of it becomes a new one",
-		"block", meta.ULID, "err", damage)
-	if err := t.lose(loss{meta.MinTime, meta.MaxTime - 1}); err != nil {
+	t.log.Error("unshipped local block is corrupt, rescuing readable data", "block", meta.ULID, "err", corruption)
+	if err := t.reportLoss(lossRange{meta.MinTime, meta.MaxTime - 1}); err != nil {
 		return nil, err
 	}
-	writer, err := t.newWriter(ctx)
+	writer, err := t.newBlockWriter(ctx)
 	if err != nil {
 		return nil, err
 	}
 	defer func() {
-		if p := recover(); p != nil { // as in bucket.Verify
+		if p := recover(); p != nil { // TSDB can panic on a corrupt index.
 			err = fmt.Errorf("read index: %v", p)
 		}
 		if bucket.Classify(err) == bucket.Corrupt {
-			t.log.Error("nothing can be read of a damaged block", "block", meta.ULID, "err", err)
+			t.log.Error("corrupt block has no readable data", "block", meta.ULID, "err", err)
 			err = nil
 		}
 	}()
-	return writer.Write(t.dir, legible{b}, meta.MinTime, meta.MaxTime, &meta) // with what meta says of its origin
+	return writer.Write(t.dir, readableBlock{b}, meta.MinTime, meta.MaxTime, &meta) // meta carries the compaction hints.
 }
 
-// legible is a block without the series and chunks that cannot be read.
-type legible struct{ *tsdb.Block }
+// readableBlock is a view of a block that omits corrupt series and chunks.
+type readableBlock struct{ *tsdb.Block }
 
 // Index implements tsdb.BlockReader.
-func (b legible) Index() (tsdb.IndexReader, error) {
+func (b readableBlock) Index() (tsdb.IndexReader, error) {
 	chunkReader, err := b.Chunks()
 	if err != nil {
 		return nil, err
@@ -154,9 +155,9 @@ func (b legible) Index() (tsdb.IndexReader, error) {
 	if err != nil {
 		return nil, errors.Join(err, chunkReader.Close())
 	}
-	return legibleIndex{sieve{index, func(metas *[]chunks.Meta, err error) error {
+	return readableIndex{filteredIndex{index, func(metas *[]chunks.Meta, err error) error {
 		if bucket.Classify(err) == bucket.Corrupt {
-			return storage.ErrNotFound // TSDB goes on with the next series
+			return storage.ErrNotFound // Makes TSDB skip the series.
 		}
 		*metas = slices.DeleteFunc(*metas, func(m chunks.Meta) bool {
 			_, _, err := chunkReader.ChunkOrIterable(m)
@@ -166,21 +167,21 @@ func (b legible) Index() (tsdb.IndexReader, error) {
 	}}, chunkReader}, nil
 }
 
-type legibleIndex struct {
-	sieve
+type readableIndex struct {
+	filteredIndex
 	chunks tsdb.ChunkReader
 }
 
 // Close implements tsdb.IndexReader.
-func (i legibleIndex) Close() error { return errors.Join(i.sieve.Close(), i.chunks.Close()) }
+func (i readableIndex) Close() error { return errors.Join(i.filteredIndex.Close(), i.chunks.Close()) }
 
-// blocksToDrop tells TSDB which local blocks may go. It closes them, and deletes them if they are still there: damaged
-// ones are set aside before.
-func (t *tenantDB) blocksToDrop(blocks []*tsdb.Block) map[ulid.ULID]struct{} {
-	drop := t.blocksToDelete(blocks)
+// blocksToDelete implements tsdb.Options.BlocksToDelete. Rescued blocks are first moved to quarantine, so that TSDB
+// closes them but finds nothing to delete.
+func (t *tenantDB) blocksToDelete(blocks []*tsdb.Block) map[ulid.ULID]struct{} {
+	drop := t.deletableBlocks(blocks)
 	for _, b := range blocks {
 		id := b.Meta().ULID
-		if r, ok := t.rescued.Load(id); ok && t.setAside(id.String(), r.(rescued).damage) == nil {
+		if r, ok := t.rescuedBlocks.Load(id); ok && t.quarantine(id.String(), r.(rescuedBlock).cause) == nil {
 			drop[id] = struct{}{}
 		}
 	}

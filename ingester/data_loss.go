@@ -17,124 +17,127 @@ import (
 	"github.com/varvedb/varve/pkg/disk"
 )
 
-// An ingester that is alone writes down of what time it has lost samples for good, and each answer about that time
-// has a warning. In a cluster others have copies: see Options.Damaged.
+// dataLossFile lists the time ranges in which a tenant may have lost samples, as JSON. Queries that overlap one return
+// a warning until an operator deletes the file. It is only used without a cluster; see Options.OnDataLoss.
+const dataLossFile = "data-loss.json"
 
-// lossesFile has a tenant's losses, as JSON. Who deletes it ends the warnings.
-const lossesFile = "losses.json"
-
-// loss is a time, in Unix ms, of which samples may be lost.
-type loss struct {
-	From int64 `json:"from"`
-	To   int64 `json:"to"`
+// lossRange is an inclusive time range, in Unix ms, in which samples may have been lost.
+type lossRange struct {
+	MinTime int64 `json:"min_time"`
+	MaxTime int64 `json:"max_time"`
 }
 
-func (l loss) touches(o loss) bool { return l.From <= o.To && o.From <= l.To }
+func (l lossRange) overlaps(o lossRange) bool {
+	return l.MinTime <= o.MaxTime && o.MinTime <= l.MaxTime
+}
 
-func (l loss) and(o loss) loss { return loss{min(l.From, o.From), max(l.To, o.To)} }
+func (l lossRange) union(o lossRange) lossRange {
+	return lossRange{min(l.MinTime, o.MinTime), max(l.MaxTime, o.MaxTime)}
+}
 
-// lossIn returns the time of what was lost in the logs. No sample is taken that is more than window (ms) older than the
-// newest one, so the samples next to a hole bound what was in it.
-func lossIn(r walrepair.Report, window, now int64) loss {
-	all := loss{math.MaxInt64, math.MinInt64}
-	for _, d := range r.Faults {
-		if !acknowledged(d) {
+// walLossRange returns the time range affected by the faults in r. No accepted sample is more than window ms older than
+// the newest, so the samples on either side of a gap bound its contents.
+func walLossRange(r walrepair.Report, window, now int64) lossRange {
+	total := lossRange{math.MaxInt64, math.MinInt64}
+	for _, f := range r.Faults {
+		if !losesAckedData(f) {
 			continue
 		}
-		from, to := cmp.Or(d.LastBefore, d.FirstAfter), d.FirstAfter
+		from, to := cmp.Or(f.LastBefore, f.FirstAfter), f.FirstAfter
 		if to == 0 || r.OrphanedSamples > 0 {
 			to = now
 		}
-		all = all.and(loss{from - window, to + window})
+		total = total.union(lossRange{from - window, to + window})
 	}
-	all.To = min(all.To, now)
-	return all
+	total.MaxTime = min(total.MaxTime, now)
+	return total
 }
 
-// losses returns what was lost of a tenant. If that cannot be read it may be anything.
-func losses(dir string) []loss {
-	content, err := os.ReadFile(filepath.Join(dir, lossesFile))
+// readLossRanges reads dataLossFile from dir. If the file is unreadable, it returns a range that covers all time.
+func readLossRanges(dir string) []lossRange {
+	content, err := os.ReadFile(filepath.Join(dir, dataLossFile))
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	var all []loss
-	if err != nil || json.Unmarshal(content, &all) != nil {
-		return []loss{{0, math.MaxInt64}}
+	var ranges []lossRange
+	if err != nil || json.Unmarshal(content, &ranges) != nil {
+		return []lossRange{{0, math.MaxInt64}}
 	}
-	return all
+	return ranges
 }
 
-// noteLoss writes down that samples are lost.
-func (t *tenantDB) noteLoss(l loss) error {
-	var others []loss
-	for _, o := range losses(t.dir) {
-		if o.touches(l) {
-			l = l.and(o)
+// recordLoss adds l to dataLossFile, merging it with overlapping ranges.
+func (t *tenantDB) recordLoss(l lossRange) error {
+	var others []lossRange
+	for _, o := range readLossRanges(t.dir) {
+		if o.overlaps(l) {
+			l = l.union(o)
 		} else {
 			others = append(others, o)
 		}
 	}
 	content, err := json.Marshal(append(others, l))
 	if err == nil {
-		err = os.MkdirAll(t.dir, 0o777) // it may have been deleted
+		err = os.MkdirAll(t.dir, 0o777) // The directory may have been deleted.
 	}
 	if err == nil {
-		err = disk.WriteFile(filepath.Join(t.dir, lossesFile), content)
+		err = disk.WriteFile(filepath.Join(t.dir, dataLossFile), content)
 	}
 	if err != nil {
-		return fmt.Errorf("write down that samples from %s to %s are lost: %w", formatTime(l.From), formatTime(l.To), err)
+		return fmt.Errorf("record data loss from %s to %s: %w", formatTime(l.MinTime), formatTime(l.MaxTime), err)
 	}
 	return nil
 }
 
-// loseDeleted tells of blocks that were deleted from the disk and are not in the bucket.
-func (t *tenantDB) loseDeleted() error {
-	if t.owner.damaged != nil {
-		return t.owner.damaged()
+// reportDeletedBlocks reports data loss after directories were deleted. A cluster is always notified. Without one, it
+// records the ranges of the deleted blocks that are not visible in the bucket.
+func (t *tenantDB) reportDeletedBlocks() error {
+	if t.ing.opts.OnDataLoss != nil {
+		return t.ing.opts.OnDataLoss()
 	}
 	var errs []error
 	for _, b := range t.db.Blocks() {
 		if _, err := os.Stat(b.Dir()); errors.Is(err, fs.ErrNotExist) && !t.visible(b.Meta().ULID) {
-			errs = append(errs, t.noteLoss(loss{b.MinTime(), b.MaxTime()}))
+			errs = append(errs, t.recordLoss(lossRange{b.MinTime(), b.MaxTime()}))
 		}
 	}
 	return errors.Join(errs...)
 }
 
-// inBlocksBefore returns the time (Unix ms) before which no samples are in the logs only: the end of the newest
-// local block, less the window for late samples. 0 if there is none.
-func (t *tenantDB) inBlocksBefore() (ms int64) {
+// persistedBefore returns the time before which all samples are in blocks, in Unix ms: the end of the newest local
+// block minus the out-of-order window. It returns 0 if there are no blocks.
+func (t *tenantDB) persistedBefore() (ms int64) {
 	for _, name := range blockDirs(t.dir) {
-		if _, to, ok := t.timeOf(name); ok {
-			ms = max(ms, to-t.owner.cfg.OutOfOrderTimeWindow.Milliseconds())
+		if _, to, ok := t.blockTimeRange(name); ok {
+			ms = max(ms, to-t.ing.cfg.OutOfOrderTimeWindow.Milliseconds())
 		}
 	}
 	return ms
 }
 
-// timeOf returns the time of the samples in a local block, in Unix ms, if its meta.json can be read.
-func (t *tenantDB) timeOf(block string) (from, to int64, ok bool) {
-	text, err := os.ReadFile(filepath.Join(t.dir, block, bucket.MetaFile))
+// blockTimeRange reads a local block's time range, in Unix ms, from its meta.json.
+func (t *tenantDB) blockTimeRange(block string) (from, to int64, ok bool) {
+	data, err := os.ReadFile(filepath.Join(t.dir, block, bucket.MetaFile))
 	if err != nil {
 		return 0, 0, false
 	}
-	meta, err := bucket.ParseMeta(text)
+	meta, err := bucket.ParseMeta(data)
 	if err != nil {
 		return 0, 0, false
 	}
 	return meta.MinTime, meta.MaxTime, true
 }
 
-// Losses returns a warning for each time between mint and maxt (Unix ms) of which samples of a tenant may be lost.
+// DataLossWarnings returns a warning for each recorded data loss of the tenant that overlaps [mint, maxt] (Unix ms).
 func (i *Ingester) DataLossWarnings(tenant string, mint, maxt int64) (warnings annotations.Annotations) {
 	t, err := i.tenant(tenant, false)
 	if t == nil || err != nil {
 		return nil
 	}
-	for _, l := range losses(t.dir) {
-		if l.touches(loss{mint, maxt}) {
-			warnings.Add(fmt.Errorf("samples from %s to %s may be missing: this disk has lost some (%s)",
-				formatTime(l.From), formatTime(l.To), lossesFile))
+	for _, l := range readLossRanges(t.dir) {
+		if l.overlaps(lossRange{mint, maxt}) {
+			warnings.Add(fmt.Errorf("samples from %s to %s may be missing due to data loss on the ingester's disk (%s)",
+				formatTime(l.MinTime), formatTime(l.MaxTime), dataLossFile))
 		}
 	}
 	return warnings

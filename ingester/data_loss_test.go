@@ -153,7 +153,7 @@ func TestFlippedBytes(t *testing.T) {
 			}
 		}
 		require.LessOrEqual(t, len(lost), 1, "byte %d of %s: samples of one request", place, file)
-		torn := testutil.ToFloat64(w.metrics.walDamage.WithLabelValues(string(walrepair.TornTail))) > 0
+		torn := testutil.ToFloat64(w.metrics.walCorruptions.WithLabelValues(string(walrepair.TornTail))) > 0
 		if len(lost) > 0 && !torn {
 			require.NotEmpty(t, w.warnings(0, time.Hour), "byte %d of %s", place, file)
 		}
@@ -177,7 +177,7 @@ func TestSeriesCopyIsRenewed(t *testing.T) {
 	require.NoError(t, err)
 	w.clock.advance(5 * time.Hour)
 	w.cfg.IdleTimeout = 0
-	w.tenants["a"].renewSeriesCopy()
+	w.tenants["a"].maybeRewriteSeriesBackup()
 	second, err := filepath.Glob(filepath.Join(dir, "*"))
 	require.NoError(t, err)
 	require.NotContains(t, second, first[0])
@@ -193,7 +193,7 @@ func TestAnswersSayThatABlockIsLost(t *testing.T) {
 	w.alone = true
 	w.restart()
 	w.append("a", new(batch).floats(bytesOf("__name__", "x"), sampleAt(0, 1), sampleAt(time.Hour, 1)))
-	require.NoError(t, w.tenants["a"].cut(context.Background()))
+	require.NoError(t, w.tenants["a"].compactHead(context.Background()))
 	w.append("a", new(batch).floats(bytesOf("__name__", "x"), series.Sample{T: at(2*time.Hour + time.Minute), V: 1}))
 	require.NoError(t, w.Close())
 	blocks := blockDirs(filepath.Join(w.cfg.Dir, "a"))
@@ -202,6 +202,6 @@ func TestAnswersSayThatABlockIsLost(t *testing.T) {
 	w.start()
 	require.NotEmpty(t, w.warnings(0, time.Hour))
 	require.Empty(t, w.warnings(2*time.Hour+time.Second, 3*time.Hour))
-	require.NoError(t, os.Remove(filepath.Join(w.cfg.Dir, "a", lossesFile)))
+	require.NoError(t, os.Remove(filepath.Join(w.cfg.Dir, "a", dataLossFile)))
 	require.Empty(t, w.warnings(0, time.Hour))
 }

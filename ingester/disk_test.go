@@ -70,7 +70,7 @@ func TestWALThatCannotBeWritten(t *testing.T) {
 	check()
 
 	require.NoError(t, unix.Mount("tmpfs", dir, "tmpfs", unix.MS_REMOUNT, "size=200m"))
-	w.Maintain(context.Background())
+	w.runMaintenance(context.Background())
 	for range 60 {
 		round++
 		require.NoError(t, write(round))

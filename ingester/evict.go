@@ -2,10 +2,8 @@ package ingester
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"math"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -13,474 +11,222 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunks"
+	"golang.org/x/sync/errgroup"
 )
 
-// What happens when memory is full, or a tenant has too many series: new ones are refused, and those that have ended
-// are cut out of the heads.
+// When memory is full or a tenant has too many series, inactive series are evicted: they are written to a block of
+// their own and removed from the head ahead of the regular compaction.
 
-func (i *Ingester) checkMemory() {
-	i.memory.Lock() // what is found first is not acted on last
-	defer i.memory.Unlock()
-	h, was := i.heap(), i.memFull.Load()
-	full := h.full(was, i.cfg.MemoryLimit)
-	if full == was {
-		return
-	}
-	i.fullFrom.Store(i.now().UnixMilli())
-	i.memFull.Store(full)
-	log := i.log.With("heap_bytes", h.used, "of_it_live", h.live, "memory_limit", i.cfg.MemoryLimit)
-	if full {
-		log.Error("memory is full: new series are refused, known ones go on")
-		i.wantRoom()
-	} else {
-		log.Info("memory has room again: new series are taken")
-	}
-}
-
-// wantRoom has room made at once.
-func (i *Ingester) wantRoom() {
+// notifyEviction wakes evictionLoop.
+func (i *Ingester) notifyEviction() {
 	select {
-	case i.wanted <- struct{}{}:
+	case i.evictCh <- struct{}{}:
 	default:
 	}
 }
 
-// makeRoomAgain makes room whenever it is wanted, and again and again while memory is full,
-// for as long as ctx lives. It waits for queries, so nothing else waits for it.
-func (i *Ingester) makeRoomAgain(ctx context.Context) {
+// evictionLoop runs evictions periodically and on demand. It is separate from maintenanceLoop because an eviction waits
+// for running queries.
+func (i *Ingester) evictionLoop(ctx context.Context) {
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-time.After(i.pause()):
-		case <-i.wanted:
+		case <-time.After(i.jitteredInterval()):
+		case <-i.evictCh:
 		}
-		i.MakeRoom(ctx)
+		i.runEviction(ctx)
 	}
 }
 
-// evictAtOnce is how many tenants evict at the same time: one that waits for its readers does not
-// hold up the others, and not all of them write blocks while there is no memory.
-const evictAtOnce = 4
+// evictionConcurrency is the number of tenants that evict at a time. It keeps a tenant that is waiting for queries from
+// blocking the others, while limiting the blocks being written when memory is short.
+const evictionConcurrency = 4
 
-// MakeRoom drops series that have ended from heads that have many, and from every head while memory is full.
-func (i *Ingester) MakeRoom(ctx context.Context) {
-	i.room.Lock()
-	defer i.room.Unlock()
-	var evicting sync.WaitGroup
-	defer evicting.Wait()
-	places := make(chan struct{}, evictAtOnce)
-	for _, t := range i.all() {
-		places <- struct{}{}
-		evicting.Go(func() {
-			defer func() { <-places }()
-			i.makeRoomIn(ctx, t)
+// runEviction evicts inactive series from the heads above evictionThreshold, or from all heads if memory is full.
+func (i *Ingester) runEviction(ctx context.Context) {
+	i.evictMu.Lock()
+	defer i.evictMu.Unlock()
+	var group errgroup.Group
+	group.SetLimit(evictionConcurrency)
+	for _, t := range i.sortedTenants() {
+		group.Go(func() error {
+			if ctx.Err() != nil || !t.retainIfOpen() {
+				return nil
+			}
+			defer t.release()
+			if i.memFull.Load() || t.headExceeds(evictionThreshold) {
+				if err := t.evictInactive(ctx); err != nil {
+					t.log.Error("failed to evict inactive series", "err", err)
+				}
+			}
+			return nil
 		})
 	}
+	_ = group.Wait() // Errors are logged above.
 }
 
-func (i *Ingester) makeRoomIn(ctx context.Context, t *tenantDB) {
-	if ctx.Err() != nil || !t.peek() {
-		return
-	}
-	defer t.release()
-	if !i.memFull.Load() && !t.crowded(evictFrom) {
-		return
-	}
-	if err := t.evictEnded(ctx); err != nil {
-		t.log.Error("make room in memory", "err", err)
-	}
-}
+// minEvictionDivisor sets the minimum size of an eviction to 1/20 of the head. Each eviction writes a block, so smaller
+// numbers of inactive series are left to the regular compaction.
+const minEvictionDivisor = 20
 
-// endedShare: series that have ended are evicted once they are one in so many. Few are left
-// to go with the rest of the head: each round writes a block.
-const endedShare = 20
-
-// evictEnded cuts the series that have ended into blocks of their own and drops them from the head: those of which their
-// senders said so with a stale marker, and if the tenant has too many all the same, those that have fallen silent.
-func (t *tenantDB) evictEnded(ctx context.Context) error {
+// evictInactive evicts stale series and then, if the head is still above evictionThreshold, idle ones.
+func (t *tenantDB) evictInactive(ctx context.Context) error {
 	head := t.db.Head()
-	// Those that the last round had to leave do not count: it would be in vain again.
-	ended := head.NumStaleSeries()
-	ended -= min(ended, t.evictions.left)
-	if manyOf(ended, head) {
+	// Ignore the series that the last eviction could not remove, because they would most likely stay again.
+	stale := head.NumStaleSeries()
+	stale -= min(stale, t.eviction.staleRemaining)
+	if worthEvicting(stale, head) {
 		err := t.evict(ctx, t.db.CompactStaleHead)
-		t.evictions.left = head.NumStaleSeries()
+		t.eviction.staleRemaining = head.NumStaleSeries()
 		if err != nil {
 			return err
 		}
 	}
-	// Not for want of memory alone: a series of which samples come seldom would be refused when it comes back.
-	if !t.crowded(evictFrom) {
+	// Memory pressure alone does not justify evicting idle series. A series with a long scrape interval would be
+	// rejected as new when its next sample arrives.
+	if !t.headExceeds(evictionThreshold) {
 		return nil
 	}
-	silent, err := t.silentSeries(ctx)
-	if err != nil || !manyOf(uint64(len(silent)), head) {
+	idle, err := t.idleSeries(ctx)
+	if err != nil || !worthEvicting(uint64(len(idle)), head) {
 		return err
 	}
-	defer t.silent.forget()
-	return t.evict(ctx, func() error { return t.db.CompactSelectedSeries(silent) })
+	defer t.idleCache.invalidate()
+	return t.evict(ctx, func() error { return t.db.CompactSelectedSeries(idle) })
 }
 
-// manyOf tells whether it is worth a block to evict so many series from the head.
-func manyOf(series uint64, head *tsdb.Head) bool {
-	return series > 0 && series >= head.NumSeries()/endedShare
+// worthEvicting reports whether evicting n series justifies writing a block.
+func worthEvicting(n uint64, head *tsdb.Head) bool {
+	return n > 0 && n >= head.NumSeries()/minEvictionDivisor
 }
 
-// evict has TSDB cut series out of the head.
-func (t *tenantDB) evict(ctx context.Context, cut func() error) error {
-	t.emptying.Lock()
-	defer t.emptying.Unlock()
-	if t.logsAreGone() {
-		return t.failure()
+// evict runs compact, a TSDB method that moves series from the head into blocks, and updates t.eviction.
+func (t *tenantDB) evict(ctx context.Context, compact func() error) error {
+	t.compactMu.Lock()
+	defer t.compactMu.Unlock()
+	if t.headDirsDeleted() {
+		return t.writeErr()
 	}
-	// Series with late samples in the head stay.
-	if err := t.db.CompactOOOHead(ctx); err != nil {
-		return fmt.Errorf("cut late samples of tenant %s: %w", t.name, err)
+	// TSDB does not evict series that have out-of-order samples in the head.
+	if err := t.compactOOOLocked(ctx); err != nil {
+		return err
 	}
 	head := t.db.Head()
-	all := head.NumSeries()
-	err := t.readers.during(ctx, &t.writing, cut)
-	if err := t.evictions.ended(head); err != nil {
-		return fmt.Errorf("find what is left of ended series of tenant %s: %w", t.name, err)
+	before := head.NumSeries()
+	err := t.readerGate.run(ctx, &t.writingBlock, compact)
+	if err := t.eviction.finish(head); err != nil {
+		return fmt.Errorf("find retained series of tenant %s: %w", t.name, err)
 	}
 	if err != nil {
-		return fmt.Errorf("cut series of tenant %s that have ended: %w", t.name, err)
+		return fmt.Errorf("evict series of tenant %s: %w", t.name, err)
 	}
-	dropped := all - min(all, head.NumSeries())
-	t.log.Info("series that have ended were dropped from the head, to make room", "series", dropped, "of", all)
+	evicted := before - min(before, head.NumSeries())
+	t.log.Info("evicted inactive series", "evicted", evicted, "series_before", before)
 	return nil
 }
 
-// evictions remembers what was cut out of the head while it goes on: TSDB, which cuts the head at its
-// end otherwise, does not look into blocks when a series comes back.
-type evictions struct {
-	left uint64 // ended series that stayed, after the last round; of the one who evicts
+// evictionState tracks which samples may have been evicted. TSDB assumes that blocks only hold samples older than the
+// head, so it does not check them for duplicates when an evicted series returns.
+type evictionState struct {
+	staleRemaining uint64 // Stale series left by the last eviction. Guarded by Ingester.evictMu.
 
-	// upTo (Unix ms) is up to when blocks may have samples of which the head does not know.
-	upTo atomic.Int64
-	// mark is the newest reference there was when the last eviction ended: series with
-	// greater ones may have been here before. 0 while one goes on, and after a start: of all series.
-	mark atomic.Uint64
-	// kept are series that the head still has, for their exemplars, but not their samples.
-	kept atomic.Pointer[map[storage.SeriesRef]struct{}]
-	// newest is the greatest reference that was given to a new series.
-	newest atomic.Uint64
-	// waiting is since when (Unix ms) new series are refused as the head is crowded; 0: they are not.
-	waiting atomic.Int64
-	// dropping is since when (Unix ms) series are being dropped; 0: they are not. Until it is done no
-	// series is made: TSDB logs the end of the old one last, and a replay would take one that came
-	// back in between for it.
-	dropping atomic.Int64
+	// maxTime is the newest timestamp, in Unix ms, at which blocks may have samples that the head lacks.
+	maxTime atomic.Int64
+	// lastRefAtEviction is the value of lastRef when the last eviction finished. Series with higher references may have
+	// been evicted and recreated. It is 0, which covers all series, during an eviction and after startup.
+	lastRefAtEviction atomic.Uint64
+	// retained holds the series whose samples were evicted, but which stay in the head for their exemplars.
+	retained atomic.Pointer[map[storage.SeriesRef]struct{}]
+	// lastRef is the highest reference assigned to a new series.
+	lastRef atomic.Uint64
+	// overLimitSince is when the head reached hardLimitFactor, in Unix ms, or 0 if it is below.
+	overLimitSince atomic.Int64
+	// droppingSince is when TSDB started removing evicted series from the head, in Unix ms, or 0 if it is not doing so.
+	// No series may be created in that phase: TSDB logs the deletions last, so a replay would apply one to a series
+	// that was recreated in the meantime.
+	droppingSince atomic.Int64
 }
 
-// found takes over what earlier processes evicted.
-func (e *evictions) found(db *tsdb.DB, now time.Time) {
-	e.upTo.Store(evictedBefore(db, now.UnixMilli()))
-	e.mark.Store(0)
-	e.left = 0
-}
-
-// writes notes that a block of series is being written that will be dropped. If they have samples that are newer than
-// newest (Unix ms), these are of the future: until that time has come, others must not be compared with blocks.
-func (e *evictions) writes(newest int64) {
-	e.dropping.Store(0)
-	e.mark.Store(0)
-	e.upTo.Store(max(e.upTo.Load(), newest))
-}
-
-// wrote notes that a block has been written, or that nothing was to be in it: the dropping comes next, if not another
-// block.
-func (e *evictions) wrote(now time.Time) { e.dropping.Store(now.UnixMilli()) }
-
-// ended notes that the dropping is over.
-func (e *evictions) ended(head *tsdb.Head) error {
-	defer e.dropping.Store(0)
-	kept, err := withoutSamples(head)
-	if err != nil {
-		return err
-	}
-	e.kept.Store(&kept)
-	e.mark.Store(e.newest.Load())
-	return nil
-}
-
-// withoutSamples returns the series in the head that have no samples there.
-func withoutSamples(head *tsdb.Head) (map[storage.SeriesRef]struct{}, error) {
-	kept := map[storage.SeriesRef]struct{}{}
-	var samples []chunks.Meta
-	err := eachSeries(context.Background(), head, &samples, func(ref storage.SeriesRef, _ labels.Labels) error {
-		if len(samples) == 0 {
-			kept[ref] = struct{}{}
-		}
-		return nil
-	})
-	return kept, err
-}
-
-// made notes the reference of a new series.
-func (t *tenantDB) made(ref storage.SeriesRef) {
-	newest := &t.evictions.newest
-	for old := newest.Load(); uint64(ref) > old && !newest.CompareAndSwap(old, uint64(ref)); old = newest.Load() {
-	}
-}
-
-// mayBeEvicted tells whether a block may have a sample of the series at that time although the head,
-// if it has the series (ref is not 0), knows nothing of it.
-func (t *tenantDB) mayBeEvicted(ref storage.SeriesRef, at int64) bool {
-	e := &t.evictions
-	if at > e.upTo.Load() {
-		return false
-	}
-	if mark := e.mark.Load(); ref == 0 || uint64(ref) > mark {
-		return true
-	}
-	return e.keeps(ref)
-}
-
-// keeps tells whether the last eviction has left the series in the head without its samples.
-func (e *evictions) keeps(ref storage.SeriesRef) bool {
-	kept := e.kept.Load()
-	if kept == nil {
-		return false
-	}
-	_, ok := (*kept)[ref]
-	return ok
-}
-
-// isOfEvicted tells whether a block has series that were cut out of a head which went on.
-func isOfEvicted(b *tsdb.BlockMeta) bool {
-	return b.Compaction.FromStaleSeries() || b.Compaction.FromSelectedSeries()
-}
-
-// evictedBefore returns up to when (Unix ms) the blocks that earlier evictions made may have
-// samples of which the head does not know; 0 if there are none. The end of such a block is
-// that of its part of the block grid, which may not have come yet.
-func evictedBefore(db *tsdb.DB, now int64) int64 {
-	end := int64(0)
+// init restores the state from db's eviction blocks. Such a block ends at a block boundary, which may be in the future,
+// so maxTime is capped at the newest sample and at now.
+func (e *evictionState) init(db *tsdb.DB, now time.Time) {
+	var maxt int64
 	for _, b := range db.Blocks() {
-		if meta := b.Meta(); isOfEvicted(&meta) {
-			end = max(end, meta.MaxTime)
+		if meta := b.Meta(); isEvictionBlock(&meta) {
+			maxt = max(maxt, meta.MaxTime)
 		}
 	}
 	if newest := db.Head().MaxTime(); newest > math.MinInt64 {
-		end = min(end, newest, now)
+		maxt = min(maxt, newest, now.UnixMilli())
 	}
-	return end
+	e.maxTime.Store(maxt)
+	e.lastRefAtEviction.Store(0)
+	e.staleRemaining = 0
 }
 
-// Beside the series that live, a head has room for as many that have ended as the tenant's limit allows to live.
-const (
-	evictFrom = 1.5 // times the limit: those that have ended are evicted with the next round
-	crowdedAt = 2.0 // times the limit: no series is made before that is done
-)
-
-// crowded tells whether the head has so many times the series of the tenant's limit, those that have ended included.
-func (t *tenantDB) crowded(times float64) bool {
-	head, limit := t.head.Load(), times*float64(t.owner.cfg.MaxSeries)
-	switch {
-	case head == nil || limit == 0:
-		return false
-	case t.bySlot != nil:
-		has := t.inCluster(head.NumSeries(), limit)
-		return has != nil && has.least >= limit
-	}
-	return float64(head.NumSeries()) >= limit
+// beginWrite is called before an eviction block is written. newest is the tenant's referenceTime. It excludes
+// timestamps in the future, which would force every append to check the blocks until that time.
+func (e *evictionState) beginWrite(newest int64) {
+	e.droppingSince.Store(0)
+	e.lastRefAtEviction.Store(0)
+	e.maxTime.Store(max(e.maxTime.Load(), newest))
 }
 
-// seriesLimit refuses new series beyond the tenant's bound, while memory is full, and of slots that nobody expects here yet.
-// Known series go on. While the WAL is replayed nothing is refused.
-type seriesLimit struct{ t *tenantDB }
+// endWrite is called after an eviction block was written or turned out to be empty. Next, TSDB either writes another
+// block or removes the series.
+func (e *evictionState) endWrite(now time.Time) { e.droppingSince.Store(now.UnixMilli()) }
 
-type memoryFullError struct {
-	limit    int64
-	lasting  bool // a resend would hold up other series for too long
-	dropping bool // it was full, and series are being dropped
-	crowded  bool // the tenant's head is
-}
-
-func (e *memoryFullError) Error() string {
-	switch {
-	case e.crowded:
-		return "the tenant has twice as many series in memory as its limit, most of which have ended; " +
-			"new series are refused until those are dropped, known ones go on"
-	case e.dropping:
-		return "memory was full, and series that have ended are being dropped; new series are refused until that is done, known ones go on"
-	}
-	return fmt.Sprintf("memory is full (the limit is %d bytes); new series are refused until there is room, known ones go on", e.limit)
-}
-
-type seriesLimitError struct {
-	limit int
-	has   *estimate // in the whole cluster; nil: this ingester is alone
-}
-
-func (e *seriesLimitError) Error() string {
-	if e.has == nil {
-		return fmt.Sprintf("the tenant has %d live series already, which is its limit; new series are refused", e.limit)
-	}
-	return fmt.Sprintf("the tenant's limit is %d series in the cluster, and it has about %d, as far as the slots tell that this ingester owns; new series are refused", e.limit, int(e.has.likely))
-}
-
-func (s seriesLimit) PreCreation(ls labels.Labels) error {
-	if over := s.tooMany(); over != nil && s.t.barred(ls, over) {
-		return over
-	}
-	if full := s.noRoom(); full != nil {
-		return full
-	}
-	return s.t.unexpected(ls)
-}
-
-// check tells why the tenant takes no new series now, if it takes none.
-func (s seriesLimit) check() error {
-	if over := s.tooMany(); over != nil {
-		return over
-	}
-	return s.noRoom()
-}
-
-// tooMany is about the tenant's own limit. Where the tenant is below it, it returns nil.
-func (s seriesLimit) tooMany() *seriesLimitError {
-	head, limit := s.t.head.Load(), s.t.owner.cfg.MaxSeries
-	if head == nil || limit == 0 {
+// finish is called after TSDB has removed the evicted series.
+func (e *evictionState) finish(head *tsdb.Head) error {
+	defer e.droppingSince.Store(0)
+	retained := map[storage.SeriesRef]struct{}{}
+	var metas []chunks.Meta
+	err := forEachSeries(context.Background(), head, &metas, func(ref storage.SeriesRef, _ labels.Labels) error {
+		if len(metas) == 0 {
+			retained[ref] = struct{}{}
+		}
 		return nil
+	})
+	if err != nil {
+		return err
 	}
-	all, live := s.t.countSeries(head)
-	switch {
-	case s.t.bySlot != nil:
-		return s.t.tooManyInCluster(all, live)
-	case live >= uint64(limit):
-		return &seriesLimitError{limit: limit}
-	}
+	e.retained.Store(&retained)
+	e.lastRefAtEviction.Store(e.lastRef.Load())
 	return nil
 }
 
-// noRoom is about memory: that of all, and what the tenant may take of it.
-func (s seriesLimit) noRoom() error {
-	i, cfg, e := s.t.owner, &s.t.owner.cfg, &s.t.evictions
-	switch {
-	case s.t.head.Load() == nil:
-	case i.memFull.Load():
-		return &memoryFullError{limit: cfg.MemoryLimit, lasting: i.lasts(i.fullFrom.Load())}
-	case e.dropping.Load() != 0:
-		return &memoryFullError{limit: cfg.MemoryLimit, lasting: i.lasts(e.dropping.Load()), dropping: true}
-	case s.t.crowded(crowdedAt):
-		e.waiting.CompareAndSwap(0, i.now().UnixMilli())
-		i.wantRoom()
-		return &memoryFullError{limit: cfg.MemoryLimit, lasting: i.lasts(e.waiting.Load()), crowded: true}
-	case e.waiting.Load() != 0:
-		e.waiting.Store(0)
-	}
-	return nil
-}
-
-// lasts tells whether senders of new series have waited for as long as they may.
-func (i *Ingester) lasts(since int64) bool {
-	return i.now().UnixMilli()-since >= i.cfg.MemoryFullTimeout.Milliseconds()
-}
-
-func (s seriesLimit) PostCreation(ls labels.Labels) {
-	s.t.gains(ls)
-	if s.t.head.Load() != nil { // else the WAL is replayed
-		s.t.copy.add(ls)
-	}
-}
-
-func (s seriesLimit) PostDeletion(all map[chunks.HeadSeriesRef]labels.Labels) { s.t.drops(all) }
-
-// holdOff keeps new readers of a head waiting, now and then, while something waits for a
-// moment without any: TSDB waits without end where queries overlap each other all day. The
-// zero value keeps nobody waiting.
-type holdOff struct {
-	mu   sync.Mutex
-	over chan struct{} // nil: nobody has to wait
-}
-
-// firstHold is how long readers wait at first: longer than TSDB sleeps between two looks. It
-// doubles each time, up to maxHold, for there may be readers that take long.
-const (
-	firstHold = 1200 * time.Millisecond
-	maxHold   = 30 * time.Second
-)
-
-// during calls f, and has new readers wait in turns as long as that takes and f is not writing.
-func (h *holdOff) during(ctx context.Context, writing interface{ Load() bool }, f func() error) error {
-	ended := make(chan struct{})
-	var holding sync.WaitGroup
-	holding.Go(func() { h.takeTurns(ctx, writing, ended) })
-	defer holding.Wait()
-	defer close(ended)
-	return f()
-}
-
-func (h *holdOff) takeTurns(ctx context.Context, writing interface{ Load() bool }, ended <-chan struct{}) {
-	defer h.open()
-	defer func() {
-		h.close() // also if it was ctx that ended: whoever closes the head waits for f, and f for readers
-		<-ended
-	}()
-	sleep := func(d time.Duration) bool {
-		select {
-		case <-ended:
-		case <-ctx.Done():
-		case <-time.After(d):
-			return true
+// trackNewSeries raises lastRef to ref.
+func (t *tenantDB) trackNewSeries(ref storage.SeriesRef) {
+	last := &t.eviction.lastRef
+	for old := last.Load(); uint64(ref) > old; old = last.Load() {
+		if last.CompareAndSwap(old, uint64(ref)) {
+			return
 		}
+	}
+}
+
+// maybeEvicted reports whether a block may have a sample of the series at the given time that the head lacks. ref is 0
+// if the series is not in the head.
+func (t *tenantDB) maybeEvicted(ref storage.SeriesRef, at int64) bool {
+	e := &t.eviction
+	if at > e.maxTime.Load() {
 		return false
 	}
-	const look = 100 * time.Millisecond
-	for hold := firstHold; ; {
-		if !sleep(look) {
-			return
-		}
-		if writing.Load() {
-			continue
-		}
-		h.close()
-		for held := time.Duration(0); held < hold && !writing.Load(); held += look {
-			if !sleep(look) {
-				return
-			}
-		}
-		h.open()
-		if !sleep(hold) {
-			return
-		}
-		hold = min(2*hold, maxHold)
-	}
+	return ref == 0 || uint64(ref) > e.lastRefAtEviction.Load() || e.isRetained(ref)
 }
 
-func (h *holdOff) close() {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if h.over == nil {
-		h.over = make(chan struct{})
+// isRetained reports whether the last eviction left the series in the head without its samples.
+func (e *evictionState) isRetained(ref storage.SeriesRef) bool {
+	retained := e.retained.Load()
+	if retained == nil {
+		return false
 	}
+	_, ok := (*retained)[ref]
+	return ok
 }
 
-func (h *holdOff) open() {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if h.over != nil {
-		close(h.over)
-		h.over = nil
-	}
-}
-
-// wait returns when readers are let in.
-func (h *holdOff) wait(ctx context.Context) error {
-	for {
-		h.mu.Lock()
-		over := h.over
-		h.mu.Unlock()
-		if over == nil {
-			return nil
-		}
-		select {
-		case <-over:
-		case <-ctx.Done():
-			return fmt.Errorf("wait until series were dropped from the head: %w", errors.Join(ctx.Err(), context.Cause(ctx)))
-		}
-	}
+// isEvictionBlock reports whether a block was written by an eviction.
+func isEvictionBlock(b *tsdb.BlockMeta) bool {
+	return b.Compaction.FromStaleSeries() || b.Compaction.FromSelectedSeries()
 }

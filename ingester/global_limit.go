@@ -8,67 +8,52 @@ import (
 	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/tsdb/chunks"
 
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// In a cluster a tenant's limit is for its series on all ingesters. Each of them knows those of the
-// slots that it owns, and infers the rest. What it owned once does not count: series of
-// slots that moved stay in the head until it is cut, and are counted where the slots are now.
+// In a cluster, the series limit applies to a tenant's series on all ingesters. Each ingester counts the series in the
+// slots that it owns and extrapolates to the rest. Series in slots that moved away stay in the head until it is
+// compacted, but only the new owner counts them.
 
-// slotCounts has the number of a tenant's series in the head, by slot.
+// slotCounts holds the number of series in a tenant's head, by slot.
 type slotCounts [slots.Count]atomic.Int32
 
-func (c *slotCounts) add(slot slots.Slot, n int32) { c[slot].Add(n) }
+func (c *slotCounts) get(slot slots.Slot) int { return int(c[slot].Load()) }
 
-// of returns the number of series in a slot.
-func (c *slotCounts) of(slot slots.Slot) int { return int(c[slot].Load()) }
-
-// countBySlot begins to count anew, for a head that is about to be opened.
-func (t *tenantDB) countBySlot() {
+// resetSlotCounts must be called before the head is opened.
+func (t *tenantDB) resetSlotCounts() {
 	t.bySlot = nil
-	if o := t.owner; o.owned != nil && o.held.keys != nil && o.cfg.MaxSeries > 0 {
+	if t.ing.opts.OwnedSlots != nil && t.ing.held.keys != nil && t.ing.cfg.MaxSeries > 0 {
 		t.bySlot = new(slotCounts)
 	}
 }
 
-// gains notes a series that is new in the head.
-func (t *tenantDB) gains(ls labels.Labels) {
+// addSlotCount adds delta to the series count of the slot that ls belongs to.
+func (t *tenantDB) addSlotCount(ls labels.Labels, delta int32) {
 	if t.bySlot != nil {
-		t.bySlot.add(t.owner.held.keys.SlotForLabels(t.name, ls), 1)
+		t.bySlot[t.slotOf(ls)].Add(delta)
 	}
 }
 
-// drops notes that series are not in the head any more.
-func (t *tenantDB) drops(all map[chunks.HeadSeriesRef]labels.Labels) {
-	if t.bySlot == nil {
-		return
-	}
-	for _, ls := range all {
-		t.bySlot.add(t.owner.held.keys.SlotForLabels(t.name, ls), -1)
-	}
+// seriesEstimate is an estimate of a tenant's series count across all slots.
+type seriesEstimate struct {
+	expected   float64
+	lowerBound float64 // Lower confidence bound. The limit is enforced against it.
 }
 
-// estimate is what the slots of one ingester tell about a tenant's series in all slots.
-type estimate struct {
-	likely float64 // about as many as there are
-	least  float64 // there are surely so many
-}
+// tQuantile returns the number of standard errors between the estimate and its lower bound. It approximates a quantile
+// of Student's t-distribution with df degrees of freedom, and tends to 4. For a tenant just below its limit, the
+// probability that any of 30 ingesters considers it over the limit is then 0.1%.
+func tQuantile(df float64) float64 { return 4 + 17/df + 64/(df*df) }
 
-// certainty is how many standard errors lie between the two with so many degrees of freedom: Student's
-// t, which tends to 4. Then that one of 30 ingesters takes a tenant which is right below its limit
-// for one above it happens once in a thousand times.
-func certainty(freedom float64) float64 { return 4 + 17/freedom + 64/(freedom*freedom) }
-
-// estimateAll infers how many series there are in all slots from those in the slots of owned: a
-// sample, drawn without looking by the hash that places slots. Where all series are in a few
-// slots it tells little, and least is what is seen and no more; where all slots are owned both
-// are exact.
-func estimateAll(count func(slots.Slot) int, owned slots.Set) estimate {
+// estimateSeries extrapolates the series counts of the owned slots to all slots. Slots are assigned by hash, so the
+// owned ones are a random sample. If the series are concentrated in a few slots, the variance is high and the lower
+// bound falls back to the observed count. If all slots are owned, the result is exact.
+func estimateSeries(count func(slots.Slot) int, owned slots.Set) seriesEstimate {
 	k := float64(owned.Len())
 	if k == 0 {
-		return estimate{}
+		return seriesEstimate{}
 	}
 	sum, squares := 0.0, 0.0
 	for slot := range owned.Slots() {
@@ -76,119 +61,121 @@ func estimateAll(count func(slots.Slot) int, owned slots.Set) estimate {
 		sum += n
 		squares += n * n
 	}
-	likely := sum / k * slots.Count
+	expected := sum / k * slots.Count
 	if k == 1 {
-		return estimate{likely: likely, least: sum}
+		return seriesEstimate{expected: expected, lowerBound: sum}
 	}
 	variance := (squares - sum*sum/k) / (k - 1)
-	// Of a mean of k of Count numbers.
-	deviation := math.Sqrt(max(0, variance) / k * (1 - k/slots.Count))
-	return estimate{likely: likely, least: max(sum, likely-certainty(k-1)*deviation*slots.Count)}
+	// Standard error of the mean, with the finite population correction.
+	stdErr := math.Sqrt(max(0, variance) / k * (1 - k/slots.Count))
+	return seriesEstimate{expected: expected, lowerBound: max(sum, expected-tQuantile(k-1)*stdErr*slots.Count)}
 }
 
-// inCluster infers how many series a tenant with so many in the head here has in all; nil if these are surely fewer
-// than limit.
-func (t *tenantDB) inCluster(inHead uint64, limit float64) *estimate {
-	owned := t.owner.owned()
+// estimateGlobal estimates the tenant's cluster-wide series count. It returns nil if inHead local series are too few to
+// reach limit.
+func (t *tenantDB) estimateGlobal(inHead uint64, limit float64) *seriesEstimate {
+	owned := t.ing.opts.OwnedSlots()
 	if float64(inHead)*slots.Count < limit*float64(owned.Len()) {
-		return nil // whatever their slots are: this is asked for each new series
+		return nil // Fast path: this runs for every new series.
 	}
-	has := estimateAll(t.bySlot.of, owned)
-	return &has
+	return new(estimateSeries(t.bySlot.get, owned))
 }
 
-// tooManyInCluster is for a tenant with so many series in the head here, of which so many live.
-func (t *tenantDB) tooManyInCluster(inHead, live uint64) *seriesLimitError {
-	limit := t.owner.cfg.MaxSeries
-	has := t.inCluster(live, float64(limit))
-	if has == nil {
+// checkGlobalLimit returns an error if the tenant has reached its cluster-wide limit, given the total and active series
+// in the local head.
+func (t *tenantDB) checkGlobalLimit(inHead, active uint64) *seriesLimitError {
+	limit := t.ing.cfg.MaxSeries
+	est := t.estimateGlobal(active, float64(limit))
+	if est == nil {
 		return nil
 	}
-	// Where they are does not matter: those that take the place of others are in the same slots as a rule.
-	share := float64(live) / float64(inHead)
-	has.likely, has.least = has.likely*share, has.least*share
-	if has.least >= float64(limit) { // not so where there is no series here, and share no number
-		return &seriesLimitError{limit: limit, has: has}
+	// Assume the same active ratio in every slot. A series usually falls into the same slot as the one it replaces.
+	activeRatio := float64(active) / float64(inHead)
+	est.expected, est.lowerBound = est.expected*activeRatio, est.lowerBound*activeRatio
+	if est.lowerBound >= float64(limit) { // False for an empty head, where the ratio is NaN.
+		return &seriesLimitError{limit: limit, estimate: est}
 	}
 	return nil
 }
 
-// moved bounds how much more series than the limit there may be in all while series of slots that
-// moved here are let in.
-const moved = 2
+// handoverLimitFactor is the multiple of the limit that applies to recently gained slots.
+const handoverLimitFactor = 2
 
-// barred tells whether a series that is new here is refused since its tenant has too many.
-func (t *tenantDB) barred(ls labels.Labels, over *seriesLimitError) bool {
-	if over.has == nil {
+// limitApplies reports whether limitErr applies to a series that is new to this ingester.
+func (t *tenantDB) limitApplies(ls labels.Labels, limitErr *seriesLimitError) bool {
+	if limitErr.estimate == nil {
 		return true
 	}
-	o := t.owner
-	owned, slot := o.owned(), o.held.keys.SlotForLabels(t.name, ls)
+	i := t.ing
+	owned, slot := i.opts.OwnedSlots(), t.slotOf(ls)
 	if !owned.Has(slot) {
-		// A view of the cluster is late, here or at the sender's. Who owns the slot counts it.
+		// Either this ingester's or the distributor's cluster view is stale. The slot's owner enforces the limit.
 		return false
 	}
-	if recent := o.tenure.note(owned, o.elsewhere, o.now(), o.cfg.SeriesLimitGracePeriod); recent.Has(slot) {
-		return over.has.least >= moved*float64(over.limit)
+	if recent := i.ownership.update(owned, i.opts.PeerSlots, i.now(), i.cfg.SeriesLimitGracePeriod); recent.Has(slot) {
+		return limitErr.estimate.lowerBound >= handoverLimitFactor*float64(limitErr.limit)
 	}
 	return true
 }
 
-// tenure knows which slots came to this ingester a short while ago: their series may be known
-// to the cluster, though not here.
-type tenure struct {
-	mu    sync.Mutex // guards all below
-	owned slots.Set
-	knows bool   // who owns what; before that owned is what the process began with
-	gains []gain // the latest last
+// ownershipTracker tracks the slots that recently moved to this ingester. Their series look new here, but may already
+// count toward the limit elsewhere.
+type ownershipTracker struct {
+	mu          sync.Mutex // Guards the fields below.
+	owned       slots.Set
+	initialized bool       // Ownership has been observed. Until then, owned is the set held at startup.
+	gains       []slotGain // Oldest first.
 }
 
-// gain is slots that came at one time.
-type gain struct {
+// slotGain is a set of slots gained at about the same time.
+type slotGain struct {
 	slots slots.Set
 	at    time.Time
 }
 
-// gainsApart is how far gains lie apart at least, so that there are not many.
-const gainsApart = time.Minute
+// gainMergeWindow bounds the number of gains: those closer together than this are merged.
+const gainMergeWindow = time.Minute
 
-// began notes the slots that are no news when a process begins: the series it had of them are there.
-func (t *tenure) began(held slots.Set) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.owned = held
+// init sets the slots held at startup. Their series are already in the head, so they do not count as gained.
+func (o *ownershipTracker) init(held slots.Set) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.owned = held
 }
 
-// note returns the slots of owned, which are owned now, that came less than grace ago from others who had samples of them. elsewhere returns the slots of which others
-// have some: where nobody has, as in a new cluster, there are no series yet that could be known.
-func (t *tenure) note(owned slots.Set, elsewhere func() slots.Set, now time.Time, grace time.Duration) (recent slots.Set) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if t.knows = t.knows || !owned.Empty(); !t.knows {
+// update records the currently owned slots, and returns those that were gained less than grace ago. A slot only counts
+// as gained if it was in peerSlots. Otherwise, as in a new cluster, it has no existing series to allow for.
+func (o *ownershipTracker) update(
+	owned slots.Set, peerSlots func() slots.Set, now time.Time, grace time.Duration,
+) (recent slots.Set) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if o.initialized = o.initialized || !owned.Empty(); !o.initialized {
 		return slots.Set{}
 	}
-	came := owned.Without(t.owned)
-	if !came.Empty() {
-		came = came.Intersection(elsewhere())
+	gained := owned.Without(o.owned)
+	if !gained.Empty() {
+		gained = gained.Intersection(peerSlots())
 	}
-	if !came.Empty() {
-		if last := len(t.gains) - 1; last >= 0 && now.Sub(t.gains[last].at) < gainsApart {
-			t.gains[last] = gain{t.gains[last].slots.Union(came), now}
+	if !gained.Empty() {
+		if last := len(o.gains) - 1; last >= 0 && now.Sub(o.gains[last].at) < gainMergeWindow {
+			o.gains[last] = slotGain{o.gains[last].slots.Union(gained), now}
 		} else {
-			t.gains = append(t.gains, gain{came, now})
+			o.gains = append(o.gains, slotGain{gained, now})
 		}
 	}
-	t.owned = owned
-	t.gains = slices.DeleteFunc(t.gains, func(g gain) bool { return now.Sub(g.at) >= grace })
-	for _, g := range t.gains {
+	o.owned = owned
+	o.gains = slices.DeleteFunc(o.gains, func(g slotGain) bool { return now.Sub(g.at) >= grace })
+	for _, g := range o.gains {
 		recent = recent.Union(g.slots)
 	}
 	return recent.Intersection(owned)
 }
 
-// NoteOwned is to be called when Options.Owned has changed, before others can have samples of slots that are new to all.
+// OwnershipChanged must be called when the result of Options.OwnedSlots changes, before peers can receive samples for
+// slots that are new to the whole cluster.
 func (i *Ingester) OwnershipChanged() {
-	if i.owned != nil && i.ready.Load() {
-		i.tenure.note(i.owned(), i.elsewhere, i.now(), i.cfg.SeriesLimitGracePeriod)
+	if i.opts.OwnedSlots != nil && i.ready.Load() {
+		i.ownership.update(i.opts.OwnedSlots(), i.opts.PeerSlots, i.now(), i.cfg.SeriesLimitGracePeriod)
 	}
 }

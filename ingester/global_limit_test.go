@@ -40,19 +40,19 @@ func TestEstimateAll(t *testing.T) {
 	for name, c := range map[string]struct {
 		count func(slots.Slot) int
 		owned slots.Set
-		want  estimate
+		want  seriesEstimate
 	}{
-		"nothing is owned, nothing is known":               {even, slots.Set{}, estimate{}},
-		"all is owned, all is known":                       {one, slots.All(), estimate{likely: 10_000, least: 10_000}},
-		"even slots tell all":                              {even, firstSlots(16), estimate{likely: 10_240, least: 10_240}},
-		"one slot tells of itself":                         {even, slots.Of(3), estimate{likely: 10_240, least: 10}},
-		"series in one slot tell nothing of the others":    {one, firstSlots(256), estimate{likely: 40_000, least: 10_000}},
-		"that slot elsewhere":                              {one, slots.Of(1, 2, 900), estimate{}},
-		"half of the slots, and half of those have series": {func(s slots.Slot) int { return 20 * int(s%2) }, firstSlots(512), estimate{likely: 10_240, least: 8_948}},
+		"nothing is owned, nothing is known":               {even, slots.Set{}, seriesEstimate{}},
+		"all is owned, all is known":                       {one, slots.All(), seriesEstimate{expected: 10_000, lowerBound: 10_000}},
+		"even slots tell all":                              {even, firstSlots(16), seriesEstimate{expected: 10_240, lowerBound: 10_240}},
+		"one slot tells of itself":                         {even, slots.Of(3), seriesEstimate{expected: 10_240, lowerBound: 10}},
+		"series in one slot tell nothing of the others":    {one, firstSlots(256), seriesEstimate{expected: 40_000, lowerBound: 10_000}},
+		"that slot elsewhere":                              {one, slots.Of(1, 2, 900), seriesEstimate{}},
+		"half of the slots, and half of those have series": {func(s slots.Slot) int { return 20 * int(s%2) }, firstSlots(512), seriesEstimate{expected: 10_240, lowerBound: 8_948}},
 	} {
-		got := estimateAll(c.count, c.owned)
-		require.InDelta(t, c.want.likely, got.likely, 1, name)
-		require.InDelta(t, c.want.least, got.least, 1, name)
+		got := estimateSeries(c.count, c.owned)
+		require.InDelta(t, c.want.expected, got.expected, 1, name)
+		require.InDelta(t, c.want.lowerBound, got.lowerBound, 1, name)
 	}
 }
 
@@ -86,11 +86,11 @@ func TestEstimateHoldsForClusters(t *testing.T) {
 					at := spread(rand.New(rand.NewPCG(seed, 0)), c.nodes, c.size)
 					truth, mean := float64(c.nodes*c.size), 0.0
 					for i := range members {
-						e := estimateAll(func(s slots.Slot) int { return at[s] }, owned[i])
-						require.LessOrEqual(t, e.least, truth, "%s, %d ingesters, rf %d", name, n, rf)
-						mean += e.least / float64(n)
+						e := estimateSeries(func(s slots.Slot) int { return at[s] }, owned[i])
+						require.LessOrEqual(t, e.lowerBound, truth, "%s, %d ingesters, rf %d", name, n, rf)
+						mean += e.lowerBound / float64(n)
 						if owned[i] == slots.All() {
-							require.Equal(t, truth, e.least, "%s, %d ingesters, rf %d", name, n, rf)
+							require.Equal(t, truth, e.lowerBound, "%s, %d ingesters, rf %d", name, n, rf)
 						}
 					}
 					require.GreaterOrEqual(t, mean, truth*(1-c.short), "%s, %d ingesters, rf %d", name, n, rf)
@@ -199,10 +199,10 @@ func (f *fleet) owned(name string) slots.Set {
 
 // write sends one sample of each series to its owners, and returns how many series a majority
 // refused, and a message.
-func (f *fleet) write(second int, names ...string) (refused int, why string) {
+func (f *fleet) write(second int, names ...string) (refused int, cause string) {
 	f.t.Helper()
 	all := f.all.Load()
-	parts, of := map[string]*batch{}, map[string][]int{}
+	parts, src := map[string]*batch{}, map[string][]int{}
 	for k, name := range names {
 		ls := bytesOf("__name__", "m", "pod", name)
 		for _, m := range all.Of(f.keys.Slot("a", ls)) {
@@ -211,23 +211,23 @@ func (f *fleet) write(second int, names ...string) (refused int, why string) {
 				parts[owner] = new(batch)
 			}
 			parts[owner].floats(ls, sampleAt(time.Duration(second)*time.Second, float64(second)))
-			of[owner] = append(of[owner], k)
+			src[owner] = append(src[owner], k)
 		}
 	}
 	by := map[int]int{}
 	for owner, b := range parts {
 		res := series.AppendResult{OnRejected: func(entry, _ int, reason series.Reason) {
 			require.Equal(f.t, series.ReasonSeriesLimit, reason)
-			if by[of[owner][entry]]++; by[of[owner][entry]] == (f.rf+1)/2 {
+			if by[src[owner][entry]]++; by[src[owner][entry]] == (f.rf+1)/2 {
 				refused++
 			}
 		}}
 		require.NoError(f.t, f.at[owner].Append(context.Background(), "a", &b.Batch, &res))
 		if res.Rejected.Total() > 0 {
-			why = res.Rejected.First
+			cause = res.Rejected.First
 		}
 	}
-	return refused, why
+	return refused, cause
 }
 
 func pods(from, to int) (names []string) {
@@ -252,19 +252,19 @@ func TestLimitIsOfTheClusterWhateverItsSize(t *testing.T) {
 			ended := 0
 			for second := 1; second <= 5; second++ { // of a head's life
 				ended += churn
-				refused, why := f.write(second, pods(ended, ended+live)...)
-				require.Zero(t, refused, "second %d, %d series: %s", second, ended+live, why)
+				refused, cause := f.write(second, pods(ended, ended+live)...)
+				require.Zero(t, refused, "second %d, %d series: %s", second, ended+live, cause)
 			}
 			f.settle()
 			all := ended + live // 29,900
-			refused, why := f.write(31, pods(all, all+more)...)
+			refused, cause := f.write(31, pods(all, all+more)...)
 			taken := more - refused
 			t.Logf("%d of %d series were taken: %.1f %% above the limit", all+taken, limit, 100*float64(all+taken-limit)/limit)
 			require.GreaterOrEqual(t, all+taken, limit)
 			// Six per cent for certainty, and series that had ended when their slots moved: nobody counts them.
 			require.Less(t, all+taken, limit*110/100)
-			require.Contains(t, why, "the tenant's limit is 30000 series in the cluster, and it has about 3")
-			require.Contains(t, why, `m{pod="pod-`)
+			require.Contains(t, cause, "limit of 30000 active series reached (about 3")
+			require.Contains(t, cause, `m{pod="pod-`)
 
 			known := pods(ended, ended+live)
 			require.Zero(t, first(f.write(32, known...)))
@@ -299,11 +299,11 @@ func TestLimitHoldsInANewCluster(t *testing.T) {
 }
 
 func TestTenure(t *testing.T) {
-	var h tenure
-	h.began(slots.Of(1, 2))
+	var h ownershipTracker
+	h.init(slots.Of(1, 2))
 	elsewhere := slots.All()
 	note := func(at time.Duration, owned ...slots.Slot) slots.Set {
-		return h.note(slots.Of(owned...), func() slots.Set { return elsewhere }, base.Add(at), time.Hour)
+		return h.update(slots.Of(owned...), func() slots.Set { return elsewhere }, base.Add(at), time.Hour)
 	}
 	require.Equal(t, slots.Set{}, note(0), "the process has not found the cluster yet")
 	require.Equal(t, slots.Set{}, note(0, 1, 2), "what a process had before")
@@ -329,13 +329,13 @@ func TestSeriesAreCountedBySlot(t *testing.T) {
 	f := newFleet(t, 1, 1_000_000, 1)
 	counted := func(w *world) (n int) {
 		for slot := range slots.Slot(slots.Count) {
-			n += w.all()[0].bySlot.of(slot)
+			n += w.sortedTenants()[0].bySlot.get(slot)
 		}
 		return n
 	}
 	check := func(w *world, series int) {
 		t.Helper()
-		require.EqualValues(t, series, w.all()[0].db.Head().NumSeries())
+		require.EqualValues(t, series, w.sortedTenants()[0].db.Head().NumSeries())
 		require.Equal(t, series, counted(w))
 	}
 	w := f.at["ingester-0"]
@@ -355,7 +355,7 @@ func TestSeriesAreCountedBySlot(t *testing.T) {
 		b.floats(bytesOf("__name__", "m", "pod", pod), sampleAt(2*time.Second, math.Float64frombits(value.StaleNaN)))
 	}
 	w.append("a", b)
-	require.NoError(t, w.all()[0].evictEnded(context.Background()))
+	require.NoError(t, w.sortedTenants()[0].evictInactive(context.Background()))
 	check(w, 400)
 
 	t.Log("the head is cut")
@@ -378,21 +378,21 @@ func TestSeriesOfOthersAreNotRefused(t *testing.T) {
 // An ingester that starts owns nothing and has no series: that is no tenant at its limit.
 func TestNoSeriesAreNotTooMany(t *testing.T) {
 	keys := slots.DefaultKeys()
-	o := &Ingester{cfg: Config{MaxSeries: 100}, held: held{keys: &keys}, owned: func() slots.Set { return slots.Set{} }}
-	a := &tenantDB{owner: o, name: "a"}
-	a.countBySlot()
-	require.Nil(t, a.tooManyInCluster(0, 0))
+	o := &Ingester{cfg: Config{MaxSeries: 100}, held: heldSlots{keys: &keys}, opts: Options{OwnedSlots: func() slots.Set { return slots.Set{} }}}
+	a := &tenantDB{ing: o, name: "a"}
+	a.resetSlotCounts()
+	require.Nil(t, a.checkGlobalLimit(0, 0))
 }
 
 func BenchmarkSeriesAtTheLimit(b *testing.B) {
 	keys, owned := slots.DefaultKeys(), firstSlots(341)
-	o := &Ingester{cfg: Config{MaxSeries: 30_000}, held: held{keys: &keys}, owned: func() slots.Set { return owned }}
-	t := &tenantDB{owner: o, name: "a"}
-	t.countBySlot()
+	o := &Ingester{cfg: Config{MaxSeries: 30_000}, held: heldSlots{keys: &keys}, opts: Options{OwnedSlots: func() slots.Set { return owned }}}
+	t := &tenantDB{ing: o, name: "a"}
+	t.resetSlotCounts()
 	for i := range 10_000 {
-		t.gains(labels.FromStrings("__name__", "m", "pod", fmt.Sprint(i)))
+		t.addSlotCount(labels.FromStrings("__name__", "m", "pod", fmt.Sprint(i)), 1)
 	}
 	for b.Loop() {
-		t.tooManyInCluster(10_000, 10_000)
+		t.checkGlobalLimit(10_000, 10_000)
 	}
 }

@@ -2,7 +2,6 @@ package ingester
 
 import (
 	"fmt"
-	"math"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -16,191 +15,174 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// held is the set of slots of which there are samples here that may not be in the bucket for
-// all to see: a slot too many costs a question, and an answer when this ingester is gone
-// together with another one; one too few costs a part of an answer.
-type held struct {
-	keys *slots.Keys // nil: there is no cluster, and nobody asks
-	grew func()
-	bits atomic.Pointer[slotBits]
-	next atomic.Pointer[slotBits] // what takes their place once all is looked through; nil: nobody looks
+// heldSlots tracks the slots for which this ingester has samples that may not be visible in the bucket yet.
+//
+// The set must err on the large side. An extra slot costs an unnecessary request, and can fail a query if this ingester
+// and another are both down. A missing slot makes results silently incomplete.
+type heldSlots struct {
+	keys    *slots.Keys // Nil without a cluster.
+	onAdd   func()
+	current atomic.Pointer[atomicSlotSet]
+	next    atomic.Pointer[atomicSlotSet] // Replaces current when the running refresh completes. Otherwise nil.
 
-	// unseen counts what is here and could not be read: samples of any slot may be in it.
-	unseen atomic.Int64
+	// unknown counts unreadable tenants and blocks, which may contain any slot.
+	unknown atomic.Int64
 
-	renewing sync.Mutex // held by renewHeld
-	renewed  time.Time  // when that was done last; guarded by renewing
+	refreshMu   sync.Mutex // Serializes refreshHeldSlots and guards lastRefresh.
+	lastRefresh time.Time
 }
 
-// slotBits is a slots.Set that many may add to.
-type slotBits [slots.Count / 64]atomic.Uint64
+// atomicSlotSet is a slots.Set that supports concurrent additions.
+type atomicSlotSet [slots.Count / 64]atomic.Uint64
 
-// add tells whether the slot was not there before.
-func (b *slotBits) add(slot slots.Slot) bool {
+// add adds slot and reports whether it was absent.
+func (b *atomicSlotSet) add(slot slots.Slot) bool {
 	word, bit := &b[slot/64], uint64(1)<<(slot%64)
 	return word.Load()&bit == 0 && word.Or(bit)&bit == 0
 }
 
-// add notes the slot of a series that is about to be made, or is in a block. It looks for next first: where there is none either renewHeld
-// has not begun, and will wait for the series and find it, or it is done, and bits are the new ones.
-func (h *held) add(slot slots.Slot) {
+// add records the slot of a series that is about to be created or is in a block. It must load next before current. If
+// next is nil, then either the refresh has not started, and will wait for this append and find the series, or it has
+// finished, and current is already the new set.
+func (h *heldSlots) add(slot slots.Slot) {
 	if next := h.next.Load(); next != nil {
 		next.add(slot)
 	}
-	if h.bits.Load().add(slot) && h.grew != nil {
-		h.grew()
+	if h.current.Load().add(slot) && h.onAdd != nil {
+		h.onAdd()
 	}
 }
 
-// missed notes that something is here that could not be read.
-func (h *held) missed() {
-	if h.unseen.Add(1) == 1 && h.grew != nil {
-		h.grew()
+// addUnknown records the presence of unreadable data.
+func (h *heldSlots) addUnknown() {
+	if h.unknown.Add(1) == 1 && h.onAdd != nil {
+		h.onAdd()
 	}
 }
 
-// seen takes back one call of missed: the slots of it have been added.
-func (h *held) seen() { h.unseen.Add(-1) }
+// removeUnknown undoes one addUnknown, after the data's slots have been added.
+func (h *heldSlots) removeUnknown() { h.unknown.Add(-1) }
 
-// known returns the slots that were added.
-func (h *held) known() slots.Set {
+// known returns the slots that were added, ignoring unreadable data.
+func (h *heldSlots) known() slots.Set {
 	var s slots.Set
-	for k, bits := 0, h.bits.Load(); k < len(s); k++ {
+	bits := h.current.Load()
+	for k := range s {
 		s[k] = bits[k].Load()
 	}
 	return s
 }
 
-// Held returns the slots of which there are samples here. While there is a tenant that has not been opened yet since
-// the start, or if a block was set aside that others cannot read from the bucket, these may be any.
+// HeldSlots returns a superset of the slots with samples that are not yet visible in the bucket. It returns all slots
+// while a tenant has failed to open since startup, or if a block that is not visible in the bucket was quarantined.
 func (i *Ingester) HeldSlots() slots.Set {
-	if i.held.keys != nil && i.held.unseen.Load() > 0 {
+	if i.held.keys != nil && i.held.unknown.Load() > 0 {
 		return slots.All()
 	}
 	return i.held.known()
 }
 
-// heldAge is how old what is known of the held slots may be before it is found out anew.
-const heldAge = time.Hour
+const heldSlotsRefreshInterval = time.Hour
 
-// renewHeld finds out anew what is held, now and then: slots move, and those that went to others would be held for as long as
-// this process lives. What is owned stays held, as this ingester counts for that anyway. So where nothing has moved nothing is done; else it costs a
-// look at each series, 0.4 s for a million, while writes go on.
-func (i *Ingester) renewHeld() error {
+// refreshHeldSlots recomputes the held slots, at most once per heldSlotsRefreshInterval. Without it, slots that moved
+// to other ingesters would stay held until the process exits. Owned slots always stay held, because queriers contact
+// their owner anyway, so there is nothing to do unless slots have moved. The scan takes 0.4 s per million series and
+// does not block writes.
+func (i *Ingester) refreshHeldSlots() error {
 	h := &i.held
-	h.renewing.Lock()
-	defer h.renewing.Unlock()
-	if h.keys == nil || !i.ready.Load() || i.now().Sub(h.renewed) < heldAge {
+	h.refreshMu.Lock()
+	defer h.refreshMu.Unlock()
+	if h.keys == nil || !i.ready.Load() || i.now().Sub(h.lastRefresh) < heldSlotsRefreshInterval {
 		return nil
 	}
 	owned := slots.Set{}
-	if i.owned != nil {
-		owned = i.owned()
+	if i.opts.OwnedSlots != nil {
+		owned = i.opts.OwnedSlots()
 	}
 	if moved := h.known().Without(owned); moved.Empty() {
 		return nil
 	}
-	h.renewed = i.now()
-	next := new(slotBits)
+	h.lastRefresh = i.now()
+	next := new(atomicSlotSet)
 	h.next.Store(next)
-	defer h.next.Store(nil) // after it is in its place
+	defer h.next.Store(nil) // Only after next has become current.
 	for slot := range h.known().Intersection(owned).Slots() {
 		next.add(slot)
 	}
-	for _, t := range i.all() {
-		if err := t.holdsStill(next); err != nil {
-			return fmt.Errorf("find out which slots are held still: %w", err)
+	for _, t := range i.sortedTenants() {
+		if err := t.collectHeldSlots(next); err != nil {
+			return fmt.Errorf("refresh held slots: %w", err)
 		}
 	}
-	h.bits.Store(next)
+	h.current.Store(next)
 	return nil
 }
 
-// holdsStill notes the slots of all that is here of the tenant and others may not see in the bucket. It is an error if that is not known now.
-func (t *tenantDB) holdsStill(next *slotBits) error {
+// collectHeldSlots adds the slots of the tenant's samples that are not yet visible in the bucket to next. It fails if
+// they cannot be determined.
+func (t *tenantDB) collectHeldSlots(next *atomicSlotSet) error {
 	add := func(slot slots.Slot) { next.add(slot) }
-	if !t.peek() {
-		t.mu.Lock()
-		defer t.mu.Unlock()
-		if t.state == dormant || t.state == parting {
+	if !t.retainIfOpen() {
+		if state := t.currentState(); state == stateClosed || state == stateClosing {
 			return nil
 		}
 		return series.Errorf(series.Unavailable, "tenant %s is not open", t.name)
 	}
 	defer t.release()
-	t.settled() // requests that did not find next
-	// The head first: what leaves it is among the blocks before.
-	if err := t.slotsIn(t.db.Head(), add); err != nil {
-		return fmt.Errorf("read the head of tenant %s: %w", t.name, err)
+	t.waitForAppends() // In-flight appends may not have seen next.
+	// Scan the head first. Samples are in a block before they leave the head, so none are missed.
+	if err := t.addSlots(t.db.Head(), add); err != nil {
+		return fmt.Errorf("read head of tenant %s: %w", t.name, err)
 	}
-	return t.holdsBlocks(t.db.Blocks(), add)
+	return t.addBlockSlots(t.db.Blocks(), add)
 }
 
-// sight notes whether the slots of the tenant are known: they stay so once it was opened. The caller holds mu.
-func (t *tenantDB) sight(opened bool) {
-	h := &t.owner.held
+// recordOpenResult updates heldSlots.unknown after an attempt to open the tenant. Once it has been opened, its slots
+// stay known. The caller must hold mu.
+func (t *tenantDB) recordOpenResult(opened bool) {
+	h := &t.ing.held
 	switch {
-	case opened && t.missed:
-		h.seen()
-		t.missed = false
-	case !opened && !t.sighted && !t.missed:
-		h.missed()
-		t.missed = true
+	case opened && t.slotsUnknown:
+		h.removeUnknown()
+		t.slotsUnknown = false
+	case !opened && !t.everOpened && !t.slotsUnknown:
+		h.addUnknown()
+		t.slotsUnknown = true
 	}
-	t.sighted = t.sighted || opened
+	t.everOpened = t.everOpened || opened
 }
 
-// holdsBlocks calls add with the slots of local blocks that cannot be read from the bucket yet.
-func (t *tenantDB) holdsBlocks(blocks []*tsdb.Block, add func(slots.Slot)) error {
-	if t.owner.held.keys == nil {
+// addBlockSlots calls add for the slots in those blocks that are not yet visible in the bucket.
+func (t *tenantDB) addBlockSlots(blocks []*tsdb.Block, add func(slots.Slot)) error {
+	if t.ing.held.keys == nil {
 		return nil
 	}
 	for _, b := range blocks {
 		if t.visible(b.Meta().ULID) {
 			continue
 		}
-		if err := t.slotsIn(b, add); err != nil {
-			return fmt.Errorf("find the slots of block %s: %w", b.Meta().ULID, err)
+		if err := t.addSlots(b, add); err != nil {
+			return fmt.Errorf("read slots of block %s: %w", b.Meta().ULID, err)
 		}
 	}
 	return nil
 }
 
-// slotsIn calls add with the slot of each series in a head or a block.
-func (t *tenantDB) slotsIn(of indexed, add func(slots.Slot)) error {
-	return eachSeries(t.owner.life, of, nil, func(_ storage.SeriesRef, ls labels.Labels) error {
-		add(t.owner.held.keys.SlotForLabels(t.name, ls))
+// addSlots calls add with the slot of each series in src.
+func (t *tenantDB) addSlots(src indexSource, add func(slots.Slot)) error {
+	return forEachSeries(t.ing.ctx, src, nil, func(_ storage.SeriesRef, ls labels.Labels) error {
+		add(t.slotOf(ls))
 		return nil
 	})
 }
 
-// visible tells whether every querier can read a block from the bucket.
-func (t *tenantDB) visible(id ulid.ULID) bool {
-	uploaded, ok := t.shipped.since(id)
-	return ok && uploaded <= t.owner.now().Add(-t.owner.cfg.VisibleAfter).UnixMilli()
+// slotOf returns the slot of a series. It requires Options.SlotKeys.
+func (t *tenantDB) slotOf(ls labels.Labels) slots.Slot {
+	return t.ing.held.keys.SlotForLabels(t.name, ls)
 }
 
-// unshipped returns the time (Unix ms) of the oldest sample here that is not in the bucket for every querier to see:
-// math.MaxInt64 if there is none, math.MinInt64 while that is not known.
-func (t *tenantDB) unshipped() int64 {
-	if !t.peek() {
-		t.mu.Lock()
-		defer t.mu.Unlock()
-		if t.state == dormant {
-			return math.MaxInt64
-		}
-		return math.MinInt64
-	}
-	defer t.release()
-	oldest := int64(math.MaxInt64)
-	// The head first: what leaves it is among the blocks before.
-	if head := t.db.Head(); head.NumSeries() > 0 {
-		oldest = min(head.MinTime(), head.MinOOOTime())
-	}
-	for _, b := range t.db.Blocks() {
-		if !t.visible(b.Meta().ULID) {
-			oldest = min(oldest, b.MinTime())
-		}
-	}
-	return oldest
+// visible reports whether a block was uploaded long enough ago for every querier to have discovered it.
+func (t *tenantDB) visible(id ulid.ULID) bool {
+	uploaded, ok := t.shipped.uploadTime(id)
+	return ok && uploaded <= t.ing.now().Add(-t.ing.cfg.VisibleAfter).UnixMilli()
 }

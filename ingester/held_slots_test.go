@@ -34,19 +34,19 @@ func TestSlotsThatMovedAreNotHeldForEver(t *testing.T) {
 	both, one := slots.Of(keys.Slot("t", moved), keys.Slot("t", stays)), slots.Of(keys.Slot("t", stays))
 	later := func(d time.Duration) slots.Set {
 		w.clock.advance(d)
-		w.Maintain(context.Background())
+		w.runMaintenance(context.Background())
 		return w.HeldSlots()
 	}
 
 	w.append("t", new(batch).floats(moved, sampleAt(0, 1)).floats(stays, sampleAt(0, 1)))
 	own(one)
-	require.Equal(t, both, later(heldAge), "it is in the head")
+	require.Equal(t, both, later(heldSlotsRefreshInterval), "it is in the head")
 	require.Error(t, w.Flush(context.Background()))
 	w.append("t", new(batch).floats(stays, sampleAt(time.Hour, 1)))
-	require.Equal(t, both, later(heldAge), "it is in a block, which the bucket does not take")
+	require.Equal(t, both, later(heldSlotsRefreshInterval), "it is in a block, which the bucket does not take")
 	bkt.down = false
-	require.Equal(t, both, later(heldAge), "the bucket has it, and queriers may not know")
-	require.Equal(t, one, later(heldAge))
+	require.Equal(t, both, later(heldSlotsRefreshInterval), "the bucket has it, and queriers may not know")
+	require.Equal(t, one, later(heldSlotsRefreshInterval))
 	require.Equal(t, []string{"0:1"}, w.read("t", named("x"))[`{__name__="x", node="n1"}`], "it is here still")
 
 	w.append("t", new(batch).floats(moved, sampleAt(time.Hour, 1)))
@@ -69,8 +69,8 @@ func TestNoSlotIsMissingWhileTheyAreFoundOutAnew(t *testing.T) {
 				return
 			default:
 			}
-			w.clock.advance(heldAge)
-			if err := w.renewHeld(); err != nil {
+			w.clock.advance(heldSlotsRefreshInterval)
+			if err := w.refreshHeldSlots(); err != nil {
 				t.Error(err)
 			}
 		}

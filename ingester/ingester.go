@@ -1,15 +1,25 @@
-// Package ingester holds recent samples: a Prometheus TSDB for each tenant, with its
-// WAL, head and recent blocks on local disk. It cuts blocks, puts what is in them into
-// the bucket as columns, and answers queries for what it holds. It knows no HTTP and no peers.
+// Package ingester stores recent samples in one Prometheus TSDB per tenant, serves queries from them, and ships the
+// resulting TSDB blocks to the bucket as Parquet blocks. It contains no networking: package remote provides the gRPC
+// API, and the cluster is reached only through the callbacks in Options.
+//
+// The package maintains these invariants:
+//
+//   - A sample is in the WAL (or the WBL, the log of out-of-order samples) before it is acknowledged.
+//   - A series has one value per timestamp. Resending it succeeds; sending a different value is a conflict.
+//   - An intact local block is deleted only after its upload has been verified and is visible to all queriers.
+//   - Data loss is reported before the evidence is repaired or quarantined.
+//   - Reading a tenant whose data is unavailable returns an error, never an empty result.
+//   - Series are created only in announced slots, and the watermark is lowered before older samples are acknowledged.
 package ingester
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"maps"
+	"math"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
@@ -20,7 +30,6 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	dto "github.com/prometheus/client_model/go"
 	"github.com/prometheus/prometheus/tsdb/fileutil"
 	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
@@ -31,212 +40,202 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// Options are what an Ingester needs of its surroundings.
+// Options holds the dependencies of an Ingester. The fields from SlotKeys on connect it to a cluster and are optional.
 type Options struct {
 	Bucket     objstore.Bucket
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
-	// Now is the clock. Nil means time.Now.
+	// Now is the clock. It defaults to time.Now.
 	Now func() time.Time
-	// FreeDisk returns the bytes free on the file system of a folder. Nil asks the
-	// operating system.
-	FreeDisk func(dir string) (int64, error)
-	// DiskInterval is how often the disk is checked for free space and deleted folders. 0 means each second.
-	DiskInterval time.Duration
-	// Heap returns what this process' heap holds. Nil asks the runtime.
-	Heap func() heap
-	// ReplicaLabels returns the labels that tell a tenant's HA twins apart. Nil: there are none.
+	// ReplicaLabels returns a tenant's HA replica labels. If it is nil, no tenant has any.
 	ReplicaLabels func(tenant string) []string
-	// Slots names the labels that decide a series' slot, for Held. Nil: there is no cluster.
-	SlotKeys *slots.Keys
-	// HeldGrew, if it is set, is called when Held has a slot more. It must not block.
-	OnSlotAdded func()
-	// Damaged, if it is set, is called when samples turn out to be lost that were acknowledged and may not be in the bucket, while
-	// the disk still shows it. If it returns an error the disk stays as it is, the tenant cannot be opened, and both are tried again.
-	// Nil: nobody else has copies, so answers about their time carry a warning.
-	OnDataLoss func() error
-	// PowerLost tells that the machine was started anew while an earlier process was at work here. The end of its logs may
-	// never have come to the disk, and what is there shows no damage. In a cluster others have copies: see Damaged.
+	// HostCrashed indicates that the host rebooted while a previous process was using the directory. The tails of the
+	// logs may never have reached the disk, which leaves no detectable corruption, so data loss is assumed.
 	HostCrashed bool
-	// LowerFloor, if it is set, is called before a sample is stored that is older (Unix ms) than Ingester.Floor. It returns nil once nobody relies on
-	// there being none. The first SetFloor says what an earlier process of this ingester has promised; until then it is called for each request.
+
+	// SlotKeys selects the labels that determine a series' slot. If it is nil, slots are not tracked.
+	SlotKeys *slots.Keys
+	// OnSlotAdded is called when HeldSlots grows. It must not block.
+	OnSlotAdded func()
+	// OnDataLoss is called when acknowledged samples that may not be in the bucket are found to be lost, before the
+	// evidence is repaired. If it fails, the disk is left untouched, the tenant stays unavailable, and both steps are
+	// retried. If it is nil, there are no other replicas: the loss is recorded locally and surfaces through
+	// DataLossWarnings.
+	OnDataLoss func() error
+	// LowerWatermark is called before a sample older than Ingester.Watermark is stored, with that sample's timestamp in
+	// Unix ms. It returns nil once no querier relies on the higher watermark. Until the first call to SetWatermark
+	// restores the value published by the previous process, it is called for every request.
 	LowerWatermark func(ctx context.Context, oldest int64) error
-	// Owned, if it is set, returns the slots that this ingester owns now. Config.MaxSeries is then
-	// about the tenant's series in the whole cluster. It takes Slots.
+	// OwnedSlots returns the slots that this ingester currently owns. Setting it makes Config.MaxSeries a cluster-wide
+	// limit. It requires SlotKeys.
 	OwnedSlots func() slots.Set
-	// Elsewhere returns the slots of which other ingesters hold samples now: series of these may be known although they are new here. Nil means all
-	// slots. It must not block.
+	// PeerSlots returns the slots for which other ingesters hold samples. A series in one of them may exist in the
+	// cluster even if it is new to this ingester. It defaults to all slots, and must not block.
 	PeerSlots func() slots.Set
+
+	// Test hooks.
+	freeDisk     func(dir string) (int64, error) // Defaults to disk.Free.
+	readHeap     func() heapStats                // Defaults to readHeapStats.
+	diskInterval time.Duration                   // Period of the free space and deleted directory checks. Defaults to 1s.
 }
 
-// Ingester holds the recent samples of all tenants.
+// Ingester stores the recent samples of all tenants. It is safe for concurrent use.
 type Ingester struct {
 	cfg       Config
+	opts      Options
 	bucket    objstore.Bucket
 	log       *slog.Logger
 	now       func() time.Time
-	freeDisk  func(dir string) (int64, error)
-	heap      func() heap
 	metrics   *metrics
-	writes    sync.Pool // of *write
-	held      held
-	announced atomic.Pointer[announcement] // nil: of all slots
-	floor     floor
-	owned     func() slots.Set // nil: limits are for this ingester alone
-	elsewhere func() slots.Set
-	damaged   func() error
-	powerLost bool
-	tenure    tenure
+	appenders sync.Pool // Of *batchAppender.
 
-	replicaLabels func(tenant string) []string
-	diskInterval  time.Duration
+	held      heldSlots
+	announced atomic.Pointer[announcement] // Nil means that all slots are announced.
+	watermark watermark
+	ownership ownershipTracker
 
-	ready    atomic.Bool
-	stopping atomic.Bool
-	leaving  atomic.Bool           // no more writes are taken, for good
-	appends  sync.RWMutex          // held for reading by each Append, and for writing to wait until there are none
-	uploads  atomic.Int64          // blocks that this process has put into the bucket
-	noDisk   atomic.Pointer[error] // why the disk takes no writes, by checkDisk
-	free     atomic.Int64          // bytes on the disk, by checkDisk
-	memory   sync.Mutex            // held by checkMemory
-	room     sync.Mutex            // held by MakeRoom
-	memFull  atomic.Bool
-	fullFrom atomic.Int64  // Unix ms: since when memFull
-	wanted   chan struct{} // room in memory, now
-	found    atomic.Int64  // tenants on disk, at start
-	replayed atomic.Int64  // of them, those that are done
+	ready         atomic.Bool
+	stopping      atomic.Bool
+	leaving       atomic.Bool  // Set by StopWrites.
+	appendMu      sync.RWMutex // Read-locked by each Append, so that StopWrites can wait for them.
+	uploads       atomic.Int64 // Blocks uploaded by this process.
+	tenantsFound  atomic.Int64 // Tenant directories found at startup.
+	tenantsOpened atomic.Int64 // How many of those have been processed.
 
-	mu      sync.RWMutex // guards tenants and stripes
+	diskErr      atomic.Pointer[error] // Why the disk is not writable, or nil. Set by checkDisk.
+	freeBytes    atomic.Int64          // Set by checkDisk.
+	memCheckMu   sync.Mutex            // Serializes checkMemory.
+	memFull      atomic.Bool
+	memFullSince atomic.Int64  // When memFull last changed, in Unix ms.
+	evictMu      sync.Mutex    // Serializes runEviction.
+	evictCh      chan struct{} // Wakes evictionLoop.
+
+	mu      sync.RWMutex // Guards tenants and stripes.
 	tenants map[string]*tenantDB
-	stripes int // of all heads that are open
+	stripes int // Total over all open heads.
 
-	life context.Context // ends with Close, or when Start is told to give up
-	stop context.CancelFunc
-	done sync.WaitGroup
+	ctx    context.Context // Canceled by Close, or if Start is canceled.
+	cancel context.CancelFunc
+	wg     sync.WaitGroup
 
-	locking sync.Mutex        // guards the two below
-	lock    fileutil.Releaser // of the folder; nil: this process does not have it
-	locked  os.FileInfo       // the file of lock
+	lockMu   sync.Mutex        // Guards dirLock and lockInfo.
+	dirLock  fileutil.Releaser // Nil unless this process holds the directory lock.
+	lockInfo os.FileInfo       // Identifies the locked file, to detect its deletion.
 }
 
-// lockFile is held while a process uses the folder: a second one would repair, that
-// is rewrite, the logs that the first appends to. No tenant can have this name.
+// lockFile keeps a second process out of the directory, where its WAL repair would rewrite logs that the first is
+// appending to. The name is not a valid tenant ID.
 const lockFile = "lock~"
 
-// New makes an ingester; it does nothing before Start.
+// New returns an Ingester that is idle until Start is called. It fails if cfg is invalid.
 func New(cfg Config, opts Options) (*Ingester, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
+	if opts.ReplicaLabels == nil {
+		opts.ReplicaLabels = func(string) []string { return nil }
+	}
+	if opts.PeerSlots == nil {
+		opts.PeerSlots = slots.All
+	}
+	if opts.Now == nil {
+		opts.Now = time.Now
+	}
+	if opts.freeDisk == nil {
+		opts.freeDisk = disk.Free
+	}
+	if opts.readHeap == nil {
+		opts.readHeap = readHeapStats
+	}
 	i := &Ingester{
 		cfg:       cfg,
+		opts:      opts,
 		bucket:    opts.Bucket,
 		log:       opts.Logger,
 		now:       opts.Now,
-		freeDisk:  opts.FreeDisk,
-		heap:      opts.Heap,
-		wanted:    make(chan struct{}, 1),
+		evictCh:   make(chan struct{}, 1),
 		tenants:   map[string]*tenantDB{},
-		held:      held{keys: opts.SlotKeys, grew: opts.OnSlotAdded},
-		floor:     floor{lower: opts.LowerWatermark},
-		owned:     opts.OwnedSlots,
-		elsewhere: opts.PeerSlots,
-		damaged:   opts.OnDataLoss,
-		powerLost: opts.HostCrashed,
-
-		replicaLabels: opts.ReplicaLabels,
-		diskInterval:  cmp.Or(opts.DiskInterval, time.Second),
+		held:      heldSlots{keys: opts.SlotKeys, onAdd: opts.OnSlotAdded},
+		watermark: watermark{lower: opts.LowerWatermark},
 	}
-	if i.replicaLabels == nil {
-		i.replicaLabels = func(string) []string { return nil }
+	i.held.current.Store(new(atomicSlotSet))
+	i.watermark.ts.Store(math.MinInt64)
+	if opts.LowerWatermark != nil {
+		i.watermark.ts.Store(math.MaxInt64) // Until SetWatermark, assume that any value may have been published.
 	}
-	if i.elsewhere == nil {
-		i.elsewhere = slots.All
-	}
-	if i.now == nil {
-		i.now = time.Now
-	}
-	if i.freeDisk == nil {
-		i.freeDisk = disk.Free
-	}
-	if i.heap == nil {
-		i.heap = heapNow
-	}
-	i.held.bits.Store(new(slotBits))
-	i.floor.begin()
-	i.life, i.stop = context.WithCancel(context.Background())
-	i.writes.New = func() any { return &write{} }
+	i.ctx, i.cancel = context.WithCancel(context.Background())
+	i.appenders.New = func() any { return &batchAppender{} }
 	i.metrics = newMetrics(opts.Registerer, i)
 	return i, nil
 }
 
-// Lock takes the folder for this process until Close. It is an error if another one has it.
+// Lock creates the storage directory and locks it until Close. It fails if another process holds the lock.
 func (i *Ingester) Lock() error {
 	if err := os.MkdirAll(i.cfg.Dir, 0o777); err != nil {
-		return fmt.Errorf("make ingester's folder: %w", err)
+		return fmt.Errorf("create ingester directory: %w", err)
 	}
-	i.locking.Lock()
-	defer i.locking.Unlock()
-	if i.lock != nil {
+	i.lockMu.Lock()
+	defer i.lockMu.Unlock()
+	if i.dirLock != nil {
 		return nil
 	}
-	return i.lockAnew()
+	return i.lockDir()
 }
 
-// lockAnew locks the folder as it is now. The caller holds locking.
-func (i *Ingester) lockAnew() error {
+// lockDir locks the current lock file, replacing any lock on a deleted one. The caller must hold lockMu.
+func (i *Ingester) lockDir() error {
 	lock, _, err := fileutil.Flock(filepath.Join(i.cfg.Dir, lockFile))
 	if err != nil {
-		return fmt.Errorf("lock %s: %w; another process may have it, and --storage.path is for one only", i.cfg.Dir, err)
+		return fmt.Errorf("lock %s: %w; another process may be using the same --storage.path", i.cfg.Dir, err)
 	}
 	info, err := os.Stat(filepath.Join(i.cfg.Dir, lockFile))
 	if err != nil {
 		return errors.Join(err, lock.Release())
 	}
-	if i.lock != nil {
-		_ = i.lock.Release() // its file is gone, and nobody waits for it
+	if i.dirLock != nil {
+		_ = i.dirLock.Release() // The file was deleted, so nothing can be waiting for it.
 	}
-	i.lock, i.locked = lock, info
+	i.dirLock, i.lockInfo = lock, info
 	return nil
 }
 
-// keepLock locks the folder again if its lock was deleted, maybe with all of it. It is an error if another process has taken it meanwhile.
-func (i *Ingester) keepLock() error {
-	i.locking.Lock()
-	defer i.locking.Unlock()
+// ensureLock reacquires the lock if the lock file was deleted, possibly along with the whole directory. It fails if
+// another process has taken the lock in the meantime.
+func (i *Ingester) ensureLock() error {
+	i.lockMu.Lock()
+	defer i.lockMu.Unlock()
 	info, err := os.Stat(filepath.Join(i.cfg.Dir, lockFile))
-	if i.lock == nil || err == nil && os.SameFile(info, i.locked) || err != nil && !errors.Is(err, fs.ErrNotExist) {
+	if i.dirLock == nil || err == nil && os.SameFile(info, i.lockInfo) || err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	if err := i.lockAnew(); err != nil {
-		return series.Errorf(series.Unavailable, "the lock was deleted: %w", err)
+	if err := i.lockDir(); err != nil {
+		return series.Errorf(series.Unavailable, "reacquire deleted directory lock: %w", err)
 	}
 	return nil
 }
 
-// Start opens every tenant found on disk, replaying WALs, then begins to take writes
-// and to maintain. It returns when all are open, or with the first error.
+// Start opens the tenants found on disk and replays their WALs, then starts background maintenance and accepts writes.
+// A tenant whose TSDB fails to open does not fail Start; maintenance retries it.
 func (i *Ingester) Start(ctx context.Context) error {
 	if err := i.Lock(); err != nil {
 		return err
 	}
 	i.checkDisk()
-	unwatch := context.AfterFunc(ctx, i.stop)
-	defer unwatch()
+	stop := context.AfterFunc(ctx, i.cancel)
+	defer stop()
 	if err := i.openAll(); err != nil {
 		return errors.Join(err, i.closeAll())
 	}
-	i.tenure.began(i.held.known())
-	i.held.renewed = i.now()
-	i.done.Go(func() { i.maintain(i.life) })
-	i.done.Go(func() { i.makeRoomAgain(i.life) })
-	i.done.Go(func() { i.watchMachine(i.life) })
+	i.ownership.init(i.held.known())
+	i.held.lastRefresh = i.now()
+	i.wg.Go(func() { i.maintenanceLoop(i.ctx) })
+	i.wg.Go(func() { i.evictionLoop(i.ctx) })
+	i.wg.Go(func() { i.monitorLoop(i.ctx) })
 	i.ready.Store(true)
 	return nil
 }
 
-// openAll opens the tenants that have samples on disk, two at a time: replay uses
-// several cores itself.
+// openAll opens the tenants found on disk. It opens only two at a time because WAL replay is itself parallel.
 func (i *Ingester) openAll() error {
 	entries, err := os.ReadDir(i.cfg.Dir)
 	if err != nil {
@@ -247,17 +246,17 @@ func (i *Ingester) openAll() error {
 		switch {
 		case e.Name() == lockFile:
 		case !e.IsDir() || tenant.Validate(e.Name()) != nil:
-			i.log.Warn("left alone what is no tenant's folder", "path", e.Name())
+			i.log.Warn("ignoring entry that is not a tenant directory", "path", e.Name())
 		default:
 			names = append(names, e.Name())
 		}
 	}
-	i.found.Store(int64(len(names)))
-	group, ctx := errgroup.WithContext(i.life)
+	i.tenantsFound.Store(int64(len(names)))
+	group, ctx := errgroup.WithContext(i.ctx)
 	group.SetLimit(2)
 	for _, name := range names {
 		group.Go(func() error {
-			defer i.replayed.Add(1)
+			defer i.tenantsOpened.Add(1)
 			if err := ctx.Err(); err != nil {
 				return err
 			}
@@ -267,8 +266,8 @@ func (i *Ingester) openAll() error {
 	return group.Wait()
 }
 
-// openTenant opens a tenant that is on disk. One that cannot be opened does not stop
-// the others: its reads and writes fail, and it is tried again in every round.
+// openTenant registers a tenant found on disk and opens its TSDB if it has data. A TSDB that fails to open does not
+// affect other tenants: its reads and writes fail until maintenance reopens it.
 func (i *Ingester) openTenant(name string) error {
 	t, err := newTenant(i, name)
 	if err != nil {
@@ -280,34 +279,34 @@ func (i *Ingester) openTenant(name string) error {
 	if !t.hasData() {
 		return nil
 	}
-	t.cutShort = i.powerLost
-	held, err := t.retain(true)
-	if held {
+	t.walMaybeTruncated = i.opts.HostCrashed
+	ok, err := t.retain(true)
+	if ok {
 		t.release()
 		return nil
 	}
-	t.log.Error("tenant cannot be opened; it is tried again", "err", err)
+	t.log.Error("failed to open tenant, will retry", "err", err)
 	return nil
 }
 
-// Ready returns nil when the ingester takes reads and writes, else why it does not.
+// Ready returns nil if the ingester is running, or an Unavailable error while it is starting or stopping.
 func (i *Ingester) Ready() error {
 	switch {
 	case i.stopping.Load():
 		return series.Errorf(series.Unavailable, "ingester is stopping")
 	case !i.ready.Load():
-		return series.Errorf(series.Unavailable, "ingester is starting: %s", i.progress())
+		return series.Errorf(series.Unavailable, "ingester is starting: %s", i.startupProgress())
 	}
 	return nil
 }
 
-// progress tells how far the start is.
-func (i *Ingester) progress() string {
-	steps := []string{fmt.Sprintf("%d of %d tenants are open", i.replayed.Load(), i.found.Load())}
+// startupProgress describes the progress of Start.
+func (i *Ingester) startupProgress() string {
+	steps := []string{fmt.Sprintf("%d of %d tenants are open", i.tenantsOpened.Load(), i.tenantsFound.Load())}
 	i.mu.RLock()
 	defer i.mu.RUnlock()
 	for _, t := range i.tenants {
-		if s := t.opened(); s != "" {
+		if s := t.openProgress(); s != "" {
 			steps = append(steps, s)
 		}
 	}
@@ -315,28 +314,28 @@ func (i *Ingester) progress() string {
 	return strings.Join(steps, "; ")
 }
 
-// acquire returns the tenant with its TSDB open, to be released. Without create it
-// returns nil for tenants that have nothing here.
+// acquire returns the tenant with a reference held on its open TSDB. The caller must release it. If create is false,
+// acquire returns nil for a tenant without local samples.
 func (i *Ingester) acquire(name string, create bool) (*tenantDB, error) {
 	t, err := i.tenant(name, create)
 	if t == nil || err != nil {
 		return nil, err
 	}
 	if create {
-		// Before a reference is taken: refused writes must not keep a tenant busy
-		// that waits for a quiet moment to be opened anew.
-		if err := t.failure(); err != nil {
+		// Check before taking a reference, so that rejected writes do not delay reopen, which waits for references to
+		// drain.
+		if err := t.writeErr(); err != nil {
 			return nil, err
 		}
 	}
-	held, err := t.retain(create)
-	if !held {
+	ok, err := t.retain(create)
+	if !ok {
 		return nil, err
 	}
 	return t, nil
 }
 
-// tenant returns the tenant, open or dormant, nil if it is unknown.
+// tenant returns the tenant in whatever state it is. An unknown tenant is added if create is set, and nil otherwise.
 func (i *Ingester) tenant(name string, create bool) (*tenantDB, error) {
 	i.mu.RLock()
 	t := i.tenants[name]
@@ -353,7 +352,7 @@ func (i *Ingester) tenant(name string, create bool) (*tenantDB, error) {
 		return t, nil
 	}
 	if len(i.tenants) >= i.cfg.MaxTenants {
-		return nil, series.Errorf(series.Invalid, "tenant %s is new and there are %d tenants already, which is the limit", name, len(i.tenants))
+		return nil, series.Errorf(series.Invalid, "create tenant %s: limit of %d tenants reached", name, len(i.tenants))
 	}
 	t, err := newTenant(i, name)
 	if err != nil {
@@ -363,60 +362,53 @@ func (i *Ingester) tenant(name string, create bool) (*tenantDB, error) {
 	return t, nil
 }
 
-// all returns the tenants in the order of their names.
-func (i *Ingester) all() []*tenantDB {
+// sortedTenants returns all tenants, sorted by name.
+func (i *Ingester) sortedTenants() []*tenantDB {
 	i.mu.RLock()
 	defer i.mu.RUnlock()
-	all := make([]*tenantDB, 0, len(i.tenants))
-	for _, t := range i.tenants {
-		all = append(all, t)
-	}
-	slices.SortFunc(all, func(a, b *tenantDB) int { return strings.Compare(a.name, b.name) })
-	return all
+	byName := func(a, b *tenantDB) int { return strings.Compare(a.name, b.name) }
+	return slices.SortedFunc(maps.Values(i.tenants), byName)
 }
 
-// eachOpen calls f with every tenant that is open.
-func (i *Ingester) eachOpen(f func(t *tenantDB)) {
-	for _, t := range i.all() {
-		if t.peek() {
+// forEachOpen calls f for each open tenant, holding a reference during the call.
+func (i *Ingester) forEachOpen(f func(t *tenantDB)) {
+	for _, t := range i.sortedTenants() {
+		if t.retainIfOpen() {
 			f(t)
 			t.release()
 		}
 	}
 }
 
-// maintain calls Maintain again and again, for as long as ctx lives.
-func (i *Ingester) maintain(ctx context.Context) {
+func (i *Ingester) maintenanceLoop(ctx context.Context) {
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-time.After(i.pause()):
+		case <-time.After(i.jitteredInterval()):
 		}
-		i.Maintain(ctx)
+		i.runMaintenance(ctx)
 	}
 }
 
-// pause is the time between two rounds, jittered by a tenth, so that ingesters of one
-// cluster drift apart.
-func (i *Ingester) pause() time.Duration {
+// jitteredInterval returns the maintenance interval plus up to 10%, so that ingesters do not run in lockstep.
+func (i *Ingester) jitteredInterval() time.Duration {
 	return i.cfg.MaintenanceInterval + time.Duration(rand.Int64N(int64(i.cfg.MaintenanceInterval)/10+1))
 }
 
-// Maintain is one round of what the ingester does by itself now and then: heal tenants
-// whose WAL failed, upload blocks, put idle tenants to sleep, find out what is held. Faults are logged, counted and
-// tried again in the next round.
-func (i *Ingester) Maintain(ctx context.Context) {
-	for _, t := range i.all() {
+// runMaintenance reopens failed tenants, uploads blocks, closes idle tenants and refreshes the held slots. Errors are
+// logged, and the work is retried on the next run.
+func (i *Ingester) runMaintenance(ctx context.Context) {
+	for _, t := range i.sortedTenants() {
 		if ctx.Err() != nil {
 			return
 		}
 		if err := i.maintainTenant(ctx, t); err != nil && ctx.Err() == nil {
-			t.log.Error("maintenance", "err", err)
+			t.log.Error("tenant maintenance failed", "err", err)
 		}
 	}
-	if err := i.renewHeld(); err != nil && ctx.Err() == nil {
-		i.log.Warn("slots that moved to other ingesters may count as held for an hour more", "err", err)
+	if err := i.refreshHeldSlots(); err != nil && ctx.Err() == nil {
+		i.log.Warn("failed to refresh held slots, will retry in an hour", "err", err)
 	}
 }
 
@@ -424,145 +416,87 @@ func (i *Ingester) maintainTenant(ctx context.Context, t *tenantDB) error {
 	if err := t.salvage(ctx); err != nil {
 		return err
 	}
-	if t.sick() && i.noDisk.Load() == nil {
+	if t.needsReopen() && i.diskErr.Load() == nil {
 		if err := t.reopen(); err != nil {
 			return err
 		}
 	}
-	if !t.peek() {
+	if !t.retainIfOpen() {
 		return nil
 	}
 	idle := i.cfg.IdleTimeout > 0 && i.now().UnixMilli()-t.lastWrite.Load() >= i.cfg.IdleTimeout.Milliseconds()
 	err := func() error {
 		defer t.release()
 		if idle && t.db.Head().NumSeries() > 0 {
-			if err := t.cut(ctx); err != nil {
+			if err := t.compactHead(ctx); err != nil {
 				return err
 			}
 		}
-		t.cutDue() // where it failed, and nobody writes any more
-		if err := t.cutLate(ctx, i.now()); err != nil {
+		t.triggerCompaction() // Retries a failed compaction even if writes have stopped.
+		if err := t.compactOOOIfSkewed(ctx, i.now()); err != nil {
 			return err
 		}
-		t.checkSuspects()
-		t.renewSeriesCopy()
+		t.verifySuspectBlocks()
+		t.maybeRewriteSeriesBackup()
 		return t.ship(ctx, false)
 	}()
 	if err != nil || !idle {
 		return err
 	}
-	return t.goDormant(ctx)
+	return t.closeIdle(ctx)
 }
 
-// Flush cuts every tenant's head into blocks and uploads all that is not in the
-// bucket. It returns nil only if then all samples acknowledged before the call are
-// in the bucket, but for what was set aside as damaged; else an error that names the tenants
-// of which there may be more here.
+// Flush compacts every tenant's head and uploads all pending blocks. If it returns nil, every sample acknowledged
+// before the call is in the bucket, except for quarantined data. Otherwise the error names the tenants that may still
+// have unshipped samples.
 func (i *Ingester) Flush(ctx context.Context) error {
 	if err := i.Ready(); err != nil {
 		return err
 	}
 	var errs []error
-	for _, t := range i.all() {
+	for _, t := range i.sortedTenants() {
 		errs = append(errs, t.flush(ctx))
 	}
 	return errors.Join(errs...)
 }
 
-// flush is Flush for one tenant. One that is dormant has nothing that is not in the bucket; one that cannot be
-// opened, or is being opened anew, may have.
+// flush implements Flush for one tenant. A closed tenant has nothing to ship. A failed or reopening tenant may have, so
+// it yields an error.
 func (t *tenantDB) flush(ctx context.Context) error {
-	held, err := t.retain(false)
-	if !held {
+	ok, err := t.retain(false)
+	if !ok {
 		return err
 	}
 	defer t.release()
-	if err := t.cut(ctx); err != nil {
+	if err := t.compactHead(ctx); err != nil {
 		return err
 	}
 	return t.ship(ctx, true)
 }
 
-// Uploads returns how many blocks this process has put into the bucket.
+// Uploads returns the number of TSDB blocks that this process has shipped, not counting snapshots.
 func (i *Ingester) Uploads() int64 { return i.uploads.Load() }
 
-// SetAside returns the folders of what could not be read and was set aside, by this process or an earlier one. It
-// goes into no bucket.
+// Quarantined returns the tenants' quarantine directories, including those created by earlier processes. Their contents
+// are never uploaded.
 func (i *Ingester) Quarantined() ([]string, error) {
-	found, err := fs.Glob(os.DirFS(i.cfg.Dir), "*/"+damagedDir)
-	for n, name := range found {
-		found[n] = filepath.Join(i.cfg.Dir, name)
+	dirs, err := fs.Glob(os.DirFS(i.cfg.Dir), "*/"+quarantineDir)
+	for n, name := range dirs {
+		dirs[n] = filepath.Join(i.cfg.Dir, name)
 	}
-	return found, err
+	return dirs, err
 }
 
-// watchMachine keeps noDisk and memFull up to date, and notices logs that are deleted.
-func (i *Ingester) watchMachine(ctx context.Context) {
-	disk := time.NewTicker(i.diskInterval)
-	defer disk.Stop()
-	memory := time.NewTicker(100 * time.Millisecond) // new series can take 100 MB a second
-	defer memory.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-disk.C:
-			i.checkDisk()
-			i.eachOpen((*tenantDB).checkLogs)
-			i.OwnershipChanged()
-			if i.memFull.Load() {
-				// Full chunks of known series go to disk, which TSDB does once a minute: at
-				// two million samples a second that is hundreds of megabytes.
-				i.eachOpen(func(t *tenantDB) { t.db.ForceHeadMMap() })
-			}
-		case <-memory.C:
-			i.checkMemory()
-		}
-	}
-}
-
-func (i *Ingester) checkDisk() {
-	free, err := i.freeDisk(i.cfg.Dir)
-	i.free.Store(free)
-	fault := diskFault(i.cfg, free, err)
-	if err == nil {
-		fault = cmp.Or(i.keepLock(), fault)
-	}
-	before := i.noDisk.Load()
-	switch {
-	case fault == nil:
-		if i.noDisk.Store(nil); before != nil {
-			i.log.Info("the disk takes writes again", "dir", i.cfg.Dir, "free_bytes", free)
-		}
-	case before == nil || (*before).Error() != fault.Error():
-		i.noDisk.Store(&fault)
-		i.log.Error("the disk takes no writes: they are refused, reads go on", "err", fault, "free_bytes", free)
-	}
-}
-
-// diskFault tells why nothing may be written to a disk with so many bytes free, or that could not be measured:
-// its folder may be deleted, and what is written to files that are open goes with them.
-func diskFault(cfg Config, free int64, err error) error {
-	switch {
-	case err != nil:
-		return series.Errorf(series.Unavailable, "free disk space below %s cannot be measured: %w", cfg.Dir, err)
-	case free < cfg.MinFreeDisk:
-		return series.Errorf(series.Unavailable, "disk is full: less than %d bytes are free below %s", cfg.MinFreeDisk, cfg.Dir)
-	}
-	return nil
-}
-
-// Close stops taking writes, waits for those under way and for open queries, and
-// closes every tenant. What is not in the bucket yet stays on disk and is uploaded
-// after the next start.
+// Close stops accepting writes, waits for in-flight writes and open queries, and closes every tenant. Unshipped data
+// stays on disk and is uploaded after the next start.
 func (i *Ingester) Close() error {
 	i.stopping.Store(true)
-	i.stop()
-	i.done.Wait()
-	i.eachOpen((*tenantDB).checkLogs)
-	for _, t := range i.all() {
+	i.cancel()
+	i.wg.Wait()
+	i.forEachOpen((*tenantDB).checkHeadDirs)
+	for _, t := range i.sortedTenants() {
 		if err := t.salvage(context.Background()); err != nil {
-			t.log.Error("logs were deleted, and not all that only memory has could be saved", "err", err)
+			t.log.Error("failed to salvage head after its WAL was deleted", "err", err)
 		}
 	}
 	return i.closeAll()
@@ -570,41 +504,14 @@ func (i *Ingester) Close() error {
 
 func (i *Ingester) closeAll() error {
 	var errs []error
-	for _, t := range i.all() {
+	for _, t := range i.sortedTenants() {
 		errs = append(errs, t.close())
 	}
-	i.locking.Lock()
-	defer i.locking.Unlock()
-	if i.lock != nil {
-		errs = append(errs, i.lock.Release())
-		i.lock = nil
+	i.lockMu.Lock()
+	defer i.lockMu.Unlock()
+	if i.dirLock != nil {
+		errs = append(errs, i.dirLock.Release())
+		i.dirLock = nil
 	}
 	return errors.Join(errs...)
-}
-
-// Gather returns TSDB's own metrics of every open tenant, each with the label tenant.
-func (i *Ingester) Gather() ([]*dto.MetricFamily, error) {
-	var gatherers prometheus.Gatherers
-	i.eachOpen(func(t *tenantDB) {
-		gatherers = append(gatherers, labelled{t.reg, t.name})
-	})
-	return gatherers.Gather()
-}
-
-// labelled adds the label tenant to what a registry gathers.
-type labelled struct {
-	reg    *prometheus.Registry
-	tenant string
-}
-
-func (l labelled) Gather() ([]*dto.MetricFamily, error) {
-	families, err := l.reg.Gather()
-	label := &dto.LabelPair{Name: new("tenant"), Value: &l.tenant}
-	for _, f := range families {
-		for _, m := range f.Metric {
-			m.Label = append(m.Label, label)
-			slices.SortFunc(m.Label, func(a, b *dto.LabelPair) int { return strings.Compare(a.GetName(), b.GetName()) })
-		}
-	}
-	return families, err
 }

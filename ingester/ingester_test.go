@@ -62,7 +62,7 @@ type world struct {
 	clock  *clock
 	bkt    objstore.Bucket
 	free   func(string) (int64, error)
-	mem    atomic.Pointer[heap]
+	mem    atomic.Pointer[heapStats]
 	lost   atomic.Int64 // calls of Damaged
 	untold error        // what it returns
 	alone  bool         // there is no Damaged
@@ -86,7 +86,7 @@ func newWorld(t *testing.T, change func(*Config)) *world {
 	}
 	w := &world{t: t, cfg: cfg, clock: &clock{at: base.Add(3 * time.Hour)}, bkt: objstore.NewInMemBucket()}
 	w.free = func(string) (int64, error) { return 1 << 40, nil }
-	w.mem.Store(&heap{})
+	w.mem.Store(&heapStats{})
 	w.start()
 	t.Cleanup(func() {
 		if w.Ingester != nil {
@@ -100,9 +100,9 @@ func (w *world) start() {
 	w.t.Helper()
 	options := Options{
 		Bucket: w.bkt, Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry(), Now: w.clock.now,
-		FreeDisk: func(dir string) (int64, error) { return w.free(dir) }, Heap: func() heap { return *w.mem.Load() },
+		freeDisk: func(dir string) (int64, error) { return w.free(dir) }, readHeap: func() heapStats { return *w.mem.Load() },
 		OnDataLoss: func() error { w.lost.Add(1); return w.untold }, LowerWatermark: w.lower,
-		DiskInterval: time.Hour, // tests call checkDisk and checkLogs
+		diskInterval: time.Hour, // tests call checkDisk and checkLogs
 	}
 	if w.alone {
 		options.OnDataLoss = nil
@@ -164,7 +164,7 @@ func sampleAt(offset time.Duration, v float64) series.Sample {
 }
 
 func (w *world) setHeap(live, used int64) {
-	w.mem.Store(&heap{live: live, used: used})
+	w.mem.Store(&heapStats{live: live, used: used})
 	w.checkMemory()
 }
 
@@ -551,11 +551,11 @@ func TestTenantThatCannotBeOpened(t *testing.T) {
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 	var res series.AppendResult
 	require.Equal(t, series.Unavailable, series.KindOf(w.Append(context.Background(), "bad", &x.Batch, &res)))
-	w.Maintain(context.Background()) // no better yet
+	w.runMaintenance(context.Background()) // no better yet
 
 	require.NoError(t, os.Remove(wal))
 	require.NoError(t, os.Rename(wal+".away", wal))
-	w.Maintain(context.Background())
+	w.runMaintenance(context.Background())
 	require.Len(t, w.read("bad", named("x")), 1)
 	require.Equal(t, 1, w.append("bad", new(batch).floats(bytesOf("__name__", "x"), sampleAt(time.Second, 2))).Samples)
 }
@@ -595,7 +595,7 @@ func TestFullDiskRefusesWritesAndKeepsReading(t *testing.T) {
 
 // While memory is full new series wait, known ones in the same request do not.
 func TestFullMemoryRefusesNewSeriesAndKeepsTheRest(t *testing.T) {
-	w := newWorld(t, func(c *Config) { c.MemoryLimit, c.MemoryFullTimeout = 1000, time.Minute })
+	w := newWorld(t, func(c *Config) { c.MemoryLimit, c.memoryFullTimeout = 1000, time.Minute })
 	known, fresh := bytesOf("__name__", "known"), bytesOf("__name__", "new")
 	w.append("a", new(batch).floats(known, sampleAt(0, 1)))
 	w.setHeap(790, 801)
@@ -607,7 +607,7 @@ func TestFullMemoryRefusesNewSeriesAndKeepsTheRest(t *testing.T) {
 	res := shed()
 	require.Equal(t, series.Unavailable, series.KindOf(res.ShedErr))
 	require.ErrorContains(t, res.ShedErr, "memory is full")
-	require.ErrorContains(t, res.ShedErr, "series new{} is new", "the first of them")
+	require.ErrorContains(t, res.ShedErr, "create series new{}", "the first of them")
 	require.Equal(t, []int{1, 2}, []int{res.Samples, res.Shed}, "each sample is accounted for")
 	require.Equal(t, []string{"0:1", "1:2"}, w.read("a", named("known"))[`{__name__="known"}`])
 	require.Empty(t, w.read("a", named("new")))
@@ -645,7 +645,7 @@ func TestStringsOfRefusedSeriesAreNotKept(t *testing.T) {
 			known := bytesOf("__name__", "known")
 			w.append("a", new(batch).floats(known, sampleAt(0, 1)))
 			w.setHeap(1000, 1000)
-			tenant := w.all()[0]
+			tenant := w.sortedTenants()[0]
 			strings := tenant.symbols.Load().Len()
 			for i := range 20 {
 				b := new(batch).floats(known, sampleAt(time.Duration(i)*time.Second, 1))
@@ -659,9 +659,9 @@ func TestStringsOfRefusedSeriesAreNotKept(t *testing.T) {
 				require.Equal(t, 1, res.Exemplars)
 			}
 			require.Equal(t, strings, tenant.symbols.Load().Len())
-			write := w.writes.Get().(*write)
-			if write.own != nil {
-				require.LessOrEqual(t, write.own.Len(), keepSymbols)
+			write := w.appenders.Get().(*batchAppender)
+			if write.rejectedSymbols != nil {
+				require.LessOrEqual(t, write.rejectedSymbols.Len(), maxPooledSymbols)
 			}
 		})
 	}
@@ -690,7 +690,7 @@ func (w *world) appendEnded(tenant string) {
 func endedName(i int) string { return fmt.Sprintf("series_%02d", i) }
 
 func (w *world) headSeries() (n uint64) {
-	w.eachOpen(func(t *tenantDB) { n += t.db.Head().NumSeries() })
+	w.forEachOpen(func(t *tenantDB) { n += t.db.Head().NumSeries() })
 	return n
 }
 
@@ -698,11 +698,11 @@ func (w *world) headSeries() (n uint64) {
 func TestFullMemoryEvictsSeriesThatHaveEnded(t *testing.T) {
 	w := newEnded(t, nil)
 	name := endedName
-	w.MakeRoom(context.Background())
+	w.runEviction(context.Background())
 	require.EqualValues(t, 21, w.headSeries(), "memory is not full")
 
 	w.setHeap(790, 801)
-	w.MakeRoom(context.Background())
+	w.runEviction(context.Background())
 	require.EqualValues(t, 1, w.headSeries())
 	check := func() {
 		t.Helper()
@@ -752,7 +752,7 @@ func TestEvictedSeriesWithExemplars(t *testing.T) {
 	w.append("a", b)
 	w.append("a", new(batch).floats(x, sampleAt(3*time.Second, math.Float64frombits(value.StaleNaN))))
 	w.setHeap(790, 801)
-	w.MakeRoom(context.Background())
+	w.runEviction(context.Background())
 	require.EqualValues(t, 2, w.headSeries())
 	w.setHeap(0, 0)
 	res := w.append("a", new(batch).floats(x, sampleAt(time.Second, 7), sampleAt(2*time.Second, 7)))
@@ -766,16 +766,16 @@ func TestEvictionDoesNotTouchTheOthers(t *testing.T) {
 	lags := new(batch).floats(bytesOf("__name__", "lags"), sampleAt(2*time.Second, 1))
 	w.append("a", lags)
 	w.setHeap(790, 801)
-	w.MakeRoom(context.Background())
+	w.runEviction(context.Background())
 	w.setHeap(0, 0)
 	require.EqualValues(t, 2, w.headSeries())
-	tenant := w.all()[0]
-	require.False(t, tenant.mayBeEvicted(storage.SeriesRef(lags.Entries[0].Ref.ID), at(3*time.Second)))
+	tenant := w.sortedTenants()[0]
+	require.False(t, tenant.maybeEvicted(storage.SeriesRef(lags.Entries[0].Ref.ID), at(3*time.Second)))
 	lags.Samples[0] = sampleAt(3*time.Second, 2)
 	require.Equal(t, 1, w.append("a", lags).Samples, "16 s behind the newest, and in order")
 	fresh := new(batch).floats(bytesOf("__name__", "fresh"), sampleAt(3*time.Second, 2))
 	require.Equal(t, 1, w.append("a", fresh).Samples)
-	require.True(t, tenant.mayBeEvicted(storage.SeriesRef(fresh.Entries[0].Ref.ID), at(4*time.Second)), "it may have been here before")
+	require.True(t, tenant.maybeEvicted(storage.SeriesRef(fresh.Entries[0].Ref.ID), at(4*time.Second)), "it may have been here before")
 	fresh.Samples[0] = sampleAt(4*time.Second, 2)
 	require.Equal(t, 1, w.append("a", fresh).Samples, "compared, and in order")
 	w.restart()
@@ -786,7 +786,7 @@ func TestEvictionDoesNotTouchTheOthers(t *testing.T) {
 // An eviction that cannot drop what is left is not tried again and again.
 func TestEvictionIsNotRepeatedInVain(t *testing.T) {
 	w := newEnded(t, nil)
-	tenant := w.all()[0]
+	tenant := w.sortedTenants()[0]
 	for i := range 20 { // late samples keep them
 		w.append("a", new(batch).floats(bytesOf("__name__", endedName(i)), sampleAt(-time.Minute, 1)))
 	}
@@ -796,13 +796,13 @@ func TestEvictionIsNotRepeatedInVain(t *testing.T) {
 	w.append("a", b)
 	w.append("a", new(batch).floats(x, sampleAt(3*time.Second, math.Float64frombits(value.StaleNaN))))
 	w.setHeap(790, 801)
-	w.MakeRoom(context.Background())
+	w.runEviction(context.Background())
 	require.EqualValues(t, 2, w.headSeries(), "late samples are cut first")
-	upTo, blocks := tenant.evictions.upTo.Load(), len(tenant.db.Blocks())
+	upTo, blocks := tenant.eviction.maxTime.Load(), len(tenant.db.Blocks())
 	require.Equal(t, at(19*time.Second), upTo)
 	w.append("a", new(batch).floats(bytesOf("__name__", "lives"), sampleAt(time.Minute, 1)))
-	w.MakeRoom(context.Background())
-	require.Equal(t, upTo, tenant.evictions.upTo.Load())
+	w.runEviction(context.Background())
+	require.Equal(t, upTo, tenant.eviction.maxTime.Load())
 	require.Len(t, tenant.db.Blocks(), blocks)
 	require.Equal(t, []string{"-60:1", "0:1", "1:stale"}, w.read("a", named(endedName(4)))[fmt.Sprintf("{__name__=%q}", endedName(4))])
 }
@@ -815,10 +815,10 @@ func TestEvictedSeriesTwiceInOneRequest(t *testing.T) {
 	w.append("a", first)
 	w.append("a", new(batch).floats(x, sampleAt(3*time.Second, math.Float64frombits(value.StaleNaN))))
 	w.setHeap(790, 801)
-	w.MakeRoom(context.Background())
+	w.runEviction(context.Background())
 	w.setHeap(0, 0)
-	for _, mark := range []uint64{w.all()[0].evictions.mark.Load(), 0} { // 0: while another eviction goes on
-		w.all()[0].evictions.mark.Store(mark)
+	for _, mark := range []uint64{w.sortedTenants()[0].eviction.lastRefAtEviction.Load(), 0} { // 0: while another eviction goes on
+		w.sortedTenants()[0].eviction.lastRefAtEviction.Store(mark)
 		b := new(batch).floats(x, sampleAt(5*time.Second, 1)).floats(x, sampleAt(4*time.Second, 7), sampleAt(5*time.Second, 2))
 		b.Entries[0].Ref, b.Entries[1].Ref = first.Entries[0].Ref, first.Entries[0].Ref
 		res := w.append("a", b)
@@ -835,10 +835,10 @@ func TestLateSamplesDuringAnEviction(t *testing.T) {
 	require.NoError(t, err)
 	w.setHeap(790, 801)
 	done := make(chan struct{})
-	go func() { defer close(done); w.MakeRoom(context.Background()) }()
-	tenant := w.all()[0]
-	require.Eventually(t, func() bool { return tenant.evictions.dropping.Load() != 0 }, time.Minute, time.Millisecond)
-	tenant.readers.close() // the longest hold
+	go func() { defer close(done); w.runEviction(context.Background()) }()
+	tenant := w.sortedTenants()[0]
+	require.Eventually(t, func() bool { return tenant.eviction.droppingSince.Load() != 0 }, time.Minute, time.Millisecond)
+	tenant.readerGate.close() // the longest hold
 	require.Equal(t, 1, w.append("a", new(batch).floats(bytesOf("__name__", "lives"), sampleAt(500*time.Millisecond, 1))).Samples)
 	require.NoError(t, q.Close())
 	<-done
@@ -849,10 +849,10 @@ func TestLateSamplesDuringAnEviction(t *testing.T) {
 func TestEvictedHorizonAfterARestart(t *testing.T) {
 	w := newEnded(t, nil)
 	w.setHeap(790, 801)
-	w.MakeRoom(context.Background())
-	require.Equal(t, at(19*time.Second), w.all()[0].evictions.upTo.Load())
+	w.runEviction(context.Background())
+	require.Equal(t, at(19*time.Second), w.sortedTenants()[0].eviction.maxTime.Load())
 	w.restart()
-	require.Equal(t, at(19*time.Second), w.all()[0].evictions.upTo.Load())
+	require.Equal(t, at(19*time.Second), w.sortedTenants()[0].eviction.maxTime.Load())
 }
 
 // Queries that overlap each other all the time do not keep series in memory.
@@ -879,7 +879,7 @@ func TestEvictionAmongQueriesWithoutEnd(t *testing.T) {
 	time.Sleep(500 * time.Millisecond)
 	w.setHeap(790, 801)
 	done := make(chan struct{})
-	go func() { defer close(done); w.MakeRoom(context.Background()) }()
+	go func() { defer close(done); w.runEviction(context.Background()) }()
 	select {
 	case <-done:
 	case <-time.After(time.Minute):
@@ -898,7 +898,7 @@ func TestTenantsDoNotWaitForEachOthersEviction(t *testing.T) {
 	require.NoError(t, err)
 	w.setHeap(790, 801)
 	done := make(chan struct{})
-	go func() { defer close(done); w.MakeRoom(context.Background()) }()
+	go func() { defer close(done); w.runEviction(context.Background()) }()
 	require.Eventually(t, func() bool { return w.headSeries() == 21+1 }, time.Minute, 10*time.Millisecond)
 	require.NoError(t, q.Close())
 	<-done
@@ -909,7 +909,7 @@ func TestTenantsDoNotWaitForEachOthersEviction(t *testing.T) {
 func TestWaitingRequestsSeeThatTheirClientIsGone(t *testing.T) {
 	w := newWorld(t, nil)
 	w.append("a", new(batch).floats(bytesOf("__name__", "old"), sampleAt(0, 1)))
-	other := w.all()[0].creating
+	other := w.sortedTenants()[0].createMu
 	require.NoError(t, other.lock(context.Background()))
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
@@ -931,9 +931,9 @@ func TestNoSeriesComesBackDuringItsEviction(t *testing.T) {
 	require.NoError(t, err)
 	w.setHeap(790, 801)
 	done := make(chan struct{})
-	go func() { defer close(done); w.MakeRoom(context.Background()) }()
-	tenant := w.all()[0]
-	require.Eventually(t, func() bool { return tenant.evictions.dropping.Load() != 0 }, time.Minute, time.Millisecond)
+	go func() { defer close(done); w.runEviction(context.Background()) }()
+	tenant := w.sortedTenants()[0]
+	require.Eventually(t, func() bool { return tenant.eviction.droppingSince.Load() != 0 }, time.Minute, time.Millisecond)
 	w.setHeap(0, 0)
 	var b *batch
 	tries := 0
@@ -957,7 +957,7 @@ func TestBlockWaitsForRequestsThatBeganBefore(t *testing.T) {
 	first := new(batch).floats(known, sampleAt(0, 1))
 	w.append("a", first)
 	w.append("a", new(batch).floats(other, sampleAt(10*time.Second, 1)))
-	tenant := w.all()[0]
+	tenant := w.sortedTenants()[0]
 
 	slow := new(batch)
 	slow.Samples = []series.Sample{sampleAt(5*time.Second, 2), sampleAt(20*time.Second, 2)}
@@ -975,13 +975,13 @@ func TestBlockWaitsForRequestsThatBeganBefore(t *testing.T) {
 	requests.Go(func() { w.append("a", slow) })
 	<-began
 	w.append("a", new(batch).floats(other, sampleAt(95*time.Second, 1))) // now the first minute is cut
-	require.Eventually(t, func() bool { return tenant.writing.Load() || len(tenant.db.Blocks()) > 0 }, time.Minute, time.Millisecond)
+	require.Eventually(t, func() bool { return tenant.writingBlock.Load() || len(tenant.db.Blocks()) > 0 }, time.Minute, time.Millisecond)
 	time.Sleep(100 * time.Millisecond) // in which the block would be written
 	blocks := len(tenant.db.Blocks())
 	close(goOn)
 	requests.Wait()
 	require.Zero(t, blocks, "blocks before the request ended")
-	require.Eventually(t, func() bool { return len(tenant.db.Blocks()) > 0 && !tenant.writing.Load() }, time.Minute, time.Millisecond)
+	require.Eventually(t, func() bool { return len(tenant.db.Blocks()) > 0 && !tenant.writingBlock.Load() }, time.Minute, time.Millisecond)
 	require.Equal(t, []string{"0:1", "5:2"}, w.read("a", named("known"))[`{__name__="known"}`])
 }
 
@@ -998,7 +998,7 @@ func TestSymbolsAreRenewedWhenTheHeadIsCut(t *testing.T) {
 		b.exemplars(x, series.Exemplar{Labels: bytesOf("trace_id", fmt.Sprint(i)), T: at(time.Duration(i) * time.Second), V: 1})
 		w.append("a", b)
 	}
-	tenant := w.all()[0]
+	tenant := w.sortedTenants()[0]
 	before := tenant.symbols.Load()
 	var stop atomic.Bool
 	var readers sync.WaitGroup
@@ -1015,7 +1015,7 @@ func TestSymbolsAreRenewedWhenTheHeadIsCut(t *testing.T) {
 		}
 	})
 	w.append("a", new(batch).floats(x, sampleAt(2*time.Hour, 1)))
-	require.NoError(t, tenant.cut(context.Background()))
+	require.NoError(t, tenant.compactHead(context.Background()))
 	stop.Store(true)
 	readers.Wait()
 	require.NotSame(t, before, tenant.symbols.Load())
@@ -1165,7 +1165,7 @@ func TestBadExemplarsDoNotSinkSamples(t *testing.T) {
 
 // Case RW-14: metadata is kept, each distinct fact once, over a hard stop, too.
 func TestMetadataSurvivesARestartAndATornLine(t *testing.T) {
-	w := newWorld(t, func(c *Config) { c.MaxMetadataFamilies = 2 })
+	w := newWorld(t, func(c *Config) { c.maxMetadataFamilies = 2 })
 	fact := func(family, help string) series.Metadata {
 		return series.Metadata{Family: family, Metadata: metadata.Metadata{Type: model.MetricTypeGauge, Help: help}}
 	}
@@ -1263,7 +1263,7 @@ func TestLogsTellHowManySeries(t *testing.T) {
 	require.NoError(t, w.Close())
 	i, err := New(w.cfg, Options{Bucket: w.bkt, Logger: slog.New(slog.DiscardHandler)})
 	require.NoError(t, err)
-	defer i.stop()
+	defer i.cancel()
 	tenant, err := newTenant(i, "a")
 	require.NoError(t, err)
 	n, err := tenant.repair()
@@ -1281,17 +1281,17 @@ func TestProgressOfAReplay(t *testing.T) {
 	tenant, err := w.tenant("a", false)
 	require.NoError(t, err)
 	w.ready.Store(false)
-	w.found.Store(3)
-	w.replayed.Store(1)
+	w.tenantsFound.Store(3)
+	w.tenantsOpened.Store(1)
 	require.EqualError(t, w.Ready(), "ingester is starting: 1 of 3 tenants are open")
 	tenant.mu.Lock()
-	tenant.state = opening
+	tenant.state = stateOpening
 	tenant.mu.Unlock()
-	require.EqualError(t, w.Ready(), "ingester is starting: 1 of 3 tenants are open; a: checking logs and blocks")
+	require.EqualError(t, w.Ready(), "ingester is starting: 1 of 3 tenants are open; a: checking WAL and blocks")
 	tenant.replay.Store(&tsdb.WALReplayStatus{Min: 2, Current: 4, Max: 9})
-	require.EqualError(t, w.Ready(), "ingester is starting: 1 of 3 tenants are open; a: replaying log segment 4 of 2 to 9")
+	require.EqualError(t, w.Ready(), "ingester is starting: 1 of 3 tenants are open; a: replaying WAL segment 4 (2 to 9)")
 	tenant.mu.Lock()
-	tenant.state = open
+	tenant.state = stateOpen
 	tenant.mu.Unlock()
 	w.ready.Store(true)
 }

@@ -35,18 +35,18 @@ func TestNothingIsAcknowledgedAfterTheLastFlush(t *testing.T) {
 		t.Helper()
 		err := write("known")
 		require.Equal(t, series.Unavailable, series.KindOf(err))
-		require.ErrorContains(t, err, "this ingester is leaving")
+		require.ErrorContains(t, err, "ingester is leaving")
 	}
 	require.NoError(t, write("known"))
 
-	creating := w.tenants["a"].creating
+	creating := w.tenants["a"].createMu
 	creating <- struct{}{} // nobody can make a series
 	slow := make(chan error, 1)
 	go func() { slow <- write("slow") }()
 	underWay := func() bool {
-		free := w.appends.TryLock()
+		free := w.appendMu.TryLock()
 		if free {
-			w.appends.Unlock()
+			w.appendMu.Unlock()
 		}
 		return !free
 	}
@@ -95,10 +95,10 @@ func TestFlushIsAboutEveryTenant(t *testing.T) {
 	x := new(batch).floats(bytesOf("__name__", "x"), sampleAt(0, 1))
 	w.append("idle", x)
 	w.clock.advance(w.cfg.IdleTimeout)
-	w.Maintain(context.Background())
+	w.runMaintenance(context.Background())
 	w.clock.advance(w.cfg.VisibleAfter)
-	w.Maintain(context.Background())
-	require.Equal(t, dormant, w.tenants["idle"].state)
+	w.runMaintenance(context.Background())
+	require.Equal(t, stateClosed, w.tenants["idle"].state)
 	w.append("bad", x)
 	w.append("good", x)
 	require.NoError(t, w.Close())
@@ -114,13 +114,13 @@ func TestFlushIsAboutEveryTenant(t *testing.T) {
 	mend()
 	bad := w.tenants["bad"]
 	bad.mu.Lock()
-	bad.state = reopening
+	bad.state = stateReopening
 	bad.mu.Unlock()
-	require.ErrorContains(t, w.Flush(context.Background()), "tenant bad is being opened anew")
+	require.ErrorContains(t, w.Flush(context.Background()), "tenant bad is being reopened")
 	bad.mu.Lock()
-	bad.state = failed
+	bad.state = stateFailed
 	bad.mu.Unlock()
-	w.Maintain(context.Background())
+	w.runMaintenance(context.Background())
 	require.NoError(t, w.Flush(context.Background()))
 	require.EqualValues(t, 3, w.samplesInBucket())
 }
@@ -150,11 +150,11 @@ func TestAllSlotsAreHeldWhileATenantCannotBeRead(t *testing.T) {
 	require.Equal(t, 1, grew)
 	_, _, err := w.Querier(context.Background(), "bad", 0, math.MaxInt64, nil)
 	require.Error(t, err)
-	w.Maintain(context.Background())
+	w.runMaintenance(context.Background())
 	require.Equal(t, slots.All(), w.HeldSlots(), "no better yet")
 
 	mend()
-	w.Maintain(context.Background())
+	w.runMaintenance(context.Background())
 	require.Equal(t, slots.Of(keys.Slot("bad", x)), w.HeldSlots())
 
 	// Once it has been open its slots are known, whatever happens then.
@@ -163,7 +163,7 @@ func TestAllSlotsAreHeldWhileATenantCannotBeRead(t *testing.T) {
 	require.Error(t, bad.reopen())
 	require.Equal(t, slots.Of(keys.Slot("bad", x)), w.HeldSlots())
 	mendAgain()
-	w.Maintain(context.Background())
+	w.runMaintenance(context.Background())
 	require.Equal(t, slots.Of(keys.Slot("bad", x)), w.HeldSlots())
 }
 
@@ -180,9 +180,9 @@ func TestAllSlotsAreHeldWhenABlockWasSetAside(t *testing.T) {
 			w := newWorld(t, func(c *Config) { c.Dir += "[1]" })
 			w.append("a", new(batch).floats(bytesOf("__name__", "x"), sampleAt(0, 1)))
 			require.NoError(t, w.Flush(context.Background()))
-			aside, err := w.Quarantined()
+			dest, err := w.Quarantined()
 			require.NoError(t, err)
-			require.Empty(t, aside)
+			require.Empty(t, dest)
 			require.NoError(t, w.Close())
 			dir := w.tenants["a"].dir
 			for _, name := range []string{"wal", "wbl", headChunksDir} {
@@ -192,9 +192,9 @@ func TestAllSlotsAreHeldWhenABlockWasSetAside(t *testing.T) {
 			w.clock.advance(c.uploaded)
 			w.startInCluster(nil)
 			require.Equal(t, c.want, w.HeldSlots())
-			aside, err = w.Quarantined()
+			dest, err = w.Quarantined()
 			require.NoError(t, err)
-			require.Equal(t, []string{filepath.Join(dir, damagedDir)}, aside)
+			require.Equal(t, []string{filepath.Join(dir, quarantineDir)}, dest)
 		})
 	}
 }

@@ -23,14 +23,14 @@ import (
 
 const (
 	metadataFile = "metadata.jsonl"
-	// maxVariants bounds the distinct (type, help, unit) kept per family: two exporter
-	// versions disagree, a broken one that writes a new help text each time must not win.
-	maxVariants = 16
+	// maxMetadataVariants limits the distinct (type, help, unit) tuples per family. Exporter versions legitimately
+	// differ, but a broken exporter could send a new help text on every scrape.
+	maxMetadataVariants = 16
 )
 
-// metadataLog is a tenant's metric metadata: in memory, and in an append-only file of
-// JSON lines, one for each distinct fact, written before the request that brought it
-// is acknowledged. Facts are few and repeated for ever, so the file stays small.
+// metadataLog holds a tenant's metric metadata in memory and in an append-only file with one JSON line per distinct
+// entry. An entry is written before its request is acknowledged. Clients keep resending the same few entries, so the
+// file stays small.
 //
 //	{"family":"up","type":"gauge","unit":"","help":"..."}\n
 type metadataLog struct {
@@ -38,10 +38,10 @@ type metadataLog struct {
 	maxFamilies int
 	log         *slog.Logger
 
-	mu       sync.RWMutex // guards all below
+	mu       sync.RWMutex // Guards the fields below.
 	families map[string][]metadata.Metadata
 	file     *os.File
-	size     int64 // of the whole lines in file
+	size     int64 // Total length of the complete lines in file.
 }
 
 type metadataLine struct {
@@ -51,15 +51,14 @@ type metadataLine struct {
 	Help   string `json:"help,omitempty"`
 }
 
-// openMetadata reads the tenant's file in dir. A line that a crash cut off at the end
-// is dropped.
+// openMetadata loads the metadata file in dir, creating it if necessary. It truncates a torn final line.
 func openMetadata(dir string, maxFamilies int, log *slog.Logger) (*metadataLog, error) {
 	path := filepath.Join(dir, metadataFile)
 	file, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE, 0o666)
 	if err != nil {
 		return nil, fmt.Errorf("open metadata: %w", err)
 	}
-	m := &metadataLog{path: path, maxFamilies: maxFamilies, log: log, families: map[string][]metadata.Metadata{}, file: file}
+	m := &metadataLog{path: path, maxFamilies: maxFamilies, log: log, file: file}
 	m.size, err = m.load(file)
 	if err == nil {
 		err = file.Truncate(m.size)
@@ -71,37 +70,41 @@ func openMetadata(dir string, maxFamilies int, log *slog.Logger) (*metadataLog, 
 	return m, nil
 }
 
-// load fills the map and returns how many bytes of the file are whole lines.
-func (m *metadataLog) load(r io.Reader) (whole int64, err error) {
+// load reads the entries from r and returns the total length of the complete lines.
+func (m *metadataLog) load(r io.Reader) (size int64, err error) {
+	m.families = map[string][]metadata.Metadata{}
 	lines := bufio.NewReader(r)
 	for {
 		line, err := lines.ReadBytes('\n')
 		if errors.Is(err, io.EOF) {
-			return whole, nil
+			return size, nil
 		}
 		if err != nil {
-			return whole, err
+			return size, err
 		}
-		whole += int64(len(line))
+		size += int64(len(line))
 		var l metadataLine
 		if err := json.Unmarshal(bytes.TrimSpace(line), &l); err != nil {
-			m.log.Warn("skipped a damaged line of metadata", "file", metadataFile, "offset", whole-int64(len(line)), "err", err)
+			m.log.Warn("skipping corrupt metadata", "file", metadataFile, "offset", size-int64(len(line)), "err", err)
 			continue
 		}
-		m.families[l.Family] = append(m.families[l.Family], metadata.Metadata{Type: model.MetricType(l.Type), Unit: l.Unit, Help: l.Help})
+		entry := metadata.Metadata{Type: model.MetricType(l.Type), Unit: l.Unit, Help: l.Help}
+		m.families[l.Family] = append(m.families[l.Family], entry)
 	}
 }
 
-// add keeps facts that are new. What does not fit is counted in res.Dropped; it never
-// fails the samples beside it.
-func (m *metadataLog) add(facts []series.Metadata, res *series.AppendResult) {
-	for i := range facts {
-		f := &facts[i]
+// add stores the entries that are new. Entries that cannot be stored are counted in res.Dropped and do not fail the
+// request.
+func (m *metadataLog) add(entries []series.Metadata, res *series.AppendResult) {
+	for i := range entries {
+		f := &entries[i]
 		if f.Family == "" || f.IsEmpty() || m.has(f) {
 			continue
 		}
 		if err := m.insert(f); err != nil {
-			res.Dropped.Add(series.ReasonMetadataLimit, 1, func() string { return fmt.Sprintf("metadata of %.100q: %v", f.Family, err) })
+			res.Dropped.Add(series.ReasonMetadataLimit, 1, func() string {
+				return fmt.Sprintf("metadata of %.100q: %v", f.Family, err)
+			})
 		}
 	}
 }
@@ -120,15 +123,15 @@ func (m *metadataLog) insert(f *series.Metadata) error {
 	case slices.Contains(known, f.Metadata):
 		return nil
 	case len(known) == 0 && len(m.families) >= m.maxFamilies:
-		return fmt.Errorf("%d families are kept, no more are", m.maxFamilies)
-	case len(known) >= maxVariants:
-		return fmt.Errorf("%d variants are kept, no more are", maxVariants)
+		return fmt.Errorf("limit of %d metric families reached", m.maxFamilies)
+	case len(known) >= maxMetadataVariants:
+		return fmt.Errorf("limit of %d variants per metric family reached", maxMetadataVariants)
 	}
-	line, err := lineOf(f.Family, f.Metadata)
+	line, err := encodeMetadataLine(f.Family, f.Metadata)
 	if err != nil {
 		return err
 	}
-	// At the end of what is whole, so that a write cut short is written over.
+	// Write after the last complete line, overwriting the remains of any partial write.
 	if _, err := m.file.WriteAt(line, m.size); err != nil {
 		return fmt.Errorf("write %s: %w", metadataFile, err)
 	}
@@ -137,46 +140,45 @@ func (m *metadataLog) insert(f *series.Metadata) error {
 	return nil
 }
 
-// lineOf returns a fact as it stands in the file.
-func lineOf(family string, f metadata.Metadata) ([]byte, error) {
+func encodeMetadataLine(family string, f metadata.Metadata) ([]byte, error) {
 	line, err := json.Marshal(metadataLine{Family: family, Type: string(f.Type), Unit: f.Unit, Help: f.Help})
 	return append(line, '\n'), err
 }
 
-// keep writes the file anew, with its folder, if it was deleted while it was open.
-func (m *metadataLog) keep() error {
+// restore rewrites the file from memory, and recreates its directory, if it was deleted while open.
+func (m *metadataLog) restore() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if _, err := os.Stat(m.path); !errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	var all []byte
-	for family, facts := range m.families {
-		for _, f := range facts {
-			line, err := lineOf(family, f)
+	var data []byte
+	for family, entries := range m.families {
+		for _, f := range entries {
+			line, err := encodeMetadataLine(family, f)
 			if err != nil {
 				return err
 			}
-			all = append(all, line...)
+			data = append(data, line...)
 		}
 	}
 	err := os.MkdirAll(filepath.Dir(m.path), 0o777)
 	if err == nil {
-		err = disk.WriteFile(m.path, all)
+		err = disk.WriteFile(m.path, data)
 	}
 	if err != nil {
-		return fmt.Errorf("write deleted metadata again: %w", err)
+		return fmt.Errorf("restore deleted metadata file: %w", err)
 	}
 	file, err := os.OpenFile(m.path, os.O_RDWR, 0o666)
 	if err != nil {
 		return fmt.Errorf("open metadata: %w", err)
 	}
-	_ = m.file.Close() // nobody sees what is in there any more
-	m.file, m.size = file, int64(len(all))
+	_ = m.file.Close() // The old file is unlinked, so an error does not matter.
+	m.file, m.size = file, int64(len(data))
 	return nil
 }
 
-// get returns the facts of one family, or of all for the empty name.
+// get returns a copy of the entries for family, or for all families if family is empty.
 func (m *metadataLog) get(family string) map[string][]metadata.Metadata {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -186,11 +188,11 @@ func (m *metadataLog) get(family string) map[string][]metadata.Metadata {
 		}
 		return nil
 	}
-	all := make(map[string][]metadata.Metadata, len(m.families))
+	families := make(map[string][]metadata.Metadata, len(m.families))
 	for name, known := range m.families {
-		all[name] = slices.Clone(known)
+		families[name] = slices.Clone(known)
 	}
-	return all
+	return families
 }
 
 func (m *metadataLog) close() error {

@@ -2,134 +2,136 @@ package ingester
 
 import (
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+	dto "github.com/prometheus/client_model/go"
 
 	"github.com/varvedb/varve/ingester/walrepair"
 )
 
-// metrics are the ingester's own; TSDB's come by Gather.
+// metrics holds the ingester's own counters. TSDB's metrics are exposed by Ingester.Gather.
 type metrics struct {
-	late           prometheus.Counter
+	oooSamples     prometheus.Counter
 	shed           prometheus.Counter
 	uploads        prometheus.Counter
 	uploadFailures prometheus.Counter
-	vanished       prometheus.Counter
-	damagedBlocks  prometheus.Counter
-	setAside       prometheus.Counter
-	walDamage      *prometheus.CounterVec
-	walLost        *prometheus.CounterVec
+	missingBlocks  prometheus.Counter
+	corruptBlocks  prometheus.Counter
+	quarantined    prometheus.Counter
+	walCorruptions *prometheus.CounterVec
+	walLostBytes   *prometheus.CounterVec
 }
 
 func newMetrics(reg prometheus.Registerer, i *Ingester) *metrics {
+	factory := promauto.With(reg)
+	counter := func(name, help string) prometheus.Counter {
+		return factory.NewCounter(prometheus.CounterOpts{Name: name, Help: help})
+	}
 	m := &metrics{
-		late: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "varve_ingester_out_of_order_samples_appended_total",
-			Help: "Samples stored out of order, within the late window.",
-		}),
-		shed: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "varve_ingester_shed_series_total",
-			Help: "Times that a sample of a new series was answered 503 because memory was full.",
-		}),
-		uploads: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "varve_ingester_shipper_uploads_total",
-			Help: "Blocks uploaded to the bucket.",
-		}),
-		uploadFailures: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "varve_ingester_shipper_upload_failures_total",
-			Help: "Block uploads that failed; they are tried again.",
-		}),
-		vanished: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "varve_ingester_shipper_missing_blocks_total",
-			Help: "Blocks that were in the bucket and are there no longer, or lack an object; they are uploaded again.",
-		}),
-		damagedBlocks: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "varve_ingester_block_corruptions_total",
-			Help: "Blocks not uploaded as they cannot be read to their end; counted in each round.",
-		}),
-		setAside: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "varve_ingester_quarantined_total",
-			Help: "Blocks and head chunks that could not be opened and were moved to the tenant's folder set-aside.",
-		}),
-		walDamage: prometheus.NewCounterVec(prometheus.CounterOpts{
+		oooSamples: counter("varve_ingester_out_of_order_samples_appended_total",
+			"Total number of out-of-order samples accepted."),
+		shed: counter("varve_ingester_shed_series_total",
+			"Total number of samples of new series rejected because memory was full."),
+		uploads: counter("varve_ingester_shipper_uploads_total",
+			"Total number of TSDB blocks uploaded to the bucket."),
+		uploadFailures: counter("varve_ingester_shipper_upload_failures_total",
+			"Total number of failed block uploads. Failed uploads are retried."),
+		missingBlocks: counter("varve_ingester_shipper_missing_blocks_total",
+			"Total number of uploaded blocks later found missing or incomplete in the bucket, and uploaded again."),
+		corruptBlocks: counter("varve_ingester_block_corruptions_total",
+			"Total number of local TSDB blocks found to be corrupt during a query or upload."),
+		quarantined: counter("varve_ingester_quarantined_total",
+			"Total number of unreadable blocks and other files moved to a tenant's quarantine directory."),
+		walCorruptions: factory.NewCounterVec(prometheus.CounterOpts{
 			Name: "varve_ingester_wal_corruptions_total",
-			Help: "Damaged places found in WALs at start, by kind: a torn tail is what a hard stop leaves, the others are faults of the disk.",
+			Help: "Total number of WAL corruptions found when opening a tenant, by kind. " +
+				"A torn tail is expected after a crash; other kinds indicate a disk fault.",
 		}, []string{"kind"}),
-		walLost: prometheus.NewCounterVec(prometheus.CounterOpts{
+		walLostBytes: factory.NewCounterVec(prometheus.CounterOpts{
 			Name: "varve_ingester_wal_lost_bytes_total",
-			Help: "Bytes of damaged WAL records that could not be read at start, by kind of damage.",
+			Help: "Total number of bytes in corrupt WAL records that could not be read, by kind of corruption.",
 		}, []string{"kind"}),
 	}
 	for _, kind := range []walrepair.Kind{walrepair.TornTail, walrepair.Corruption, walrepair.MissingSegment} {
-		m.walDamage.WithLabelValues(string(kind))
-		m.walLost.WithLabelValues(string(kind))
+		m.walCorruptions.WithLabelValues(string(kind))
+		m.walLostBytes.WithLabelValues(string(kind))
 	}
 	if reg != nil {
-		reg.MustRegister(m.late, m.shed, m.uploads, m.uploadFailures, m.vanished, m.damagedBlocks, m.setAside, m.walDamage, m.walLost, &state{i})
+		reg.MustRegister(&stateCollector{i})
 	}
 	return m
 }
 
-func (m *metrics) countRepair(r walrepair.Report) {
-	for _, d := range r.Faults {
-		m.walDamage.WithLabelValues(string(d.Kind)).Inc()
-		m.walLost.WithLabelValues(string(d.Kind)).Add(float64(d.Bytes))
+func (m *metrics) observeRepair(r walrepair.Report) {
+	for _, f := range r.Faults {
+		m.walCorruptions.WithLabelValues(string(f.Kind)).Inc()
+		m.walLostBytes.WithLabelValues(string(f.Kind)).Add(float64(f.Bytes))
 	}
 }
 
-// Pending returns how many local blocks of tenants that are open are not in the bucket yet.
+// PendingUploads returns the number of local blocks of open tenants that have not been uploaded yet.
 func (i *Ingester) PendingUploads() (blocks int) {
-	i.eachOpen(func(t *tenantDB) { blocks += t.pendingUploads() })
+	i.forEachOpen(func(t *tenantDB) { blocks += t.pendingUploads() })
 	return blocks
 }
 
-// state collects what the ingester holds at the moment of asking.
-type state struct{ i *Ingester }
+// stateCollector computes the ingester's gauges at scrape time.
+type stateCollector struct{ i *Ingester }
 
 var (
-	descTenants = prometheus.NewDesc("varve_ingester_tenants", "Tenants known on this disk, by state: open, or closed, as idle ones are.", []string{"state"}, nil)
-	descSeries  = prometheus.NewDesc("varve_ingester_memory_series", "Series in the heads of all tenants.", nil, nil)
-	descPending = prometheus.NewDesc("varve_ingester_blocks_pending_upload", "Local blocks that are not in the bucket yet.", nil, nil)
-	descBroken  = prometheus.NewDesc("varve_ingester_tenants_failed", "Tenants that take no writes, because their WAL could not be written, or that cannot be opened at all.", nil, nil)
-	descFull    = prometheus.NewDesc("varve_ingester_disk_full", "1 while writes are refused for want of disk space, or because it cannot be measured.", nil, nil)
-	descMemory  = prometheus.NewDesc("varve_ingester_memory_full", "1 while new series are refused for want of memory.", nil, nil)
+	descTenants = prometheus.NewDesc("varve_ingester_tenants",
+		"Number of tenants on this ingester, by state (open or closed).", []string{"state"}, nil)
+	descSeries = prometheus.NewDesc("varve_ingester_memory_series",
+		"Number of series in the heads of all tenants.", nil, nil)
+	descPending = prometheus.NewDesc("varve_ingester_blocks_pending_upload",
+		"Number of local TSDB blocks that have not been uploaded yet.", nil, nil)
+	descFailed = prometheus.NewDesc("varve_ingester_tenants_failed",
+		"Number of tenants that failed to open, or that reject writes after a WAL write failure.", nil, nil)
+	descDiskFull = prometheus.NewDesc("varve_ingester_disk_full",
+		"Whether writes are being rejected because free disk space is low or cannot be measured.", nil, nil)
+	descMemoryFull = prometheus.NewDesc("varve_ingester_memory_full",
+		"Whether new series are being rejected because memory is full.", nil, nil)
 )
 
 // Describe implements prometheus.Collector.
-func (*state) Describe(ch chan<- *prometheus.Desc) {
-	for _, d := range []*prometheus.Desc{descTenants, descSeries, descPending, descBroken, descFull, descMemory} {
-		ch <- d
-	}
-}
+func (s *stateCollector) Describe(ch chan<- *prometheus.Desc) { prometheus.DescribeByCollect(s, ch) }
 
 // Collect implements prometheus.Collector.
-func (s *state) Collect(ch chan<- prometheus.Metric) {
-	var open, pending, broken int
-	var heads uint64
-	s.i.eachOpen(func(t *tenantDB) {
+func (s *stateCollector) Collect(ch chan<- prometheus.Metric) {
+	var open, pending, failed int
+	var numSeries uint64
+	s.i.forEachOpen(func(t *tenantDB) {
 		open++
-		heads += t.db.Head().NumSeries()
+		numSeries += t.db.Head().NumSeries()
 		pending += t.pendingUploads()
 	})
-	all := s.i.all()
-	for _, t := range all {
-		if t.sick() {
-			broken++
+	tenants := s.i.sortedTenants()
+	for _, t := range tenants {
+		if t.needsReopen() {
+			failed++
 		}
 	}
 	gauge := func(d *prometheus.Desc, v float64, labels ...string) {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, v, labels...)
 	}
 	gauge(descTenants, float64(open), "open")
-	gauge(descTenants, float64(len(all)-open), "closed")
-	gauge(descSeries, float64(heads))
+	gauge(descTenants, float64(len(tenants)-open), "closed")
+	gauge(descSeries, float64(numSeries))
 	gauge(descPending, float64(pending))
-	gauge(descBroken, float64(broken))
-	gauge(descFull, asFloat(s.i.noDisk.Load() != nil))
-	gauge(descMemory, asFloat(s.i.memFull.Load()))
+	gauge(descFailed, float64(failed))
+	gauge(descDiskFull, boolToFloat(s.i.diskErr.Load() != nil))
+	gauge(descMemoryFull, boolToFloat(s.i.memFull.Load()))
 }
 
-func asFloat(b bool) float64 {
+func boolToFloat(b bool) float64 {
 	if b {
 		return 1
 	}
 	return 0
+}
+
+// Gather implements prometheus.Gatherer. It returns the TSDB metrics of every open tenant, with a tenant label.
+func (i *Ingester) Gather() ([]*dto.MetricFamily, error) {
+	var gatherers prometheus.Gatherers
+	i.forEachOpen(func(t *tenantDB) { gatherers = append(gatherers, t.reg) })
+	return gatherers.Gather()
 }

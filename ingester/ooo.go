@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"math"
+	"slices"
 	"strconv"
 	"time"
 
@@ -16,19 +17,18 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunks"
 )
 
-// sample is a stored value, to be compared with one that comes late.
+// sample is a stored float or histogram value.
 type sample struct {
 	v  float64
 	h  *histogram.Histogram
 	fh *histogram.FloatHistogram
 }
 
-// equal compares by bits, so that a NaN sent twice is the same sample, and 0 and -0
-// are different ones (case RW-06).
+// equal reports whether s has the given value. Floats are compared bitwise, so NaN equals itself and 0 differs from -0.
 func (s sample) equal(v float64, h *histogram.Histogram, fh *histogram.FloatHistogram) bool {
 	switch {
 	case s.h != nil && h == nil && fh == nil:
-		return value.IsStaleNaN(v) && value.IsStaleNaN(s.h.Sum) // a marker is sent as a float
+		return value.IsStaleNaN(v) && value.IsStaleNaN(s.h.Sum) // Staleness markers are sent as floats.
 	case s.fh != nil && h == nil && fh == nil:
 		return value.IsStaleNaN(v) && value.IsStaleNaN(s.fh.Sum)
 	case s.h != nil:
@@ -40,9 +40,9 @@ func (s sample) equal(v float64, h *histogram.Histogram, fh *histogram.FloatHist
 	}
 }
 
-func (s sample) String() string { return describe(s.v, s.h, s.fh) }
+func (s sample) String() string { return formatValue(s.v, s.h, s.fh) }
 
-func describe(v float64, h *histogram.Histogram, fh *histogram.FloatHistogram) string {
+func formatValue(v float64, h *histogram.Histogram, fh *histogram.FloatHistogram) string {
 	switch {
 	case h != nil:
 		return fmt.Sprintf("histogram(count %d, sum %v)", h.Count, h.Sum)
@@ -53,74 +53,65 @@ func describe(v float64, h *histogram.Histogram, fh *histogram.FloatHistogram) s
 	}
 }
 
-// lateReader looks up what is stored at one moment of one series. It is only used
-// for samples that come out of order, which TSDB appends without a look at what is
-// there: a second value for the same moment would be kept beside the first, and
-// which one a query shows would be chance.
-type lateReader struct {
-	// guard is an open querier over all there is: while it is there, TSDB waits
-	// before it truncates the head or unmaps its chunk files, which the look-ups by
-	// reference read without being known to it.
-	guard   storage.Querier
-	readers *holdOff // of the tenant
+// sampleFinder looks up the stored value of a series at a timestamp. TSDB appends out-of-order samples without checking
+// for duplicates, so it would keep both values, and queries would return an arbitrary one.
+type sampleFinder struct {
+	// guard is an open querier over all time. TSDB is unaware of lookups by reference, so guard is what keeps it from
+	// truncating the head or unmapping chunk files during one.
+	guard storage.Querier
+	gate  *readerGate // The tenant's reader gate.
 
 	builder labels.ScratchBuilder
 	metas   []chunks.Meta
 	it      chunkenc.Iterator
 }
 
-// lateWait is how long a late sample waits for a moment in which readers are let in. A longer
-// wait would be the sender's, and that of all who send new series.
-const lateWait = time.Second
+// readerGateTimeout is how long an out-of-order sample waits at the reader gate before it proceeds anyway. Waiting
+// longer would stall its client, and any client that creates series.
+const readerGateTimeout = time.Second
 
-// wait lets those go first who wait for a moment without readers.
-func (r *lateReader) wait(ctx context.Context) error {
-	if r.guard != nil {
+// wait yields to an eviction that is waiting for readers to drain. It fails only if ctx is done.
+func (f *sampleFinder) wait(ctx context.Context) error {
+	if f.guard != nil {
 		return nil
 	}
-	bounded, cancel := context.WithTimeout(ctx, lateWait)
+	bounded, cancel := context.WithTimeout(ctx, readerGateTimeout)
 	defer cancel()
-	if err := r.readers.wait(bounded); err != nil && ctx.Err() != nil {
+	if err := f.gate.wait(bounded); err != nil && ctx.Err() != nil {
 		return err
 	}
 	return nil
 }
 
-// find returns the sample of the series at time at (ms). The head is asked by
-// reference, which costs no index look-up; blocks only where they cover at.
-func (r *lateReader) find(ctx context.Context, db *tsdb.DB, ref storage.SeriesRef, ls labels.Labels, at int64) (sample, bool, error) {
-	if r.guard == nil {
+// find returns the series' sample at the given Unix ms, and whether there is one. Unless a block covers that time, it
+// reads the head by reference, which avoids an index lookup.
+func (f *sampleFinder) find(
+	ctx context.Context, db *tsdb.DB, ref storage.SeriesRef, ls labels.Labels, at int64,
+) (sample, bool, error) {
+	if f.guard == nil {
 		var err error
-		if r.guard, err = db.Querier(math.MinInt64, math.MaxInt64); err != nil {
+		if f.guard, err = db.Querier(math.MinInt64, math.MaxInt64); err != nil {
 			return sample{}, false, err
 		}
 	}
-	if !blocksCover(db, at) {
-		if s, found, err := r.inHead(db.Head(), ref, at); err == nil {
+	covers := func(b *tsdb.Block) bool { return b.OverlapsClosedInterval(at, at) }
+	if !slices.ContainsFunc(db.Blocks(), covers) {
+		if s, found, err := f.findInHead(db.Head(), ref, at); err == nil {
 			return s, found, nil
 		}
-		// The head moved on under us: what it held may be in a block by now.
+		// The head changed concurrently, so the sample may now be in a block.
 	}
-	return r.anywhere(ctx, db, ls, at)
+	return f.findByLabels(ctx, db, ls, at)
 }
 
-func blocksCover(db *tsdb.DB, at int64) bool {
-	for _, b := range db.Blocks() {
-		if b.OverlapsClosedInterval(at, at) {
-			return true
-		}
-	}
-	return false
-}
-
-func (r *lateReader) inHead(head *tsdb.Head, ref storage.SeriesRef, at int64) (sample, bool, error) {
+func (f *sampleFinder) findInHead(head *tsdb.Head, ref storage.SeriesRef, at int64) (sample, bool, error) {
 	index := tsdb.NewHeadAndOOOIndexReader(head, at, at, at, 0)
-	if err := index.Series(ref, &r.builder, &r.metas); err != nil {
+	if err := index.Series(ref, &f.builder, &f.metas); err != nil {
 		return sample{}, false, err
 	}
 	reader := tsdb.NewHeadAndOOOChunkReader(head, at, at, nil, nil, 0)
 	defer reader.Close()
-	for _, m := range r.metas {
+	for _, m := range f.metas {
 		if at < m.MinTime || at > m.MaxTime {
 			continue
 		}
@@ -131,40 +122,38 @@ func (r *lateReader) inHead(head *tsdb.Head, ref storage.SeriesRef, at int64) (s
 		if iterable == nil {
 			iterable = chunk
 		}
-		r.it = iterable.Iterator(r.it)
-		if s, found := seek(r.it, at); found || r.it.Err() != nil {
-			return s, found, r.it.Err()
+		f.it = iterable.Iterator(f.it)
+		if s, found := seek(f.it, at); found || f.it.Err() != nil {
+			return s, found, f.it.Err()
 		}
 	}
 	return sample{}, false, nil
 }
 
-// anywhere asks head and local blocks by labels.
-func (r *lateReader) anywhere(ctx context.Context, db *tsdb.DB, ls labels.Labels, at int64) (sample, bool, error) {
+// findByLabels queries the head and the local blocks.
+func (f *sampleFinder) findByLabels(
+	ctx context.Context, db *tsdb.DB, ls labels.Labels, at int64,
+) (sample, bool, error) {
 	q, err := db.Querier(at, at)
 	if err != nil {
 		return sample{}, false, err
 	}
 	defer q.Close()
-	set := q.Select(ctx, false, nil, exactMatchers(ls)...)
+	matchers := make([]*labels.Matcher, 0, ls.Len())
+	ls.Range(func(l labels.Label) {
+		matchers = append(matchers, labels.MustNewMatcher(labels.MatchEqual, l.Name, l.Value))
+	})
+	set := q.Select(ctx, false, nil, matchers...)
 	for set.Next() {
 		if !labels.Equal(set.At().Labels(), ls) {
-			continue // it has these labels and more
+			continue // The series has additional labels.
 		}
-		r.it = set.At().Iterator(r.it)
-		if s, found := seek(r.it, at); found || r.it.Err() != nil {
-			return s, found, r.it.Err()
+		f.it = set.At().Iterator(f.it)
+		if s, found := seek(f.it, at); found || f.it.Err() != nil {
+			return s, found, f.it.Err()
 		}
 	}
 	return sample{}, false, set.Err()
-}
-
-func exactMatchers(ls labels.Labels) []*labels.Matcher {
-	ms := make([]*labels.Matcher, 0, ls.Len())
-	ls.Range(func(l labels.Label) {
-		ms = append(ms, labels.MustNewMatcher(labels.MatchEqual, l.Name, l.Value))
-	})
-	return ms
 }
 
 func seek(it chunkenc.Iterator, at int64) (sample, bool) {
@@ -182,13 +171,13 @@ func seek(it chunkenc.Iterator, at int64) (sample, bool) {
 	return sample{}, false
 }
 
-// close drops what the reader holds of a tenant.
-func (r *lateReader) close() {
-	if r.guard != nil {
-		r.guard.Close() // it has read nothing: its errors are nobody's
-		r.guard = nil
+// close releases all references to the tenant's data.
+func (f *sampleFinder) close() {
+	if f.guard != nil {
+		f.guard.Close() // The guard read nothing, so its error is irrelevant.
+		f.guard = nil
 	}
-	clear(r.metas)
-	r.metas = r.metas[:0]
-	r.it = nil
+	clear(f.metas)
+	f.metas = f.metas[:0]
+	f.it = nil
 }

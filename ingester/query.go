@@ -13,36 +13,41 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Querier reads tenant's samples in [mint, maxt] (Unix ms) from head and local blocks.
-// covered names the local blocks: they stay readable until the querier is closed,
-// so nobody else needs to read them. skip is for stores that come after another;
-// the ingester is asked first and has none. An unknown tenant has no samples.
-func (i *Ingester) Querier(ctx context.Context, tenant string, mint, maxt int64, _ series.BlockSet) (storage.Querier, series.BlockSet, error) {
-	t, err := i.reader(tenant)
+// Querier returns a querier for the tenant's samples in [mint, maxt] (Unix ms) in the head and the local blocks. An
+// unknown tenant has no samples.
+//
+// The returned set lists the local blocks. They stay readable until the querier is closed, so other stores can skip
+// them. The set passed in is ignored, because the ingester is always queried first.
+func (i *Ingester) Querier(
+	ctx context.Context, tenant string, mint, maxt int64, _ series.BlockSet,
+) (storage.Querier, series.BlockSet, error) {
+	t, err := i.acquireForRead(tenant)
 	if t == nil || err != nil {
 		return storage.NoopQuerier(), nil, err
 	}
 	var q storage.Querier
-	if err = t.readers.wait(ctx); err == nil {
+	if err = t.readerGate.wait(ctx); err == nil {
 		q, err = t.db.Querier(mint, maxt)
 	}
 	if err != nil {
 		t.release()
 		return nil, nil, series.Errorf(series.KindOf(err), "query tenant %s: %w", tenant, err)
 	}
-	// Listed after the querier holds its blocks: one that was deleted in between is
-	// missing here and read twice, never not at all.
+	// List the blocks after the querier has pinned them. A block that is deleted in between is then read twice, instead
+	// of not at all.
 	return &releasingQuerier{q, sync.OnceFunc(t.release)}, t.blockSet(), nil
 }
 
-// ChunkQuerier is Querier for those who want chunks as they are stored.
-func (i *Ingester) ChunkQuerier(ctx context.Context, tenant string, mint, maxt int64, _ series.BlockSet) (storage.ChunkQuerier, series.BlockSet, error) {
-	t, err := i.reader(tenant)
+// ChunkQuerier is like Querier, but returns encoded chunks.
+func (i *Ingester) ChunkQuerier(
+	ctx context.Context, tenant string, mint, maxt int64, _ series.BlockSet,
+) (storage.ChunkQuerier, series.BlockSet, error) {
+	t, err := i.acquireForRead(tenant)
 	if t == nil || err != nil {
 		return storage.NoopChunkedQuerier(), nil, err
 	}
 	var q storage.ChunkQuerier
-	if err = t.readers.wait(ctx); err == nil {
+	if err = t.readerGate.wait(ctx); err == nil {
 		q, err = t.db.ChunkQuerier(mint, maxt)
 	}
 	if err != nil {
@@ -52,15 +57,15 @@ func (i *Ingester) ChunkQuerier(ctx context.Context, tenant string, mint, maxt i
 	return &releasingChunkQuerier{q, sync.OnceFunc(t.release)}, t.blockSet(), nil
 }
 
-// ExemplarQuerier reads tenant's exemplars, which live in memory and in the WAL.
+// ExemplarQuerier returns a querier for the tenant's in-memory exemplars.
 func (i *Ingester) ExemplarQuerier(_ context.Context, tenant string) (storage.ExemplarQuerier, error) {
 	return exemplarReader{i, tenant}, nil
 }
 
-// Metadata returns what was said of the metric family, or of all families for the
-// empty name: each distinct (type, help, unit) once, the oldest first.
+// Metadata returns the distinct (type, help, unit) tuples of a metric family, oldest first. If family is empty, it
+// returns those of all families.
 func (i *Ingester) Metadata(_ context.Context, tenant, family string) (map[string][]metadata.Metadata, error) {
-	if err := i.readable(); err != nil {
+	if err := i.checkReadable(); err != nil {
 		return nil, err
 	}
 	t, err := i.tenant(tenant, false)
@@ -70,24 +75,23 @@ func (i *Ingester) Metadata(_ context.Context, tenant, family string) (map[strin
 	return t.metadata.get(family), nil
 }
 
-// readable refuses reads until all that is on disk can be read: an answer without
-// it would look complete.
-func (i *Ingester) readable() error {
+// checkReadable rejects reads until startup has finished, because a partial result would look complete.
+func (i *Ingester) checkReadable() error {
 	if i.ready.Load() && i.stopping.Load() {
-		return nil // those who were let in may finish
+		return nil // Let queries that were already admitted finish during shutdown.
 	}
 	return i.Ready()
 }
 
-// reader returns the tenant for reading, nil if it has no samples here.
-func (i *Ingester) reader(tenant string) (*tenantDB, error) {
-	if err := i.readable(); err != nil {
+// acquireForRead returns the tenant with a reference held, or nil if it has no local samples.
+func (i *Ingester) acquireForRead(tenant string) (*tenantDB, error) {
+	if err := i.checkReadable(); err != nil {
 		return nil, err
 	}
 	return i.acquire(tenant, false)
 }
 
-// releasingQuerier gives the tenant back when it is closed.
+// releasingQuerier releases its tenant reference on Close.
 type releasingQuerier struct {
 	storage.Querier
 	release func()
@@ -108,15 +112,14 @@ func (q *releasingChunkQuerier) Close() error {
 	return q.ChunkQuerier.Close()
 }
 
-// exemplarReader holds the tenant only while it selects: Prometheus' exemplar
-// queriers have no Close.
+// exemplarReader holds a tenant reference only during Select, because storage.ExemplarQuerier has no Close method.
 type exemplarReader struct {
 	i      *Ingester
 	tenant string
 }
 
 func (r exemplarReader) Select(start, end int64, matchers ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
-	t, err := r.i.reader(r.tenant)
+	t, err := r.i.acquireForRead(r.tenant)
 	if t == nil || err != nil {
 		return nil, err
 	}
@@ -125,37 +128,29 @@ func (r exemplarReader) Select(start, end int64, matchers ...[]*labels.Matcher) 
 	if err != nil {
 		return nil, series.Errorf(series.Internal, "query exemplars of tenant %s: %w", r.tenant, err)
 	}
-	t.rebuilding.RLock()
-	defer t.rebuilding.RUnlock()
+	t.symbolRebuildMu.RLock()
+	defer t.symbolRebuildMu.RUnlock()
 	return q.Select(start, end, matchers...)
 }
 
-// HeadStats describes tenant's head: the limit largest counts of each table, series
-// counted by the values of label, and the number of chunks in the head. Stats are nil
-// for a tenant without a head.
+// HeadStats returns the cardinality statistics of the tenant's head, as tsdb.Head.Stats does, and the number of chunks
+// in the head. The statistics are nil if the tenant has no head.
 func (i *Ingester) HeadStats(_ context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error) {
-	t, err := i.reader(tenant)
+	t, err := i.acquireForRead(tenant)
 	if t == nil || err != nil {
 		return nil, 0, err
 	}
 	defer t.release()
-	chunks, err := t.gauge("prometheus_tsdb_head_chunks")
-	if err != nil {
-		return nil, 0, err
-	}
-	return t.db.Head().Stats(label, limit), int64(chunks), nil
-}
-
-// gauge reads one of TSDB's metrics: some of what it knows is shown nowhere else.
-func (t *tenantDB) gauge(name string) (float64, error) {
+	// TSDB exposes the number of chunks only as a metric.
+	const chunksMetric = "prometheus_tsdb_head_chunks"
 	families, err := t.reg.Gather()
 	if err != nil {
-		return 0, series.Errorf(series.Internal, "read metrics of tenant %s: %w", t.name, err)
+		return nil, 0, series.Errorf(series.Internal, "gather TSDB metrics of tenant %s: %w", t.name, err)
 	}
 	for _, f := range families {
-		if f.GetName() == name && len(f.Metric) == 1 {
-			return f.Metric[0].GetGauge().GetValue(), nil
+		if f.GetName() == chunksMetric && len(f.Metric) == 1 {
+			return t.db.Head().Stats(label, limit), int64(f.Metric[0].GetGauge().GetValue()), nil
 		}
 	}
-	return 0, series.Errorf(series.Internal, "BUG: TSDB has no metric %s", name)
+	return nil, 0, series.Errorf(series.Internal, "BUG: TSDB has no metric %s", chunksMetric)
 }

@@ -24,7 +24,7 @@ func TestNumbersOfSeriesAreNeverGivenAgain(t *testing.T) {
 	})
 }
 
-func testNumbersOfSeries(t *testing.T, killed bool, damage func(stateFile string) error) {
+func testNumbersOfSeries(t *testing.T, killed bool, corruption func(stateFile string) error) {
 	const n = 8
 	w := newWorld(t, nil)
 	write := func(order func(k int) int, offset time.Duration) {
@@ -64,7 +64,7 @@ func testNumbersOfSeries(t *testing.T, killed bool, damage func(stateFile string
 			require.NoError(t, w.Close())
 		}
 		if minute == 0 {
-			require.NoError(t, damage(filepath.Join(w.cfg.Dir, "a", seriesStateFile)))
+			require.NoError(t, corruption(filepath.Join(w.cfg.Dir, "a", seriesStateFile)))
 		}
 		w.start()
 		write(down, time.Duration(101+minute)*time.Minute)

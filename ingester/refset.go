@@ -1,8 +1,7 @@
 package ingester
 
-// refSet is a set of series references that empties at no cost. A request adds each
-// of its series, so it must cost nanoseconds: open addressing, and a generation
-// number in each slot instead of clearing.
+// refSet is a set of series references that can be cleared in constant time. It is updated for every series of every
+// request, so it uses open addressing, and a generation number per slot instead of zeroing.
 type refSet struct {
 	slots      []refSlot
 	mask       uint64
@@ -14,7 +13,7 @@ type refSlot struct {
 	generation uint32
 }
 
-// reset empties the set and makes room for n references.
+// reset empties the set and ensures capacity for n references.
 func (s *refSet) reset(n int) {
 	size := 64
 	for size < 2*n {
@@ -28,8 +27,8 @@ func (s *refSet) reset(n int) {
 	}
 }
 
-// slot returns the slot of ref, or the free one where it belongs. TSDB numbers
-// series one after the other, so the low bits spread them well.
+// slot returns the slot that holds ref, or the free slot where it belongs. TSDB assigns references sequentially, so the
+// low bits are a good hash.
 func (s *refSet) slot(ref uint64) *refSlot {
 	for i := ref & s.mask; ; i = (i + 1) & s.mask {
 		slot := &s.slots[i]
@@ -41,5 +40,5 @@ func (s *refSet) slot(ref uint64) *refSlot {
 
 func (s *refSet) has(ref uint64) bool { return s.slot(ref).generation == s.generation }
 
-// add inserts ref. The caller adds no more than it announced to reset.
+// add inserts ref. The caller must not exceed the capacity passed to reset.
 func (s *refSet) add(ref uint64) { *s.slot(ref) = refSlot{ref, s.generation} }

@@ -9,19 +9,19 @@ import (
 func TestHeapFull(t *testing.T) {
 	const limit = 1000
 	for _, test := range []struct {
-		heap
+		heapStats
 		was, want bool
 	}{
-		{heap{live: 600, used: 720}, false, false},
-		{heap{live: 600, used: 801}, false, true}, // much came since the last collection
-		{heap{live: 660, used: 700}, false, false},
-		{heap{live: 660, used: 700}, true, true}, // not yet
-		{heap{live: 650, used: 801}, true, true}, // it would be full again at once
-		{heap{live: 650, used: 800}, true, false},
+		{heapStats{live: 600, used: 720}, false, false},
+		{heapStats{live: 600, used: 801}, false, true}, // much came since the last collection
+		{heapStats{live: 660, used: 700}, false, false},
+		{heapStats{live: 660, used: 700}, true, true}, // not yet
+		{heapStats{live: 650, used: 801}, true, true}, // it would be full again at once
+		{heapStats{live: 650, used: 800}, true, false},
 	} {
 		require.Equal(t, test.want, test.full(test.was, limit), "%+v", test)
 		require.False(t, test.full(test.was, 0), "no limit")
 	}
-	h := heapNow()
+	h := readHeapStats()
 	require.Positive(t, h.used)
 }

@@ -39,7 +39,7 @@ func testFolderDeleted(t *testing.T, gone string, cuts, stops bool) {
 	x := bytesOf("__name__", "x")
 	w.append("a", new(batch).floats(x, sampleAt(0, 0)))
 	a := w.tenants["a"]
-	a.cutting.Store(true) // or a block would be written in the background, into the folder that is being deleted
+	a.compacting.Store(true) // or a block would be written in the background, into the folder that is being deleted
 	b := new(batch)
 	for i := 1; i < 400; i++ { // several chunks, in several blocks
 		b.floats(x, sampleAt(time.Duration(i)*time.Minute/2, float64(i)*1.1))
@@ -50,14 +50,14 @@ func testFolderDeleted(t *testing.T, gone string, cuts, stops bool) {
 	require.NoError(t, os.RemoveAll(filepath.Join(w.cfg.Dir, gone)))
 	w.append("a", new(batch).floats(x, sampleAt(4*time.Hour, -2))) // not noticed yet
 	if cuts {
-		t.Log("the cut returned:", a.cutBlocks(t.Context())) // it may fail, but it must lose nothing
+		t.Log("the cut returned:", a.compactDue(t.Context())) // it may fail, but it must lose nothing
 	}
 	before := w.read("a", named("x"))
 	require.Len(t, before[`{__name__="x"}`], 402)
 
 	w.checkDisk()
-	w.eachOpen((*tenantDB).checkLogs)
-	a.cutting.Store(false)
+	w.forEachOpen((*tenantDB).checkHeadDirs)
+	a.compacting.Store(false)
 	more := new(batch).floats(x, sampleAt(5*time.Hour, -3))
 	var res series.AppendResult
 	require.Equal(t, series.Unavailable, series.KindOf(w.Append(t.Context(), "a", &more.Batch, &res)))
@@ -65,7 +65,7 @@ func testFolderDeleted(t *testing.T, gone string, cuts, stops bool) {
 	if stops {
 		w.restart()
 	} else {
-		w.Maintain(t.Context())
+		w.runMaintenance(t.Context())
 	}
 	require.Equal(t, before, w.read("a", named("x")))
 	require.Positive(t, w.lost.Load(), "blocks may be gone, too")
@@ -103,18 +103,18 @@ func TestFullChunksOfAHeadWhoseFolderWasDeleted(t *testing.T) {
 					}
 					before := w.read("a", named("x"))
 					require.NoError(t, os.RemoveAll(filepath.Join(w.cfg.Dir, gone)))
-					w.eachOpen((*tenantDB).checkLogs)
+					w.forEachOpen((*tenantDB).checkHeadDirs)
 					db.ForceHeadMMap()
 					require.Equal(t, before, w.read("a", named("x")))
 					if !killed {
-						w.Maintain(context.Background())
+						w.runMaintenance(context.Background())
 						require.Equal(t, before, w.read("a", named("x")))
 						require.Positive(t, w.lost.Load())
 						fill()
 						return
 					}
 					as := &world{t: t, cfg: w.cfg, clock: w.clock, bkt: w.bkt, free: disk.Free}
-					as.mem.Store(&heap{})
+					as.mem.Store(&heapStats{})
 					as.cfg.Dir = filepath.Join(t.TempDir(), "copy")
 					require.NoError(t, os.CopyFS(as.cfg.Dir, os.DirFS(w.cfg.Dir)))
 					as.start()
@@ -143,9 +143,9 @@ func TestFolderIsWholeAgainAfterItWasDeleted(t *testing.T) {
 			w.append("a", b)
 			require.NoError(t, os.RemoveAll(w.cfg.Dir))
 			w.checkDisk()
-			w.eachOpen((*tenantDB).checkLogs)
+			w.forEachOpen((*tenantDB).checkHeadDirs)
 			if !stops {
-				w.Maintain(context.Background())
+				w.runMaintenance(context.Background())
 				second, err := New(w.cfg, Options{Bucket: w.bkt, Logger: slog.New(slog.DiscardHandler)})
 				require.NoError(t, err)
 				require.ErrorContains(t, second.Start(context.Background()), "another process")
@@ -194,7 +194,7 @@ func TestWhatAnotherProcessHasInTheDeletedFolderStays(t *testing.T) {
 	x := bytesOf("__name__", "x")
 	w.append("a", new(batch).floats(x, sampleAt(0, 1)))
 	require.NoError(t, os.RemoveAll(w.cfg.Dir))
-	w.eachOpen((*tenantDB).checkLogs)
+	w.forEachOpen((*tenantDB).checkHeadDirs)
 	second, err := New(w.cfg, Options{Bucket: w.bkt, Logger: slog.New(slog.DiscardHandler), Now: w.clock.now})
 	require.NoError(t, err)
 	require.NoError(t, second.Start(context.Background()))

@@ -20,23 +20,23 @@ import (
 	"github.com/varvedb/varve/ingester/walrepair"
 )
 
-// seriesCopy is a second copy of the WAL's records of series. Samples refer to their series by number, so a few bad
-// bytes in the record that says what a number means would cost all samples of many series. See walrepair.SeriesBackupDir.
-type seriesCopy struct {
-	log     *wlog.WL
-	renewed time.Time // when log was opened, or written anew
-	rec     []byte    // used by write again
+// seriesBackup is a second copy of the WAL's series records. Samples identify their series by reference, so a few
+// corrupt bytes in one series record would otherwise lose all samples of many series. See walrepair.SeriesBackupDir.
+type seriesBackup struct {
+	log         *wlog.WL
+	lastRewrite time.Time // When log was opened or last rewritten.
+	rec         []byte    // Buffer reused by write.
 
-	mu   sync.Mutex      // guards made
-	made []labels.Labels // series that are not in log yet
+	mu      sync.Mutex      // Guards pending.
+	pending []labels.Labels // Created series that are not in log yet.
 }
 
-// copyBatch is how many series a record of the copy has when it is written anew.
-const copyBatch = 1000
+// backupBatchSize is the number of series per record in a rewrite.
+const backupBatchSize = 1000
 
-// openSeriesCopy opens the copy that belongs to db. If there is none, as after an older version, it is written.
-func (t *tenantDB) openSeriesCopy(db *tsdb.DB) error {
-	t.copy = &seriesCopy{renewed: t.owner.now()}
+// openSeriesBackup opens the series backup. If there is none, it creates one from db's head.
+func (t *tenantDB) openSeriesBackup(db *tsdb.DB) error {
+	t.backup = &seriesBackup{lastRewrite: t.ing.now()}
 	dir := filepath.Join(t.dir, walrepair.SeriesBackupDir)
 	_, last, err := wlog.Segments(dir)
 	missing := err != nil || last < 0
@@ -44,42 +44,42 @@ func (t *tenantDB) openSeriesCopy(db *tsdb.DB) error {
 		err = os.RemoveAll(dir)
 	}
 	if err == nil {
-		t.copy.log, err = wlog.New(t.log, nil, dir, compression.Snappy)
+		t.backup.log, err = wlog.New(t.log, nil, dir, compression.Snappy)
 	}
 	if err != nil {
-		return fmt.Errorf("open copy of the log's series: %w", err)
+		return fmt.Errorf("open series backup: %w", err)
 	}
 	if missing {
-		return t.copy.renew(db.Head(), t.owner.now())
+		return t.backup.rewrite(db.Head(), t.ing.now())
 	}
 	return nil
 }
 
-func (c *seriesCopy) close() error {
-	if c == nil || c.log == nil {
+func (b *seriesBackup) close() error {
+	if b == nil || b.log == nil {
 		return nil
 	}
-	return c.log.Close()
+	return b.log.Close()
 }
 
-// add notes a series that TSDB has made, to be written.
-func (c *seriesCopy) add(ls labels.Labels) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.made = append(c.made, ls)
+// add queues a newly created series for the next write.
+func (b *seriesBackup) add(ls labels.Labels) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.pending = append(b.pending, ls)
 }
 
-// write writes the series that were made since it was called last. app knows their numbers. One call at a time.
-func (c *seriesCopy) write(app storage.GetRef) error {
-	c.mu.Lock()
-	made := c.made
-	c.made = nil
-	c.mu.Unlock()
-	if len(made) == 0 {
+// write logs the queued series, using app to look up their references. Calls must not overlap.
+func (b *seriesBackup) write(app storage.GetRef) error {
+	b.mu.Lock()
+	pending := b.pending
+	b.pending = nil
+	b.mu.Unlock()
+	if len(pending) == 0 {
 		return nil
 	}
-	list := make([]record.RefSeries, 0, len(made))
-	for _, ls := range made {
+	list := make([]record.RefSeries, 0, len(pending))
+	for _, ls := range pending {
 		if ref, _ := app.GetRef(ls, ls.Hash()); ref != 0 {
 			list = append(list, record.RefSeries{Ref: chunks.HeadSeriesRef(ref), Labels: ls})
 		}
@@ -88,40 +88,41 @@ func (c *seriesCopy) write(app storage.GetRef) error {
 		return nil
 	}
 	var enc record.Encoder
-	c.rec = enc.Series(list, c.rec[:0])
-	if err := c.log.Log(c.rec); err != nil {
-		return fmt.Errorf("write copy of the log's series: %w", err)
+	b.rec = enc.Series(list, b.rec[:0])
+	if err := b.log.Log(b.rec); err != nil {
+		return fmt.Errorf("write series backup: %w", err)
 	}
 	return nil
 }
 
-// renew writes the series of head, and drops what was written before.
-func (c *seriesCopy) renew(head *tsdb.Head, now time.Time) error {
-	next, err := c.log.NextSegment() // whatever is in an older one is in the head by now, or was
+// rewrite replaces the backup's contents with the series currently in head.
+func (b *seriesBackup) rewrite(head *tsdb.Head, now time.Time) error {
+	next, err := b.log.NextSegment() // Series in older segments are either in the head or no longer needed.
 	if err == nil {
-		err = c.writeAll(head)
+		err = b.writeAll(head)
 	}
 	if err == nil {
-		err = c.log.Truncate(next)
+		err = b.log.Truncate(next)
 	}
 	if err != nil {
-		return fmt.Errorf("write copy of the log's series anew: %w", err)
+		return fmt.Errorf("rewrite series backup: %w", err)
 	}
-	c.renewed = now
+	b.lastRewrite = now
 	return nil
 }
 
-func (c *seriesCopy) writeAll(head *tsdb.Head) error {
+func (b *seriesBackup) writeAll(head *tsdb.Head) error {
 	var enc record.Encoder
 	var rec []byte
-	list := make([]record.RefSeries, 0, copyBatch)
+	list := make([]record.RefSeries, 0, backupBatchSize)
 	flush := func() error {
 		rec = enc.Series(list, rec[:0])
 		list = list[:0]
-		return c.log.Log(rec)
+		return b.log.Log(rec)
 	}
-	err := eachSeries(context.Background(), head, nil, func(ref storage.SeriesRef, ls labels.Labels) error {
-		if list = append(list, record.RefSeries{Ref: chunks.HeadSeriesRef(ref), Labels: ls}); len(list) == copyBatch {
+	err := forEachSeries(context.Background(), head, nil, func(ref storage.SeriesRef, ls labels.Labels) error {
+		list = append(list, record.RefSeries{Ref: chunks.HeadSeriesRef(ref), Labels: ls})
+		if len(list) == backupBatchSize {
 			return flush()
 		}
 		return nil
@@ -129,13 +130,13 @@ func (c *seriesCopy) writeAll(head *tsdb.Head) error {
 	return errors.Join(err, flush())
 }
 
-// renewSeriesCopy writes the copy anew now and then, or it would keep for ever what has ended. The WAL may know a
-// series by two numbers, and the head by one of them. Samples with the other number are older than this process: they
-// are in blocks by the time of the first renewal.
-func (t *tenantDB) renewSeriesCopy() {
-	if now := t.owner.now(); now.Sub(t.copy.renewed) >= 2*t.owner.cfg.BlockDuration {
-		if err := t.copy.renew(t.db.Head(), now); err != nil {
-			t.fail(err)
+// maybeRewriteSeriesBackup rewrites the backup every two block ranges, to drop deleted series. The WAL can have two
+// references for one series, of which the head keeps only one. Losing the other is safe: its samples predate this
+// process, so they are in blocks by the first rewrite.
+func (t *tenantDB) maybeRewriteSeriesBackup() {
+	if now := t.ing.now(); now.Sub(t.backup.lastRewrite) >= 2*t.ing.cfg.BlockDuration {
+		if err := t.backup.rewrite(t.db.Head(), now); err != nil {
+			t.failWrites(err)
 		}
 	}
 }

@@ -21,99 +21,102 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// shippedFile remembers which local blocks are in the bucket, and since when. It may
-// be lost: blocks are then uploaded again, which is harmless.
+// shippedFile records which local blocks have been uploaded, and when. Losing it is harmless: the blocks are uploaded
+// again.
 const shippedFile = "shipped.json"
 
-// shipped is the set of local blocks that are in the bucket, with the time at which
-// their upload ended in Unix ms.
-type shipped struct {
+// shippedBlocks is the set of local blocks that have been uploaded.
+type shippedBlocks struct {
 	path string
 
-	mu   sync.Mutex // guards at and seen
-	at   map[ulid.ULID]int64
-	seen map[ulid.ULID]int64 // when this process found a block of at in the bucket last, Unix ms
+	mu       sync.Mutex          // Guards the maps.
+	uploaded map[ulid.ULID]int64 // When the upload finished, in Unix ms.
+	verified map[ulid.ULID]int64 // When this process last saw the block in the bucket, in Unix ms.
 }
 
-type shippedDocument struct {
+type shippedJSON struct {
 	Version int                 `json:"version"`
 	Shipped map[ulid.ULID]int64 `json:"shipped"`
 }
 
-func openShipped(dir string) (*shipped, error) {
-	s := &shipped{path: filepath.Join(dir, shippedFile), at: map[ulid.ULID]int64{}, seen: map[ulid.ULID]int64{}}
-	document, err := os.ReadFile(s.path)
+func openShipped(dir string) (*shippedBlocks, error) {
+	s := &shippedBlocks{
+		path:     filepath.Join(dir, shippedFile),
+		uploaded: map[ulid.ULID]int64{},
+		verified: map[ulid.ULID]int64{},
+	}
+	data, err := os.ReadFile(s.path)
 	if errors.Is(err, os.ErrNotExist) {
 		return s, nil
 	}
 	if err != nil {
 		return nil, fmt.Errorf("read list of uploaded blocks: %w", err)
 	}
-	var doc shippedDocument
-	if json.Unmarshal(document, &doc) == nil && doc.Shipped != nil {
-		s.at = doc.Shipped
+	var doc shippedJSON
+	if json.Unmarshal(data, &doc) == nil && doc.Shipped != nil {
+		s.uploaded = doc.Shipped
 	}
 	return s, nil
 }
 
-// since returns when the block was uploaded.
-func (s *shipped) since(id ulid.ULID) (ms int64, ok bool) {
+// uploadTime returns when the block was uploaded, in Unix ms, and whether it was.
+func (s *shippedBlocks) uploadTime(id ulid.ULID) (ms int64, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	ms, ok = s.at[id]
+	ms, ok = s.uploaded[id]
 	return ms, ok
 }
 
-// age returns how long ago, in ms, the block was found in the bucket.
-func (s *shipped) age(id ulid.ULID, now int64) int64 {
+// sinceVerified returns the time since the block was last seen in the bucket, in ms.
+func (s *shippedBlocks) sinceVerified(id ulid.ULID, now int64) int64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return now - s.seen[id]
+	return now - s.verified[id]
 }
 
-// saw notes when the block was found in the bucket; 0: it was not.
-func (s *shipped) saw(id ulid.ULID, ms int64) {
+// setVerified records when the block was seen in the bucket. 0 means that it is missing.
+func (s *shippedBlocks) setVerified(id ulid.ULID, ms int64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.seen[id] = ms
+	s.verified[id] = ms
 }
 
-// forget drops what is noted of a block.
-func (s *shipped) forget(id ulid.ULID) {
+// remove marks a block as not uploaded, in memory only.
+func (s *shippedBlocks) remove(id ulid.ULID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	delete(s.at, id)
-	delete(s.seen, id)
+	delete(s.uploaded, id)
+	delete(s.verified, id)
 }
 
-// update notes one upload, forgets blocks that are not in local, and writes the file.
-func (s *shipped) update(id ulid.ULID, ms int64, local series.BlockSet) error {
+// add records an upload, drops the blocks that are no longer in local, and writes shippedFile.
+func (s *shippedBlocks) add(id ulid.ULID, ms int64, local series.BlockSet) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.at[id], s.seen[id] = ms, ms
-	for old := range s.at {
+	s.uploaded[id], s.verified[id] = ms, ms
+	for old := range s.uploaded {
 		if !local.Has(old) {
-			delete(s.at, old)
-			delete(s.seen, old)
+			delete(s.uploaded, old)
+			delete(s.verified, old)
 		}
 	}
-	document, err := json.Marshal(shippedDocument{Version: 1, Shipped: s.at})
+	data, err := json.Marshal(shippedJSON{Version: 1, Shipped: s.uploaded})
 	if err != nil {
 		return err
 	}
-	return disk.WriteFile(s.path, document)
+	return disk.WriteFile(s.path, data)
 }
 
-// ship uploads what is in local blocks and not in the bucket yet, or no longer, oldest first. A block
-// that fails does not stop the others; it is tried again in the next round. Of one that is damaged the rest is
-// uploaded. all is as in confirm.
-func (t *tenantDB) ship(ctx context.Context, all bool) error {
-	t.shipping.Lock() // Maintain, Copy and Flush may all want to: each block goes once
-	defer t.shipping.Unlock()
-	errs := []error{t.confirm(ctx, all)}
+// ship uploads the local blocks that are not in the bucket, oldest first. A failed block does not stop the others, and
+// is retried on the next call. The readable part of a corrupt block is rescued and uploaded. verifyAll is passed to
+// verifyShipped.
+func (t *tenantDB) ship(ctx context.Context, verifyAll bool) error {
+	t.shipMu.Lock() // Maintenance, Flush and UploadSnapshot can run concurrently.
+	defer t.shipMu.Unlock()
+	errs := []error{t.verifyShipped(ctx, verifyAll)}
 	for _, b := range t.db.Blocks() {
 		id := b.Meta().ULID
-		if _, done := t.shipped.since(id); done {
+		if _, done := t.shipped.uploadTime(id); done {
 			continue
 		}
 		if err := ctx.Err(); err != nil {
@@ -121,139 +124,138 @@ func (t *tenantDB) ship(ctx context.Context, all bool) error {
 		}
 		started := time.Now()
 		err := t.upload(ctx, b)
-		if damage := damageOf(ctx, b, err); damage != nil {
-			if err = t.shipRest(ctx, b, damage); err == nil {
+		if corruption := confirmCorruption(ctx, b, err); corruption != nil {
+			if err = t.shipRescued(ctx, b, corruption); err == nil {
 				continue
 			}
 		}
 		if err != nil {
-			t.owner.metrics.uploadFailures.Inc()
+			t.ing.metrics.uploadFailures.Inc()
 			errs = append(errs, fmt.Errorf("upload block %s of tenant %s: %w", id, t.name, err))
 			continue
 		}
-		if err := t.shipped.update(id, t.owner.now().UnixMilli(), t.blockSet()); err != nil {
-			errs = append(errs, fmt.Errorf("note upload of block %s: %w", id, err))
+		if err := t.shipped.add(id, t.ing.now().UnixMilli(), t.blockSet()); err != nil {
+			errs = append(errs, fmt.Errorf("record upload of block %s: %w", id, err))
 			continue
 		}
-		t.owner.metrics.uploads.Inc()
-		t.owner.uploads.Add(1)
-		t.log.Info("block uploaded", "block", id, "from", formatTime(b.MinTime()), "to", formatTime(b.MaxTime()), "series", b.Meta().Stats.NumSeries, "samples", b.Meta().Stats.NumSamples, "took", time.Since(started).Round(time.Millisecond))
+		t.ing.metrics.uploads.Inc()
+		t.ing.uploads.Add(1)
+		t.log.Info("uploaded block", "block", id, "mint", formatTime(b.MinTime()), "maxt", formatTime(b.MaxTime()),
+			"series", b.Meta().Stats.NumSeries, "samples", b.Meta().Stats.NumSamples,
+			"duration", time.Since(started).Round(time.Millisecond))
 	}
 	return errors.Join(errs...)
 }
 
-// damageOf returns what is wrong with a block that could not be uploaded, nil if it is whole: then something else is to
-// blame.
-func damageOf(ctx context.Context, b *tsdb.Block, failure error) error {
-	if bucket.Classify(failure) == bucket.Transient {
+// confirmCorruption returns the corruption that made the upload of b fail with uploadErr, or nil if b is intact.
+func confirmCorruption(ctx context.Context, b *tsdb.Block, uploadErr error) (err error) {
+	if bucket.Classify(uploadErr) == bucket.Transient {
 		return nil
 	}
-	for range 2 { // see Judge
-		damage := bucket.VerifyTSDBBlock(ctx, b)
-		if bucket.Classify(damage) != bucket.Corrupt {
+	for range 2 { // Classify treats unknown errors as corruption, so confirm with a second read.
+		if err = bucket.VerifyTSDBBlock(ctx, b); bucket.Classify(err) != bucket.Corrupt {
 			return nil
 		}
-		failure = damage
 	}
-	return failure
+	return err
 }
 
-// columnsDir has what is about to be uploaded, below the tenant's folder.
-const columnsDir = "columns"
-
-// upload puts what is in a block into the bucket, as columns. A slow bucket has the time that it needs and no more, so
-// that one that hangs does not hold up the others for ever. The caller holds t.shipping: there is one folder for it.
+// upload converts b to Parquet and uploads it. The timeout scales with the block's size, so that a slow bucket can
+// finish but a hung one does not block other uploads indefinitely. The caller must hold shipMu, which guards uploadDir.
 func (t *tenantDB) upload(ctx context.Context, b *tsdb.Block) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, min(bucket.TransferTimeout(b.Size()), catalog.MaxUploadDuration))
 	defer cancel()
-	dir := filepath.Join(t.dir, columnsDir)
+	dir := filepath.Join(t.dir, uploadDir)
 	if err := os.MkdirAll(dir, 0o777); err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	shipping := build.Shipper{
-		Ranges: block.Ranges(t.owner.cfg.BlockDuration.Milliseconds()), KeepReplicaLabels: t.owner.replicaLabels(t.name),
-		TargetFileSize: min(max(t.owner.free.Load()/16, 8<<20), 128<<20),
+	shipper := build.Shipper{
+		Ranges:            block.Ranges(t.ing.cfg.BlockDuration.Milliseconds()),
+		KeepReplicaLabels: t.ing.opts.ReplicaLabels(t.name),
+		TargetFileSize:    min(max(t.ing.freeBytes.Load()/16, 8<<20), 128<<20),
 	}
-	_, err = shipping.Ship(ctx, t.owner.bucket, t.name, dir, b)
+	_, err = shipper.Ship(ctx, t.ing.bucket, t.name, dir, b)
 	return err
 }
 
-// Others rely on what is noted to be in the bucket (Unshipped, NextFloor), and local blocks are deleted for it. But
-// objects may disappear there. So the bucket is asked again when the last look is this old: for any block, and for
-// one that may be deleted here now.
+// The watermark and the deletion of local blocks both rely on shippedBlocks, but objects can disappear from the bucket,
+// so uploads are verified periodically.
 const (
-	trustNote   = time.Hour
-	trustDelete = 5 * time.Minute // TSDB asks at least each minute what it may delete
+	// verifyInterval is how often every uploaded block is verified.
+	verifyInterval = time.Hour
+	// maxVerifyAgeForDelete is how recently a block must have been verified to be deleted. TSDB looks for deletable
+	// blocks at least once a minute.
+	maxVerifyAgeForDelete = 5 * time.Minute
 )
 
-// confirm looks whether the bucket still has the blocks that are noted to be there: those of which that is due, or
-// all. What is missing is noted no longer. So ship uploads it again, and the time until it may be deleted begins
-// anew.
-func (t *tenantDB) confirm(ctx context.Context, all bool) error {
-	now := t.owner.now().UnixMilli()
+// verifyShipped checks that the uploaded blocks are still in the bucket: all of them if force is set, and otherwise
+// those that are due. A missing block is marked as not uploaded, so ship uploads it again and its VisibleAfter period
+// restarts.
+func (t *tenantDB) verifyShipped(ctx context.Context, force bool) error {
+	now := t.ing.now().UnixMilli()
 	var due []*tsdb.Block
 	var metas []tsdb.BlockMeta
 	for _, b := range t.db.Blocks() {
-		if _, noted := t.shipped.since(b.Meta().ULID); !noted {
+		if _, shipped := t.shipped.uploadTime(b.Meta().ULID); !shipped {
 			continue
 		}
-		age := t.shipped.age(b.Meta().ULID, now)
-		if all || age >= trustNote.Milliseconds() || age >= trustDelete.Milliseconds()/2 && t.expendable(b, now) {
+		age := t.shipped.sinceVerified(b.Meta().ULID, now)
+		beforeDelete := age >= maxVerifyAgeForDelete.Milliseconds()/2 && t.expendable(b, now)
+		if force || age >= verifyInterval.Milliseconds() || beforeDelete {
 			due, metas = append(due, b), append(metas, b.Meta())
 		}
 	}
-	ctx, cancel := context.WithTimeout(ctx, time.Minute) // other tenants wait
+	ctx, cancel := context.WithTimeout(ctx, time.Minute) // Other tenants are waiting.
 	defer cancel()
-	missing, err := catalog.MissingTSDBBlocks(ctx, t.owner.bucket, t.name, metas)
+	missing, err := catalog.MissingTSDBBlocks(ctx, t.ing.bucket, t.name, metas)
 	if err != nil {
-		return fmt.Errorf("look whether the bucket still has %d blocks of tenant %s: %w", len(due), t.name, err)
+		return fmt.Errorf("verify %d uploaded blocks of tenant %s: %w", len(due), t.name, err)
 	}
 	var errs []error
 	for _, b := range due {
 		if id := b.Meta().ULID; !missing.Has(id) {
-			t.shipped.saw(id, now)
+			t.shipped.setVerified(id, now)
 		} else {
-			t.shipped.saw(id, 0)
-			errs = append(errs, t.miss(ctx, b))
+			t.shipped.setVerified(id, 0)
+			errs = append(errs, t.markMissing(ctx, b))
 		}
 	}
 	return errors.Join(errs...)
 }
 
-// miss notes that a block is not in the bucket any more, once nobody relies on that.
-func (t *tenantDB) miss(ctx context.Context, b *tsdb.Block) error {
+// markMissing marks a block as not uploaded. It lowers the watermark first, and marks the block's slots as held.
+func (t *tenantDB) markMissing(ctx context.Context, b *tsdb.Block) error {
 	id := b.Meta().ULID
-	if err := t.owner.floor.admit(ctx, b.MinTime()); err != nil {
-		return fmt.Errorf("block %s has disappeared from the bucket: %w", id, err)
+	if err := t.ing.watermark.lowerTo(ctx, b.MinTime()); err != nil {
+		return fmt.Errorf("block %s is missing from the bucket: %w", id, err)
 	}
-	t.shipped.forget(id)
-	t.owner.metrics.vanished.Inc()
-	t.log.Error("a block has disappeared from the bucket, as a whole or in part: it is uploaded again", "block", id)
-	return t.holdsBlocks([]*tsdb.Block{b}, t.owner.held.add)
+	t.shipped.remove(id)
+	t.ing.metrics.missingBlocks.Inc()
+	t.log.Error("uploaded block is missing or incomplete in the bucket, uploading it again", "block", id)
+	return t.addBlockSlots([]*tsdb.Block{b}, t.ing.held.add)
 }
 
-// blocksToDelete returns the local blocks that may go, as the bucket has them.
-func (t *tenantDB) blocksToDelete(blocks []*tsdb.Block) map[ulid.ULID]struct{} {
-	now := t.owner.now().UnixMilli()
+// deletableBlocks returns the expendable blocks that were recently verified to be in the bucket.
+func (t *tenantDB) deletableBlocks(blocks []*tsdb.Block) map[ulid.ULID]struct{} {
+	now := t.ing.now().UnixMilli()
 	deletable := map[ulid.ULID]struct{}{}
 	for _, b := range blocks {
-		if t.expendable(b, now) && t.shipped.age(b.Meta().ULID, now) < trustDelete.Milliseconds() {
+		if t.expendable(b, now) && t.shipped.sinceVerified(b.Meta().ULID, now) < maxVerifyAgeForDelete.Milliseconds() {
 			deletable[b.Meta().ULID] = struct{}{}
 		}
 	}
 	return deletable
 }
 
-// expendable tells whether a local block is not needed any more if it is in the bucket, as is noted.
+// expendable reports whether a block has been uploaded, and is either expired or replaceable.
 func (t *tenantDB) expendable(b *tsdb.Block, now int64) bool {
-	uploaded, noted := t.shipped.since(b.Meta().ULID)
-	return noted && (expired(now, b.MaxTime(), uploaded, t.owner.cfg) || t.replaceable(b.Meta().ULID, uploaded))
+	uploaded, shipped := t.shipped.uploadTime(b.Meta().ULID)
+	return shipped && (expired(now, b.MaxTime(), uploaded, t.ing.cfg) || t.replaceable(b.Meta().ULID, uploaded))
 }
 
-// expired decides whether a local block that is in the bucket may be deleted: its
-// newest sample is old enough, and every querier had time to learn of the upload.
-// All times are Unix ms.
+// expired reports whether an uploaded block is past the local retention and visible to all queriers. All times are in
+// Unix ms.
 func expired(now, newest, uploaded int64, cfg Config) bool {
 	return now-newest >= cfg.LocalRetention.Milliseconds() && now-uploaded >= cfg.VisibleAfter.Milliseconds()
 }
@@ -266,48 +268,13 @@ func (t *tenantDB) blockSet() series.BlockSet {
 	return set
 }
 
-// pendingUploads counts the local blocks that are not in the bucket.
+// pendingUploads returns the number of local blocks that have not been uploaded.
 func (t *tenantDB) pendingUploads() int {
 	n := 0
 	for _, b := range t.db.Blocks() {
-		if _, done := t.shipped.since(b.Meta().ULID); !done {
+		if _, done := t.shipped.uploadTime(b.Meta().ULID); !done {
 			n++
 		}
 	}
 	return n
-}
-
-// cut turns the whole head into blocks, in-order and late samples, along the block
-// grid. The caller holds a reference.
-func (t *tenantDB) cut(ctx context.Context) error {
-	t.emptying.Lock()
-	defer t.emptying.Unlock()
-	t.gate.Lock()
-	defer t.gate.Unlock()
-	if t.logsAreGone() {
-		return t.failure()
-	}
-	head := t.db.Head()
-	// Fixed bounds: cutting moves the head's own, its newest time included.
-	mint, maxt := head.MinTime(), head.MaxTime()
-	for mint <= maxt {
-		if err := ctx.Err(); err != nil {
-			return err
-		}
-		from, to := window(mint, maxt, t.blockWidth(mint))
-		if err := t.db.CompactHead(tsdb.NewRangeHead(head, from, to)); err != nil {
-			return fmt.Errorf("cut head of tenant %s from %s to %s: %w", t.name, formatTime(from), formatTime(to), err)
-		}
-		mint = max(to+1, head.MinTime())
-	}
-	if err := t.db.CompactOOOHead(ctx); err != nil {
-		return fmt.Errorf("cut late samples of tenant %s: %w", t.name, err)
-	}
-	return nil
-}
-
-// window is the first part of [mint, maxt] that lies in one block of the given width.
-func window(mint, maxt, width int64) (from, to int64) {
-	end := mint - mint%width + width
-	return mint, min(end-1, maxt)
 }

@@ -80,7 +80,7 @@ func TestBlocksAreCutByTheirGridAndShippedWhole(t *testing.T) {
 		require.NoError(t, catalog.Fetch(t.Context(), w.bkt, "a", "", m))
 	}
 	require.EqualValues(t, 5*60+1, w.samplesInBucket())
-	require.NoDirExists(t, filepath.Join(w.tenants["a"].dir, columnsDir))
+	require.NoDirExists(t, filepath.Join(w.tenants["a"].dir, uploadDir))
 	for object := range w.objects() {
 		require.NotContains(t, object, bucket.MetaFile)
 	}
@@ -128,7 +128,7 @@ func TestBlocksQueueWhileTheBucketIsDownAndStayUntilTheyAreSafe(t *testing.T) {
 	require.NotEmpty(t, w.read("a", named("x")))
 
 	bkt.down = false
-	w.Maintain(context.Background())
+	w.runMaintenance(context.Background())
 	require.Len(t, w.written(), 1)
 	require.Zero(t, w.tenants["a"].pendingUploads())
 	require.Len(t, blockDirs(w.tenants["a"].dir), 1, "queriers do not know of it yet")
@@ -137,7 +137,7 @@ func TestBlocksQueueWhileTheBucketIsDownAndStayUntilTheyAreSafe(t *testing.T) {
 	w.restart() // the list of uploads survives
 	w.reload()
 	require.Len(t, blockDirs(w.tenants["a"].dir), 1, "nobody has looked whether the bucket has it still")
-	w.Maintain(context.Background())
+	w.runMaintenance(context.Background())
 	w.reload()
 	require.Empty(t, blockDirs(w.tenants["a"].dir), "the bucket answers for it now")
 }
@@ -171,15 +171,15 @@ func TestWhatDisappearsFromTheBucketIsUploadedAgain(t *testing.T) {
 			require.EqualValues(t, math.MaxInt64, w.Unshipped())
 			vanish(w, w.written()[0].Objects("a"))
 
-			w.Maintain(ctx)
+			w.runMaintenance(ctx)
 			require.Equal(t, before, w.objects())
-			require.EqualValues(t, 1, testutil.ToFloat64(w.metrics.vanished))
+			require.EqualValues(t, 1, testutil.ToFloat64(w.metrics.missingBlocks))
 			w.reload()
 			require.Len(t, w.read("a", named("x")), 1, "queriers may not know of it")
 			require.Equal(t, at(0), w.Unshipped())
 
 			w.clock.advance(w.cfg.VisibleAfter)
-			w.Maintain(ctx)
+			w.runMaintenance(ctx)
 			w.reload()
 			require.Empty(t, blockDirs(w.tenants["a"].dir))
 			require.Equal(t, before, w.objects())
@@ -212,7 +212,7 @@ func TestWhatWasMergedInTheBucketIsNotUploadedAgain(t *testing.T) {
 
 	uploads := w.Uploads()
 	w.clock.advance(w.cfg.VisibleAfter)
-	w.Maintain(ctx)
+	w.runMaintenance(ctx)
 	w.reload()
 	require.Equal(t, uploads, w.Uploads())
 	require.Empty(t, blockDirs(w.tenants["a"].dir))
@@ -227,14 +227,14 @@ func TestIdleTenantGoesToTheBucketAndComesBack(t *testing.T) {
 	old := b.Entries[0].Ref
 
 	w.clock.advance(w.cfg.IdleTimeout)
-	w.Maintain(context.Background())
+	w.runMaintenance(context.Background())
 	require.Len(t, w.written(), 1, "its head is cut and uploaded")
 	tenant := w.tenants["a"]
 	require.NotNil(t, tenant.db, "queriers may not know of the block yet")
 
 	w.clock.advance(w.cfg.VisibleAfter)
-	w.Maintain(context.Background())
-	require.Equal(t, dormant, tenant.state)
+	w.runMaintenance(context.Background())
+	require.Equal(t, stateClosed, tenant.state)
 	require.Nil(t, tenant.head.Load(), "it would keep the head's memory")
 	require.Nil(t, tenant.symbols.Load())
 	entries, err := os.ReadDir(tenant.dir)
@@ -277,7 +277,7 @@ func TestDamagedLocalBlockIsSetAside(t *testing.T) {
 	require.NoError(t, os.Truncate(filepath.Join(dir, name, "index"), 10))
 	w.start()
 	require.Empty(t, blockDirs(dir))
-	require.DirExists(t, filepath.Join(dir, damagedDir, name))
+	require.DirExists(t, filepath.Join(dir, quarantineDir, name))
 	require.Equal(t, []string{"3600:2"}, w.read("a", named("x"))[`{__name__="x"}`])
 }
 
@@ -386,7 +386,7 @@ func TestLossIsToldThoughTheRepairFails(t *testing.T) {
 			require.Equal(t, content, now)
 
 			relieve()
-			w.Maintain(context.Background())
+			w.runMaintenance(context.Background())
 			require.Positive(t, w.lost.Load())
 			require.Len(t, w.read("a", named("x1")), 1)
 			w.lost.Store(0)
@@ -415,18 +415,18 @@ func TestUnshipped(t *testing.T) {
 	w.clock.advance(w.cfg.VisibleAfter)
 	require.EqualValues(t, math.MaxInt64, w.Unshipped())
 	w.clock.advance(w.cfg.IdleTimeout)
-	w.Maintain(context.Background())
+	w.runMaintenance(context.Background())
 	require.EqualValues(t, math.MaxInt64, w.Unshipped(), "the tenants sleep")
-	require.Equal(t, dormant, w.tenants["a"].state)
+	require.Equal(t, stateClosed, w.tenants["a"].state)
 
 	w.append("a", new(batch).floats(x, sampleAt(3*time.Hour, 1)))
 	require.Equal(t, at(3*time.Hour), w.Unshipped())
 	w.tenants["a"].mu.Lock()
-	w.tenants["a"].state = failed
+	w.tenants["a"].state = stateFailed
 	w.tenants["a"].mu.Unlock()
 	require.EqualValues(t, math.MinInt64, w.Unshipped(), "nobody can look")
 	w.tenants["a"].mu.Lock()
-	w.tenants["a"].state = open
+	w.tenants["a"].state = stateOpen
 	w.tenants["a"].mu.Unlock()
 }
 
@@ -440,7 +440,7 @@ func TestUnshippedMovesOn(t *testing.T) {
 		w.append("a", new(batch).floats(bytesOf("__name__", "late"), sampleAt(now, float64(k)), sampleAt(now-time.Hour, float64(k))))
 		w.clock.advance(15 * time.Minute)
 		require.NoError(t, w.tenants["a"].db.Compact(t.Context()))
-		w.Maintain(t.Context())
+		w.runMaintenance(t.Context())
 	}
 	require.GreaterOrEqual(t, w.Unshipped(), at(7*time.Hour), "of twelve hours")
 }
@@ -452,7 +452,7 @@ func TestShippedListThatCannotBeReadOnlyCostsUploads(t *testing.T) {
 	require.NoError(t, w.Close())
 	require.NoError(t, os.WriteFile(filepath.Join(w.tenants["a"].dir, shippedFile), []byte("{"), 0o666))
 	w.start()
-	w.Maintain(context.Background())
+	w.runMaintenance(context.Background())
 	require.Len(t, w.written(), 1)
 	document, err := os.ReadFile(filepath.Join(w.tenants["a"].dir, shippedFile))
 	require.NoError(t, err)
@@ -495,8 +495,8 @@ func TestTheRestOfADamagedBlockIsUploaded(t *testing.T) {
 				require.Equal(t, want, w.inBucket())
 				w.reload()
 				require.Equal(t, want, w.read("a", labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, ".+")))
-				require.DirExists(t, filepath.Join(tenant.dir, damagedDir, damaged))
-				w.Maintain(t.Context())
+				require.DirExists(t, filepath.Join(tenant.dir, quarantineDir, damaged))
+				w.runMaintenance(t.Context())
 				require.Zero(t, tenant.pendingUploads())
 				if alone {
 					require.NotEmpty(t, w.warnings(0, time.Minute))
@@ -586,12 +586,12 @@ func TestFoldersInPlaceOfFilesAndLostLogs(t *testing.T) {
 	require.NoError(t, os.RemoveAll(filepath.Join(w.cfg.Dir, "*", "wal")))
 	w.start()
 	require.Len(t, w.read("a", named("x")), 1)
-	require.DirExists(t, filepath.Join(dir, damagedDir, metadataFile))
-	require.EqualValues(t, 1, testutil.ToFloat64(w.metrics.walDamage.WithLabelValues(string(walrepair.MissingSegment))))
+	require.DirExists(t, filepath.Join(dir, quarantineDir, metadataFile))
+	require.EqualValues(t, 1, testutil.ToFloat64(w.metrics.walCorruptions.WithLabelValues(string(walrepair.MissingSegment))))
 	require.Empty(t, w.read("*", named("x")))
 	require.Equal(t, 1, w.append("*", new(batch).floats(bytesOf("__name__", "x"), sampleAt(0, 1))).Samples)
 	w.restart()
-	require.EqualValues(t, 0, testutil.ToFloat64(w.metrics.walDamage.WithLabelValues(string(walrepair.MissingSegment))))
+	require.EqualValues(t, 0, testutil.ToFloat64(w.metrics.walCorruptions.WithLabelValues(string(walrepair.MissingSegment))))
 }
 
 // Case IN-02: what the head's chunk files hold is in the WAL, too.
@@ -638,23 +638,23 @@ func TestKilledWhileATenantGoesToSleep(t *testing.T) {
 		}
 		w.append("a", new(batch).floats(bytesOf("__name__", "x"), sampleAt(90*time.Minute, 1)))
 		w.clock.advance(w.cfg.IdleTimeout)
-		w.Maintain(context.Background())
+		w.runMaintenance(context.Background())
 		w.clock.advance(w.cfg.VisibleAfter)
 		tenant := w.tenants["a"]
-		require.NoError(t, tenant.confirm(context.Background(), false))
-		asleep = tenant.goDormant(&countdown{context.Background(), looks}) == nil
-		if left := filepath.Join(tenant.dir, discardedDir, "wal"); !asleep {
+		require.NoError(t, tenant.verifyShipped(context.Background(), false))
+		asleep = tenant.closeIdle(&countdown{context.Background(), looks}) == nil
+		if left := filepath.Join(tenant.dir, trashDir, "wal"); !asleep {
 			require.NoError(t, os.RemoveAll(filepath.Join(left, "00000000")))
 		}
 		w.restart()
 		require.Zero(t, w.lost.Load(), "killed after %d steps", looks)
 		w.clock.advance(w.cfg.IdleTimeout)
-		w.Maintain(context.Background())
+		w.runMaintenance(context.Background())
 		w.clock.advance(w.cfg.VisibleAfter)
-		w.Maintain(context.Background())
-		require.Equal(t, dormant, w.tenants["a"].state, "killed after %d steps", looks)
+		w.runMaintenance(context.Background())
+		require.Equal(t, stateClosed, w.tenants["a"].state, "killed after %d steps", looks)
 		require.NoDirExists(t, filepath.Join(tenant.dir, "wal"))
-		require.NoDirExists(t, filepath.Join(tenant.dir, discardedDir))
+		require.NoDirExists(t, filepath.Join(tenant.dir, trashDir))
 	}
 }
 
@@ -671,10 +671,10 @@ func TestNobodyWaitsForATenantThatGoesToSleep(t *testing.T) {
 	w := newWorld(t, func(c *Config) { c.LocalRetention = 0 })
 	w.append("a", new(batch).floats(bytesOf("__name__", "x"), sampleAt(0, 1)))
 	w.clock.advance(w.cfg.IdleTimeout)
-	w.Maintain(context.Background())
+	w.runMaintenance(context.Background())
 	w.clock.advance(w.cfg.VisibleAfter)
 	tenant := w.tenants["a"]
-	require.NoError(t, tenant.confirm(context.Background(), false))
+	require.NoError(t, tenant.verifyShipped(context.Background(), false))
 	written := make(chan error, 1)
 	write := sync.OnceFunc(func() {
 		go func() {
@@ -683,7 +683,7 @@ func TestNobodyWaitsForATenantThatGoesToSleep(t *testing.T) {
 		}()
 	})
 	looks := 0
-	require.NoError(t, tenant.goDormant(looked{context.Background(), func() {
+	require.NoError(t, tenant.closeIdle(looked{context.Background(), func() {
 		looks++
 		seen := make(chan error, 1)
 		go func() {

@@ -1,6 +1,7 @@
 package ingester
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -8,88 +9,90 @@ import (
 	"path/filepath"
 	"time"
 
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/tsdb/chunks"
+	"github.com/prometheus/prometheus/tsdb/tombstones"
 
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// copiesDir has blocks with a copy of the head, below the tenant's folder, while they are uploaded.
-const copiesDir = "copies"
-
-// Copy puts a copy of all samples that are here into the bucket, as far as that lacks them, while reads and writes go
-// on. It returns nil only if then all samples acknowledged before the call are in the bucket, but for what was set
-// aside as damaged. Heads stay as they are: what they have comes to the bucket once more when they are cut, and a
-// compactor makes one of both.
+// UploadSnapshot uploads all unshipped samples, including those in the heads, without interrupting reads or writes. If
+// it returns nil, every sample acknowledged before the call is in the bucket, except for quarantined data. The heads
+// are left intact, so their samples are uploaded again after compaction, and the compactor removes the duplicates.
 func (i *Ingester) UploadSnapshot(ctx context.Context) error {
 	if err := i.Ready(); err != nil {
 		return err
 	}
 	var errs []error
-	for _, t := range i.all() {
-		if err := t.copyOut(ctx); err != nil {
-			errs = append(errs, fmt.Errorf("copy what tenant %s has into the bucket: %w", t.name, err))
+	for _, t := range i.sortedTenants() {
+		if err := t.uploadSnapshot(ctx); err != nil {
+			errs = append(errs, fmt.Errorf("upload snapshot of tenant %s: %w", t.name, err))
 		}
 	}
 	return errors.Join(errs...)
 }
 
-// copyOut is Copy for one tenant. One that is dormant has nothing that is not in the bucket.
-func (t *tenantDB) copyOut(ctx context.Context) (err error) {
-	held, err := t.retain(false)
-	if !held {
+// uploadSnapshot implements UploadSnapshot for one tenant. A closed tenant has nothing to upload.
+func (t *tenantDB) uploadSnapshot(ctx context.Context) (err error) {
+	ok, err := t.retain(false)
+	if !ok {
 		return err
 	}
 	defer t.release()
-	if err := t.failure(); err != nil {
+	if err := t.writeErr(); err != nil {
 		return err
 	}
-	dir := filepath.Join(t.dir, copiesDir)
+	dir := filepath.Join(t.dir, snapshotDir)
 	if err := errors.Join(os.RemoveAll(dir), os.MkdirAll(dir, 0o777)); err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	t.settled() // what they append is in the parts
-	for _, part := range t.partsOfHead() {
-		part.room = t.owner.roomForCopies
-		if err := t.copyOutPart(ctx, dir, part); err != nil {
+	t.waitForAppends() // So that the ranges cover their samples.
+	for _, r := range t.headRanges() {
+		r.checkSpace = t.ing.checkSnapshotSpace
+		if err := t.uploadHeadRange(ctx, dir, r); err != nil {
 			return err
 		}
 	}
-	return t.ship(ctx, true) // last: what has left the head meanwhile is among the blocks
+	return t.ship(ctx, true) // Last, to include samples that were compacted out of the head in the meantime.
 }
 
-// copyOutPart puts a copy of a part of the head into the bucket. On the disk there is one at a time.
-func (t *tenantDB) copyOutPart(ctx context.Context, dir string, part headCopy) error {
+// uploadHeadRange writes a range of the head to dir, uploads it and deletes it, so that a snapshot needs disk space for
+// only one block at a time.
+func (t *tenantDB) uploadHeadRange(ctx context.Context, dir string, r headRange) error {
 	err := func() error {
-		t.emptying.Lock()
-		defer t.emptying.Unlock()
-		return t.copyPart(ctx, dir, part)
+		t.compactMu.Lock()
+		defer t.compactMu.Unlock()
+		return t.writeHeadRange(ctx, dir, r)
 	}()
 	if err != nil {
 		return err
 	}
-	t.shipping.Lock()
-	defer t.shipping.Unlock()
+	t.shipMu.Lock()
+	defer t.shipMu.Unlock()
 	for _, name := range blockDirs(dir) {
-		copied := filepath.Join(dir, name)
-		if err := errors.Join(t.uploadCopy(ctx, copied), os.RemoveAll(copied)); err != nil {
+		path := filepath.Join(dir, name)
+		if err := errors.Join(t.uploadBlockDir(ctx, path), os.RemoveAll(path)); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// roomForCopies is an error if copies would soon take the room on the disk that writes need.
-func (i *Ingester) roomForCopies() error {
-	if free := i.free.Load(); free < 2*i.cfg.MinFreeDisk {
-		return series.Errorf(series.Unavailable, "copy a head: %d bytes are free below %s, at least %d have to stay free",
+// checkSnapshotSpace returns an error if a snapshot is close to using up the disk space that writes need.
+func (i *Ingester) checkSnapshotSpace() error {
+	if free := i.freeBytes.Load(); free < 2*i.cfg.MinFreeDisk {
+		return series.Errorf(series.Unavailable, "insufficient disk space: %d bytes free in %s, need %d",
 			free, i.cfg.Dir, 2*i.cfg.MinFreeDisk)
 	}
 	return nil
 }
 
-// uploadCopy uploads a block that TSDB does not know, or not yet. The caller holds t.shipping.
-func (t *tenantDB) uploadCopy(ctx context.Context, dir string) (err error) {
+// uploadBlockDir uploads a block that TSDB has not loaded. The caller must hold shipMu.
+func (t *tenantDB) uploadBlockDir(ctx context.Context, dir string) (err error) {
 	b, err := tsdb.OpenBlock(t.log, dir, nil, nil)
 	if err != nil {
 		return err
@@ -99,7 +102,87 @@ func (t *tenantDB) uploadCopy(ctx context.Context, dir string) (err error) {
 	if err := t.upload(ctx, b); err != nil {
 		return err
 	}
-	took := time.Since(started).Round(time.Millisecond)
-	t.log.Info("copy uploaded", "block", b.Meta().ULID, "series", b.Meta().Stats.NumSeries, "took", took)
+	elapsed := time.Since(started).Round(time.Millisecond)
+	t.log.Info("uploaded snapshot", "block", b.Meta().ULID, "series", b.Meta().Stats.NumSeries, "duration", elapsed)
 	return nil
 }
+
+// headRanges splits the head's time range at block boundaries.
+func (t *tenantDB) headRanges() (ranges []headRange) {
+	head, width := t.db.Head(), t.ing.cfg.BlockDuration.Milliseconds()
+	if head.NumSeries() == 0 {
+		return nil
+	}
+	mint, maxt := min(head.MinTime(), head.MinOOOTime()), max(head.MaxTime(), head.MaxOOOTime())
+	for mint <= maxt {
+		from, to := firstBlockRange(mint, maxt, width)
+		ranges = append(ranges, headRange{head: head, mint: from, maxt: to})
+		mint = to + 1
+	}
+	return ranges
+}
+
+// writeHeadRange writes r to a block in dir, unless r is empty.
+func (t *tenantDB) writeHeadRange(ctx context.Context, dir string, r headRange) error {
+	writer, err := t.newBlockWriter(ctx)
+	if err != nil {
+		return err
+	}
+	if _, err := writer.Write(dir, r, r.mint, r.maxt+1, nil); err != nil {
+		return fmt.Errorf("write head of tenant %s from %s to %s: %w",
+			t.name, formatTime(r.mint), formatTime(r.maxt), err)
+	}
+	return nil
+}
+
+// newBlockWriter returns a compactor that writes blocks independently of the tenant's TSDB.
+func (t *tenantDB) newBlockWriter(ctx context.Context) (*tsdb.LeveledCompactor, error) {
+	width := t.ing.cfg.BlockDuration.Milliseconds()
+	return tsdb.NewLeveledCompactorWithOptions(ctx, nil, t.log, []int64{width}, nil, tsdb.LeveledCompactorOptions{
+		MaxBlockChunkSegmentSize: maxChunkSegmentSize,
+		FloatChunkEncoding:       func() chunkenc.Encoding { return chunkenc.EncXOR2 },
+	})
+}
+
+// headRange is a tsdb.BlockReader for the head's samples in [mint, maxt]. Unlike tsdb.RangeHead, it includes
+// out-of-order samples.
+type headRange struct {
+	head       *tsdb.Head
+	mint, maxt int64
+	// checkSpace, if set, is called for each series. An error aborts the write.
+	checkSpace func() error
+}
+
+// Index implements tsdb.BlockReader.
+func (r headRange) Index() (tsdb.IndexReader, error) {
+	index := tsdb.NewHeadAndOOOIndexReader(r.head, r.mint, r.mint, r.maxt, 0)
+	if r.checkSpace == nil {
+		return index, nil
+	}
+	return filteredIndex{index, func(_ *[]chunks.Meta, err error) error { return cmp.Or(r.checkSpace(), err) }}, nil
+}
+
+// filteredIndex passes the result of each Series call through filter, which may change the chunks or the error.
+type filteredIndex struct {
+	tsdb.IndexReader
+	filter func(metas *[]chunks.Meta, err error) error
+}
+
+// Series implements tsdb.IndexReader.
+func (x filteredIndex) Series(ref storage.SeriesRef, b *labels.ScratchBuilder, metas *[]chunks.Meta) error {
+	return x.filter(metas, x.IndexReader.Series(ref, b, metas))
+}
+
+// Chunks implements tsdb.BlockReader.
+func (r headRange) Chunks() (tsdb.ChunkReader, error) {
+	return tsdb.NewHeadAndOOOChunkReader(r.head, r.mint, r.maxt, nil, nil, 0), nil
+}
+
+// Tombstones implements tsdb.BlockReader.
+func (r headRange) Tombstones() (tombstones.Reader, error) { return tombstones.NewMemTombstones(), nil }
+
+// Meta implements tsdb.BlockReader.
+func (r headRange) Meta() tsdb.BlockMeta { return tsdb.BlockMeta{MinTime: r.mint, MaxTime: r.maxt + 1} }
+
+// Size implements tsdb.BlockReader.
+func (r headRange) Size() int64 { return 0 }

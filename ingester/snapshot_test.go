@@ -47,7 +47,7 @@ func TestCopy(t *testing.T) {
 	writing.Wait()
 	require.Equal(t, before, w.read("a", named("x")))
 	require.GreaterOrEqual(t, w.headSeries(), series, "the head is as it was")
-	require.NoDirExists(t, filepath.Join(w.tenants["a"].dir, copiesDir))
+	require.NoDirExists(t, filepath.Join(w.tenants["a"].dir, snapshotDir))
 
 	copied := w.inBucket()
 	delete(copied, `{__name__="y"}`)
@@ -61,21 +61,21 @@ func TestCopiesAreSparingWithTheDisk(t *testing.T) {
 		w.append("a", new(batch).floats(bytesOf("__name__", "x"), sampleAt(time.Duration(m)*time.Minute-3*time.Hour, 1)))
 	}
 	a := w.tenants["a"]
-	require.Greater(t, len(a.partsOfHead()), 1)
-	most := 0
-	w.bucket = &watching{w.bkt, func() { most = max(most, len(blockDirs(filepath.Join(a.dir, copiesDir)))) }}
+	require.Greater(t, len(a.headRanges()), 1)
+	limit := 0
+	w.bucket = &watching{w.bkt, func() { limit = max(limit, len(blockDirs(filepath.Join(a.dir, snapshotDir)))) }}
 
 	w.free = func(string) (int64, error) { return w.cfg.MinFreeDisk * 3 / 2, nil }
 	w.checkDisk()
-	require.ErrorContains(t, w.UploadSnapshot(t.Context()), "bytes are free")
+	require.ErrorContains(t, w.UploadSnapshot(t.Context()), "insufficient disk space")
 	require.NoError(t, w.Admit())
-	require.Zero(t, most)
-	require.NoDirExists(t, filepath.Join(a.dir, copiesDir))
+	require.Zero(t, limit)
+	require.NoDirExists(t, filepath.Join(a.dir, snapshotDir))
 
 	w.free = func(string) (int64, error) { return w.cfg.MinFreeDisk * 2, nil }
 	w.checkDisk()
 	require.NoError(t, w.UploadSnapshot(t.Context()))
-	require.Equal(t, 1, most)
+	require.Equal(t, 1, limit)
 	require.Equal(t, w.read("a", named("x")), w.inBucket())
 }
 
@@ -96,8 +96,8 @@ func TestCopyWhileBlocksAreCut(t *testing.T) {
 	w := newWorld(t, nil)
 	w.append("a", new(batch).floats(bytesOf("__name__", "x"), sampleAt(0, 1)))
 	a := w.tenants["a"]
-	a.cutting.Store(true)
-	defer a.cutting.Store(false)
+	a.compacting.Store(true)
+	defer a.compacting.Store(false)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute) // for code that waits without end
 	defer cancel()
 	require.NoError(t, w.UploadSnapshot(ctx))
@@ -110,7 +110,7 @@ func TestShippingTwiceAtOnce(t *testing.T) {
 	w.bucket = bkt
 	w.append("a", new(batch).floats(bytesOf("__name__", "x"), sampleAt(0, 1)))
 	a := w.tenants["a"]
-	require.NoError(t, a.cut(t.Context()))
+	require.NoError(t, a.compactHead(t.Context()))
 	var all sync.WaitGroup
 	for range 4 {
 		all.Go(func() { assert.NoError(t, a.ship(t.Context(), false)) })
@@ -151,8 +151,8 @@ func TestCopyWithoutTheBucket(t *testing.T) {
 // tenantDB.
 func (w *world) Unshipped() int64 {
 	oldest := int64(math.MaxInt64)
-	for _, t := range w.all() {
-		oldest = min(oldest, t.unshipped())
+	for _, t := range w.sortedTenants() {
+		oldest = min(oldest, t.minUnshippedTime())
 	}
 	return oldest
 }

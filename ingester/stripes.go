@@ -1,34 +1,51 @@
 package ingester
 
-import "math/bits"
-
-// A head finds its series by reference in a map that is split into stripes. With
-// many series in a stripe each look-up misses the CPU's caches several times: at a
-// million series the whole of a write costs 590 ns a sample with 2,048 stripes and 400
-// with 131,072 (benchmarks/README.md). An empty stripe takes about 250 bytes.
-const (
-	seriesPerStripe = 8
-	minStripes      = 1 << 11
-	maxFreshStripes = 1 << 17 // 32 MB: enough for a million series, and good for several
-	maxStripes      = 1 << 20
-	// spareStripes is what all tenants together are given before they have series.
-	spareStripes = 1 << 18
+import (
+	"cmp"
+	"math/bits"
 )
 
-// stripesFor returns the stripes of a head that is about to be opened with so many
-// series, while the heads that are open have inUse: a power of two. A head cannot be
-// given more later, so the first tenants get what a large one needs, and each that
-// follows half of what is left.
+// The head's series map is divided into stripes. With many series per stripe, each lookup incurs several CPU cache
+// misses: with a million series, a write costs 590 ns per sample with 2,048 stripes and 400 ns with 131,072. An empty
+// stripe takes about 250 bytes.
+const (
+	seriesPerStripe   = 8
+	minStripes        = 1 << 11
+	maxInitialStripes = 1 << 17 // 32 MB. Ideal for a million series, and adequate for several million.
+	maxStripes        = 1 << 20
+	// initialStripeBudget is shared by all heads whose series count is not known yet.
+	initialStripeBudget = 1 << 18
+)
+
+// stripesFor returns the stripe count, a power of two, for a head with the given number of series, when open heads
+// already use inUse stripes. The count is fixed once a head is open, so the first tenant gets enough for a large head,
+// and each later one gets half of the remaining budget.
 func stripesFor(series int64, inUse int) int {
-	known := clampStripes(series/seriesPerStripe, maxStripes)
-	fresh := clampStripes(int64(spareStripes-inUse)/2, maxFreshStripes)
-	return max(known, fresh)
+	needed := clampStripes(series/seriesPerStripe, maxStripes)
+	initial := clampStripes(int64(initialStripeBudget-inUse)/2, maxInitialStripes)
+	return max(needed, initial)
 }
 
-// clampStripes is the power of two at or below n, within bounds.
-func clampStripes(n int64, most int) int {
+// clampStripes rounds n down to a power of two between minStripes and limit.
+func clampStripes(n int64, limit int) int {
 	if n <= minStripes {
 		return minStripes
 	}
-	return min(1<<(bits.Len64(uint64(n))-1), most)
+	return min(1<<(bits.Len64(uint64(n))-1), limit)
+}
+
+// reserveStripes chooses the stripe count for a head with numSeries series, and adds it to the ingester's total.
+func (t *tenantDB) reserveStripes(numSeries int64) int {
+	t.ing.mu.Lock()
+	defer t.ing.mu.Unlock()
+	t.stripes = cmp.Or(t.ing.cfg.HeadStripes, stripesFor(numSeries, t.ing.stripes))
+	t.ing.stripes += t.stripes
+	return t.stripes
+}
+
+func (t *tenantDB) releaseStripes() {
+	t.ing.mu.Lock()
+	defer t.ing.mu.Unlock()
+	t.ing.stripes -= t.stripes
+	t.stripes = 0
 }

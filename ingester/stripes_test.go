@@ -16,13 +16,13 @@ func TestStripesFollowSeriesAndWhatIsLeft(t *testing.T) {
 		inUse  int
 		want   int
 	}{
-		{0, 10 * spareStripes, 2048},
-		{1, spareStripes, 2048},
-		{100_000, spareStripes, 8192},
-		{1_000_000, spareStripes, 65536},
+		{0, 10 * initialStripeBudget, 2048},
+		{1, initialStripeBudget, 2048},
+		{100_000, initialStripeBudget, 8192},
+		{1_000_000, initialStripeBudget, 65536},
 		{1_000_000, 0, 131072},
 		{3_000_000, 0, 262144},
-		{1 << 40, spareStripes, 1 << 20},
+		{1 << 40, initialStripeBudget, 1 << 20},
 	} {
 		if got := stripesFor(c.series, c.inUse); got != c.want {
 			t.Errorf("%d series with %d stripes in use: %d stripes, want %d", c.series, c.inUse, got, c.want)

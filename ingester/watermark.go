@@ -9,40 +9,34 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Queries of long ago do not need an ingester of which all samples of that time are in the bucket. For that to be sure when nobody can ask it any
-// more, it promises a floor: all that is here and older can be read from the bucket, and nothing older is stored before the promise was taken back.
-
-// floor is the promise.
-type floor struct {
-	// at (Unix ms) is never below what others may have been told.
-	at    atomic.Int64
-	lower func(ctx context.Context, oldest int64) error // see Options.LowerFloor
+// watermark is the upload watermark: all of this ingester's samples before it are visible in the bucket. The ingester
+// publishes it so that queries for older data can skip the ingester, even while it is unreachable.
+type watermark struct {
+	// ts is the watermark in Unix ms.
+	//
+	// INVARIANT: ts is never below a value that queriers may rely on, and the watermark is lowered before older samples
+	// are acknowledged. batchAppender.commit enforces this by calling lowerTo before it writes the WAL.
+	ts    atomic.Int64
+	lower func(ctx context.Context, oldest int64) error // See Options.LowerWatermark.
 }
 
-// begin says that nobody was told anything, or, where others are, that it is not known yet what an earlier process has told them.
-func (f *floor) begin() {
-	f.at.Store(math.MinInt64)
-	if f.lower != nil {
-		f.at.Store(math.MaxInt64)
-	}
-}
-
-// admit returns when nobody relies any more on there being no sample as old as oldest.
-func (f *floor) admit(ctx context.Context, oldest int64) error {
-	if oldest >= f.at.Load() {
+// lowerTo returns nil once no querier relies on a watermark above oldest.
+func (w *watermark) lowerTo(ctx context.Context, oldest int64) error {
+	if oldest >= w.ts.Load() {
 		return nil
 	}
-	if err := f.lower(ctx, oldest); err != nil {
-		return series.Errorf(series.Unavailable, "take a sample of %s, which is older than what the cluster expects here: %w", formatTime(oldest), err)
+	if err := w.lower(ctx, oldest); err != nil {
+		return series.Errorf(series.Unavailable, "lower upload watermark to %s: %w", formatTime(oldest), err)
 	}
 	return nil
 }
 
-// expect has the floor lowered for samples that are older before the request holds up anybody: that takes as long as the bucket does. commit looks again.
-func (t *tenantDB) expect(ctx context.Context, b *series.Batch) error {
-	floor := t.owner.floor.at.Load()
-	if floor <= 0 || t.db.Head().NumSeries() > 0 && t.usual() >= floor {
-		return nil // as always: what is older is refused
+// lowerWatermarkFor lowers the watermark for b before the request takes any locks, because doing so requires a write to
+// the bucket. It is only an optimization: commit checks again.
+func (t *tenantDB) lowerWatermarkFor(ctx context.Context, b *series.Batch) error {
+	ts := t.ing.watermark.ts.Load()
+	if ts <= 0 || t.db.Head().NumSeries() > 0 && t.minExpectedTime() >= ts {
+		return nil // The common case: samples below the watermark will be rejected as too old.
 	}
 	oldest := int64(math.MaxInt64)
 	for i := range b.Samples {
@@ -51,29 +45,32 @@ func (t *tenantDB) expect(ctx context.Context, b *series.Batch) error {
 	for i := range b.Histograms {
 		oldest = min(oldest, b.Histograms[i].T)
 	}
-	return t.owner.floor.admit(ctx, oldest)
+	return t.ing.watermark.lowerTo(ctx, oldest)
 }
 
-// usual returns the time (Unix ms) since which samples may come any moment to a head that has some.
-func (t *tenantDB) usual() int64 {
-	return t.newest(t.owner.now().UnixMilli()) - (t.owner.cfg.OutOfOrderTimeWindow + t.owner.cfg.BlockDuration).Milliseconds()
+// minExpectedTime returns the oldest timestamp that a non-empty head can receive in normal operation, in Unix ms.
+func (t *tenantDB) minExpectedTime() int64 {
+	window := t.ing.cfg.OutOfOrderTimeWindow + t.ing.cfg.BlockDuration
+	return t.referenceTime(t.ing.now().UnixMilli()) - window.Milliseconds()
 }
 
-// Floor returns the time (Unix ms) up to which Options.LowerFloor is called before a sample is stored.
-func (i *Ingester) Watermark() int64 { return i.floor.at.Load() }
+// Watermark returns the upload watermark in Unix ms. Options.LowerWatermark is called before an older sample is stored.
+func (i *Ingester) Watermark() int64 { return i.watermark.ts.Load() }
 
-// SetFloor changes it. It must not be below what others were told.
-func (i *Ingester) SetWatermark(ms int64) { i.floor.at.Store(ms) }
+// SetWatermark sets the watermark in Unix ms. It must not be below any value that queriers may rely on.
+func (i *Ingester) SetWatermark(ms int64) { i.watermark.ts.Store(ms) }
 
-// FloorAge is how much older than Config.LocalRetention a floor is at least. Senders that were cut off bring what is some hours old, and that should not
-// depend on the bucket. And what queries do without the bucket, if it is away, they never do without ingesters as well.
+// WatermarkAge is the minimum distance between the watermark and the start of Config.LocalRetention. It lets clients
+// deliver a few hours of backlog without depending on the bucket. It also ensures that there is no time range for which
+// a query could skip both the ingesters and an unavailable bucket.
 const WatermarkAge = 2 * time.Hour
 
-// NextFloor returns the floor (Unix ms, a whole hour) that could be promised now; math.MinInt64 if there is none.
+// NextWatermark returns the highest watermark that could be published now, in Unix ms and truncated to the hour. It
+// returns math.MinInt64 if none can be.
 func (i *Ingester) NextWatermark() int64 {
 	oldest := i.now().Add(-i.cfg.LocalRetention - WatermarkAge).UnixMilli()
-	for _, t := range i.all() {
-		oldest = min(oldest, t.floor())
+	for _, t := range i.sortedTenants() {
+		oldest = min(oldest, t.maxWatermark())
 	}
 	if oldest < 0 {
 		return math.MinInt64
@@ -81,33 +78,57 @@ func (i *Ingester) NextWatermark() int64 {
 	return oldest - oldest%time.Hour.Milliseconds()
 }
 
-// PromiseFloor tells whether others may be told of a floor (Unix ms): all that is here and older is in the bucket for every querier to see, and from now on
-// Options.LowerFloor is called before anything older is stored.
+// TryRaiseWatermark sets the watermark to next (Unix ms) and reports whether it is safe to publish: all older samples
+// are visible in the bucket, and storing another will call Options.LowerWatermark first. If it is not safe, the
+// previous value is restored.
 func (i *Ingester) TryRaiseWatermark(next int64) bool {
-	before := i.floor.at.Swap(next)
-	for _, t := range i.all() {
-		t.settled() // requests that have looked at the floor before
+	before := i.watermark.ts.Swap(next)
+	for _, t := range i.sortedTenants() {
+		t.waitForAppends() // In-flight requests may have checked the old watermark.
 	}
 	if i.NextWatermark() >= next {
 		return true
 	}
-	i.floor.at.CompareAndSwap(next, before) // else it was lowered meanwhile
+	i.watermark.ts.CompareAndSwap(next, before) // Unless it was lowered concurrently.
 	return false
 }
 
-// floor returns the time (Unix ms) of the oldest sample here that is not in the bucket for all to see, or that may come any moment without
-// being unusual; math.MinInt64 if that is not known.
-func (t *tenantDB) floor() int64 {
-	oldest := t.unshipped()
-	if !t.peek() {
+// maxWatermark returns the oldest timestamp that is not yet visible in the bucket or may still arrive in normal
+// operation, in Unix ms. It returns math.MinInt64 if that is unknown.
+func (t *tenantDB) maxWatermark() int64 {
+	oldest := t.minUnshippedTime()
+	if !t.retainIfOpen() {
 		return oldest
 	}
 	defer t.release()
-	if t.failure() != nil {
-		return math.MinInt64 // some of it may be gone, and not be told yet
+	if t.writeErr() != nil {
+		return math.MinInt64 // There may be data loss that has not been reported yet.
 	}
 	if t.db.Head().NumSeries() > 0 {
-		oldest = min(oldest, t.usual())
+		oldest = min(oldest, t.minExpectedTime())
+	}
+	return oldest
+}
+
+// minUnshippedTime returns the oldest timestamp that is not yet visible in the bucket, in Unix ms. It returns
+// math.MaxInt64 if there is none, and math.MinInt64 if it is unknown.
+func (t *tenantDB) minUnshippedTime() int64 {
+	if !t.retainIfOpen() {
+		if t.currentState() == stateClosed {
+			return math.MaxInt64
+		}
+		return math.MinInt64
+	}
+	defer t.release()
+	oldest := int64(math.MaxInt64)
+	// Check the head first. Samples are in a block before they leave the head, so none are missed.
+	if head := t.db.Head(); head.NumSeries() > 0 {
+		oldest = min(head.MinTime(), head.MinOOOTime())
+	}
+	for _, b := range t.db.Blocks() {
+		if !t.visible(b.Meta().ULID) {
+			oldest = min(oldest, b.MinTime())
+		}
 	}
 	return oldest
 }

@@ -13,18 +13,18 @@ import (
 )
 
 // newFloored is an ingester that has promised nothing yet. What it asks for is in asked, and answered with untold.
-func newFloored(t *testing.T) (w *world, asked *[]int64, untold *error) {
+func newFloored(t *testing.T) (w *world, asked *[]int64, reportErr *error) {
 	w = newWorld(t, func(c *Config) { c.LocalRetention = 4 * time.Hour })
-	asked, untold = &[]int64{}, new(error)
+	asked, reportErr = &[]int64{}, new(error)
 	w.lower = func(_ context.Context, oldest int64) error {
 		*asked = append(*asked, oldest)
-		if *untold == nil {
+		if *reportErr == nil {
 			w.SetWatermark(oldest)
 		}
-		return *untold
+		return *reportErr
 	}
 	w.restart()
-	return w, asked, untold
+	return w, asked, reportErr
 }
 
 // hour is the time (ms) of the n-th whole hour after base.
@@ -50,17 +50,17 @@ func TestNextFloor(t *testing.T) {
 	w.clock.advance(w.cfg.VisibleAfter)
 	require.Equal(t, usual(), w.NextWatermark())
 
-	w.tenants["a"].fail(errors.New("its logs are gone"))
+	w.tenants["a"].failWrites(errors.New("its logs are gone"))
 	require.EqualValues(t, math.MinInt64, w.NextWatermark(), "something may be lost, and not be told yet")
 }
 
 // Nothing is stored that is older than the floor before nobody relies on that any more.
 func TestNothingOlderThanTheFloorIsStoredUntold(t *testing.T) {
-	w, asked, untold := newFloored(t)
+	w, asked, reportErr := newFloored(t)
 	ctx, x, old := context.Background(), bytesOf("__name__", "x"), bytesOf("__name__", "old")
-	*untold = errors.New("it has just started")
+	*reportErr = errors.New("it has just started")
 	var res series.AppendResult
-	require.ErrorIs(t, w.Append(ctx, "a", &new(batch).floats(x, sampleAt(3*time.Hour, 1)).Batch, &res), *untold, "an earlier process may have promised anything")
+	require.ErrorIs(t, w.Append(ctx, "a", &new(batch).floats(x, sampleAt(3*time.Hour, 1)).Batch, &res), *reportErr, "an earlier process may have promised anything")
 	w.SetWatermark(hour(-24))
 	*asked = nil
 	require.True(t, w.TryRaiseWatermark(w.NextWatermark()))
@@ -73,16 +73,16 @@ func TestNothingOlderThanTheFloorIsStoredUntold(t *testing.T) {
 	backfill := func() *batch {
 		return new(batch).floats(old, sampleAt(-10*time.Hour, 1), sampleAt(-9*time.Hour, 1)).floats(x, sampleAt(-8*time.Hour, 1))
 	}
-	*untold = errors.New("the bucket is away")
+	*reportErr = errors.New("the bucket is away")
 	err := w.Append(ctx, "b", &backfill().Batch, &res)
-	require.ErrorIs(t, err, *untold)
+	require.ErrorIs(t, err, *reportErr)
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 	require.Empty(t, w.read("b", named("old")))
 	w.restart()
 	require.Empty(t, w.read("b", named("old")), "it is not in the log, either")
 
 	w.SetWatermark(hour(-3))
-	*untold, *asked = nil, nil
+	*reportErr, *asked = nil, nil
 	require.Equal(t, 3, w.append("b", backfill()).Samples)
 	require.Equal(t, []int64{hour(-10)}, *asked)
 	require.Len(t, w.read("b", named("old"))[`{__name__="old"}`], 2)
@@ -97,8 +97,8 @@ func TestFloorWaitsForRequestsUnderWay(t *testing.T) {
 	recent := new(batch).floats(bytesOf("__name__", "x"), sampleAt(-10*time.Hour, 1))
 	w.append("a", recent)
 	promised := make(chan bool, 1)
-	lower, looks := w.floor.lower, 0
-	w.floor.lower = func(ctx context.Context, oldest int64) error {
+	lower, looks := w.watermark.lower, 0
+	w.watermark.lower = func(ctx context.Context, oldest int64) error {
 		if looks++; looks == 1 {
 			return nil // nothing is on its way yet
 		}
@@ -124,7 +124,7 @@ func TestWhatIsRecentDoesNotWaitForAFloor(t *testing.T) {
 	w, _, _ := newFloored(t)
 	w.SetWatermark(hour(-3))
 	waits, end := make(chan struct{}), make(chan struct{})
-	w.floor.lower = func(context.Context, int64) error {
+	w.watermark.lower = func(context.Context, int64) error {
 		close(waits)
 		<-end
 		return errors.New("the bucket hangs")
@@ -137,7 +137,7 @@ func TestWhatIsRecentDoesNotWaitForAFloor(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	settled := make(chan struct{})
-	go func() { w.tenants["new"].settled(); close(settled) }()
+	go func() { w.tenants["new"].waitForAppends(); close(settled) }()
 	select {
 	case <-settled:
 	case <-ctx.Done():

@@ -1,0 +1,107 @@
+package ingester
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+// readerGate intermittently blocks new queries during an eviction. TSDB removes series only at a moment when the head
+// has no readers, and would wait forever if queries always overlapped. The zero value is an open gate.
+type readerGate struct {
+	mu     sync.Mutex
+	opened chan struct{} // Closed when the gate opens. Nil while it is open.
+}
+
+// The gate first stays closed for minGateHold, which exceeds the interval at which TSDB polls for readers. The time
+// doubles with each attempt, up to maxGateHold, to outlast slow queries.
+const (
+	minGateHold = 1200 * time.Millisecond
+	maxGateHold = 30 * time.Second
+)
+
+// run calls f and alternately closes and opens the gate until f returns. The gate stays open while writing is set,
+// because TSDB is then writing a block and not waiting for readers.
+func (g *readerGate) run(ctx context.Context, writing *atomic.Bool, f func() error) error {
+	done := make(chan struct{})
+	var wg sync.WaitGroup
+	wg.Go(func() { g.cycle(ctx, writing, done) })
+	defer wg.Wait()
+	defer close(done)
+	return f()
+}
+
+func (g *readerGate) cycle(ctx context.Context, writing *atomic.Bool, done <-chan struct{}) {
+	defer g.open()
+	defer func() {
+		// After cancellation, keep the gate closed until f returns: shutdown waits for f, and f waits for readers.
+		g.close()
+		<-done
+	}()
+	sleep := func(d time.Duration) bool {
+		select {
+		case <-done:
+		case <-ctx.Done():
+		case <-time.After(d):
+			return true
+		}
+		return false
+	}
+	const pollInterval = 100 * time.Millisecond
+	for hold := minGateHold; ; {
+		if !sleep(pollInterval) {
+			return
+		}
+		if writing.Load() {
+			continue
+		}
+		g.close()
+		for held := time.Duration(0); held < hold && !writing.Load(); held += pollInterval {
+			if !sleep(pollInterval) {
+				return
+			}
+		}
+		g.open()
+		if !sleep(hold) {
+			return
+		}
+		hold = min(2*hold, maxGateHold)
+	}
+}
+
+func (g *readerGate) close() {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.opened == nil {
+		g.opened = make(chan struct{})
+	}
+}
+
+func (g *readerGate) open() {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.opened != nil {
+		close(g.opened)
+		g.opened = nil
+	}
+}
+
+// wait blocks until the gate is open or ctx is done.
+func (g *readerGate) wait(ctx context.Context) error {
+	for {
+		g.mu.Lock()
+		opened := g.opened
+		g.mu.Unlock()
+		if opened == nil {
+			return nil
+		}
+		select {
+		case <-opened:
+		case <-ctx.Done():
+			return fmt.Errorf("wait for series eviction: %w", errors.Join(ctx.Err(), context.Cause(ctx)))
+		}
+	}
+}

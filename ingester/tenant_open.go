@@ -1,0 +1,159 @@
+package ingester
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"strings"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/prometheus/config"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/util/compression"
+
+	"github.com/varvedb/varve/pkg/bucket"
+)
+
+// open repairs the tenant's directory and opens the TSDB in it.
+func (t *tenantDB) open() (*tsdb.DB, *prometheus.Registry, error) {
+	started := time.Now()
+	t.head.Store(nil)
+	if err := t.metadata.restore(); err != nil {
+		return nil, nil, err
+	}
+	numSeries, err := t.repair()
+	if err != nil {
+		return nil, nil, fmt.Errorf("repair: %w", err)
+	}
+	opts, stats := t.tsdbOptions(numSeries), tsdb.NewDBStats()
+	t.replay.Store(stats.Head.WALReplayStatus)
+	defer t.replay.Store(nil)
+	var reg *prometheus.Registry
+	openDB := func() (*tsdb.DB, error) {
+		t.resetSlotCounts()
+		reg = prometheus.NewRegistry()
+		labeled := prometheus.WrapRegistererWith(prometheus.Labels{"tenant": t.name}, reg)
+		return tsdb.Open(t.dir, slog.New(&tsdbLogHook{t.log.Handler(), t}), labeled, opts, stats)
+	}
+	db, err := openDB()
+	if err != nil && t.hasFile(headChunksDir+"/*") && bucket.Classify(err) != bucket.Transient &&
+		t.quarantine(headChunksDir, err) == nil {
+		db, err = openDB() // WAL replay rebuilds the head chunks.
+	}
+	if err != nil {
+		t.releaseStripes()
+		return nil, nil, err
+	}
+	db.DisableCompactions() // The ingester schedules them itself; see triggerCompaction.
+	t.syncNoWBLMarker()
+	if err = t.openSeriesBackup(db); err == nil {
+		t.head.Store(db.Head())
+		t.eviction.init(db, t.ing.now())
+		t.idleCache.count.Store(nil)
+		err = t.addBlockSlots(db.Blocks(), t.ing.held.add)
+	}
+	if err != nil {
+		_ = errors.Join(t.backup.close(), db.Close())
+		t.releaseStripes()
+		return nil, nil, err
+	}
+	t.log.Info("opened tenant", "series", db.Head().NumSeries(), "blocks", len(db.Blocks()),
+		"duration", time.Since(started).Round(time.Millisecond))
+	return db, reg, nil
+}
+
+// openProgress describes the progress of opening the tenant. It returns "" if the tenant is not being opened.
+func (t *tenantDB) openProgress() string {
+	state := t.currentState()
+	switch replay := t.replay.Load(); {
+	case state != stateOpening && state != stateReopening:
+		return ""
+	case replay == nil:
+		return fmt.Sprintf("%s: checking WAL and blocks", t.name)
+	default:
+		s := replay.GetWALReplayStatus()
+		return fmt.Sprintf("%s: replaying WAL segment %d (%d to %d)", t.name, s.Current, s.Min, s.Max)
+	}
+}
+
+// tsdbLogHook intercepts two events that TSDB (as of Prometheus 3.14) exposes only through its log:
+//
+//   - A failed WBL write. Commit does not return the error, so the out-of-order samples would be acknowledged and then
+//     lost on restart.
+//   - A symbol table rebuild (with dedupelabels), which overwrites exemplar labels that queries may be reading.
+type tsdbLogHook struct {
+	slog.Handler
+	t *tenantDB
+}
+
+func (h *tsdbLogHook) Handle(ctx context.Context, r slog.Record) error {
+	switch {
+	case r.Level == slog.LevelError && strings.HasPrefix(r.Message, "Failed to log out of order samples"):
+		h.t.failWrites(errors.New("failed to write out-of-order samples to the WBL"))
+	case r.Message == "Compactions disabled":
+		return nil // Misleading, because the ingester runs the compactions.
+	case r.Message == "RebuildSymbolTable starting":
+		h.t.symbolRebuildMu.Lock()
+	case r.Message == "RebuildSymbolTable finished":
+		h.t.symbols.Store(labels.NewSymbolTable()) // The old table would retain the strings of deleted series.
+		h.t.symbolRebuildMu.Unlock()
+	}
+	if !h.Handler.Enabled(ctx, r.Level) {
+		return nil
+	}
+	return h.Handler.Handle(ctx, r)
+}
+
+// Enabled returns true so that Handle sees every record, regardless of the log level.
+func (h *tsdbLogHook) Enabled(context.Context, slog.Level) bool { return true }
+
+func (h *tsdbLogHook) WithAttrs(attrs []slog.Attr) slog.Handler {
+	return &tsdbLogHook{h.Handler.WithAttrs(attrs), h.t}
+}
+
+func (h *tsdbLogHook) WithGroup(name string) slog.Handler {
+	return &tsdbLogHook{h.Handler.WithGroup(name), h.t}
+}
+
+// tsdbOptions returns the options for a TSDB whose logs contain numSeries series. It reserves the head's stripes.
+func (t *tenantDB) tsdbOptions(numSeries int64) *tsdb.Options {
+	cfg := t.ing.cfg
+	opts := tsdb.DefaultOptions()
+	opts.MinBlockDuration = cfg.BlockDuration.Milliseconds()
+	opts.MaxBlockDuration = opts.MinBlockDuration // Blocks are merged in the bucket, by the compactor.
+	opts.EnableOverlappingCompaction = false
+	opts.RetentionDuration = 0
+	opts.NoLockfile = true        // The ingester locks the parent directory.
+	opts.EnableFastStartup = true // Only enabled so that TSDB maintains seriesStateFile.
+	opts.BlocksToDelete = t.blocksToDelete
+	opts.WALCompression = compression.Snappy
+	// Queries may see a partially committed request, but series need no transaction ring. TSDB also relies on isolation
+	// to wait for appenders before it compacts the head; barrierCompactor does that instead.
+	opts.IsolationDisabled = true
+	opts.NewCompactorFunc = t.newCompactor
+	opts.BlockQuerierFunc, opts.BlockChunkQuerierFunc = t.blockQuerier, t.blockChunkQuerier
+	opts.BlockReloadInterval = min(cfg.MaintenanceInterval, time.Minute)
+	opts.StripeSize = t.reserveStripes(numSeries)
+	opts.OutOfOrderTimeWindow = cfg.tsdbOOOWindow()
+	opts.EnableExemplarStorage = cfg.MaxExemplars > 0
+	t.hasExemplars.Store(t.hasFile(exemplarsFile))
+	opts.MaxExemplars = t.exemplarCapacity()
+	opts.SeriesLifecycleCallback = seriesLifecycle{t}
+	opts.FloatChunkEncoding = chunkenc.EncXOR2
+	opts.EnableSTStorage = true
+	opts.EnableHistogramSTEncoding = true
+	return opts
+}
+
+// applyConfig sets the open TSDB's exemplar capacity, and widens its out-of-order window by skew ms. The caller must
+// hold mu.
+func (t *tenantDB) applyConfig(exemplars, skew int64) error {
+	return t.db.ApplyConfig(&config.Config{StorageConfig: config.StorageConfig{
+		TSDBConfig:      &config.TSDBConfig{OutOfOrderTimeWindow: t.ing.cfg.tsdbOOOWindow() + skew},
+		ExemplarsConfig: &config.ExemplarsConfig{MaxExemplars: exemplars},
+	}})
+}
