@@ -52,7 +52,7 @@ func outOfOrderWithFutureSample(t *testing.T, s *server, now time.Time) func(*te
 // driverUpgrade replaces all 2,000 series of a fleet with series that have a different driver label. Only active series
 // may count toward the limit. It returns the check to run after a restart.
 func driverUpgrade(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
-	send := func(t *testing.T, s *server, list []prompb.TimeSeries) (int, string) {
+	send := func(s *server, list []prompb.TimeSeries) (int, string) {
 		code, text := s.write(list...)
 		for code == 503 { // Inactive series are being evicted.
 			time.Sleep(100 * time.Millisecond)
@@ -67,13 +67,13 @@ func driverUpgrade(t *testing.T, s *server, now time.Time) func(*testing.T, *ser
 		}
 		return list
 	}
-	code, text := send(t, s, gpus("1", 2000, 0, 1))
+	code, text := send(s, gpus("1", 2000, 0, 1))
 	require.Equal(t, 204, code, text)
 	stale := math.Float64frombits(value.StaleNaN)
-	code, text = send(t, s, append(gpus("2", 2000, 15, 1), gpus("1", 2000, 15, stale)...))
+	code, text = send(s, append(gpus("2", 2000, 15, 1), gpus("1", 2000, 15, stale)...))
 	require.Equal(t, 204, code, text)
 	check := func(t *testing.T, s *server, other string, second int) {
-		code, text := send(t, s, append(gpus("2", 2000, second, 1), gpus(other, 1500, second, 1)...))
+		code, text := send(s, append(gpus("2", 2000, second, 1), gpus(other, 1500, second, 1)...))
 		require.Equal(t, 400, code, text)
 		require.Contains(t, text, "rejected 500 in total (series_limit: 500)")
 		require.Contains(t, text, "the tenant has 3000 live series already, which is its limit")
@@ -83,7 +83,7 @@ func driverUpgrade(t *testing.T, s *server, now time.Time) func(*testing.T, *ser
 			want := map[string]string{"2": `"2000"`, other: `"1000"`}[p.Metric["driver"]]
 			require.Equal(t, want, string(p.Value[1]))
 		}
-		code, text = send(t, s, gpus(other, 1000, second+1, stale))
+		code, text = send(s, gpus(other, 1000, second+1, stale))
 		require.Equal(t, 204, code, text)
 	}
 	check(t, s, "3", 30)

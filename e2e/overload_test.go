@@ -112,7 +112,8 @@ func TestRecoveryFromMemoryPressure(t *testing.T) {
 	waitFor(t, "memory is full and all senders are rejected", func() bool {
 		for _, o := range fresh {
 			wg.Go(func() {
-				for o.send(varve) == 204 {
+				for code := 204; code == 204; {
+					code = o.send(varve)
 				}
 			})
 		}
@@ -128,7 +129,8 @@ func TestRecoveryFromMemoryPressure(t *testing.T) {
 	var recovered atomic.Int64
 	for _, o := range fresh {
 		wg.Go(func() {
-			for atMost80Percent(o) != 204 {
+			for code := 0; code != 204; {
+				code = atMost80Percent(o)
 			}
 			recovered.Add(1)
 		})
