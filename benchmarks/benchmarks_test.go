@@ -30,7 +30,8 @@ const fakeAddress = "VARVE_BENCH_FAKE"
 
 func TestMain(m *testing.M) {
 	if address := os.Getenv(fakeAddress); address != "" {
-		if err := fakeTarget(address, os.Getenv("VARVE_BENCH_FAKE_DIR"), os.Getenv("VARVE_BENCH_FAKE_LOSSY") != ""); err != nil {
+		dir, lossy := os.Getenv("VARVE_BENCH_FAKE_DIR"), os.Getenv("VARVE_BENCH_FAKE_LOSSY") != ""
+		if err := fakeTarget(address, dir, lossy); err != nil {
 			fmt.Fprintln(os.Stderr, err)
 			os.Exit(1)
 		}
@@ -100,7 +101,8 @@ func fakeTarget(address, dir string, lossy bool) error {
 					n++
 				}
 			}
-			fmt.Fprintf(w, `{"status":"success","data":{"resultType":"vector","result":[{"metric":{},"value":[1,"%d"]}]}}`, n)
+			const format = `{"status":"success","data":{"resultType":"vector","result":[{"metric":{},"value":[1,"%d"]}]}}`
+			fmt.Fprintf(w, format, n)
 			return
 		}
 		fmt.Fprint(w, `{"status":"success","data":["a","b"]}`)
@@ -167,7 +169,7 @@ writeURL: http://127.0.0.1:{{port}}/write
 queryURL: http://127.0.0.1:{{port}}
 readyURL: http://127.0.0.1:{{port}}/ready
 data: "{{dir}}/data"
-logs: [wal]
+walDirs: [wal]
 protocols: [1]
 `, self, fakeAddress, lossy)
 	path := filepath.Join(t.TempDir(), "fake.yaml")
@@ -181,7 +183,8 @@ func smallRun(t *testing.T, targets ...string) runFlags {
 	return runFlags{
 		Targets: targets, Series: 2000, Profile: "h100-147", Rounds: 3, Interval: 15 * time.Second,
 		Batch: 500, Protocols: []int{1}, Senders: 2, Seed: 1, Repetitions: 2, QueryRounds: 2,
-		WorkDir: t.TempDir(), Out: filepath.Join(t.TempDir(), "result.md"), ReadyTimeout: 2 * time.Minute, VisibleWithin: time.Second,
+		WorkDir: t.TempDir(), Out: filepath.Join(t.TempDir(), "result.md"),
+		ReadyTimeout: 2 * time.Minute, VisibleWithin: time.Second,
 	}
 }
 
@@ -203,7 +206,7 @@ func TestRun(t *testing.T) {
 		t.Fatalf("%d runs and %d loads, want 2 and 1", len(r.Runs), len(r.Loads))
 	}
 	for _, m := range r.Runs {
-		if m.PeakRSS == 0 || m.SamplesPerS == 0 || m.Disk == 0 || m.DiskLog != m.Disk || m.WriteP99 == 0 {
+		if m.PeakRSS == 0 || m.SamplesPerS == 0 || m.Disk == 0 || m.DiskWAL != m.Disk || m.WriteP99 == 0 {
 			t.Errorf("incomplete measurement: %+v", m)
 		}
 		if len(m.Queries) == 0 || m.Queries[0].Rows != 1 {
@@ -226,13 +229,16 @@ func TestRunDetectsDataLoss(t *testing.T) {
 	f := smallRun(t, fakeTargetFile(t, "1"))
 	f.Repetitions = 1
 	err := run(t.Context(), f, io.Discard, io.Discard)
-	if err == nil || !strings.Contains(err.Error(), "were sent and acknowledged") {
+	if err == nil || !strings.Contains(err.Error(), "but acknowledged") {
 		t.Fatalf("run: %v; want a missing samples error", err)
 	}
 }
 
 // The fake target replays its log on startup, so it must lose no samples.
 func TestBurstAndKill(t *testing.T) {
+	if testing.Short() {
+		t.Skip("runs the background load for 10 s")
+	}
 	f := smallRun(t, fakeTargetFile(t, ""))
 	f.Repetitions, f.Burst, f.BackgroundRate, f.Kill = 1, 3000, 2000, true
 	var out strings.Builder
@@ -264,7 +270,7 @@ func TestBurstAndKill(t *testing.T) {
 // Latency must include the time that a request spends queued behind others.
 func TestSendAtRate(t *testing.T) {
 	const slow = 50 * time.Millisecond
-	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		time.Sleep(slow)
 		w.WriteHeader(http.StatusNoContent)
 	}))
@@ -280,7 +286,8 @@ func TestSendAtRate(t *testing.T) {
 	if w.Samples != 40 || len(w.Latency) != 4 || w.Latency[3] < 4*slow-30*time.Millisecond {
 		t.Errorf("stats = %+v; want 40 samples and a final latency of at least 170 ms", w)
 	}
-	if w, err = s.sendAtRate(t.Context(), 100, rounds); err != nil || time.Since(start) < 4*slow+300*time.Millisecond {
+	w, err = s.sendAtRate(t.Context(), 100, rounds)
+	if err != nil || time.Since(start) < 4*slow+300*time.Millisecond {
 		t.Errorf("sendAtRate took %v (%v); want at least 300 ms", w.Wall, err)
 	}
 	ctx, cancel := context.WithCancel(t.Context())
@@ -323,10 +330,10 @@ func TestTargetFiles(t *testing.T) {
 		for i := range ports {
 			ports[i] = 1234
 		}
-		at := tg.expand("/d", "/c", ports)
-		all := fmt.Sprint(at.Args, at.WriteURL, at.QueryURL, at.ReadyURL, at.Data)
-		if strings.Contains(all, "{{") || !strings.Contains(all, "1234") {
-			t.Errorf("%s: placeholders missing or not expanded: %s", path, all)
+		ex := tg.expand("/d", "/c", ports)
+		text := fmt.Sprint(ex.Args, ex.WriteURL, ex.QueryURL, ex.ReadyURL, ex.Data)
+		if strings.Contains(text, "{{") || !strings.Contains(text, "1234") {
+			t.Errorf("%s: placeholders missing or not expanded: %s", path, text)
 		}
 		if tg.Name+".yaml" != filepath.Base(path) {
 			t.Errorf("%s: target name %s does not match the file name", path, tg.Name)
@@ -358,7 +365,9 @@ func TestParseStat(t *testing.T) {
 	if err != nil || s.parent != 7 || s.cpu != 1240*time.Millisecond {
 		t.Fatalf("parseStat = %+v, %v; want parent 7 and 1.24s", s, err)
 	}
-	for _, bad := range []string{"", "1 (x) S 1", "1 x S 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15", "1 (x) S p 1 1 0 -1 0 1 2 3 4 100 20 3 1 20"} {
+	for _, bad := range []string{
+		"", "1 (x) S 1", "1 x S 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15", "1 (x) S p 1 1 0 -1 0 1 2 3 4 100 20 3 1 20",
+	} {
 		if _, err := parseStat(bad); err == nil {
 			t.Errorf("parseStat(%q): expected an error", bad)
 		}
@@ -449,7 +458,8 @@ func TestLoadSteadyState(t *testing.T) {
 			t.Fatal(err)
 		}
 		if l.addedSeries != 0 || l.series != l.gpus*147 || len(l.uuids) != l.gpus {
-			t.Errorf("protocol %d: %d series and %d later for %d GPUs (%d by UUID), want 147 each and none later", p, l.series, l.addedSeries, l.gpus, len(l.uuids))
+			t.Errorf("protocol %d: got %d series (%d added) for %d GPUs (%d by UUID), want 147 each and none added",
+				p, l.series, l.addedSeries, l.gpus, len(l.uuids))
 		}
 		if l.to > now.UnixMilli() || now.UnixMilli()-l.to > 60_000 {
 			t.Errorf("protocol %d: last sample is %d ms before now, want at most a minute", p, now.UnixMilli()-l.to)
@@ -476,6 +486,9 @@ func TestLoadSteadyState(t *testing.T) {
 func TestSeriesSenderAffinity(t *testing.T) {
 	f := smallRun(t)
 	f.Series, f.Rounds = 30_000, 8
+	if testing.Short() {
+		f.Series, f.Rounds = 10_000, 3
+	}
 	l, err := newLoad(f, remotewrite.Protocol1, time.Now())
 	if err != nil {
 		t.Fatal(err)
@@ -509,7 +522,11 @@ func TestSeriesSenderAffinity(t *testing.T) {
 
 func TestMerge(t *testing.T) {
 	dir := t.TempDir()
-	one := report{Flags: runFlags{Series: 10, Protocols: []int{1}, Repetitions: 1, Out: "x"}, Targets: []targetInfo{{Name: "a"}}, Loads: []loadInfo{{Protocol: 1, Series: 10, Samples: 90}}}
+	one := report{
+		Flags:   runFlags{Series: 10, Protocols: []int{1}, Repetitions: 1, Out: "x"},
+		Targets: []targetInfo{{Name: "a"}},
+		Loads:   []loadInfo{{Protocol: 1, Series: 10, Samples: 90}},
+	}
 	two, other := one, one
 	one.Runs = []measurement{{Target: "a", Protocol: 1, Repetition: 1, SampleNanos: 1000}}
 	two.Runs = []measurement{{Target: "a", Protocol: 1, Repetition: 1, SampleNanos: 3000}}
@@ -526,10 +543,12 @@ func TestMerge(t *testing.T) {
 	if err := merge(mergeFlags{Files: paths[:2]}, &out); err != nil {
 		t.Fatal(err)
 	}
-	if !strings.Contains(out.String(), "| a | 1.0 | 2.000 (-50/+50 %) |") || !strings.Contains(out.String(), "medians of 2 ") {
-		t.Errorf("merged table does not reflect both runs:\n%s", out.String())
+	got := out.String()
+	if !strings.Contains(got, "| a | 1.0 | 2.000 (-50/+50 %) |") || !strings.Contains(got, "medians of 2 ") {
+		t.Errorf("merged table does not reflect both runs:\n%s", got)
 	}
-	if err := merge(mergeFlags{Files: paths}, io.Discard); err == nil || !strings.Contains(err.Error(), "flags differ") {
+	err := merge(mergeFlags{Files: paths}, io.Discard)
+	if err == nil || !strings.Contains(err.Error(), "flags differ") {
 		t.Errorf("merge with different flags: %v; want an error", err)
 	}
 }
@@ -541,12 +560,16 @@ func TestMarkdown(t *testing.T) {
 		Loads:   []loadInfo{{Protocol: 1, Series: 10, Samples: 90}},
 	}
 	for i, nanos := range []float64{100, 300, 200} {
-		r.Runs = append(r.Runs,
-			measurement{Target: "a", Protocol: 1, Repetition: i, SampleNanos: nanos, Disk: 200, Queries: []queryResult{{Name: "q", Rows: 3}}},
-			measurement{Target: "b", Protocol: 1, Repetition: i, SampleNanos: 4 * nanos, Disk: 100, Queries: []queryResult{{Name: "q", Rows: 2}}})
+		a := measurement{Target: "a", Protocol: 1, Repetition: i, SampleNanos: nanos, Disk: 200}
+		b := measurement{Target: "b", Protocol: 1, Repetition: i, SampleNanos: 4 * nanos, Disk: 100}
+		a.Queries, b.Queries = []queryResult{{Name: "q", Rows: 3}}, []queryResult{{Name: "q", Rows: 2}}
+		r.Runs = append(r.Runs, a, b)
 	}
 	got := r.markdown()
-	for _, want := range []string{"| a | 1.0 | 0.200 (-50/+50 %) |", "| b | 1.0 | 0.800 (×4.00) |", " 2.00 (+0/+0 %) ", " 1.00 (×0.50) ", "**3 / 2**"} {
+	for _, want := range []string{
+		"| a | 1.0 | 0.200 (-50/+50 %) |", "| b | 1.0 | 0.800 (×4.00) |", " 2.00 (+0/+0 %) ", " 1.00 (×0.50) ",
+		"**3 / 2**",
+	} {
 		if !strings.Contains(got, want) {
 			t.Errorf("table does not contain %q:\n%s", want, got)
 		}

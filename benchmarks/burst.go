@@ -27,11 +27,11 @@ type burstResult struct {
 }
 
 // backgroundRate returns the background load in samples per second.
-func backgroundRate(f runFlags, l *load) float64 {
+func backgroundRate(f runFlags, series int) float64 {
 	if f.BackgroundRate > 0 {
 		return f.BackgroundRate
 	}
-	return float64(l.series) / f.Interval.Seconds()
+	return float64(series) / f.Interval.Seconds()
 }
 
 // newBurst returns a load that creates at least f.Burst new series shortly before at.
@@ -52,7 +52,7 @@ func (m *measurement) burst(ctx context.Context, f runFlags, p *process, l *load
 	burstSender := newSender(p.t.WriteURL, l.protocol, f.Senders)
 	defer burstSender.close()
 
-	rate := backgroundRate(f, l)
+	rate := backgroundRate(f, l.series)
 	rounds := l.extraRounds[:len(l.extraRounds)-1] // The last round is reserved for --kill.
 	baselineRounds := max(1, min(len(rounds)/2, int(baselineDuration.Seconds()*rate/float64(l.series))))
 	before, err := p.usage()
@@ -104,14 +104,15 @@ func (m *measurement) burst(ctx context.Context, f runFlags, p *process, l *load
 func (s *sender) sendAtRate(ctx context.Context, rate float64, rounds [][]request) (writeStats, error) {
 	type scheduledRequest struct {
 		request
-		after time.Duration
+		after time.Duration // offset from the start
 	}
 	queues := make([][]scheduledRequest, len(s.clients))
 	samples := 0
 	for _, reqs := range rounds {
 		for j, q := range reqs {
 			i := j % len(s.clients)
-			queues[i] = append(queues[i], scheduledRequest{q, time.Duration(float64(samples) / rate * float64(time.Second))})
+			due := time.Duration(float64(samples) / rate * float64(time.Second))
+			queues[i] = append(queues[i], scheduledRequest{q, due})
 			samples += q.samples
 		}
 	}
@@ -145,7 +146,7 @@ func (s *sender) sendAtRate(ctx context.Context, rate float64, rounds [][]reques
 func numExtraRounds(f runFlags, series int) int {
 	n := 0
 	if f.Burst > 0 {
-		n = 2 + int((baselineDuration+maxBurst).Seconds()*backgroundRate(f, &load{series: series})/float64(series))
+		n = 2 + int((baselineDuration+maxBurst).Seconds()*backgroundRate(f, series)/float64(series))
 	}
 	if f.Burst > 0 || f.Kill {
 		n++

@@ -44,7 +44,7 @@ type instance struct {
 	writeCPU, compactCPU time.Duration
 	writeRSS, compactRSS int64 // peak, in bytes
 	queryRSS             int64
-	storage, rawBlocks   int64 // bytes on disk: total, and in Varve's raw blocks
+	storage              int64 // bytes in long-term storage
 
 	queries [2][]time.Duration // CPU per query: warm, then cold
 	rows    []int
@@ -56,9 +56,9 @@ func history(ctx context.Context, f historyFlags, stdout, stderr io.Writer) (err
 	if err != nil {
 		return err
 	}
-	length := time.Duration(f.Days) * 24 * time.Hour
-	ago := min(4*7*24*time.Hour, length/2)
-	queries, err := parseQueries(bytes.ReplaceAll(historyQueries, []byte("{{offset}}"), fmt.Appendf(nil, "%.0fs", ago.Seconds())))
+	length := time.Duration(f.Days) * dayLength
+	offset := fmt.Appendf(nil, "%.0fs", min(4*7*dayLength, length/2).Seconds())
+	queries, err := parseQueries(bytes.ReplaceAll(historyQueries, []byte("{{offset}}"), offset))
 	if err != nil {
 		return err
 	}
@@ -186,7 +186,7 @@ func (p *instance) settle(ctx context.Context, f historyFlags, l *load, wantSamp
 	if err := p.restart(ctx); err != nil {
 		return err
 	}
-	if p.storage, p.rawBlocks, err = diskUsage(cmp.Or(p.t.History.Data, p.t.Data), []string{"__varve__"}); err != nil {
+	if p.storage, _, err = diskUsage(cmp.Or(p.t.History.Data, p.t.Data), nil); err != nil {
 		return fmt.Errorf("measure disk usage of %s: %w", p.t.Name, err)
 	}
 	if err := checkStored(ctx, p.t, l, wantSamples, f.VisibleWithin); err != nil {
@@ -207,7 +207,8 @@ func (p *instance) waitIdle(ctx context.Context, f historyFlags) (usage, error) 
 	idle, busy := 0, 0.0
 	for deadline := time.Now().Add(f.SettleTimeout); err == nil && idle < idlePolls; {
 		if time.Now().After(deadline) {
-			return last, fmt.Errorf("%s is still busy after %v: sum of %q is %v", p.t.Name, f.SettleTimeout, p.t.History.Busy, busy)
+			return last, fmt.Errorf("%s is still busy after %v: sum of %q is %v",
+				p.t.Name, f.SettleTimeout, p.t.History.Busy, busy)
 		}
 		if err = sleep(ctx, pollInterval); err != nil {
 			break
@@ -217,12 +218,12 @@ func (p *instance) waitIdle(ctx context.Context, f historyFlags) (usage, error) 
 				break
 			}
 		}
-		var now usage
-		now, err = p.usage()
-		if idle++; busy > 0 || now.CPU-last.CPU > pollInterval/20 {
+		var current usage
+		current, err = p.usage()
+		if idle++; busy > 0 || current.CPU-last.CPU > pollInterval/20 {
 			idle = 0
 		}
-		last = now
+		last = current
 	}
 	return last, err
 }
@@ -251,21 +252,23 @@ func sumMetrics(ctx context.Context, url string, names []string) (sum float64, e
 
 // queryHistory runs every query on every target, first cold and then warm. For each query it returns the fraction of
 // values that differ between the first and last target.
-func queryHistory(ctx context.Context, f historyFlags, l *load, instances []*instance, queries []query, stderr io.Writer) (mismatches []float64, err error) {
+func queryHistory(
+	ctx context.Context, f historyFlags, l *load, instances []*instance, queries []query, stderr io.Writer,
+) (mismatches []float64, err error) {
 	client := &http.Client{Timeout: 10 * time.Minute}
 	defer client.CloseIdleConnections()
 	for i := range queries {
 		q := &queries[i]
 		results := make([]map[string]float64, len(instances))
 		for k, p := range instances {
-			a, cpu, err := p.measureQuery(ctx, client, l, q, 0)
+			resp, cpu, err := p.measureQuery(ctx, client, l, q, 0)
 			if err != nil {
 				return nil, err
 			}
-			if results[k], err = parseValues(a.Body); err != nil {
+			if results[k], err = parseValues(resp.Body); err != nil {
 				return nil, fmt.Errorf("%s, query %q: %w", p.t.Name, q.Name, err)
 			}
-			p.queries[1], p.rows = append(p.queries[1], cpu), append(p.rows, a.Rows)
+			p.queries[1], p.rows = append(p.queries[1], cpu), append(p.rows, resp.Rows)
 			fmt.Fprintf(stderr, "%s, cold: %s: %v\n", p.t.Name, q.Name, cpu)
 		}
 		mismatches = append(mismatches, mismatchRatio(results[0], results[len(results)-1], max(q.Tolerance, 1e-9)))
@@ -304,21 +307,19 @@ func (p *instance) measureQuery(
 	ctx context.Context, client *http.Client, l *load, q *query, minCPU time.Duration,
 ) (response, time.Duration, error) {
 	path, v := q.urlFor(l, 0)
-	for k, x := range p.t.QueryParams {
-		v.Set(k, x)
-	}
+	p.t.addQueryParams(v)
 	before, err := p.cpu()
 	if err != nil {
 		return response{}, 0, err
 	}
 	for n := 1; ; n++ {
-		a, err := doQuery(ctx, client, p.t.QueryURL, path, v)
+		resp, err := doQuery(ctx, client, p.t.QueryURL, path, v)
 		if err != nil {
-			return a, 0, fmt.Errorf("%s, query %q: %w", p.t.Name, q.Name, err)
+			return resp, 0, fmt.Errorf("%s, query %q: %w", p.t.Name, q.Name, err)
 		}
 		after, err := p.cpu()
 		if cpu := after - before; err != nil || cpu >= minCPU || n == 100 {
-			return a, cpu / time.Duration(n), err
+			return resp, cpu / time.Duration(n), err
 		}
 	}
 }

@@ -4,11 +4,15 @@
 # tolerance is the relative difference allowed between targets. It is needed for increase(), where VictoriaMetrics
 # uses the sample before the range and does not extrapolate.
 - name: utilization by cluster, 30 days
-  query: sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[30m])) / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[30m]))
+  query: >-
+    sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[30m]))
+    / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[30m]))
   range: 720h
   step: 30m
 - name: utilization by cluster, 90 days
-  query: sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[2h])) / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[2h]))
+  query: >-
+    sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[2h]))
+    / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[2h]))
   range: 2160h
   step: 2h
 - name: peak power by cluster, 30 days
@@ -21,14 +25,18 @@
   step: 2h
 - name: week over week, 30 days
   query: >-
-    sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[30m])) / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[30m]))
-    - sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[30m] offset 7d)) / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[30m] offset 7d))
+    sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[30m]))
+    / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[30m]))
+    - sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[30m] offset 7d))
+    / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[30m] offset 7d))
   range: 720h
   step: 30m
 - name: week over week, 90 days
   query: >-
-    sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[2h])) / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[2h]))
-    - sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[2h] offset 7d)) / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[2h] offset 7d))
+    sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[2h]))
+    / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[2h]))
+    - sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[2h] offset 7d))
+    / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[2h] offset 7d))
   range: 2160h
   step: 2h
 - name: 95th percentile, 30 days

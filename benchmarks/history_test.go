@@ -31,7 +31,7 @@ func TestHistory(t *testing.T) {
 
 func TestHistoryDetectsDataLoss(t *testing.T) {
 	err := history(t.Context(), smallHistory(t, fakeTargetFile(t, "1")), io.Discard, io.Discard)
-	require.ErrorContains(t, err, "were sent and acknowledged")
+	require.ErrorContains(t, err, "but acknowledged")
 }
 
 func TestMismatchRatio(t *testing.T) {

@@ -19,14 +19,14 @@ import (
 
 // historyMetrics are the queried metrics, plus a few with other value patterns.
 var historyMetrics = []string{
-	"DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_POWER_USAGE", "DCGM_FI_DEV_GPU_TEMP", "DCGM_FI_DEV_FB_FREE", "DCGM_FI_DEV_FB_USED",
-	"DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", "DCGM_FI_DEV_THERMAL_VIOLATION", "DCGM_FI_DEV_XID_ERRORS", "DCGM_FI_DEV_SM_CLOCK",
-	"DCGM_FI_PROF_PIPE_TENSOR_ACTIVE",
+	"DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_POWER_USAGE", "DCGM_FI_DEV_GPU_TEMP", "DCGM_FI_DEV_FB_FREE",
+	"DCGM_FI_DEV_FB_USED", "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", "DCGM_FI_DEV_THERMAL_VIOLATION",
+	"DCGM_FI_DEV_XID_ERRORS", "DCGM_FI_DEV_SM_CLOCK", "DCGM_FI_PROF_PIPE_TENSOR_ACTIVE",
 }
 
 // writeHistory sends the same samples to all targets, 30 minutes per request, and records the nodes and sample count in
 // l. It returns the count that checkStored should expect.
-func writeHistory(ctx context.Context, f historyFlags, l *load, instances []*instance, stderr io.Writer) (counted int, err error) {
+func writeHistory(ctx context.Context, f historyFlags, l *load, instances []*instance, stderr io.Writer) (int, error) {
 	const perNode = 4
 	fl, err := plainFleet(f.Seed, historyMetrics, time.Minute, (f.GPUs+perNode-1)/perNode, perNode)
 	if err != nil {
@@ -37,7 +37,7 @@ func writeHistory(ctx context.Context, f historyFlags, l *load, instances []*ins
 		scrapers = append(scrapers, fl.NewScraper(&fl.Targets()[i], 0, l.from+1))
 		l.nodes = append(l.nodes, fl.Targets()[i].Name)
 	}
-	const window = 30 * time.Minute
+	const step = 30 * time.Minute
 	requests := make(chan request, 2)
 	var g errgroup.Group
 	ctx, cancel := context.WithCancel(ctx)
@@ -46,7 +46,7 @@ func writeHistory(ctx context.Context, f historyFlags, l *load, instances []*ins
 	g.Go(func() error {
 		defer close(requests)
 		for to := l.from; to < l.to && ctx.Err() == nil; {
-			if to += window.Milliseconds(); (to-l.from)%(10*24*time.Hour.Milliseconds()) == 0 {
+			if to += step.Milliseconds(); (to-l.from)%(10*24*time.Hour.Milliseconds()) == 0 {
 				fmt.Fprintf(stderr, "day %d of %d\n", (to-l.from)/(24*time.Hour.Milliseconds()), f.Days)
 			}
 			for _, s := range scrapers {
@@ -113,7 +113,9 @@ func (e *historyEncoder) Sample(ls series.LabelBytes, st, t int64, v float64) {
 		e.index[h] = i
 		name := ls.Get("__name__")
 		e.runs = append(e.runs, seriesRun{
-			labels: bytes.Clone(ls), drop: bytes.HasPrefix(name, []byte("scrape_")), counted: string(name) == "DCGM_FI_DEV_GPU_TEMP",
+			labels:  bytes.Clone(ls),
+			drop:    bytes.HasPrefix(name, []byte("scrape_")),
+			counted: string(name) == "DCGM_FI_DEV_GPU_TEMP",
 		})
 	}
 	e.runs[i].samples = append(e.runs[i].samples, series.Sample{ST: st, T: t, V: v})

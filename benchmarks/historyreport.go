@@ -15,19 +15,18 @@ func parseValues(body []byte) (map[string]float64, error) {
 		Value  []any
 		Values [][]any
 	}
+	values := map[string]float64{}
 	var names struct{ Data []string }
 	if json.Unmarshal(body, &names) == nil {
-		all := map[string]float64{}
 		for _, n := range names.Data {
-			all[n] = 1
+			values[n] = 1
 		}
-		return all, nil
+		return values, nil
 	}
 	var r struct{ Data struct{ Result []row } }
 	if err := json.Unmarshal(body, &r); err != nil {
 		return nil, fmt.Errorf("parse response: %w", err)
 	}
-	all := map[string]float64{}
 	for _, s := range r.Data.Result {
 		delete(s.Metric, "prometheus_replica") // Varve removes the HA replica label.
 		if s.Value != nil {
@@ -38,10 +37,10 @@ func parseValues(body []byte) (map[string]float64, error) {
 			if _, err := fmt.Sscan(fmt.Sprint(p[1]), &v); err != nil {
 				return nil, fmt.Errorf("value %v of %v: %w", p[1], s.Metric, err)
 			}
-			all[fmt.Sprint(s.Metric, p[0])] = v // fmt sorts maps
+			values[fmt.Sprint(s.Metric, p[0])] = v // fmt sorts maps
 		}
 	}
-	return all, nil
+	return values, nil
 }
 
 // mismatchRatio returns the fraction of values that are missing from a or b or differ by more than the relative
@@ -50,9 +49,10 @@ func mismatchRatio(a, b map[string]float64, tolerance float64) float64 {
 	union, same := len(b), 0
 	for k, x := range a {
 		y, ok := b[k]
-		if !ok {
+		switch {
+		case !ok:
 			union++
-		} else if x == y || math.Abs(x-y) <= tolerance*max(math.Abs(x), math.Abs(y)) || math.IsNaN(x) && math.IsNaN(y) {
+		case x == y, math.IsNaN(x) && math.IsNaN(y), math.Abs(x-y) <= tolerance*max(math.Abs(x), math.Abs(y)):
 			same++
 		}
 	}
@@ -63,46 +63,49 @@ func mismatchRatio(a, b map[string]float64, tolerance float64) float64 {
 }
 
 // historyTables renders the results as Markdown.
-func historyTables(f historyFlags, l *load, end time.Time, all []*instance, queries []query, mismatches []float64) string {
+func historyTables(
+	f historyFlags, l *load, end time.Time, instances []*instance, queries []query, mismatches []float64,
+) string {
 	var b strings.Builder
 	m := machine()
-	fmt.Fprintf(&b, "%s. %d × %s, Linux %s. %d GPUs, %d days up to %s, %d samples, 1m scrape interval.\n\n",
-		time.Now().UTC().Format("2006-01-02"), m.CPUs, m.CPU, m.Kernel, f.GPUs, f.Days, end.Format(time.RFC3339), l.samples)
-	for _, p := range all {
+	fmt.Fprintf(&b, "%s. %d × %s, Linux %s. ", time.Now().UTC().Format(time.DateOnly), m.CPUs, m.CPU, m.Kernel)
+	fmt.Fprintf(&b, "%d GPUs, %d days up to %s, %d samples, 1m scrape interval.\n\n",
+		f.GPUs, f.Days, end.Format(time.RFC3339), l.samples)
+	for _, p := range instances {
 		fmt.Fprintf(&b, "- %s: `%s`\n", p.t.Name, p.t.version())
 	}
-	b.WriteString("\n| target | write CPU µs/sample | compaction CPU µs/sample | stored B/sample | raw block B/sample | peak RSS MiB: write | compaction | query |\n")
-	b.WriteString("| --- |" + strings.Repeat(" ---: |", 7) + "\n")
-	for _, p := range all {
-		fmt.Fprintf(&b, "| %s | %.3f | %.3f | %.2f | %.2f | %d | %d | %d |\n", p.t.Name,
-			perUnit(p.writeCPU, l.samples)/1000, perUnit(p.compactCPU, l.samples)/1000, float64(p.storage)/float64(l.samples),
-			float64(p.rawBlocks)/float64(l.samples), p.writeRSS>>20, p.compactRSS>>20, p.queryRSS>>20)
+	b.WriteString("\n| target | write CPU µs/sample | compaction CPU µs/sample | stored B/sample")
+	b.WriteString(" | peak RSS MiB: write | compaction | query |\n| --- |" + strings.Repeat(" ---: |", 6) + "\n")
+	for _, p := range instances {
+		fmt.Fprintf(&b, "| %s | %.3f | %.3f | %.2f | %d | %d | %d |\n", p.t.Name,
+			perUnit(p.writeCPU, l.samples)/1000, perUnit(p.compactCPU, l.samples)/1000,
+			float64(p.storage)/float64(l.samples), p.writeRSS>>20, p.compactRSS>>20, p.queryRSS>>20)
 	}
-	first, last := all[0], all[len(all)-1]
+	first, last := instances[0], instances[len(instances)-1]
 	b.WriteString("\n| CPU ms/query |")
 	for _, phase := range []string{"", ", cold"} {
-		for _, p := range all {
+		for _, p := range instances {
 			fmt.Fprintf(&b, " %s%s |", p.t.Name, phase)
 		}
 		b.WriteString(" ratio |")
 	}
-	b.WriteString(" rows | mismatched values |\n| --- |" + strings.Repeat(" ---: |", 2*len(all)+4) + "\n")
+	b.WriteString(" rows | mismatched values |\n| --- |" + strings.Repeat(" ---: |", 2*len(instances)+4) + "\n")
 	line := func(name string, value func([]time.Duration) time.Duration) {
 		fmt.Fprintf(&b, "| %s |", name)
 		for phase := range first.queries {
-			for _, p := range all {
+			for _, p := range instances {
 				fmt.Fprintf(&b, " %.1f |", ms(value(p.queries[phase])))
 			}
 			fmt.Fprintf(&b, " %.2f |", ms(value(first.queries[phase]))/ms(value(last.queries[phase])))
 		}
 	}
-	sum := func(d []time.Duration) (all time.Duration) {
+	sum := func(d []time.Duration) (total time.Duration) {
 		for i, q := range queries {
 			if !q.ExcludeFromTotal {
-				all += d[i]
+				total += d[i]
 			}
 		}
-		return all
+		return total
 	}
 	for i, q := range queries {
 		if q.ExcludeFromTotal && !queries[i-1].ExcludeFromTotal {
@@ -116,6 +119,7 @@ func historyTables(f historyFlags, l *load, end time.Time, all []*instance, quer
 		}
 		fmt.Fprintf(&b, " %s | %.2f %% |\n", rows, 100*mismatches[i])
 	}
-	fmt.Fprintf(&b, "\nratio: %s divided by %s. cold: first run after a restart, in the order listed.\n", first.t.Name, last.t.Name)
+	fmt.Fprintf(&b, "\nratio: %s divided by %s. cold: first run after a restart, in the order listed.\n",
+		first.t.Name, last.t.Name)
 	return b.String()
 }

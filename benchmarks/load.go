@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"maps"
 	"net/http"
 	"slices"
 	"strconv"
@@ -65,7 +66,10 @@ func newLoad(f runFlags, protocol remotewrite.Protocol, now time.Time) (*load, e
 	l := &load{protocol: protocol, gpus: cfg.Nodes * cfg.GPUsPerNode}
 	extraRounds := numExtraRounds(f, cfg.Nodes*cfg.GPUsPerNode*perGPU)
 	first := now.Add(-time.Duration(f.Rounds+extraRounds+2) * f.Interval).UnixMilli()
-	e := &requestEncoder{enc: remotewrite.NewEncoder(protocol), batch: f.Batch, seen: map[uint64]struct{}{}, uuids: map[string]struct{}{}, load: l}
+	e := &requestEncoder{
+		enc: remotewrite.NewEncoder(protocol), batch: f.Batch, load: l,
+		seen: map[uint64]struct{}{}, uuids: map[string]struct{}{},
+	}
 	var scrapers []*fleet.Scraper
 	for i := range fl.Targets() {
 		if tg := &fl.Targets()[i]; tg.Kind == fleet.NodeTarget {
@@ -100,10 +104,7 @@ func newLoad(f runFlags, protocol remotewrite.Protocol, now time.Time) (*load, e
 	if e.err != nil {
 		return nil, e.err
 	}
-	for u := range e.uuids {
-		l.uuids = append(l.uuids, u)
-	}
-	slices.Sort(l.uuids)
+	l.uuids = slices.Sorted(maps.Keys(e.uuids))
 	return l, nil
 }
 
@@ -185,7 +186,8 @@ func newSender(url string, protocol remotewrite.Protocol, n int) *sender {
 	s := &sender{url: url, headers: http.Header{}}
 	remotewrite.SetRequestHeaders(s.headers, protocol)
 	for range n {
-		s.clients = append(s.clients, &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 1}, Timeout: time.Minute})
+		transport := &http.Transport{MaxIdleConnsPerHost: 1}
+		s.clients = append(s.clients, &http.Client{Transport: transport, Timeout: time.Minute})
 	}
 	return s
 }
@@ -248,10 +250,8 @@ func (s *sender) post(ctx context.Context, client *http.Client, q request, w *wr
 			return fmt.Errorf("write %d samples: status %d: %s", q.samples, status, msg)
 		}
 		w.Retries++
-		select {
-		case <-ctx.Done():
-			return ctx.Err()
-		case <-time.After(20 * time.Millisecond):
+		if err := sleep(ctx, 20*time.Millisecond); err != nil {
+			return err
 		}
 	}
 }

@@ -64,7 +64,8 @@ func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	var c command
-	k := kong.Parse(&c, kong.Name("benchmarks"), kong.Description("Measures metric stores over HTTP."), kong.UsageOnError())
+	k := kong.Parse(&c, kong.Name("benchmarks"), kong.Description("Benchmark metric stores over HTTP."),
+		kong.UsageOnError())
 	var err error
 	switch {
 	case strings.HasPrefix(k.Command(), "merge"):

@@ -249,8 +249,8 @@ func diskUsage(dir string, subdirs []string) (total, inSubdirs int64, err error)
 		if err != nil {
 			return err
 		}
-		for _, part := range strings.Split(filepath.Dir(rel), string(filepath.Separator)) {
-			if slices.Contains(subdirs, part) {
+		for _, name := range strings.Split(filepath.Dir(rel), string(filepath.Separator)) {
+			if slices.Contains(subdirs, name) {
 				inSubdirs += fi.Size()
 				break
 			}
@@ -264,15 +264,15 @@ func diskUsage(dir string, subdirs []string) (total, inSubdirs int64, err error)
 // port while a target restarts.
 func freePorts() (ports [16]int, err error) {
 	const first, n = 10_000, 22_000
-	found := 0
+	count := 0
 	for _, k := range rand.Perm(n) {
 		l, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", first+k))
 		if err != nil {
 			continue
 		}
 		defer l.Close()
-		ports[found] = first + k
-		if found++; found == len(ports) {
+		ports[count] = first + k
+		if count++; count == len(ports) {
 			return ports, nil
 		}
 	}

@@ -14,7 +14,9 @@
   range: 15m
   step: 15s
 - name: utilization by cluster, full range
-  query: sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[all])) / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[all]))
+  query: >-
+    sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[all]))
+    / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[all]))
 - name: utilization by cluster, 15 min
   query: avg by (cluster) (DCGM_FI_DEV_GPU_UTIL)
   range: 15m
@@ -28,11 +30,16 @@
   range: 15m
   step: 15s
 - name: peak rack power, full range
-  query: max_over_time((sum by (cluster, rack) (max by (cluster, rack, node, UUID) (DCGM_FI_DEV_POWER_USAGE)))[all:1m])
+  query: >-
+    max_over_time((sum by (cluster, rack) (max by (cluster, rack, node, UUID) (DCGM_FI_DEV_POWER_USAGE)))[all:1m])
 - name: stranded GPUs
-  query: count by (cluster) ((avg_over_time(DCGM_FI_DEV_FB_USED[10m]) > 60000) and on (cluster, UUID) (avg_over_time(DCGM_FI_DEV_GPU_UTIL[10m]) < 5)) or vector(0)
+  query: >-
+    count by (cluster) ((avg_over_time(DCGM_FI_DEV_FB_USED[10m]) > 60000)
+    and on (cluster, UUID) (avg_over_time(DCGM_FI_DEV_GPU_UTIL[10m]) < 5)) or vector(0)
 - name: missing GPUs
-  query: sum by (cluster) (clamp_min(8 - count by (cluster, node) (count by (cluster, node, UUID) (DCGM_FI_DEV_GPU_TEMP)), 0))
+  query: >-
+    sum by (cluster)
+    (clamp_min(8 - count by (cluster, node) (count by (cluster, node, UUID) (DCGM_FI_DEV_GPU_TEMP)), 0))
 - name: node label values
   label: node
   match: DCGM_FI_DEV_GPU_TEMP

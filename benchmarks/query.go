@@ -43,11 +43,11 @@ func parseQueries(b []byte) ([]query, error) {
 	for _, q := range qs {
 		switch {
 		case q.Name == "":
-			return nil, fmt.Errorf("a query has no name: %+v", q)
+			return nil, fmt.Errorf("query without a name: %+v", q)
 		case (q.Query == "") == (q.Match == ""):
-			return nil, fmt.Errorf("query %q: want either query or match", q.Name)
+			return nil, fmt.Errorf("query %q: exactly one of query and match is required", q.Name)
 		case q.Range > 0 && q.Step <= 0:
-			return nil, fmt.Errorf("query %q: a range needs a step", q.Name)
+			return nil, fmt.Errorf("query %q: range requires a step", q.Name)
 		}
 	}
 	return qs, nil
@@ -107,17 +107,15 @@ func doQuery(ctx context.Context, client *http.Client, base, path string, v url.
 	}
 	defer resp.Body.Close()
 	body, err := io.ReadAll(resp.Body)
-	a := response{Latency: time.Since(start), Bytes: len(body), Body: body}
+	r := response{Latency: time.Since(start), Bytes: len(body), Body: body}
 	if err != nil {
-		return a, err
+		return r, err
 	}
 	if resp.StatusCode != http.StatusOK {
-		return a, fmt.Errorf("status %d: %.500s", resp.StatusCode, body)
+		return r, fmt.Errorf("status %d: %.500s", resp.StatusCode, body)
 	}
-	if a.Rows, err = countRows(body); err != nil {
-		return a, err
-	}
-	return a, nil
+	r.Rows, err = countRows(body)
+	return r, err
 }
 
 // countRows returns the number of series or label values in an API response.
@@ -144,38 +142,23 @@ func countRows(body []byte) (int, error) {
 	return len(result.Result), nil
 }
 
-func countLoadSamples(ctx context.Context, client *http.Client, t *target, l *load) (float64, error) {
-	return countSamples(ctx, client, t, l.from, l.to)
-}
-
 // countSamples returns the number of GPU temperature samples that t holds in [from, to], in milliseconds.
 func countSamples(ctx context.Context, client *http.Client, t *target, from, to int64) (float64, error) {
 	v := url.Values{}
 	v.Set("query", fmt.Sprintf("sum(count_over_time(DCGM_FI_DEV_GPU_TEMP[%dms]))", to-from+1))
 	v.Set("time", seconds(to))
-	for k, x := range t.QueryParams {
-		v.Set(k, x)
-	}
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, t.QueryURL+"/api/v1/query?"+v.Encode(), nil)
+	t.addQueryParams(v)
+	resp, err := doQuery(ctx, client, t.QueryURL, "/api/v1/query", v)
 	if err != nil {
 		return 0, err
 	}
-	resp, err := client.Do(req)
-	if err != nil {
-		return 0, err
-	}
-	defer resp.Body.Close()
 	var r struct {
 		Data struct {
 			Result []struct{ Value []any }
 		}
 	}
-	body, err := io.ReadAll(resp.Body)
-	if err != nil {
-		return 0, err
-	}
-	if err := json.Unmarshal(body, &r); err != nil || resp.StatusCode != http.StatusOK {
-		return 0, fmt.Errorf("status %d: %.300s", resp.StatusCode, body)
+	if err := json.Unmarshal(resp.Body, &r); err != nil {
+		return 0, fmt.Errorf("parse response: %w", err)
 	}
 	if len(r.Data.Result) != 1 || len(r.Data.Result[0].Value) != 2 {
 		return 0, nil // nothing visible yet

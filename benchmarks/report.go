@@ -24,70 +24,65 @@ type report struct {
 type targetInfo struct{ Name, Binary, Version string }
 
 type loadInfo struct {
-	Protocol, Series, LaterSeries, Samples, GPUs, Nodes int
+	Protocol, Series, AddedSeries, Samples, GPUs, Nodes int
 	BytesPerSample                                      float64
 }
 
+// result is a measurement together with the load that produced it.
+type result struct {
+	measurement
+	load loadInfo
+}
+
+// perSample divides bytes by the number of samples written, including the first sample of each series.
+func (r result) perSample(bytes int64) float64 {
+	return float64(bytes) / float64(r.load.Samples+r.load.Series)
+}
+
+// column is a column of a results table.
 type column struct {
-	title          string
-	value          func(m measurement, l loadInfo) float64
-	format         func(float64) string
-	higherIsBetter bool
-}
-
-// extraColumns are reported for --burst and --kill.
-var extraColumns = []struct {
-	enabled func(runFlags) bool
-	column
-}{
-	{hasBurst, column{"burst: CPU µs/new series", func(m measurement, _ loadInfo) float64 { return m.Burst.CreateNanos / 1000 }, decimals(1), false}},
-	{hasBurst, column{"new series/s", func(m measurement, _ loadInfo) float64 { return m.Burst.SeriesPerS }, thousands, true}},
-	{hasBurst, column{"background p50 ms before", func(m measurement, _ loadInfo) float64 { return ms(m.Burst.BaselineP50) }, decimals(1), false}},
-	{hasBurst, column{"p99 before", func(m measurement, _ loadInfo) float64 { return ms(m.Burst.BaselineP99) }, decimals(1), false}},
-	{hasBurst, column{"p50 during", func(m measurement, _ loadInfo) float64 { return ms(m.Burst.P50) }, decimals(1), false}},
-	{hasBurst, column{"p99 during", func(m measurement, _ loadInfo) float64 { return ms(m.Burst.P99) }, decimals(1), false}},
-	{hasKill, column{"kill -9: s until ready", func(m measurement, _ loadInfo) float64 { return m.Kill.ReadySeconds }, decimals(1), false}},
-	{hasKill, column{"CPU s per million series", func(m measurement, _ loadInfo) float64 { return perMillion(m.Kill.CPUSeconds, m.Kill.Series) }, decimals(1), false}},
-	{hasKill, column{"% of the last round lost", func(m measurement, _ loadInfo) float64 { return 100 * m.Kill.Lost }, decimals(1), false}},
-}
-
-func hasBurst(f runFlags) bool { return f.Burst > 0 }
-func hasKill(f runFlags) bool  { return f.Kill }
-
-func perMillion(v float64, n int) float64 {
-	if n == 0 {
-		return 0
-	}
-	return v * 1e6 / float64(n)
+	title  string
+	format string
+	value  func(result) float64
 }
 
 var columns = []column{
-	{"CPU µs/sample", func(m measurement, _ loadInfo) float64 { return m.SampleNanos / 1000 }, decimals(3), false},
-	{"samples/s", func(m measurement, _ loadInfo) float64 { return m.SamplesPerS }, thousands, true},
-	{"CPU µs/new series", func(m measurement, _ loadInfo) float64 { return m.CreateNanos / 1000 }, decimals(1), false},
-	{"peak RSS MiB", func(m measurement, _ loadInfo) float64 { return float64(m.PeakRSS) / (1 << 20) }, decimals(0), false},
-	{"disk B/sample", func(m measurement, l loadInfo) float64 { return float64(m.Disk) / float64(l.Samples+l.Series) }, decimals(2), false},
-	{"WAL B/sample", func(m measurement, l loadInfo) float64 { return float64(m.DiskLog) / float64(l.Samples+l.Series) }, decimals(2), false},
-	{"write p99 ms", func(m measurement, _ loadInfo) float64 { return ms(m.WriteP99) }, decimals(1), false},
-	{"query p50 ms", func(m measurement, _ loadInfo) float64 { return ms(m.QueryP50) }, decimals(1), false},
-	{"query p99 ms", func(m measurement, _ loadInfo) float64 { return ms(m.QueryP99) }, decimals(1), false},
-	{"CPU ms/query", func(m measurement, _ loadInfo) float64 { return m.QueryNanos / 1e6 }, decimals(1), false},
+	{"CPU µs/sample", "%.3f", func(r result) float64 { return r.SampleNanos / 1000 }},
+	{"samples/s", "%.0fk", func(r result) float64 { return r.SamplesPerS / 1000 }},
+	{"CPU µs/new series", "%.1f", func(r result) float64 { return r.CreateNanos / 1000 }},
+	{"peak RSS MiB", "%.0f", func(r result) float64 { return float64(r.PeakRSS) / (1 << 20) }},
+	{"disk B/sample", "%.2f", func(r result) float64 { return r.perSample(r.Disk) }},
+	{"WAL B/sample", "%.2f", func(r result) float64 { return r.perSample(r.DiskWAL) }},
+	{"write p99 ms", "%.1f", func(r result) float64 { return ms(r.WriteP99) }},
+	{"query p50 ms", "%.1f", func(r result) float64 { return ms(r.QueryP50) }},
+	{"query p99 ms", "%.1f", func(r result) float64 { return ms(r.QueryP99) }},
+	{"CPU ms/query", "%.1f", func(r result) float64 { return r.QueryNanos / 1e6 }},
+}
+
+var burstColumns = []column{
+	{"burst: CPU µs/new series", "%.1f", func(r result) float64 { return r.Burst.CreateNanos / 1000 }},
+	{"new series/s", "%.0fk", func(r result) float64 { return r.Burst.SeriesPerS / 1000 }},
+	{"background p50 ms before", "%.1f", func(r result) float64 { return ms(r.Burst.BaselineP50) }},
+	{"p99 before", "%.1f", func(r result) float64 { return ms(r.Burst.BaselineP99) }},
+	{"p50 during", "%.1f", func(r result) float64 { return ms(r.Burst.P50) }},
+	{"p99 during", "%.1f", func(r result) float64 { return ms(r.Burst.P99) }},
+}
+
+var killColumns = []column{
+	{"kill -9: s until ready", "%.1f", func(r result) float64 { return r.Kill.ReadySeconds }},
+	{"CPU s per million series", "%.1f", func(r result) float64 {
+		return r.Kill.CPUSeconds * 1e6 / float64(max(r.Kill.Series, 1))
+	}},
+	{"% of the last round lost", "%.1f", func(r result) float64 { return 100 * r.Kill.Lost }},
 }
 
 func ms(d time.Duration) float64 { return float64(d) / float64(time.Millisecond) }
-
-func decimals(n int) func(float64) string {
-	return func(v float64) string { return fmt.Sprintf("%.*f", n, v) }
-}
-
-func thousands(v float64) string { return fmt.Sprintf("%.0fk", v/1000) }
 
 func median(v []float64) float64 {
 	if len(v) == 0 {
 		return 0
 	}
-	s := slices.Clone(v)
-	slices.Sort(s)
+	s := slices.Sorted(slices.Values(v))
 	if n := len(s); n%2 == 0 {
 		return (s[n/2-1] + s[n/2]) / 2
 	}
@@ -110,11 +105,12 @@ func (r *report) rows() []rowKey {
 	return keys
 }
 
-func (r *report) summarize(k rowKey, value func(measurement, loadInfo) float64) (mid, low, high float64) {
+// summarize returns the median, minimum and maximum of value over the runs of k.
+func (r *report) summarize(k rowKey, value func(result) float64) (mid, low, high float64) {
 	var v []float64
 	for _, m := range r.Runs {
 		if m.Target == k.target && m.Protocol == k.protocol {
-			v = append(v, value(m, r.load(k.protocol)))
+			v = append(v, value(result{m, r.load(k.protocol)}))
 		}
 	}
 	if len(v) == 0 {
@@ -139,9 +135,11 @@ func (r *report) markdown() string {
 		base = r.Targets[0].Name
 	}
 	l := r.load(r.Flags.Protocols[0])
-	fmt.Fprintf(&b, "%s. %d × %s, %d GiB, Linux %s.\n", r.Started.UTC().Format("2006-01-02"), r.Machine.CPUs, r.Machine.CPU, r.Machine.MemoryGiB, r.Machine.Kernel)
-	fmt.Fprintf(&b, "%d series (%d nodes, %d GPUs, profile %s), %d timed samples per series, %d samples per request, %d senders; medians of %d interleaved runs.\n",
-		l.Series, l.Nodes, l.GPUs, r.Flags.Profile, r.Flags.Rounds, r.Flags.Batch, r.Flags.Senders, r.Flags.Repetitions)
+	fmt.Fprintf(&b, "%s. %d × %s, %d GiB, Linux %s.\n",
+		r.Started.UTC().Format(time.DateOnly), r.Machine.CPUs, r.Machine.CPU, r.Machine.MemoryGiB, r.Machine.Kernel)
+	fmt.Fprintf(&b, "%d series (%d nodes, %d GPUs, profile %s), ", l.Series, l.Nodes, l.GPUs, r.Flags.Profile)
+	fmt.Fprintf(&b, "%d timed samples per series, %d samples per request, %d senders; medians of %d interleaved runs.\n",
+		r.Flags.Rounds, r.Flags.Batch, r.Flags.Senders, r.Flags.Repetitions)
 	if r.Flags.TargetCPUs != "" {
 		fmt.Fprintf(&b, "Targets ran on CPU %s, the load on CPU %s.\n", r.Flags.TargetCPUs, r.Flags.LoadCPUs)
 	}
@@ -156,10 +154,11 @@ func (r *report) markdown() string {
 	r.mainTable(&b, base, columns)
 	b.WriteString("\n")
 	var extra []column
-	for _, c := range extraColumns {
-		if c.enabled(r.Flags) {
-			extra = append(extra, c.column)
-		}
+	if r.Flags.Burst > 0 {
+		extra = append(extra, burstColumns...)
+	}
+	if r.Flags.Kill {
+		extra = append(extra, killColumns...)
 	}
 	if len(extra) > 0 {
 		r.mainTable(&b, base, extra)
@@ -179,7 +178,7 @@ func (r *report) mainTable(b *strings.Builder, base string, columns []column) {
 		fmt.Fprintf(b, "| %s | %d.0 |", k.target, k.protocol)
 		for _, c := range columns {
 			mid, low, high := r.summarize(k, c.value)
-			fmt.Fprintf(b, " %s", c.format(mid))
+			fmt.Fprintf(b, " "+c.format, mid)
 			if ref, _, _ := r.summarize(rowKey{base, k.protocol}, c.value); k.target != base && ref > 0 {
 				fmt.Fprintf(b, " (×%.2f)", mid/ref)
 			} else if mid > 0 && r.Flags.Repetitions > 1 {
@@ -189,7 +188,8 @@ func (r *report) mainTable(b *strings.Builder, base string, columns []column) {
 		}
 		b.WriteString("\n")
 	}
-	fmt.Fprintf(b, "\n×: ratio to the median of %s with the same protocol. Percentages: minimum and maximum relative to the median.\n", base)
+	fmt.Fprintf(b, "\n×: ratio to the median of %s with the same protocol. ", base)
+	b.WriteString("Percentages: minimum and maximum relative to the median.\n")
 }
 
 // queryTable renders each query's median latency and result size. Latencies are comparable only if the sizes match.
@@ -212,8 +212,8 @@ func (r *report) queryTable(b *strings.Builder) {
 		rows := map[int]bool{}
 		var counts []string
 		for _, k := range keys {
-			mid, _, _ := r.summarize(k, func(m measurement, _ loadInfo) float64 { return ms(m.Queries[i].P50) })
-			n, _, _ := r.summarize(k, func(m measurement, _ loadInfo) float64 { return float64(m.Queries[i].Rows) })
+			mid, _, _ := r.summarize(k, func(m result) float64 { return ms(m.Queries[i].P50) })
+			n, _, _ := r.summarize(k, func(m result) float64 { return float64(m.Queries[i].Rows) })
 			fmt.Fprintf(b, " %.1f |", mid)
 			rows[int(n)] = true
 			counts = append(counts, fmt.Sprintf("%.0f", n))
@@ -250,7 +250,7 @@ func (r *report) write(out string, stdout io.Writer) error {
 
 // merge combines reports with identical settings, so that repetitions can be run separately on a shared machine.
 func merge(f mergeFlags, stdout io.Writer) error {
-	var all report
+	var merged report
 	for i, path := range f.Files {
 		b, err := os.ReadFile(path)
 		if err != nil {
@@ -261,14 +261,14 @@ func merge(f mergeFlags, stdout io.Writer) error {
 			return fmt.Errorf("parse results %s: %w", path, err)
 		}
 		if i == 0 {
-			all = r
+			merged = r
 			continue
 		}
-		if err := all.add(r); err != nil {
+		if err := merged.add(r); err != nil {
 			return fmt.Errorf("merge %s: %w", path, err)
 		}
 	}
-	return all.write(f.Out, stdout)
+	return merged.write(f.Out, stdout)
 }
 
 // add appends the runs in other. All flags except --repetitions and --out must match.
@@ -279,7 +279,8 @@ func (r *report) add(other report) error {
 		return fmt.Errorf("flags differ: %+v and %+v", a, b)
 	}
 	if !slices.Equal(r.Targets, other.Targets) || r.Machine != other.Machine {
-		return fmt.Errorf("targets or machines differ: %+v on %+v and %+v on %+v", r.Targets, r.Machine, other.Targets, other.Machine)
+		return fmt.Errorf("targets or machines differ: %+v on %+v and %+v on %+v",
+			r.Targets, r.Machine, other.Targets, other.Machine)
 	}
 	for _, m := range other.Runs {
 		m.Repetition += r.Flags.Repetitions

@@ -33,7 +33,7 @@ type measurement struct {
 	PeakRSS      int64 // bytes, after the query phase
 
 	Disk    int64 // bytes after a clean stop
-	DiskLog int64 // WAL bytes, included in Disk
+	DiskWAL int64 // WAL bytes, included in Disk
 
 	QueryP50   time.Duration
 	QueryP99   time.Duration
@@ -69,8 +69,10 @@ func run(ctx context.Context, f runFlags, stdout, stderr io.Writer) error {
 		if err != nil {
 			return fmt.Errorf("generate load: %w", err)
 		}
-		rep.Loads = append(rep.Loads, newLoadInfo(l))
-		fmt.Fprintf(stderr, "load: %d series (%d more later), %d samples, %.1f B each on the wire\n", l.series, l.addedSeries, l.samples, float64(l.bytes)/float64(l.samples+l.series))
+		info := newLoadInfo(l)
+		rep.Loads = append(rep.Loads, info)
+		fmt.Fprintf(stderr, "load: %d series (%d added while timing), %d samples, %.1f B/sample on the wire\n",
+			info.Series, info.AddedSeries, info.Samples, info.BytesPerSample)
 		for r := range f.Repetitions {
 			for _, t := range targets {
 				if !slices.Contains(t.Protocols, p) {
@@ -159,7 +161,7 @@ func measure(ctx context.Context, f runFlags, t *target, l *load, queries []quer
 	if err := p.stop(2 * time.Minute); err != nil {
 		return m, err
 	}
-	m.Disk, m.DiskLog, err = diskUsage(t.Data, t.Logs)
+	m.Disk, m.DiskWAL, err = diskUsage(t.Data, t.WALDirs)
 	return m, err
 }
 
@@ -256,7 +258,7 @@ func checkStored(ctx context.Context, t *target, l *load, want int, timeout time
 	var got float64
 	for deadline := time.Now().Add(timeout); time.Now().Before(deadline); {
 		var err error
-		if got, err = countLoadSamples(ctx, client, t, l); err != nil {
+		if got, err = countSamples(ctx, client, t, l.from, l.to); err != nil {
 			return fmt.Errorf("count stored samples: %w", err)
 		}
 		if got == float64(want) {
@@ -266,7 +268,7 @@ func checkStored(ctx context.Context, t *target, l *load, want int, timeout time
 			return err
 		}
 	}
-	return fmt.Errorf("%s holds %.0f samples of DCGM_FI_DEV_GPU_TEMP, %d were sent and acknowledged", t.Name, got, want)
+	return fmt.Errorf("%s holds %.0f samples of DCGM_FI_DEV_GPU_TEMP, but acknowledged %d", t.Name, got, want)
 }
 
 // query runs the query set round-robin, so that no query runs twice in a row.
@@ -284,16 +286,14 @@ func (m *measurement) query(ctx context.Context, f runFlags, p *process, l *load
 	}
 	latencies := make([][]time.Duration, len(queries))
 	m.Queries = make([]queryResult, len(queries))
-	var all []time.Duration
 	for i := range f.QueryRounds {
 		results, err := runQueries(ctx, client, p.t, l, queries, i)
 		if err != nil {
 			return err
 		}
-		for j, a := range results {
-			latencies[j] = append(latencies[j], a.Latency)
-			all = append(all, a.Latency)
-			m.Queries[j].Rows, m.Queries[j].Bytes = a.Rows, a.Bytes
+		for j, resp := range results {
+			latencies[j] = append(latencies[j], resp.Latency)
+			m.Queries[j].Rows, m.Queries[j].Bytes = resp.Rows, resp.Bytes
 		}
 	}
 	after, err := p.usage()
@@ -304,37 +304,39 @@ func (m *measurement) query(ctx context.Context, f runFlags, p *process, l *load
 		m.Queries[j].Name = queries[j].Name
 		m.Queries[j].P50, m.Queries[j].P99 = quantile(latencies[j], 0.5), quantile(latencies[j], 0.99)
 	}
-	m.QueryP50, m.QueryP99 = quantile(all, 0.5), quantile(all, 0.99)
-	m.QueryNanos = perUnit(after.CPU-before.CPU, len(all))
+	combined := slices.Concat(latencies...)
+	m.QueryP50, m.QueryP99 = quantile(combined, 0.5), quantile(combined, 0.99)
+	m.QueryNanos = perUnit(after.CPU-before.CPU, len(combined))
 	m.PeakRSS = after.PeakRSS
 	return nil
 }
 
-// runQueries runs repetition i of each query.
-func runQueries(ctx context.Context, client *http.Client, t *target, l *load, queries []query, i int) ([]response, error) {
-	results := make([]response, len(queries))
-	for j := range queries {
-		path, v := queries[j].urlFor(l, i)
-		for k, x := range t.QueryParams {
-			v.Set(k, x)
-		}
+// runQueries runs repetition i of each query in qs.
+func runQueries(ctx context.Context, client *http.Client, t *target, l *load, qs []query, i int) ([]response, error) {
+	results := make([]response, len(qs))
+	for j := range qs {
+		path, v := qs[j].urlFor(l, i)
+		t.addQueryParams(v)
 		var err error
 		if results[j], err = doQuery(ctx, client, t.QueryURL, path, v); err != nil {
-			return nil, fmt.Errorf("query %q: %w", queries[j].Name, err)
+			return nil, fmt.Errorf("query %q: %w", qs[j].Name, err)
 		}
 	}
 	return results, nil
 }
 
 func (m measurement) String() string {
-	s := fmt.Sprintf("%.0f samples/s, %.0f ns CPU/sample, create %.1f us/series, write p99 %v, RSS %d MiB, disk %d MiB, query p50 %v p99 %v",
-		m.SamplesPerS, m.SampleNanos, m.CreateNanos/1000, m.WriteP99.Round(time.Millisecond), m.PeakRSS>>20, m.Disk>>20,
-		m.QueryP50.Round(100*time.Microsecond), m.QueryP99.Round(100*time.Microsecond))
+	s := fmt.Sprintf("%.0f samples/s, %.0f ns CPU/sample, %.1f µs/new series, write p99 %.1f ms",
+		m.SamplesPerS, m.SampleNanos, m.CreateNanos/1000, ms(m.WriteP99))
+	s += fmt.Sprintf(", RSS %d MiB, disk %d MiB, query p50 %.1f ms, p99 %.1f ms",
+		m.PeakRSS>>20, m.Disk>>20, ms(m.QueryP50), ms(m.QueryP99))
 	if b := m.Burst; b.Series > 0 {
-		s += fmt.Sprintf(", burst of %d series: %.1f us each, %.0f/s, background p99 %v before and %v during", b.Series, b.CreateNanos/1000, b.SeriesPerS, b.BaselineP99.Round(100*time.Microsecond), b.P99.Round(100*time.Microsecond))
+		s += fmt.Sprintf(", burst of %d series: %.1f µs each, %.0f/s, background p99 %.1f ms before, %.1f ms during",
+			b.Series, b.CreateNanos/1000, b.SeriesPerS, ms(b.BaselineP99), ms(b.P99))
 	}
 	if k := m.Kill; k.Series > 0 {
-		s += fmt.Sprintf(", kill -9: ready after %.1f s and %.1f CPU s for %d series, %.1f %% of the last round lost", k.ReadySeconds, k.CPUSeconds, k.Series, 100*k.Lost)
+		s += fmt.Sprintf(", kill -9: ready after %.1f s and %.1f CPU s for %d series, %.1f %% of the last round lost",
+			k.ReadySeconds, k.CPUSeconds, k.Series, 100*k.Lost)
 	}
 	return s
 }
@@ -360,8 +362,7 @@ func quantile(d []time.Duration, q float64) time.Duration {
 	if len(d) == 0 {
 		return 0
 	}
-	s := slices.Clone(d)
-	slices.Sort(s)
+	s := slices.Sorted(slices.Values(d))
 	i := int(q*float64(len(s)) + 0.999999)
 	return s[min(max(i-1, 0), len(s)-1)]
 }
@@ -408,8 +409,8 @@ func machine() machineInfo {
 
 func newLoadInfo(l *load) loadInfo {
 	return loadInfo{
-		Protocol: int(l.protocol), Series: l.series, LaterSeries: l.addedSeries, Samples: l.samples, GPUs: l.gpus, Nodes: len(l.nodes),
-		BytesPerSample: float64(l.bytes) / float64(l.samples+l.series),
+		Protocol: int(l.protocol), Series: l.series, AddedSeries: l.addedSeries, Samples: l.samples,
+		GPUs: l.gpus, Nodes: len(l.nodes), BytesPerSample: float64(l.bytes) / float64(l.samples+l.series),
 	}
 }
 

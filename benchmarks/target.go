@@ -2,7 +2,9 @@ package main
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
+	"net/url"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -35,8 +37,8 @@ type target struct {
 	// ProfileURL is a pprof CPU profile endpoint.
 	ProfileURL string `yaml:"profileURL"`
 
-	Data string   `yaml:"data"` // directory measured for disk usage
-	Logs []string `yaml:"logs"` // names of WAL directories under Data
+	Data    string   `yaml:"data"`    // directory measured for disk usage
+	WALDirs []string `yaml:"walDirs"` // names of WAL directories under Data
 	// Protocols lists the supported remote write versions.
 	Protocols []int `yaml:"protocols"`
 	// QueryParams are added to every query, for example to disable a result cache.
@@ -89,10 +91,10 @@ func parseTarget(b []byte) (*target, error) {
 		return nil, fmt.Errorf("parse: %w", err)
 	}
 	if t.Name == "" || t.Binary == "" || t.WriteURL == "" || t.QueryURL == "" || t.ReadyURL == "" || t.Data == "" {
-		return nil, fmt.Errorf("name, binary, writeURL, queryURL, readyURL and data are required")
+		return nil, errors.New("name, binary, writeURL, queryURL, readyURL and data are required")
 	}
 	if len(t.Protocols) == 0 {
-		return nil, fmt.Errorf("protocols is empty, want 1, 2 or both")
+		return nil, errors.New("protocols is required: 1, 2 or both")
 	}
 	for _, p := range t.Protocols {
 		if p != 1 && p != 2 {
@@ -120,10 +122,19 @@ func (t *target) expand(dir, cwd string, ports [16]int) *target {
 	for k, v := range t.Env {
 		u.Env[k] = r.Replace(v)
 	}
-	for _, s := range []*string{&u.WriteURL, &u.QueryURL, &u.ReadyURL, &u.ProfileURL, &u.Data, &u.History.MergeURL, &u.History.MetricsURL, &u.History.Data} {
+	for _, s := range []*string{
+		&u.WriteURL, &u.QueryURL, &u.ReadyURL, &u.ProfileURL, &u.Data,
+		&u.History.MergeURL, &u.History.MetricsURL, &u.History.Data,
+	} {
 		*s = r.Replace(*s)
 	}
 	return &u
+}
+
+func (t *target) addQueryParams(v url.Values) {
+	for name, value := range t.QueryParams {
+		v.Set(name, value)
+	}
 }
 
 // version returns the target's version, or "" if no version command is configured.

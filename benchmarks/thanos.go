@@ -139,15 +139,15 @@ func writeBlocks(dir string, gpus int, end time.Time) error {
 // deployment holds a store's processes. The first one serves queries.
 type deployment []*instance
 
-func (d deployment) cpu() (all time.Duration, err error) {
+func (d deployment) cpu() (total time.Duration, err error) {
 	for _, p := range d {
 		used, err := p.cpu()
 		if err != nil {
 			return 0, err
 		}
-		all += used
+		total += used
 	}
-	return all, nil
+	return total, nil
 }
 
 func (d deployment) stop() (err error) {
@@ -189,10 +189,11 @@ func startThanos(ctx context.Context, f thanosFlags) (d deployment, err error) {
 		{"store", "--data-dir=" + filepath.Join(f.Dir, "store"),
 			"--objstore.config-file=" + filepath.Join(f.Dir, "thanos.yml")},
 	} {
-		http := addr(2 * i)
+		httpAddr := addr(2 * i)
 		t := &target{
-			Name: "thanos-" + args[0], Binary: f.Thanos, QueryURL: "http://" + http, ReadyURL: "http://" + http + "/-/ready",
-			Args: append(args, "--http-address="+http, "--grpc-address="+addr(2*i+1)),
+			Name: "thanos-" + args[0], Binary: f.Thanos,
+			QueryURL: "http://" + httpAddr, ReadyURL: "http://" + httpAddr + "/-/ready",
+			Args: append(args, "--http-address="+httpAddr, "--grpc-address="+addr(2*i+1)),
 		}
 		dir := filepath.Join(f.Dir, t.Name)
 		if err := os.MkdirAll(dir, 0o777); err != nil {
@@ -210,7 +211,7 @@ func startThanos(ctx context.Context, f thanosFlags) (d deployment, err error) {
 // measureQuery runs q three times and returns the lowest CPU time.
 func (d deployment) measureQuery(
 	ctx context.Context, l *load, q *query, resolution string,
-) (a response, minCPU time.Duration, err error) {
+) (resp response, minCPU time.Duration, err error) {
 	client := &http.Client{Timeout: 10 * time.Minute}
 	defer client.CloseIdleConnections()
 	path, v := q.urlFor(l, 0)
@@ -219,22 +220,24 @@ func (d deployment) measureQuery(
 	for range 3 {
 		before, err := d.cpu()
 		if err != nil {
-			return a, 0, err
+			return resp, 0, err
 		}
-		if a, err = doQuery(ctx, client, d[0].t.QueryURL, path, v); err != nil {
-			return a, 0, fmt.Errorf("%s, query %q: %w", d[0].t.Name, q.Name, err)
+		if resp, err = doQuery(ctx, client, d[0].t.QueryURL, path, v); err != nil {
+			return resp, 0, fmt.Errorf("%s, query %q: %w", d[0].t.Name, q.Name, err)
 		}
 		after, err := d.cpu()
 		if err != nil {
-			return a, 0, err
+			return resp, 0, err
 		}
 		minCPU = min(minCPU, after-before)
 	}
-	return a, minCPU, nil
+	return resp, minCPU, nil
 }
 
 // compare runs every query on every variant and returns Markdown tables of CPU time and relative error.
-func compare(ctx context.Context, l *load, queries []query, stores map[string]deployment, stderr io.Writer) (string, error) {
+func compare(
+	ctx context.Context, l *load, queries []query, stores map[string]deployment, stderr io.Writer,
+) (string, error) {
 	var cpu, errTable strings.Builder
 	cpu.WriteString("| CPU, ms |")
 	errTable.WriteString("| relative error: median / max |")
@@ -248,11 +251,11 @@ func compare(ctx context.Context, l *load, queries []query, stores map[string]de
 		var reference map[string]float64
 		for i, variant := range variants {
 			store, resolution, _ := strings.Cut(variant, " ")
-			a, used, err := stores[store].measureQuery(ctx, l, &q, resolution)
+			resp, used, err := stores[store].measureQuery(ctx, l, &q, resolution)
 			if err != nil {
 				return "", err
 			}
-			got, err := parseValues(a.Body)
+			got, err := parseValues(resp.Body)
 			if err != nil {
 				return "", fmt.Errorf("%s, query %q: %w", variant, q.Name, err)
 			}
@@ -260,7 +263,7 @@ func compare(ctx context.Context, l *load, queries []query, stores map[string]de
 			if i == 0 {
 				reference = got
 			} else {
-				fmt.Fprintf(&errTable, " %s%s |", formatError(reference, got), annotationSuffix(a.Body))
+				fmt.Fprintf(&errTable, " %s%s |", formatError(reference, got), annotationSuffix(resp.Body))
 			}
 			fmt.Fprintf(stderr, "%s, %s: %v\n", q.Name, variant, used)
 		}

@@ -1,6 +1,8 @@
 # Queries for the Thanos comparison. [all] expands to the full four weeks.
 - name: utilization by cluster
-  query: sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[1d])) / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[1d]))
+  query: >-
+    sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[1d]))
+    / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[1d]))
   range: 672h
   step: 24h
 - name: utilization by cluster, with avg_over_time
@@ -13,8 +15,10 @@
   step: 24h
 - name: week over week
   query: >-
-    sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[1d])) / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[1d]))
-    - sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[1d] offset 7d)) / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[1d] offset 7d))
+    sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[1d]))
+    / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[1d]))
+    - sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[1d] offset 7d))
+    / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[1d] offset 7d))
   range: 672h
   step: 24h
 - name: 95th percentile by cluster

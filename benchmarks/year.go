@@ -23,7 +23,7 @@ var yearQueries []byte
 
 type yearFlags struct {
 	Target        string            `name:"target" default:"benchmarks/targets/varve.yaml" help:"Varve target file."`
-	Bin           map[string]string `name:"bin" help:"Binary of the target: name=path."`
+	Bin           map[string]string `name:"bin" help:"Override a target's binary: name=path."`
 	Days          int               `name:"days" default:"365" help:"Days to query."`
 	RawDays       int               `name:"raw-days" default:"30" help:"Recent days stored as raw samples. Older days have 1h resolution only."`
 	GPUs          int               `name:"gpus" default:"1000" help:"GPUs, rounded up to a multiple of 128."`
@@ -150,11 +150,11 @@ func startYear(ctx context.Context, f yearFlags, args ...string) (*instance, err
 // checkYear verifies that every sample is queryable, because missing data would flatter the results.
 func checkYear(ctx context.Context, f yearFlags, p *instance, ds dataset) error {
 	count := fmt.Sprintf("sum(count_over_time(%s[%dms]))", f.Metrics[0], ds.To-ds.From+1)
-	a, err := doQuery(ctx, http.DefaultClient, p.t.QueryURL, "/api/v1/query", url.Values{
+	resp, err := doQuery(ctx, http.DefaultClient, p.t.QueryURL, "/api/v1/query", url.Values{
 		"query": {count}, "time": {seconds(ds.To)},
 	})
-	if err == nil && !strings.Contains(string(a.Body), fmt.Sprintf(`"%d"`, ds.Samples)) {
-		err = fmt.Errorf("wrote %d samples, but %s returned %s", ds.Samples, count, a.Body)
+	if err == nil && !strings.Contains(string(resp.Body), fmt.Sprintf(`"%d"`, ds.Samples)) {
+		err = fmt.Errorf("wrote %d samples, but %s returned %s", ds.Samples, count, resp.Body)
 	}
 	return err
 }
@@ -177,11 +177,11 @@ func queryYear(ctx context.Context, f yearFlags, p *instance, q query, end time.
 	}
 	var latencies, cpu []float64
 	for range 3 {
-		a, used, err := p.measureQuery(ctx, client, l, &q, 0)
+		resp, used, err := p.measureQuery(ctx, client, l, &q, 0)
 		if err != nil {
 			return err
 		}
-		latencies, cpu = append(latencies, a.Latency.Seconds()), append(cpu, used.Seconds())
+		latencies, cpu = append(latencies, resp.Latency.Seconds()), append(cpu, used.Seconds())
 	}
 	_, err = fmt.Fprintf(stdout, "| %s | %.2f | %.0f | %.0f | %.2f | %.2f | %d |\n",
 		q.Name, cold.Latency.Seconds(), reads, bytes/1e6, median(latencies), median(cpu), cold.Rows)

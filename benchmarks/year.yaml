@@ -1,6 +1,8 @@
 # Queries for the year benchmark. [all] expands to the full year.
 - name: utilization by cluster
-  query: sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[1d])) / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[1d]))
+  query: >-
+    sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[1d]))
+    / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[1d]))
   range: 8760h
   step: 24h
 - name: peak power by cluster
@@ -9,8 +11,10 @@
   step: 24h
 - name: week over week
   query: >-
-    sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[1d])) / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[1d]))
-    - sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[1d] offset 7d)) / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[1d] offset 7d))
+    sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[1d]))
+    / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[1d]))
+    - sum by (cluster) (sum_over_time(DCGM_FI_DEV_GPU_UTIL[1d] offset 7d))
+    / sum by (cluster) (count_over_time(DCGM_FI_DEV_GPU_UTIL[1d] offset 7d))
   range: 8760h
   step: 24h
 - name: 95th percentile by cluster
@@ -31,5 +35,9 @@
   query: sum by (cluster, namespace) (sum_over_time((DCGM_FI_DEV_GPU_UTIL{pod!=""} < bool 5)[all:1m])) / 60
 - name: daily idle GPU-hours by team
   query: sum by (namespace) (sum_over_time((DCGM_FI_DEV_GPU_UTIL{pod!=""} < bool 5)[1d:1m])) / 60
+  range: 8760h
+  step: 24h
+- name: daily idle GPU-hours by team, UTC+1
+  query: sum by (namespace) (sum_over_time((DCGM_FI_DEV_GPU_UTIL{pod!=""} < bool 5)[1d:1m] offset 1h)) / 60
   range: 8760h
   step: 24h

@@ -55,7 +55,7 @@ func (f *yearFlags) generate(tr block.TimeRange) ([]memSeries, error) {
 
 // fillYear uploads daily blocks: raw for the last f.RawDays days and 1h resolution for older days. It returns the
 // sample count of the first metric.
-func fillYear(ctx context.Context, f yearFlags, all block.TimeRange, stderr io.Writer) (int64, error) {
+func fillYear(ctx context.Context, f yearFlags, full block.TimeRange, stderr io.Writer) (int64, error) {
 	bkt, err := bucket.OpenDir(filepath.Join(f.Dir, "data", "bucket"))
 	if err != nil {
 		return 0, err
@@ -64,10 +64,10 @@ func fillYear(ctx context.Context, f yearFlags, all block.TimeRange, stderr io.W
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(runtime.GOMAXPROCS(0))
 	day := dayLength.Milliseconds()
-	for from := all.From; from < all.To && ctx.Err() == nil; from += day {
+	for from := full.From; from < full.To && ctx.Err() == nil; from += day {
 		group.Go(func() error {
 			tr, write := block.TimeRange{From: from, To: from + day}, writeDownsampled
-			if from >= all.To-int64(f.RawDays)*day {
+			if from >= full.To-int64(f.RawDays)*day {
 				write = writeRaw
 			}
 			generated, err := f.generate(tr)
@@ -79,7 +79,7 @@ func fillYear(ctx context.Context, f yearFlags, all block.TimeRange, stderr io.W
 			}
 			samples.Add(countNonStale(generated, f.Metrics[0]))
 			if n := done.Add(1); n%10 == 0 {
-				fmt.Fprintf(stderr, "wrote %d of %d days\n", n, (all.To-all.From)/day)
+				fmt.Fprintf(stderr, "wrote %d of %d days\n", n, (full.To-full.From)/day)
 			}
 			return nil
 		})
@@ -88,8 +88,8 @@ func fillYear(ctx context.Context, f yearFlags, all block.TimeRange, stderr io.W
 	return samples.Load(), err
 }
 
-func countNonStale(all []memSeries, metric string) (n int64) {
-	for _, s := range all {
+func countNonStale(set []memSeries, metric string) (n int64) {
+	for _, s := range set {
 		if s.Labels.Get(labels.MetricName) != metric {
 			continue
 		}
@@ -107,12 +107,12 @@ func sendToday(ctx context.Context, f yearFlags, p *instance, from, to int64) er
 	s, enc := newSender(p.t.WriteURL, remotewrite.Protocol1, 1), remotewrite.NewEncoder(remotewrite.Protocol1)
 	defer s.close()
 	for step := 5 * time.Minute.Milliseconds(); from < to; from += step {
-		all, err := f.generate(block.TimeRange{From: from, To: min(from+step, to)})
+		generated, err := f.generate(block.TimeRange{From: from, To: min(from+step, to)})
 		if err != nil {
 			return err
 		}
 		enc.Reset()
-		for _, ms := range all {
+		for _, ms := range generated {
 			enc.Series(series.AppendLabels(nil, ms.Labels))
 			for i, t := range ms.Times {
 				enc.Sample(0, t, ms.Values[i])
@@ -144,13 +144,13 @@ func scrape(fl *fleet.Fleet, from, to int64) []memSeries {
 			s.Scrape(&c)
 		}
 	}
-	return c.all
+	return c.series
 }
 
 // cloneSeries returns copies of every series with distinct node labels and no HA replica label.
-func cloneSeries(all []memSeries, copies int) (clones []memSeries) {
+func cloneSeries(set []memSeries, copies int) (clones []memSeries) {
 	for i := range copies {
-		for _, s := range all {
+		for _, s := range set {
 			b := labels.NewBuilder(s.Labels).Del("prometheus_replica")
 			for _, name := range []string{"node", "hostname", "Hostname", "instance", "UUID", "pod", "hpc_job"} {
 				if v := s.Labels.Get(name); v != "" {
@@ -165,19 +165,19 @@ func cloneSeries(all []memSeries, copies int) (clones []memSeries) {
 
 // collector groups samples by series.
 type collector struct {
-	index map[string]int
-	all   []memSeries
+	index  map[string]int
+	series []memSeries
 }
 
 // Sample implements fleet.Appender.
 func (c *collector) Sample(ls series.LabelBytes, _, t int64, v float64) {
 	i, ok := c.index[string(ls)]
 	if !ok {
-		i = len(c.all)
+		i = len(c.series)
 		builder := labels.NewScratchBuilder(20)
-		c.index[string(ls)], c.all = i, append(c.all, memSeries{Labels: ls.Labels(&builder)})
+		c.index[string(ls)], c.series = i, append(c.series, memSeries{Labels: ls.Labels(&builder)})
 	}
-	s := &c.all[i]
+	s := &c.series[i]
 	s.Times, s.Values = append(s.Times, t), append(s.Values, v)
 }
 
@@ -188,10 +188,10 @@ func (*collector) Histogram(series.LabelBytes, int64, int64, *histogram.Histogra
 func (*collector) Exemplar(series.LabelBytes, int64, float64) {}
 
 // writeDownsampled uploads a 1h block and the empty raw manifest that retention would leave behind.
-func writeDownsampled(ctx context.Context, bkt *bucket.Client, tr block.TimeRange, all []memSeries) error {
+func writeDownsampled(ctx context.Context, bkt *bucket.Client, tr block.TimeRange, set []memSeries) error {
 	return withTempDir(func(dir string) error {
 		source := ulid.MustNew(uint64(tr.From), nil)
-		m, err := build.DownsampleFloats(ctx, dir, tr, source, newMemSource(all), downsample.Coarsest())
+		m, err := build.DownsampleFloats(ctx, dir, tr, source, newMemSource(set), downsample.Coarsest())
 		if err != nil {
 			return err
 		}
@@ -205,19 +205,20 @@ func writeDownsampled(ctx context.Context, bkt *bucket.Client, tr block.TimeRang
 }
 
 // writeRaw uploads a raw daily block.
-func writeRaw(ctx context.Context, bkt *bucket.Client, tr block.TimeRange, all []memSeries) error {
+func writeRaw(ctx context.Context, bkt *bucket.Client, tr block.TimeRange, set []memSeries) error {
 	return withTempDir(func(dir string) error {
-		block, err := writeBlock(dir, tr, all)
+		blockDir, err := writeBlock(dir, tr, set)
 		if err != nil {
 			return err
 		}
-		b, err := tsdb.OpenBlock(nil, block, nil, nil)
+		b, err := tsdb.OpenBlock(nil, blockDir, nil, nil)
 		if err != nil {
 			return err
 		}
 		defer b.Close()
 		m, err := build.Write(ctx, dir, build.Input{
-			From: tr.From, To: tr.To, TSDBBlocks: []tsdb.BlockReader{b}, Sources: b.Meta().Compaction.Sources, Now: tr.To,
+			From: tr.From, To: tr.To, Now: tr.To,
+			TSDBBlocks: []tsdb.BlockReader{b}, Sources: b.Meta().Compaction.Sources,
 			KeepReplicaLabels: []string{"prometheus_replica", "__replica__"},
 		})
 		if err != nil {
@@ -228,9 +229,9 @@ func writeRaw(ctx context.Context, bkt *bucket.Client, tr block.TimeRange, all [
 }
 
 // writeBlock creates a TSDB block in dir and returns its path.
-func writeBlock(dir string, tr block.TimeRange, all []memSeries) (string, error) {
+func writeBlock(dir string, tr block.TimeRange, set []memSeries) (string, error) {
 	var written []storage.Series
-	for _, s := range all {
+	for _, s := range set {
 		points := make([]promql.FPoint, len(s.Times))
 		for i, t := range s.Times {
 			points[i] = promql.FPoint{T: t, F: s.Values[i]}

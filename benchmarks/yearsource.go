@@ -1,6 +1,7 @@
 package main
 
 import (
+	"maps"
 	"math"
 	"slices"
 
@@ -31,22 +32,19 @@ type sourceSeries struct {
 	id encoding.ID
 }
 
-func newMemSource(all []memSeries) *memSource {
+func newMemSource(set []memSeries) *memSource {
 	c := &memSource{series: map[string][]sourceSeries{}}
 	var hasher encoding.Hasher
-	sets := map[encoding.ID]labels.Labels{}
-	for i := range all {
-		s := sourceSeries{&all[i], hasher.ID(all[i].Labels)}
+	byID := map[encoding.ID]labels.Labels{}
+	for i := range set {
+		s := sourceSeries{&set[i], hasher.ID(set[i].Labels)}
 		name := s.Labels.Get(labels.MetricName)
 		c.series[name] = append(c.series[name], s)
-		sets[s.id] = s.Labels
+		byID[s.id] = s.Labels
 	}
-	for id := range sets {
-		c.ids = append(c.ids, id)
-	}
-	slices.SortFunc(c.ids, encoding.ID.Compare)
+	c.ids = slices.SortedFunc(maps.Keys(byID), encoding.ID.Compare)
 	for _, id := range c.ids {
-		c.labels = append(c.labels, sets[id])
+		c.labels = append(c.labels, byID[id])
 	}
 	for _, list := range c.series {
 		slices.SortFunc(list, func(a, b sourceSeries) int { return a.id.Compare(b.id) })
@@ -56,17 +54,10 @@ func newMemSource(all []memSeries) *memSource {
 
 func (c *memSource) LabelSets() ([]encoding.ID, []labels.Labels) { return c.ids, c.labels }
 
-func (c *memSource) Metrics() (all []string) {
-	for name := range c.series {
-		all = append(all, name)
-	}
-	slices.Sort(all)
-	return all
-}
+func (c *memSource) Metrics() []string { return slices.Sorted(maps.Keys(c.series)) }
 
-func (c *memSource) EachSeries(
-	metric string, f func(id encoding.ID, row uint32, s *downsample.Samples) error,
-) error {
+// EachSeries passes the values of each series as scaled decimals, or as float bits if any value is not a decimal.
+func (c *memSource) EachSeries(metric string, f func(id encoding.ID, row uint32, s *downsample.Samples) error) error {
 	var probes []float64
 	for _, s := range c.series[metric] {
 		probes = append(probes, s.Values[len(s.Values)/2])

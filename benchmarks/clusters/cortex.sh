@@ -10,15 +10,23 @@ pids=
 trap 'kill $pids 2>/dev/null || true; wait' EXIT
 trap 'exit 0' INT TERM
 member() { # name, role, HTTP, gRPC, gossip
-  "$cortex" -target="$2" -auth.enabled=false -log.level=warn -server.http-listen-address=127.0.0.1 -server.http-listen-port="$3" \
-    -server.grpc-listen-address=127.0.0.1 -server.grpc-listen-port="$4" -server.grpc-max-recv-msg-size-bytes=104857600 -server.grpc-max-send-msg-size-bytes=104857600 \
-    -ring.store=memberlist -memberlist.join="127.0.0.1:$seed" -memberlist.bind-addr=127.0.0.1 -memberlist.bind-port="$5" -memberlist.nodename="$1" \
-    -distributor.ring.store=memberlist -distributor.ring.instance-addr=127.0.0.1 -distributor.shard-by-all-labels=true -distributor.replication-factor=3 \
-    -distributor.ingestion-rate-limit=100000000 -distributor.ingestion-burst-size=100000000 -validation.max-label-names-per-series=100 \
-    -ingester.lifecycler.addr=127.0.0.1 -ingester.lifecycler.ID="$1" -ingester.min-ready-duration=0s -ingester.join-after=0s -ingester.final-sleep=0s \
+  "$cortex" -target="$2" -auth.enabled=false -log.level=warn \
+    -server.http-listen-address=127.0.0.1 -server.http-listen-port="$3" \
+    -server.grpc-listen-address=127.0.0.1 -server.grpc-listen-port="$4" \
+    -server.grpc-max-recv-msg-size-bytes=104857600 -server.grpc-max-send-msg-size-bytes=104857600 \
+    -ring.store=memberlist -memberlist.join="127.0.0.1:$seed" \
+    -memberlist.bind-addr=127.0.0.1 -memberlist.bind-port="$5" -memberlist.nodename="$1" \
+    -distributor.ring.store=memberlist -distributor.ring.instance-addr=127.0.0.1 \
+    -distributor.shard-by-all-labels=true -distributor.replication-factor=3 \
+    -distributor.ingestion-rate-limit=100000000 -distributor.ingestion-burst-size=100000000 \
+    -validation.max-label-names-per-series=100 \
+    -ingester.lifecycler.addr=127.0.0.1 -ingester.lifecycler.ID="$1" \
+    -ingester.min-ready-duration=0s -ingester.join-after=0s -ingester.final-sleep=0s \
     -ingester.max-series-per-user=0 -ingester.max-global-series-per-user=0 -ingester.max-series-per-metric=0 \
-    -blocks-storage.backend=filesystem -blocks-storage.filesystem.dir="$dir/bucket" -blocks-storage.tsdb.dir="$dir/$1/tsdb" \
-    -blocks-storage.tsdb.ship-interval=0 -querier.active-query-tracker-dir="$dir/$1/queries" -blocks-storage.bucket-store.sync-dir="$dir/$1/sync" -querier.store-gateway-addresses=127.0.0.1:1 &
+    -blocks-storage.backend=filesystem -blocks-storage.filesystem.dir="$dir/bucket" \
+    -blocks-storage.tsdb.dir="$dir/$1/tsdb" -blocks-storage.tsdb.ship-interval=0 \
+    -blocks-storage.bucket-store.sync-dir="$dir/$1/sync" \
+    -querier.active-query-tracker-dir="$dir/$1/queries" -querier.store-gateway-addresses=127.0.0.1:1 &
   pids="$pids $!"
 }
 mkdir -p "$dir/bucket"

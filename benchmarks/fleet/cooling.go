@@ -22,17 +22,17 @@ const coolantSpecificHeat = 4.18
 const leakPeriod = 90 * day
 
 var coolingFamilies = [...]family{
-	{name: "coolant_supply_temperature_celsius", kind: gauge, help: "Coolant temperature before the rack."},
-	{name: "coolant_return_temperature_celsius", kind: gauge, help: "Coolant temperature behind the rack."},
+	{name: "coolant_supply_temperature_celsius", kind: gauge, help: "Coolant temperature at the rack inlet."},
+	{name: "coolant_return_temperature_celsius", kind: gauge, help: "Coolant temperature at the rack outlet."},
 	{name: "coolant_flow_liters_per_minute", kind: gauge, help: "Coolant flow through the rack."},
 	{name: "coolant_pressure_pascals", kind: gauge, help: "Coolant pressure by side."},
-	{name: "coolant_differential_pressure_pascals", kind: gauge, help: "Pressure across the loop; it drifts as filters clog."},
+	{name: "coolant_differential_pressure_pascals", kind: gauge, help: "Pressure drop across the loop."},
 	{name: "coolant_valve_position_ratio", kind: gauge, help: "Position of the control valve."},
-	{name: "cdu_pump_speed_ratio", kind: gauge, help: "Pump speed against its maximum."},
+	{name: "cdu_pump_speed_ratio", kind: gauge, help: "Pump speed as a fraction of its maximum."},
 	{name: "coolant_leak_detected", kind: gauge, help: "Whether a leak is detected."},
 	{name: "rack_power_watts", kind: gauge, help: "Power drawn by the rack."},
-	{name: "rack_power_budget_watts", kind: gauge, help: "Power that the rack may draw."},
-	{name: "power_shelf_output_watts", kind: gauge, help: "Power given by a shelf."},
+	{name: "rack_power_budget_watts", kind: gauge, help: "Power budget of the rack."},
+	{name: "power_shelf_output_watts", kind: gauge, help: "Output power of the shelf."},
 }
 
 const powerShelves = 4
@@ -47,7 +47,7 @@ func newCoolingSource(f *Fleet, tg *Target, replica int) source {
 		}
 		s.jobs = append(s.jobs, make([]*job, units))
 	}
-	cdu := pair{"cdu", "cdu-" + s.r.Name}
+	cdu := pair{"cdu", "cdu-" + s.r.name}
 	loop := []pair{cdu, {"loop", "secondary"}}
 	fam := func(i int) *family { return &coolingFamilies[i] }
 	var extra []extraLine
@@ -66,7 +66,7 @@ func newCoolingSource(f *Fleet, tg *Target, replica int) source {
 		add(6, cdu, pair{"pump", pump})
 	}
 	for _, n := range s.r.nodes {
-		add(7, pair{"level", "tray"}, pair{"node", n.Name})
+		add(7, pair{"level", "tray"}, pair{"node", n.name})
 	}
 	add(7, pair{"level", "rack"})
 	add(7, pair{"level", "cdu"})
@@ -75,7 +75,7 @@ func newCoolingSource(f *Fleet, tg *Target, replica int) source {
 	for shelf := range powerShelves {
 		add(10, pair{"shelf", string(rune('1' + shelf))})
 	}
-	s.group = newGroup(groupSpec{page: replica < 0, target: tg.labels(replica, exporter{})}, nil, extra)
+	s.group = newGroup(tg.groupSpec(replica, exporter{}, nil), nil, extra)
 	s.g = []*group{s.group}
 	return s
 }
@@ -105,14 +105,17 @@ func (s *coolingSource) refresh(t int64) bool {
 	differential := (90000 + 45000*clog) * loss.flow(at)
 	v := s.group.vals[:0]
 	v = append(v, round1(supply), round1(returnTemp), flow)
-	v = append(v, math.Round(310000+differential/2+400*d.with(3).norm()), math.Round(310000-differential/2+400*d.with(4).norm()))
+	for i, offset := range []float64{differential / 2, -differential / 2} { // supply and return
+		v = append(v, math.Round(310000+offset+400*d.with(uint64(3+i)).norm()))
+	}
 	v = append(v, math.Round(differential+300*d.with(5).norm()))
-	v = append(v, ratio3(0.3+0.5*power/1000/(1.2*float64(len(s.r.nodes)*s.f.cfg.GPUsPerNode))+0.004*d.with(6).norm()))
+	gpus := float64(len(s.r.nodes) * s.f.cfg.GPUsPerNode)
+	v = append(v, ratio3(0.3+0.5*power/1000/(1.2*gpus)+0.004*d.with(6).norm()))
 	for pump := range 2 {
 		v = append(v, ratio3(0.62*loss.flow(at)+0.1*clog+0.003*d.with(uint64(7+pump)).norm()))
 	}
 	v = s.appendLeaks(v, at)
-	v = append(v, power, float64(len(s.r.nodes)*s.f.cfg.GPUsPerNode)*950)
+	v = append(v, power, gpus*950)
 	for shelf := range powerShelves {
 		share := 1.0/powerShelves + 0.004*d.with(uint64(20+shelf)).norm()
 		v = append(v, math.Round(power*share/10)*10)

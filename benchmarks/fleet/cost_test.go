@@ -1,6 +1,7 @@
 package fleet
 
 import (
+	"maps"
 	"math"
 	"slices"
 	"testing"
@@ -18,7 +19,6 @@ type chunkSizer struct {
 	include func(f *Fleet, name string) bool
 	open    map[string]*openChunk
 	costs   map[valueClass]*cost
-	errors  int
 }
 
 type openChunk struct {
@@ -65,11 +65,14 @@ func (p *chunkSizer) Histogram(series.LabelBytes, int64, int64, *histogram.Histo
 func (p *chunkSizer) Exemplar(series.LabelBytes, int64, float64)                      {}
 
 func measure(t *testing.T, profile Profile, collect time.Duration) (map[valueClass]*cost, cost) {
-	return measureFleet(t, func(c *Config) { c.Profile, c.CollectInterval = profile, collect }, func(*Fleet, string) bool { return true })
+	configure := func(c *Config) { c.Profile, c.CollectInterval = profile, collect }
+	return measureFleet(t, configure, func(*Fleet, string) bool { return true })
 }
 
 // measureFleet returns the encoded size of the included metrics on eight training nodes.
-func measureFleet(t *testing.T, configure func(*Config), include func(f *Fleet, name string) bool) (map[valueClass]*cost, cost) {
+func measureFleet(
+	t *testing.T, configure func(*Config), include func(f *Fleet, name string) bool,
+) (map[valueClass]*cost, cost) {
 	f := testFleet(t, func(c *Config) {
 		c.Nodes = 8
 		c.Inference, c.Video, c.MIG, c.Cooling, c.Training, c.TargetSeries = 0, 0, 0, false, false, false
@@ -83,24 +86,28 @@ func measureFleet(t *testing.T, configure func(*Config), include func(f *Fleet, 
 			s.Scrape(p)
 		}
 	}
-	var all cost
+	var total cost
 	for _, c := range p.costs {
-		all.samples += c.samples
-		all.bytes += c.bytes
+		total.samples += c.samples
+		total.bytes += c.bytes
 	}
-	return p.costs, all
+	return p.costs, total
 }
 
 func TestXORCostEntities(t *testing.T) {
 	// Sizes match those of GPU metrics in the same class. D6 is per-core CPU utilization, which always fluctuates.
-	want := map[valueClass][2]float64{classConstant: {0.3, 0.7}, classEvent: {0.3, 0.6}, classSmallInt: {0.5, 1.8}, classMilli: {4, 7.6}, classMicro: {4, 7.6}, classMonotonic: {2, 7.6}, classState: {0.3, 0.7}}
-	costs, all := measureFleet(t, func(c *Config) {
+	want := map[valueClass][2]float64{
+		classConstant: {0.3, 0.7}, classEvent: {0.3, 0.6}, classSmallInt: {0.5, 1.8}, classMilli: {4, 7.6},
+		classMicro: {4, 7.6}, classMonotonic: {2, 7.6}, classState: {0.3, 0.7},
+	}
+	costs, total := measureFleet(t, func(c *Config) {
 		c.Nodes, c.CollectInterval = 3, 15*time.Second
 		c.NVLink, c.NVSwitch, c.Grace = true, true, 1
 	}, func(f *Fleet, name string) bool { return f.metrics.entityClass(name) != "" })
 	for class, b := range want {
 		got := costs[class].perSample()
-		t.Logf("class %-2s %4.1f%% of samples, %.2f B/sample", class, 100*float64(costs[class].samples)/float64(all.samples), got)
+		t.Logf("class %-2s %4.1f%% of samples, %.2f B/sample",
+			class, 100*float64(costs[class].samples)/float64(total.samples), got)
 		if got < b[0] || got > b[1] {
 			t.Errorf("class %s costs %.2f B/sample, want %v to %v", class, got, b[0], b[1])
 		}
@@ -113,25 +120,24 @@ func TestXORCostEntities(t *testing.T) {
 func TestXORCostPerClass(t *testing.T) {
 	// The bounds come from single synthetic series, widened for idle periods, failures and chunk headers.
 	type bounds struct{ from, to float64 }
-	want := map[valueClass]bounds{classConstant: {0.3, 0.7}, classEvent: {0.3, 0.6}, classSmallInt: {0.5, 1.8}, classMilli: {4, 7.6}, classMicro: {4, 7.6}, classNoisy: {1.8, 5.8}, classMonotonic: {2, 7}}
+	want := map[valueClass]bounds{
+		classConstant: {0.3, 0.7}, classEvent: {0.3, 0.6}, classSmallInt: {0.5, 1.8}, classMilli: {4, 7.6},
+		classMicro: {4, 7.6}, classNoisy: {1.8, 5.8}, classMonotonic: {2, 7},
+	}
 	for _, profile := range []Profile{Default25, H100Full} {
 		for _, collect := range []time.Duration{15 * time.Second, 30 * time.Second} {
-			costs, all := measure(t, profile, collect)
-			classes := make([]valueClass, 0, len(costs))
-			for c := range costs {
-				classes = append(classes, c)
-			}
-			slices.Sort(classes)
-			for _, c := range classes {
+			costs, total := measure(t, profile, collect)
+			for _, c := range slices.Sorted(maps.Keys(costs)) {
 				got := costs[c].perSample()
-				t.Logf("%s, collected every %v: class %-2s %4.1f%% of samples, %.2f B/sample", profile, collect, c, 100*float64(costs[c].samples)/float64(all.samples), got)
+				t.Logf("%s, collected every %v: class %-2s %4.1f%% of samples, %.2f B/sample",
+					profile, collect, c, 100*float64(costs[c].samples)/float64(total.samples), got)
 				if b, ok := want[c]; ok && collect == 15*time.Second && (got < b.from || got > b.to) {
 					t.Errorf("%s: class %s costs %.2f B/sample, want %v to %v", profile, c, got, b.from, b.to)
 				}
 			}
-			t.Logf("%s, collected every %v: all %.2f B/sample", profile, collect, all.perSample())
-			if math.IsNaN(all.perSample()) || all.perSample() > 3 {
-				t.Errorf("%s: %.2f B/sample", profile, all.perSample())
+			t.Logf("%s, collected every %v: total %.2f B/sample", profile, collect, total.perSample())
+			if math.IsNaN(total.perSample()) || total.perSample() > 3 {
+				t.Errorf("%s: got %.2f B/sample, want at most 3", profile, total.perSample())
 			}
 		}
 	}

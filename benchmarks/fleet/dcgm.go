@@ -2,6 +2,7 @@ package fleet
 
 import (
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 )
@@ -9,7 +10,7 @@ import (
 // dcgmSource is a node's dcgm-exporter.
 type dcgmSource struct {
 	f        *Fleet
-	n        *Node
+	n        *gpuNode
 	rack     *rack
 	target   *Target
 	replica  int // -1 when rendering a Page, which has no target labels
@@ -109,7 +110,7 @@ func (s *dcgmSource) updateNodeState(t int64) {
 }
 
 // nextBusFailure returns the start of an off-the-bus failure within an hour after t, or 0.
-func (f *Fleet) nextBusFailure(n *Node, t int64) int64 {
+func (f *Fleet) nextBusFailure(n *gpuNode, t int64) int64 {
 	for c := floorDiv(t-epoch, failurePeriod); c <= floorDiv(t+hour-epoch, failurePeriod); c++ {
 		if x := f.failureIn(n, c); x != nil && x.Kind == offTheBus && x.At > t && x.At <= t+hour {
 			return x.At
@@ -186,7 +187,7 @@ func (s *dcgmSource) relabelGPU(i int, at int64) []*group {
 	g.bias = 1 + 0.04*(b.key.with(2).unit()-0.5)
 	g.remapped = s.f.remappedRows(s.n, i, b, at)
 	var rows []*group
-	if !(x.active(at) && x.Kind == offTheBus && x.affects(i)) {
+	if offBus := x.active(at) && x.Kind == offTheBus && x.affects(i); !offBus {
 		rows, v = s.buildRows(g, at)
 		valid = valid.intersect(v)
 	}
@@ -213,8 +214,8 @@ func (s *dcgmSource) buildRows(g *reading, collectedAt int64) ([]*group, span) {
 		var layout []migInstance
 		layout, valid = s.f.migLayout(s.n, g.index, collectedAt)
 		for _, in := range layout {
-			ls := s.deviceLabels(g)
-			ls = append(ls[:5:5], append([]pair{{"GPU_I_PROFILE", in.profile.name}, {"GPU_I_ID", strconv.Itoa(in.id)}}, ls[5:]...)...)
+			ls := slices.Insert(s.deviceLabels(g), 5,
+				pair{"GPU_I_PROFILE", in.profile.name}, pair{"GPU_I_ID", strconv.Itoa(in.id)})
 			if in.pod != nil {
 				ls = append(ls, s.workloadLabels(in.pod)...)
 				ls = append(ls, s.claimLabels(g, in.pod, &in)...)
@@ -264,9 +265,9 @@ func (s *dcgmSource) deviceLabels(g *reading) []pair {
 
 func (s *dcgmSource) hostLabel() pair {
 	if s.exporter.version == v482 {
-		return pair{"Hostname", s.n.Name}
+		return pair{"Hostname", s.n.name}
 	}
-	return pair{"hostname", s.n.Name}
+	return pair{"hostname", s.n.name}
 }
 
 // podLabels identifies the pod or Slurm job using the GPU. slice is -1 without time slicing.
@@ -275,7 +276,10 @@ func (s *dcgmSource) podLabels(g *reading, slice int) []pair {
 	if j.slurmID != "" {
 		return []pair{{"hpc_job", j.slurmID}}
 	}
-	w := workload{key: j.key.with(72).with(uint64(s.n.local)), container: j.container, namespace: j.namespace, pod: j.pod(s.n.local)}
+	w := workload{
+		key: j.key.with(72).with(uint64(s.n.local)), container: j.container, namespace: j.namespace,
+		pod: j.pod(s.n.local),
+	}
 	if slice >= 0 { // Time slicing uses the device plugin, so there is no DRA claim.
 		k := j.key.with(71).with(uint64(slice))
 		w.key, w.pod = k, fmt.Sprintf("%s-%s", j.name, podSuffix(k, 5))
@@ -312,7 +316,7 @@ func (s *dcgmSource) claimLabels(g *reading, w *workload, in *migInstance) []pai
 	}
 	ls := []pair{
 		{"dra_claim_name", w.pod + "-gpu-" + podSuffix(w.key.with(4), 5)}, {"dra_claim_namespace", w.namespace},
-		{"dra_driver_name", "gpu.nvidia.com"}, {"dra_pool_name", s.n.Name}, {"dra_device_name", device},
+		{"dra_driver_name", "gpu.nvidia.com"}, {"dra_pool_name", s.n.name}, {"dra_device_name", device},
 	}
 	if in != nil {
 		id := g.board.key.with(15).with(uint64(in.profile.number)).with(uint64(in.first))
@@ -332,7 +336,7 @@ func (s *dcgmSource) row(g *reading, metrics []*metric, ls []pair, mig bool) *gr
 		}
 	}
 	lines := s.f.metrics.lines[lineKey{s.exporter.version, mig}]
-	return newGroup(groupSpec{page: s.replica < 0, exporter: ls, target: s.target.labels(s.replica, s.exporter)}, lines, extra)
+	return newGroup(s.target.groupSpec(s.replica, s.exporter, ls), lines, extra)
 }
 
 // expRow returns the group of a GPU's DCGM_EXP families.
@@ -362,12 +366,12 @@ func (s *dcgmSource) expRow(g *reading, collectedAt int64) *group {
 			add(exp[3], pair{"peer_gpu", strconv.Itoa(peer)}, pair{"link_status", peerStates[state]})
 		}
 	}
-	row := newGroup(groupSpec{page: s.replica < 0, exporter: s.deviceLabels(g), target: s.target.labels(s.replica, s.exporter)}, nil, extra)
-	at := len(row.vals) - len(states) + 1
+	row := newGroup(s.target.groupSpec(s.replica, s.exporter, s.deviceLabels(g)), nil, extra)
+	line := len(row.vals) - len(states) + 1
 	for peer, state := range states {
 		if peer != g.index {
-			row.vals[at] = float64(state)
-			at++
+			row.vals[line] = float64(state)
+			line++
 		}
 	}
 	return row
@@ -434,7 +438,7 @@ func (s *dcgmSource) fillRow(g *reading, row *group, metrics []*metric, r int) {
 		// Profiling values are per instance; all others repeat the device's.
 		g.sampleKey = g.sampleKey.with(uint64(1000 + r))
 	}
-	at := 0
+	line := 0
 	for k, m := range metrics {
 		if mig && m.noMIG {
 			continue
@@ -447,8 +451,8 @@ func (s *dcgmSource) fillRow(g *reading, row *group, metrics []*metric, r int) {
 			row.vals[len(row.vals)-1] = v
 			continue
 		}
-		row.vals[at] = v
-		at++
+		row.vals[line] = v
+		line++
 	}
 }
 
@@ -483,14 +487,20 @@ func (s *dcgmSource) clockEvents(g *reading, bits uint64) float64 {
 	return float64(1 + g.sampleKey.with(16).with(bits).pick(10))
 }
 
+// failedWatch maps a failure to the health watch that reports it.
+var failedWatch = map[FailureKind]string{
+	memoryError: "MEM", overheating: "THERMAL", coolantLoss: "THERMAL",
+	linkError: "NVLINK", narrowLink: "PCIE", firmwareHang: "DRIVER",
+}
+
+// health returns the status of a health watch: 0 for pass, 10 for a warning and 20 for a failure.
 func (s *dcgmSource) health(g *reading, watch string) float64 {
 	x := g.failure
 	if !x.active(g.t) {
 		return 0
 	}
-	failedWatch := map[FailureKind]string{memoryError: "MEM", overheating: "THERMAL", coolantLoss: "THERMAL", linkError: "NVLINK", narrowLink: "PCIE", firmwareHang: "DRIVER"}[x.Kind]
 	switch {
-	case watch != failedWatch && watch != "ALL":
+	case watch != failedWatch[x.Kind] && watch != "ALL":
 		return 0
 	case x.XID != 0:
 		return 20

@@ -1,5 +1,7 @@
 package fleet
 
+import "strconv"
+
 // entityKind is the type of a DCGM entity other than a GPU.
 type entityKind uint8
 
@@ -61,16 +63,6 @@ func metricLines[R any](metrics []entityMetric[R]) (lines []line) {
 	return lines
 }
 
-// findClass returns the class of the named metric, or "" if it is not found.
-func findClass[R any](metrics []entityMetric[R], name string) valueClass {
-	for i := range metrics {
-		if metrics[i].name == name {
-			return metrics[i].class
-		}
-	}
-	return ""
-}
-
 // addEntityMetrics defines the non-GPU metrics. Their names are the same in all exporter versions, because only default
 // fields were renamed.
 func (s *metricSets) addEntityMetrics() {
@@ -81,15 +73,6 @@ func (s *metricSets) addEntityMetrics() {
 		entityLink: metricLines(s.links), entityPort: metricLines(s.ports), entitySwitch: metricLines(s.switches),
 		entityCore: metricLines(s.cores), entityCPU: metricLines(s.cpus),
 	}
-}
-
-func (s *metricSets) entityClass(name string) valueClass {
-	for _, c := range []valueClass{findClass(s.links, name), findClass(s.ports, name), findClass(s.switches, name), findClass(s.cpus, name)} {
-		if c != "" {
-			return c
-		}
-	}
-	return ""
 }
 
 // relabelEntities rebuilds the entity list, reusing groups with unchanged labels. The GPU rows must be built first.
@@ -148,7 +131,7 @@ func (s *dcgmSource) buildEntity(id entityID, old entity) entity {
 	if old.group != nil && old.uuid == a.uuid && old.exporter == a.exporter {
 		return old
 	}
-	spec := groupSpec{page: s.replica < 0, exporter: s.entityLabels(id), target: s.target.labels(s.replica, s.exporter)}
+	spec := s.target.groupSpec(s.replica, s.exporter, s.entityLabels(id))
 	a.group = newGroup(spec, s.f.metrics.entityLines[id.kind], nil)
 	if old.group != nil && old.group.sameLabels(a.group) {
 		a.group = old.group
@@ -163,13 +146,13 @@ func (s *dcgmSource) entityLabels(id entityID) []pair {
 		return s.linkLabels(id)
 	case entityPort:
 		// Link metrics use the lowercase hostname label in every version.
-		return []pair{{"nvlink", itoa(id.index)}, {"nvswitch", itoa(id.parent)}, {"hostname", s.n.Name}}
+		return []pair{{"nvlink", strconv.Itoa(id.index)}, {"nvswitch", strconv.Itoa(id.parent)}, {"hostname", s.n.name}}
 	case entitySwitch:
-		return []pair{{"nvswitch", itoa(id.parent)}, s.hostLabel()}
+		return []pair{{"nvswitch", strconv.Itoa(id.parent)}, s.hostLabel()}
 	case entityCore:
-		return []pair{{"cpucore", itoa(id.index)}, {"cpu", itoa(id.parent)}, s.hostLabel()}
+		return []pair{{"cpucore", strconv.Itoa(id.index)}, {"cpu", strconv.Itoa(id.parent)}, s.hostLabel()}
 	default:
-		return []pair{{"cpu", itoa(id.parent)}, s.hostLabel()}
+		return []pair{{"cpu", strconv.Itoa(id.parent)}, s.hostLabel()}
 	}
 }
 

@@ -85,15 +85,20 @@ func TestLinkLabelsMatchGPU(t *testing.T) {
 	f := testFleet(t, func(c *Config) { onlyEntities(c); c.Nodes, c.Failures = 2, 0 })
 	c := collect(f, NodeTarget, testTime, testTime+15*second)
 	byUUID := map[string]string{}
+	identity := func(ls series.LabelBytes, modelLabel string) string {
+		return fmt.Sprintf("%s %s %s %s", ls.Get("gpu"), ls.Get("pci_bus_id"), ls.Get("device"), ls.Get(modelLabel))
+	}
 	c.each("DCGM_FI_DEV_GPU_TEMP", func(ls series.LabelBytes, _ []point) {
-		byUUID[string(ls.Get("UUID"))] = fmt.Sprintf("%s %s %s %s", ls.Get("gpu"), ls.Get("pci_bus_id"), ls.Get("device"), ls.Get("modelName"))
+		byUUID[string(ls.Get("UUID"))] = identity(ls, "modelName")
 	})
 	links := map[string]int{}
 	c.each("DCGM_FI_DEV_NVLINK_COUNT_TX_BYTES", func(ls series.LabelBytes, _ []point) {
 		id := string(ls.Get("gpu_uuid"))
 		links[id]++
-		require.Equal(t, byUUID[id], fmt.Sprintf("%s %s %s %s", ls.Get("gpu"), ls.Get("pci_bus_id"), ls.Get("device"), ls.Get("model_name")))
-		for _, name := range []string{"UUID", "modelName", "pod", "namespace", "hpc_job", "DCGM_FI_DRIVER_VERSION", "nvswitch"} {
+		require.Equal(t, byUUID[id], identity(ls, "model_name"))
+		for _, name := range []string{
+			"UUID", "modelName", "pod", "namespace", "hpc_job", "DCGM_FI_DRIVER_VERSION", "nvswitch",
+		} {
 			require.Nil(t, ls.Get(name), name)
 		}
 	})
@@ -110,7 +115,7 @@ func seriesPerNode(t *testing.T, configure func(*Config)) int {
 		c.NVLink, c.NVSwitch, c.Grace, c.Failures, c.MIG = false, false, 0, 0, 0
 		configure(c)
 	})
-	return len(scrapeRange(f, f.target("/node/"+f.nodes[0].Name+"/metrics"), testTime, testTime+15*second).order)
+	return len(scrapeRange(f, f.target("/node/"+f.nodes[0].name+"/metrics"), testTime, testTime+15*second).order)
 }
 
 func TestEntitySeriesCount(t *testing.T) {
@@ -134,7 +139,8 @@ func TestOptionsPreserveOtherSeries(t *testing.T) {
 	plain := testFleet(t, func(c *Config) { c.Nodes, c.TargetSeries = 12, false })
 	full := testFleet(t, func(c *Config) {
 		c.Nodes, c.TargetSeries = 12, false
-		c.NVLink, c.NVSwitch, c.Grace, c.NCCL, c.Triton, c.TritonSummaries, c.VLLMCreated = true, true, 1, true, true, true, true
+		c.NVLink, c.NVSwitch, c.Grace = true, true, 1
+		c.NCCL, c.Triton, c.TritonSummaries, c.VLLMCreated = true, true, true, true
 	})
 	without, with := collect(plain, "", testTime, testTime+minute), collect(full, "", testTime, testTime+minute)
 	require.Greater(t, len(with.order), 2*len(without.order))
@@ -143,7 +149,7 @@ func TestOptionsPreserveOtherSeries(t *testing.T) {
 		require.Len(t, b, len(a), "%s", series.LabelBytes(k))
 		for i := range a {
 			if a[i].t != b[i].t || math.Float64bits(a[i].v) != math.Float64bits(b[i].v) {
-				t.Fatalf("%s is %v instead of %v", series.LabelBytes(k), b[i], a[i])
+				t.Fatalf("%s: got %v, want %v", series.LabelBytes(k), b[i], a[i])
 			}
 		}
 	}
@@ -165,6 +171,7 @@ func hasDecimals(v float64, n int) bool {
 }
 
 func TestEntityValueClasses(t *testing.T) {
+	skipIfShort(t)
 	f := testFleet(t, func(c *Config) {
 		onlyEntities(c)
 		c.Nodes, c.Failures, c.Rollouts, c.CollectInterval = 6, 0, 0, 15*time.Second
@@ -203,12 +210,14 @@ func TestEntityValueClasses(t *testing.T) {
 	for _, class := range []valueClass{classSmallInt, classMicro, classMilli, classMonotonic} {
 		require.Greater(t, changed[class], seen[class]/4, "class %s: too few of %d series change", class, seen[class])
 	}
-	require.Equal(t, []valueClass{classConstant, classMilli, classMicro, classEvent, classMonotonic, classSmallInt, classState}, slices.Sorted(maps.Keys(seen)))
+	require.Equal(t,
+		[]valueClass{classConstant, classMilli, classMicro, classEvent, classMonotonic, classSmallInt, classState},
+		slices.Sorted(maps.Keys(seen)))
 }
 
 // lastValues returns the metric's last non-stale values, keyed by the given labels.
 func lastValues(c *recorder, name string, by ...string) map[string]float64 {
-	all := map[string]float64{}
+	values := map[string]float64{}
 	c.each(name, func(ls series.LabelBytes, ps []point) {
 		id := ""
 		for _, l := range by {
@@ -216,17 +225,18 @@ func lastValues(c *recorder, name string, by ...string) map[string]float64 {
 		}
 		for _, p := range ps {
 			if !value.IsStaleNaN(p.v) {
-				all[id] = p.v
+				values[id] = p.v
 			}
 		}
 	})
-	return all
+	return values
 }
 
 func TestPortsMirrorLinks(t *testing.T) {
 	f := testFleet(t, func(c *Config) { onlyEntities(c); c.Nodes, c.Failures = 3, 0 })
 	c := collect(f, NodeTarget, testTime, testTime+15*second)
-	sent, received := lastValues(c, "DCGM_FI_DEV_NVLINK_COUNT_TX_BYTES", "node", "gpu", "nvlink"), lastValues(c, "DCGM_FI_DEV_NVLINK_COUNT_RX_BYTES", "node", "gpu", "nvlink")
+	sent := lastValues(c, "DCGM_FI_DEV_NVLINK_COUNT_TX_BYTES", "node", "gpu", "nvlink")
+	received := lastValues(c, "DCGM_FI_DEV_NVLINK_COUNT_RX_BYTES", "node", "gpu", "nvlink")
 	ports := lastValues(c, "DCGM_FI_DEV_NVSWITCH_LINK_THROUGHPUT_TX", "node", "nvswitch", "nvlink")
 	portsRX := lastValues(c, "DCGM_FI_DEV_NVSWITCH_LINK_THROUGHPUT_RX", "node", "nvswitch", "nvlink")
 	switches := lastValues(c, "DCGM_FI_DEV_NVSWITCH_THROUGHPUT_TX", "node", "nvswitch")
@@ -235,7 +245,7 @@ func TestPortsMirrorLinks(t *testing.T) {
 	sums := map[string]float64{}
 	matched := 0
 	for i := range f.nodes {
-		node := f.nodes[i].Name + "/"
+		node := f.nodes[i].name + "/"
 		for sw, w := range wiring {
 			for port := range w.lanes * 8 {
 				id := fmt.Sprintf("%s%d/%d/", node, sw, port)
@@ -254,6 +264,7 @@ func TestPortsMirrorLinks(t *testing.T) {
 }
 
 func TestLinkCountersMatchBandwidth(t *testing.T) {
+	skipIfShort(t)
 	f := testFleet(t, func(c *Config) {
 		onlyEntities(c)
 		c.Nodes, c.Failures, c.Rollouts, c.Inference, c.Video, c.MIG = 4, 0, 0, 0, 0, 0
@@ -289,8 +300,8 @@ func TestLinksAfterBusFailure(t *testing.T) {
 		c := scrapeRange(f, f.target("/node/"+x.Node+"/metrics"), x.At-10*minute, x.At+10*minute)
 		gpu := strconv.Itoa(x.GPU)
 		c.each("DCGM_FI_DEV_NVLINK_COUNT_TX_BYTES", func(ls series.LabelBytes, ps []point) {
-			ended := value.IsStaleNaN(ps[len(ps)-1].v)
-			require.Equal(t, string(ls.Get("gpu")) == gpu, ended, "%s", ls)
+			stale := value.IsStaleNaN(ps[len(ps)-1].v)
+			require.Equal(t, string(ls.Get("gpu")) == gpu, stale, "%s", ls)
 		})
 		ports := 0
 		for sw, w := range wiring {
@@ -326,7 +337,9 @@ func TestLinkErrorSingleLane(t *testing.T) {
 			continue
 		}
 		c := scrapeRange(f, f.target("/node/"+x.Node+"/metrics"), x.At+50*minute, x.At+51*minute)
-		for name, by := range map[string]string{"DCGM_FI_DEV_NVLINK_COUNT_EFFECTIVE_ERRORS": "gpu", "DCGM_FI_DEV_NVSWITCH_LINK_REPLAY_ERRORS": "nvswitch"} {
+		for name, by := range map[string]string{
+			"DCGM_FI_DEV_NVLINK_COUNT_EFFECTIVE_ERRORS": "gpu", "DCGM_FI_DEV_NVSWITCH_LINK_REPLAY_ERRORS": "nvswitch",
+		} {
 			lanes := 0
 			for id, v := range lastValues(c, name, by, "nvlink") {
 				if v > 0 {
@@ -365,8 +378,8 @@ func TestCPUAveragesCores(t *testing.T) {
 // legacyNames returns the default metric list of exporter 1.x.
 func legacyNames() []string {
 	return expand("dcgm_{sm_clock,memory_clock,memory_temp,gpu_temp,power_usage,total_energy_consumption,"+
-		"pcie_tx_throughput,pcie_rx_throughput,pcie_replay_counter,gpu_utilization,mem_copy_utilization,enc_utilization,dec_utilization,"+
-		"xid_errors,fb_free,fb_used,nvlink_bandwidth_total}",
+		"pcie_tx_throughput,pcie_rx_throughput,pcie_replay_counter,gpu_utilization,mem_copy_utilization,"+
+		"enc_utilization,dec_utilization,xid_errors,fb_free,fb_used,nvlink_bandwidth_total}",
 		"dcgm_fi_prof_{gr_engine_active,pipe_tensor_active,dram_active,pcie_tx_bytes,pcie_rx_bytes}")
 }
 
@@ -380,7 +393,7 @@ func TestLegacyExporterNames(t *testing.T) {
 	names := map[string]bool{}
 	for i := range f.nodes {
 		var b bytes.Buffer
-		require.NoError(t, f.NewPage(f.target("/node/"+f.nodes[i].Name+"/metrics")).Write(&b, testTime, false))
+		require.NoError(t, f.NewPage(f.target("/node/"+f.nodes[i].name+"/metrics")).Write(&b, testTime, false))
 		parsePage(t, b.Bytes())
 		for name, s := range labelSets(b.String()) {
 			names[name] = true
@@ -390,20 +403,23 @@ func TestLegacyExporterNames(t *testing.T) {
 		}
 	}
 	require.ElementsMatch(t, legacyNames(), slices.Collect(maps.Keys(names)))
-	require.ElementsMatch(t, []string{"gpu uuid", "gpu uuid pod_name pod_namespace container_name"}, slices.Collect(maps.Keys(sets)))
+	require.ElementsMatch(t, []string{"gpu uuid", "gpu uuid pod_name pod_namespace container_name"},
+		slices.Collect(maps.Keys(sets)))
 }
 
 func TestLegacyExporterFullProfile(t *testing.T) {
 	f := testFleet(t, func(c *Config) { c.Profile = H100Full })
 	got := f.metricNames(v17)
 	require.Len(t, got, len(legacy)+2)
-	require.Subset(t, got, append(legacyNames(), "dcgm_thermal_violation", "dcgm_ecc_dbe_aggregate_total", "dcgm_nvlink_replay_error_count_total"))
+	require.Subset(t, got, append(legacyNames(),
+		"dcgm_thermal_violation", "dcgm_ecc_dbe_aggregate_total", "dcgm_nvlink_replay_error_count_total"))
 }
 
 func TestLegacyExporterValues(t *testing.T) {
 	at := func(v Version) *recorder {
 		f := testFleet(t, func(c *Config) {
-			c.Exporter, c.Nodes, c.Failures, c.MIG, c.TimeSlicing, c.Profile, c.NoJitter = v, 6, 0, 0, 0, H100Full, true
+			c.Exporter, c.Nodes, c.Profile, c.NoJitter = v, 6, H100Full, true
+			c.Failures, c.MIG, c.TimeSlicing = 0, 0, 0
 		})
 		return collect(f, NodeTarget, testTime, testTime+minute)
 	}
@@ -412,7 +428,10 @@ func TestLegacyExporterValues(t *testing.T) {
 		oldValues := lastValues(old, to.name, "uuid")
 		require.Len(t, oldValues, 48, to.name)
 		for id, v := range lastValues(current, "DCGM_FI_"+name, "UUID") {
-			require.Equal(t, math.Floor(v/to.div)*boolToFloat(to.div != 1)+v*boolToFloat(to.div == 1), oldValues[id], "%s of %s", to.name, id)
+			if to.div != 1 {
+				v = math.Floor(v / to.div)
+			}
+			require.Equal(t, v, oldValues[id], "%s of %s", to.name, id)
 		}
 	}
 }
@@ -424,7 +443,7 @@ func TestLegacyExporterUpgrade(t *testing.T) {
 	})
 	n := &f.nodes[0]
 	at := f.cfg.UpgradeAt.UnixMilli() + int64(n.key.with(26).unit()*float64(14*day))
-	c := scrapeRange(f, f.target("/node/"+n.Name+"/metrics"), at-3*minute, at+3*minute)
+	c := scrapeRange(f, f.target("/node/"+n.name+"/metrics"), at-3*minute, at+3*minute)
 	before, none := splitValues(c, "dcgm_memory_clock", 0, at)
 	newBefore, after := splitValues(c, "DCGM_FI_DEV_MEMORY_CLOCK_HERTZ", 0, at)
 	require.Empty(t, none)
@@ -443,9 +462,10 @@ func TestFamilies(t *testing.T) {
 		types[m.Family] = string(m.Type)
 	}
 	for name, kind := range map[string]string{
-		"DCGM_FI_DEV_GPU_TEMP": "gauge", "DCGM_FI_DEV_NVLINK_COUNT_TX_BYTES": "counter", "DCGM_FI_DEV_CPU_UTIL_TOTAL": "gauge",
-		"nccl_bus_bandwidth_gbs": "gauge", "nv_inference_count": "counter", "nv_inference_request_summary_us": "summary",
-		"coolant_flow_liters_per_minute": "gauge", "vllm:num_requests_running": "gauge", "train_step_total": "counter",
+		"DCGM_FI_DEV_GPU_TEMP": "gauge", "DCGM_FI_DEV_NVLINK_COUNT_TX_BYTES": "counter",
+		"DCGM_FI_DEV_CPU_UTIL_TOTAL": "gauge", "nccl_bus_bandwidth_gbs": "gauge", "nv_inference_count": "counter",
+		"nv_inference_request_summary_us": "summary", "coolant_flow_liters_per_minute": "gauge",
+		"vllm:num_requests_running": "gauge", "train_step_total": "counter",
 	} {
 		require.Equal(t, kind, types[name], name)
 	}
@@ -480,17 +500,17 @@ func BenchmarkScrapeAll(b *testing.B) {
 }
 
 // exporterLabelNames returns the label names in ls, excluding target and external labels.
-func exporterLabelNames(f *Fleet, tg *Target, ls series.LabelBytes) []string {
+func exporterLabelNames(tg *Target, ls series.LabelBytes) []string {
 	sb := labels.NewScratchBuilder(0)
 	target := map[string]bool{"__name__": true}
-	for _, l := range append(tg.Labels(testTime), f.externalLabels(0)...) {
-		target[l.Name] = true
+	for _, p := range tg.labels(0, exporter{}) {
+		target[p.name] = true
 	}
-	var all []string
+	var names []string
 	ls.Labels(&sb).Range(func(l labels.Label) {
 		if !target[l.Name] {
-			all = append(all, l.Name)
+			names = append(names, l.Name)
 		}
 	})
-	return all
+	return names
 }

@@ -24,7 +24,10 @@ const (
 	coolantLoss
 )
 
-var failureNames = [...]string{"", "off_the_bus", "memory_error", "thermal", "link_error", "firmware", "node_down", "hang", "narrow_link", "coolant_loss"}
+var failureNames = [...]string{
+	"", "off_the_bus", "memory_error", "thermal", "link_error", "firmware", "node_down", "hang", "narrow_link",
+	"coolant_loss",
+}
 
 // String returns the kind's name.
 func (k FailureKind) String() string { return failureNames[k] }
@@ -52,7 +55,7 @@ const (
 )
 
 // failureIn returns the failure of n that starts in period c, or nil.
-func (f *Fleet) failureIn(n *Node, c int64) *Failure {
+func (f *Fleet) failureIn(n *gpuNode, c int64) *Failure {
 	x := f.drawFailure(n, c)
 	if x == nil {
 		return nil
@@ -63,7 +66,7 @@ func (f *Fleet) failureIn(n *Node, c int64) *Failure {
 	return x
 }
 
-func (f *Fleet) drawFailure(n *Node, c int64) *Failure {
+func (f *Fleet) drawFailure(n *gpuNode, c int64) *Failure {
 	rate := ratePerNodeDay * float64(failurePeriod/day) * f.cfg.Failures
 	if n.lemon {
 		rate *= 10
@@ -72,7 +75,7 @@ func (f *Fleet) drawFailure(n *Node, c int64) *Failure {
 	if c < 0 || k.unit() >= rate {
 		return nil
 	}
-	x := &Failure{GPU: k.with(1).pick(f.cfg.GPUsPerNode), Node: n.Name, key: k}
+	x := &Failure{GPU: k.with(1).pick(f.cfg.GPUsPerNode), Node: n.name, key: k}
 	x.At = epoch + c*failurePeriod + int64(k.with(2).unit()*float64(failurePeriod))
 	setDuration := func(a, b float64) { x.Until = x.At + int64(k.with(3).between(a, b)*float64(hour)) }
 	pickXID := func(codes ...int) { x.XID = codes[k.with(4).pick(len(codes))] }
@@ -111,7 +114,7 @@ func (f *Fleet) drawFailure(n *Node, c int64) *Failure {
 
 // failureAt returns the latest failure of n that started by t in the current or previous period, and the span over
 // which that result is valid. The failure may already be repaired.
-func (f *Fleet) failureAt(n *Node, t int64) (*Failure, span) {
+func (f *Fleet) failureAt(n *gpuNode, t int64) (*Failure, span) {
 	c := floorDiv(t-epoch, failurePeriod)
 	valid := span{epoch + c*failurePeriod, epoch + (c+1)*failurePeriod}
 	if c == 0 {
@@ -132,7 +135,7 @@ func (f *Fleet) failureAt(n *Node, t int64) (*Failure, span) {
 }
 
 // lastRepair returns the time of the last repair in (after, t] that rebooted n.
-func (f *Fleet) lastRepair(n *Node, t, after int64) (int64, bool) {
+func (f *Fleet) lastRepair(n *gpuNode, t, after int64) (int64, bool) {
 	if f.cfg.Failures == 0 {
 		return 0, false
 	}
@@ -147,16 +150,16 @@ func (f *Fleet) lastRepair(n *Node, t, after int64) (int64, bool) {
 
 // Failures returns the node and GPU failures that start in [from, to), in Unix milliseconds.
 func (f *Fleet) Failures(from, to int64) []Failure {
-	var all []Failure
+	var failures []Failure
 	for i := range f.nodes {
 		n := &f.nodes[i]
 		for c := floorDiv(from-epoch, failurePeriod); c <= floorDiv(to-epoch, failurePeriod); c++ {
 			if x := f.failureIn(n, c); x != nil && x.At >= from && x.At < to {
-				all = append(all, *x)
+				failures = append(failures, *x)
 			}
 		}
 	}
-	return all
+	return failures
 }
 
 // A rack has at most one coolant loss per coolantPeriod.
@@ -165,7 +168,7 @@ const coolantPeriod = 30 * day
 // coolantLossIn returns the rack's coolant loss in period c, or nil.
 func (r *rack) coolantLossIn(c int64) *Failure {
 	k := r.key.with(41).with(uint64(c))
-	if !r.Liquid || c < 0 || k.unit() >= 0.05*r.f.cfg.Failures {
+	if !r.liquid || c < 0 || k.unit() >= 0.05*r.f.cfg.Failures {
 		return nil
 	}
 	at := epoch + c*coolantPeriod + int64(k.with(1).unit()*float64(coolantPeriod-2*hour))

@@ -30,14 +30,12 @@ const (
 // Fleet is an immutable set of nodes and targets. It is safe for concurrent use; mutable state lives in Scraper and
 // Page.
 type Fleet struct {
-	cfg      Config
-	key      key
-	nodes    []Node
-	byName   map[string]*Node
-	racks    []rack
-	targets  []Target
-	byTarget map[string]*Target
-	metrics  metricSets
+	cfg     Config
+	key     key
+	nodes   []gpuNode
+	racks   []rack
+	targets []Target
+	metrics metricSets
 }
 
 // role is a node's workload type.
@@ -54,28 +52,28 @@ func (r role) String() string {
 	return [...]string{"training", "inference", "video", "mig"}[r]
 }
 
-// Node is a GPU server.
-type Node struct {
-	Name      string
-	Cluster   string
-	Region    string
-	Rack      string
-	Zone      string
-	Partition string // workload type
-	Team      string // rack owner; jobs of any team may run on the node
+// gpuNode is a GPU server.
+type gpuNode struct {
+	name      string
+	cluster   string
+	region    string
+	rack      string
+	zone      string
+	partition string // workload type
+	team      string // rack owner; jobs of any team may run on the node
 
-	f       *Fleet
-	key     key
-	index   int // index in Fleet.nodes
-	cluster int
-	local   int // index within the cluster
-	rack    int // index in Fleet.racks
-	role    role
-	pool    nodePool
-	liquid  bool
-	slicing bool
-	grace   bool // has Grace CPUs
-	lemon   bool
+	f            *Fleet
+	key          key
+	index        int // index in Fleet.nodes
+	clusterIndex int
+	local        int // index within the cluster
+	rackIndex    int // index in Fleet.racks
+	role         role
+	pool         nodePool
+	liquid       bool
+	slicing      bool
+	grace        bool // has Grace CPUs
+	lemon        bool
 }
 
 // nodePool is a range of nodes that share a job schedule. Its size is a power of two.
@@ -87,14 +85,14 @@ type nodePool struct {
 
 // rack is a group of nodes that share a coolant loop.
 type rack struct {
-	Name    string
-	Cluster string
-	Region  string
-	Liquid  bool
+	name    string
+	cluster string
+	region  string
+	liquid  bool
 
 	f     *Fleet
 	key   key
-	nodes []*Node
+	nodes []*gpuNode
 }
 
 // New builds the fleet that cfg describes.
@@ -102,21 +100,19 @@ func New(cfg Config) (*Fleet, error) {
 	if err := cfg.validate(); err != nil {
 		return nil, err
 	}
-	f := &Fleet{cfg: cfg, key: key(0).with(cfg.Seed), byName: map[string]*Node{}, byTarget: map[string]*Target{}}
+	f := &Fleet{cfg: cfg, key: key(0).with(cfg.Seed)}
 	f.metrics = newMetricSets(cfg)
 	if n := len(cfg.Metrics); n > 0 && n != f.metrics.perGPU {
-		return nil, series.Errorf(series.Invalid, "fleet configuration: profile %s has %d of the %d metrics %q", cfg.Profile, f.metrics.perGPU, n, cfg.Metrics)
+		return nil, series.Errorf(series.Invalid, "fleet configuration: profile %s has %d of the %d metrics %q",
+			cfg.Profile, f.metrics.perGPU, n, cfg.Metrics)
 	}
-	f.nodes = make([]Node, 0, cfg.Nodes)
+	f.nodes = make([]gpuNode, 0, cfg.Nodes)
 	for c := range cfg.Clusters {
 		n := cfg.Nodes / cfg.Clusters
 		if c < cfg.Nodes%cfg.Clusters {
 			n++
 		}
 		f.addCluster(c, n)
-	}
-	for i := range f.nodes {
-		f.byName[f.nodes[i].Name] = &f.nodes[i]
 	}
 	f.addRacks()
 	f.addTargets()
@@ -126,35 +122,30 @@ func New(cfg Config) (*Fleet, error) {
 // Config returns the fleet's configuration.
 func (f *Fleet) Config() Config { return f.cfg }
 
-// Nodes returns all nodes, ordered by cluster. The caller must not modify the slice.
-func (f *Fleet) Nodes() []Node { return f.nodes }
-
-func (f *Fleet) node(name string) *Node { return f.byName[name] }
-
 func (f *Fleet) addCluster(c, n int) {
 	region := [...]string{"eu", "us", "ap"}[c%3]
 	name := fmt.Sprintf("gpu-%s-%02d", region, c+1)
 	ck := f.key.with(1).with(uint64(c))
 	roles := f.assignRoles(n)
-	perRack := 4
+	const perRack = 4
 	for i := range n {
 		nk := ck.with(2).with(uint64(i))
 		rackNumber := i / perRack
-		node := Node{
-			Name:    fmt.Sprintf("%s-node-%05d", name, i+1),
-			Cluster: name,
-			Region:  region,
-			Rack:    fmt.Sprintf("%s-r%04d", name, rackNumber+1),
-			Zone:    fmt.Sprintf("%s-%c", region, 'a'+rune(rackNumber/16%3)),
-			Team:    teams[ck.with(6).with(uint64(rackNumber)).pick(len(teams))],
-			f:       f, key: nk, index: len(f.nodes), cluster: c, local: i,
+		node := gpuNode{
+			name:    fmt.Sprintf("%s-node-%05d", name, i+1),
+			cluster: name,
+			region:  region,
+			rack:    fmt.Sprintf("%s-r%04d", name, rackNumber+1),
+			zone:    fmt.Sprintf("%s-%c", region, 'a'+rune(rackNumber/16%3)),
+			team:    teams[ck.with(6).with(uint64(rackNumber)).pick(len(teams))],
+			f:       f, key: nk, index: len(f.nodes), clusterIndex: c, local: i,
 			role:   roles[i],
 			liquid: ck.with(3).with(uint64(rackNumber)).unit() < f.cfg.Liquid,
 			grace:  nk.with(3).unit() < f.cfg.Grace,
 			lemon:  nk.with(1).unit() < 0.05,
 		}
 		node.slicing = node.role == roleInference && nk.with(2).unit() < f.cfg.TimeSlicing
-		node.Partition = node.role.String()
+		node.partition = node.role.String()
 		f.nodes = append(f.nodes, node)
 	}
 	first := len(f.nodes) - n
@@ -205,16 +196,16 @@ func (f *Fleet) addRacks() {
 	index := map[string]int{}
 	for i := range f.nodes {
 		n := &f.nodes[i]
-		at, ok := index[n.Rack]
+		at, ok := index[n.rack]
 		if !ok {
 			at = len(f.racks)
-			index[n.Rack] = at
-			f.racks = append(f.racks, rack{Name: n.Rack, Cluster: n.Cluster, Region: n.Region, Liquid: n.liquid, f: f,
+			index[n.rack] = at
+			f.racks = append(f.racks, rack{name: n.rack, cluster: n.cluster, region: n.region, liquid: n.liquid, f: f,
 				key: f.key.with(5).with(uint64(at))})
 		}
 		f.racks[at].nodes = append(f.racks[at].nodes, n)
-		n.rack = at
+		n.rackIndex = at
 	}
 }
 
-func (f *Fleet) nodeRack(n *Node) *rack { return &f.racks[n.rack] }
+func (f *Fleet) nodeRack(n *gpuNode) *rack { return &f.racks[n.rackIndex] }

@@ -1,7 +1,9 @@
 package fleet
 
 import (
+	"cmp"
 	"math"
+	"slices"
 	"testing"
 	"time"
 
@@ -27,6 +29,56 @@ func testFleet(t testing.TB, configure func(*Config)) *Fleet {
 		t.Fatal(err)
 	}
 	return f
+}
+
+func skipIfShort(t *testing.T) {
+	t.Helper()
+	if testing.Short() {
+		t.Skip("simulates millions of samples")
+	}
+}
+
+func (f *Fleet) node(name string) *gpuNode {
+	return &f.nodes[slices.IndexFunc(f.nodes, func(n gpuNode) bool { return n.name == name })]
+}
+
+func (f *Fleet) target(path string) *Target {
+	return &f.targets[slices.IndexFunc(f.targets, func(tg Target) bool { return tg.Path() == path })]
+}
+
+// metricNames returns the names of the GPU metrics in version v.
+func (f *Fleet) metricNames(v Version) (names []string) {
+	for _, m := range f.metrics.forVersion(v) {
+		names = append(names, m.name)
+	}
+	return names
+}
+
+// metricClass returns the class of a DCGM metric, or "" for any other name.
+func (f *Fleet) metricClass(name string) valueClass {
+	for _, set := range f.metrics.gpu() {
+		for _, m := range set {
+			if m.name == name {
+				return m.class
+			}
+		}
+	}
+	return f.metrics.entityClass(name)
+}
+
+// entityClass returns the class of a non-GPU metric, or "" for any other name.
+func (s *metricSets) entityClass(name string) valueClass {
+	return cmp.Or(findClass(s.links, name), findClass(s.ports, name),
+		findClass(s.switches, name), findClass(s.cpus, name))
+}
+
+func findClass[R any](metrics []entityMetric[R], name string) valueClass {
+	for _, m := range metrics {
+		if m.name == name {
+			return m.class
+		}
+	}
+	return ""
 }
 
 // withEvents enables failures, churn, outages and invalid values at high rates.
@@ -157,7 +209,8 @@ func runDigest(t *testing.T, from, hashFrom, to int64, configure func(*Config)) 
 }
 
 func TestDeterministic(t *testing.T) {
-	for name, options := range map[string]func(*Config){"busy": withEvents, "everything": withAllOptions} {
+	skipIfShort(t)
+	for name, options := range map[string]func(*Config){"events": withEvents, "all options": withAllOptions} {
 		t.Run(name, func(t *testing.T) { checkDeterministic(t, options) })
 	}
 }
@@ -184,9 +237,10 @@ func checkDeterministic(t *testing.T, options func(*Config)) {
 }
 
 func TestStartTimeIndependent(t *testing.T) {
+	skipIfShort(t)
 	// A long-running source must match a source created at each timestamp.
 	for name, options := range map[string]func(*Config){
-		"busy": withEvents, "everything": withAllOptions,
+		"events": withEvents, "all options": withAllOptions,
 		"upgrade from 1.x": func(c *Config) {
 			withAllOptions(c)
 			c.Exporter, c.UpgradeAt = v17, time.UnixMilli(testTime)
@@ -234,7 +288,8 @@ func checkGroupsEqual(t *testing.T, tg *Target, at int64, old, fresh []*group) {
 		}
 		for k := range old[i].vals {
 			if math.Float64bits(old[i].vals[k]) != math.Float64bits(fresh[i].vals[k]) {
-				t.Errorf("%s at %d: %s{%s} is %v, a fresh source has %v", tg.Path(), at, old[i].line(k).metric, old[i].text, old[i].vals[k], fresh[i].vals[k])
+				t.Errorf("%s at %d: %s{%s} is %v, a fresh source has %v",
+					tg.Path(), at, old[i].line(k).metric, old[i].text, old[i].vals[k], fresh[i].vals[k])
 				return
 			}
 		}
@@ -242,9 +297,10 @@ func checkGroupsEqual(t *testing.T, tg *Target, at int64, old, fresh []*group) {
 }
 
 func TestLabelBytesAreCanonical(t *testing.T) {
+	skipIfShort(t)
 	for name, configure := range map[string]func(*Config){
 		"plain":                withEvents,
-		"everything":           withAllOptions,
+		"all options":          withAllOptions,
 		"exporter 1.7":         func(c *Config) { withAllOptions(c); c.Exporter = v17 },
 		"target labels":        func(c *Config) { withEvents(c); c.Kubernetes = true },
 		"exporter 4.9.0":       func(c *Config) { withEvents(c); c.Exporter = v490 },

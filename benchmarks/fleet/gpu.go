@@ -17,7 +17,7 @@ const (
 type reading struct {
 	// Set when the GPU's labels are rebuilt.
 	f        *Fleet
-	node     *Node
+	node     *gpuNode
 	index    int
 	board    board
 	driver   driver
@@ -66,7 +66,7 @@ type meter struct {
 }
 
 // advanceMeter advances m to the last boundary at or before t.
-func (f *Fleet) advanceMeter(m *meter, n *Node, gpu int, loaded, t int64) {
+func (f *Fleet) advanceMeter(m *meter, n *gpuNode, gpu int, loaded, t int64) {
 	if m.from < loaded || m.from > t || m.job == nil {
 		*m = meter{from: loaded}
 		m.startSegment(f, n, gpu)
@@ -82,7 +82,7 @@ func (f *Fleet) advanceMeter(m *meter, n *Node, gpu int, loaded, t int64) {
 }
 
 // startSegment looks up the job, failure and power cap in effect at m.from.
-func (m *meter) startSegment(f *Fleet, n *Node, gpu int) {
+func (m *meter) startSegment(f *Fleet, n *gpuNode, gpu int) {
 	if m.job == nil || m.from >= m.job.end || m.from < m.job.start {
 		m.job = f.jobAt(n, gpu, m.from)
 	}
@@ -289,7 +289,7 @@ func (g *reading) throttledNanos(t int64) float64 {
 	if x := g.failure; x.active(t) && x.Kind == overheating {
 		ms += max(0, t-x.At-10*minute) * 7 / 10
 	}
-	if r := g.node.liquid; r {
+	if g.node.liquid {
 		ms += g.node.coolantThrottled(g.driver.loaded, t)
 	}
 	return float64(ms) * 1e6
@@ -365,7 +365,7 @@ var xidTexts = map[int]string{
 const appXIDPeriod = 16 * day
 
 // lastXID returns the XID that gpu reports at t. An XID persists until the driver is reloaded.
-func (f *Fleet) lastXID(n *Node, gpu int, loaded, t int64, x *Failure) (xid, span) {
+func (f *Fleet) lastXID(n *gpuNode, gpu int, loaded, t int64, x *Failure) (xid, span) {
 	last, valid := xid{at: loaded}, always
 	if x != nil && x.XID != 0 && x.affects(gpu) && x.At >= loaded && x.At <= t {
 		last = xid{code: x.XID, at: x.At}
@@ -393,7 +393,7 @@ func (f *Fleet) lastXID(n *Node, gpu int, loaded, t int64, x *Failure) (xid, spa
 }
 
 // remappedRows counts the rows of b remapped after memory errors, on either node that may have hosted the board.
-func (f *Fleet) remappedRows(n *Node, gpu int, b board, t int64) float64 {
+func (f *Fleet) remappedRows(n *gpuNode, gpu int, b board, t int64) float64 {
 	rows := 0.0
 	if k := b.key.with(30); k.unit() < 0.03 {
 		rows = math.Floor(k.with(1).lognorm(1, 0.8)) // remapped during burn-in
@@ -401,7 +401,7 @@ func (f *Fleet) remappedRows(n *Node, gpu int, b board, t int64) float64 {
 	if f.cfg.Failures == 0 {
 		return rows
 	}
-	hosts := []*Node{n}
+	hosts := []*gpuNode{n}
 	if f.cfg.Rollouts != 0 && f.hasPartner(n) {
 		hosts = append(hosts, &f.nodes[n.index+(n.local^1)-n.local])
 	}
@@ -412,7 +412,7 @@ func (f *Fleet) remappedRows(n *Node, gpu int, b board, t int64) float64 {
 				continue
 			}
 			if len(hosts) > 1 {
-				if at, _ := f.boardAt(host, gpu, x.At); at.uuid != b.uuid {
+				if hosted, _ := f.boardAt(host, gpu, x.At); hosted.uuid != b.uuid {
 					continue
 				}
 			}
@@ -423,7 +423,7 @@ func (f *Fleet) remappedRows(n *Node, gpu int, b board, t int64) float64 {
 }
 
 // coolantThrottled returns the milliseconds in (from, t] during which coolant loss throttled n.
-func (n *Node) coolantThrottled(from, t int64) int64 {
+func (n *gpuNode) coolantThrottled(from, t int64) int64 {
 	r := n.f.nodeRack(n)
 	ms := int64(0)
 	for c := floorDiv(from-epoch, coolantPeriod); c <= floorDiv(t-epoch, coolantPeriod); c++ {

@@ -19,20 +19,28 @@ type cpuReading struct {
 const numCoreMetrics = 6
 
 func cpuMetrics() []entityMetric[cpuReading] {
-	fixed := func(v float64) func(*cpuReading) float64 { return func(*cpuReading) float64 { return v } }
-	return []entityMetric[cpuReading]{
-		defineEntity(classMicro, gauge, "DEV_CPU_UTIL_TOTAL", "Share of time the CPU worked.", func(r *cpuReading) float64 { return ratio(r.user + r.sys + r.irq) }),
-		defineEntity(classMicro, gauge, "DEV_CPU_UTIL_USER", "Share of time in user space.", func(r *cpuReading) float64 { return r.user }),
-		defineEntityDouble(classConstant, gauge, "DEV_CPU_UTIL_NICE", "Share of time in user space at low priority.", fixed(0)),
-		defineEntity(classMicro, gauge, "DEV_CPU_UTIL_SYS", "Share of time in the kernel.", func(r *cpuReading) float64 { return r.sys }),
-		defineEntity(classMicro, gauge, "DEV_CPU_UTIL_IRQ", "Share of time in interrupts.", func(r *cpuReading) float64 { return r.irq }),
-		defineEntity(classSmallInt, gauge, "DEV_CPU_CLOCK_CURRENT", "Clock (kHz).", func(r *cpuReading) float64 { return r.clock }),
+	type cpu = cpuReading
+	fixed := func(v float64) func(*cpu) float64 { return func(*cpu) float64 { return v } }
+	return []entityMetric[cpu]{
+		defineEntity(classMicro, gauge, "DEV_CPU_UTIL_TOTAL", "Fraction of time the CPU was busy.",
+			func(r *cpu) float64 { return ratio(r.user + r.sys + r.irq) }),
+		defineEntity(classMicro, gauge, "DEV_CPU_UTIL_USER", "Fraction of time in user mode.",
+			func(r *cpu) float64 { return r.user }),
+		defineEntityDouble(classConstant, gauge, "DEV_CPU_UTIL_NICE", "Fraction of time in niced processes.", fixed(0)),
+		defineEntity(classMicro, gauge, "DEV_CPU_UTIL_SYS", "Fraction of time in kernel mode.",
+			func(r *cpu) float64 { return r.sys }),
+		defineEntity(classMicro, gauge, "DEV_CPU_UTIL_IRQ", "Fraction of time servicing interrupts.",
+			func(r *cpu) float64 { return r.irq }),
+		defineEntity(classSmallInt, gauge, "DEV_CPU_CLOCK_CURRENT", "Clock (kHz).", func(r *cpu) float64 { return r.clock }),
 
-		defineEntityDouble(classSmallInt, gauge, "DEV_CPU_TEMP_CURRENT", "CPU temperature (C).", func(r *cpuReading) float64 { return r.temp }),
-		defineEntityDouble(classConstant, gauge, "DEV_CPU_TEMP_WARNING", "CPU temperature that is a warning (C).", fixed(90)),
-		defineEntityDouble(classConstant, gauge, "DEV_CPU_TEMP_CRITICAL", "CPU temperature that is critical (C).", fixed(100)),
-		defineEntity(classMilli, gauge, "DEV_CPU_POWER_UTIL_CURRENT", "Power drawn by the CPU (W).", func(r *cpuReading) float64 { return r.watts }),
-		defineEntityDouble(classConstant, gauge, "DEV_CPU_POWER_LIMIT", "Power limit of the CPU (W).", fixed(gracePowerLimit)),
+		defineEntityDouble(classSmallInt, gauge, "DEV_CPU_TEMP_CURRENT", "CPU temperature (C).",
+			func(r *cpu) float64 { return r.temp }),
+		defineEntityDouble(classConstant, gauge, "DEV_CPU_TEMP_WARNING", "CPU warning temperature (C).", fixed(90)),
+		defineEntityDouble(classConstant, gauge, "DEV_CPU_TEMP_CRITICAL", "CPU critical temperature (C).", fixed(100)),
+		defineEntity(classMilli, gauge, "DEV_CPU_POWER_UTIL_CURRENT", "Power drawn by the CPU (W).",
+			func(r *cpu) float64 { return r.watts }),
+		defineEntityDouble(classConstant, gauge, "DEV_CPU_POWER_LIMIT", "Power limit of the CPU (W).",
+			fixed(gracePowerLimit)),
 	}
 }
 

@@ -1,6 +1,7 @@
 package fleet
 
 import (
+	"bytes"
 	"fmt"
 	"math"
 	"strconv"
@@ -154,7 +155,7 @@ func insert(sorted []pair, p pair) []pair {
 
 // sameLabels reports whether g and o have the same series and start time.
 func (g *group) sameLabels(o *group) bool {
-	if g.len() != o.len() || g.start != o.start || string(g.head) != string(o.head) || string(g.tail) != string(o.tail) {
+	if g.len() != o.len() || g.start != o.start || !g.sameBase(o) {
 		return false
 	}
 	for i := range g.len() {
@@ -164,6 +165,11 @@ func (g *group) sameLabels(o *group) bool {
 		}
 	}
 	return true
+}
+
+// sameBase reports whether g and o have the same common labels.
+func (g *group) sameBase(o *group) bool {
+	return bytes.Equal(g.head, o.head) && bytes.Equal(g.tail, o.tail)
 }
 
 // transferSent moves staleness tracking from a removed group to its successors, so that unchanged series get no stale
@@ -182,7 +188,7 @@ func (g *group) transferSent(to []*group) {
 // find returns the index in g of the series at index i in o, or -1.
 func (g *group) find(o *group, i int) int {
 	if i < len(o.lines) {
-		if i < len(g.lines) && &g.lines[i] == &o.lines[i] && string(g.head) == string(o.head) && string(g.tail) == string(o.tail) {
+		if i < len(g.lines) && &g.lines[i] == &o.lines[i] && g.sameBase(o) {
 			return i
 		}
 		return -1

@@ -20,11 +20,11 @@ func (s span) intersect(o span) span { return span{max(s.from, o.from), min(s.to
 var always = span{math.MinInt64, never}
 
 // splitAt splits the timeline at change and returns the half that contains t.
-func splitAt(configure, t int64) span {
-	if t < configure {
-		return span{math.MinInt64, configure}
+func splitAt(change, t int64) span {
+	if t < change {
+		return span{math.MinInt64, change}
 	}
-	return span{configure, never}
+	return span{change, never}
 }
 
 // board is a physical GPU. It keeps its UUID and lifetime counters when it moves to another node.
@@ -36,11 +36,11 @@ type board struct {
 
 // boardAt returns the board in slot gpu of n at t. Each week, 0.1% of boards are swapped with the neighboring node and
 // 0.1% are replaced.
-func (f *Fleet) boardAt(n *Node, gpu int, t int64) (board, span) {
+func (f *Fleet) boardAt(n *gpuNode, gpu int, t int64) (board, span) {
 	if f.cfg.Rollouts == 0 {
-		return f.newBoard(n.cluster, n.local, gpu, 0, epoch), always
+		return f.newBoard(n.clusterIndex, n.local, gpu, 0, epoch), always
 	}
-	pair := f.key.with(20).with(uint64(n.cluster)).with(uint64(n.local / 2)).with(uint64(gpu))
+	pair := f.key.with(20).with(uint64(n.clusterIndex)).with(uint64(n.local / 2)).with(uint64(gpu))
 	valid := always
 	home := n.local
 	for w := epoch; w <= t; w += week {
@@ -66,12 +66,12 @@ func (f *Fleet) boardAt(n *Node, gpu int, t int64) (board, span) {
 	}
 	thisWeek := epoch + floorDiv(t-epoch, week)*week
 	valid = valid.intersect(span{math.MinInt64, thisWeek + week})
-	return f.newBoard(n.cluster, home, gpu, generation, installedAt), valid
+	return f.newBoard(n.clusterIndex, home, gpu, generation, installedAt), valid
 }
 
-func (f *Fleet) hasPartner(n *Node) bool {
+func (f *Fleet) hasPartner(n *gpuNode) bool {
 	partner := n.index + (n.local ^ 1) - n.local
-	return partner >= 0 && partner < len(f.nodes) && f.nodes[partner].cluster == n.cluster
+	return partner >= 0 && partner < len(f.nodes) && f.nodes[partner].clusterIndex == n.clusterIndex
 }
 
 func rareWeeklyEvent(k key, w int64) (at int64, ok bool) {
@@ -118,13 +118,13 @@ type driver struct {
 const upgradeInterval = 91 * day
 
 // driverUpgrade returns the time at which upgrade u reboots n. Upgrades reach 5% of nodes per hour.
-func (f *Fleet) driverUpgrade(n *Node, u int64) int64 {
-	start := epoch + u*upgradeInterval + int64(f.key.with(22).with(uint64(n.cluster)).unit()*float64(10*day))
+func (f *Fleet) driverUpgrade(n *gpuNode, u int64) int64 {
+	start := epoch + u*upgradeInterval + int64(f.key.with(22).with(uint64(n.clusterIndex)).unit()*float64(10*day))
 	return start + int64(n.key.with(23).with(uint64(u)).unit()*float64(20*hour))
 }
 
 // upgradesBefore returns the number of driver upgrades applied to n by t.
-func (f *Fleet) upgradesBefore(n *Node, t int64) int64 {
+func (f *Fleet) upgradesBefore(n *gpuNode, t int64) int64 {
 	if f.cfg.Rollouts == 0 {
 		return 0
 	}
@@ -135,7 +135,7 @@ func (f *Fleet) upgradesBefore(n *Node, t int64) int64 {
 	return u
 }
 
-func (f *Fleet) driverAt(n *Node, t int64) (driver, span) {
+func (f *Fleet) driverAt(n *gpuNode, t int64) (driver, span) {
 	d := driver{loaded: epoch}
 	u := f.upgradesBefore(n, t)
 	d.version = driverVersion(u)
@@ -170,7 +170,7 @@ type exporter struct {
 const exporterRestart = 25 * second
 
 // exporterAt returns n's exporter at t. Rollouts proceed one node at a time.
-func (f *Fleet) exporterAt(n *Node, t int64) (exporter, span) {
+func (f *Fleet) exporterAt(n *gpuNode, t int64) (exporter, span) {
 	r, valid, down := f.rollout(n, t)
 	e := exporter{version: f.cfg.Exporter, down: down}
 	if !f.cfg.UpgradeAt.IsZero() {
@@ -182,11 +182,11 @@ func (f *Fleet) exporterAt(n *Node, t int64) (exporter, span) {
 	}
 	e.pod = "nvidia-dcgm-exporter-" + podSuffix(n.key.with(25).with(uint64(r)), 5)
 	host := uint64(n.local)*4 + uint64(r)%4
-	e.ip = fmt.Sprintf("10.%d.%d.%d", 20+n.cluster, host>>8&255, host&255)
+	e.ip = fmt.Sprintf("10.%d.%d.%d", 20+n.clusterIndex, host>>8&255, host&255)
 	return e, valid
 }
 
-func (f *Fleet) rollout(n *Node, t int64) (r int64, valid, down span) {
+func (f *Fleet) rollout(n *gpuNode, t int64) (r int64, valid, down span) {
 	if f.cfg.Rollouts == 0 {
 		return 0, always, span{}
 	}

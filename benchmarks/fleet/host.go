@@ -9,7 +9,7 @@ import (
 // hostSource simulates node_exporter with a configurable number of series.
 type hostSource struct {
 	f      *Fleet
-	n      *Node
+	n      *gpuNode
 	group  *group
 	reads  []func(t int64, d key) float64
 	last   int64
@@ -34,7 +34,7 @@ func newHostSource(f *Fleet, tg *Target, replica int) source {
 	for i := 0; len(extra) < f.cfg.HostSeries; i++ {
 		s.addSeries(i, add)
 	}
-	s.group = newGroup(groupSpec{page: replica < 0, target: tg.labels(replica, exporter{})}, nil, extra)
+	s.group = newGroup(tg.groupSpec(replica, exporter{}, nil), nil, extra)
 	return s
 }
 
@@ -46,23 +46,27 @@ func (s *hostSource) addSeries(i int, add func(name, kind string, ls []pair, rea
 	switch n := i / 10; i % 10 {
 	case 0, 1, 2, 3:
 		share := [...]float64{0.8, 0.15, 0.045, 0.005}[i%10]
-		add("node_cpu_seconds_total", counter, []pair{{"cpu", strconv.Itoa(n)}, {"mode", modes[i%10]}}, func(t int64, d key) float64 {
+		ls := []pair{{"cpu", strconv.Itoa(n)}, {"mode", modes[i%10]}}
+		add("node_cpu_seconds_total", counter, ls, func(t int64, d key) float64 {
 			return math.Round(100*share*s.uptime(t, d)) / 100
 		})
 	case 4:
-		add("node_network_receive_bytes_total", counter, []pair{{"device", fmt.Sprintf("eth%d", n)}}, func(t int64, d key) float64 {
+		ls := []pair{{"device", fmt.Sprintf("eth%d", n)}}
+		add("node_network_receive_bytes_total", counter, ls, func(t int64, d key) float64 {
 			return math.Floor(k.between(1e4, 1e7) * s.uptime(t, d))
 		})
 	case 5:
-		add("node_infiniband_port_data_received_bytes_total", counter, []pair{{"device", fmt.Sprintf("mlx5_%d", n)}, {"port", "1"}}, func(t int64, d key) float64 {
+		ls := []pair{{"device", fmt.Sprintf("mlx5_%d", n)}, {"port", "1"}}
+		add("node_infiniband_port_data_received_bytes_total", counter, ls, func(t int64, d key) float64 {
 			return math.Floor(k.between(1e6, 2e10) * s.uptime(t, d))
 		})
 	case 6:
-		add("node_memory_bytes", gauge, []pair{{"kind", fmt.Sprintf("k%d", n)}}, func(t int64, d key) float64 {
+		add("node_memory_bytes", gauge, []pair{{"kind", fmt.Sprintf("k%d", n)}}, func(_ int64, d key) float64 {
 			return 4096 * math.Floor(k.between(1e4, 5e8)*(1+0.002*d.norm()))
 		})
 	case 7:
-		add("node_filesystem_avail_bytes", gauge, []pair{{"mountpoint", fmt.Sprintf("/mnt/%d", n)}}, func(t int64, d key) float64 {
+		ls := []pair{{"mountpoint", fmt.Sprintf("/mnt/%d", n)}}
+		add("node_filesystem_avail_bytes", gauge, ls, func(t int64, _ key) float64 {
 			return 4096 * math.Floor(k.between(1e6, 1e9)-float64(t/(10*minute)%1000))
 		})
 	default:

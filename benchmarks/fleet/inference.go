@@ -18,7 +18,7 @@ var vllmModels = [...]vllmModel{
 // vllmSource simulates a node's vLLM engines, one per pod.
 type vllmSource struct {
 	f       *Fleet
-	n       *Node
+	n       *gpuNode
 	target  *Target
 	replica int
 	valid   span
@@ -47,7 +47,7 @@ var (
 	vllmGauges = [...]family{
 		{name: "vllm:num_requests_running", kind: gauge, help: "Requests being executed."},
 		{name: "vllm:num_requests_waiting", kind: gauge, help: "Requests in the queue."},
-		{name: "vllm:kv_cache_usage_perc", kind: gauge, help: "Share of the KV cache in use."},
+		{name: "vllm:kv_cache_usage_perc", kind: gauge, help: "Fraction of the KV cache in use."},
 	}
 	vllmCounters = [...]struct {
 		family
@@ -57,8 +57,8 @@ var (
 		{family{name: "vllm:prompt_tokens_total", kind: counter, help: "Prompt tokens."}, 900, false},
 		{family{name: "vllm:generation_tokens_total", kind: counter, help: "Tokens generated."}, 310, false},
 		{family{name: "vllm:num_preemptions_total", kind: counter, help: "Requests preempted."}, 0.4, true},
-		{family{name: "vllm:prefix_cache_queries_total", kind: counter, help: "Tokens looked up in the prefix cache."}, 900, false},
-		{family{name: "vllm:prefix_cache_hits_total", kind: counter, help: "Tokens found in the prefix cache."}, 380, false},
+		{family{name: "vllm:prefix_cache_queries_total", kind: counter, help: "Prefix cache lookups."}, 900, false},
+		{family{name: "vllm:prefix_cache_hits_total", kind: counter, help: "Prefix cache hits."}, 380, false},
 	}
 	vllmSuccess = family{name: "vllm:request_success_total", kind: counter, help: "Requests finished, by reason."}
 	vllmReasons = [...]struct {
@@ -66,8 +66,13 @@ var (
 		perRequest float64
 	}{{"stop", 0.9}, {"length", 0.085}, {"abort", 0.015}}
 
-	latencyBounds = []float64{.3, .5, .8, 1, 1.5, 2, 2.5, 5, 10, 15, 20, 30, 40, 50, 60, 120, 240, 480, 960, 1920, 7680}
-	tokenBounds   = []float64{1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 10000, 20000, 50000, 100000}
+	latencyBounds    = []float64{.3, .5, .8, 1, 1.5, 2, 2.5, 5, 10, 15, 20, 30, 40, 50, 60, 120, 240, 480, 960, 1920, 7680}
+	tokenBounds      = []float64{1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 10000, 20000, 50000, 100000}
+	firstTokenBounds = []float64{
+		.001, .005, .01, .02, .04, .06, .08, .1, .25, .5, .75, 1, 2.5, 5, 7.5, 10, 20, 40, 80, 160, 640, 2560,
+	}
+	perTokenBounds  = []float64{.01, .025, .05, .075, .1, .15, .2, .3, .4, .5, .75, 1, 2.5, 5, 7.5, 10, 20, 40, 80}
+	iterationBounds = []float64{1, 8, 16, 32, 64, 128, 256, 512, 1024, 2048, 4096, 8192, 16384}
 
 	vllmHistograms = [...]struct {
 		family     family
@@ -75,10 +80,8 @@ var (
 		mixture    mixture
 		perRequest float64
 	}{
-		{histogramFamily("time_to_first_token_seconds"), []float64{.001, .005, .01, .02, .04, .06, .08, .1, .25, .5, .75, 1, 2.5, 5, 7.5, 10, 20, 40, 80, 160, 640, 2560},
-			mixture{0.25, 0.5, 2.5, 0.9}, 1},
-		{histogramFamily("time_per_output_token_seconds"), []float64{.01, .025, .05, .075, .1, .15, .2, .3, .4, .5, .75, 1, 2.5, 5, 7.5, 10, 20, 40, 80},
-			mixture{0.03, 0.3, 0.09, 0.5}, 310},
+		{histogramFamily("time_to_first_token_seconds"), firstTokenBounds, mixture{0.25, 0.5, 2.5, 0.9}, 1},
+		{histogramFamily("time_per_output_token_seconds"), perTokenBounds, mixture{0.03, 0.3, 0.09, 0.5}, 310},
 		{histogramFamily("e2e_request_latency_seconds"), latencyBounds, mixture{9, 0.7, 30, 0.8}, 1},
 		{histogramFamily("request_queue_time_seconds"), latencyBounds, mixture{0.05, 1, 2, 0.9}, 1},
 		{histogramFamily("request_inference_time_seconds"), latencyBounds, mixture{8.7, 0.7, 27, 0.8}, 1},
@@ -86,19 +89,19 @@ var (
 		{histogramFamily("request_decode_time_seconds"), latencyBounds, mixture{8.4, 0.7, 26, 0.8}, 1},
 		{histogramFamily("request_prompt_tokens"), tokenBounds, mixture{550, 1, 2500, 0.8}, 1},
 		{histogramFamily("request_generation_tokens"), tokenBounds, mixture{220, 0.8, 600, 0.6}, 1},
-		{histogramFamily("iteration_tokens_total"), []float64{1, 8, 16, 32, 64, 128, 256, 512, 1024, 2048, 4096, 8192, 16384}, mixture{90, 0.9, 700, 0.7}, 40},
+		{histogramFamily("iteration_tokens_total"), iterationBounds, mixture{90, 0.9, 700, 0.7}, 40},
 	}
 )
 
 // vllmCreated maps each counter and histogram family to the _created family that the Python client adds.
 func vllmCreated() map[*family]*family {
-	all := map[*family]*family{}
+	created := map[*family]*family{}
 	add := func(f *family) {
 		name := f.name
 		if f.kind == counter {
 			name = strings.TrimSuffix(name, "_total")
 		}
-		all[f] = &family{name: name + "_created", kind: gauge, help: f.help, parent: f}
+		created[f] = &family{name: name + "_created", kind: gauge, help: f.help, parent: f}
 	}
 	for i := range vllmCounters {
 		add(&vllmCounters[i].family)
@@ -107,7 +110,7 @@ func vllmCreated() map[*family]*family {
 	for i := range vllmHistograms {
 		add(&vllmHistograms[i].family)
 	}
-	return all
+	return created
 }
 
 func histogramFamily(name string) family {
@@ -140,7 +143,7 @@ func (s *vllmSource) refresh(t int64) bool {
 }
 
 // servingJobs returns the inference jobs on n that are ready at t.
-func (f *Fleet) servingJobs(n *Node, t int64) (jobs []*job, valid span) {
+func (f *Fleet) servingJobs(n *gpuNode, t int64) (jobs []*job, valid span) {
 	valid = always
 	for gpu := 0; gpu < f.cfg.GPUsPerNode; {
 		j := f.jobAt(n, gpu, t)
@@ -205,13 +208,18 @@ func (s *vllmSource) newEngine(j *job) *engine {
 	}
 	for i := range vllmHistograms {
 		d := &vllmHistograms[i]
-		h := engineHistogram{classicHistogram: classicHistogram{family: &d.family, bounds: d.bounds}, mixture: d.mixture, perRequest: d.perRequest}
+		h := engineHistogram{
+			classicHistogram: classicHistogram{family: &d.family, bounds: d.bounds}, mixture: d.mixture,
+			perRequest: d.perRequest,
+		}
 		extra = h.lines(extra)
 		created(&d.family)
-		h.cdf = h.classicHistogram.bucketCDF(h.mixture)
+		h.cdf = h.bucketCDF(h.mixture)
 		e.histograms = append(e.histograms, h)
 	}
-	e.group = newGroup(groupSpec{page: s.replica < 0, exporter: ls, target: s.target.labels(s.replica, exporter{}), start: j.alloc + j.loadTime}, nil, extra)
+	spec := s.target.groupSpec(s.replica, exporter{}, ls)
+	spec.start = j.alloc + j.loadTime
+	e.group = newGroup(spec, nil, extra)
 	for i, x := range extra {
 		if x.family.parent != nil {
 			e.group.vals[i] = seconds(e.group.start)
@@ -224,13 +232,14 @@ func (s *vllmSource) newEngine(j *job) *engine {
 const requestsPerSecond = 4
 
 // requestsServed returns the total and slow request counts up to t. Slow requests cluster around the daily peak.
-func (j *job) requestsServed(t int64) (all, slow float64) {
+func (j *job) requestsServed(t int64) (total, slow float64) {
 	from := j.alloc + j.loadTime
 	if t <= from {
 		return 0, 0
 	}
 	rate := requestsPerSecond * float64(j.size)
-	return rate * (j.demandIntegral(t) - j.demandIntegral(from)), rate * 0.02 * (j.congestionIntegral(t) - j.congestionIntegral(from))
+	total = rate * (j.demandIntegral(t) - j.demandIntegral(from))
+	return total, rate * 0.02 * (j.congestionIntegral(t) - j.congestionIntegral(from))
 }
 
 // congestionIntegral returns the integral of (1+c)², where c is the daily cosine term in demand.
@@ -242,31 +251,31 @@ func (j *job) congestionIntegral(t int64) float64 {
 
 func (e *engine) fill(t int64) {
 	j := e.job
-	all, slow := j.requestsServed(t)
+	total, slow := j.requestsServed(t)
 	load := j.demand(t)
 	d := j.key.with(210).with(uint64(t))
 	v := e.group.vals
 	v[0] = floorNonNeg(load*48*float64(j.size) + 3*d.with(1).norm())
 	v[1] = floorNonNeg((load-0.7)*60*float64(j.size) + 2*d.with(2).norm())
 	v[2] = min(1, max(0, 0.08+load*load*1.05+0.02*d.with(3).norm()))
-	at := len(vllmGauges)
+	line := len(vllmGauges)
 	for i := range vllmCounters {
 		c := &vllmCounters[i]
-		n := all
+		n := total
 		if c.slow {
 			n = slow
 		}
-		v[at] = math.Floor(n * c.perRequest)
-		at += e.linesPerCounter
+		v[line] = math.Floor(n * c.perRequest)
+		line += e.linesPerCounter
 	}
 	for _, r := range vllmReasons {
-		v[at] = math.Floor(all * r.perRequest)
-		at += e.linesPerCounter
+		v[line] = math.Floor(total * r.perRequest)
+		line += e.linesPerCounter
 	}
 	k := j.key.with(211)
 	for i := range e.histograms {
 		h := &e.histograms[i]
-		h.fill(v, h.cdf, h.mixture, all*h.perRequest, slow*h.perRequest, k.with(uint64(i)))
+		h.fill(v, h.cdf, h.mixture, total*h.perRequest, slow*h.perRequest, k.with(uint64(i)))
 	}
 	e.setExemplar(t, d)
 }

@@ -53,10 +53,11 @@ const (
 var stopProbability = [...]float64{.053, .113, .127, .136, .21, .334, .5, .65, .72, .78, 1}
 
 // jobAt returns the job on the given GPU of n at t.
-func (f *Fleet) jobAt(n *Node, gpu int, t int64) *job {
+func (f *Fleet) jobAt(n *gpuNode, gpu int, t int64) *job {
 	b, i := n.pool, n.local
 	if n.role != roleTraining {
-		b = nodePool{key: n.key.with(10), n: powerOfTwo(f.cfg.GPUsPerNode), offset: int64(n.key.with(11).unit() * float64(scheduleWindow))}
+		offset := int64(n.key.with(11).unit() * float64(scheduleWindow))
+		b = nodePool{key: n.key.with(10), n: powerOfTwo(f.cfg.GPUsPerNode), offset: offset}
 		i = gpu
 	}
 	start := floorDiv(t-b.offset, scheduleWindow)*scheduleWindow + b.offset
@@ -90,7 +91,7 @@ func (f *Fleet) jobAt(n *Node, gpu int, t int64) *job {
 }
 
 // jobWithHistory is like jobAt but also sets prevWatts.
-func (f *Fleet) jobWithHistory(n *Node, gpu int, t int64) *job {
+func (f *Fleet) jobWithHistory(n *gpuNode, gpu int, t int64) *job {
 	j := f.jobAt(n, gpu, t)
 	j.prevWatts = f.jobAt(n, gpu, j.start-1).watts(j.start - 1)
 	return j
@@ -108,7 +109,7 @@ func (f *Fleet) stopSplitting(k key, length int64) bool {
 }
 
 // newJob derives a job's properties from its key.
-func (f *Fleet) newJob(n *Node, k key, start, end int64, lo, size int) *job {
+func (f *Fleet) newJob(n *gpuNode, k key, start, end int64, lo, size int) *job {
 	j := &job{key: k, start: start, end: end, lo: lo, n: size}
 	gap := int64(k.with(1).between(45, 600)) * second
 	j.alloc = start + min(gap, (end-start)/10)
@@ -123,7 +124,6 @@ func (f *Fleet) newJob(n *Node, k key, start, end int64, lo, size int) *job {
 	case u > 0.95:
 		j.kind = jobIdle
 	}
-	j.size = size
 	if n.role == roleTraining {
 		j.size = size * f.cfg.GPUsPerNode
 	} else {
@@ -171,7 +171,8 @@ func (f *Fleet) nameJob(j *job) {
 			j.slurmID = fmt.Sprint(1_000_000 + id)
 		}
 	case jobInference:
-		j.name = fmt.Sprintf("vllm-%s-%s", vllmModels[j.key.with(23).pick(len(vllmModels))].short, podSuffix(j.key.with(25), 10))
+		model := vllmModels[j.key.with(23).pick(len(vllmModels))]
+		j.name = fmt.Sprintf("vllm-%s-%s", model.short, podSuffix(j.key.with(25), 10))
 		j.container = "vllm"
 	case jobVideo:
 		j.name, j.container = "transcode-"+suffix, "transcoder"

@@ -24,12 +24,12 @@ func TestTargetLabels(t *testing.T) {
 			continue
 		}
 		n := f.node(get("node"))
-		require.Equal(t, []string{n.role.String(), n.Team}, []string{get("partition"), get("team")}, "%s", ls)
-		if teams[n.Rack] == "" {
-			teams[n.Rack] = n.Team
+		require.Equal(t, []string{n.role.String(), n.team}, []string{get("partition"), get("team")}, "%s", ls)
+		if teams[n.rack] == "" {
+			teams[n.rack] = n.team
 		}
-		require.Equal(t, teams[n.Rack], n.Team, "a rack has one owner")
-		partitions[n.Partition] = true
+		require.Equal(t, teams[n.rack], n.team, "a rack has one owner")
+		partitions[n.partition] = true
 	}
 	require.Equal(t, map[string]string{"gpu-eu-01": "eu", "gpu-us-02": "us", "gpu-ap-03": "ap"}, regions)
 	require.Len(t, partitions, 4)
@@ -50,7 +50,7 @@ func podSets(t *testing.T, configure func(*Config)) map[string]string {
 	sets := map[string]string{}
 	for i := range f.nodes {
 		var b bytes.Buffer
-		require.NoError(t, f.NewPage(f.target("/node/"+f.nodes[i].Name+"/metrics")).Write(&b, testTime, false))
+		require.NoError(t, f.NewPage(f.target("/node/"+f.nodes[i].name+"/metrics")).Write(&b, testTime, false))
 		for _, m := range pageLine.FindAllStringSubmatch(b.String(), -1) {
 			if !strings.HasPrefix(m[1], "DCGM_FI_DEV_GPU_TEMP") {
 				continue
@@ -66,23 +66,34 @@ func podSets(t *testing.T, configure func(*Config)) map[string]string {
 }
 
 func TestPodLabelsByVersion(t *testing.T) {
+	skipIfShort(t)
 	const (
-		device = "gpu UUID pci_bus_id device modelName hostname"
-		mig    = "gpu UUID pci_bus_id device modelName GPU_I_PROFILE GPU_I_ID hostname"
-		old    = " DCGM_FI_DRIVER_VERSION"
-		pod    = " container namespace pod"
-		dra    = " dra_claim_name dra_claim_namespace dra_driver_name dra_pool_name dra_device_name"
+		device    = "gpu UUID pci_bus_id device modelName hostname"
+		mig       = "gpu UUID pci_bus_id device modelName GPU_I_PROFILE GPU_I_ID hostname"
+		oldDriver = " DCGM_FI_DRIVER_VERSION"
+		newDriver = " DCGM_FI_SYSTEM_DRIVER_VERSION"
+		pod       = " container namespace pod"
+		podUID    = pod + " pod_uid"
+		emptyUID  = `pod_uid=""`
+		dra       = " dra_claim_name dra_claim_namespace dra_driver_name dra_pool_name dra_device_name"
 	)
 	for name, x := range map[string]struct {
 		configure                     func(*Config)
 		driver, pod, uid, dra, draMIG string
 	}{
-		"4.8":       {configure: func(*Config) {}, driver: old, pod: pod + " pod_uid", uid: `pod_uid=""`},
-		"4.9":       {configure: func(c *Config) { c.Exporter = v490 }, driver: " DCGM_FI_SYSTEM_DRIVER_VERSION", pod: pod},
-		"with UIDs": {configure: func(c *Config) { c.PodUID = true }, driver: old, pod: pod + " pod_uid", uid: `pod_uid="[0-9a-f-]{36}"`},
-		"Helm":      {configure: func(c *Config) { c.Kubernetes = true }, driver: "", pod: pod + " pod_uid", uid: `pod_uid=""`},
-		"Helm 4.9":  {configure: func(c *Config) { c.Kubernetes, c.Exporter = true, v490 }, driver: " DCGM_FI_SYSTEM_DRIVER_VERSION", pod: pod},
-		"DRA 4.8.3": {configure: func(c *Config) { c.DRA = true }, driver: old, pod: pod + " pod_uid", uid: `pod_uid=""`, dra: dra, draMIG: dra + " dra_mig_profile dra_mig_device_uuid"},
+		"4.8": {configure: func(*Config) {}, driver: oldDriver, pod: podUID, uid: emptyUID},
+		"4.9": {configure: func(c *Config) { c.Exporter = v490 }, driver: newDriver, pod: pod},
+		"with UIDs": {
+			configure: func(c *Config) { c.PodUID = true },
+			driver:    oldDriver, pod: podUID, uid: `pod_uid="[0-9a-f-]{36}"`,
+		},
+		"Helm":     {configure: func(c *Config) { c.Kubernetes = true }, pod: podUID, uid: emptyUID},
+		"Helm 4.9": {configure: func(c *Config) { c.Kubernetes, c.Exporter = true, v490 }, driver: newDriver, pod: pod},
+		"DRA 4.8.3": {
+			configure: func(c *Config) { c.DRA = true },
+			driver:    oldDriver, pod: podUID, uid: emptyUID,
+			dra: dra, draMIG: dra + " dra_mig_profile dra_mig_device_uuid",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			sets := podSets(t, x.configure)
@@ -94,7 +105,8 @@ func TestPodLabelsByVersion(t *testing.T) {
 				}
 			}
 			require.ElementsMatch(t, []string{
-				device + x.driver, device + x.driver + " hpc_job", device + x.driver + x.pod + x.dra, device + x.driver + x.pod + " vgpu",
+				device + x.driver, device + x.driver + " hpc_job",
+				device + x.driver + x.pod + x.dra, device + x.driver + x.pod + " vgpu",
 				mig + x.driver, mig + x.driver + x.pod + x.draMIG,
 			}, got)
 		})

@@ -1,6 +1,9 @@
 package fleet
 
-import "strings"
+import (
+	"strconv"
+	"strings"
+)
 
 // legacy maps DCGM fields to their name, unit and type in exporter 1.x, which does not expose unlisted fields.
 var legacy = map[string]struct {
@@ -50,7 +53,7 @@ var legacy = map[string]struct {
 }
 
 // legacyMetrics converts metrics to their 1.x form and adds the two PCIe metrics later replaced by profiling fields.
-func legacyMetrics(metrics []*metric) (all []*metric) {
+func legacyMetrics(metrics []*metric) (converted []*metric) {
 	for _, m := range metrics {
 		if to, ok := legacy[strings.TrimPrefix(m.name, "DCGM_FI_")]; ok {
 			r := *m
@@ -61,21 +64,22 @@ func legacyMetrics(metrics []*metric) (all []*metric) {
 			if to.div != 1 {
 				r.read = func(g *reading) float64 { return to.div * floorNonNeg(m.read(g)/to.div) }
 			}
-			all = append(all, &r)
+			converted = append(converted, &r)
 		}
 	}
 	for i, name := range []string{"dcgm_pcie_tx_throughput", "dcgm_pcie_rx_throughput"} {
-		m := define(classNoisy, counter, "", "PCIe throughput (KB/s), called a counter.", func(g *reading) float64 {
+		// Exporter 1.x declares these rates as counters.
+		m := define(classNoisy, counter, "", "PCIe throughput (KB/s).", func(g *reading) float64 {
 			return floorNonNeg(g.pcieBytes(uint64(31+i)) / 1000)
 		})
 		m.name = name
-		all = append(all, m)
+		converted = append(converted, m)
 	}
-	return all
+	return converted
 }
 
 func (s *dcgmSource) legacyLabels(g *reading) []pair {
-	return []pair{{"gpu", itoa(g.index)}, {"uuid", g.board.uuid}}
+	return []pair{{"gpu", strconv.Itoa(g.index)}, {"uuid", g.board.uuid}}
 }
 
 // legacyPodLabels identifies the pod using the GPU. Exporter 1.x does not support Slurm.

@@ -117,7 +117,7 @@ func (s *metricSets) forVersion(v Version) []*metric {
 	}
 }
 
-// gpu returns the metrics of GPUs, by generation.
+// gpu returns all sets of GPU metrics.
 func (s *metricSets) gpu() [][]*metric {
 	return [][]*metric{s.legacy, s.old, s.renamed, s.exp}
 }
@@ -159,7 +159,7 @@ func newMetricSets(cfg Config) metricSets {
 		for _, mig := range []bool{false, true} {
 			var lines []line
 			for _, m := range s.forVersion(v) {
-				if !m.xid && !(mig && m.noMIG) {
+				if !m.xid && (!mig || !m.noMIG) {
 					lines = append(lines, line{family: &m.family, name: m.label, metric: m.name})
 				}
 			}
@@ -183,7 +183,7 @@ func (f *Fleet) Families() []series.Metadata {
 	const maxTargets = 60 // per kind; enough to encounter every family
 	seen := map[string]bool{}
 	visited := map[TargetKind]int{}
-	var all []series.Metadata
+	var families []series.Metadata
 	for i := range f.targets {
 		tg := &f.targets[i]
 		if visited[tg.Kind]++; visited[tg.Kind] > maxTargets {
@@ -197,37 +197,17 @@ func (f *Fleet) Families() []series.Metadata {
 			for i := range g.len() {
 				if fam := g.line(i).family; !seen[fam.name] {
 					seen[fam.name] = true
-					all = append(all, fam.metadata())
+					families = append(families, fam.metadata())
 				}
 			}
 		}
 	}
-	return all
-}
-
-// metricNames returns the names of the GPU metrics in version v.
-func (f *Fleet) metricNames(v Version) []string {
-	var names []string
-	for _, m := range f.metrics.forVersion(v) {
-		names = append(names, m.name)
-	}
-	return names
-}
-
-// metricClass returns the class of a DCGM metric, or "" for any other name.
-func (f *Fleet) metricClass(name string) valueClass {
-	for _, set := range f.metrics.gpu() {
-		for _, m := range set {
-			if m.name == name {
-				return m.class
-			}
-		}
-	}
-	return f.metrics.entityClass(name)
+	return families
 }
 
 func define(class valueClass, kind, name, help string, read func(g *reading) float64) *metric {
-	return &metric{family: family{name: "DCGM_FI_" + name, kind: kind, help: help}, class: class, read: read, mul: 1, div: 1}
+	fam := family{name: "DCGM_FI_" + name, kind: kind, help: help}
+	return &metric{family: fam, class: class, read: read, mul: 1, div: 1}
 }
 
 // double marks a DCGM double field, which the exporter prints with %f.
@@ -264,100 +244,133 @@ const (
 // defaultMetrics returns the 25 default metrics of dcgm-exporter 4.8.
 func defaultMetrics() []*metric {
 	return []*metric{
-		define(classSmallInt, gauge, "DEV_SM_CLOCK", "SM clock (MHz).", func(g *reading) float64 { return g.smClock }).narrow(),
+		define(classSmallInt, gauge, "DEV_SM_CLOCK", "SM clock (MHz).",
+			func(g *reading) float64 { return g.smClock }).narrow(),
 		define(classConstant, gauge, "DEV_MEM_CLOCK", "Memory clock (MHz).", fixed(memClock)).narrow(),
-		define(classSmallInt, gauge, "DEV_MEMORY_TEMP", "Memory temperature (C).", func(g *reading) float64 { return g.memTemp }).narrow(),
-		define(classSmallInt, gauge, "DEV_GPU_TEMP", "Die temperature (C).", func(g *reading) float64 { return g.temp }).narrow(),
-		define(classMilli, gauge, "DEV_POWER_USAGE", "Power drawn by the board (W).", func(g *reading) float64 { return round3(g.watts) }).double(),
-		define(classMonotonic, counter, "DEV_TOTAL_ENERGY_CONSUMPTION", "Energy since the driver was loaded (mJ).", func(g *reading) float64 { return floorNonNeg(g.joules * 1000) }),
+		define(classSmallInt, gauge, "DEV_MEMORY_TEMP", "Memory temperature (C).",
+			func(g *reading) float64 { return g.memTemp }).narrow(),
+		define(classSmallInt, gauge, "DEV_GPU_TEMP", "Die temperature (C).",
+			func(g *reading) float64 { return g.temp }).narrow(),
+		define(classMilli, gauge, "DEV_POWER_USAGE", "Power drawn by the board (W).",
+			func(g *reading) float64 { return round3(g.watts) }).double(),
+		define(classMonotonic, counter, "DEV_TOTAL_ENERGY_CONSUMPTION", "Energy since the driver was loaded (mJ).",
+			func(g *reading) float64 { return floorNonNeg(g.joules * 1000) }),
 		define(classEvent, counter, "DEV_PCIE_REPLAY_COUNTER", "PCIe retries.", (*reading).pcieReplays),
-		define(classSmallInt, gauge, "DEV_GPU_UTIL", "Share of time with a kernel running (%).", (*reading).util).withoutMIG().narrow(),
-		define(classSmallInt, gauge, "DEV_MEM_COPY_UTIL", "Share of time with the memory in use (%).", (*reading).memCopyUtil).withoutMIG().narrow(),
-		define(classConstant, gauge, "DEV_ENC_UTIL", "Encoder utilisation (%).", func(g *reading) float64 { return g.video(1) }).withoutMIG().narrow(),
-		define(classConstant, gauge, "DEV_DEC_UTIL", "Decoder utilisation (%).", func(g *reading) float64 { return g.video(2) }).withoutMIG().narrow(),
-		define(classState, gauge, "DEV_XID_ERRORS", "Last XID error.", func(g *reading) float64 { return float64(g.xid.code) }).withXID(),
-		define(classConstant, gauge, "DEV_FB_FREE", "Frame buffer free (MiB).", func(g *reading) float64 { return fbTotal - fbReserved - g.fbUsed() }),
+		define(classSmallInt, gauge, "DEV_GPU_UTIL", "GPU utilization (%).", (*reading).util).withoutMIG().narrow(),
+		define(classSmallInt, gauge, "DEV_MEM_COPY_UTIL", "Memory utilization (%).",
+			(*reading).memCopyUtil).withoutMIG().narrow(),
+		define(classConstant, gauge, "DEV_ENC_UTIL", "Encoder utilization (%).",
+			func(g *reading) float64 { return g.video(1) }).withoutMIG().narrow(),
+		define(classConstant, gauge, "DEV_DEC_UTIL", "Decoder utilization (%).",
+			func(g *reading) float64 { return g.video(2) }).withoutMIG().narrow(),
+		define(classState, gauge, "DEV_XID_ERRORS", "Last XID error.",
+			func(g *reading) float64 { return float64(g.xid.code) }).withXID(),
+		define(classConstant, gauge, "DEV_FB_FREE", "Frame buffer free (MiB).",
+			func(g *reading) float64 { return fbTotal - fbReserved - g.fbUsed() }),
 		define(classConstant, gauge, "DEV_FB_USED", "Frame buffer used (MiB).", (*reading).fbUsed),
 		define(classConstant, gauge, "DEV_FB_RESERVED", "Frame buffer reserved (MiB).", fixed(fbReserved)),
-		define(classEvent, counter, "DEV_UNCORRECTABLE_REMAPPED_ROWS", "Rows remapped for uncorrectable errors.", func(g *reading) float64 { return g.remapped }),
-		define(classEvent, counter, "DEV_CORRECTABLE_REMAPPED_ROWS", "Rows remapped for correctable errors.", (*reading).correctableRows),
-		define(classState, gauge, "DEV_ROW_REMAP_FAILURE", "Whether remapping a row failed.", func(g *reading) float64 { return boolToFloat(g.remapped >= 8) }),
-		define(classNoisy, counter, "DEV_NVLINK_BANDWIDTH_TOTAL", "NVLink bandwidth, all lanes (MB/s).", (*reading).nvlinkBandwidth),
-		define(classConstant, gauge, "DEV_VGPU_LICENSE_STATUS", "vGPU licence status.", zero),
-		define(classMicro, gauge, "PROF_GR_ENGINE_ACTIVE", "Share of time the graphics engine was active.", (*reading).engineActive).double(),
-		define(classMicro, gauge, "PROF_PIPE_TENSOR_ACTIVE", "Share of cycles the tensor pipe was active.", (*reading).tensorActive).double(),
-		define(classMicro, gauge, "PROF_DRAM_ACTIVE", "Share of cycles the memory interface was active.", (*reading).dramActive).double(),
-		define(classNoisy, gauge, "PROF_PCIE_TX_BYTES", "PCIe bytes sent (B/s).", func(g *reading) float64 { return g.pcieBytes(31) }),
-		define(classNoisy, gauge, "PROF_PCIE_RX_BYTES", "PCIe bytes received (B/s).", func(g *reading) float64 { return g.pcieBytes(32) }),
+		define(classEvent, counter, "DEV_UNCORRECTABLE_REMAPPED_ROWS", "Rows remapped for uncorrectable errors.",
+			func(g *reading) float64 { return g.remapped }),
+		define(classEvent, counter, "DEV_CORRECTABLE_REMAPPED_ROWS", "Rows remapped for correctable errors.",
+			(*reading).correctableRows),
+		define(classState, gauge, "DEV_ROW_REMAP_FAILURE", "Whether remapping a row failed.",
+			func(g *reading) float64 { return boolToFloat(g.remapped >= 8) }),
+		define(classNoisy, counter, "DEV_NVLINK_BANDWIDTH_TOTAL", "NVLink bandwidth, all lanes (MB/s).",
+			(*reading).nvlinkBandwidth),
+		define(classConstant, gauge, "DEV_VGPU_LICENSE_STATUS", "vGPU license status.", zero),
+		define(classMicro, gauge, "PROF_GR_ENGINE_ACTIVE", "Fraction of time the graphics engine was active.",
+			(*reading).engineActive).double(),
+		define(classMicro, gauge, "PROF_PIPE_TENSOR_ACTIVE", "Fraction of cycles the tensor pipe was active.",
+			(*reading).tensorActive).double(),
+		define(classMicro, gauge, "PROF_DRAM_ACTIVE", "Fraction of cycles the memory interface was active.",
+			(*reading).dramActive).double(),
+		define(classNoisy, gauge, "PROF_PCIE_TX_BYTES", "PCIe bytes sent (B/s).",
+			func(g *reading) float64 { return g.pcieBytes(31) }),
+		define(classNoisy, gauge, "PROF_PCIE_RX_BYTES", "PCIe bytes received (B/s).",
+			func(g *reading) float64 { return g.pcieBytes(32) }),
 	}
 }
 
 // fullMetrics returns the 122 additional metrics available on an H100.
 func fullMetrics() []*metric {
-	var all []*metric
+	var metrics []*metric
 	add := func(class valueClass, kind, name, help string, read func(g *reading) float64) *metric {
 		m := define(class, kind, name, help, read)
-		all = append(all, m)
+		metrics = append(metrics, m)
 		return m
 	}
-	add(classSmallInt, gauge, "DEV_VIDEO_CLOCK", "Video clock (MHz).", func(g *reading) float64 { return math.Floor(g.smClock * 0.89) }).narrow()
+	add(classSmallInt, gauge, "DEV_VIDEO_CLOCK", "Video clock (MHz).",
+		func(g *reading) float64 { return math.Floor(g.smClock * 0.89) }).narrow()
 	add(classConstant, gauge, "DEV_APP_SM_CLOCK", "SM application clock (MHz).", fixed(smClockMax)).narrow()
 	add(classConstant, gauge, "DEV_APP_MEM_CLOCK", "Memory application clock (MHz).", fixed(memClock)).narrow()
-	add(classConstant, gauge, "DEV_MAX_SM_CLOCK", "Highest SM clock (MHz).", fixed(smClockMax)).narrow()
-	add(classConstant, gauge, "DEV_MAX_MEM_CLOCK", "Highest memory clock (MHz).", fixed(memClock)).narrow()
-	add(classState, gauge, "DEV_CLOCKS_EVENT_REASONS", "Why clocks are held down (bit mask).", func(g *reading) float64 { return float64(g.throttle) })
-	add(classSmallInt, gauge, "DEV_GPU_TEMP_LIMIT", "Temperature left until slowdown (C).", func(g *reading) float64 { return 87 - g.temp }).narrow()
+	add(classConstant, gauge, "DEV_MAX_SM_CLOCK", "Maximum SM clock (MHz).", fixed(smClockMax)).narrow()
+	add(classConstant, gauge, "DEV_MAX_MEM_CLOCK", "Maximum memory clock (MHz).", fixed(memClock)).narrow()
+	add(classState, gauge, "DEV_CLOCKS_EVENT_REASONS", "Clock throttle reasons (bit mask).",
+		func(g *reading) float64 { return float64(g.throttle) })
+	add(classSmallInt, gauge, "DEV_GPU_TEMP_LIMIT", "Thermal margin before slowdown (C).",
+		func(g *reading) float64 { return 87 - g.temp }).narrow()
 	for _, c := range []struct {
 		name, help string
 		v          float64
 	}{
-		{"DEV_MEM_MAX_OP_TEMP", "Highest operating memory temperature (C).", hbmMaxTemp},
-		{"DEV_GPU_MAX_OP_TEMP", "Highest operating die temperature (C).", 87},
-		{"DEV_SLOWDOWN_TEMP", "Die temperature at which clocks fall (C).", 89},
-		{"DEV_SHUTDOWN_TEMP", "Die temperature at which the GPU stops (C).", 94},
+		{"DEV_MEM_MAX_OP_TEMP", "Maximum operating memory temperature (C).", hbmMaxTemp},
+		{"DEV_GPU_MAX_OP_TEMP", "Maximum operating die temperature (C).", 87},
+		{"DEV_SLOWDOWN_TEMP", "Slowdown temperature (C).", 89},
+		{"DEV_SHUTDOWN_TEMP", "Shutdown temperature (C).", 94},
 	} {
 		add(classConstant, gauge, c.name, c.help, fixed(c.v)).narrow()
 	}
-	add(classMilli, gauge, "DEV_POWER_USAGE_INSTANT", "Power drawn at this instant (W).", func(g *reading) float64 { return round3(g.instant) }).double()
+	add(classMilli, gauge, "DEV_POWER_USAGE_INSTANT", "Instantaneous power draw (W).",
+		func(g *reading) float64 { return round3(g.instant) }).double()
 	limit := func(g *reading) float64 { return g.cap.watts }
 	for _, c := range []struct {
 		name, help string
 		read       func(g *reading) float64
 	}{
 		{"DEV_POWER_MGMT_LIMIT", "Power limit (W).", limit},
-		{"DEV_POWER_MGMT_LIMIT_MIN", "Lowest power limit that can be set (W).", fixed(200)},
-		{"DEV_POWER_MGMT_LIMIT_MAX", "Highest power limit that can be set (W).", fixed(powerLimit)},
+		{"DEV_POWER_MGMT_LIMIT_MIN", "Minimum power limit (W).", fixed(200)},
+		{"DEV_POWER_MGMT_LIMIT_MAX", "Maximum power limit (W).", fixed(powerLimit)},
 		{"DEV_POWER_MGMT_LIMIT_DEF", "Default power limit (W).", fixed(powerLimit)},
-		{"DEV_ENFORCED_POWER_LIMIT", "Power limit in force (W).", limit},
+		{"DEV_ENFORCED_POWER_LIMIT", "Enforced power limit (W).", limit},
 	} {
 		add(classConstant, gauge, c.name, c.help, c.read).double()
 	}
-	add(classMonotonic, counter, "DEV_POWER_VIOLATION", "Time throttled by the power limit (ns).", func(g *reading) float64 { return g.capNanos })
-	add(classEvent, counter, "DEV_THERMAL_VIOLATION", "Time throttled by temperature (ns).", func(g *reading) float64 { return g.thermalNanos })
-	for _, v := range []string{"SYNC_BOOST", "BOARD_LIMIT", "LOW_UTIL", "RELIABILITY", "TOTAL_APP_CLOCKS", "TOTAL_BASE_CLOCKS"} {
+	add(classMonotonic, counter, "DEV_POWER_VIOLATION", "Time throttled by the power limit (ns).",
+		func(g *reading) float64 { return g.capNanos })
+	add(classEvent, counter, "DEV_THERMAL_VIOLATION", "Time throttled by temperature (ns).",
+		func(g *reading) float64 { return g.thermalNanos })
+	for _, v := range []string{
+		"SYNC_BOOST", "BOARD_LIMIT", "LOW_UTIL", "RELIABILITY", "TOTAL_APP_CLOCKS", "TOTAL_BASE_CLOCKS",
+	} {
 		add(classEvent, counter, "DEV_"+v+"_VIOLATION", "Time throttled for this reason (ns).", zero)
 	}
-	add(classConstant, gauge, "DEV_FB_TOTAL", "Frame buffer in all (MiB).", fixed(fbTotal))
-	add(classConstant, gauge, "DEV_FB_USED_PERCENT", "Share of the frame buffer used.", func(g *reading) float64 { return ratio(g.fbUsed() / (fbTotal - fbReserved)) }).double()
-	add(classConstant, gauge, "DEV_BAR1_TOTAL", "BAR1 in all (MiB).", fixed(131072))
-	add(classConstant, gauge, "DEV_BAR1_USED", "BAR1 used (MiB).", func(g *reading) float64 { return g.bar1() })
+	add(classConstant, gauge, "DEV_FB_TOTAL", "Frame buffer total (MiB).", fixed(fbTotal))
+	add(classConstant, gauge, "DEV_FB_USED_PERCENT", "Fraction of the frame buffer used.",
+		func(g *reading) float64 { return ratio(g.fbUsed() / (fbTotal - fbReserved)) }).double()
+	add(classConstant, gauge, "DEV_BAR1_TOTAL", "BAR1 total (MiB).", fixed(131072))
+	add(classConstant, gauge, "DEV_BAR1_USED", "BAR1 used (MiB).", (*reading).bar1)
 	add(classConstant, gauge, "DEV_BAR1_FREE", "BAR1 free (MiB).", func(g *reading) float64 { return 131072 - g.bar1() })
 	addErrors(add)
 	addPipes(add)
-	add(classNoisy, gauge, "PROF_NVLINK_TX_BYTES", "NVLink bytes sent (B/s).", func(g *reading) float64 { return g.nvlinkBytes(33) })
-	add(classNoisy, gauge, "PROF_NVLINK_RX_BYTES", "NVLink bytes received (B/s).", func(g *reading) float64 { return g.nvlinkBytes(34) })
+	add(classNoisy, gauge, "PROF_NVLINK_TX_BYTES", "NVLink bytes sent (B/s).",
+		func(g *reading) float64 { return g.nvlinkBytes(33) })
+	add(classNoisy, gauge, "PROF_NVLINK_RX_BYTES", "NVLink bytes received (B/s).",
+		func(g *reading) float64 { return g.nvlinkBytes(34) })
 	addLinks(add)
 	for _, c := range []struct {
 		name string
 		v    float64
-	}{{"PSTATE", 0}, {"MIG_MODE", -1}, {"FABRIC_MANAGER_STATUS", 3}, {"PERSISTENCE_MODE", 1}, {"COMPUTE_MODE", 0}, {"CC_MODE", 0}, {"VIRTUAL_MODE", 0}} {
+	}{
+		{"PSTATE", 0}, {"MIG_MODE", -1}, {"FABRIC_MANAGER_STATUS", 3}, {"PERSISTENCE_MODE", 1},
+		{"COMPUTE_MODE", 0}, {"CC_MODE", 0}, {"VIRTUAL_MODE", 0},
+	} {
 		read := fixed(c.v)
 		if c.name == "MIG_MODE" {
 			read = func(g *reading) float64 { return boolToFloat(g.node.role == roleMIG) }
 		}
 		add(classConstant, gauge, "DEV_"+c.name, "Mode or state of the device.", read)
 	}
-	return all
+	return metrics
 }
 
 type adder func(class valueClass, kind, name, help string, read func(g *reading) float64) *metric
@@ -369,16 +382,18 @@ func addPipes(add adder) {
 		busy, serve, checkpoint float64
 	}{
 		{"SM_ACTIVE", 0.90, 0.6, 0.02}, {"SM_OCCUPANCY", 0.25, 0.18, 0.01},
-		{"PIPE_FP64_ACTIVE", 0, 0, 0}, {"PIPE_FP32_ACTIVE", 0.10, 0.08, 0.004}, {"PIPE_FP16_ACTIVE", 0.05, 0.06, 0.001},
-		{"PIPE_INT_ACTIVE", 0.10, 0.07, 0.002}, {"PIPE_TENSOR_IMMA_ACTIVE", 0, 0, 0},
-		{"PIPE_TENSOR_HMMA_ACTIVE", 0.60, 0.25, 0.001}, {"PIPE_TENSOR_DFMA_ACTIVE", 0, 0, 0},
+		{"PIPE_FP64_ACTIVE", 0, 0, 0}, {"PIPE_FP32_ACTIVE", 0.10, 0.08, 0.004},
+		{"PIPE_FP16_ACTIVE", 0.05, 0.06, 0.001}, {"PIPE_INT_ACTIVE", 0.10, 0.07, 0.002},
+		{"PIPE_TENSOR_IMMA_ACTIVE", 0, 0, 0}, {"PIPE_TENSOR_HMMA_ACTIVE", 0.60, 0.25, 0.001},
+		{"PIPE_TENSOR_DFMA_ACTIVE", 0, 0, 0},
 	} {
 		class := classMicro
 		if p.busy == 0 {
 			class = classConstant
 		}
 		stream := uint64(120 + i)
-		add(class, gauge, "PROF_"+p.name, "Share of cycles or warps active.", func(g *reading) float64 { return g.profile(stream, p.busy, p.serve, p.checkpoint) }).double()
+		add(class, gauge, "PROF_"+p.name, "Fraction of cycles or warps active.",
+			func(g *reading) float64 { return g.profile(stream, p.busy, p.serve, p.checkpoint) }).double()
 	}
 }
 
@@ -388,7 +403,8 @@ func addErrors(add adder) {
 		for _, scope := range []string{"VOL", "AGG"} {
 			for _, location := range []string{"TOTAL", "DEV", "L2", "REG", "SRM"} {
 				single, volatile := bits == "SBE", scope == "VOL"
-				add(classEvent, counter, "DEV_ECC_"+bits+"_"+scope+"_"+location, "ECC errors.", func(g *reading) float64 {
+				name := "DEV_ECC_" + bits + "_" + scope + "_" + location
+				add(classEvent, counter, name, "ECC errors.", func(g *reading) float64 {
 					return g.ecc(single, volatile, location)
 				})
 			}
@@ -398,11 +414,12 @@ func addErrors(add adder) {
 	add(classEvent, counter, "DEV_RETIRED_SBE", "Pages retired for single-bit errors.", zero)
 	add(classEvent, counter, "DEV_RETIRED_DBE", "Pages retired for double-bit errors.", zero)
 	add(classEvent, counter, "DEV_RETIRED_PENDING", "Pages waiting to be retired.", zero)
-	add(classState, gauge, "DEV_ROW_REMAP_PENDING", "Whether a row waits for a reset to be remapped.", func(g *reading) float64 {
+	add(classState, gauge, "DEV_ROW_REMAP_PENDING", "Whether a row remapping is pending.", func(g *reading) float64 {
 		return boolToFloat(g.failure.active(g.t) && g.failure.Kind == memoryError)
 	})
 	for i, level := range []string{"MAX", "HIGH", "PARTIAL", "LOW", "NONE"} {
-		add(classEvent, gauge, "DEV_BANKS_REMAP_ROWS_AVAIL_"+level, "Banks with this many spare rows.", func(g *reading) float64 { return g.banks(i) })
+		add(classEvent, gauge, "DEV_BANKS_REMAP_ROWS_AVAIL_"+level, "Banks with this many spare rows.",
+			func(g *reading) float64 { return g.banks(i) })
 	}
 }
 
@@ -415,18 +432,21 @@ func addLinks(add adder) {
 		}
 		return 16
 	}).narrow()
-	add(classConstant, gauge, "DEV_PCIE_MAX_LINK_GEN", "Highest PCIe generation.", fixed(5)).narrow()
-	add(classConstant, gauge, "DEV_PCIE_MAX_LINK_WIDTH", "Most PCIe lanes.", fixed(16)).narrow()
+	add(classConstant, gauge, "DEV_PCIE_MAX_LINK_GEN", "Maximum PCIe generation.", fixed(5)).narrow()
+	add(classConstant, gauge, "DEV_PCIE_MAX_LINK_WIDTH", "Maximum PCIe link width.", fixed(16)).narrow()
 	for i, kind := range []string{"CRC_FLIT", "CRC_DATA", "REPLAY", "RECOVERY"} {
-		add(classEvent, counter, "DEV_NVLINK_"+kind+"_ERROR_COUNT_TOTAL", "NVLink errors, all lanes.", func(g *reading) float64 { return g.linkErrors(i, -1) })
+		add(classEvent, counter, "DEV_NVLINK_"+kind+"_ERROR_COUNT_TOTAL", "NVLink errors, all lanes.",
+			func(g *reading) float64 { return g.linkErrors(i, -1) })
 	}
 	for lane := range 18 {
-		add(classNoisy, counter, fmt.Sprintf("DEV_NVLINK_BANDWIDTH_L%d", lane), "NVLink bandwidth of the lane (MB/s).", func(g *reading) float64 {
+		name := fmt.Sprintf("DEV_NVLINK_BANDWIDTH_L%d", lane)
+		add(classNoisy, counter, name, "NVLink bandwidth of the lane (MB/s).", func(g *reading) float64 {
 			return floorNonNeg(g.nvlinkBandwidth() / 18 * (1 + 0.03*g.sampleKey.with(100+uint64(lane)).norm()))
 		})
 	}
 	for lane := range 18 {
-		add(classEvent, counter, fmt.Sprintf("DEV_NVLINK_REPLAY_ERROR_COUNT_L%d", lane), "NVLink replays of the lane.", func(g *reading) float64 { return g.linkErrors(2, lane) })
+		add(classEvent, counter, fmt.Sprintf("DEV_NVLINK_REPLAY_ERROR_COUNT_L%d", lane), "NVLink replays of the lane.",
+			func(g *reading) float64 { return g.linkErrors(2, lane) })
 	}
 }
 
@@ -733,21 +753,22 @@ var clockEvents = [...]struct {
 // peerStates maps DCGM_EXP_P2P_STATUS values to the link_status label.
 var peerStates = [...]string{"OK", "ChipsetNotSupported", "TopologyNotSupported", "DisabledByRegKey", "NotSupported"}
 
-const (
-	peerMissing = 4 // link absent or down
-)
+// peerMissing is the index in peerStates for a link that is absent or down.
+const peerMissing = 4
 
 // healthWatches are the subsystems of DCGM_EXP_GPU_HEALTH_STATUS.
-var healthWatches = [...]string{"PCIE", "NVLINK", "PMU", "MCU", "MEM", "SM", "INFOROM", "THERMAL", "POWER", "DRIVER", "ALL"}
+var healthWatches = [...]string{
+	"PCIE", "NVLINK", "PMU", "MCU", "MEM", "SM", "INFOROM", "THERMAL", "POWER", "DRIVER", "ALL",
+}
 
 func expMetrics() []*metric {
-	var all []*metric
-	for _, name := range []string{"DCGM_EXP_XID_ERRORS_COUNT", "DCGM_EXP_CLOCK_EVENTS_COUNT", "DCGM_EXP_GPU_HEALTH_STATUS"} {
-		class, help := classWindowed, "Events in the last five minutes."
-		if name == "DCGM_EXP_GPU_HEALTH_STATUS" {
-			class, help = classState, "Health of a subsystem: 0, 10 or 20."
-		}
-		all = append(all, &metric{family: family{name: name, kind: counter, help: help}, class: class, mul: 1, div: 1})
+	exp := func(class valueClass, kind, name, help string) *metric {
+		return &metric{family: family{name: "DCGM_EXP_" + name, kind: kind, help: help}, class: class, mul: 1, div: 1}
 	}
-	return append(all, &metric{family: family{name: "DCGM_EXP_P2P_STATUS", kind: gauge, help: "NVLink between two GPUs: 0 is well."}, class: classState, mul: 1, div: 1})
+	return []*metric{
+		exp(classWindowed, counter, "XID_ERRORS_COUNT", "Events in the last five minutes."),
+		exp(classWindowed, counter, "CLOCK_EVENTS_COUNT", "Events in the last five minutes."),
+		exp(classState, counter, "GPU_HEALTH_STATUS", "Health of a subsystem: 0, 10 or 20."),
+		exp(classState, gauge, "P2P_STATUS", "P2P status between two GPUs; 0 is OK."),
+	}
 }

@@ -25,7 +25,7 @@ var migProfiles = [...]struct {
 }
 
 // migLayout returns the instances of a GPU at t. GPUs are repartitioned every 12 hours.
-func (f *Fleet) migLayout(n *Node, gpu int, t int64) ([]migInstance, span) {
+func (f *Fleet) migLayout(n *gpuNode, gpu int, t int64) ([]migInstance, span) {
 	const period = 12 * hour
 	k := n.key.with(80).with(uint64(gpu))
 	offset := int64(k.with(1).unit() * float64(period))
@@ -33,14 +33,15 @@ func (f *Fleet) migLayout(n *Node, gpu int, t int64) ([]migInstance, span) {
 	from := epoch + offset + c*period
 	d := k.with(2).with(uint64(c))
 	p := migProfiles[d.pick(len(migProfiles))]
-	var all []migInstance
+	var instances []migInstance
 	for i := range p.n {
 		in := migInstance{profile: p.migProfile, id: p.from + i, first: i * p.slices}
 		if pk := d.with(uint64(10 + i)); pk.unit() < 0.8 {
 			model := vllmModels[pk.with(1).pick(len(vllmModels))]
-			in.pod = &workload{key: pk, container: "vllm", namespace: "inference", pod: "mig-" + model.short + "-" + podSuffix(pk.with(2), 5)}
+			pod := "mig-" + model.short + "-" + podSuffix(pk.with(2), 5)
+			in.pod = &workload{key: pk, container: "vllm", namespace: "inference", pod: pod}
 		}
-		all = append(all, in)
+		instances = append(instances, in)
 	}
-	return all, span{from, from + period}
+	return instances, span{from, from + period}
 }

@@ -2,9 +2,11 @@ package fleet
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"math"
 	"slices"
 	"strconv"
@@ -38,9 +40,11 @@ func expand(templates ...string) []string {
 
 // h100Names returns the expected metric names, taken from the DCGM field list.
 func h100Names() (defaults, all []string) {
-	defaults = expand("DCGM_FI_DEV_{SM_CLOCK,MEM_CLOCK,MEMORY_TEMP,GPU_TEMP,POWER_USAGE,TOTAL_ENERGY_CONSUMPTION,PCIE_REPLAY_COUNTER,"+
-		"GPU_UTIL,MEM_COPY_UTIL,ENC_UTIL,DEC_UTIL,XID_ERRORS,FB_FREE,FB_USED,FB_RESERVED,UNCORRECTABLE_REMAPPED_ROWS,"+
-		"CORRECTABLE_REMAPPED_ROWS,ROW_REMAP_FAILURE,NVLINK_BANDWIDTH_TOTAL,VGPU_LICENSE_STATUS}",
+	defaults = expand(
+		"DCGM_FI_DEV_{SM_CLOCK,MEM_CLOCK,MEMORY_TEMP,GPU_TEMP,POWER_USAGE,TOTAL_ENERGY_CONSUMPTION}",
+		"DCGM_FI_DEV_{PCIE_REPLAY_COUNTER,GPU_UTIL,MEM_COPY_UTIL,ENC_UTIL,DEC_UTIL,XID_ERRORS,FB_FREE,FB_USED}",
+		"DCGM_FI_DEV_{FB_RESERVED,UNCORRECTABLE_REMAPPED_ROWS,CORRECTABLE_REMAPPED_ROWS,ROW_REMAP_FAILURE}",
+		"DCGM_FI_DEV_{NVLINK_BANDWIDTH_TOTAL,VGPU_LICENSE_STATUS}",
 		"DCGM_FI_PROF_{GR_ENGINE_ACTIVE,PIPE_TENSOR_ACTIVE,DRAM_ACTIVE,PCIE_TX_BYTES,PCIE_RX_BYTES}")
 	lanes := make([]string, 18)
 	for i := range lanes {
@@ -51,7 +55,8 @@ func h100Names() (defaults, all []string) {
 		"DCGM_FI_DEV_{VIDEO_CLOCK,APP_SM_CLOCK,APP_MEM_CLOCK,MAX_SM_CLOCK,MAX_MEM_CLOCK,CLOCKS_EVENT_REASONS}",
 		"DCGM_FI_DEV_{GPU_TEMP_LIMIT,MEM_MAX_OP_TEMP,GPU_MAX_OP_TEMP,SLOWDOWN_TEMP,SHUTDOWN_TEMP}",
 		"DCGM_FI_DEV_{POWER_USAGE_INSTANT,ENFORCED_POWER_LIMIT}", "DCGM_FI_DEV_POWER_MGMT_LIMIT{,_MIN,_MAX,_DEF}",
-		"DCGM_FI_DEV_{POWER,THERMAL,SYNC_BOOST,BOARD_LIMIT,LOW_UTIL,RELIABILITY,TOTAL_APP_CLOCKS,TOTAL_BASE_CLOCKS}_VIOLATION",
+		"DCGM_FI_DEV_{POWER,THERMAL,SYNC_BOOST,BOARD_LIMIT,LOW_UTIL,RELIABILITY}_VIOLATION",
+		"DCGM_FI_DEV_TOTAL_{APP,BASE}_CLOCKS_VIOLATION",
 		"DCGM_FI_DEV_{FB_TOTAL,FB_USED_PERCENT}", "DCGM_FI_DEV_BAR1_{TOTAL,USED,FREE}",
 		"DCGM_FI_DEV_ECC_{SBE,DBE}_{VOL,AGG}_{TOTAL,DEV,L2,REG,SRM}", "DCGM_FI_DEV_ECC_CURRENT",
 		"DCGM_FI_DEV_RETIRED_{SBE,DBE,PENDING}", "DCGM_FI_DEV_ROW_REMAP_PENDING",
@@ -96,7 +101,8 @@ func TestProfileMetricNames(t *testing.T) {
 		c := collect(f, NodeTarget, testTime, testTime+15*second)
 		for _, k := range c.order {
 			ls := series.LabelBytes(k)
-			if name := string(ls.Get("__name__")); strings.HasPrefix(name, "DCGM_") && string(ls.Get("node")) == f.nodes[0].Name {
+			name := string(ls.Get("__name__"))
+			if strings.HasPrefix(name, "DCGM_") && string(ls.Get("node")) == f.nodes[0].name {
 				perGPU[string(ls.Get("gpu"))]++
 			}
 		}
@@ -114,7 +120,8 @@ func TestProfileMetricNames(t *testing.T) {
 // parsePage parses a page with the Prometheus parser and fails the test on duplicates.
 func parsePage(t *testing.T, page []byte) map[string]float64 {
 	t.Helper()
-	p, err := textparse.New(page, "text/plain; version=0.0.4; charset=utf-8", labels.NewSymbolTable(), textparse.ParserOptions{})
+	const contentType = "text/plain; version=0.0.4; charset=utf-8"
+	p, err := textparse.New(page, contentType, labels.NewSymbolTable(), textparse.ParserOptions{})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -152,8 +159,9 @@ func parsePage(t *testing.T, page []byte) map[string]float64 {
 }
 
 func TestPagesMatchScrapes(t *testing.T) {
+	skipIfShort(t)
 	for name, configure := range map[string]func(*Config){
-		"busy": withEvents, "everything": withAllOptions,
+		"events": withEvents, "all options": withAllOptions,
 		"exporter 1.7": func(c *Config) { withAllOptions(c); c.Exporter = v17 },
 	} {
 		t.Run(name, func(t *testing.T) { checkPagesMatchScrapes(t, testFleet(t, configure)) })
@@ -177,8 +185,8 @@ func checkPagesMatchScrapes(t *testing.T, f *Fleet) {
 		c := newRecorder()
 		s.Scrape(c)
 		target := map[string]bool{}
-		for _, l := range append(tg.Labels(at), f.externalLabels(0)...) {
-			target[l.Name] = true
+		for _, p := range tg.labels(0, exporter{}) {
+			target[p.name] = true
 		}
 		sb := labels.NewScratchBuilder(0)
 		sent := 0
@@ -285,6 +293,7 @@ func byGPU(c *recorder, name string) map[string][]point {
 }
 
 func TestEnergyMatchesPower(t *testing.T) {
+	skipIfShort(t)
 	// The range includes failures, job changes and driver reloads.
 	f := testFleet(t, func(c *Config) {
 		c.Nodes, c.CollectInterval, c.Failures, c.NoJitter = 10, 15*time.Second, 20, true
@@ -313,7 +322,8 @@ func TestEnergyMatchesPower(t *testing.T) {
 			if i-from == 240*4 { // four hours
 				got := (es[i].v - es[from].v) / 1000
 				if math.Abs(got-integral) > 0.02*integral {
-					t.Errorf("%s from %d to %d: energy grew by %.0f J, want %.0f J (%.1f%%)", id, es[from].t, es[i].t, got, integral, 100*(got/integral-1))
+					t.Errorf("%s from %d to %d: energy grew by %.0f J, want %.0f J (%.1f%%)",
+						id, es[from].t, es[i].t, got, integral, 100*(got/integral-1))
 				}
 				checked++
 				from, integral = i, 0
@@ -329,6 +339,7 @@ func TestEnergyMatchesPower(t *testing.T) {
 }
 
 func TestCounterResets(t *testing.T) {
+	skipIfShort(t)
 	f := testFleet(t, func(c *Config) {
 		withEvents(c)
 		c.Nodes, c.Clusters, c.MIG, c.Sentinels, c.Failures, c.Outages = 100, 1, 0, 0, 10, false
@@ -357,9 +368,9 @@ func TestCounterResets(t *testing.T) {
 
 // checkResets scrapes n and returns the number of counter resets. Each must coincide with a driver load, and lifetime
 // counters must never reset.
-func checkResets(t *testing.T, f *Fleet, n *Node, from, to int64) (resets int) {
+func checkResets(t *testing.T, f *Fleet, n *gpuNode, from, to int64) (resets int) {
 	t.Helper()
-	c := scrapeRange(f, f.target("/node/"+n.Name+"/metrics"), from, to)
+	c := scrapeRange(f, f.target("/node/"+n.name+"/metrics"), from, to)
 	loads := map[int64]bool{}
 	for at := from; at < to; at += minute {
 		d, _ := f.driverAt(n, at)
@@ -369,7 +380,8 @@ func checkResets(t *testing.T, f *Fleet, n *Node, from, to int64) (resets int) {
 		if m.kind != counter || m.class == classNoisy {
 			continue
 		}
-		persistent := strings.Contains(m.name, "_AGG_") || strings.Contains(m.name, "REMAPPED") || strings.Contains(m.name, "RETIRED")
+		persistent := strings.Contains(m.name, "_AGG_") || strings.Contains(m.name, "REMAPPED") ||
+			strings.Contains(m.name, "RETIRED")
 		for id, ps := range byGPU(c, m.name) {
 			for i := 1; i < len(ps); i++ {
 				if ps[i].v >= ps[i-1].v {
@@ -381,7 +393,8 @@ func checkResets(t *testing.T, f *Fleet, n *Node, from, to int64) (resets int) {
 					reloaded = reloaded || at > ps[i-1].t && at <= ps[i].t
 				}
 				if persistent || !reloaded {
-					t.Errorf("%s of %s on %s reset from %v to %v between %d and %d; driver loads: %v", m.name, id, n.Name, ps[i-1].v, ps[i].v, ps[i-1].t, ps[i].t, loads)
+					t.Errorf("%s of %s on %s reset from %v to %v between %d and %d; driver loads: %v",
+						m.name, id, n.name, ps[i-1].v, ps[i].v, ps[i-1].t, ps[i].t, loads)
 				}
 			}
 		}
@@ -414,16 +427,18 @@ func TestInvalidValueRates(t *testing.T) {
 		c.MIG, c.TargetSeries = 0, false
 	})
 	c := collect(f, NodeTarget, testTime, testTime+2*hour)
-	n, garbage, all, blanks := 0, 0, 0, 0
+	n, garbage, total, blanks := 0, 0, 0, 0
 	for _, k := range c.order {
 		name := string(series.LabelBytes(k).Get("__name__"))
 		for _, p := range c.series[k] {
 			if value.IsStaleNaN(p.v) {
 				continue
 			}
-			all++
+			total++
 			switch {
-			case p.v == 9223372036854775808 || p.v >= 140737488355328 && p.v <= 140737488355331 || p.v >= 2147483632 && p.v <= 2147483635:
+			case p.v == 9223372036854775808,
+				p.v >= 140737488355328 && p.v <= 140737488355331,
+				p.v >= 2147483632 && p.v <= 2147483635:
 				blanks++
 			case name == "DCGM_FI_DEV_GPU_UTIL" && p.v > 100:
 				garbage++
@@ -436,8 +451,8 @@ func TestInvalidValueRates(t *testing.T) {
 	if got := float64(garbage) / float64(n); math.Abs(got-0.01) > 0.002 {
 		t.Errorf("%d of %d GPU_UTIL samples are out of range, want 1%%", garbage, n)
 	}
-	if got := float64(blanks) / float64(all); math.Abs(got-0.001) > 0.0002 {
-		t.Errorf("%d of %d samples are blank, want 0.1%%", blanks, all)
+	if got := float64(blanks) / float64(total); math.Abs(got-0.001) > 0.0002 {
+		t.Errorf("%d of %d samples are blank, want 0.1%%", blanks, total)
 	}
 }
 
@@ -457,7 +472,7 @@ func TestJobChurn(t *testing.T) {
 			gpuDays += gpus * days
 			for at := testTime; at < testTime+days*day; {
 				j := f.jobAt(n, u, at)
-				if !(j.start <= at && at < j.end && j.start <= j.alloc && j.alloc < j.end) {
+				if at < j.start || at >= j.end || j.alloc < j.start || j.alloc >= j.end {
 					t.Fatalf("job %d..%d..%d at %d", j.start, j.alloc, j.end, at)
 				}
 				if j.kind != jobNone {
@@ -498,12 +513,7 @@ func weightedMedian(xs, ws []float64) float64 {
 		order[i] = i
 		total += ws[i]
 	}
-	slices.SortFunc(order, func(a, b int) int {
-		if xs[a] < xs[b] {
-			return -1
-		}
-		return 1
-	})
+	slices.SortFunc(order, func(a, b int) int { return cmp.Compare(xs[a], xs[b]) })
 	sum := 0.0
 	for _, i := range order {
 		if sum += ws[i]; sum >= total/2 {
@@ -514,7 +524,9 @@ func weightedMedian(xs, ws []float64) float64 {
 }
 
 func TestMultiNodeJob(t *testing.T) {
-	f := testFleet(t, func(c *Config) { c.Nodes, c.Failures, c.Rollouts, c.Inference, c.Video, c.MIG = 16, 0, 0, 0, 0, 0 })
+	f := testFleet(t, func(c *Config) {
+		c.Nodes, c.Failures, c.Rollouts, c.Inference, c.Video, c.MIG = 16, 0, 0, 0, 0, 0
+	})
 	for at := testTime; at < testTime+30*day; at += 6 * hour {
 		for i := range f.nodes {
 			j := f.jobAt(&f.nodes[i], 0, at)
@@ -528,12 +540,13 @@ func TestMultiNodeJob(t *testing.T) {
 }
 
 func TestStaleMarkers(t *testing.T) {
+	skipIfShort(t)
 	f := testFleet(t, func(c *Config) {
 		withAllOptions(c)
 		c.Nodes, c.Clusters, c.Outages, c.Churn, c.BMSTimestamps = 5, 1, false, 20, 0
 	})
 	c := collect(f, "", testTime, testTime+80*minute)
-	stale, gaps := 0, 0
+	stale := 0
 	for _, k := range c.order {
 		ps := c.series[k]
 		for i, p := range ps {
@@ -548,7 +561,6 @@ func TestStaleMarkers(t *testing.T) {
 				continue
 			}
 			if i > 0 && p.t-ps[i-1].t > 16*second && !value.IsStaleNaN(ps[i-1].v) {
-				gaps++
 				t.Errorf("%s: a gap from %d to %d without a marker", series.LabelBytes(k), ps[i-1].t, p.t)
 			}
 		}
@@ -574,7 +586,7 @@ func TestMIGInstanceIDReuse(t *testing.T) {
 			continue
 		}
 		perGPU := map[string]int{}
-		var power = map[string]map[float64]bool{}
+		power := map[string]map[float64]bool{}
 		for _, g := range src.groups() {
 			ls := series.LabelBytes(append(append(slices.Clone(g.head), g.lines[0].name...), g.tail...))
 			gpu, id, profile := string(ls.Get("gpu")), string(ls.Get("GPU_I_ID")), string(ls.Get("GPU_I_PROFILE"))
@@ -657,14 +669,14 @@ func scrapeRange(f *Fleet, tg *Target, from, to int64) *recorder {
 
 // splitValues returns one GPU's values for the metric, split at the given time.
 func splitValues(c *recorder, name string, gpu int, at int64) (before, after []float64) {
-	var all []point
+	var points []point
 	c.each(name, func(ls series.LabelBytes, ps []point) {
 		if string(ls.Get("gpu")) == strconv.Itoa(gpu) {
-			all = append(all, ps...)
+			points = append(points, ps...)
 		}
 	})
-	slices.SortFunc(all, func(a, b point) int { return int(a.t - b.t) })
-	for _, p := range all {
+	slices.SortFunc(points, func(a, b point) int { return int(a.t - b.t) })
+	for _, p := range points {
 		switch {
 		case value.IsStaleNaN(p.v):
 		case p.t < at:
@@ -695,7 +707,8 @@ func TestFailureSignatures(t *testing.T) {
 	}
 	withFailure(t, offTheBus, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
 		c := scrapeRange(f, tg, x.At-30*minute, x.At+20*minute)
-		if before, after := splitValues(c, "DCGM_FI_DEV_GPU_TEMP", x.GPU, x.At+minute); len(before) == 0 || len(after) != 0 {
+		before, after := splitValues(c, "DCGM_FI_DEV_GPU_TEMP", x.GPU, x.At+minute)
+		if len(before) == 0 || len(after) != 0 {
 			t.Errorf("the GPU has %d samples before and %d after", len(before), len(after))
 		}
 		if _, after := splitValues(c, "DCGM_FI_DEV_GPU_TEMP", (x.GPU+1)%8, x.At+minute); len(after) < 70 {
@@ -726,7 +739,8 @@ func TestFailureSignatures(t *testing.T) {
 		}
 		code := 0
 		c.each("DCGM_FI_DEV_XID_ERRORS", func(ls series.LabelBytes, ps []point) {
-			if string(ls.Get("gpu")) == strconv.Itoa(x.GPU) && string(ls.Get("err_code")) == strconv.Itoa(x.XID) && ps[0].v == float64(x.XID) {
+			if string(ls.Get("gpu")) == strconv.Itoa(x.GPU) && string(ls.Get("err_code")) == strconv.Itoa(x.XID) &&
+				ps[0].v == float64(x.XID) {
 				code++
 			}
 		})
@@ -787,7 +801,8 @@ func TestFailureSignatures(t *testing.T) {
 		if len(after) < 100 || slices.Max(after) != slices.Min(after) {
 			t.Errorf("power ranges from %v to %v, want constant", slices.Min(after), slices.Max(after))
 		}
-		if _, other := splitValues(c, "DCGM_FI_DEV_POWER_USAGE", (x.GPU+1)%8, x.At+minute); slices.Max(other) == slices.Min(other) {
+		_, other := splitValues(c, "DCGM_FI_DEV_POWER_USAGE", (x.GPU+1)%8, x.At+minute)
+		if slices.Max(other) == slices.Min(other) {
 			t.Error("neighboring GPU is also frozen")
 		}
 	})
@@ -798,7 +813,7 @@ func TestFailureSignatures(t *testing.T) {
 			t.Errorf("up goes from %v to %v", ups[0], ups[len(ups)-1])
 		}
 		if _, after := splitValues(c, "DCGM_FI_DEV_GPU_TEMP", 0, x.At+minute); len(after) != 0 {
-			t.Errorf("%d samples after", len(after))
+			t.Errorf("got %d samples after the failure, want none", len(after))
 		}
 	})
 	withFailure(t, hostEngineHang, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
@@ -807,7 +822,8 @@ func TestFailureSignatures(t *testing.T) {
 			t.Error("up is 0")
 		}
 		for gpu := range 8 {
-			if _, after := splitValues(c, "DCGM_FI_DEV_POWER_USAGE", gpu, x.At+minute); len(after) < 70 || slices.Max(after) != slices.Min(after) {
+			_, after := splitValues(c, "DCGM_FI_DEV_POWER_USAGE", gpu, x.At+minute)
+			if len(after) < 70 || slices.Max(after) != slices.Min(after) {
 				t.Errorf("GPU %d: want at least 70 constant power samples, got %d samples", gpu, len(after))
 			}
 		}
@@ -816,25 +832,25 @@ func TestFailureSignatures(t *testing.T) {
 		c := scrapeRange(f, tg, x.At-30*minute, x.At+30*minute)
 		before, after := splitValues(c, "DCGM_FI_DEV_PCIE_LINK_WIDTH", x.GPU, x.At+minute)
 		if before[0] != 16 || after[0] != 8 {
-			t.Errorf("the link's width goes from %v to %v", before[0], after[0])
+			t.Errorf("link width went from %v to %v, want 16 to 8", before[0], after[0])
 		}
 	})
 }
 
 func TestCoolantLoss(t *testing.T) {
 	f := testFleet(t, func(c *Config) {
-		c.Nodes, c.Liquid, c.Failures, c.Inference, c.Video, c.MIG = 40, 1, 1, 0, 0, 0
-		c.Failures = 5
+		c.Nodes, c.Liquid, c.Failures, c.Inference, c.Video, c.MIG = 40, 1, 5, 0, 0, 0
 	})
 	for i := range f.racks {
 		r := &f.racks[i]
-		for cell := floorDiv(testTime-epoch, coolantPeriod); cell < floorDiv(testTime-epoch, coolantPeriod)+4; cell++ {
-			x := r.coolantLossIn(cell)
+		first := floorDiv(testTime-epoch, coolantPeriod)
+		for period := first; period < first+4; period++ {
+			x := r.coolantLossIn(period)
 			if x == nil {
 				continue
 			}
 			at := x.At + 7*minute
-			tg := f.target("/cdu/" + r.Name + "/metrics")
+			tg := f.target("/cdu/" + r.name + "/metrics")
 			c := scrapeRange(f, tg, x.At-3*minute, at+minute)
 			c.each("coolant_flow_liters_per_minute", func(_ series.LabelBytes, ps []point) {
 				if first, last := ps[0].v, ps[len(ps)-1].v; last > 0.6*first {
@@ -843,7 +859,7 @@ func TestCoolantLoss(t *testing.T) {
 			})
 			hotter := 0
 			for _, n := range r.nodes {
-				c := scrapeRange(f, f.target("/node/"+n.Name+"/metrics"), x.At-3*minute, at+minute)
+				c := scrapeRange(f, f.target("/node/"+n.name+"/metrics"), x.At-3*minute, at+minute)
 				for gpu := range 8 {
 					before, after := splitValues(c, "DCGM_FI_DEV_GPU_TEMP", gpu, at)
 					if len(before) > 0 && len(after) > 0 && after[len(after)-1] > before[0]+8 {
@@ -857,7 +873,7 @@ func TestCoolantLoss(t *testing.T) {
 			return
 		}
 	}
-	t.Fatal("no loss of coolant was found")
+	t.Fatal("no coolant loss found")
 }
 
 func TestFailureRate(t *testing.T) {
@@ -874,7 +890,7 @@ func TestFailureRate(t *testing.T) {
 	lemons := 0
 	for i := range f.nodes {
 		if f.nodes[i].lemon {
-			lemons += byNode[f.nodes[i].Name]
+			lemons += byNode[f.nodes[i].name]
 		}
 	}
 	if share := float64(lemons) / float64(n); share < 0.2 || share > 0.5 {
@@ -900,7 +916,8 @@ func TestHAPairSeries(t *testing.T) {
 			names := map[string]bool{}
 			sb := labels.NewScratchBuilder(0)
 			for _, k := range c.order {
-				names[labels.NewBuilder(series.LabelBytes(k).Labels(&sb)).Del("prometheus_replica").Labels().String()] = true
+				ls := labels.NewBuilder(series.LabelBytes(k).Labels(&sb)).Del("prometheus_replica").Labels()
+				names[ls.String()] = true
 			}
 			return names
 		}
@@ -916,7 +933,7 @@ func TestHAPairSeries(t *testing.T) {
 func TestHAPairOutages(t *testing.T) {
 	f := testFleet(t, func(c *Config) { c.Nodes, c.Outages, c.NoJitter, c.Failures = 2, true, true, 0 })
 	tg := &f.targets[0]
-	down, late, offsets := 0, int64(0), map[int64]bool{}
+	down, maxDelay, offsets := 0, int64(0), map[int64]bool{}
 	s := f.NewScraper(tg, 0, testTime)
 	last := s.At()
 	for s.At() < testTime+60*day {
@@ -929,17 +946,17 @@ func TestHAPairOutages(t *testing.T) {
 		}
 		last = at
 		offsets[at%15000] = true
-		late = max(late, s.SentAt()-at)
+		maxDelay = max(maxDelay, s.SentAt()-at)
 		if s.SentAt() < at {
 			t.Fatalf("the scrape at %d is sent at %d", at, s.SentAt())
 		}
 		s.advance() // Only the schedule matters here.
 	}
 	if down < 3 || down > 6 {
-		t.Errorf("%d outages of ten minutes in 60 days, want one in two weeks", down)
+		t.Errorf("%d outages of ten minutes in 60 days, want one every two weeks", down)
 	}
-	if late < 10*minute || late > 2*hour {
-		t.Errorf("samples are sent up to %d minutes late, want ten minutes to two hours", late/minute)
+	if maxDelay < 10*minute || maxDelay > 2*hour {
+		t.Errorf("samples are sent up to %d minutes late, want ten minutes to two hours", maxDelay/minute)
 	}
 	if len(offsets) < down {
 		t.Errorf("%d offsets after %d restarts", len(offsets), down)
@@ -947,10 +964,12 @@ func TestHAPairOutages(t *testing.T) {
 }
 
 func TestExporterUpgradeUnits(t *testing.T) {
-	f := testFleet(t, func(c *Config) { c.Nodes, c.Failures, c.UpgradeAt, c.MIG = 4, 0, time.UnixMilli(testTime-day), 0 })
+	f := testFleet(t, func(c *Config) {
+		c.Nodes, c.Failures, c.UpgradeAt, c.MIG = 4, 0, time.UnixMilli(testTime-day), 0
+	})
 	n := &f.nodes[0]
 	at := f.cfg.UpgradeAt.UnixMilli() + int64(n.key.with(26).unit()*float64(14*day))
-	c := scrapeRange(f, f.target("/node/"+n.Name+"/metrics"), at-3*minute, at+3*minute)
+	c := scrapeRange(f, f.target("/node/"+n.name+"/metrics"), at-3*minute, at+3*minute)
 	for _, x := range []struct {
 		old, renamed string
 		factor       float64
@@ -962,10 +981,12 @@ func TestExporterUpgradeUnits(t *testing.T) {
 		before, none := splitValues(c, x.old, 0, at)
 		newBefore, after := splitValues(c, x.renamed, 0, at)
 		if len(none) != 0 || len(newBefore) != 0 || len(before) == 0 || len(after) == 0 {
-			t.Fatalf("%s has %d samples before and %d after, %s has %d and %d", x.old, len(before), len(none), x.renamed, len(newBefore), len(after))
+			t.Fatalf("%s has %d samples before and %d after, %s has %d and %d",
+				x.old, len(before), len(none), x.renamed, len(newBefore), len(after))
 		}
 		if r := after[0] / before[len(before)-1] / x.factor; r < 0.99 || r > 1.01 {
-			t.Errorf("%s ends at %v, %s begins at %v: want a factor of %v", x.old, before[len(before)-1], x.renamed, after[0], x.factor)
+			t.Errorf("%s ends at %v, %s begins at %v: want a factor of %v",
+				x.old, before[len(before)-1], x.renamed, after[0], x.factor)
 		}
 	}
 	c.each("DCGM_FI_DEV_MEMORY_CLOCK_HERTZ", func(ls series.LabelBytes, _ []point) {
@@ -978,14 +999,9 @@ func TestExporterUpgradeUnits(t *testing.T) {
 func TestHistogramsAreCumulative(t *testing.T) {
 	f := testFleet(t, func(c *Config) { c.Nodes, c.Failures = 12, 0 })
 	c := collect(f, vllmTarget, testTime, testTime+10*minute)
-	for _, k := range collect(f, trainTarget, testTime, testTime+10*minute).order {
-		c.order = append(c.order, k)
-		c.series[k] = []point{}
-	}
 	train := collect(f, trainTarget, testTime, testTime+10*minute)
-	for k, ps := range train.series {
-		c.series[k] = ps
-	}
+	c.order = append(c.order, train.order...)
+	maps.Copy(c.series, train.series)
 	type bucket struct {
 		le float64
 		ps []point
@@ -1013,12 +1029,7 @@ func TestHistogramsAreCumulative(t *testing.T) {
 	}
 	perEngine := map[string]int{}
 	for id, set := range sets {
-		slices.SortFunc(set, func(a, b bucket) int {
-			if a.le < b.le {
-				return -1
-			}
-			return 1
-		})
+		slices.SortFunc(set, func(a, b bucket) int { return cmp.Compare(a.le, b.le) })
 		for i := range set {
 			for j, p := range set[i].ps {
 				if i > 0 && p.v < set[i-1].ps[j].v {
@@ -1031,7 +1042,7 @@ func TestHistogramsAreCumulative(t *testing.T) {
 		}
 		inf := set[len(set)-1].ps
 		for j, p := range counts[id] {
-			if p.v != inf[j].v && !(value.IsStaleNaN(p.v) && value.IsStaleNaN(inf[j].v)) {
+			if p.v != inf[j].v && (!value.IsStaleNaN(p.v) || !value.IsStaleNaN(inf[j].v)) {
 				t.Fatalf("%s: count is %v, +Inf has %v", id, p.v, inf[j].v)
 			}
 		}

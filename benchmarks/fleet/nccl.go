@@ -20,7 +20,7 @@ var ncclFamilies = [...]family{
 // dump replaces all three series of each rank.
 type ncclSource struct {
 	f       *Fleet
-	n       *Node
+	n       *gpuNode
 	target  *Target
 	replica int
 	job     *job
@@ -53,7 +53,6 @@ func (s *ncclSource) refresh(t int64) bool {
 
 // dump creates the series for every rank on the node.
 func (s *ncclSource) dump(c collective) {
-	target := s.target.labels(s.replica, exporter{})
 	slow := 1.0
 	if x, _ := s.f.failureAt(s.n, c.done); x.active(c.done) && x.Kind == linkError {
 		slow = 0.5 // A real job would slow down on all nodes; only this one is modeled.
@@ -61,7 +60,8 @@ func (s *ncclSource) dump(c collective) {
 	gpus := s.f.cfg.GPUsPerNode
 	for gpu := range gpus {
 		rank := (s.n.local-s.job.lo)*gpus + gpu
-		g := newGroup(groupSpec{page: s.replica < 0, exporter: s.job.ncclLabels(c, rank), target: target}, s.f.metrics.nccl, nil)
+		spec := s.target.groupSpec(s.replica, exporter{}, s.job.ncclLabels(c, rank))
+		g := newGroup(spec, s.f.metrics.nccl, nil)
 		s.job.fillCollective(c, rank, slow, g.vals)
 		s.g = append(s.g, g)
 	}

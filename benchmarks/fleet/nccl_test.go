@@ -27,7 +27,8 @@ func trainingAt(t *testing.T, f *Fleet, at, length int64) (*Target, *job) {
 		if tg.Kind != ncclTarget {
 			continue
 		}
-		if j := f.jobAt(tg.node, 0, at); j.kind == jobTraining && at > j.alloc+j.loadTime+ncclInterval && at+length < j.end {
+		j := f.jobAt(tg.node, 0, at)
+		if j.kind == jobTraining && at > j.alloc+j.loadTime+ncclInterval && at+length < j.end {
 			return tg, j
 		}
 	}
@@ -43,7 +44,7 @@ func TestNCCLLabels(t *testing.T) {
 	require.Len(t, c.order, 3*8)
 	for _, k := range c.order {
 		ls := series.LabelBytes(k)
-		got, sorted := exporterLabelNames(f, tg, ls), strings.Fields(want)
+		got, sorted := exporterLabelNames(tg, ls), strings.Fields(want)
 		slices.Sort(sorted)
 		require.Equal(t, sorted, got)
 		require.Regexp(t, `^0x[0-9a-f]{14}$`, string(ls.Get("comm_id")))
@@ -94,14 +95,16 @@ func TestNCCLRanksAgree(t *testing.T) {
 	require.Greater(t, j.n, 1, "the job of %s has one node only", tg.Name)
 	ranks, collectives := map[string]bool{}, map[string]bool{}
 	for local := j.lo; local < j.lo+j.n; local++ {
-		src := f.target("/nccl/" + f.nodes[local].Name + "/metrics").newSource(-1)
+		src := f.target("/nccl/" + f.nodes[local].name + "/metrics").newSource(-1)
 		require.True(t, src.refresh(testTime))
 		for _, g := range src.groups() {
 			m := labelName.FindAllString(g.text, -1)
 			ranks[m[2]] = true
 			collectives[strings.Join([]string{m[0], m[1], m[3], m[5], m[6], m[7], m[8]}, ",")] = true
 			bus, algorithm, duration := g.vals[0], g.vals[1], g.vals[2]
-			require.True(t, bus > 5 && bus < 450 && algorithm > 2 && algorithm < 450 && duration > 10 && duration < 1e6, "%v", g.vals)
+			require.True(t, bus > 5 && bus < 450, "bus bandwidth %v", bus)
+			require.True(t, algorithm > 2 && algorithm < 450, "algorithm bandwidth %v", algorithm)
+			require.True(t, duration > 10 && duration < 1e6, "duration %v", duration)
 		}
 	}
 	require.Len(t, ranks, j.size)

@@ -28,14 +28,22 @@ const nvlinkPacket = 144
 
 func linkMetrics() []entityMetric[linkEnd] {
 	return []entityMetric[linkEnd]{
-		defineEntity(classMonotonic, counter, "DEV_NVLINK_COUNT_TX_PACKETS", "NVLink packets sent.", func(e *linkEnd) float64 { return math.Floor(e.sent / nvlinkPacket) }),
-		defineEntity(classMonotonic, counter, "DEV_NVLINK_COUNT_TX_BYTES", "NVLink bytes sent.", func(e *linkEnd) float64 { return math.Floor(e.sent) }),
-		defineEntity(classMonotonic, counter, "DEV_NVLINK_COUNT_RX_PACKETS", "NVLink packets received.", func(e *linkEnd) float64 { return math.Floor(e.received / nvlinkPacket) }),
-		defineEntity(classMonotonic, counter, "DEV_NVLINK_COUNT_RX_BYTES", "NVLink bytes received.", func(e *linkEnd) float64 { return math.Floor(e.received) }),
-		defineEntity(classEvent, counter, "DEV_NVLINK_COUNT_RX_ERRORS", "NVLink packets received with errors.", func(e *linkEnd) float64 { return e.errors[1] }),
-		defineEntity(classEvent, counter, "DEV_NVLINK_COUNT_LOCAL_LINK_INTEGRITY_ERRORS", "Times that local NVLink errors passed the threshold.", func(e *linkEnd) float64 { return e.errors[0] }),
-		defineEntity(classEvent, counter, "DEV_NVLINK_COUNT_LINK_RECOVERY_EVENTS", "Times that an NVLink went into recovery.", func(e *linkEnd) float64 { return e.errors[3] }),
-		defineEntity(classEvent, counter, "DEV_NVLINK_COUNT_EFFECTIVE_ERRORS", "NVLink errors after correction.", func(e *linkEnd) float64 { return e.errors[2] }),
+		defineEntity(classMonotonic, counter, "DEV_NVLINK_COUNT_TX_PACKETS", "NVLink packets sent.",
+			func(e *linkEnd) float64 { return math.Floor(e.sent / nvlinkPacket) }),
+		defineEntity(classMonotonic, counter, "DEV_NVLINK_COUNT_TX_BYTES", "NVLink bytes sent.",
+			func(e *linkEnd) float64 { return math.Floor(e.sent) }),
+		defineEntity(classMonotonic, counter, "DEV_NVLINK_COUNT_RX_PACKETS", "NVLink packets received.",
+			func(e *linkEnd) float64 { return math.Floor(e.received / nvlinkPacket) }),
+		defineEntity(classMonotonic, counter, "DEV_NVLINK_COUNT_RX_BYTES", "NVLink bytes received.",
+			func(e *linkEnd) float64 { return math.Floor(e.received) }),
+		defineEntity(classEvent, counter, "DEV_NVLINK_COUNT_RX_ERRORS", "NVLink packets received with errors.",
+			func(e *linkEnd) float64 { return e.errors[1] }),
+		defineEntity(classEvent, counter, "DEV_NVLINK_COUNT_LOCAL_LINK_INTEGRITY_ERRORS", "NVLink integrity errors.",
+			func(e *linkEnd) float64 { return e.errors[0] }),
+		defineEntity(classEvent, counter, "DEV_NVLINK_COUNT_LINK_RECOVERY_EVENTS", "NVLink recovery events.",
+			func(e *linkEnd) float64 { return e.errors[3] }),
+		defineEntity(classEvent, counter, "DEV_NVLINK_COUNT_EFFECTIVE_ERRORS", "NVLink errors after correction.",
+			func(e *linkEnd) float64 { return e.errors[2] }),
 	}
 }
 
@@ -43,10 +51,12 @@ func portMetrics() []entityMetric[linkEnd] {
 	none := func(*linkEnd) float64 { return 0 }
 	errors := func(kind int) func(e *linkEnd) float64 { return func(e *linkEnd) float64 { return e.errors[kind] } }
 	return []entityMetric[linkEnd]{
-		defineEntity(classMonotonic, counter, "DEV_NVSWITCH_LINK_THROUGHPUT_TX", "Sent by the port (KB).", func(e *linkEnd) float64 { return math.Floor(e.sent / 1000) }),
-		defineEntity(classMonotonic, counter, "DEV_NVSWITCH_LINK_THROUGHPUT_RX", "Received by the port (KB).", func(e *linkEnd) float64 { return math.Floor(e.received / 1000) }),
+		defineEntity(classMonotonic, counter, "DEV_NVSWITCH_LINK_THROUGHPUT_TX", "Data sent by the port (KB).",
+			func(e *linkEnd) float64 { return math.Floor(e.sent / 1000) }),
+		defineEntity(classMonotonic, counter, "DEV_NVSWITCH_LINK_THROUGHPUT_RX", "Data received by the port (KB).",
+			func(e *linkEnd) float64 { return math.Floor(e.received / 1000) }),
 		defineEntity(classEvent, counter, "DEV_NVSWITCH_LINK_FATAL_ERRORS", "Fatal errors of the port.", none),
-		defineEntity(classEvent, counter, "DEV_NVSWITCH_LINK_NON_FATAL_ERRORS", "Other errors of the port.", errors(3)),
+		defineEntity(classEvent, counter, "DEV_NVSWITCH_LINK_NON_FATAL_ERRORS", "Non-fatal errors of the port.", errors(3)),
 		defineEntity(classEvent, counter, "DEV_NVSWITCH_LINK_REPLAY_ERRORS", "Replays of the port.", errors(2)),
 		defineEntity(classEvent, counter, "DEV_NVSWITCH_LINK_RECOVERY_ERRORS", "Recoveries of the port.", errors(3)),
 		defineEntity(classEvent, counter, "DEV_NVSWITCH_LINK_FLIT_ERRORS", "Flit errors of the port.", errors(0)),
@@ -66,17 +76,26 @@ type switchReading struct {
 func switchMetrics() []entityMetric[switchReading] {
 	fixed := func(v float64) func(*switchReading) float64 { return func(*switchReading) float64 { return v } }
 	return []entityMetric[switchReading]{
-		defineEntity(classSmallInt, gauge, "DEV_NVSWITCH_TEMPERATURE_CURRENT", "NVSwitch temperature (C).", func(r *switchReading) float64 { return r.temp }),
-		defineEntity(classConstant, gauge, "DEV_NVSWITCH_TEMPERATURE_LIMIT_SLOWDOWN", "Temperature at which the NVSwitch slows down (C).", fixed(100)),
-		defineEntity(classConstant, gauge, "DEV_NVSWITCH_TEMPERATURE_LIMIT_SHUTDOWN", "Temperature at which the NVSwitch stops (C).", fixed(105)),
-		defineEntity(classSmallInt, gauge, "DEV_NVSWITCH_VOLTAGE_MVOLT", "NVSwitch voltage (mV).", func(r *switchReading) float64 { return r.millivolts }),
-		defineEntity(classSmallInt, gauge, "DEV_NVSWITCH_POWER_VDD", "NVSwitch power, VDD (W).", func(r *switchReading) float64 { return r.vdd }),
-		defineEntity(classSmallInt, gauge, "DEV_NVSWITCH_POWER_DVDD", "NVSwitch power, DVDD (W).", func(r *switchReading) float64 { return r.dvdd }),
-		defineEntity(classSmallInt, gauge, "DEV_NVSWITCH_POWER_HVDD", "NVSwitch power, HVDD (W).", func(r *switchReading) float64 { return r.hvdd }),
-		defineEntity(classMonotonic, counter, "DEV_NVSWITCH_THROUGHPUT_TX", "Sent by all ports (KB).", func(r *switchReading) float64 { return math.Floor(r.traffic.sent / 1000) }),
-		defineEntity(classMonotonic, counter, "DEV_NVSWITCH_THROUGHPUT_RX", "Received by all ports (KB).", func(r *switchReading) float64 { return math.Floor(r.traffic.received / 1000) }),
+		defineEntity(classSmallInt, gauge, "DEV_NVSWITCH_TEMPERATURE_CURRENT", "NVSwitch temperature (C).",
+			func(r *switchReading) float64 { return r.temp }),
+		defineEntity(classConstant, gauge, "DEV_NVSWITCH_TEMPERATURE_LIMIT_SLOWDOWN", "NVSwitch slowdown temperature (C).",
+			fixed(100)),
+		defineEntity(classConstant, gauge, "DEV_NVSWITCH_TEMPERATURE_LIMIT_SHUTDOWN", "NVSwitch shutdown temperature (C).",
+			fixed(105)),
+		defineEntity(classSmallInt, gauge, "DEV_NVSWITCH_VOLTAGE_MVOLT", "NVSwitch voltage (mV).",
+			func(r *switchReading) float64 { return r.millivolts }),
+		defineEntity(classSmallInt, gauge, "DEV_NVSWITCH_POWER_VDD", "NVSwitch power, VDD (W).",
+			func(r *switchReading) float64 { return r.vdd }),
+		defineEntity(classSmallInt, gauge, "DEV_NVSWITCH_POWER_DVDD", "NVSwitch power, DVDD (W).",
+			func(r *switchReading) float64 { return r.dvdd }),
+		defineEntity(classSmallInt, gauge, "DEV_NVSWITCH_POWER_HVDD", "NVSwitch power, HVDD (W).",
+			func(r *switchReading) float64 { return r.hvdd }),
+		defineEntity(classMonotonic, counter, "DEV_NVSWITCH_THROUGHPUT_TX", "Data sent by all ports (KB).",
+			func(r *switchReading) float64 { return math.Floor(r.traffic.sent / 1000) }),
+		defineEntity(classMonotonic, counter, "DEV_NVSWITCH_THROUGHPUT_RX", "Data received by all ports (KB).",
+			func(r *switchReading) float64 { return math.Floor(r.traffic.received / 1000) }),
 		defineEntity(classState, gauge, "DEV_NVSWITCH_FATAL_ERRORS", "Last fatal error of the NVSwitch.", fixed(0)),
-		defineEntity(classState, gauge, "DEV_NVSWITCH_NON_FATAL_ERRORS", "Last other error of the NVSwitch.", fixed(0)),
+		defineEntity(classState, gauge, "DEV_NVSWITCH_NON_FATAL_ERRORS", "Last non-fatal error of the NVSwitch.", fixed(0)),
 	}
 }
 
@@ -133,8 +152,8 @@ func (s *dcgmSource) linkLabels(id entityID) []pair {
 	g := &s.gpus[id.parent]
 	device := s.deviceLabels(g)
 	return []pair{
-		{"nvlink", itoa(id.index)}, device[0], {"gpu_uuid", g.board.uuid}, device[2], device[3],
-		{"model_name", modelName}, {"hostname", s.n.Name},
+		{"nvlink", strconv.Itoa(id.index)}, device[0], {"gpu_uuid", g.board.uuid}, device[2], device[3],
+		{"model_name", modelName}, {"hostname", s.n.name},
 	}
 }
 
@@ -150,5 +169,3 @@ func (h *hostReading) readSwitch(number int, traffic linkEnd) switchReading {
 		millivolts: math.Round(905 - 20*h.fabric + 0.7*d.with(5).norm()),
 	}
 }
-
-func itoa(n int) string { return strconv.Itoa(n) }

@@ -42,7 +42,10 @@ func TestClockEventSeries(t *testing.T) {
 		require.Len(t, events, 1)
 		all = append(all, events...)
 	}
-	require.Equal(t, []string{"gpu_idle", "clocks_setting", "power_cap", "hw_slowdown", "sync_boost", "sw_thermal", "hw_thermal", "hw_power_brake", "display_clocks"}, all)
+	require.Equal(t, []string{
+		"gpu_idle", "clocks_setting", "power_cap", "hw_slowdown", "sync_boost", "sw_thermal", "hw_thermal",
+		"hw_power_brake", "display_clocks",
+	}, all)
 	require.Equal(t, all, exposed(1<<9-1))
 }
 
@@ -74,7 +77,7 @@ func TestP2PStatus(t *testing.T) {
 		if n.role == roleMIG {
 			want = "NotSupported 4"
 		}
-		states := peers(scrapeRange(f, f.target("/node/"+n.Name+"/metrics"), testTime, testTime+15*second))
+		states := peers(scrapeRange(f, f.target("/node/"+n.name+"/metrics"), testTime, testTime+15*second))
 		require.Len(t, states, 8*7)
 		for ends, state := range states {
 			require.NotEqual(t, ends[0], ends[1])
@@ -82,7 +85,8 @@ func TestP2PStatus(t *testing.T) {
 		}
 	}
 	withFailure(t, linkError, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
-		before, after := peers(scrapeRange(f, tg, x.At-2*minute, x.At-minute)), peers(scrapeRange(f, tg, x.At+minute, x.At+2*minute))
+		before := peers(scrapeRange(f, tg, x.At-2*minute, x.At-minute))
+		after := peers(scrapeRange(f, tg, x.At+minute, x.At+2*minute))
 		require.Len(t, after, 8*7)
 		for ends, state := range after {
 			want := "OK 0"
@@ -148,6 +152,7 @@ func TestPowerCapFleetWide(t *testing.T) {
 }
 
 func TestPowerCapEnergy(t *testing.T) {
+	skipIfShort(t)
 	f := testFleet(t, withPowerCaps)
 	limit := f.powerCapIn((testTime - epoch) / week)
 	from, to := limit.from-30*minute, limit.from+90*minute
@@ -195,7 +200,8 @@ func TestBlankValuesByFieldType(t *testing.T) {
 	}
 	require.Equal(t, []float64{2147483632, 2147483633, 2147483634, 2147483635}, blanks("DCGM_FI_DEV_GPU_TEMP"))
 	require.Equal(t, []float64{2147483632, 2147483633, 2147483634, 2147483635}, blanks("DCGM_FI_DEV_PCIE_LINK_WIDTH"))
-	require.Equal(t, []float64{140737488355328, 140737488355329, 140737488355330, 140737488355331}, blanks("DCGM_FI_DEV_POWER_USAGE"))
+	require.Equal(t, []float64{140737488355328, 140737488355329, 140737488355330, 140737488355331},
+		blanks("DCGM_FI_DEV_POWER_USAGE"))
 	require.Equal(t, []float64{math.MaxInt64}, blanks("DCGM_FI_DEV_FB_USED"))
 }
 
@@ -205,7 +211,7 @@ func TestBMSTimestamps(t *testing.T) {
 	})
 	numTimestamped, maxLag, repeated := 0, int64(0), 0
 	for i := range f.racks {
-		tg := f.target("/cdu/" + f.racks[i].Name + "/metrics")
+		tg := f.target("/cdu/" + f.racks[i].name + "/metrics")
 		seen := map[int64]float64{} // across both HA replicas
 		timestamped := false
 		for replica := range 2 {
@@ -306,24 +312,28 @@ func TestVLLMCreated(t *testing.T) {
 }
 
 func TestXIDPreservesUnrelatedSeries(t *testing.T) {
+	common := []string{
+		"DCGM_FI_DEV_XID_ERRORS", "DCGM_EXP_XID_ERRORS_COUNT",
+		"DCGM_EXP_CLOCK_EVENTS_COUNT", "DCGM_EXP_GPU_HEALTH_STATUS",
+	}
 	for kind, mayEnd := range map[FailureKind][]string{
-		memoryError: {"DCGM_FI_DEV_XID_ERRORS", "DCGM_EXP_XID_ERRORS_COUNT", "DCGM_EXP_CLOCK_EVENTS_COUNT", "DCGM_EXP_GPU_HEALTH_STATUS"},
-		linkError:   {"DCGM_FI_DEV_XID_ERRORS", "DCGM_EXP_XID_ERRORS_COUNT", "DCGM_EXP_CLOCK_EVENTS_COUNT", "DCGM_EXP_GPU_HEALTH_STATUS", "DCGM_EXP_P2P_STATUS"},
+		memoryError: common,
+		linkError:   append(slices.Clone(common), "DCGM_EXP_P2P_STATUS"),
 	} {
 		withFailure(t, kind, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
 			c := scrapeRange(f, tg, x.At-3*minute, x.At+10*minute)
-			ended := 0
+			stale := 0
 			for _, k := range c.order {
 				ls, ps := series.LabelBytes(k), c.series[k]
 				for i, p := range ps {
 					require.True(t, i == 0 || p.t > ps[i-1].t, "%s has two samples at %d", ls, p.t)
 					if value.IsStaleNaN(p.v) {
-						ended++
+						stale++
 						require.Contains(t, mayEnd, string(ls.Get("__name__")))
 					}
 				}
 			}
-			require.Positive(t, ended)
+			require.Positive(t, stale)
 		})
 	}
 }

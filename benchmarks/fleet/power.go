@@ -32,16 +32,16 @@ func (f *Fleet) powerCapAt(t int64) (powerCap, span) {
 }
 
 // powerCaps returns the caps that overlap [from, to).
-func (f *Fleet) powerCaps(from, to int64) (all []powerCap) {
+func (f *Fleet) powerCaps(from, to int64) (caps []powerCap) {
 	if !f.cfg.PowerCaps {
 		return nil
 	}
 	for w := floorDiv(from-epoch, week); epoch+w*week < to; w++ {
 		if c := f.powerCapIn(w); c.from < to && c.to > from {
-			all = append(all, c)
+			caps = append(caps, c)
 		}
 	}
-	return all
+	return caps
 }
 
 func (j *job) powerCap(t int64) powerCap {

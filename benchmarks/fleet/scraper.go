@@ -11,6 +11,8 @@ import (
 )
 
 // Appender receives scraped data. Labels and histograms are valid only during the call. Times are Unix milliseconds.
+//
+// If it also has a method Metadata(series.Metadata), that is called immediately after each sample.
 type Appender interface {
 	// Sample appends a float sample. st is its start timestamp, or 0 if unknown.
 	Sample(ls series.LabelBytes, st, t int64, v float64)
@@ -20,8 +22,8 @@ type Appender interface {
 	Exemplar(ls series.LabelBytes, t int64, v float64)
 }
 
-// MetadataAppender is an Appender that also receives each sample's metadata, immediately after the sample.
-type MetadataAppender interface {
+// metadataAppender is an optional extension of Appender.
+type metadataAppender interface {
 	Appender
 	Metadata(m series.Metadata)
 }
@@ -42,7 +44,7 @@ type Scraper struct {
 	buf   []byte
 	total int
 
-	metaApp MetadataAppender // the current appender, if it accepts metadata
+	metaApp metadataAppender // the current appender, if it accepts metadata
 }
 
 // NewScraper returns the scrape loop of an HA replica (0 or 1) for tg. Scraping starts at from, in Unix milliseconds,
@@ -183,7 +185,7 @@ func (f *Fleet) generation(replica int, t int64) int64 {
 
 func (s *Scraper) scrapeAt(t int64, app Appender) int {
 	s.total = 0
-	s.metaApp, _ = app.(MetadataAppender)
+	s.metaApp, _ = app.(metadataAppender)
 	up := s.src.refresh(t)
 	scraped, added := 0, 0
 	var current []*group

@@ -22,120 +22,111 @@ type Target struct {
 	Kind TargetKind
 	// Name is the node or rack name. It is unique within the kind.
 	Name string
-	Job  string
+	job  string
 
 	f    *Fleet
 	key  key
-	node *Node
+	node *gpuNode
 	rack *rack
 }
 
 // Path returns the URL path at which `fleetgen serve` exposes the target.
 func (tg *Target) Path() string { return "/" + string(tg.Kind) + "/" + tg.Name + "/metrics" }
 
-// Label is a target label.
-type Label struct{ Name, Value string }
-
 // Labels returns the target's service discovery labels at t (Unix milliseconds), excluding external labels.
-func (tg *Target) Labels(t int64) []Label {
+func (tg *Target) Labels(t int64) map[string]string {
 	var e exporter
 	if tg.node != nil {
 		e, _ = tg.f.exporterAt(tg.node, t)
 	}
-	var ls []Label
+	ls := map[string]string{}
 	for _, p := range tg.labels(-1, e) {
-		ls = append(ls, Label{p.name, p.value})
+		ls[p.name] = p.value
 	}
 	return ls
 }
 
-var ports = map[TargetKind]int{NodeTarget: 9400, cduTarget: 9500, trainTarget: 9600, vllmTarget: 8000, hostTarget: 9100,
-	ncclTarget: 9101, tritonTarget: 8002}
+var ports = map[TargetKind]int{
+	NodeTarget: 9400, cduTarget: 9500, trainTarget: 9600, vllmTarget: 8000, hostTarget: 9100,
+	ncclTarget: 9101, tritonTarget: 8002,
+}
+
+// groupSpec returns the specification of a group with the exporter labels ls, as scraped by an HA replica or, if
+// replica is negative, as exposed on a Page.
+func (tg *Target) groupSpec(replica int, e exporter, ls []pair) groupSpec {
+	return groupSpec{page: replica < 0, exporter: ls, target: tg.labels(replica, e)}
+}
 
 // labels returns the target labels, plus the HA replica's external labels unless replica is negative.
 func (tg *Target) labels(replica int, e exporter) []pair {
 	cfg := &tg.f.cfg
-	ls := []pair{{"job", tg.Job}}
+	ls := []pair{{"job", tg.job}}
 	if n := tg.node; n != nil {
 		address := e.ip
 		if tg.Kind != NodeTarget {
 			address = n.address()
 		}
-		ls = append(ls, pair{"cluster", n.Cluster}, pair{"region", n.Region}, pair{"node", n.Name}, pair{"rack", n.Rack},
-			pair{"zone", n.Zone}, pair{"partition", n.Partition}, pair{"team", n.Team},
+		ls = append(ls, pair{"cluster", n.cluster}, pair{"region", n.region}, pair{"node", n.name},
+			pair{"rack", n.rack}, pair{"zone", n.zone}, pair{"partition", n.partition}, pair{"team", n.team},
 			pair{"instance", fmt.Sprintf("%s:%d", address, ports[tg.Kind])})
 		if cfg.Kubernetes && tg.Kind == NodeTarget {
-			ls = append(ls, pair{"namespace", "gpu-operator"}, pair{"pod", e.pod}, pair{"container", "nvidia-dcgm-exporter"},
-				pair{"endpoint", "gpu-metrics"}, pair{"service", "nvidia-dcgm-exporter"})
+			ls = append(ls, pair{"namespace", "gpu-operator"}, pair{"pod", e.pod},
+				pair{"container", "nvidia-dcgm-exporter"}, pair{"endpoint", "gpu-metrics"},
+				pair{"service", "nvidia-dcgm-exporter"})
 		}
 	} else {
-		ls = append(ls, pair{"cluster", tg.rack.Cluster}, pair{"region", tg.rack.Region}, pair{"rack", tg.rack.Name},
-			pair{"instance", fmt.Sprintf("cdu-%s:%d", tg.rack.Name, ports[tg.Kind])})
+		ls = append(ls, pair{"cluster", tg.rack.cluster}, pair{"region", tg.rack.region},
+			pair{"rack", tg.rack.name}, pair{"instance", fmt.Sprintf("cdu-%s:%d", tg.rack.name, ports[tg.Kind])})
 	}
 	if replica < 0 {
 		return ls
 	}
-	for _, l := range tg.f.externalLabels(replica) {
-		ls = append(ls, pair{l.Name, l.Value})
-	}
-	return ls
-}
-
-func (f *Fleet) externalLabels(replica int) []Label {
-	return []Label{
-		{"prometheus", "monitoring/k8s"},
-		{f.cfg.ReplicaLabel, fmt.Sprintf("%s%d", f.cfg.ReplicaPrefix, replica)},
-	}
+	replicaName := fmt.Sprintf("%s%d", cfg.ReplicaPrefix, replica)
+	return append(ls, pair{"prometheus", "monitoring/k8s"}, pair{cfg.ReplicaLabel, replicaName})
 }
 
 // address returns the node's static IP address.
-func (n *Node) address() string {
-	return fmt.Sprintf("10.%d.%d.%d", 120+n.cluster%100, n.local>>8&255, n.local&255)
+func (n *gpuNode) address() string {
+	return fmt.Sprintf("10.%d.%d.%d", 120+n.clusterIndex%100, n.local>>8&255, n.local&255)
 }
 
 func (f *Fleet) addTargets() {
-	add := func(kind TargetKind, name, job string, n *Node, r *rack) {
+	add := func(kind TargetKind, name, job string, n *gpuNode, r *rack) {
 		k := f.key.with(100).with(uint64(len(f.targets)))
-		f.targets = append(f.targets, Target{Kind: kind, Name: name, Job: job, f: f, key: k, node: n, rack: r})
+		f.targets = append(f.targets, Target{Kind: kind, Name: name, job: job, f: f, key: k, node: n, rack: r})
 	}
 	for i := range f.nodes {
 		n := &f.nodes[i]
-		add(NodeTarget, n.Name, "dcgm-exporter", n, nil)
+		add(NodeTarget, n.name, "dcgm-exporter", n, nil)
 		if f.cfg.Training && n.role == roleTraining {
-			add(trainTarget, n.Name, "training", n, nil)
+			add(trainTarget, n.name, "training", n, nil)
 		}
 		if f.cfg.VLLM && n.role == roleInference {
-			add(vllmTarget, n.Name, "vllm", n, nil)
+			add(vllmTarget, n.name, "vllm", n, nil)
 		}
 		if f.cfg.HostSeries > 0 {
-			add(hostTarget, n.Name, "node-exporter", n, nil)
+			add(hostTarget, n.name, "node-exporter", n, nil)
 		}
 	}
 	for i := range f.racks {
-		if r := &f.racks[i]; f.cfg.Cooling && r.Liquid {
-			add(cduTarget, r.Name, "bms", nil, r)
+		if r := &f.racks[i]; f.cfg.Cooling && r.liquid {
+			add(cduTarget, r.name, "bms", nil, r)
 		}
 	}
 	// Keys depend on the target index, so add these optional targets last to leave the others unchanged.
 	for i := range f.nodes {
 		n := &f.nodes[i]
 		if f.cfg.NCCL && n.role == roleTraining {
-			add(ncclTarget, n.Name, "nccl-inspector", n, nil)
+			add(ncclTarget, n.name, "nccl-inspector", n, nil)
 		}
 		if f.cfg.Triton && n.role == roleInference {
-			add(tritonTarget, n.Name, "triton", n, nil)
+			add(tritonTarget, n.name, "triton", n, nil)
 		}
-	}
-	for i := range f.targets {
-		tg := &f.targets[i]
-		f.byTarget[tg.Path()] = tg
 	}
 }
 
 // Targets returns all scrape targets. The caller must not modify the slice.
 func (f *Fleet) Targets() []Target { return f.targets }
-
-func (f *Fleet) target(path string) *Target { return f.byTarget[path] }
 
 // newSource returns the target's source for an HA replica, or for a Page if replica is negative.
 func (tg *Target) newSource(replica int) source {

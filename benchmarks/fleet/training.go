@@ -8,7 +8,7 @@ import (
 // trainingSource simulates the training ranks on one node. It has no series while no job is running.
 type trainingSource struct {
 	f       *Fleet
-	n       *Node
+	n       *gpuNode
 	target  *Target
 	replica int
 	job     *job
@@ -38,12 +38,12 @@ type leader struct {
 }
 
 var (
-	trainAllreduce  = family{name: "train_allreduce_seconds", kind: "histogram", help: "Duration of gradient all-reduces."}
-	trainCheckpoint = family{name: "train_checkpoint_duration_seconds", kind: "histogram", help: "Duration of checkpoints."}
-	trainBubble     = family{name: "train_pipeline_bubble_ratio", kind: gauge, help: "Share of a step that the pipeline stage waits."}
+	trainAllreduce  = family{name: "train_allreduce_seconds", kind: "histogram", help: "All-reduce duration."}
+	trainCheckpoint = family{name: "train_checkpoint_duration_seconds", kind: "histogram", help: "Checkpoint duration."}
+	trainBubble     = family{name: "train_pipeline_bubble_ratio", kind: gauge, help: "Idle fraction of a step."}
 	trainDataWait   = family{name: "train_data_wait_seconds_total", kind: counter, help: "Time waiting for data."}
-	trainSteps      = family{name: "train_step_total", kind: counter, help: "Steps done."}
-	trainGoodput    = family{name: "train_goodput_seconds_total", kind: counter, help: "Time by what it was good for."}
+	trainSteps      = family{name: "train_step_total", kind: counter, help: "Steps completed."}
+	trainGoodput    = family{name: "train_goodput_seconds_total", kind: counter, help: "Time spent in each state."}
 	trainStep       = family{name: "train_step_seconds", kind: "histogram", help: "Duration of steps."}
 
 	megatronFamilies = [...]family{
@@ -55,9 +55,15 @@ var (
 		{name: "megatron_training_learning_rate", kind: gauge, help: "Learning rate."},
 		{name: "megatron_training_memory_allocated_gb_GB", kind: gauge, help: "Memory allocated."},
 	}
-	megatronStep = family{name: "megatron_training_step_duration_ms_milliseconds", kind: "histogram", help: "Duration of a step."}
+	megatronStep = family{
+		name: "megatron_training_step_duration_ms_milliseconds", kind: "histogram", help: "Duration of a step.",
+	}
 
 	goodputStates = [...]string{"productive", "checkpoint", "stalled", "loading"}
+
+	allreduceBounds  = []float64{.005, .01, .02, .03, .05, .075, .1, .15, .25, .5, 1, 2.5}
+	checkpointBounds = []float64{20, 30, 45, 60, 90, 120, 180, 300}
+	stepBounds       = []float64{500, 1000, 2000, 3000, 4000, 5000, 7500, 10000, 15000, 30000}
 )
 
 func newTrainingSource(f *Fleet, tg *Target, replica int) source {
@@ -92,16 +98,16 @@ func (s *trainingSource) build(t int64) {
 		return
 	}
 	gpus := s.f.cfg.GPUsPerNode
-	target := s.target.labels(s.replica, exporter{})
 	for i := range gpus {
 		r := rank{number: (s.n.local-j.lo)*gpus + i, native: -1}
-		r.allreduce = classicHistogram{family: &trainAllreduce, bounds: []float64{.005, .01, .02, .03, .05, .075, .1, .15, .25, .5, 1, 2.5}}
-		r.ckpt = classicHistogram{family: &trainCheckpoint, bounds: []float64{20, 30, 45, 60, 90, 120, 180, 300}}
+		r.allreduce = classicHistogram{family: &trainAllreduce, bounds: allreduceBounds}
+		r.ckpt = classicHistogram{family: &trainCheckpoint, bounds: checkpointBounds}
 		tp := min(gpus, 8)
 		pp := min(j.n, 4)
 		ls := []pair{
 			{"run", j.name}, {"rank", strconv.Itoa(r.number)}, {"gpu", strconv.Itoa(i)},
-			{"tp", strconv.Itoa(r.number % tp)}, {"pp", strconv.Itoa(r.number / tp % pp)}, {"dp", strconv.Itoa(r.number / tp / pp)},
+			{"tp", strconv.Itoa(r.number % tp)}, {"pp", strconv.Itoa(r.number / tp % pp)},
+			{"dp", strconv.Itoa(r.number / tp / pp)},
 		}
 		var extra []extraLine
 		extra = r.allreduce.lines(extra)
@@ -110,31 +116,39 @@ func (s *trainingSource) build(t int64) {
 			extraLine{family: &trainDataWait, name: trainDataWait.name, st: true},
 			extraLine{family: &trainSteps, name: trainSteps.name, st: true})
 		for _, state := range goodputStates {
-			extra = append(extra, extraLine{family: &trainGoodput, name: trainGoodput.name, labels: []pair{{"state", state}}, st: true})
+			stateLabel := []pair{{"state", state}}
+			extra = append(extra, extraLine{family: &trainGoodput, name: trainGoodput.name, labels: stateLabel, st: true})
 		}
 		if i == 0 {
 			r.native = len(extra)
-			extra = append(extra, extraLine{family: &trainStep, name: trainStep.name, st: true, native: nativeHistogram(0, 1, 1)})
+			empty := nativeHistogram(0, 1, 1)
+			extra = append(extra, extraLine{family: &trainStep, name: trainStep.name, st: true, native: empty})
 		}
-		r.group = newGroup(groupSpec{page: s.replica < 0, exporter: ls, target: target, start: j.alloc}, nil, extra)
+		r.group = s.newGroup(ls, extra)
 		r.latency = mixture{median: 0.045 * (1 + 0.1*j.key.with(200).with(uint64(r.number)).norm()), sigma: 0.35}
 		r.cdf = r.allreduce.bucketCDF(r.latency)
 		s.ranks = append(s.ranks, r)
 		s.g = append(s.g, r.group)
 	}
 	if s.n.local == j.lo {
-		s.buildLeader(target)
+		s.buildLeader()
 	}
 }
 
-func (s *trainingSource) buildLeader(target []pair) {
-	l := &leader{step: classicHistogram{family: &megatronStep, bounds: []float64{500, 1000, 2000, 3000, 4000, 5000, 7500, 10000, 15000, 30000}}}
+func (s *trainingSource) newGroup(ls []pair, extra []extraLine) *group {
+	spec := s.target.groupSpec(s.replica, exporter{}, ls)
+	spec.start = s.job.alloc
+	return newGroup(spec, nil, extra)
+}
+
+func (s *trainingSource) buildLeader() {
+	l := &leader{step: classicHistogram{family: &megatronStep, bounds: stepBounds}}
 	extra := l.step.lines(nil)
 	for i := range megatronFamilies {
 		f := &megatronFamilies[i]
 		extra = append(extra, extraLine{family: f, name: f.name, st: f.kind == counter})
 	}
-	l.group = newGroup(groupSpec{page: s.replica < 0, exporter: []pair{{"run", s.job.name}}, target: target, start: s.job.alloc}, nil, extra)
+	l.group = s.newGroup([]pair{{"run", s.job.name}}, extra)
 	s.leader = l
 	s.g = append(s.g, l.group)
 }

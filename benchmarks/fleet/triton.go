@@ -5,7 +5,7 @@ import "math"
 // tritonSource simulates a node's Triton servers, one per serving pod.
 type tritonSource struct {
 	f       *Fleet
-	n       *Node
+	n       *gpuNode
 	target  *Target
 	replica int
 	valid   span
@@ -41,18 +41,18 @@ var (
 	tritonFailure  = family{name: "nv_inference_request_failure", kind: counter, help: "Requests that failed, by reason."}
 	tritonReasons  = [...]string{"REJECTED", "CANCELED", "BACKEND", "OTHER"}
 	tritonCount    = family{name: "nv_inference_count", kind: counter, help: "Inferences."}
-	tritonExec     = family{name: "nv_inference_exec_count", kind: counter, help: "Executions of the model; a batch is one."}
-	tritonPending  = family{name: "nv_inference_pending_request_count", kind: gauge, help: "Requests waiting for the model."}
+	tritonExec     = family{name: "nv_inference_exec_count", kind: counter, help: "Batches executed."}
+	tritonPending  = family{name: "nv_inference_pending_request_count", kind: gauge, help: "Queued requests."}
 	tritonDuration = [...]family{
-		{name: "nv_inference_request_duration_us", kind: counter, help: "Time of requests, from beginning to end."},
-		{name: "nv_inference_queue_duration_us", kind: counter, help: "Time of requests in the queue."},
+		{name: "nv_inference_request_duration_us", kind: counter, help: "Cumulative request duration."},
+		{name: "nv_inference_queue_duration_us", kind: counter, help: "Cumulative time in the queue."},
 		{name: "nv_inference_compute_input_duration_us", kind: counter, help: "Time spent on inputs."},
 		{name: "nv_inference_compute_infer_duration_us", kind: counter, help: "Time spent in the model."},
 		{name: "nv_inference_compute_output_duration_us", kind: counter, help: "Time spent on outputs."},
 	}
 	tritonSummary = [len(tritonDuration)]family{
-		{name: "nv_inference_request_summary_us", kind: "summary", help: "Time of a request, from beginning to end."},
-		{name: "nv_inference_queue_summary_us", kind: "summary", help: "Time of a request in the queue."},
+		{name: "nv_inference_request_summary_us", kind: "summary", help: "Request duration."},
+		{name: "nv_inference_queue_summary_us", kind: "summary", help: "Time a request spent in the queue."},
 		{name: "nv_inference_compute_input_summary_us", kind: "summary", help: "Time spent on a request's input."},
 		{name: "nv_inference_compute_infer_summary_us", kind: "summary", help: "Time a request spent in the model."},
 		{name: "nv_inference_compute_output_summary_us", kind: "summary", help: "Time spent on a request's output."},
@@ -64,12 +64,12 @@ var (
 	}{{"0.5", 0}, {"0.9", 1.2816}, {"0.95", 1.6449}, {"0.99", 2.3263}, {"0.999", 3.0902}}
 
 	tritonGPU = [...]family{
-		{name: "nv_gpu_utilization", kind: gauge, help: "GPU utilisation, 0 to 1."},
+		{name: "nv_gpu_utilization", kind: gauge, help: "GPU utilization, 0 to 1."},
 		{name: "nv_gpu_power_usage", kind: gauge, help: "GPU power (W)."},
 		{name: "nv_gpu_power_limit", kind: gauge, help: "GPU power limit (W)."},
 		{name: "nv_energy_consumption", kind: counter, help: "Energy since the server started (J)."},
 		{name: "nv_gpu_memory_used_bytes", kind: gauge, help: "GPU memory used."},
-		{name: "nv_gpu_memory_total_bytes", kind: gauge, help: "GPU memory in all."},
+		{name: "nv_gpu_memory_total_bytes", kind: gauge, help: "Total GPU memory."},
 	}
 )
 
@@ -130,7 +130,9 @@ func (s *tritonSource) reuse(old []*group, g *group) *group {
 
 func (s *tritonSource) group(j *job, ls []pair, extra []extraLine) *group {
 	ls = append(ls, pair{"namespace", j.namespace}, pair{"pod", j.pod(s.n.local)})
-	return newGroup(groupSpec{page: s.replica < 0, exporter: ls, target: s.target.labels(s.replica, exporter{}), start: j.alloc + j.loadTime}, nil, extra)
+	spec := s.target.groupSpec(s.replica, exporter{}, ls)
+	spec.start = j.alloc + j.loadTime
+	return newGroup(spec, nil, extra)
 }
 
 // modelGroup lists the lines in the order in which fillModel sets them.
@@ -184,19 +186,19 @@ func (v *tritonServer) fill(t int64, summaries bool) {
 
 // fillModel sets a model's values. Every request passes through all models, and slow requests take five times as long.
 func (j *job) fillModel(vals []float64, m *tritonModel, t int64, d key, summaries bool) {
-	all, slow := j.requestsServed(t)
+	total, slow := j.requestsServed(t)
 	load := j.demand(t)
-	ok := math.Floor(all * 0.998)
+	ok := math.Floor(total * 0.998)
 	vals[0] = ok
 	for i, share := range [...]float64{0.0006, 0.0011, 0.0002, 0.0001} {
-		vals[1+i] = math.Floor(all * share)
+		vals[1+i] = math.Floor(total * share)
 	}
 	vals[5], vals[6] = ok, math.Floor(ok/m.batch)
 	vals[7] = floorNonNeg((load-0.7)*m.queue/1000*float64(j.size) + d.norm())
 	stages := [...]float64{0, m.queue, m.input, m.infer, m.output}
 	stages[0] = m.queue + m.input + m.infer + m.output + 35
 	for i, latency := range stages {
-		vals[8+i] = math.Floor(latency * (all + 4*slow))
+		vals[8+i] = math.Floor(latency * (total + 4*slow))
 	}
 	if summaries {
 		fillSummaries(vals[13:], vals[8:13], stages[:], m.sigma, ok, load, d)
@@ -209,11 +211,11 @@ func fillSummaries(vals, sums, medians []float64, sigma, count, load float64, d 
 	width := len(tritonQuantiles) + 2
 	for i, median := range medians {
 		v := vals[i*width:]
-		now := median * (1 + 0.4*max(0, load-0.5)) * (1 + 0.04*d.with(uint64(10+i)).norm())
+		current := median * (1 + 0.4*max(0, load-0.5)) * (1 + 0.04*d.with(uint64(10+i)).norm())
 		for q := range tritonQuantiles {
 			v[q] = math.NaN()
 			if count > 0 {
-				v[q] = math.Round(now * math.Exp(sigma*tritonQuantiles[q].sigmas))
+				v[q] = math.Round(current * math.Exp(sigma*tritonQuantiles[q].sigmas))
 			}
 		}
 		v[width-2], v[width-1] = sums[i], count

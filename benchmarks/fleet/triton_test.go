@@ -57,7 +57,8 @@ func TestTritonSeries(t *testing.T) {
 		if summaries {
 			perModel += 5 * 7
 		}
-		require.Len(t, scrapeRange(f, tg, testTime, testTime+15*second).order, servers*len(tritonModels)*perModel+gpus*len(tritonGPU), name)
+		wantSeries := servers*len(tritonModels)*perModel + gpus*len(tritonGPU)
+		require.Len(t, scrapeRange(f, tg, testTime, testTime+15*second).order, wantSeries, name)
 	}
 }
 
@@ -68,12 +69,14 @@ func TestTritonCountersMonotonic(t *testing.T) {
 	for _, k := range c.order {
 		ls := series.LabelBytes(k)
 		name := string(ls.Get("__name__"))
-		if ls.Get("quantile") != nil || strings.HasPrefix(name, "nv_gpu_") || strings.HasSuffix(name, "pending_request_count") {
+		isGauge := strings.HasPrefix(name, "nv_gpu_") || strings.HasSuffix(name, "pending_request_count")
+		if isGauge || ls.Get("quantile") != nil {
 			continue
 		}
 		ps := c.series[k]
 		for i := 1; i < len(ps); i++ {
-			require.True(t, ps[i].v >= ps[i-1].v || value.IsStaleNaN(ps[i].v), "%s decreased from %v to %v", ls, ps[i-1].v, ps[i].v)
+			require.True(t, ps[i].v >= ps[i-1].v || value.IsStaleNaN(ps[i].v), "%s decreased from %v to %v",
+				ls, ps[i-1].v, ps[i].v)
 		}
 		if ps[len(ps)-1].v > ps[0].v {
 			increased++

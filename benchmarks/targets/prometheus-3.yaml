@@ -13,7 +13,7 @@ queryURL: http://127.0.0.1:{{port}}
 readyURL: http://127.0.0.1:{{port}}/-/ready
 profileURL: http://127.0.0.1:{{port}}/debug/pprof/profile
 data: "{{dir}}/data"
-logs: [wal, wbl]
+walDirs: [wal, wbl]
 protocols: [1, 2]
 history:
   args: [--storage.tsdb.retention.time=1y]

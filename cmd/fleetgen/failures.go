@@ -29,7 +29,7 @@ func (c *failuresCommand) Run(stdout io.Writer) error {
 	}
 	for _, x := range f.Failures(from.UnixMilli(), to.UnixMilli()) {
 		fmt.Fprintf(stdout, "%s %s %s gpu=%d kind=%s xid=%d\n",
-			time.UnixMilli(x.At).UTC().Format(time.RFC3339), time.UnixMilli(x.Until).UTC().Format(time.RFC3339), x.Node, x.GPU, x.Kind, x.XID)
+			formatMillis(x.At), formatMillis(x.Until), x.Node, x.GPU, x.Kind, x.XID)
 	}
 	return nil
 }

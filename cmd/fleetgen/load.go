@@ -101,7 +101,8 @@ func (c *loadCommand) prepare(now time.Time) (*load, error) {
 		return nil, fmt.Errorf("--from: %w", err)
 	}
 	if from.Before(fleet.Epoch().AddDate(0, 0, 1)) {
-		return nil, fmt.Errorf("invalid --from %s: must be at least a day after the simulation epoch (%s)", from.Format(time.RFC3339), fleet.Epoch().Format(time.DateOnly))
+		return nil, fmt.Errorf("invalid --from %s: must be at least a day after the simulation epoch (%s)",
+			from.Format(time.RFC3339), fleet.Epoch().Format(time.DateOnly))
 	}
 	l.from = from.UnixMilli()
 	if c.To != "" {
@@ -115,8 +116,10 @@ func (c *loadCommand) prepare(now time.Time) (*load, error) {
 		l.limiter = rate.NewLimiter(rate.Limit(c.Rate), max(c.SamplesPerSend*2, int(c.Rate/10)))
 	}
 	l.client = &http.Client{
-		Timeout:   c.Timeout,
-		Transport: &http.Transport{MaxIdleConnsPerHost: c.Concurrency, MaxConnsPerHost: c.Concurrency, DisableCompression: true},
+		Timeout: c.Timeout,
+		Transport: &http.Transport{
+			MaxIdleConnsPerHost: c.Concurrency, MaxConnsPerHost: c.Concurrency, DisableCompression: true,
+		},
 	}
 	return l, nil
 }
@@ -154,7 +157,8 @@ func (l *load) run(ctx context.Context) report {
 	progressWG.Wait()
 	l.client.CloseIdleConnections()
 	r := l.stats.report(time.Since(start))
-	if cause := context.Cause(ctx); cause != nil && !errors.Is(cause, context.Canceled) && !errors.Is(cause, context.DeadlineExceeded) {
+	cause := context.Cause(ctx)
+	if cause != nil && !errors.Is(cause, context.Canceled) && !errors.Is(cause, context.DeadlineExceeded) {
 		r.Stopped = cause.Error()
 	}
 	return r
@@ -172,8 +176,8 @@ func (l *load) progress(stop <-chan struct{}, start time.Time) {
 			return
 		case <-tick.C:
 			r := l.stats.report(time.Since(start))
-			slog.Info("load progress", "samples", r.Sent, "per_second", int(r.PerSecond), "rejected", r.Rejected, "retries", r.Retries,
-				"sample_time", time.UnixMilli(l.barrier.slowest()).UTC().Format(time.RFC3339))
+			slog.Info("load progress", "samples", r.Sent, "per_second", int(r.PerSecond), "rejected", r.Rejected,
+				"retries", r.Retries, "sample_time", formatMillis(l.barrier.slowest()))
 		}
 	}
 }
@@ -181,7 +185,7 @@ func (l *load) progress(stop <-chan struct{}, start time.Time) {
 // sender scrapes a shard of the targets in time order and sends one request at a time.
 type sender struct {
 	load       *load
-	reqCtx     context.Context // canceled shutdownTimeout after ctx
+	reqCtx     context.Context // canceled shutdownTimeout after ctx, which ends the run
 	id         int
 	protocol   remotewrite.Protocol
 	queue      scrapeQueue
@@ -211,11 +215,9 @@ func (l *load) newSender(reqCtx context.Context, id int) *sender {
 	targets := l.fleet.Targets()
 	for i := id; i < len(targets); i += l.cmd.Concurrency {
 		for r := range replicas {
-			s.queue = append(s.queue, queueItem{l.fleet.NewScraper(&targets[i], r, l.from), 0})
+			scraper := l.fleet.NewScraper(&targets[i], r, l.from)
+			s.queue = append(s.queue, queueItem{scraper, scraper.SentAt()})
 		}
-	}
-	for i := range s.queue {
-		s.queue[i].sentAt = s.queue[i].SentAt()
 	}
 	heap.Init(&s.queue)
 	return s
@@ -299,16 +301,12 @@ func (s *sender) waitFor(ctx context.Context, t int64) error {
 			break
 		}
 		if s.pending > 0 {
-			if left := s.load.cmd.Deadline - time.Since(s.batchStart); left < ahead {
-				ahead = max(left, 0)
-			}
+			ahead = min(ahead, max(s.load.cmd.Deadline-time.Since(s.batchStart), 0))
 		}
-		timer := time.NewTimer(ahead)
 		select {
 		case <-ctx.Done():
-			timer.Stop()
 			return ctx.Err()
-		case <-timer.C:
+		case <-time.After(ahead):
 		}
 		if s.pending > 0 && time.Since(s.batchStart) >= s.load.cmd.Deadline {
 			if err := s.flush(ctx); err != nil {
@@ -360,5 +358,5 @@ func (s *sender) startSample() {
 // metadataSender attaches metadata to every series, for remote write 2.0.
 type metadataSender struct{ *sender }
 
-// Metadata implements fleet.MetadataAppender.
+// Metadata implements the optional method of fleet.Appender.
 func (d metadataSender) Metadata(m series.Metadata) { d.enc.Metadata(m) }

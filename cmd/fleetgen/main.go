@@ -47,7 +47,8 @@ func run(ctx context.Context, args []string, stdout io.Writer) (err error) {
 	var c commands
 	parser, err := kong.New(&c,
 		kong.Name("fleetgen"),
-		kong.Description("Simulate the metrics of a GPU fleet. Samples depend only on the seed and flags, not on the start time."),
+		kong.Description("Simulate the metrics of a GPU fleet. "+
+			"Samples depend only on the seed and flags, not on the start time."),
 		kong.Writers(stdout, os.Stderr),
 		kong.Exit(func(int) { panic(errHelp) }),
 		kong.ConfigureHelp(kong.HelpOptions{Compact: true}),

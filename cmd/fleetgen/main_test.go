@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"errors"
 	"io"
 	"math"
 	"net/http"
@@ -47,7 +48,9 @@ type store struct {
 }
 
 func newStore(t *testing.T, respond func(n int) (int, http.Header)) (*store, string) {
-	s := &store{series: map[string][]int64{}, values: map[string][]uint64{}, metadata: map[string]string{}, respond: respond}
+	s := &store{
+		series: map[string][]int64{}, values: map[string][]uint64{}, metadata: map[string]string{}, respond: respond,
+	}
 	srv := httptest.NewServer(s)
 	t.Cleanup(srv.Close)
 	return s, srv.URL
@@ -152,14 +155,14 @@ func (s *store) checkOrder(t *testing.T) {
 	for k, ts := range s.series {
 		for i := 1; i < len(ts); i++ {
 			if ts[i] <= ts[i-1] {
-				t.Fatalf("%s: sample at %d came after one at %d", k, ts[i], ts[i-1])
+				t.Fatalf("%s: sample at %d follows one at %d", k, ts[i], ts[i-1])
 			}
 		}
 	}
 }
 
 // runLoad runs the command and returns its JSON report.
-func runLoad(t *testing.T, ctx context.Context, args ...string) report {
+func runLoad(ctx context.Context, t *testing.T, args ...string) report {
 	t.Helper()
 	var out bytes.Buffer
 	args = append([]string{"load", "--json", "--progress", "0"}, args...)
@@ -173,10 +176,21 @@ func runLoad(t *testing.T, ctx context.Context, args ...string) report {
 	return r
 }
 
-const testFrom, testTo = "2026-03-10T09:00:00Z", "2026-03-10T09:10:00Z"
+const testFrom = "2026-03-10T09:00:00Z"
+
+// testTo returns the end of the range that the load tests send.
+func testTo() string {
+	if testing.Short() {
+		return "2026-03-10T09:01:00Z"
+	}
+	return "2026-03-10T09:10:00Z"
+}
 
 func TestLoadOrdering(t *testing.T) {
-	args := []string{"--nodes", "4", "--from", testFrom, "--to", testTo, "--ha-pairs", "--concurrency", "3", "--samples-per-send", "500"}
+	args := []string{
+		"--nodes", "4", "--from", testFrom, "--to", testTo(), "--ha-pairs",
+		"--concurrency", "3", "--samples-per-send", "500",
+	}
 	totals := map[int]bool{}
 	for name, extraArgs := range map[string][]string{
 		"protocol 1.0":   {"--protocol", "1.0"},
@@ -187,15 +201,16 @@ func TestLoadOrdering(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			s, url := newStore(t, nil)
-			r := runLoad(t, t.Context(), append(append(args, "--url", url), extraArgs...)...)
+			r := runLoad(t.Context(), t, slices.Concat(args, []string{"--url", url}, extraArgs)...)
 			s.checkOrder(t)
 			if r.Accepted != r.Sent || r.Rejected != 0 || r.Unknown != 0 || int(r.Sent) != s.samples || s.samples == 0 {
-				t.Errorf("got %d sent, %d accepted, %d rejected, %d unknown; %d stored", r.Sent, r.Accepted, r.Rejected, r.Unknown, s.samples)
+				t.Errorf("got %d sent, %d accepted, %d rejected, %d unknown; %d stored",
+					r.Sent, r.Accepted, r.Rejected, r.Unknown, s.samples)
 			}
 			totals[s.samples] = true
 			for _, n := range s.sizes {
 				if n > 500 && name != "large requests" {
-					t.Errorf("a request has %d samples, want 500 at most", n)
+					t.Errorf("request has %d samples, want at most 500", n)
 				}
 			}
 			if got := s.metadata["DCGM_FI_DEV_GPU_TEMP"]; got != "GAUGE" {
@@ -207,7 +222,7 @@ func TestLoadOrdering(t *testing.T) {
 		})
 	}
 	if len(totals) != 1 {
-		t.Errorf("the number of samples depends on how they are sent: %v", totals)
+		t.Errorf("got sample totals %v, want the same in every configuration", totals)
 	}
 }
 
@@ -219,7 +234,8 @@ func TestLoadRetries(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			s, url := newStore(t, respond)
-			r := runLoad(t, t.Context(), "--url", url, "--nodes", "4", "--from", testFrom, "--to", testTo, "--samples-per-send", "5000", "--concurrency", "2")
+			r := runLoad(t.Context(), t, "--url", url, "--nodes", "4", "--from", testFrom, "--to", testTo(),
+				"--samples-per-send", "5000", "--concurrency", "2")
 			s.checkOrder(t)
 			if r.Retries == 0 || r.Accepted != r.Sent || int(r.Sent) != s.samples {
 				t.Errorf("got %d retries, %d sent, %d accepted; %d stored", r.Retries, r.Sent, r.Accepted, s.samples)
@@ -239,7 +255,8 @@ func TestLoadPartialRejection(t *testing.T) {
 	s, url := newStore(t, func(n int) (int, http.Header) {
 		return valueIf(n == 2, 400), http.Header{"X-Prometheus-Remote-Write-Samples-Written": {"7"}}
 	})
-	r := runLoad(t, t.Context(), "--url", url, "--nodes", "2", "--from", testFrom, "--to", testTo, "--concurrency", "1", "--samples-per-send", "1000", "--no-metadata")
+	r := runLoad(t.Context(), t, "--url", url, "--nodes", "2", "--from", testFrom, "--to", testTo(),
+		"--concurrency", "1", "--samples-per-send", "1000", "--no-metadata")
 	if r.Rejected != 993 || r.Accepted != r.Sent-993 || int(r.Sent) != s.samples+1000 {
 		t.Errorf("got %d rejected, %d accepted, %d sent; %d stored", r.Rejected, r.Accepted, r.Sent, s.samples)
 	}
@@ -251,14 +268,15 @@ func TestLoadPartialRejection(t *testing.T) {
 func TestLoadStopConditions(t *testing.T) {
 	t.Run("sample limit", func(t *testing.T) {
 		s, url := newStore(t, nil)
-		r := runLoad(t, t.Context(), "--url", url, "--nodes", "4", "--from", testFrom, "--samples", "20000")
+		r := runLoad(t.Context(), t, "--url", url, "--nodes", "4", "--from", testFrom, "--samples", "20000")
 		if r.Sent < 20000 || r.Sent > 60000 || int(r.Sent) != s.samples {
 			t.Errorf("%d samples were sent, %d stored, want a little more than 20000", r.Sent, s.samples)
 		}
 	})
 	t.Run("duration limit", func(t *testing.T) {
 		s, url := newStore(t, nil)
-		r := runLoad(t, t.Context(), "--url", url, "--nodes", "4", "--duration", "1500ms", "--interval", "1s", "--deadline", "100ms")
+		r := runLoad(t.Context(), t, "--url", url, "--nodes", "4",
+			"--duration", "1500ms", "--interval", "1s", "--deadline", "100ms")
 		if r.Sent == 0 || r.Accepted+r.Unknown != r.Sent || int(r.Accepted) != s.samples {
 			t.Errorf("got %d sent, %d accepted, %d unknown; %d stored", r.Sent, r.Accepted, r.Unknown, s.samples)
 		}
@@ -268,7 +286,7 @@ func TestLoadStopConditions(t *testing.T) {
 		var calls sync.Once
 		ctx, cancel := context.WithCancel(t.Context())
 		_, url := newStore(t, func(int) (int, http.Header) { calls.Do(cancel); return 503, nil })
-		r := runLoad(t, ctx, "--url", url, "--nodes", "4", "--from", testFrom, "--no-metadata")
+		r := runLoad(ctx, t, "--url", url, "--nodes", "4", "--from", testFrom, "--no-metadata")
 		if r.Accepted != 0 || r.Unknown != r.Sent || r.Sent == 0 {
 			t.Errorf("got %d sent, %d accepted, %d unknown", r.Sent, r.Accepted, r.Unknown)
 		}
@@ -322,7 +340,7 @@ func startServe(t *testing.T, args ...string) (base string) {
 	t.Cleanup(func() {
 		cancel()
 		if err := <-done; err != nil {
-			t.Errorf("serve ended with %v", err)
+			t.Errorf("serve: %v", err)
 		}
 	})
 	line := make([]byte, 200)
@@ -335,7 +353,12 @@ func startServe(t *testing.T, args ...string) (base string) {
 	return "http://" + address
 }
 
-func get(t *testing.T, url string, header ...string) (*http.Response, []byte) {
+type pageResponse struct {
+	StatusCode int
+	Header     http.Header
+}
+
+func get(t *testing.T, url string, header ...string) (pageResponse, []byte) {
 	t.Helper()
 	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, url, nil)
 	if err != nil {
@@ -354,21 +377,28 @@ func get(t *testing.T, url string, header ...string) (*http.Response, []byte) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	return resp, body
+	return pageResponse{resp.StatusCode, resp.Header}, body
+}
+
+// discover returns the target groups served at url.
+func discover(t *testing.T, url string) (groups []targetGroup) {
+	t.Helper()
+	_, doc := get(t, url)
+	if err := json.Unmarshal(doc, &groups); err != nil {
+		t.Fatal(err)
+	}
+	return groups
 }
 
 func TestServeDiscovery(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "sd.json")
-	base := startServe(t, "--nodes", "20", "--failures", "0", "--rollouts", "0", "--host-series", "20", "--file-sd", file)
-	_, doc := get(t, base+"/sd")
-	var groups []targetGroup
-	if err := json.Unmarshal(doc, &groups); err != nil {
-		t.Fatal(err)
-	}
+	base := startServe(t, "--nodes", "20", "--failures", "0", "--rollouts", "0",
+		"--host-series", "20", "--file-sd", file)
 	jobs := map[string]int{}
 	exemplars := 0
-	for _, g := range groups {
-		resp, page := get(t, "http://"+g.Targets[0]+g.Labels["__metrics_path__"], "Accept", "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5")
+	for _, g := range discover(t, base+"/sd") {
+		const accept = "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5"
+		resp, page := get(t, "http://"+g.Targets[0]+g.Labels["__metrics_path__"], "Accept", accept)
 		if resp.StatusCode != 200 {
 			t.Fatalf("%s: status %d: %s", g.Labels["__metrics_path__"], resp.StatusCode, page)
 		}
@@ -378,7 +408,7 @@ func TestServeDiscovery(t *testing.T) {
 		}
 		for {
 			entry, err := p.Next()
-			if err == io.EOF {
+			if errors.Is(err, io.EOF) {
 				break
 			}
 			if err != nil {
@@ -399,24 +429,27 @@ func TestServeDiscovery(t *testing.T) {
 	}
 	for _, want := range []string{"dcgm-exporter", "node-exporter", "bms"} {
 		if jobs[want] == 0 {
-			t.Errorf("job %s has no series; there are %v", want, jobs)
+			t.Errorf("job %s has no series, got %v", want, jobs)
 		}
 	}
 	if exemplars == 0 {
 		t.Error("no page has an exemplar")
 	}
+	_, doc := get(t, base+"/sd")
 	written, err := os.ReadFile(file)
 	if err != nil || !bytes.Equal(written, doc) {
 		t.Errorf("the file_sd file differs from /sd (%v)", err)
 	}
-	_, nodes := get(t, base+"/sd?kind=node")
-	if err := json.Unmarshal(nodes, &groups); err != nil || len(groups) != 20 {
-		t.Errorf("/sd?kind=node has %d groups (%v), want 20", len(groups), err)
+	if groups := discover(t, base+"/sd?kind=node"); len(groups) != 20 {
+		t.Errorf("/sd?kind=node has %d groups, want 20", len(groups))
 	}
 	if resp, _ := get(t, base+"/node/unknown/metrics"); resp.StatusCode != 404 {
 		t.Errorf("unknown node: got status %d, want 404", resp.StatusCode)
 	}
 }
+
+// stableFleet holds the flags of a fleet whose targets are always up.
+var stableFleet = []string{"--nodes", "10", "--failures", "0", "--rollouts", "0"}
 
 // optional maps each opt-in flag to a metric and job that it enables.
 var optional = map[string]struct{ metric, job string }{
@@ -432,17 +465,15 @@ var optional = map[string]struct{ metric, job string }{
 }
 
 func TestServeOptionalMetrics(t *testing.T) {
+	if testing.Short() {
+		t.Skip("starts two servers per flag")
+	}
 	for flag, want := range optional {
 		t.Run(flag, func(t *testing.T) {
 			exposed := func(args ...string) map[string]bool {
-				base := startServe(t, append([]string{"--nodes", "10", "--failures", "0", "--rollouts", "0"}, args...)...)
-				_, doc := get(t, base+"/sd")
-				var groups []targetGroup
-				if err := json.Unmarshal(doc, &groups); err != nil {
-					t.Fatal(err)
-				}
+				base := startServe(t, slices.Concat(stableFleet, args)...)
 				jobs := map[string]bool{}
-				for _, g := range groups {
+				for _, g := range discover(t, base+"/sd") {
 					_, page := get(t, base+g.Labels["__metrics_path__"])
 					if bytes.Contains(page, []byte("\n# TYPE "+want.metric+" ")) {
 						jobs[g.Labels["job"]] = true
@@ -467,13 +498,8 @@ func TestServeOptionalLabels(t *testing.T) {
 		"--bms-timestamps=1": regexp.MustCompile(`coolant_flow_liters_per_minute{.*} [0-9.]+ [0-9]{13}\n`),
 	} {
 		exposed := func(args ...string) bool {
-			base := startServe(t, append([]string{"--nodes", "10", "--failures", "0", "--rollouts", "0"}, args...)...)
-			_, doc := get(t, base+"/sd")
-			var groups []targetGroup
-			if err := json.Unmarshal(doc, &groups); err != nil {
-				t.Fatal(err)
-			}
-			return slices.ContainsFunc(groups, func(g targetGroup) bool {
+			base := startServe(t, slices.Concat(stableFleet, args)...)
+			return slices.ContainsFunc(discover(t, base+"/sd"), func(g targetGroup) bool {
 				_, page := get(t, base+g.Labels["__metrics_path__"])
 				return want.Match(page)
 			})
@@ -482,19 +508,25 @@ func TestServeOptionalLabels(t *testing.T) {
 			t.Errorf("pattern %s, flag %s: matched %v without the flag, %v with it", want, flag, without, with)
 		}
 	}
-	f, err := (&fleetFlags{PowerCaps: true, Seed: 1, Clusters: 1, Nodes: 1, GPUs: 8, Profile: "default-25", ExporterVersion: "4.8.3",
-		Interval: time.Second, Collect: time.Second, ReplicaLabel: "replica"}).build(time.Now())
+	flags := fleetFlags{
+		PowerCaps: true, Seed: 1, Clusters: 1, Nodes: 1, GPUs: 8, Profile: "default-25", ExporterVersion: "4.8.3",
+		Interval: time.Second, Collect: time.Second, ReplicaLabel: "replica",
+	}
+	f, err := flags.build(time.Now())
 	if err != nil || !f.Config().PowerCaps {
 		t.Errorf("--power-caps was not applied (err: %v)", err)
 	}
 }
 
 func TestLoadOptionalMetrics(t *testing.T) {
-	args := []string{"--nodes", "10", "--failures", "0", "--rollouts", "0", "--from", testFrom, "--to", "2026-03-10T09:00:31Z", "--concurrency", "1"}
+	if testing.Short() {
+		t.Skip("sends a load for every flag and protocol")
+	}
+	args := slices.Concat(stableFleet, []string{"--from", testFrom, "--to", "2026-03-10T09:00:31Z", "--concurrency", "1"})
 	for flag, want := range optional {
 		for _, protocol := range []string{"1.0", "2.0"} {
 			s, url := newStore(t, nil)
-			r := runLoad(t, t.Context(), append(args, "--url", url, "--protocol", protocol, flag)...)
+			r := runLoad(t.Context(), t, append(args, "--url", url, "--protocol", protocol, flag)...)
 			s.checkOrder(t)
 			n := 0
 			for k := range s.series {
@@ -503,7 +535,8 @@ func TestLoadOptionalMetrics(t *testing.T) {
 				}
 			}
 			if n == 0 || int(r.Sent) != s.samples || s.metadata[want.metric] == "" {
-				t.Errorf("%s by protocol %s: %d series of %s with type %q; %d samples sent, %d stored", flag, protocol, n, want.metric, s.metadata[want.metric], r.Sent, s.samples)
+				t.Errorf("%s, protocol %s: got %d series of %s with type %q; %d samples sent, %d stored",
+					flag, protocol, n, want.metric, s.metadata[want.metric], r.Sent, s.samples)
 			}
 		}
 	}
@@ -532,13 +565,14 @@ func TestServeNodeDown(t *testing.T) {
 	t.Fatal("no node_down failure found")
 }
 
-var discovery = regexp.MustCompile(`(?m)^    (http|file)_sd_configs:\n      - (url|files): .+\n        refresh_interval: 30s\n`)
+var discovery = regexp.MustCompile(
+	`(?m)^    (http|file)_sd_configs:\n      - (url|files): .+\n        refresh_interval: 30s\n`)
 
 func TestPrometheusConfig(t *testing.T) {
 	for name, args := range map[string][]string{
 		"replica a":      {"--ha-replica", "a"},
 		"replica b, 2.0": {"--ha-replica", "b", "--protocol", "2.0", "--tenant", "team-a"},
-		"file_sd":        {"--file-sd", "/tmp/sd.json"},
+		"file_sd":        {"--file-sd", "sd.json"},
 		"no write URL":   {"--write-url", ""},
 	} {
 		var out bytes.Buffer
@@ -564,11 +598,12 @@ func TestPrometheusConfig(t *testing.T) {
 
 func TestFailuresCommand(t *testing.T) {
 	var out bytes.Buffer
-	if err := run(t.Context(), []string{"failures", "--nodes", "200", "--from", testFrom, "--to", "2026-04-10T09:00:00Z"}, &out); err != nil {
+	args := []string{"failures", "--nodes", "200", "--from", testFrom, "--to", "2026-04-10T09:00:00Z"}
+	if err := run(t.Context(), args, &out); err != nil {
 		t.Fatal(err)
 	}
 	if n := strings.Count(out.String(), "\n"); n < 10 || n > 50 {
-		t.Errorf("%d failures of 200 nodes in a month, want about 25:\n%s", n, out.String())
+		t.Errorf("got %d failures for 200 nodes in a month, want about 25:\n%s", n, out.String())
 	}
 }
 
@@ -595,7 +630,10 @@ func TestSkewBarrier(t *testing.T) {
 }
 
 func TestLoopback(t *testing.T) {
-	for host, want := range map[string]bool{"127.0.0.1": true, "127.1.2.3": true, "::1": true, "localhost": true, "10.0.0.1": false, "": false, "example.org": false} {
+	for host, want := range map[string]bool{
+		"127.0.0.1": true, "127.1.2.3": true, "::1": true, "localhost": true, "10.0.0.1": false, "": false,
+		"example.org": false,
+	} {
 		if got := checkLoopback(host) == nil; got != want {
 			t.Errorf("%q: got %v, want %v", host, got, want)
 		}

@@ -25,24 +25,28 @@ func (c *prometheusCommand) Run(stdout io.Writer) error {
 		replica = 1
 	}
 	var b strings.Builder
-	fmt.Fprintf(&b, "global:\n  scrape_interval: %s\n  scrape_timeout: %s\n", c.Interval, min(c.Interval, 10*time.Second))
-	fmt.Fprintf(&b, "  external_labels:\n    prometheus: monitoring/k8s\n    %s: prometheus-k8s-%d\n", c.ReplicaLabel, replica)
+	fmt.Fprintf(&b, "global:\n  scrape_interval: %s\n  scrape_timeout: %s\n",
+		c.Interval, min(c.Interval, 10*time.Second))
+	fmt.Fprintf(&b, "  external_labels:\n    prometheus: monitoring/k8s\n    %s: prometheus-k8s-%d\n",
+		c.ReplicaLabel, replica)
 	// The job, the path and all other target labels come from service discovery.
-	fmt.Fprintf(&b, "scrape_configs:\n  - job_name: fleet\n")
+	b.WriteString("scrape_configs:\n  - job_name: fleet\n")
 	if c.FileSD != "" {
 		fmt.Fprintf(&b, "    file_sd_configs:\n      - files: [%q]\n        refresh_interval: 30s\n", c.FileSD)
 	} else {
-		fmt.Fprintf(&b, "    http_sd_configs:\n      - url: %s/sd\n        refresh_interval: 30s\n", strings.TrimSuffix(c.ServeURL, "/"))
+		fmt.Fprintf(&b, "    http_sd_configs:\n      - url: %s/sd\n        refresh_interval: 30s\n",
+			strings.TrimSuffix(c.ServeURL, "/"))
 	}
 	if c.WriteURL != "" {
-		fmt.Fprintf(&b, "remote_write:\n  - url: %s\n    send_exemplars: true\n    send_native_histograms: true\n", c.WriteURL)
+		fmt.Fprintf(&b, "remote_write:\n  - url: %s\n", c.WriteURL)
+		b.WriteString("    send_exemplars: true\n    send_native_histograms: true\n")
 		if c.Protocol == "2.0" {
-			fmt.Fprintf(&b, "    protobuf_message: io.prometheus.write.v2.Request\n")
+			b.WriteString("    protobuf_message: io.prometheus.write.v2.Request\n")
 		}
 		if c.Tenant != "" {
 			fmt.Fprintf(&b, "    headers:\n      X-Scope-OrgID: %q\n", c.Tenant)
 		}
-		fmt.Fprintf(&b, "    queue_config:\n      max_samples_per_send: 2000\n")
+		b.WriteString("    queue_config:\n      max_samples_per_send: 2000\n")
 	}
 	_, err := io.WriteString(stdout, b.String())
 	return err

@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"maps"
 	"math"
 	"slices"
 	"strings"
@@ -116,25 +117,15 @@ func (s *stats) report(elapsed time.Duration) report {
 	r := s.r
 	r.Seconds = elapsed.Seconds()
 	r.PerSecond = float64(r.Sent) / max(r.Seconds, 1e-9)
-	r.Statuses = map[string]int{}
-	for k, v := range s.r.Statuses {
-		r.Statuses[k] = v
-	}
+	r.Statuses = maps.Clone(s.r.Statuses)
 	r.Latency.P50, r.Latency.P90, r.Latency.P99 = s.quantile(0.5), s.quantile(0.9), s.quantile(0.99)
 	return r
 }
 
 func (s *stats) quantile(q float64) float64 {
-	var buckets []int
-	total := 0
-	for b, n := range s.latencies {
-		buckets = append(buckets, b)
-		total += n
-	}
-	slices.Sort(buckets)
-	left := int(math.Ceil(q * float64(total)))
-	for _, b := range buckets {
-		if left -= s.latencies[b]; left <= 0 {
+	rank := int(math.Ceil(q * float64(s.r.Requests)))
+	for _, b := range slices.Sorted(maps.Keys(s.latencies)) {
+		if rank -= s.latencies[b]; rank <= 0 {
 			return math.Exp(float64(b) * latencyBase)
 		}
 	}
@@ -158,7 +149,9 @@ func (r report) text() string {
 	}
 	fmt.Fprintf(&b, "latency   p50 %.1f ms, p90 %.1f ms, p99 %.1f ms, max %.1f ms\n",
 		1000*r.Latency.P50, 1000*r.Latency.P90, 1000*r.Latency.P99, 1000*r.Latency.Max)
-	for _, line := range []struct{ name, text string }{{"rejected", r.FirstRejection}, {"retried", r.LastRetry}, {"stopped", r.Stopped}} {
+	for _, line := range []struct{ name, text string }{
+		{"rejected", r.FirstRejection}, {"retried", r.LastRetry}, {"stopped", r.Stopped},
+	} {
 		if line.text != "" {
 			fmt.Fprintf(&b, "%-9s %s\n", line.name, line.text)
 		}

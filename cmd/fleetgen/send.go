@@ -96,13 +96,11 @@ func (s *sender) post(body []byte) (response, error) {
 		return response{written: -1}, err
 	}
 	defer resp.Body.Close()
-	text, _ := io.ReadAll(io.LimitReader(resp.Body, 512)) // A partial message is good enough.
-	io.Copy(io.Discard, io.LimitReader(resp.Body, 1<<20))
+	text, _ := io.ReadAll(io.LimitReader(resp.Body, 512))        // A partial message is good enough.
+	_, _ = io.Copy(io.Discard, io.LimitReader(resp.Body, 1<<20)) // Allows the connection to be reused.
 	res := response{status: resp.StatusCode, message: strings.TrimSpace(string(text)), written: -1}
-	if w := resp.Header.Get("X-Prometheus-Remote-Write-Samples-Written"); w != "" {
-		if n, err := strconv.Atoi(w); err == nil {
-			res.written = n
-		}
+	if n, err := strconv.Atoi(resp.Header.Get("X-Prometheus-Remote-Write-Samples-Written")); err == nil {
+		res.written = n
 	}
 	if retryAfter, err := strconv.Atoi(resp.Header.Get("Retry-After")); err == nil && retryAfter > 0 {
 		res.retryAfter = min(time.Duration(retryAfter)*time.Second, time.Minute)

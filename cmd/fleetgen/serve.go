@@ -91,9 +91,9 @@ func (s *server) serve(ctx context.Context, ln net.Listener, fileSD string, inte
 	var err error
 	select {
 	case <-ctx.Done():
-		stop, done := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
-		err = srv.Shutdown(stop)
-		done()
+		shutdownCtx, cancelShutdown := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
+		err = srv.Shutdown(shutdownCtx)
+		cancelShutdown()
 	case err = <-errs:
 	}
 	cancel()
@@ -113,7 +113,7 @@ func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprintln(w, "fleetgen is up")
 	case "/sd":
 		w.Header().Set("Content-Type", "application/json")
-		w.Write(s.discovery(fleet.TargetKind(r.URL.Query().Get("kind"))))
+		_, _ = w.Write(s.discovery(fleet.TargetKind(r.URL.Query().Get("kind"))))
 	default:
 		s.page(w, r)
 	}
@@ -139,7 +139,7 @@ func (s *server) page(w http.ResponseWriter, r *http.Request) {
 	} else {
 		w.Header().Set("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
 	}
-	w.Write(b.Bytes())
+	_, _ = w.Write(b.Bytes())
 }
 
 func (s *server) index(w io.Writer) {
@@ -153,7 +153,8 @@ func (s *server) index(w io.Writer) {
 		}
 		count[tg.Kind]++
 	}
-	fmt.Fprintf(w, "%d nodes, %d targets; /sd lists them for http_sd_configs (/sd?kind=node for one kind)\n", len(s.fleet.Nodes()), len(targets))
+	fmt.Fprintf(w, "%d nodes, %d targets; /sd lists them for http_sd_configs (/sd?kind=node for one kind)\n",
+		s.fleet.Config().Nodes, len(targets))
 	for _, path := range first {
 		kind, _, _ := strings.Cut(path[1:], "/")
 		fmt.Fprintf(w, "%5d %-6s for example %s\n", count[fleet.TargetKind(kind)], kind, path)
@@ -176,11 +177,9 @@ func (s *server) discovery(kind fleet.TargetKind) []byte {
 		if kind != "" && tg.Kind != kind {
 			continue
 		}
-		g := targetGroup{Targets: []string{s.address}, Labels: map[string]string{"__metrics_path__": tg.Path()}}
-		for _, l := range tg.Labels(now) {
-			g.Labels[l.Name] = l.Value
-		}
-		groups = append(groups, g)
+		labels := tg.Labels(now)
+		labels["__metrics_path__"] = tg.Path()
+		groups = append(groups, targetGroup{Targets: []string{s.address}, Labels: labels})
 	}
 	doc, err := json.Marshal(groups)
 	if err != nil {
@@ -211,11 +210,8 @@ func (s *server) writeFileSD(path string) error {
 		return fmt.Errorf("write %s: %w", path, err)
 	}
 	defer os.Remove(tmp.Name())
-	if _, err := tmp.Write(s.discovery("")); err != nil {
-		tmp.Close()
-		return fmt.Errorf("write %s: %w", path, err)
-	}
-	if err := errors.Join(tmp.Chmod(0o644), tmp.Close()); err != nil {
+	_, err = tmp.Write(s.discovery(""))
+	if err := errors.Join(err, tmp.Chmod(0o644), tmp.Close()); err != nil {
 		return fmt.Errorf("write %s: %w", path, err)
 	}
 	if err := os.Rename(tmp.Name(), path); err != nil {
