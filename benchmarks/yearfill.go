@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
@@ -49,7 +50,7 @@ func (f *yearFlags) generate(tr block.TimeRange) ([]memSeries, error) {
 		return nil, err
 	}
 	return cloneSeries(slices.DeleteFunc(scrape(fl, tr.From, tr.To), func(s memSeries) bool {
-		return strings.HasPrefix(s.Labels.Get(labels.MetricName), "scrape_")
+		return strings.HasPrefix(s.Labels.Get(model.MetricNameLabel), "scrape_")
 	}), f.copies()), nil
 }
 
@@ -90,7 +91,7 @@ func fillYear(ctx context.Context, f yearFlags, full block.TimeRange, stderr io.
 
 func countNonStale(set []memSeries, metric string) (n int64) {
 	for _, s := range set {
-		if s.Labels.Get(labels.MetricName) != metric {
+		if s.Labels.Get(model.MetricNameLabel) != metric {
 			continue
 		}
 		for _, v := range s.Values {

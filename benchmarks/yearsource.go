@@ -5,6 +5,7 @@ import (
 	"math"
 	"slices"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
 
@@ -38,7 +39,7 @@ func newMemSource(set []memSeries) *memSource {
 	byID := map[encoding.ID]labels.Labels{}
 	for i := range set {
 		s := sourceSeries{&set[i], hasher.ID(set[i].Labels)}
-		name := s.Labels.Get(labels.MetricName)
+		name := s.Labels.Get(model.MetricNameLabel)
 		c.series[name] = append(c.series[name], s)
 		byID[s.id] = s.Labels
 	}

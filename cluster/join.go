@@ -66,7 +66,10 @@ func (c *Cluster) awaitPeer(ctx context.Context) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	for !state.HasPeerIngester(c.gossip.Snapshot(), c.cfg.NodeName) && sleep(ctx, 10*time.Millisecond) == nil {
+	for !state.HasPeerIngester(c.gossip.Snapshot(), c.cfg.NodeName) {
+		if sleep(ctx, 10*time.Millisecond) != nil {
+			return
+		}
 	}
 }
 

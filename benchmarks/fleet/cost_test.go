@@ -95,6 +95,7 @@ func measureFleet(
 }
 
 func TestXORCostEntities(t *testing.T) {
+	skipIfShort(t)
 	// Sizes match those of GPU metrics in the same class. D6 is per-core CPU utilization, which always fluctuates.
 	want := map[valueClass][2]float64{
 		classConstant: {0.3, 0.7}, classEvent: {0.3, 0.6}, classSmallInt: {0.5, 1.8}, classMilli: {4, 7.6},
@@ -118,6 +119,7 @@ func TestXORCostEntities(t *testing.T) {
 }
 
 func TestXORCostPerClass(t *testing.T) {
+	skipIfShort(t)
 	// The bounds come from single synthetic series, widened for idle periods, failures and chunk headers.
 	type bounds struct{ from, to float64 }
 	want := map[valueClass]bounds{

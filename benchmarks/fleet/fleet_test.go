@@ -34,7 +34,7 @@ func testFleet(t testing.TB, configure func(*Config)) *Fleet {
 func skipIfShort(t *testing.T) {
 	t.Helper()
 	if testing.Short() {
-		t.Skip("simulates millions of samples")
+		t.Skip("simulates a large number of samples")
 	}
 }
 

@@ -225,10 +225,9 @@ func (g *reading) powerNoise() float64 {
 
 func (g *reading) setClocks(uncapped float64) {
 	g.throttle = 0
-	switch {
-	case g.phase == phaseIdle:
+	if g.phase == phaseIdle {
 		g.smClock, g.throttle = 345, reasonIdle
-	default:
+	} else {
 		g.smClock = smClockMax
 		if over := uncapped - (g.cap.watts - 60); over > 0 {
 			g.smClock -= 15 * math.Floor(1+over/8)

@@ -7,8 +7,8 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/histogram"
-	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -88,7 +88,7 @@ func newGroup(spec groupSpec, lines []line, extra []extraLine) *group {
 	for _, x := range extra {
 		scratch = append(scratch[:0], base...)
 		scratch = appendScraped(scratch, x.labels, spec.target)
-		scratch = insert(scratch, pair{labels.MetricName, x.name})
+		scratch = insert(scratch, pair{model.MetricNameLabel, x.name})
 		from := len(arena)
 		for _, p := range scratch {
 			arena = series.AppendLabel(arena, p.name, p.value)
@@ -205,7 +205,7 @@ func (g *group) find(o *group, i int) int {
 // splitName encodes the labels that sort before __name__ and those after it.
 func splitName(sorted []pair) (head, tail []byte) {
 	for _, p := range sorted {
-		if p.name < labels.MetricName {
+		if p.name < model.MetricNameLabel {
 			head = series.AppendLabel(head, p.name, p.value)
 		} else {
 			tail = series.AppendLabel(tail, p.name, p.value)

@@ -249,6 +249,7 @@ func TestTimeSlicesMatchDevice(t *testing.T) {
 }
 
 func TestFrameBufferTotal(t *testing.T) {
+	skipIfShort(t)
 	f := testFleet(t, func(c *Config) { withEvents(c); c.Sentinels = 0 })
 	c := collect(f, NodeTarget, testTime, testTime+3*minute)
 	sums := map[string]float64{}

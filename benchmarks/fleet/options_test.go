@@ -182,6 +182,7 @@ func TestPowerCapEnergy(t *testing.T) {
 }
 
 func TestBlankValuesByFieldType(t *testing.T) {
+	skipIfShort(t)
 	f := testFleet(t, func(c *Config) {
 		c.Profile, c.Sentinels, c.Garbage, c.Failures, c.CollectInterval = H100Full, 0.002, 0, 0, 15*time.Second
 		c.MIG, c.Cooling, c.Training, c.VLLM, c.TargetSeries = 0, false, false, false, false
