@@ -17,12 +17,12 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// The month that docs/accuracy.md is about.
-const monthBegin, monthEnd = midnight, midnight + 30*24*hour
+// The time range of the accuracy test's data.
+const monthStart, monthEnd = midnight, midnight + 30*24*hour
 
-// monthOfGPUs returns the samples of four GPUs, of which two train and two infer, one each 15 s. Only metrics that the
-// text names are there.
-func monthOfGPUs(t *testing.T, text string) *tsdb.Head {
+// newMonthHead returns a head with a month of data from four simulated GPUs, two training and two serving inference,
+// scraped every 15 s. It omits simulated metrics that queries does not mention.
+func newMonthHead(t *testing.T, queries string) *tsdb.Head {
 	opts := tsdb.DefaultHeadOptions()
 	opts.ChunkDirRoot, opts.ChunkRange, opts.IsolationDisabled = t.TempDir(), 1000*hour, true
 	opts.EnableSTStorage.Store(true)
@@ -32,27 +32,27 @@ func monthOfGPUs(t *testing.T, text string) *tsdb.Head {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { head.Close() })
-	to := &scraped{t: t, text: text, refs: map[string]storage.SeriesRef{}}
-	scrapers, beside := scrapersOfGPUs(t), besideGPUs()
-	for at := monthBegin; at < monthEnd; at += 24 * hour {
-		to.app = head.AppenderV2(t.Context())
+	sink := &scrapeAppender{t: t, queries: queries, refs: map[string]storage.SeriesRef{}}
+	scrapers, auxiliary := gpuScrapers(t), auxiliarySeries()
+	for at := monthStart; at < monthEnd; at += 24 * hour {
+		sink.app = head.AppenderV2(t.Context())
 		for _, s := range scrapers {
 			for s.At() < at+24*hour {
-				s.Scrape(to)
+				s.Scrape(sink)
 			}
 		}
-		for _, s := range beside {
-			s.appendDay(t, to.app, at)
+		for _, s := range auxiliary {
+			s.appendDay(t, sink.app, at)
 		}
-		appendHistograms(t, to.app, at)
-		if err := to.app.Commit(); err != nil {
+		appendHistograms(t, sink.app, at)
+		if err := sink.app.Commit(); err != nil {
 			t.Fatal(err)
 		}
 	}
 	return head
 }
 
-func scrapersOfGPUs(t *testing.T) (all []*simulated.Scraper) {
+func gpuScrapers(t *testing.T) (all []*simulated.Scraper) {
 	cfg := simulated.DefaultConfig()
 	cfg.Profile, cfg.Nodes, cfg.GPUsPerNode, cfg.Inference, cfg.Liquid = simulated.H100Full, 2, 2, 0.5, 1
 	cfg.Video, cfg.MIG, cfg.TimeSlicing, cfg.Training, cfg.VLLM = 0, 0, 0, false, false
@@ -68,21 +68,21 @@ func scrapersOfGPUs(t *testing.T) (all []*simulated.Scraper) {
 		t.Fatal(err)
 	}
 	for i := range f.Targets() {
-		all = append(all, f.NewScraper(&f.Targets()[i], 0, monthBegin))
+		all = append(all, f.NewScraper(&f.Targets()[i], 0, monthStart))
 	}
 	return all
 }
 
-// scraped takes what scrapes yield.
-type scraped struct {
-	t    *testing.T
-	text string
-	app  storage.AppenderV2
-	refs map[string]storage.SeriesRef // 0: nobody asks for it
+// scrapeAppender writes simulated scrapes to a TSDB appender.
+type scrapeAppender struct {
+	t       *testing.T
+	queries string
+	app     storage.AppenderV2
+	refs    map[string]storage.SeriesRef // 0 if no query uses the series
 }
 
 // Sample implements simulated.Appender.
-func (s *scraped) Sample(ls series.LabelBytes, _, t int64, v float64) {
+func (s *scrapeAppender) Sample(ls series.LabelBytes, _, t int64, v float64) {
 	ref, known := s.refs[string(ls)]
 	if known {
 		if ref > 0 {
@@ -92,14 +92,14 @@ func (s *scraped) Sample(ls series.LabelBytes, _, t int64, v float64) {
 	}
 	b := labels.NewScratchBuilder(30)
 	set := labels.NewBuilder(ls.Labels(&b)).Del("prometheus", "prometheus_replica").Labels()
-	if strings.Contains(s.text, set.Get(labels.MetricName)) {
+	if strings.Contains(s.queries, set.Get(labels.MetricName)) {
 		ref = appendTo(s.t, s.app, ref, set, 0, t, v)
 	}
 	s.refs[string(ls)] = ref
 }
 
-func (*scraped) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
-func (*scraped) Exemplar(series.LabelBytes, int64, float64)                      {}
+func (*scrapeAppender) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
+func (*scrapeAppender) Exemplar(series.LabelBytes, int64, float64)                      {}
 
 func appendTo(
 	t *testing.T, app storage.AppenderV2, ref storage.SeriesRef, ls labels.Labels, start, at int64, v float64,
@@ -111,30 +111,31 @@ func appendTo(
 	return ref
 }
 
-// curve is a series that has a sample each minute, by the days that have passed. NaN stands for none. It has a start
-// timestamp.
+// curve is a synthetic series with one sample per minute and a start timestamp. Its value is a function of the days
+// since monthStart; NaN means no sample.
 type curve struct {
 	labels labels.Labels
-	of     func(days float64) float64
+	value  func(days float64) float64
 	ref    storage.SeriesRef
 }
 
 func (c *curve) appendDay(t *testing.T, app storage.AppenderV2, from int64) {
 	for at := from; at < from+24*hour; at += minute {
-		if v := c.of(float64(at-monthBegin) / float64(24*hour)); !math.IsNaN(v) {
-			c.ref = appendTo(t, app, c.ref, c.labels, monthBegin-minute, at, v)
+		if v := c.value(float64(at-monthStart) / float64(24*hour)); !math.IsNaN(v) {
+			c.ref = appendTo(t, app, c.ref, c.labels, monthStart-minute, at, v)
 		}
 	}
 }
 
-// besideGPUs are recorded rules, and metrics of Kubernetes and of models, as the questions need them.
-func besideGPUs() (all []*curve) {
-	add := func(of func(days float64) float64, name string, pairs ...string) {
+// auxiliarySeries returns the recording rule, Kubernetes and model metrics that the queries need besides the simulated
+// GPUs.
+func auxiliarySeries() (all []*curve) {
+	add := func(value func(days float64) float64, name string, pairs ...string) {
 		ls := labels.FromStrings(append([]string{labels.MetricName, name, "cluster", "gpu-eu-01"}, pairs...)...)
-		all = append(all, &curve{labels: ls, of: of})
+		all = append(all, &curve{labels: ls, value: value})
 	}
 	noon := func(days float64) float64 { return (1 - math.Cos(2*math.Pi*days)) / 2 } // 0 at midnight, 1 at noon
-	always := func(v float64) func(float64) float64 { return func(float64) float64 { return v } }
+	constant := func(v float64) func(float64) float64 { return func(float64) float64 { return v } }
 	for i, le := range []string{"0.1", "0.25", "0.5", "1", "2.5", "+Inf"} {
 		share := float64(i+1) / 6
 		add(func(d float64) float64 { return math.Floor(4000 * d * share) }, "vllm:time_to_first_token_seconds_bucket",
@@ -154,14 +155,14 @@ func besideGPUs() (all []*curve) {
 		}
 		add(func(d float64) float64 { return math.Round(noon(d)*1e6) / 1e6 }, "DCGM_FI_PROF_GR_ENGINE_ACTIVE", instance...)
 	}
-	for i, node := range []string{"a", "b"} { // their GPUs are full, but idle, and their exporters have hung
+	for i, node := range []string{"a", "b"} { // idle GPUs with full memory and frozen exporters
 		gpu := []string{"node", node, "UUID", "GPU-" + node, "hpc_job", "7"}
-		add(always(0), "DCGM_FI_DEV_GPU_UTIL", gpu...)
-		add(always(40), "DCGM_FI_DEV_GPU_TEMP", gpu...)
-		add(always(70_000), "DCGM_FI_DEV_FB_USED", gpu...)
-		add(always(600-200*float64(i)), "DCGM_FI_DEV_POWER_USAGE", gpu...)
+		add(constant(0), "DCGM_FI_DEV_GPU_UTIL", gpu...)
+		add(constant(40), "DCGM_FI_DEV_GPU_TEMP", gpu...)
+		add(constant(70_000), "DCGM_FI_DEV_FB_USED", gpu...)
+		add(constant(600-200*float64(i)), "DCGM_FI_DEV_POWER_USAGE", gpu...)
 	}
-	add(always(16), "kube_node_status_allocatable", "resource", "nvidia_com_gpu", "node", "a")
+	add(constant(16), "kube_node_status_allocatable", "resource", "nvidia_com_gpu", "node", "a")
 	add(func(d float64) float64 { return 3 - math.Floor(d/20)/2 }, "gpu_model_hourly_cost_usd",
 		"modelName", "NVIDIA H100 80GB HBM3")
 	add(func(d float64) float64 { return max(0, math.Round(20*math.Sin(7*d))-18) }, "DCGM_EXP_XID_ERRORS_COUNT",
@@ -182,11 +183,11 @@ func besideGPUs() (all []*curve) {
 	return all
 }
 
-// appendHistograms appends a native histogram each five minutes.
+// appendHistograms appends one day of a native histogram, sampled every five minutes.
 func appendHistograms(t *testing.T, app storage.AppenderV2, from int64) {
 	ls := labels.FromStrings(labels.MetricName, "latency_seconds")
 	for at := from; at < from+24*hour; at += 5 * minute {
-		h := tsdbutil.GenerateTestHistogram((at - monthBegin) / (5 * minute))
+		h := tsdbutil.GenerateTestHistogram((at - monthStart) / (5 * minute))
 		if _, err := app.Append(0, ls, 0, at, 0, h, nil, storage.AppendV2Options{}); err != nil {
 			t.Fatal(err)
 		}

@@ -27,69 +27,75 @@ import (
 )
 
 const (
-	accuracyPage = "../docs/accuracy.md"
-	measured     = "<!-- What follows is measured: VARVE_WRITE_DOCS=1 go test ./querier -run TestAccuracyPage -->\n"
+	accuracyPage = "../docs/design/downsampling.md"
+	beginMarker  = "<!-- BEGIN accuracy -->\n"
+	endMarker    = "<!-- END accuracy -->"
 )
 
-// The page shows how answers from windows differ from those of Prometheus' engine over all samples.
-func TestAccuracyPage(t *testing.T) {
-	if testing.Short() {
-		t.Skip("it takes half a minute of CPU")
-	}
-	questions, err := os.ReadFile("testdata/accuracy.txt")
+// TestAccuracyTables measures how results from downsampled blocks differ from those of Prometheus' engine over raw
+// samples, and checks the tables in accuracyPage. Set VARVE_WRITE_DOCS=1 to regenerate them.
+func TestAccuracyTables(t *testing.T) {
+	skipIfShort(t)
+	queries, err := os.ReadFile("testdata/accuracy.txt")
 	if err != nil {
 		t.Fatal(err)
 	}
-	head := monthOfGPUs(t, string(questions))
-	s := serve(t, nil)
+	head := newMonthHead(t, string(queries))
+	s := newServer(t, nil)
 	s.writeMonth(head)
 	a := &accuracy{
-		t: t, s: s, samples: headQueryable{head}, functions: functionsAsked(), questions: questionsAsked(string(questions)),
+		t: t, s: s, reference: headQueryable{head}, functions: functionRows(),
+		queries: queryRows(string(queries)),
 	}
-	a.expect()
-	s.keep(40)
+	a.runReference()
+	s.setRetention(40)
 	a.measure(5 * time.Minute)
 	for _, rule := range []string{"{} raw 1y, 1h 1y", "{} raw 1d, 5m 1y, 1h 1y"} {
-		s.keep(40, rule)
+		s.setRetention(40, rule)
 		a.measure(time.Hour)
 	}
 	page, err := os.ReadFile(accuracyPage)
 	if err != nil {
 		t.Fatal(err)
 	}
-	prose, was, _ := strings.Cut(string(page), measured)
-	switch is := a.tables(); {
-	case is == was || t.Failed():
+	before, rest, hasBegin := strings.Cut(string(page), beginMarker)
+	documented, after, hasEnd := strings.Cut(rest, endMarker)
+	if !hasBegin || !hasEnd {
+		t.Fatalf("%s has no section between %q and %q", accuracyPage, beginMarker, endMarker)
+	}
+	switch measured := a.tables(); {
+	case strings.TrimSpace(measured) == strings.TrimSpace(documented) || t.Failed():
 	case os.Getenv("VARVE_WRITE_DOCS") == "":
-		t.Errorf("%s has not what was measured; VARVE_WRITE_DOCS=1 writes that:\n%s", accuracyPage, is)
+		t.Errorf("%s is out of date; rerun with VARVE_WRITE_DOCS=1 to write:\n%s", accuracyPage, measured)
 	default:
-		if err := os.WriteFile(accuracyPage, []byte(prose+measured+is), 0o666); err != nil {
+		updated := before + beginMarker + measured + "\n" + endMarker + after
+		if err := os.WriteFile(accuracyPage, []byte(updated), 0o666); err != nil {
 			t.Fatal(err)
 		}
 	}
 }
 
-// headQueryable makes a head what Prometheus' engine reads.
+// headQueryable adapts a TSDB head to storage.Queryable.
 type headQueryable struct{ *tsdb.Head }
 
 func (h headQueryable) Querier(mint, maxt int64) (storage.Querier, error) {
 	return tsdb.NewBlockQuerier(h.Head, mint, maxt)
 }
 
-// writeMonth writes all days of the head, and their levels, into the bucket.
+// writeMonth uploads the head as daily blocks at every resolution.
 func (s *server) writeMonth(head *tsdb.Head) {
 	group := errgroup.Group{}
 	group.SetLimit(runtime.GOMAXPROCS(0))
-	for from := monthBegin; from < monthEnd; from += 24 * hour {
+	for from := monthStart; from < monthEnd; from += 24 * hour {
 		dir := s.T.TempDir()
-		group.Go(func() error { return s.writeDayAndLevels(dir, tsdb.NewRangeHead(head, from, from+24*hour-1), from) })
+		group.Go(func() error { return s.writeAllResolutions(dir, tsdb.NewRangeHead(head, from, from+24*hour-1), from) })
 	}
 	if err := group.Wait(); err != nil {
 		s.T.Fatal(err)
 	}
 }
 
-func (s *server) writeDayAndLevels(dir string, samples tsdb.BlockReader, from int64) error {
+func (s *server) writeAllResolutions(dir string, samples tsdb.BlockReader, from int64) error {
 	ctx := s.T.Context()
 	m, err := build.Write(ctx, dir, build.Input{
 		From: from, To: from + 24*hour, Now: monthEnd, KeepReplicaLabels: querier.DefaultConfig().ReplicaLabels,
@@ -98,31 +104,31 @@ func (s *server) writeDayAndLevels(dir string, samples tsdb.BlockReader, from in
 	if err != nil {
 		return err
 	}
-	day := build.Block{Manifest: m, Reader: scan.NewReader(scan.Dir(dir), 1<<20, nil), Tenant: fleet}
-	for _, l := range downsample.Resolutions {
-		level, err := build.Downsample(ctx, dir, day, l, downsample.DefaultValidRanges())
+	day := build.Block{Manifest: m, Reader: scan.NewReader(scan.Dir(dir), 1<<20, nil), Tenant: testTenant}
+	for _, res := range downsample.Resolutions {
+		downsampled, err := build.Downsample(ctx, dir, day, res, downsample.DefaultValidRanges())
 		if err == nil {
-			err = catalog.Upload(ctx, s.Bucket, fleet, dir, level)
+			err = catalog.Upload(ctx, s.Bucket, testTenant, dir, downsampled)
 		}
 		if err != nil {
 			return err
 		}
 	}
-	return catalog.Upload(ctx, s.Bucket, fleet, dir, m)
+	return catalog.Upload(ctx, s.Bucket, testTenant, dir, m)
 }
 
-// asked is a row of the page: a question, or a function that is asked of several metrics.
-type asked struct {
+// accuracyRow is a table row: either one query, or one function applied to several metrics.
+type accuracyRow struct {
 	name       string
 	queries    []string
 	evaluation evaluation
 
-	want  []result // of Prometheus' engine
+	want  []flatResult // from the reference engine
 	cells []string
 }
 
-// functionsAsked are all functions that read metrics.
-func functionsAsked() (all []*asked) {
+// functionRows returns a row for each PromQL function that takes series as input.
+func functionRows() (rows []*accuracyRow) {
 	for _, name := range slices.Sorted(maps.Keys(parser.Functions)) {
 		f := parser.Functions[name]
 		metrics := []string{
@@ -133,35 +139,35 @@ func functionsAsked() (all []*asked) {
 			metrics = []string{"latency_seconds"}
 		case name == "start_timestamp":
 			metrics = []string{"vllm:generation_tokens_total"}
-		case name == "quantile_over_time": // nobody asks for quantiles of counters
+		case name == "quantile_over_time": // quantiles of counters are meaningless
 			metrics = metrics[:2]
 		}
-		a := &asked{name: "`" + name + "`", evaluation: evaluation{start: monthEnd - 24*hour, step: time.Hour}}
+		row := &accuracyRow{name: "`" + name + "`", evaluation: evaluation{start: monthEnd - 24*hour, step: time.Hour}}
 		if slices.Contains(f.ArgTypes, parser.ValueTypeMatrix) {
-			a.evaluation = evaluation{start: monthBegin + 10*24*hour, step: 10 * 24 * time.Hour}
+			row.evaluation = evaluation{start: monthStart + 10*24*hour, step: 10 * 24 * time.Hour}
 		}
-		a.evaluation.startTimes = name == "start_timestamp"
+		row.evaluation.startTimes = name == "start_timestamp"
 		for _, metric := range metrics {
-			if args := argumentsOf(f, metric); strings.Contains(args, metric) {
-				a.queries = append(a.queries, name+"("+args+")")
+			if args := functionArgs(f, metric); strings.Contains(args, metric) {
+				row.queries = append(row.queries, name+"("+args+")")
 			}
 		}
-		if len(a.queries) > 0 {
-			all = append(all, a)
+		if len(row.queries) > 0 {
+			rows = append(rows, row)
 		}
 	}
-	return all
+	return rows
 }
 
-// argumentsOf returns arguments for a function, with this metric if it takes one.
-func argumentsOf(f *parser.Function, metric string) string {
+// functionArgs returns an argument list for f that uses metric for its vector and matrix arguments.
+func functionArgs(f *parser.Function, metric string) string {
 	var args []string
 	for i, kind := range f.ArgTypes {
 		switch kind {
 		case parser.ValueTypeMatrix:
 			args = append(args, metric+"[10d]")
 		case parser.ValueTypeVector:
-			if f.Name != "info" || i == 0 { // the second one is optional
+			if f.Name != "info" || i == 0 { // info's second argument is optional
 				args = append(args, metric)
 			}
 		case parser.ValueTypeScalar:
@@ -173,74 +179,75 @@ func argumentsOf(f *parser.Function, metric string) string {
 	return strings.Join(args, ", ")
 }
 
-// questionsAsked are those of the text, at the end of each of the last days.
-func questionsAsked(text string) (all []*asked) {
+// queryRows parses alternating title and query lines. Each query is evaluated at the last three midnights.
+func queryRows(text string) (rows []*accuracyRow) {
 	lines := strings.Split(strings.TrimSpace(text), "\n")
 	for i := 0; i < len(lines); i += 2 {
-		all = append(all, &asked{
+		rows = append(rows, &accuracyRow{
 			name: strings.TrimPrefix(lines[i], "# "), queries: lines[i+1 : i+2],
 			evaluation: evaluation{start: monthEnd - 2*24*hour, step: 24 * time.Hour},
 		})
 	}
-	return all
+	return rows
 }
 
-// accuracy compares answers of a server with those of Prometheus' engine.
+// accuracy compares a server's results with those of the reference engine.
 type accuracy struct {
-	t                    *testing.T
-	s                    *server
-	samples              storage.Queryable
-	functions, questions []*asked
-	notes                []string // that answers had, in the order of the page
+	t                  *testing.T
+	s                  *server
+	reference          storage.Queryable
+	functions, queries []*accuracyRow
+	annotations        []string // distinct annotations, in footnote order
 }
 
-// each calls f for each query with its row, and the number of the query there.
-func (a *accuracy) each(f func(of *asked, i int, q corpusQuery, e evaluation)) {
-	for _, of := range slices.Concat(a.functions, a.questions) {
-		e := of.evaluation
+// forEach calls f for every query of every row. i is the query's index in its row.
+func (a *accuracy) forEach(f func(row *accuracyRow, i int, q corpusQuery, e evaluation)) {
+	for _, row := range slices.Concat(a.functions, a.queries) {
+		e := row.evaluation
 		e.start, e.end = e.start-base, monthEnd-base
-		for i, text := range of.queries {
-			f(of, i, corpusQuery{text: text}, e)
+		for i, text := range row.queries {
+			f(row, i, corpusQuery{text: text}, e)
 		}
 	}
 }
 
-// expect asks Prometheus' engine.
-func (a *accuracy) expect() {
-	engine := bareEngine()
-	a.each(func(of *asked, _ int, q corpusQuery, e evaluation) {
-		r := values(a.t.Context(), a.t, engine, a.samples, q, e)
+// runReference records the expected results.
+func (a *accuracy) runReference() {
+	engine := referenceEngine()
+	a.forEach(func(row *accuracyRow, _ int, q corpusQuery, e evaluation) {
+		r := evalFlat(a.t.Context(), a.t, engine, a.reference, q, e)
 		if r.err != "" {
 			a.t.Errorf("%s: %s", q.text, r.err)
 		}
-		if len(r.keys) == 0 && slices.Contains(a.questions, of) {
-			a.t.Errorf("%s: no answer, which proves nothing", q.text)
+		if len(r.keys) == 0 && slices.Contains(a.queries, row) {
+			a.t.Errorf("%s: reference result is empty, so the comparison is meaningless", q.text)
 		}
-		of.want = append(of.want, r)
+		row.want = append(row.want, r)
 	})
 }
 
-// measure asks the server, and adds a cell to each row.
+// measure runs all queries on the server with a maximum resolution, and adds a cell to each row.
 func (a *accuracy) measure(coarsest time.Duration) {
-	ctx := querier.WithRequestOptions(tenant.NewContext(a.t.Context(), fleet), querier.RequestOptions{MaxResolution: &coarsest})
-	got := map[*asked][]result{}
-	windows := map[*asked]bool{}
-	a.each(func(of *asked, _ int, q corpusQuery, e evaluation) {
-		before := leavesFrom(a.t, a.s.Registry, "downsampled")
-		got[of] = append(got[of], values(ctx, a.t, a.s.Querier.Engine(), a.s.Querier.Queryable(), q, e))
-		windows[of] = windows[of] || leavesFrom(a.t, a.s.Registry, "downsampled") > before
+	opts := querier.RequestOptions{MaxResolution: &coarsest}
+	ctx := querier.WithRequestOptions(tenant.NewContext(a.t.Context(), testTenant), opts)
+	got := map[*accuracyRow][]flatResult{}
+	downsampled := map[*accuracyRow]bool{}
+	a.forEach(func(row *accuracyRow, _ int, q corpusQuery, e evaluation) {
+		before := pushdownCount(a.t, a.s.Registry, "downsampled")
+		got[row] = append(got[row], evalFlat(ctx, a.t, a.s.Querier.Engine(), a.s.Querier.Queryable(), q, e))
+		downsampled[row] = downsampled[row] || pushdownCount(a.t, a.s.Registry, "downsampled") > before
 	})
-	for _, of := range slices.Concat(a.functions, a.questions) {
-		cell := differences(of.want, got[of])
-		if !windows[of] && cell == "same" {
-			cell = "same, from samples"
+	for _, row := range slices.Concat(a.functions, a.queries) {
+		cell := describeError(row.want, got[row])
+		if !downsampled[row] && cell == "exact" {
+			cell = "exact, from raw"
 		}
-		of.cells = append(of.cells, cell+a.noted(of.want, got[of]))
+		row.cells = append(row.cells, cell+a.footnotes(row.want, got[row]))
 	}
 }
 
-// differences says how much answers differ at most.
-func differences(want, got []result) string {
+// describeError summarizes the largest difference between the results.
+func describeError(want, got []flatResult) string {
 	relative, ofLargest := 0., 0.
 	for i, w := range want {
 		g := got[i]
@@ -248,7 +255,7 @@ func differences(want, got []result) string {
 		case g.err != "":
 			return g.err
 		case len(g.keys) == 0 && len(w.keys) > 0:
-			return "nothing"
+			return "empty"
 		case !slices.Equal(w.keys, g.keys):
 			return "wrong"
 		}
@@ -264,27 +271,27 @@ func differences(want, got []result) string {
 	}
 	switch {
 	case relative < 1e-9:
-		return "same"
+		return "exact"
 	case relative < 0.0013:
-		return "within 0.13 %"
+		return "within 0.13%"
 	}
-	return fmt.Sprintf("within %v %% of the largest value", math.Ceil(100*ofLargest))
+	return fmt.Sprintf("within %v%% of the largest value", math.Ceil(100*ofLargest))
 }
 
-// selectors are what tells apart notes that say the same of different metrics.
-var selectors = regexp.MustCompile(`\{.*\}|DCGM_\w+|vllm:\w+`)
+// metricPattern matches the selectors and metric names in annotations, so that they can share a footnote.
+var metricPattern = regexp.MustCompile(`\{.*\}|DCGM_\w+|vllm:\w+`)
 
-// noted returns references to what the server notes of answers, but Prometheus does not.
-func (a *accuracy) noted(want, got []result) (references string) {
+// footnotes returns references to the annotations that the server adds beyond those of the reference engine.
+func (a *accuracy) footnotes(want, got []flatResult) (references string) {
 	for i, g := range got {
-		for _, note := range g.notes {
-			if slices.Contains(want[i].notes, note) {
+		for _, anno := range g.annotations {
+			if slices.Contains(want[i].annotations, anno) {
 				continue
 			}
-			note = selectors.ReplaceAllString(note, "X")
-			n := slices.Index(a.notes, note)
+			anno = metricPattern.ReplaceAllString(anno, "X")
+			n := slices.Index(a.annotations, anno)
 			if n < 0 {
-				n, a.notes = len(a.notes), append(a.notes, note)
+				n, a.annotations = len(a.annotations), append(a.annotations, anno)
 			}
 			if reference := fmt.Sprintf(" (%d)", n+1); !strings.Contains(references, reference) {
 				references += reference
@@ -294,37 +301,38 @@ func (a *accuracy) noted(want, got []result) (references string) {
 	return references
 }
 
-// tables returns what was measured, for the page.
+// tables renders the measurements as Markdown.
 func (a *accuracy) tables() string {
 	var b strings.Builder
-	table := func(of string, rows [][2]string) {
-		fmt.Fprintf(&b, "\n| %s | from `5m` | from `1h` | samples have expired |\n| --- | --- | --- | --- |\n", of)
+	table := func(title string, rows [][2]string) {
+		fmt.Fprintf(&b, "\n| %s | Raw and 5m | Raw and 1h | 5m and 1h, raw expired |\n", title)
+		b.WriteString("| --- | --- | --- | --- |\n")
 		for _, row := range rows {
 			fmt.Fprintf(&b, "| %s | %s |\n", row[0], row[1])
 		}
 	}
-	table("Functions", alike(a.functions))
+	table("Functions", mergeRows(a.functions))
 	var rows [][2]string
-	for _, of := range a.questions {
-		rows = append(rows, [2]string{of.name, strings.Join(of.cells, " | ")})
+	for _, row := range a.queries {
+		rows = append(rows, [2]string{row.name, strings.Join(row.cells, " | ")})
 	}
-	table("Question", rows)
-	b.WriteString("\nThe notes, where X stands for the metric:\n\n")
-	for i, note := range a.notes {
-		fmt.Fprintf(&b, "%d. %s\n", i+1, note)
+	table("Query", rows)
+	b.WriteString("\nAnnotations, where X is the metric:\n\n")
+	for i, anno := range a.annotations {
+		fmt.Fprintf(&b, "%d. %s\n", i+1, anno)
 	}
 	return b.String()
 }
 
-// alike makes one row of all that have the same cells.
-func alike(all []*asked) (rows [][2]string) {
-	for _, of := range all {
-		cells := strings.Join(of.cells, " | ")
+// mergeRows combines rows that have identical cells.
+func mergeRows(in []*accuracyRow) (rows [][2]string) {
+	for _, row := range in {
+		cells := strings.Join(row.cells, " | ")
 		i := slices.IndexFunc(rows, func(row [2]string) bool { return row[1] == cells })
 		if i < 0 {
-			rows = append(rows, [2]string{of.name, cells})
+			rows = append(rows, [2]string{row.name, cells})
 		} else {
-			rows[i][0] += ", " + of.name
+			rows[i][0] += ", " + row.name
 		}
 	}
 	return rows

@@ -42,8 +42,9 @@ func (f *fanout) hasAliasData(ctx context.Context, mint, maxt int64, matchers []
 	}
 	stores := f.samples(mint, maxt)
 	defer stores.Close()
-	found, _, err := stores.lazyQuerier.LabelValues(ctx, labels.MetricName, nil, alias.Matchers(nil, aliasNames(aliases))...)
-	return err != nil || len(found) > 0 // the subsequent read will report the error
+	names := alias.Matchers(nil, aliasNames(aliases))
+	values, _, err := stores.lazyQuerier.LabelValues(ctx, labels.MetricName, nil, names...)
+	return err != nil || len(values) > 0 // the subsequent read will report the error
 }
 
 func aliasNames(aliases []alias.Alias) (names []string) {
@@ -56,8 +57,8 @@ func aliasNames(aliases []alias.Alias) (names []string) {
 // aliasQueryable expands selectors to include metric aliases.
 type aliasQueryable struct{ f *fanout }
 
-func (n aliasQueryable) Querier(mint, maxt int64) (storage.Querier, error) {
-	return n.f.withAliases(mint, maxt), nil
+func (a aliasQueryable) Querier(mint, maxt int64) (storage.Querier, error) {
+	return a.f.withAliases(mint, maxt), nil
 }
 
 func (f *fanout) withAliases(mint, maxt int64) *aliasQuerier {
@@ -71,8 +72,8 @@ type aliasQuerier struct {
 
 func (q *aliasQuerier) Close() error {
 	errs := []error{q.sampleQuerier.Close()}
-	for _, w := range q.padded {
-		errs = append(errs, w.Close())
+	for _, p := range q.padded {
+		errs = append(errs, p.Close())
 	}
 	return errors.Join(errs...)
 }
@@ -201,11 +202,11 @@ type aliasSeries struct {
 	now    int64          // Unix ms
 }
 
-func (n *aliasSeries) Labels() labels.Labels { return n.labels }
+func (s *aliasSeries) Labels() labels.Labels { return s.labels }
 
-func (n *aliasSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
-	if first := n.names[0]; len(n.names) == 1 && first.Factor == 1 {
+func (s *aliasSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
+	if first := s.names[0]; len(s.names) == 1 && first.Factor == 1 {
 		return first.Samples.Iterator(it)
 	}
-	return alias.Merge(it, n.names, n.now)
+	return alias.Merge(it, s.names, s.now)
 }

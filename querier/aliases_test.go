@@ -31,9 +31,9 @@ const (
 	energy, joules  = "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", "DCGM_FI_DEV_GPU_ENERGY_JOULES_TOTAL"
 )
 
-// upgraded writes what there is of two GPUs in [from, to), a sample each 15 s. Their exporters are upgraded after 60
-// and 75 minutes. They are half busy, and take 600 W.
-func upgraded(from, to int64, more ...string) func(storage.AppenderV2) {
+// appendUpgrade appends two GPUs at 50% utilization and 600 W, with a sample every 15 s in [from, to). Their exporters
+// switch to the new metric names 60 and 75 minutes after base.
+func appendUpgrade(from, to int64, params ...string) func(storage.AppenderV2) {
 	return func(app storage.AppenderV2) {
 		for gpu := range int64(2) {
 			upgrade := base + hour + gpu*15*minute
@@ -44,17 +44,19 @@ func upgraded(from, to int64, more ...string) func(storage.AppenderV2) {
 					v            float64
 					old          bool
 				}{
-					{util, "DCGM_FI_DRIVER_VERSION", 50, true}, {utilRatio, "DCGM_FI_SYSTEM_DRIVER_VERSION", .5, false},
-					{energy, "DCGM_FI_DRIVER_VERSION", watts * 1000, true}, {joules, "DCGM_FI_SYSTEM_DRIVER_VERSION", watts, false},
+					{util, "DCGM_FI_DRIVER_VERSION", 50, true},
+					{utilRatio, "DCGM_FI_SYSTEM_DRIVER_VERSION", .5, false},
+					{energy, "DCGM_FI_DRIVER_VERSION", watts * 1000, true},
+					{joules, "DCGM_FI_SYSTEM_DRIVER_VERSION", watts, false},
 				} {
-					if m.old != (at < upgrade) && !(m.old && at == upgrade) {
+					if m.old && at > upgrade || !m.old && at < upgrade {
 						continue
 					}
 					if m.old && at == upgrade {
 						m.v = math.Float64frombits(value.StaleNaN)
 					}
 					pairs := []string{"__name__", m.name, "cluster", "a", "gpu", fmt.Sprint(gpu), m.driver, "580"}
-					ls := labels.FromStrings(append(pairs, more...)...)
+					ls := labels.FromStrings(append(pairs, params...)...)
 					if _, err := app.Append(0, ls, 0, at, m.v, nil, nil, storage.AppendV2Options{}); err != nil {
 						panic(err)
 					}
@@ -64,26 +66,24 @@ func upgraded(from, to int64, more ...string) func(storage.AppenderV2) {
 	}
 }
 
-// upgradedFleet has the first two hours in the bucket, as columns, and two more in the head.
-func upgradedFleet(t *testing.T) (s *server, reg *prometheus.Registry) {
+// newUpgradeServer returns a server with the first two hours in a fully compacted block and two more in the head.
+func newUpgradeServer(t *testing.T) (s *server, reg *prometheus.Registry) {
 	reg = prometheus.NewRegistry()
-	s = serve(t, nil)
+	s = newServer(t, nil)
 	s.Listen(func(_ *querier.Config, o *querier.Options) { o.Registerer = reg })
-	s.writeDay(base, base+2*hour, s.Upload(upgraded(base, base+2*hour)))
-	queriertest.Fill(t, s.Ingester.DB, upgraded(base+2*hour, base+4*hour))
+	s.writeBlock(base, base+2*hour, s.Upload(appendUpgrade(base, base+2*hour)))
+	queriertest.Fill(t, s.Ingester.DB, appendUpgrade(base+2*hour, base+4*hour))
 	return s, reg
 }
 
-// byMinute returns the values of a range query with a step of a minute, by their series, and what is noted of it.
-func (s *server) byMinute(query string, from, to int64, more ...string) (values map[string][]float64, infos []string) {
+// queryByMinute runs a range query with a 1m step. It returns the values keyed by label set, and the info annotations.
+func (s *server) queryByMinute(
+	query string, from, to int64, params ...string,
+) (values map[string][]float64, infos []string) {
 	s.T.Helper()
-	form := url.Values{"query": {query}, "start": {queriertest.Seconds(from)}, "end": {queriertest.Seconds(to)}, "step": {"60"}}
-	for i := 0; i < len(more); i += 2 {
-		form.Set(more[i], more[i+1])
-	}
-	a := s.Get("/api/v1/query_range", form)
-	require.Equal(s.T, http.StatusOK, a.Code, a.Body)
-	var answer struct {
+	resp := s.QueryRange(query, from, to, "60", params...)
+	require.Equal(s.T, http.StatusOK, resp.Code, resp.Body)
+	var body struct {
 		Data struct {
 			Result []struct {
 				Metric map[string]string
@@ -92,9 +92,9 @@ func (s *server) byMinute(query string, from, to int64, more ...string) (values 
 		}
 		Infos []string
 	}
-	require.NoError(s.T, json.Unmarshal([]byte(a.Body), &answer))
+	require.NoError(s.T, json.Unmarshal([]byte(resp.Body), &body))
 	values = map[string][]float64{}
-	for _, r := range answer.Data.Result {
+	for _, r := range body.Data.Result {
 		for _, point := range r.Values {
 			v, err := strconv.ParseFloat(point[1].(string), 64)
 			require.NoError(s.T, err)
@@ -102,12 +102,12 @@ func (s *server) byMinute(query string, from, to int64, more ...string) (values 
 			values[key] = append(values[key], v)
 		}
 	}
-	return values, answer.Infos
+	return values, body.Infos
 }
 
-// A graph goes on across the day on which the exporters were upgraded, whichever name it asks for.
-func TestQueriesAcrossARename(t *testing.T) {
-	s, _ := upgradedFleet(t)
+// A graph is continuous across the exporter upgrade, whichever name it queries.
+func TestAliasesAcrossRename(t *testing.T) {
+	s, _ := newUpgradeServer(t)
 	from, to := base+10*minute, base+4*hour-minute
 	for _, q := range []struct {
 		query, other string
@@ -125,7 +125,7 @@ func TestQueriesAcrossARename(t *testing.T) {
 		{"resets(" + energy + "[10m])", joules, 2, 0},
 		{"max_over_time(" + util + "[10m:1m])", utilRatio, 2, 50},
 	} {
-		got, infos := s.byMinute(q.query, from, to)
+		got, infos := s.queryByMinute(q.query, from, to)
 		require.Len(t, got, q.series, q.query)
 		for series, values := range got {
 			require.Len(t, values, int((to-from)/minute)+1, "%s: %s", q.query, series)
@@ -133,7 +133,9 @@ func TestQueriesAcrossARename(t *testing.T) {
 				require.InDelta(t, q.want, v, q.want*1e-9, "%s: %s after %d minutes", q.query, series, i)
 			}
 		}
-		infos = slices.DeleteFunc(infos, func(info string) bool { return strings.Contains(info, "might not be a counter") })
+		infos = slices.DeleteFunc(infos, func(info string) bool {
+			return strings.Contains(info, "might not be a counter")
+		})
 		require.Len(t, infos, 1, q.query)
 		require.Contains(t, infos[0], "samples of "+q.other+" are shown, too", q.query)
 	}
@@ -143,14 +145,14 @@ func TestQueriesAcrossARename(t *testing.T) {
 	}, s.Vector(util, base+3*hour))
 }
 
-// HA twins become one series first.
-func TestARenameSeenByTwins(t *testing.T) {
-	s := serve(t, nil)
-	for _, twin := range []string{"a", "b"} {
-		queriertest.Fill(t, s.Ingester.DB, upgraded(base, base+2*hour, "prometheus_replica", twin))
+// HA replicas are deduplicated before aliases are merged.
+func TestAliasesWithHAReplicas(t *testing.T) {
+	s := newServer(t, nil)
+	for _, replica := range []string{"a", "b"} {
+		queriertest.Fill(t, s.Ingester.DB, appendUpgrade(base, base+2*hour, "prometheus_replica", replica))
 	}
 	for query, want := range map[string]float64{"count(" + util + ")": 2, "sum(rate(" + joules + "[5m]))": 1200} {
-		got, _ := s.byMinute(query, base+10*minute, base+2*hour-minute)
+		got, _ := s.queryByMinute(query, base+10*minute, base+2*hour-minute)
 		require.Len(t, got["{}"], 110, query)
 		for i, v := range got["{}"] {
 			require.InDelta(t, want, v, want*1e-9, "%s after %d minutes", query, i)
@@ -158,14 +160,14 @@ func TestARenameSeenByTwins(t *testing.T) {
 	}
 }
 
-// What is asked for as it is stored is answered so.
-func TestNamesAsTheyAreStored(t *testing.T) {
-	s, _ := upgradedFleet(t)
+// Aliases apply only to PromQL selectors that match a name exactly, and can be disabled or replaced.
+func TestAliasesNotApplied(t *testing.T) {
+	s, _ := newUpgradeServer(t)
 	at := base + 3*hour
 	require.Empty(t, s.Vector(util, at, "aliases", "false"))
 	named := s.Vector(`count by (__name__) ({__name__=~"`+util+`.*"})`, at)
 	require.Equal(t, map[string]string{`{__name__="` + utilRatio + `"}`: "2"}, named)
-	span := url.Values{"match[]": {util}, "start": {queriertest.Seconds(at)}, "end": {queriertest.Seconds(at + minute)}}
+	span := queriertest.RangeParams(at, at+minute, "match[]", util)
 	require.JSONEq(t, "[]", string(s.Get("/api/v1/series", span).Data))
 	require.Empty(t, s.Get("/api/v1/label/gpu/values", span).Strings(t))
 	_, body := s.RemoteRead(at, at+minute, prompb.ReadRequest_STREAMED_XOR_CHUNKS)
@@ -181,9 +183,9 @@ func TestNamesAsTheyAreStored(t *testing.T) {
 	require.Equal(t, map[string]string{"{}": "5"}, s.Vector("avg(busy)", at))
 }
 
-// An exporter may have both names.
-func TestNoGPUCountsTwice(t *testing.T) {
-	s := serve(t, nil)
+// An exporter may expose both names at once. Each GPU must still count once.
+func TestAliasesOverlap(t *testing.T) {
+	s := newServer(t, nil)
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Combine(
 		queriertest.Gauge("DCGM_FI_DEV_XID_ERRORS", base, base+hour, "gpu", "0"),
 		queriertest.Gauge("DCGM_FI_DEV_XID_ERROR", base, base+hour, "gpu", "0"),
@@ -195,18 +197,19 @@ func TestNoGPUCountsTwice(t *testing.T) {
 	}
 }
 
-// Columns answer whatever name the samples have.
-func TestColumnsAndOtherNames(t *testing.T) {
-	s := serve(t, nil)
+// Pushdown applies regardless of the alias under which the samples are stored.
+func TestAliasesPushdown(t *testing.T) {
+	s := newServer(t, nil)
 	reg := prometheus.NewRegistry()
 	s.Listen(func(_ *querier.Config, o *querier.Options) { o.Registerer = reg })
-	s.writeDay(base, base+2*hour, s.Upload(queriertest.Gauge("DCGM_FI_DEV_GPU_TEMP", base+1, base+2*hour)))
-	s.writeDay(base+2*hour, base+4*hour, s.Upload(queriertest.Gauge("DCGM_FI_DEV_GPU_TEMP_CELSIUS", base+2*hour+1, base+4*hour)))
+	const oldName, newName = "DCGM_FI_DEV_GPU_TEMP", "DCGM_FI_DEV_GPU_TEMP_CELSIUS"
+	s.writeBlock(base, base+2*hour, s.Upload(queriertest.Gauge(oldName, base+1, base+2*hour)))
+	s.writeBlock(base+2*hour, base+4*hour, s.Upload(queriertest.Gauge(newName, base+2*hour+1, base+4*hour)))
 	for _, q := range []struct {
-		query   string
-		at      int64
-		want    string
-		columns float64
+		query     string
+		at        int64
+		want      string
+		pushdowns float64
 	}{
 		{"sum(count_over_time(DCGM_FI_DEV_GPU_TEMP[1h]))", base + 2*hour - 1, "120", 1},
 		{"sum(count_over_time(DCGM_FI_DEV_GPU_TEMP_CELSIUS[1h]))", base + 4*hour - 1, "120", 2},
@@ -215,13 +218,14 @@ func TestColumnsAndOtherNames(t *testing.T) {
 		{"sum(count_over_time(DCGM_FI_DEV_GPU_TEMP[1h]))", base + 4*hour, "120", 5},
 	} {
 		require.Equal(t, map[string]string{"{}": q.want}, s.Vector(q.query, q.at), q.query)
-		require.Equal(t, q.columns, leavesFrom(t, reg, "raw"), q.query)
+		require.Equal(t, q.pushdowns, pushdownCount(t, reg, "raw"), q.query)
 	}
 }
 
-// Exporters are upgraded on the second of three days, each at another time. What windows and columns say of these days
-// is what the engine says that has all samples.
-func TestAnUpgradeInTheMiddleOfHistory(t *testing.T) {
+// The exporters are upgraded at different times on the second of three days. Pushdown over raw and downsampled blocks
+// must agree with the engine over the head.
+func TestAliasesPushdownMatchesEngine(t *testing.T) {
+	skipIfShort(t)
 	const end = midnight + 3*24*hour
 	add := func(app storage.AppenderV2, from, to int64) {
 		for gpu := range int64(6) {
@@ -235,20 +239,20 @@ func TestAnUpgradeInTheMiddleOfHistory(t *testing.T) {
 				for i, v := range []float64{busy, used} {
 					ls := labels.FromStrings("__name__", names[i], "cluster", string(rune('a'+gpu%2)),
 						"gpu", fmt.Sprint(gpu), host, "n1")
-					check(t, app, ls, at, v)
+					mustAppend(t, app, ls, at, v)
 				}
 			}
 		}
 	}
-	reference, s := serve(t, nil), serve(t, nil)
+	reference, s := newServer(t, nil), newServer(t, nil)
 	for from := int64(midnight); from < end; from += 24 * hour {
 		queriertest.Fill(t, reference.Ingester.DB, func(app storage.AppenderV2) { add(app, from, from+24*hour) })
-		s.writeDay(from, from+24*hour, s.Upload(func(app storage.AppenderV2) { add(app, from, from+24*hour) }))
+		s.writeBlock(from, from+24*hour, s.Upload(func(app storage.AppenderV2) { add(app, from, from+24*hour) }))
 	}
-	s.writeLevels()
+	s.downsampleAll()
 	reg := prometheus.NewRegistry()
 	s.Listen(func(_ *querier.Config, o *querier.Options) { o.Registerer = reg })
-	ctx := tenant.NewContext(t.Context(), fleet)
+	ctx := tenant.NewContext(t.Context(), testTenant)
 	for _, step := range []time.Duration{7 * time.Minute, time.Hour, 24 * time.Hour} {
 		for _, query := range []string{
 			"%s", "max_over_time(%s[1d])", "sum by (cluster) (sum_over_time(%s[1h]))",
@@ -257,41 +261,42 @@ func TestAnUpgradeInTheMiddleOfHistory(t *testing.T) {
 			for _, name := range []string{util, utilRatio, energy, joules} {
 				q := corpusQuery{text: fmt.Sprintf(query, name)}
 				e := evaluation{start: midnight - base + 24*hour, end: end - base, step: step}
-				want := values(ctx, t, reference.Querier.Engine(), reference.Querier.Queryable(), q, e)
-				got := values(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), q, e)
-				if diff := unlike(want, got); diff != "" {
+				want := evalFlat(ctx, t, reference.Querier.Engine(), reference.Querier.Queryable(), q, e)
+				got := evalFlat(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), q, e)
+				if diff := diffFlat(want, got); diff != "" {
 					t.Errorf("%s, step %s: %s", q.text, step, diff)
 				}
 			}
 		}
 	}
-	if columns, windows := leavesFrom(t, reg, "raw"), leavesFrom(t, reg, "downsampled"); columns+windows < 84 {
-		t.Errorf("%v questions were answered from columns, and %v from windows", columns, windows)
+	if raw, downsampled := pushdownCount(t, reg, "raw"), pushdownCount(t, reg, "downsampled"); raw+downsampled < 84 {
+		t.Errorf("got %v raw and %v downsampled pushdowns, want at least 84 in total", raw, downsampled)
 	}
 }
 
-// BenchmarkNames asks for 1,000 GPUs: a metric without other names, one that has some, but no samples under these, and
-// two whose samples are all under another name.
-func BenchmarkNames(b *testing.B) {
-	s := serve(b, nil)
+// BenchmarkAliases queries 1,000 GPUs for a metric without aliases, a metric whose aliases have no samples, and two
+// metrics whose samples are all stored under an alias.
+func BenchmarkAliases(b *testing.B) {
+	s := newServer(b, nil)
 	queriertest.Fill(b, s.Ingester.DB, func(app storage.AppenderV2) {
 		for i := range 1000 {
 			for _, name := range []string{"power", "DCGM_FI_DEV_POWER_USAGE", joules, utilRatio} {
 				ls := labels.FromStrings("__name__", name, "cluster", fmt.Sprint(i%10), "gpu", fmt.Sprint(i))
 				for at := base; at < base+hour; at += 15_000 {
-					check(b, app, ls, at, float64(at/15_000%97)/100)
+					mustAppend(b, app, ls, at, float64(at/15_000%97)/100)
 				}
 			}
 		}
 	})
-	ctx := tenant.NewContext(b.Context(), fleet)
+	ctx := tenant.NewContext(b.Context(), testTenant)
 	for _, name := range []string{"power", "DCGM_FI_DEV_POWER_USAGE", energy, util} {
 		for _, length := range []time.Duration{0, 50 * time.Minute} {
 			b.Run(fmt.Sprint(name, " ", length), func(b *testing.B) {
 				b.ReportAllocs()
 				end, text := time.UnixMilli(base+hour-1), "sum by (cluster) (avg_over_time("+name+"[5m]))"
 				for b.Loop() {
-					query, err := s.Querier.Engine().NewRangeQuery(ctx, s.Querier.Queryable(), nil, text, end.Add(-length), end, 30*time.Second)
+					query, err := s.Querier.Engine().NewRangeQuery(ctx, s.Querier.Queryable(), nil,
+						text, end.Add(-length), end, 30*time.Second)
 					if err != nil {
 						b.Fatal(err)
 					}

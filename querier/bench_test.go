@@ -14,14 +14,14 @@ import (
 	"github.com/prometheus/prometheus/storage"
 
 	"github.com/varvedb/varve/pkg/tenant"
-	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
-// fillPower appends an hour of 1,000 series of one Prometheus that has a replica label, but no twin, a sample each 15 s.
+// fillPower appends 1,000 series from a single HA replica, with a sample every 15 s in [from, to).
 func fillPower(app storage.AppenderV2, from, to int64) {
 	for i := range 1000 {
-		ls := labels.FromStrings("__name__", "power", "cluster", fmt.Sprint(i%10), "gpu", fmt.Sprint(i%8), "node", fmt.Sprintf("node-%04d", i/8), "prometheus_replica", "a")
+		ls := labels.FromStrings("__name__", "power", "cluster", fmt.Sprint(i%10), "gpu", fmt.Sprint(i%8),
+			"node", fmt.Sprintf("node-%04d", i/8), "prometheus_replica", "a")
 		var ref storage.SeriesRef
 		for at := from; at < to; at += 15_000 {
 			ref, _ = app.Append(ref, ls, 0, at, float64(at/15_000%97)+float64(i), nil, nil, storage.AppendV2Options{})
@@ -29,7 +29,7 @@ func fillPower(app storage.AppenderV2, from, to int64) {
 	}
 }
 
-// discard is a response writer that keeps nothing.
+// discard is an http.ResponseWriter that drops the body.
 type discard struct {
 	header http.Header
 	code   int
@@ -39,12 +39,12 @@ func (d *discard) Header() http.Header         { return d.header }
 func (d *discard) WriteHeader(code int)        { d.code = code }
 func (d *discard) Write(p []byte) (int, error) { return len(p), nil }
 
-// BenchmarkQuery compares the engine over a plain TSDB with the engine over the stores
-// (the same TSDB and an empty bucket), and with the whole way through HTTP.
+// BenchmarkQuery compares the engine over a plain TSDB, the engine over the stores (the same TSDB and an empty bucket),
+// and the full HTTP path.
 func BenchmarkQuery(b *testing.B) {
-	s := serve(b, nil)
+	s := newServer(b, nil)
 	queriertest.Fill(b, s.Ingester.DB, func(app storage.AppenderV2) { fillPower(app, base, base+hour) })
-	ctx := tenant.NewContext(context.Background(), fleet)
+	ctx := tenant.NewContext(context.Background(), testTenant)
 	queries := []struct{ name, text string }{
 		{"select", "power"},
 		{"rate", "sum by (cluster) (rate(power[5m]))"},
@@ -82,7 +82,7 @@ func BenchmarkQuery(b *testing.B) {
 				form := url.Values{"query": {q.text}, "time": {queriertest.Seconds(end.UnixMilli())}}
 				path := "/api/v1/query?"
 				if k.step > 0 {
-					form = url.Values{"query": {q.text}, "start": {queriertest.Seconds(start.UnixMilli())}, "end": {queriertest.Seconds(end.UnixMilli())}, "step": {"30"}}
+					form = queriertest.RangeParams(start.UnixMilli(), end.UnixMilli(), "query", q.text, "step", "30")
 					path = "/api/v1/query_range?"
 				}
 				r := httptest.NewRequest(http.MethodGet, path+form.Encode(), nil)
@@ -99,15 +99,18 @@ func BenchmarkQuery(b *testing.B) {
 	}
 }
 
-// BenchmarkSeam reads what lies half in the head, half in a block of the bucket.
-func BenchmarkSeam(b *testing.B) {
-	s := serve(b, nil)
+// BenchmarkQueryHeadAndBucket queries a range that is split between the head and a block in the bucket.
+func BenchmarkQueryHeadAndBucket(b *testing.B) {
+	s := newServer(b, nil)
 	s.Upload(func(app storage.AppenderV2) { fillPower(app, base, base+hour/2) })
-	queriertest.Fill(b, s.Ingester.DB, func(app storage.AppenderV2) { fillPower(app, base+hour/2-10*60_000, base+hour) })
-	ctx := tenant.NewContext(context.Background(), fleet)
+	queriertest.Fill(b, s.Ingester.DB, func(app storage.AppenderV2) {
+		fillPower(app, base+hour/2-10*60_000, base+hour)
+	})
+	ctx := tenant.NewContext(context.Background(), testTenant)
 	b.ReportAllocs()
 	for b.Loop() {
-		query, err := s.Querier.Engine().NewRangeQuery(ctx, s.Querier.Queryable(), nil, "sum by (cluster) (rate(power[5m]))", time.UnixMilli(base), time.UnixMilli(base+hour), time.Minute)
+		query, err := s.Querier.Engine().NewRangeQuery(ctx, s.Querier.Queryable(), nil,
+			"sum by (cluster) (rate(power[5m]))", time.UnixMilli(base), time.UnixMilli(base+hour), time.Minute)
 		if err != nil {
 			b.Fatal(err)
 		}
@@ -118,19 +121,19 @@ func BenchmarkSeam(b *testing.B) {
 	}
 }
 
-// BenchmarkLabelValues asks 250,000 series for one of 500 values, as Grafana's
-// variables do.
+// BenchmarkLabelValues fetches the 500 values of a label across 250,000 series, as a Grafana variable would.
 func BenchmarkLabelValues(b *testing.B) {
-	s := serve(b, func(*querier.Config, *querier.Options) {})
+	s := newServer(b, nil)
 	queriertest.Fill(b, s.Ingester.DB, func(app storage.AppenderV2) {
 		for i := range 250_000 {
-			_, _ = app.Append(0, labels.FromStrings("__name__", "power", "gpu", fmt.Sprint(i), "node", fmt.Sprint(i%500)), 0, base, 1, nil, nil, storage.AppendV2Options{})
+			ls := labels.FromStrings("__name__", "power", "gpu", fmt.Sprint(i), "node", fmt.Sprint(i%500))
+			mustAppend(b, app, ls, base, 1)
 		}
 	})
 	for name, form := range map[string]url.Values{
-		"of a metric":               {"match[]": {"power"}},
-		"of a metric, in a range":   {"match[]": {"power"}, "start": {queriertest.Seconds(base)}, "end": {queriertest.Seconds(base + hour)}},
-		"of a metric, with a limit": {"match[]": {"power"}, "limit": {"100"}},
+		"matcher":           {"match[]": {"power"}},
+		"matcher and range": queriertest.RangeParams(base, base+hour, "match[]", "power"),
+		"matcher and limit": {"match[]": {"power"}, "limit": {"100"}},
 	} {
 		b.Run(name, func(b *testing.B) {
 			r := httptest.NewRequest(http.MethodGet, "/api/v1/label/node/values?"+form.Encode(), nil)

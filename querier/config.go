@@ -157,7 +157,8 @@ func (c Config) Validate() error {
 		}
 	}
 	if !(c.BucketTimeoutRatio > 0 && c.BucketTimeoutRatio <= 1) {
-		return series.Errorf(series.Invalid, "querier: invalid bucket timeout ratio %g: must be in (0, 1]", c.BucketTimeoutRatio)
+		return series.Errorf(series.Invalid,
+			"querier: invalid bucket timeout ratio %g: must be in (0, 1]", c.BucketTimeoutRatio)
 	}
 	if _, err := c.CORSRegexp(); err != nil {
 		return series.Errorf(series.Invalid, "querier: parse CORS origin %q: %w", c.CORSOrigin, err)

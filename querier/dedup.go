@@ -140,9 +140,9 @@ func (s *dedupSet) load() {
 			builder.Reset(ls)
 			ls = builder.Del(s.replicaLabels...).Labels()
 		}
-		t := &dedupSeries{labels: ls, set: s, buf: [1]dedup.Replica{{ID: replica.id, Samples: stored}}}
-		t.replicas = t.buf[:]
-		s.series = append(s.series, t)
+		ds := &dedupSeries{labels: ls, set: s, buf: [1]dedup.Replica{{ID: replica.id, Samples: stored}}}
+		ds.replicas = ds.buf[:]
+		s.series = append(s.series, ds)
 	}
 	if multiple { // a single HA replica cannot produce duplicates
 		s.series = groupReplicas(s.series)
@@ -161,15 +161,16 @@ func (s *dedupSet) load() {
 func groupReplicas(series []*dedupSeries) []*dedupSeries {
 	byHash := make(map[uint64][]*dedupSeries, len(series))
 	kept := series[:0]
-	for _, t := range series {
-		hash := t.labels.Hash()
-		if i := slices.IndexFunc(byHash[hash], func(u *dedupSeries) bool { return labels.Equal(u.labels, t.labels) }); i >= 0 {
-			u := byHash[hash][i]
-			u.replicas = append(u.replicas, t.replicas...)
+	for _, s := range series {
+		hash := s.labels.Hash()
+		sameLabels := func(other *dedupSeries) bool { return labels.Equal(other.labels, s.labels) }
+		if i := slices.IndexFunc(byHash[hash], sameLabels); i >= 0 {
+			first := byHash[hash][i]
+			first.replicas = append(first.replicas, s.replicas...)
 			continue
 		}
-		byHash[hash] = append(byHash[hash], t)
-		kept = append(kept, t)
+		byHash[hash] = append(byHash[hash], s)
+		kept = append(kept, s)
 	}
 	return kept
 }
@@ -190,18 +191,18 @@ type replicaID struct {
 }
 
 // update loads the replica label values from ls and reports whether they changed.
-func (i *replicaID) update(ls labels.Labels, replicaLabels []string) (changed bool) {
-	if i.values == nil {
-		i.values, changed = make([]string, len(replicaLabels)), true
+func (r *replicaID) update(ls labels.Labels, replicaLabels []string) (changed bool) {
+	if r.values == nil {
+		r.values, changed = make([]string, len(replicaLabels)), true
 	}
 	for j, name := range replicaLabels {
-		if value := ls.Get(name); value != i.values[j] {
-			i.values[j], changed = value, true
+		if value := ls.Get(name); value != r.values[j] {
+			r.values[j], changed = value, true
 		}
 	}
 	if changed {
-		i.id = strings.Join(i.values, "\xff") // invalid UTF-8, so no label value contains it
-		i.present = slices.ContainsFunc(i.values, func(v string) bool { return v != "" })
+		r.id = strings.Join(r.values, "\xff") // invalid UTF-8, so no label value contains it
+		r.present = slices.ContainsFunc(r.values, func(v string) bool { return v != "" })
 	}
 	return changed
 }
@@ -214,14 +215,15 @@ type dedupSeries struct {
 	buf      [1]dedup.Replica // backs replicas, saving an allocation in the common case
 }
 
-func (t *dedupSeries) Labels() labels.Labels { return t.labels }
+func (s *dedupSeries) Labels() labels.Labels { return s.labels }
 
-func (t *dedupSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
-	if !t.set.padded { // only one HA replica
-		return t.replicas[0].Samples.Iterator(it)
+func (s *dedupSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
+	if !s.set.padded { // only one HA replica
+		return s.replicas[0].Samples.Iterator(it)
 	}
 	return dedup.Iterate(it, dedup.Series{
-		Replicas: t.replicas, From: t.set.q.mint, To: t.set.q.maxt, Now: t.set.q.now, Up: t.labels.Get(labels.MetricName) == "up",
+		Replicas: s.replicas, From: s.set.q.mint, To: s.set.q.maxt, Now: s.set.q.now,
+		Up: s.labels.Get(labels.MetricName) == "up",
 	})
 }
 
@@ -230,7 +232,9 @@ func dropReplicaLabels(names, replicaLabels []string) []string {
 }
 
 // LabelNames omits replica labels unless a matcher requires them.
-func (s *sampleQuerier) LabelNames(ctx context.Context, hints *storage.LabelHints, matchers ...*labels.Matcher) ([]string, annotations.Annotations, error) {
+func (s *sampleQuerier) LabelNames(
+	ctx context.Context, hints *storage.LabelHints, matchers ...*labels.Matcher,
+) ([]string, annotations.Annotations, error) {
 	replicaLabels := s.f.replicaLabels(ctx, matchers)
 	if len(replicaLabels) == 0 || hints == nil || hints.Limit == 0 {
 		names, warnings, err := s.lazyQuerier.LabelNames(ctx, hints, matchers...)
@@ -244,13 +248,13 @@ func (s *sampleQuerier) LabelNames(ctx context.Context, hints *storage.LabelHint
 }
 
 // dedupExemplars merges the exemplars of HA replicas.
-func dedupExemplars(found []exemplar.QueryResult, replicaLabels []string) []exemplar.QueryResult {
+func dedupExemplars(results []exemplar.QueryResult, replicaLabels []string) []exemplar.QueryResult {
 	if len(replicaLabels) == 0 {
-		return found
+		return results
 	}
-	merged := found[:0:0]
+	merged := results[:0:0]
 	index := map[string]int{}
-	for _, r := range found {
+	for _, r := range results {
 		r.SeriesLabels = labels.NewBuilder(r.SeriesLabels).Del(replicaLabels...).Labels()
 		key := r.SeriesLabels.String()
 		i, ok := index[key]

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"math"
 	"net/http"
-	"net/url"
 	"strconv"
 	"testing"
 
@@ -18,9 +17,12 @@ import (
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
-// scrapes writes what a twin has of four hours in [from, to) minutes: scrape gives a float or a histogram for each moment, neither
-// where it has none.
-func scrapes(t testing.TB, from, to int64, ls labels.Labels, offset int64, scrape func(at int64) (float64, *histogram.Histogram, bool)) func(storage.AppenderV2) {
+// scrapeFunc returns the float or histogram sample at a timestamp, or false if there is none.
+type scrapeFunc func(at int64) (float64, *histogram.Histogram, bool)
+
+// scrapes returns a function that appends a sample every 15 s in [from, to), given in minutes after base. Timestamps
+// are shifted by offset ms.
+func scrapes(t testing.TB, from, to int64, ls labels.Labels, offset int64, scrape scrapeFunc) func(storage.AppenderV2) {
 	return func(app storage.AppenderV2) {
 		for at := base + from*minute + offset; at < base+to*minute; at += 15_000 {
 			if v, h, ok := scrape(at); ok {
@@ -31,29 +33,32 @@ func scrapes(t testing.TB, from, to int64, ls labels.Labels, offset int64, scrap
 	}
 }
 
-// Queries over more than an hour read chunks: two hours from the bucket, and more than two from the ingester, which overlap. Twin a is away from 100 to 130 minutes,
-// in which the process begins anew.
-func TestTwinsOverHours(t *testing.T) {
-	s := serve(t, nil)
-	since := func(at int64) float64 { // it counts one a second, and began anew at 115 minutes
+// Queries over more than an hour merge at the chunk level. The bucket holds the first two hours and the ingester the
+// rest, with some overlap. HA replica a is down from minute 100 to 130, during which the target restarts.
+func TestDedupLongRange(t *testing.T) {
+	s := newServer(t, nil)
+	counter := func(at int64) float64 { // increases by 1 per second and resets at minute 115
 		if at >= base+115*minute {
 			return float64((at - base - 115*minute) / 1000)
 		}
 		return float64((at-base)/1000 + 10_000)
 	}
-	kinds := map[string]func(at int64) (float64, *histogram.Histogram, bool){
-		"c": func(at int64) (float64, *histogram.Histogram, bool) { return since(at), nil, true },
+	kinds := map[string]scrapeFunc{
+		"c": func(at int64) (float64, *histogram.Histogram, bool) { return counter(at), nil, true },
 		"h": func(at int64) (float64, *histogram.Histogram, bool) {
-			n := uint64(since(at))
-			return 0, &histogram.Histogram{Count: n, Sum: float64(n), ZeroThreshold: 1e-9, PositiveSpans: []histogram.Span{{Length: 1}}, PositiveBuckets: []int64{int64(n)}}, true
+			n := uint64(counter(at))
+			return 0, &histogram.Histogram{
+				Count: n, Sum: float64(n), ZeroThreshold: 1e-9,
+				PositiveSpans: []histogram.Span{{Length: 1}}, PositiveBuckets: []int64{int64(n)},
+			}, true
 		},
-		"loss": func(at int64) (float64, *histogram.Histogram, bool) { // a training that has diverged
+		"loss": func(at int64) (float64, *histogram.Histogram, bool) { // a training run that diverges
 			if at >= base+160*minute {
 				return math.NaN(), nil, true
 			}
 			return 3, nil, true
 		},
-		"job": func(at int64) (float64, *histogram.Histogram, bool) { // one that ends
+		"job": func(at int64) (float64, *histogram.Histogram, bool) { // a series that ends
 			switch end := base + 170*minute; {
 			case at < end:
 				return 1, nil, true
@@ -66,9 +71,10 @@ func TestTwinsOverHours(t *testing.T) {
 	part := func(from, to int64) func(storage.AppenderV2) {
 		var all []func(storage.AppenderV2)
 		for name, scrape := range kinds {
-			for twin, offset := range map[string]int64{"a": 0, "b": 7_000} {
-				all = append(all, scrapes(t, from, to, labels.FromStrings("__name__", name, "prometheus_replica", twin), offset, func(at int64) (float64, *histogram.Histogram, bool) {
-					if twin == "a" && at >= base+100*minute && at < base+130*minute {
+			for replica, offset := range map[string]int64{"a": 0, "b": 7_000} {
+				ls := labels.FromStrings("__name__", name, "prometheus_replica", replica)
+				all = append(all, scrapes(t, from, to, ls, offset, func(at int64) (float64, *histogram.Histogram, bool) {
+					if replica == "a" && at >= base+100*minute && at < base+130*minute {
 						return 0, nil, false
 					}
 					return scrape(at)
@@ -98,16 +104,16 @@ func TestTwinsOverHours(t *testing.T) {
 	require.Equal(t, map[string]string{`{__name__="loss"}`: "NaN"}, s.Vector("loss", end))
 	require.InDelta(t, 79*4, number("count_over_time((loss != loss)[79m:15s])", end), 2)
 
-	// An answer over hours says the same of each moment as one about that moment.
-	a := s.Get("/api/v1/query_range", url.Values{"query": {"count(job) or vector(0)"}, "start": {queriertest.Seconds(base + 60*minute)}, "end": {queriertest.Seconds(end)}, "step": {"60"}})
-	require.Equal(t, http.StatusOK, a.Code, a.Body)
+	// At every step, a long range query must agree with an instant query.
+	resp := s.QueryRange("count(job) or vector(0)", base+60*minute, end, "60")
+	require.Equal(t, http.StatusOK, resp.Code, resp.Body)
 	var data struct{ Result []struct{ Values [][2]any } }
-	require.NoError(t, json.Unmarshal(a.Data, &data))
+	require.NoError(t, json.Unmarshal(resp.Data, &data))
 	require.Len(t, data.Result, 1)
 	require.Len(t, data.Result[0].Values, 180)
 	for i, v := range data.Result[0].Values {
 		want := "1"
-		if i >= 111 { // at 170 minutes it may be the other one's marker that counts
+		if i >= 111 { // at minute 170, the result depends on which staleness marker is used
 			want = "0"
 		}
 		if i != 110 {
@@ -117,29 +123,29 @@ func TestTwinsOverHours(t *testing.T) {
 	require.InDelta(t, 170*4, number("count_over_time(job[239m])", end), 2)
 }
 
-// Two Prometheus that split the targets between them are no twins, whether each of them has one or not.
-func TestSendersThatSplitTheTargetsLoseNothing(t *testing.T) {
-	s := serve(t, nil)
+// Prometheus shards scrape different targets and must not be deduplicated against each other.
+func TestDedupShardedPrometheus(t *testing.T) {
+	s := newServer(t, nil)
+	elapsed := func(at int64) (float64, *histogram.Histogram, bool) { return float64((at - base) / 1000), nil, true }
 	var all []func(storage.AppenderV2)
 	for node := range 10 {
 		shard := fmt.Sprintf("shard-%d", node%2)
-		for twin, offset := range map[string]int64{"a": 0, "b": 7_000} {
-			for _, name := range []string{"x", "scrapes"} { // of one name and node, and of one name only
-				ls := []string{"__name__", name, "cluster", "eu", "prometheus", shard, "prometheus_replica", twin}
+		for replica, offset := range map[string]int64{"a": 0, "b": 7_000} {
+			for _, name := range []string{"x", "scrapes"} { // x has one series per node, scrapes has one per shard
+				ls := []string{"__name__", name, "cluster", "eu", "prometheus", shard, "prometheus_replica", replica}
 				if name == "x" {
 					ls = append(ls, "node", fmt.Sprint(node))
 				} else if node > 1 {
 					continue
 				}
-				all = append(all, scrapes(t, 0, 120, labels.FromStrings(ls...), offset, func(at int64) (float64, *histogram.Histogram, bool) {
-					return float64((at - base) / 1000), nil, true
-				}))
+				all = append(all, scrapes(t, 0, 120, labels.FromStrings(ls...), offset, elapsed))
 			}
 		}
 	}
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Combine(all...))
 	for _, at := range []int64{base + 30*minute, base + 119*minute} {
-		require.Equal(t, map[string]string{`{prometheus="shard-0"}`: "5", `{prometheus="shard-1"}`: "5"}, s.Vector("count by (prometheus) (x)", at))
+		require.Equal(t, map[string]string{`{prometheus="shard-0"}`: "5", `{prometheus="shard-1"}`: "5"},
+			s.Vector("count by (prometheus) (x)", at))
 		require.Equal(t, map[string]string{"{}": "2"}, s.Vector("count(scrapes)", at))
 	}
 	require.Equal(t, map[string]string{"{}": "10"}, s.Vector("round(sum(rate(x[110m])), 0.01)", base+119*minute))

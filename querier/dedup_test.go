@@ -7,11 +7,12 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"math"
 	"net/url"
 	"runtime"
+	"slices"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
@@ -30,21 +31,24 @@ import (
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
-// energy is a counter that grows by 2 a second, scraped every 15 s by two twins, b 7 s after a. During
-// [40, 50) minutes a was down. Half an hour of it is in the bucket, and an hour at the ingester: they overlap.
-func twins(t *testing.T, change func(*querier.Config, *querier.Options)) *server {
-	s := serve(t, change)
+// newHAServer returns a server with one hour of the counter "energy", which increases by 2 per second. Two HA replicas
+// scrape it every 15 s, b 7 s after a, and a is down from minute 40 to 50. The bucket holds minutes 0 to 35 and the
+// ingester minutes 30 to 60.
+func newHAServer(t *testing.T, configure func(*querier.Config, *querier.Options)) *server {
+	s := newServer(t, configure)
 	scrape := func(from, to int64) func(storage.AppenderV2) {
 		return func(app storage.AppenderV2) {
 			for gpu := range 3 {
-				for twin, offset := range map[string]int64{"a": 0, "b": 7_000} {
-					ls := labels.FromStrings("__name__", "energy", "gpu", fmt.Sprint(gpu), "prometheus_replica", twin, "uuid", "u")
+				for replica, offset := range map[string]int64{"a": 0, "b": 7_000} {
+					ls := labels.FromStrings("__name__", "energy", "gpu", fmt.Sprint(gpu),
+						"prometheus_replica", replica, "uuid", "u")
 					for at := base + from*minute; at < base+to*minute; at += 15_000 {
-						if twin == "a" && at >= base+40*minute && at < base+50*minute {
+						if replica == "a" && at >= base+40*minute && at < base+50*minute {
 							continue
 						}
+						trace := labels.FromStrings("trace_id", fmt.Sprint(at))
 						_, err := app.Append(0, ls, 0, at+offset, float64(2*(at+offset-base)/1000), nil, nil, storage.AppendV2Options{
-							Exemplars: []exemplar.Exemplar{{Labels: labels.FromStrings("trace_id", fmt.Sprint(at)), Value: 1, Ts: at, HasTs: true}},
+							Exemplars: []exemplar.Exemplar{{Labels: trace, Value: 1, Ts: at, HasTs: true}},
 						})
 						require.NoError(t, err)
 					}
@@ -57,13 +61,14 @@ func twins(t *testing.T, change func(*querier.Config, *querier.Options)) *server
 	return s
 }
 
-func TestTwinsAreOneSeries(t *testing.T) {
-	s := twins(t, nil)
+func TestDedup(t *testing.T) {
+	s := newHAServer(t, nil)
 	end := base + 59*minute
 	require.Equal(t, map[string]string{`{}`: "3"}, s.Vector("count(energy)", end))
-	require.Equal(t, map[string]string{`{gpu="1"}`: "1"}, s.Vector(`count by (gpu, prometheus_replicas) (energy{gpu="1"})`, end))
+	require.Equal(t, map[string]string{`{gpu="1"}`: "1"},
+		s.Vector(`count by (gpu, prometheus_replicas) (energy{gpu="1"})`, end))
 
-	// As many samples as one undisturbed Prometheus has, and one more for each switch at most.
+	// Expect as many samples as from one healthy Prometheus, plus at most one per switch between HA replicas.
 	got := s.Vector("count_over_time(energy[59m])", end)
 	require.Len(t, got, 3)
 	for ls, n := range got {
@@ -77,49 +82,49 @@ func TestTwinsAreOneSeries(t *testing.T) {
 		require.Equal(t, "6000", n)
 	}
 	for _, n := range s.Vector("count_over_time(energy[10m])", base+50*minute) {
-		require.Contains(t, []string{"39", "40", "41"}, n, "a was down, b was not")
+		require.Contains(t, []string{"39", "40", "41"}, n, "b must fill the outage of a")
 	}
 }
 
-// Series are compared only where there are several twins, which may show with the last one.
-func TestTwinsAmongSeriesOfOnePrometheus(t *testing.T) {
-	stored := func(replicas ...string) map[string]string {
-		s := serve(t, nil)
+// Series are grouped only if there is more than one HA replica, which may first become apparent at the last series.
+func TestDedupMixedReplicaCounts(t *testing.T) {
+	queryWith := func(replicas ...string) map[string]string {
+		s := newServer(t, nil)
 		queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 			for i, replica := range replicas {
 				ls := labels.NewBuilder(labels.FromStrings("__name__", "x", "gpu", fmt.Sprint(i%3)))
-				_, err := app.Append(0, ls.Set("prometheus_replica", replica).Labels(), 0, base, float64(i%3), nil, nil, storage.AppendV2Options{})
-				require.NoError(t, err)
+				mustAppend(t, app, ls.Set("prometheus_replica", replica).Labels(), base, float64(i%3))
 			}
 		})
 		return s.Vector("x", base)
 	}
-	want := map[string]string{`{__name__="x", gpu="0"}`: "0", `{__name__="x", gpu="1"}`: "1", `{__name__="x", gpu="2"}`: "2"}
-	require.Equal(t, want, stored("a", "a", "a"))
-	require.Equal(t, want, stored("a", "a", "a", "b"))
-	require.Equal(t, want, stored("", "", "", "b"))
-	require.Equal(t, want, stored("a", "b", "a", "b", "", "b"))
+	want := map[string]string{
+		`{__name__="x", gpu="0"}`: "0", `{__name__="x", gpu="1"}`: "1", `{__name__="x", gpu="2"}`: "2",
+	}
+	require.Equal(t, want, queryWith("a", "a", "a"))
+	require.Equal(t, want, queryWith("a", "a", "a", "b"))
+	require.Equal(t, want, queryWith("", "", "", "b"))
+	require.Equal(t, want, queryWith("a", "b", "a", "b", "", "b"))
 }
 
-// A node dies, and one of its two Prometheus with it.
-func TestASeriesThatEndsAsATwinDiesIsNotShownAnyMore(t *testing.T) {
-	s := serve(t, nil)
+// A node fails and takes one HA replica with it. The survivor's staleness marker must end the series.
+func TestDedupStaleMarkerFromSurvivor(t *testing.T) {
+	s := newServer(t, nil)
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 		for _, dead := range []string{"a", "b"} {
-			for _, twin := range []string{"a", "b"} {
-				ls, offset := labels.FromStrings("__name__", "x", "dead", dead, "prometheus_replica", twin), int64(0)
-				if twin != dead {
+			for _, replica := range []string{"a", "b"} {
+				ls, offset := labels.FromStrings("__name__", "x", "dead", dead, "prometheus_replica", replica), int64(0)
+				if replica != dead {
 					offset = 7_000
 				}
 				for at := base; at <= base+10*minute; at += 15_000 {
 					v := 1.0
 					if at == base+10*minute {
-						if v = math.Float64frombits(value.StaleNaN); twin == dead {
+						if v = math.Float64frombits(value.StaleNaN); replica == dead {
 							continue
 						}
 					}
-					_, err := app.Append(0, ls, 0, at+offset, v, nil, nil, storage.AppendV2Options{})
-					require.NoError(t, err)
+					mustAppend(t, app, ls, at+offset, v)
 				}
 			}
 		}
@@ -128,35 +133,36 @@ func TestASeriesThatEndsAsATwinDiesIsNotShownAnyMore(t *testing.T) {
 	require.Empty(t, s.Vector("count(x)", base+11*minute))
 }
 
-// A Prometheus that has no route to its targets, but to us.
-func TestATargetIsUpIfAnyTwinCanScrapeIt(t *testing.T) {
-	s := serve(t, nil)
+// One HA replica can reach Varve but not its targets. A target is up if any HA replica can scrape it.
+func TestDedupUpMetric(t *testing.T) {
+	s := newServer(t, nil)
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 		for _, name := range []string{"up", "pump_up"} {
-			for twin, offset := range map[string]int64{"a": 0, "b": 7_000} {
+			for replica, offset := range map[string]int64{"a": 0, "b": 7_000} {
 				for at := base; at < base+3*hour; at += 15_000 {
 					v := 1.0
-					if twin == "a" && at > base+hour {
+					if replica == "a" && at > base+hour {
 						v = 0
 					}
-					_, err := app.Append(0, labels.FromStrings("__name__", name, "prometheus_replica", twin), 0, at+offset, v, nil, nil, storage.AppendV2Options{})
-					require.NoError(t, err)
+					mustAppend(t, app, labels.FromStrings("__name__", name, "prometheus_replica", replica), at+offset, v)
 				}
 			}
 		}
 	})
 	for _, at := range []int64{base + hour + minute, base + 2*hour, base + 3*hour - 1} {
 		require.Equal(t, map[string]string{`{__name__="up"}`: "1"}, s.Vector("up", at))
-		require.Equal(t, map[string]string{`{__name__="pump_up"}`: "0"}, s.Vector("pump_up", at), "it is another's 0")
-		require.Equal(t, map[string]string{`{prometheus_replica="a"}`: "0"}, s.Vector(`sum by (prometheus_replica) (up) == 0`, at))
+		require.Equal(t, map[string]string{`{__name__="pump_up"}`: "0"}, s.Vector("pump_up", at), "only up is special")
+		require.Equal(t, map[string]string{`{prometheus_replica="a"}`: "0"},
+			s.Vector(`sum by (prometheus_replica) (up) == 0`, at))
 	}
 	require.Equal(t, map[string]string{`{}`: "1"}, s.Vector("min_over_time(up[3h])", base+3*hour))
 }
 
-func TestTwinsAreShownToThoseWhoAsk(t *testing.T) {
-	s := twins(t, nil)
+func TestDedupKeepsRequestedReplicaLabels(t *testing.T) {
+	s := newHAServer(t, nil)
 	end := base + 59*minute
-	a, b := `{__name__="energy", gpu="1", prometheus_replica="a", uuid="u"}`, `{__name__="energy", gpu="1", prometheus_replica="b", uuid="u"}`
+	a := `{__name__="energy", gpu="1", prometheus_replica="a", uuid="u"}`
+	b := `{__name__="energy", gpu="1", prometheus_replica="b", uuid="u"}`
 	one := `{__name__="energy", gpu="1", uuid="u"}`
 	for query, want := range map[string]string{
 		`energy{gpu="1"}`:                                    one,
@@ -168,17 +174,11 @@ func TestTwinsAreShownToThoseWhoAsk(t *testing.T) {
 		`energy{gpu="1",prometheus_replica=~".+"}`:           a + b,
 		`max without (prometheus_replica) (energy{gpu="1"})`: `{gpu="1", uuid="u"}`,
 	} {
-		got := s.Vector(query, end)
-		var all []string
-		for ls := range got {
-			all = append(all, ls)
-		}
-		if len(all) == 2 && all[0] > all[1] {
-			all[0], all[1] = all[1], all[0]
-		}
-		require.Equal(t, want, strings.Join(all, ""), query)
+		got := slices.Sorted(maps.Keys(s.Vector(query, end)))
+		require.Equal(t, want, strings.Join(got, ""), query)
 	}
-	require.Equal(t, map[string]string{`{prometheus_replica="a"}`: "3", `{prometheus_replica="b"}`: "3"}, s.Vector("count by (prometheus_replica) (energy)", end))
+	require.Equal(t, map[string]string{`{prometheus_replica="a"}`: "3", `{prometheus_replica="b"}`: "3"},
+		s.Vector("count by (prometheus_replica) (energy)", end))
 	for query, n := range map[string]string{
 		`count by (prometheus_replica) (rate(energy[5m]))`:                              "3",
 		`count by (prometheus_replica) (max_over_time(rate(energy[5m])[10m:1m]) > 0)`:   "3",
@@ -186,41 +186,45 @@ func TestTwinsAreShownToThoseWhoAsk(t *testing.T) {
 		`count by (prometheus_replica) (energy) - on () group_left count(energy)`:       "0",
 		`sum by (prometheus_replica) (energy * 0 + on (gpu) group_left energy * 0 + 2)`: "6",
 	} {
-		require.Equal(t, map[string]string{`{prometheus_replica="a"}`: n, `{prometheus_replica="b"}`: n}, s.Vector(query, end), query)
+		require.Equal(t, map[string]string{`{prometheus_replica="a"}`: n, `{prometheus_replica="b"}`: n},
+			s.Vector(query, end), query)
 	}
-	require.Equal(t, map[string]string{`{}`: "3"}, s.Vector("sum by (prometheus_replica) (count by (uuid) (rate(energy[5m])))", end), "nothing is counted twice")
+	require.Equal(t, map[string]string{`{}`: "3"},
+		s.Vector("sum by (prometheus_replica) (count by (uuid) (rate(energy[5m])))", end),
+		"the inner aggregation must see deduplicated series")
 	require.Equal(t, map[string]string{`{}`: "6"}, s.Vector("count(energy)", end, "dedup", "false"))
-	require.Equal(t, map[string]string{`{prometheus_replica="a"}`: "3", `{prometheus_replica="b"}`: "3"}, s.Vector("count by (prometheus_replica) (energy)", end, "dedup", "false"))
+	require.Equal(t, map[string]string{`{prometheus_replica="a"}`: "3", `{prometheus_replica="b"}`: "3"},
+		s.Vector("count by (prometheus_replica) (energy)", end, "dedup", "false"))
 	bad := s.Get("/api/v1/query", url.Values{"query": {"1"}, "dedup": {"perhaps"}})
 	require.Equal(t, 400, bad.Code)
 	require.Contains(t, bad.Error, `must be true or false, got "perhaps"`)
 	for _, n := range s.Vector(`count_over_time(energy{prometheus_replica="a"}[10m])`, base+50*minute-1) {
-		require.Fail(t, "a was down", n)
+		require.Fail(t, "got samples during the outage of a", n)
 	}
 }
 
-func TestTwinsInLabelsAndSeries(t *testing.T) {
-	s := twins(t, nil)
-	span := func(more ...string) url.Values {
-		v := url.Values{"start": {queriertest.Seconds(base)}, "end": {queriertest.Seconds(base + 60*minute)}}
-		for i := 0; i < len(more); i += 2 {
-			v.Add(more[i], more[i+1])
-		}
-		return v
+func TestDedupLabelsAndSeries(t *testing.T) {
+	s := newHAServer(t, nil)
+	span := func(params ...string) url.Values {
+		return queriertest.RangeParams(base, base+60*minute, params...)
 	}
 	require.Equal(t, []string{"__name__", "gpu", "uuid"}, s.Get("/api/v1/labels", span()).Strings(t))
 	require.Equal(t, []string{"__name__", "gpu", "uuid"}, s.Get("/api/v1/labels", span("limit", "3")).Strings(t))
-	require.Equal(t, []string{"__name__", "gpu"}, s.Get("/api/v1/labels", span("limit", "2", "match[]", "energy")).Strings(t))
+	require.Equal(t, []string{"__name__", "gpu"},
+		s.Get("/api/v1/labels", span("limit", "2", "match[]", "energy")).Strings(t))
 	require.Contains(t, s.Get("/api/v1/labels", span("dedup", "false")).Strings(t), "prometheus_replica")
-	require.Contains(t, s.Get("/api/v1/labels", span("match[]", `{prometheus_replica="a"}`)).Strings(t), "prometheus_replica")
+	require.Contains(t, s.Get("/api/v1/labels", span("match[]", `{prometheus_replica="a"}`)).Strings(t),
+		"prometheus_replica")
 	require.Equal(t, []string{"a", "b"}, s.Get("/api/v1/label/prometheus_replica/values", span()).Strings(t))
-	require.Equal(t, []string{"a", "b"}, s.Get("/api/v1/label/prometheus_replica/values", span("match[]", "energy")).Strings(t))
-	require.Equal(t, []string{"0", "1", "2"}, s.Get("/api/v1/label/gpu/values", span("match[]", "energy")).Strings(t))
+	require.Equal(t, []string{"a", "b"},
+		s.Get("/api/v1/label/prometheus_replica/values", span("match[]", "energy")).Strings(t))
+	require.Equal(t, []string{"0", "1", "2"},
+		s.Get("/api/v1/label/gpu/values", span("match[]", "energy")).Strings(t))
 
 	series := func(v url.Values) (all []map[string]string) {
-		a := s.Get("/api/v1/series", v)
-		require.Equal(t, 200, a.Code, a.Body)
-		require.NoError(t, json.Unmarshal(a.Data, &all))
+		resp := s.Get("/api/v1/series", v)
+		require.Equal(t, 200, resp.Code, resp.Body)
+		require.NoError(t, json.Unmarshal(resp.Data, &all))
 		return all
 	}
 	all := series(span("match[]", "energy"))
@@ -235,27 +239,29 @@ func TestTwinsInLabelsAndSeries(t *testing.T) {
 		SeriesLabels map[string]string
 		Exemplars    []struct{ Labels map[string]string }
 	}
-	a := s.Get("/api/v1/query_exemplars", span("query", `energy{gpu="2"}`))
-	require.NoError(t, json.Unmarshal(a.Data, &found))
+	resp := s.Get("/api/v1/query_exemplars", span("query", `energy{gpu="2"}`))
+	require.NoError(t, json.Unmarshal(resp.Data, &found))
 	require.Len(t, found, 1)
 	require.Equal(t, map[string]string{"__name__": "energy", "gpu": "2", "uuid": "u"}, found[0].SeriesLabels)
-	require.Len(t, found[0].Exemplars, 30*4, "both twins have 80 of them at least, and the same")
+	require.Len(t, found[0].Exemplars, 30*4, "identical exemplars must be deduplicated")
 }
 
-func TestTwinsLimits(t *testing.T) {
-	s := twins(t, func(c *querier.Config, _ *querier.Options) { c.MaxSeries = 3 })
-	span := url.Values{"start": {queriertest.Seconds(base)}, "end": {queriertest.Seconds(base + 60*minute)}, "match[]": {"energy"}}
+func TestDedupSeriesLimit(t *testing.T) {
+	s := newHAServer(t, func(c *querier.Config, _ *querier.Options) { c.MaxSeries = 3 })
+	span := queriertest.RangeParams(base, base+60*minute, "match[]", "energy")
 	require.Equal(t, 200, s.Get("/api/v1/series", span).Code)
 	span.Set("dedup", "false")
-	require.Equal(t, 400+22, s.Get("/api/v1/series", span).Code)
+	require.Equal(t, 422, s.Get("/api/v1/series", span).Code)
 }
 
-func TestTenantsHaveReplicaLabelsOfTheirOwn(t *testing.T) {
+func TestTenantReplicaLabels(t *testing.T) {
 	end := base + 59*minute
-	s := twins(t, func(c *querier.Config, _ *querier.Options) { c.TenantReplicaLabels = map[string][]string{fleet: nil} })
+	s := newHAServer(t, func(c *querier.Config, _ *querier.Options) {
+		c.TenantReplicaLabels = map[string][]string{testTenant: nil}
+	})
 	require.Equal(t, map[string]string{`{}`: "6"}, s.Vector("count(energy)", end))
-	s = twins(t, func(c *querier.Config, _ *querier.Options) {
-		c.TenantReplicaLabels = map[string][]string{fleet: {"prometheus_replica", "gpu"}, "other": nil}
+	s = newHAServer(t, func(c *querier.Config, _ *querier.Options) {
+		c.TenantReplicaLabels = map[string][]string{testTenant: {"prometheus_replica", "gpu"}, "other": nil}
 	})
 	require.Equal(t, map[string]string{`{}`: "1"}, s.Vector("count(energy)", end))
 
@@ -268,21 +274,21 @@ func TestTenantsHaveReplicaLabelsOfTheirOwn(t *testing.T) {
 	}
 }
 
-func TestTwinsInRemoteReads(t *testing.T) {
-	s := twins(t, nil)
+func TestDedupRemoteRead(t *testing.T) {
+	s := newHAServer(t, nil)
 	_, body := s.RemoteRead(base, base+60*minute, prompb.ReadRequest_SAMPLES)
-	samples := readSamples(t, body)
+	samples := countSamples(t, body)
 	_, body = s.RemoteRead(base, base+60*minute, prompb.ReadRequest_STREAMED_XOR_CHUNKS)
-	chunks := readChunks(t, body)
+	chunks := countChunkSamples(t, body)
 	require.Len(t, samples, 3)
-	require.Equal(t, samples, chunks, "the same samples either way")
+	require.Equal(t, samples, chunks, "both response types must have the same samples")
 	for ls, n := range samples {
 		require.NotContains(t, ls, "prometheus_replica")
 		require.InDelta(t, 241, n, 1)
 	}
 }
 
-func nameOf(ls []prompb.Label) string {
+func labelsKey(ls []prompb.Label) string {
 	var b strings.Builder
 	for _, l := range ls {
 		fmt.Fprintf(&b, "%s=%q,", l.Name, l.Value)
@@ -290,21 +296,21 @@ func nameOf(ls []prompb.Label) string {
 	return b.String()
 }
 
-// readSamples counts the samples of each series in the answer of a remote read.
-func readSamples(t *testing.T, body []byte) map[string]int {
-	document, err := snappy.Decode(nil, body)
+// countSamples returns the number of samples per series in a remote read response.
+func countSamples(t *testing.T, body []byte) map[string]int {
+	encoded, err := snappy.Decode(nil, body)
 	require.NoError(t, err, "%s", body)
-	var answer prompb.ReadResponse
-	require.NoError(t, answer.Unmarshal(document))
+	var readResp prompb.ReadResponse
+	require.NoError(t, readResp.Unmarshal(encoded))
 	got := map[string]int{}
-	for _, s := range answer.Results[0].Timeseries {
-		got[nameOf(s.Labels)] += len(s.Samples)
+	for _, s := range readResp.Results[0].Timeseries {
+		got[labelsKey(s.Labels)] += len(s.Samples)
 	}
 	return got
 }
 
-// readChunks is readSamples for an answer in chunks.
-func readChunks(t *testing.T, body []byte) map[string]int {
+// countChunkSamples is like countSamples for a streamed response.
+func countChunkSamples(t *testing.T, body []byte) map[string]int {
 	stream := remote.NewChunkedReader(bytes.NewReader(body), 10<<20, nil)
 	got := map[string]int{}
 	for {
@@ -318,33 +324,35 @@ func readChunks(t *testing.T, body []byte) map[string]int {
 			for _, c := range s.Chunks {
 				chunk, err := chunkenc.FromData(chunkenc.Encoding(c.Type), c.Data)
 				require.NoError(t, err)
-				got[nameOf(s.Labels)] += chunk.NumSamples()
+				got[labelsKey(s.Labels)] += chunk.NumSamples()
 			}
 		}
 	}
 }
 
-// BenchmarkTwins compares a pair of twins with one twin's data alone: sum by (cluster) (rate(...)) over
-// six hours of 10,000 series with a sample each 15 s. They take turns, so that the ratios of CPU time say something on a noisy machine, too.
-func BenchmarkTwins(b *testing.B) {
+// BenchmarkDedup compares an HA pair with a single HA replica on a rate query over six hours of 10,000 series. The
+// cases are interleaved so that the CPU time ratios are meaningful on a noisy machine.
+func BenchmarkDedup(b *testing.B) {
 	kinds := []struct {
-		name  string
-		twins []string
-		gaps  bool
-	}{{"one", []string{"a"}, false}, {"pair", []string{"a", "b"}, false}, {"outages", []string{"a", "b"}, true}}
-	ctx := tenant.NewContext(context.Background(), fleet)
-	var served []*server
+		name     string
+		replicas []string
+		gaps     bool
+	}{
+		{"one", []string{"a"}, false}, {"pair", []string{"a", "b"}, false}, {"outages", []string{"a", "b"}, true},
+	}
+	ctx := tenant.NewContext(context.Background(), testTenant)
+	var servers []*server
 	for _, kind := range kinds {
-		s := serve(b, nil)
-		for _, twin := range kind.twins {
-			fillTwin(b, s, twin, 10_000, kind.gaps && twin == "a")
+		s := newServer(b, nil)
+		for _, replica := range kind.replicas {
+			fillHAReplica(b, s, replica, 10_000, kind.gaps && replica == "a")
 		}
-		served = append(served, s)
+		servers = append(servers, s)
 	}
 	spent := make([]time.Duration, len(kinds))
 	for b.Loop() {
-		for i, s := range served {
-			spent[i] += rateOfAll(b, ctx, s)
+		for i, s := range servers {
+			spent[i] += timeRateQuery(ctx, b, s)
 		}
 	}
 	for i, kind := range kinds {
@@ -353,19 +361,19 @@ func BenchmarkTwins(b *testing.B) {
 	}
 }
 
-// BenchmarkHeldTwice is the same query for 2,000 series of one twin in a cluster, whose ingesters do not say which blocks they answer for: what is in the
-// bucket, too, comes twice.
-func BenchmarkHeldTwice(b *testing.B) {
-	once, twice := serve(b, behindTheWire(b, 0, nil)), serve(b, behindTheWire(b, 0, nil))
-	fillTwin(b, once, "a", 2_000, false)
-	fillTwin(b, twice, "a", 2_000, false)
+// BenchmarkDuplicateChunks runs the same query over 2,000 series of one HA replica. Remote ingesters do not report
+// which blocks they cover, so shipped data is read twice.
+func BenchmarkDuplicateChunks(b *testing.B) {
+	once, twice := newServer(b, remoteIngester(b, 0, nil)), newServer(b, remoteIngester(b, 0, nil))
+	fillHAReplica(b, once, "a", 2_000, false)
+	fillHAReplica(b, twice, "a", 2_000, false)
 	require.NoError(b, twice.Ingester.DB.CompactHead(rangeHead(twice.Ingester.DB, base, base+6*hour)))
 	twice.UploadDir(twice.Ingester.DB.Blocks()[0].Dir())
-	ctx := tenant.NewContext(context.Background(), fleet)
+	ctx := tenant.NewContext(context.Background(), testTenant)
 	var spent [2]time.Duration
 	for b.Loop() {
 		for i, s := range []*server{once, twice} {
-			spent[i] += rateOfAll(b, ctx, s)
+			spent[i] += timeRateQuery(ctx, b, s)
 		}
 	}
 	b.ReportMetric(spent[0].Seconds()*1000/float64(b.N), "once-cpu-ms")
@@ -373,39 +381,35 @@ func BenchmarkHeldTwice(b *testing.B) {
 	b.ReportMetric(spent[1].Seconds()/spent[0].Seconds(), "twice/once")
 }
 
-// rateOfAll returns the CPU time that a query over six hours takes.
-func rateOfAll(b *testing.B, ctx context.Context, s *server) time.Duration {
+// timeRateQuery returns the CPU time of a rate query over six hours.
+func timeRateQuery(ctx context.Context, b *testing.B, s *server) time.Duration {
 	runtime.GC()
 	before := cpuTime(b)
-	query, err := s.Querier.Engine().NewRangeQuery(ctx, s.Querier.Queryable(), nil, "sum by (cluster) (rate(energy[5m]))", time.UnixMilli(base), time.UnixMilli(base+6*hour), 2*time.Minute)
+	query, err := s.Querier.Engine().NewRangeQuery(ctx, s.Querier.Queryable(), nil,
+		"sum by (cluster) (rate(energy[5m]))", time.UnixMilli(base), time.UnixMilli(base+6*hour), 2*time.Minute)
 	require.NoError(b, err)
 	require.NoError(b, query.Exec(ctx).Err)
 	query.Close()
 	return cpuTime(b) - before
 }
 
-// fillTwin writes six hours of what one twin has of a number of series; with gaps it fails for two minutes each one and a half hours.
-func fillTwin(b *testing.B, s *server, twin string, series int, gaps bool) {
+// fillHAReplica appends six hours of series from one HA replica. With gaps, it is down for 2 minutes out of every 90.
+func fillHAReplica(b *testing.B, s *server, replica string, series int, gaps bool) {
 	for gpu := range series {
 		queriertest.Fill(b, s.Ingester.DB, func(app storage.AppenderV2) {
-			ls := labels.FromStrings("__name__", "energy", "cluster", fmt.Sprint(gpu%10), "gpu", fmt.Sprint(gpu), "prometheus_replica", twin)
+			ls := labels.FromStrings("__name__", "energy", "cluster", fmt.Sprint(gpu%10), "gpu", fmt.Sprint(gpu),
+				"prometheus_replica", replica)
 			ref, offset := storage.SeriesRef(0), int64(gpu*7%1000)
-			if twin == "b" {
+			if replica == "b" {
 				offset += 6_000
 			}
 			for at := base; at < base+6*hour; at += 15_000 {
 				if gaps && at%(90*minute) < 2*minute {
 					continue
 				}
-				ref, _ = app.Append(ref, ls, 0, at+offset, float64(at+offset-base)*.3, nil, nil, storage.AppendV2Options{})
+				v := float64(at+offset-base) * .3
+				ref, _ = app.Append(ref, ls, 0, at+offset, v, nil, nil, storage.AppendV2Options{})
 			}
 		})
 	}
-}
-
-// cpuTime returns the CPU time that this process has used.
-func cpuTime(b *testing.B) time.Duration {
-	var usage syscall.Rusage
-	require.NoError(b, syscall.Getrusage(syscall.RUSAGE_SELF, &usage))
-	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano())
 }

@@ -23,13 +23,17 @@ type engine struct {
 }
 
 // NewInstantQuery implements promql.QueryEngine.
-func (e engine) NewInstantQuery(ctx context.Context, q storage.Queryable, opts promql.QueryOpts, qs string, ts time.Time) (promql.Query, error) {
+func (e engine) NewInstantQuery(
+	ctx context.Context, q storage.Queryable, opts promql.QueryOpts, qs string, ts time.Time,
+) (promql.Query, error) {
 	query, err := e.Engine.NewInstantQuery(ctx, wrapQueryable(q), opts, qs, ts)
 	return e.wrapQuery(query, err, q, opts)
 }
 
 // NewRangeQuery implements promql.QueryEngine.
-func (e engine) NewRangeQuery(ctx context.Context, q storage.Queryable, opts promql.QueryOpts, qs string, start, end time.Time, step time.Duration) (promql.Query, error) {
+func (e engine) NewRangeQuery(
+	ctx context.Context, q storage.Queryable, opts promql.QueryOpts, qs string, start, end time.Time, step time.Duration,
+) (promql.Query, error) {
 	query, err := e.Engine.NewRangeQuery(ctx, wrapQueryable(q), opts, qs, start, end, step)
 	return e.wrapQuery(query, err, q, opts)
 }
@@ -42,7 +46,9 @@ func wrapQueryable(q storage.Queryable) storage.Queryable {
 	return gapQueryable{q}
 }
 
-func (e engine) wrapQuery(query promql.Query, err error, q storage.Queryable, opts promql.QueryOpts) (promql.Query, error) {
+func (e engine) wrapQuery(
+	query promql.Query, err error, q storage.Queryable, opts promql.QueryOpts,
+) (promql.Query, error) {
 	if err != nil {
 		return nil, err
 	}
@@ -81,7 +87,8 @@ func checkSubqueries(node parser.Node, span, steps, maxSteps float64) error {
 			step = subqueryStep * time.Millisecond
 		}
 		if step < time.Millisecond {
-			return series.Errorf(series.Invalid, "invalid subquery [%s:%s]: step must be at least 1ms", model.Duration(n.Range), step)
+			return series.Errorf(series.Invalid, "invalid subquery [%s:%s]: step must be at least 1ms",
+				model.Duration(n.Range), step)
 		}
 		if n.Timestamp != nil {
 			span = 0 // every outer step uses the same range
@@ -89,7 +96,8 @@ func checkSubqueries(node parser.Node, span, steps, maxSteps float64) error {
 		span += float64(n.Range.Milliseconds())
 		steps += span / float64(step.Milliseconds())
 		if steps > maxSteps {
-			return series.Errorf(series.Invalid, "subquery [%s:%s] has %.0f steps including enclosing subqueries, limit is %.0f (--query.max-samples)",
+			return series.Errorf(series.Invalid,
+				"subquery [%s:%s] has %.0f steps including enclosing subqueries, limit is %.0f (--query.max-samples)",
 				model.Duration(n.Range), model.Duration(step), steps, maxSteps)
 		}
 	}
@@ -150,7 +158,8 @@ func labelSizes(node parser.Node) (map[string]int, error) {
 		size = max(labelSize(target), maxReplacementBytes(args[1], args[3], labelSize(args[2])))
 	}
 	if size > maxDerivedLabelBytes {
-		return nil, series.Errorf(series.Invalid, "%s would create %d-byte values for label %q from %d-byte inputs, limit is %d",
+		return nil, series.Errorf(series.Invalid,
+			"%s would create %d-byte values for label %q from %d-byte inputs, limit is %d",
 			call.Func.Name, size, target, storedLabelBytes, maxDerivedLabelBytes)
 	}
 	sizes[target] = size

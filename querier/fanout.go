@@ -71,24 +71,21 @@ func (f *fanout) sampleOpener(
 
 // querier opens a querier on s. If the request allows partial responses, its errors become warnings.
 func (f *fanout) querier(
-	s Store, ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
+	ctx context.Context, s Store, tenant string, mint, maxt int64, skip series.BlockSet,
 ) (storage.Querier, series.BlockSet, error) {
 	q, covered, err := s.Querier(ctx, tenant, mint, maxt, skip)
 	if err != nil || !series.PartialAllowed(ctx) {
 		return q, covered, err
 	}
-	wrapped := &bestEffortQuerier{Querier: q}
-	if deadline, ok := ctx.Deadline(); ok {
-		wrapped.deadline = deadline
-	}
-	return wrapped, covered, nil
+	deadline, _ := ctx.Deadline()
+	return &bestEffortQuerier{Querier: q, deadline: deadline}, covered, nil
 }
 
 // seekableQuerier is like querier, but its iterators skip chunks without decoding them.
 func (f *fanout) seekableQuerier(
-	s Store, ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
+	ctx context.Context, s Store, tenant string, mint, maxt int64, skip series.BlockSet,
 ) (storage.Querier, series.BlockSet, error) {
-	return f.querier(seekable{s}, ctx, tenant, mint, maxt, skip)
+	return f.querier(ctx, seekable{s}, tenant, mint, maxt, skip)
 }
 
 // ChunkQuerier implements storage.ChunkQueryable for remote read. It returns only chunk encodings that Prometheus 2.40
@@ -97,7 +94,7 @@ func (f *fanout) ChunkQuerier(mint, maxt int64) (storage.ChunkQuerier, error) {
 	q := &chunkQuerier{samples: f.samples(mint, maxt)}
 	q.f = f
 	q.open = func(ctx context.Context) (storage.ChunkQuerier, annotations.Annotations, error) {
-		opened, warnings, err := openStores(ctx, f, mint, maxt, Store.ChunkQuerier)
+		opened, warnings, err := openStores(ctx, f, mint, maxt, openChunkQuerier)
 		if err != nil {
 			return nil, nil, err
 		}
@@ -105,6 +102,12 @@ func (f *fanout) ChunkQuerier(mint, maxt int64) (storage.ChunkQuerier, error) {
 		return storage.NewMergeChunkQuerier(opened, nil, merge), warnings, nil
 	}
 	return q, nil
+}
+
+func openChunkQuerier(
+	ctx context.Context, s Store, tenant string, mint, maxt int64, skip series.BlockSet,
+) (storage.ChunkQuerier, series.BlockSet, error) {
+	return s.ChunkQuerier(ctx, tenant, mint, maxt, skip)
 }
 
 // ExemplarQuerier implements storage.ExemplarQueryable. Only ingesters store exemplars.
@@ -128,15 +131,17 @@ type exemplarQuerier struct {
 }
 
 func (q exemplarQuerier) Select(start, end int64, matchers ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
-	found, err := q.ExemplarQuerier.Select(start, end, matchers...)
-	if found == nil {
-		found = []exemplar.QueryResult{} // encode as [], not null
+	results, err := q.ExemplarQuerier.Select(start, end, matchers...)
+	if results == nil {
+		results = []exemplar.QueryResult{} // encode as [], not null
 	}
-	return dedupExemplars(found, q.f.replicaLabels(q.ctx, matchers...)), asAPIError(q.ctx, err)
+	return dedupExemplars(results, q.f.replicaLabels(q.ctx, matchers...)), asAPIError(q.ctx, err)
 }
 
 // openFunc opens a sample or chunk querier on a store.
-type openFunc[Q any] func(s Store, ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet) (q Q, covered series.BlockSet, err error)
+type openFunc[Q any] func(
+	ctx context.Context, s Store, tenant string, mint, maxt int64, skip series.BlockSet,
+) (q Q, covered series.BlockSet, err error)
 
 // openStores opens a querier on each store; the caller must close them. A store failure is an error, or a warning if
 // the request allows partial responses.
@@ -147,7 +152,7 @@ func openStores[Q storage.LabelQuerier](
 	if err != nil {
 		return nil, nil, err
 	}
-	q, covered, err := open(f.ingesters, ctx, tenantID, mint, maxt, nil)
+	q, covered, err := open(ctx, f.ingesters, tenantID, mint, maxt, nil)
 	switch {
 	case err == nil:
 		opened = append(opened, q)
@@ -162,7 +167,7 @@ func openStores[Q storage.LabelQuerier](
 	}
 	bucketCtx, cancel := f.withBucketTimeout(ctx)
 	defer cancel()
-	q, _, err = open(f.bucket, bucketCtx, tenantID, mint, maxt, covered)
+	q, _, err = open(bucketCtx, f.bucket, tenantID, mint, maxt, covered)
 	if len(opened) > 0 {
 		opened[0] = maskQuerier(opened[0], listTombstones(f.bucket, tenantID, mint, maxt), mint, maxt)
 	}
@@ -171,7 +176,8 @@ func openStores[Q storage.LabelQuerier](
 		opened = append(opened, q)
 	case series.PartialAllowed(ctx):
 		warnings.Add(fmt.Errorf("partial response: failed to query bucket: %w", err))
-	case !requestOptions(ctx).NoWarnings && f.ingestersCover(mint) && series.KindOf(err) == series.Unavailable && ctx.Err() == nil:
+	case series.KindOf(err) == series.Unavailable && ctx.Err() == nil &&
+		!requestOptions(ctx).NoWarnings && f.ingestersCover(mint):
 		warnings.Add(fmt.Errorf("result contains ingester data only: %w", err))
 	default:
 		for _, q := range opened {
@@ -272,7 +278,8 @@ func (l *lazyQuerier[Q]) labelResult(
 		return nil, nil, asAPIError(ctx, err)
 	}
 	if limit := l.f.cfg.MaxLabels; limit > 0 && len(values) > limit {
-		return nil, nil, fmt.Errorf("result has %d %s, limit is %d; narrow the request with match[] or limit", len(values), kind, limit)
+		return nil, nil, fmt.Errorf("result has %d %s, limit is %d; narrow the request with match[] or limit",
+			len(values), kind, limit)
 	}
 	var merged annotations.Annotations
 	merged.Merge(openWarnings)
@@ -321,7 +328,8 @@ func (s *sampleQuerier) LabelValues(
 	if slices.Contains(s.f.replicaLabels(ctx, matchers), name) {
 		ctx = withoutDedup(ctx) // deduplication would drop the requested label
 	}
-	set, deduped := s.selectSeries(ctx, false, &storage.SelectHints{Start: s.mint, End: s.maxt, Func: "series", Limit: maxExactSeries + 1}, matchers, true)
+	seriesHints := &storage.SelectHints{Start: s.mint, End: s.maxt, Func: "series", Limit: maxExactSeries + 1}
+	set, deduped := s.selectSeries(ctx, false, seriesHints, matchers, true)
 	found := map[string]struct{}{}
 	n := 0
 	for ; n <= maxExactSeries && set.Next(); n++ {
@@ -385,7 +393,10 @@ func (s *sampleQuerier) selectSeries(
 		set = read(hints, false)
 	} else {
 		name, _ := tenant.FromContext(ctx)
-		deduped = &dedupSet{q: s, tenant: name, replicaLabels: replicaLabels, sorted: sorted, noRetry: noRetry, hints: hints, open: read}
+		deduped = &dedupSet{
+			q: s, tenant: name, replicaLabels: replicaLabels, sorted: sorted, noRetry: noRetry,
+			hints: hints, open: read,
+		}
 		deduped.init()
 		set = deduped
 	}
@@ -410,12 +421,15 @@ type apiSeriesSet struct {
 func (a *apiSeriesSet) Next() bool { return a.ctx.Err() == nil && a.SeriesSet.Next() }
 
 func (a *apiSeriesSet) Err() error {
-	err := cmp.Or(a.SeriesSet.Err(), a.ctx.Err())
-	if err == nil {
-		return nil
+	return iterationError(a.ctx, a.SeriesSet.Err())
+}
+
+// iterationError reports and classifies the error, if any, that ended a series set: err or else that of ctx.
+func iterationError(ctx context.Context, err error) error {
+	if err = cmp.Or(err, ctx.Err()); err != nil {
+		reportError(ctx, err)
 	}
-	reportError(a.ctx, err)
-	return asAPIError(a.ctx, err)
+	return asAPIError(ctx, err)
 }
 
 func (a *apiSeriesSet) Warnings() annotations.Annotations {
@@ -457,17 +471,12 @@ func (s *limitedSet) Next() bool {
 	return true
 }
 
-func (s *limitedSet) Err() error {
-	if s.err != nil {
-		return s.err
-	}
-	return s.SeriesSet.Err()
-}
+func (s *limitedSet) Err() error { return cmp.Or(s.err, s.SeriesSet.Err()) }
 
 // bestEffortQuerier turns a store's errors and timeouts into warnings.
 type bestEffortQuerier struct {
 	storage.Querier
-	deadline time.Time
+	deadline time.Time // zero if there is none
 
 	mu      sync.Mutex // guards cancels
 	cancels []context.CancelFunc
@@ -576,7 +585,8 @@ func (c *chunkQuerier) Select(
 	}
 	if needsDedup {
 		// Deduplicated series have no stored chunks, so encode new ones.
-		return &portableSet{storage.NewSeriesSetToChunkSet(c.samples.Select(ctx, sorted, hints, slices.Clone(matchers)...)), ctx}
+		set := c.samples.Select(ctx, sorted, hints, slices.Clone(matchers)...)
+		return &portableSet{storage.NewSeriesSetToChunkSet(set), ctx}
 	}
 	q, _, err := c.get(ctx)
 	if err != nil {

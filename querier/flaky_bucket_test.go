@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"errors"
-	"fmt"
 	"io"
 	"math/rand/v2"
 	"net/url"
@@ -20,15 +19,15 @@ import (
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
-// unreliable is a bucket elsewhere, of which every tenth read fails in some way.
-type unreliable struct {
+// flakyBucket fails, truncates or corrupts one in ten range reads.
+type flakyBucket struct {
 	objstore.BucketReader
-	mu     sync.Mutex // guards rnd
-	rnd    *rand.Rand
+	mu     sync.Mutex // guards rng and faults
+	rng    *rand.Rand
 	faults int
 }
 
-func (u *unreliable) GetRange(ctx context.Context, name string, off, length int64) (io.ReadCloser, error) {
+func (u *flakyBucket) GetRange(ctx context.Context, name string, off, length int64) (io.ReadCloser, error) {
 	r, err := u.BucketReader.GetRange(ctx, name, off, length)
 	if err != nil {
 		return nil, err
@@ -40,7 +39,7 @@ func (u *unreliable) GetRange(ctx context.Context, name string, off, length int6
 	}
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	fault := u.rnd.IntN(40)
+	fault := u.rng.IntN(40)
 	if fault < 4 {
 		u.faults++
 	}
@@ -48,34 +47,39 @@ func (u *unreliable) GetRange(ctx context.Context, name string, off, length int6
 	case 0:
 		return nil, errors.New("503 Slow Down")
 	case 1:
-		body = body[:u.rnd.IntN(len(body))]
+		body = body[:u.rng.IntN(len(body))]
 	case 2, 3:
-		body[u.rnd.IntN(len(body))] ^= 1 << u.rnd.IntN(8)
+		body[u.rng.IntN(len(body))] ^= 1 << u.rng.IntN(8)
 	}
 	return io.NopCloser(bytes.NewReader(body)), nil
 }
 
-// However unreliable the bucket is, an answer from columns is right, or an error that passes.
-func TestColumnsInAnUnreliableBucket(t *testing.T) {
-	seed := seedOf(t)
+// With a flaky bucket, a query must either return the correct result or fail with an error that a retry resolves.
+func TestFlakyBucket(t *testing.T) {
+	seed := testSeed(t)
 	data := fleetData()
-	s := serve(t, nil)
+	s := newServer(t, nil)
 	for part := range int64(2) {
 		dir := s.Upload(func(app storage.AppenderV2) { appendFleet(t, app, data, part*2*hour, (part+1)*2*hour) })
-		s.writeDay(base+part*2*hour, base+(part+1)*2*hour, dir)
+		s.writeBlock(base+part*2*hour, base+(part+1)*2*hour, dir)
 	}
 	queries := []url.Values{}
 	for _, text := range []string{
-		"sum by (cluster) (rate(DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION[10m]))", "DCGM_FI_DEV_GPU_TEMP", `{cluster="a"}`, "timestamp(DCGM_FI_DEV_POWER_USAGE)", "rate(native_int[10m])",
+		"sum by (cluster) (rate(DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION[10m]))", "DCGM_FI_DEV_GPU_TEMP", `{cluster="a"}`,
+		"timestamp(DCGM_FI_DEV_POWER_USAGE)", "rate(native_int[10m])",
 	} {
-		queries = append(queries, url.Values{"query": {text}, "start": {queriertest.Seconds(base)}, "end": {queriertest.Seconds(base + 4*hour - 1)}, "step": {"600"}})
+		queries = append(queries, queriertest.RangeParams(base, base+4*hour-1, "query", text, "step", "600"))
 	}
 	var want []string
 	for _, q := range queries {
 		want = append(want, s.Get("/api/v1/query_range", q).Body)
 	}
-	for round := range 30 {
-		bkt := &unreliable{BucketReader: s.Bucket.Bucket, rnd: rand.New(rand.NewPCG(seed, uint64(round)))}
+	rounds := 30
+	if testing.Short() {
+		rounds = 3
+	}
+	for round := range rounds {
+		bkt := &flakyBucket{BucketReader: s.Bucket.Bucket, rng: rand.New(rand.NewPCG(seed, uint64(round)))}
 		objects, err := rangecache.New(rangecache.Config{Dir: t.TempDir(), Bytes: 10 << 20}, bkt, nil, nil)
 		if err != nil {
 			t.Fatal(err)
@@ -88,16 +92,18 @@ func TestColumnsInAnUnreliableBucket(t *testing.T) {
 		for i, q := range queries {
 			tries := 1
 			for ; tries <= 10; tries++ {
-				a := s.Get("/api/v1/query_range", q)
-				if a.Code == 200 && a.Body != want[i] {
-					t.Fatalf("VARVE_SEED=%d, round %d: %s: got\n%.500s\nwant\n%.500s", seed, round, q, a.Body, want[i])
+				resp := s.Get("/api/v1/query_range", q)
+				if resp.Code == 200 && resp.Body != want[i] {
+					t.Fatalf("VARVE_SEED=%d, round %d: %s: got\n%.500s\nwant\n%.500s",
+						seed, round, q, resp.Body, want[i])
 				}
-				if a.Code == 200 {
+				if resp.Code == 200 {
 					break
 				}
 			}
 			if tries > 10 {
-				t.Errorf("VARVE_SEED=%d, round %d: %s is never answered, after %d faults: %s", seed, round, q, bkt.faults, fmt.Sprint(s.Get("/api/v1/query_range", q)))
+				t.Errorf("VARVE_SEED=%d, round %d: %s still fails after %d faults: %s",
+					seed, round, q, bkt.faults, s.Get("/api/v1/query_range", q).Body)
 			}
 		}
 		if err := errors.Join(store.Close(), objects.Close()); err != nil {

@@ -29,7 +29,9 @@ func (g gapQueryable) Querier(mint, maxt int64) (storage.Querier, error) {
 
 type gapQuerier struct{ storage.Querier }
 
-func (g gapQuerier) Select(ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher) storage.SeriesSet {
+func (g gapQuerier) Select(
+	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
+) storage.SeriesSet {
 	if isPrecomputed(matchers) {
 		return storage.EmptySeriesSet()
 	}
@@ -93,7 +95,8 @@ func (g *gapIterator) Next() chunkenc.ValueType {
 	if g.kind == chunkenc.ValNone {
 		return g.sync(next) // first sample, or exhausted
 	}
-	if next == chunkenc.ValNone && g.Iterator.Err() == nil || next != chunkenc.ValNone && g.Iterator.AtT()-g.t > g.maxGap {
+	ended := next == chunkenc.ValNone && g.Iterator.Err() == nil
+	if ended || next != chunkenc.ValNone && g.Iterator.AtT()-g.t > g.maxGap {
 		g.marker, g.next = true, next
 		g.t += g.delay
 		return g.kind // keep the type: the engine's mixed-type buffer is slower

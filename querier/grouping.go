@@ -41,7 +41,7 @@ func (p markingParser) mark(node parser.Node, keep []string) {
 		p.mark(n.RHS, right)
 	case *parser.Call:
 		for i, arg := range n.Args {
-			// info's second argument only selects labels
+			// The second argument of info only selects labels.
 			if dropsLabels[n.Func.Name] || n.Func.Name == "info" && i > 0 {
 				p.mark(arg, nil)
 			} else {

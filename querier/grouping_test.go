@@ -8,8 +8,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Which selectors are asked for their replica labels r and q, in the order in which they stand.
-func TestAggregationsAskForReplicaLabels(t *testing.T) {
+// The expected value lists the selectors in order, each followed by the replica labels (q and r) it must retain.
+func TestMarkingParser(t *testing.T) {
 	p := markingParser{parser.NewParser(parser.Options{EnableExperimentalFunctions: true}), []string{"q", "r"}}
 	for text, want := range map[string]string{
 		`x`:                        `x`,
@@ -51,13 +51,13 @@ func TestAggregationsAskForReplicaLabels(t *testing.T) {
 		var got []string
 		parser.Inspect(expr, func(node parser.Node, _ []parser.Node) error {
 			if s, ok := node.(*parser.VectorSelector); ok {
-				rest, asked := stripMarks(s.LabelMatchers)
+				rest, marked := stripMarks(s.LabelMatchers)
 				require.Len(t, rest, 1, text)
-				one := rest[0].Value
-				if len(asked) > 0 {
-					one += ":" + strings.Join(asked, "")
+				desc := rest[0].Value
+				if len(marked) > 0 {
+					desc += ":" + strings.Join(marked, "")
 				}
-				got = append(got, one)
+				got = append(got, desc)
 			}
 			return nil
 		})

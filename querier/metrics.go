@@ -2,6 +2,7 @@ package querier
 
 import (
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
 )
 
 type metrics struct {
@@ -10,18 +11,14 @@ type metrics struct {
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
-	m := &metrics{
-		partial: prometheus.NewCounter(prometheus.CounterOpts{
+	return &metrics{
+		partial: promauto.With(reg).NewCounter(prometheus.CounterOpts{
 			Name: "varve_queries_partial_total",
 			Help: "Total number of store reads that returned a warning about possibly missing data.",
 		}),
-		pushdowns: prometheus.NewCounterVec(prometheus.CounterOpts{
+		pushdowns: promauto.With(reg).NewCounterVec(prometheus.CounterOpts{
 			Name: "varve_query_pushdowns_total",
-			Help: "Total number of scans eligible for pushdown, by source: raw blocks, downsampled blocks, or fallback to the engine.",
+			Help: "Total number of scans eligible for pushdown, by source: raw, downsampled, or engine (fallback).",
 		}, []string{"source"}),
 	}
-	if reg != nil {
-		reg.MustRegister(m.partial, m.pushdowns)
-	}
-	return m
 }

@@ -22,13 +22,7 @@ func (s *portableSet) Next() bool { return s.ctx.Err() == nil && s.ChunkSeriesSe
 
 func (s *portableSet) At() storage.ChunkSeries { return portableSeries{s.ChunkSeriesSet.At(), s.ctx} }
 
-func (s *portableSet) Err() error {
-	err := cmp.Or(s.ChunkSeriesSet.Err(), s.ctx.Err())
-	if err != nil {
-		reportError(s.ctx, err)
-	}
-	return asAPIError(s.ctx, err)
-}
+func (s *portableSet) Err() error { return iterationError(s.ctx, s.ChunkSeriesSet.Err()) }
 
 type portableSeries struct {
 	storage.ChunkSeries
@@ -89,10 +83,7 @@ func (it *portableIterator) Err() error {
 	if it.recoded != nil && it.recoded.Err() != nil {
 		return it.recoded.Err()
 	}
-	if err := it.Iterator.Err(); err != nil {
-		return err
-	}
-	return it.ctx.Err()
+	return cmp.Or(it.Iterator.Err(), it.ctx.Err())
 }
 
 func (it *portableIterator) recode(chunk chunkenc.Chunk) chunks.Iterator {

@@ -153,7 +153,8 @@ func (pr *pushdownReader) replace(
 	}
 	_, aliases := pr.f.lookupAliases(ctx, req.Scans[0].Matchers)
 	after := ranges[len(ranges)-1].To
-	if plan.HasAliases(aliases, blocks, ranges) || after <= maxt && pr.f.hasAliasData(ctx, after, maxt, req.Scans[0].Matchers) {
+	if plan.HasAliases(aliases, blocks, ranges) ||
+		after <= maxt && pr.f.hasAliasData(ctx, after, maxt, req.Scans[0].Matchers) {
 		req.Aliases = aliases
 	}
 	if req.Scans[0].Dense && !req.NeedsDownsampled(blocks, ranges) {
@@ -183,8 +184,8 @@ func (pr *pushdownReader) replace(
 		return nil, 0, asAPIError(ctx, err)
 	}
 	pr.f.metrics.pushdowns.WithLabelValues("engine").Add(float64(len(req.Scans)))
-	if errors.Is(err, pushdown.ErrUnsupported) || errors.As(err, &tooMany) { // the engine may need fewer samples at once
-		return nil, 0, nil
+	if errors.Is(err, pushdown.ErrUnsupported) || errors.As(err, &tooMany) {
+		return nil, 0, nil // not a read failure, and the engine may need fewer samples at a time
 	}
 	pr.log.Warn("pushdown failed, falling back to the PromQL engine",
 		"tenant", req.Tenant, "metric", req.Scans[0].Metric, "err", err)
@@ -193,7 +194,9 @@ func (pr *pushdownReader) replace(
 
 // compactedBlocks returns the tenant's fully compacted blocks up to the request's maximum resolution. It uses a short
 // timeout so that a hanging bucket does not exhaust the query's time.
-func (pr *pushdownReader) compactedBlocks(ctx context.Context, tenant string, replicaLabels []string) (catalog.Compacted, error) {
+func (pr *pushdownReader) compactedBlocks(
+	ctx context.Context, tenant string, replicaLabels []string,
+) (catalog.Compacted, error) {
 	if end, ok := ctx.Deadline(); ok {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, time.Until(end)/8)
@@ -201,7 +204,9 @@ func (pr *pushdownReader) compactedBlocks(ctx context.Context, tenant string, re
 	}
 	blocks, err := pr.bucket.Compacted(ctx, tenant, replicaLabels)
 	if coarsest := requestOptions(ctx).MaxResolution; coarsest != nil {
-		n := sort.Search(len(blocks.Downsampled), func(i int) bool { return downsample.Resolutions[i].Width > coarsest.Milliseconds() })
+		n := sort.Search(len(blocks.Downsampled), func(i int) bool {
+			return downsample.Resolutions[i].Width > coarsest.Milliseconds()
+		})
 		blocks.Downsampled, blocks.Fallback = blocks.Downsampled[:n], blocks.Fallback[:n]
 	}
 	return blocks, err
@@ -257,7 +262,9 @@ func (pr *pushdownReader) evaluate(
 		for set.Next() {
 			s := set.At()
 			ls := s.Labels()
-			req.StoreSeries = append(req.StoreSeries, plan.StoreSeries{ID: seriesID(ls), From: gap[0], To: gap[1], Labels: ls, Samples: s})
+			req.StoreSeries = append(req.StoreSeries, plan.StoreSeries{
+				ID: seriesID(ls), From: gap[0], To: gap[1], Labels: ls, Samples: s,
+			})
 		}
 		if set.Err() != nil {
 			return nil, nil, set.Err()
@@ -266,11 +273,11 @@ func (pr *pushdownReader) evaluate(
 	}
 	values, extra, err := pushdown.Evaluate(ctx, pr.reader, *req)
 	if err == nil {
-		from := "raw"
+		source := "raw"
 		if slices.ContainsFunc(req.Ranges, func(p scan.Range) bool { return p.Resolution > 0 }) {
-			from = "downsampled"
+			source = "downsampled"
 		}
-		pr.f.metrics.pushdowns.WithLabelValues(from).Add(float64(len(req.Scans)))
+		pr.f.metrics.pushdowns.WithLabelValues(source).Add(float64(len(req.Scans)))
 	}
 	return values, annos.Merge(extra), err
 }
@@ -302,14 +309,15 @@ func (pr *pushdownReader) labelValues(
 	covered = pr.reader.UnmaskedRanges(ctx, tenantID, blocks, covered, matchers)
 	var annos annotations.Annotations
 	if len(covered) > 0 {
-		covered, err = pr.excludeIngesterRanges(ctx, plan.Request{Scans: []*plan.Scan{sc}, Tenant: tenantID}, covered, &annos)
+		req := plan.Request{Scans: []*plan.Scan{sc}, Tenant: tenantID}
+		covered, err = pr.excludeIngesterRanges(ctx, req, covered, &annos)
 	}
 	if err != nil || len(covered) == 0 {
 		return nil, nil, false
 	}
-	pieces := plan.RawRanges(blocks.Raw, covered)
-	found, err := pushdown.LabelValues(ctx, pr.reader, tenantID, name, sc, pieces)
-	for _, gap := range gaps(pieces, mint, maxt) {
+	ranges := plan.RawRanges(blocks.Raw, covered)
+	found, err := pushdown.LabelValues(ctx, pr.reader, tenantID, name, sc, ranges)
+	for _, gap := range gaps(ranges, mint, maxt) {
 		if err != nil {
 			break
 		}
@@ -331,11 +339,11 @@ func (pr *pushdownReader) labelValues(
 
 // gaps returns the closed intervals within [mint, maxt] that ranges do not cover.
 func gaps(ranges []scan.Range, mint, maxt int64) (gaps [][2]int64) {
-	for _, p := range ranges {
-		if p.TimeRange.From > mint {
-			gaps = append(gaps, [2]int64{mint, p.TimeRange.From - 1})
+	for _, r := range ranges {
+		if r.TimeRange.From > mint {
+			gaps = append(gaps, [2]int64{mint, r.TimeRange.From - 1})
 		}
-		mint = max(mint, p.TimeRange.To)
+		mint = max(mint, r.TimeRange.To)
 	}
 	if mint <= maxt {
 		gaps = append(gaps, [2]int64{mint, maxt})
@@ -349,7 +357,7 @@ func (pr *pushdownReader) excludeIngesterRanges(
 	ctx context.Context, req plan.Request, ranges []block.TimeRange, annos *annotations.Annotations,
 ) ([]block.TimeRange, error) {
 	from, to := ranges[0].From, ranges[len(ranges)-1].To-1
-	q, _, err := pr.f.querier(pr.f.ingesters, ctx, req.Tenant, from, to, nil)
+	q, _, err := pr.f.querier(ctx, pr.f.ingesters, req.Tenant, from, to, nil)
 	if err != nil && series.PartialAllowed(ctx) {
 		annos.Add(ingesterWarning(err))
 		return ranges, nil

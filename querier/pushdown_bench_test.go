@@ -2,7 +2,6 @@ package querier_test
 
 import (
 	"fmt"
-	"syscall"
 	"testing"
 	"time"
 
@@ -12,26 +11,28 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// BenchmarkLongQueries asks about 30 days of 96 GPUs, on which another pod runs each day, with a
-// sample a minute.
+// BenchmarkLongQueries queries 30 days of 96 GPUs with one sample per minute. The pod label changes daily.
 func BenchmarkLongQueries(b *testing.B) {
-	const days, midnight = 30, base + 2*hour
-	s := serve(b, nil)
+	const days = 30
+	s := newServer(b, nil)
 	for d := range int64(days) {
 		from, to := midnight+d*day, midnight+(d+1)*day
 		dir := s.Upload(func(app storage.AppenderV2) {
 			for gpu := range int64(96) {
-				of := []string{"cluster", fmt.Sprint("c", gpu/48), "gpu", fmt.Sprint(gpu), "pod", fmt.Sprint("pod-", d, "-", gpu)}
-				util, energy := labels.FromStrings(append(of, "__name__", "util")...), labels.FromStrings(append(of, "__name__", "energy_total")...)
+				pairs := []string{
+					"cluster", fmt.Sprint("c", gpu/48), "gpu", fmt.Sprint(gpu), "pod", fmt.Sprint("pod-", d, "-", gpu),
+				}
+				util := labels.FromStrings(append(pairs, "__name__", "util")...)
+				energy := labels.FromStrings(append(pairs, "__name__", "energy_total")...)
 				for at := from + 1; at < to; at += minute {
-					check(b, app, util, at, float64(at/minute*(gpu+7)%101))
-					check(b, app, energy, at, float64((at-from)*(gpu+400)/1000))
+					mustAppend(b, app, util, at, float64(at/minute*(gpu+7)%101))
+					mustAppend(b, app, energy, at, float64((at-from)*(gpu+400)/1000))
 				}
 			}
 		})
-		s.writeDay(from, to, dir)
+		s.writeBlock(from, to, dir)
 	}
-	ctx := tenant.NewContext(b.Context(), fleet)
+	ctx := tenant.NewContext(b.Context(), testTenant)
 	end := time.UnixMilli(midnight + days*day)
 	for _, q := range []struct {
 		text string
@@ -46,11 +47,12 @@ func BenchmarkLongQueries(b *testing.B) {
 	} {
 		b.Run(q.text, func(b *testing.B) {
 			b.ReportAllocs()
-			before := cpu(b)
+			before := cpuTime(b)
 			for b.Loop() {
 				query, err := s.Querier.Engine().NewInstantQuery(ctx, s.Querier.Queryable(), nil, q.text, end)
 				if q.step > 0 {
-					query, err = s.Querier.Engine().NewRangeQuery(ctx, s.Querier.Queryable(), nil, q.text, end.Add(-(days-1)*24*time.Hour), end, q.step)
+					query, err = s.Querier.Engine().NewRangeQuery(ctx, s.Querier.Queryable(), nil,
+						q.text, end.Add(-(days-1)*24*time.Hour), end, q.step)
 				}
 				if err != nil {
 					b.Fatal(err)
@@ -60,51 +62,37 @@ func BenchmarkLongQueries(b *testing.B) {
 				}
 				query.Close()
 			}
-			b.ReportMetric(float64((cpu(b)-before).Milliseconds())/float64(b.N), "cpu-ms/op")
+			b.ReportMetric(float64((cpuTime(b)-before).Milliseconds())/float64(b.N), "cpu-ms/op")
 		})
 	}
 }
 
-func check(b testing.TB, app storage.AppenderV2, ls labels.Labels, at int64, v float64) {
-	if _, err := app.Append(0, ls, 0, at, v, nil, nil, storage.AppendV2Options{}); err != nil {
-		b.Fatal(err)
-	}
-}
-
-// cpu returns what the process has used so far.
-func cpu(b *testing.B) time.Duration {
-	var r syscall.Rusage
-	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &r); err != nil {
-		b.Fatal(err)
-	}
-	return time.Duration(r.Utime.Nano() + r.Stime.Nano())
-}
-
-// BenchmarkAnyQuery asks where the engine reads samples itself: a day of 1,500 GPUs.
-func BenchmarkAnyQuery(b *testing.B) {
-	const midnight = base + 2*hour
-	s := serve(b, nil)
+// BenchmarkEngineOverBlocks runs queries that cannot be pushed down, over one day of 1,500 GPUs.
+func BenchmarkEngineOverBlocks(b *testing.B) {
+	s := newServer(b, nil)
 	dir := s.Upload(func(app storage.AppenderV2) {
 		for gpu := range int64(1500) {
 			for metric := range int64(4) {
-				ls := labels.FromStrings("__name__", fmt.Sprint("metric_", metric), "cluster", fmt.Sprint("c", gpu/750), "node", fmt.Sprint("n", gpu/8),
-					"UUID", fmt.Sprintf("GPU-%x", gpu*7919%1500), "gpu", fmt.Sprint(gpu%8), "pod", fmt.Sprint("pod-", gpu))
+				ls := labels.FromStrings("__name__", fmt.Sprint("metric_", metric), "cluster", fmt.Sprint("c", gpu/750),
+					"node", fmt.Sprint("n", gpu/8), "UUID", fmt.Sprintf("GPU-%x", gpu*7919%1500),
+					"gpu", fmt.Sprint(gpu%8), "pod", fmt.Sprint("pod-", gpu))
 				for at := midnight + 1; at < midnight+day; at += minute {
-					check(b, app, ls, at, float64(at/minute*(gpu+7)%101))
+					mustAppend(b, app, ls, at, float64(at/minute*(gpu+7)%101))
 				}
 			}
 		}
 	})
-	s.writeDay(midnight, midnight+day, dir)
-	ctx := tenant.NewContext(b.Context(), fleet)
+	s.writeBlock(midnight, midnight+day, dir)
+	ctx := tenant.NewContext(b.Context(), testTenant)
 	for _, text := range []string{
 		"sum(timestamp(metric_1))", `count({node="n7"})`, `{node="n7"}[1d]`, "sum(increase(metric_1[1d] anchored))",
 	} {
 		b.Run(text, func(b *testing.B) {
 			b.ReportAllocs()
-			before := cpu(b)
+			before := cpuTime(b)
 			for b.Loop() {
-				query, err := s.Querier.Engine().NewInstantQuery(ctx, s.Querier.Queryable(), nil, text, time.UnixMilli(midnight+day-1))
+				query, err := s.Querier.Engine().NewInstantQuery(ctx, s.Querier.Queryable(), nil,
+					text, time.UnixMilli(midnight+day-1))
 				if err != nil {
 					b.Fatal(err)
 				}
@@ -113,7 +101,7 @@ func BenchmarkAnyQuery(b *testing.B) {
 				}
 				query.Close()
 			}
-			b.ReportMetric(float64((cpu(b)-before).Microseconds())/1000/float64(b.N), "cpu-ms/op")
+			b.ReportMetric(float64((cpuTime(b)-before).Microseconds())/1000/float64(b.N), "cpu-ms/op")
 		})
 	}
 }

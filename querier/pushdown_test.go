@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"maps"
 	"math"
-	"net/url"
 	"slices"
 	"strings"
 	"testing"
@@ -27,8 +26,8 @@ import (
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
-// writeDay makes a day of the blocks in these folders, which were uploaded.
-func (s *server) writeDay(from, to int64, dirs ...string) {
+// writeBlock compacts the previously uploaded TSDB blocks in dirs into one fully compacted block for [from, to).
+func (s *server) writeBlock(from, to int64, dirs ...string) {
 	s.T.Helper()
 	replica := querier.DefaultConfig().ReplicaLabels
 	in := build.Input{From: from, To: to, KeepReplicaLabels: replica, Now: to + 24*hour}
@@ -41,149 +40,162 @@ func (s *server) writeDay(from, to int64, dirs ...string) {
 		in.TSDBBlocks, in.Sources = append(in.TSDBBlocks, b), append(in.Sources, b.Meta().Compaction.Sources...)
 	}
 	write := func() *block.Manifest {
-		made := s.T.TempDir()
-		m, err := build.Write(s.T.Context(), made, in)
+		outDir := s.T.TempDir()
+		m, err := build.Write(s.T.Context(), outDir, in)
 		if err != nil {
 			s.T.Fatal(err)
 		}
-		if err := catalog.Upload(s.T.Context(), s.Bucket, fleet, made, m); err != nil {
+		if err := catalog.Upload(s.T.Context(), s.Bucket, testTenant, outDir, m); err != nil {
 			s.T.Fatal(err)
 		}
-		in.TSDBBlocks, in.Blocks = nil, []build.Block{{Manifest: m, Reader: scan.NewReader(scan.Dir(made), 1<<20, nil), Tenant: fleet}}
+		reader := scan.NewReader(scan.Dir(outDir), 1<<20, nil)
+		in.TSDBBlocks, in.Blocks = nil, []build.Block{{Manifest: m, Reader: reader, Tenant: testTenant}}
 		return m
 	}
 	if m := write(); !m.Deduplicated(replica) {
 		in.ReplicaLabels, in.KeepReplicaLabels = replica, nil
 		write()
 	}
-	if err := s.Store.Sync(context.Background(), fleet); err != nil {
+	if err := s.Store.Sync(context.Background(), testTenant); err != nil {
 		s.T.Fatal(err)
 	}
 }
 
-// The bucket has two "days" of two hours each, of which some are there as columns. The rest is in the head.
-func TestColumnsAgreeWithOneEngineOverOneTSDB(t *testing.T) {
+// The bucket holds two 2h blocks, of which one or both are fully compacted. The remaining samples are in the head.
+func TestPushdownMatchesReference(t *testing.T) {
 	data := fleetData()
-	reference, db := plain(t, data)
-	for _, c := range []struct {
+	reference, db := newReference(t, data)
+	for i, c := range []struct {
 		name        string
-		columns     []int64
-		head        int64 // where it begins
+		compacted   []int64
+		head        int64 // start of the head, relative to base
 		evaluations []evaluation
 	}{
-		{"both days", []int64{0, 1}, 4 * hour, evaluations},
-		{"the first day", []int64{0}, 4 * hour, evaluations[2:3]},
-		{"the second day", []int64{1}, 4 * hour, evaluations[2:3]},
-		{"both days, and ingesters have some of the second", []int64{0, 1}, 4*hour - 10*60_000, evaluations[2:3]},
+		{"both blocks", []int64{0, 1}, 4 * hour, evaluations},
+		{"first block", []int64{0}, 4 * hour, evaluations[2:3]},
+		{"second block", []int64{1}, 4 * hour, evaluations[2:3]},
+		{"head overlaps second block", []int64{0, 1}, 4*hour - 10*60_000, evaluations[2:3]},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			s := serve(t, nil)
+			if i < 3 { // short mode runs only the last case
+				skipIfShort(t)
+			}
+			s := newServer(t, nil)
 			reg := prometheus.NewRegistry()
 			s.Listen(func(_ *querier.Config, o *querier.Options) {
 				o.Registerer = reg
 			})
 			for part := range int64(2) {
-				dir := s.Upload(func(app storage.AppenderV2) { appendFleet(t, app, data, part*2*hour, (part+1)*2*hour) })
-				if slices.Contains(c.columns, part) {
-					s.writeDay(base+part*2*hour, base+(part+1)*2*hour, dir)
+				dir := s.Upload(func(app storage.AppenderV2) {
+					appendFleet(t, app, data, part*2*hour, (part+1)*2*hour)
+				})
+				if slices.Contains(c.compacted, part) {
+					s.writeBlock(base+part*2*hour, base+(part+1)*2*hour, dir)
 				}
 			}
-			queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { appendFleet(t, app, data, c.head, fleetSpan) })
-			ctx := tenant.NewContext(t.Context(), fleet)
+			queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
+				appendFleet(t, app, data, c.head, fleetSpan)
+			})
+			ctx := tenant.NewContext(t.Context(), testTenant)
 			for _, q := range corpus(t) {
 				for _, e := range c.evaluations {
-					if q.instant && e.step > 0 {
+					if q.instantOnly && e.step > 0 {
 						continue
 					}
-					want := values(ctx, t, reference, db, q, e)
-					got := values(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), q, e)
-					if diff := unlike(want, got); diff != "" {
+					want := evalFlat(ctx, t, reference, db, q, e)
+					got := evalFlat(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), q, e)
+					if diff := diffFlat(want, got); diff != "" {
 						t.Errorf("testdata/queries.txt:%d: %s, %s: %s", q.line, q.text, e.name, diff)
 					}
 				}
 			}
-			if n := leavesFrom(t, reg, "raw"); n < 100 {
-				t.Errorf("%v leaves were evaluated on columns, %v by the engine", n, leavesFrom(t, reg, "engine"))
+			if n := pushdownCount(t, reg, "raw"); n < 100 {
+				t.Errorf("got %v pushdowns and %v fallbacks, want at least 100 pushdowns",
+					n, pushdownCount(t, reg, "engine"))
 			}
 		})
 	}
 }
 
-// A group of an instant query is one sample, whoever evaluates it. The limit of samples counts it once.
-func TestGroupsInColumnsCountAsSamples(t *testing.T) {
+// Each group of a pushed-down instant query counts once against the sample limit, as it does in the engine.
+func TestPushdownGroupsCountAsSamples(t *testing.T) {
 	const series = 100
-	s := serve(t, nil)
+	s := newServer(t, nil)
 	reg := prometheus.NewRegistry()
 	s.Listen(func(c *querier.Config, o *querier.Options) {
 		c.MaxSamples = 4 * series
 		o.Registerer = reg
 	})
-	s.writeDay(base, base+2*hour, s.Upload(func(app storage.AppenderV2) {
+	s.writeBlock(base, base+2*hour, s.Upload(func(app storage.AppenderV2) {
 		for i := range series {
 			ls := labels.FromStrings("__name__", "x", "i", fmt.Sprint(i))
-			if _, err := app.Append(0, ls, 0, base+hour, 1, nil, nil, storage.AppendV2Options{}); err != nil {
-				t.Fatal(err)
-			}
+			mustAppend(t, app, ls, base+hour, 1)
 		}
 	}))
-	ctx := tenant.NewContext(t.Context(), fleet)
-	got := values(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), corpusQuery{text: "sum by (i) (x)"}, evaluation{start: hour})
-	if got.err != "" || len(got.keys) != series || leavesFrom(t, reg, "raw") != 1 {
-		t.Errorf("got %d groups, error %q, and %v leaves from columns", len(got.keys), got.err, leavesFrom(t, reg, "raw"))
+	ctx := tenant.NewContext(t.Context(), testTenant)
+	q := corpusQuery{text: "sum by (i) (x)"}
+	got := evalFlat(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), q, evaluation{start: hour})
+	if got.err != "" || len(got.keys) != series || pushdownCount(t, reg, "raw") != 1 {
+		t.Errorf("got %d groups, error %q and %v pushdowns, want %d groups from 1 pushdown",
+			len(got.keys), got.err, pushdownCount(t, reg, "raw"), series)
 	}
 }
 
-// Columns never make a query fail that the engine has enough memory for: it forgets one side before it reads the other.
-// Where one series at a time is enough, the limit does not matter.
-func TestTooManyValuesInColumns(t *testing.T) {
+// Pushdown must not fail a query that the engine can run within the sample limit by releasing one operand before it
+// reads the next. Scans that hold one series at a time are unaffected by the limit.
+func TestPushdownSampleLimit(t *testing.T) {
 	const series = 100
-	s := serve(t, nil)
+	s := newServer(t, nil)
 	reg := prometheus.NewRegistry()
 	s.Listen(func(c *querier.Config, o *querier.Options) {
 		c.MaxSamples = 3 * series
 		o.Registerer = reg
 	})
-	s.writeDay(base, base+2*hour, s.Upload(func(app storage.AppenderV2) {
+	s.writeBlock(base, base+2*hour, s.Upload(func(app storage.AppenderV2) {
 		for at := base + 1; at < base+2*hour; at += minute {
 			for i := range series {
 				ls := labels.FromStrings("__name__", "x", "i", fmt.Sprint(i))
-				if _, err := app.Append(0, ls, 0, at, 1, nil, nil, storage.AppendV2Options{}); err != nil {
-					t.Fatal(err)
-				}
+				mustAppend(t, app, ls, at, 1)
 			}
 		}
 	}))
-	ctx := tenant.NewContext(t.Context(), fleet)
+	ctx := tenant.NewContext(t.Context(), testTenant)
 	for _, c := range []struct {
-		text string
-		want float64
-		from string
+		text   string
+		want   float64
+		source string
 	}{
 		{strings.Repeat("stddev(last_over_time(x[1h])) + ", 4) + "4", 4, "engine"},
 		{"sum(sum_over_time((x > bool 0)[90m:1m]))", 90 * series, "raw"},
 	} {
-		before := leavesFrom(t, reg, c.from)
-		got := values(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), corpusQuery{text: c.text}, evaluation{start: 2*hour - 1})
-		more := leavesFrom(t, reg, c.from) - before
-		if got.err != "" || !slices.Equal(got.values, []float64{c.want}) || more == 0 {
-			t.Errorf("%s: got %v, error %q, and %v leaves from %s", c.text, got.values, got.err, more, c.from)
+		before := pushdownCount(t, reg, c.source)
+		e := evaluation{start: 2*hour - 1}
+		got := evalFlat(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), corpusQuery{text: c.text}, e)
+		added := pushdownCount(t, reg, c.source) - before
+		if got.err != "" || !slices.Equal(got.values, []float64{c.want}) || added == 0 {
+			t.Errorf("%s: got %v, error %q and %v scans with source %s, want %v",
+				c.text, got.values, got.err, added, c.source, c.want)
 		}
 	}
 }
 
-// Of whole days the values of labels come from columns, too. They are the same as without columns.
-func TestLabelValuesFromColumns(t *testing.T) {
+// Label values read from the series tables of fully compacted blocks equal those from the stores.
+func TestPushdownLabelValues(t *testing.T) {
 	data := fleetData()
-	s := serve(t, nil)
+	s := newServer(t, nil)
 	var dirs []string
 	for part := range int64(2) {
-		dirs = append(dirs, s.Upload(func(app storage.AppenderV2) { appendFleet(t, app, data, part*2*hour, (part+1)*2*hour) }))
+		dirs = append(dirs, s.Upload(func(app storage.AppenderV2) {
+			appendFleet(t, app, data, part*2*hour, (part+1)*2*hour)
+		}))
 	}
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { appendFleet(t, app, data, 4*hour, fleetSpan) })
-	ask := func(from, to int64) (all []string) {
+	get := func(from, to int64) (all []string) {
 		for _, label := range []string{"gpu", "cluster", "pod", "nosuch", "__name__", "prometheus_replica"} {
-			for _, selector := range []string{"DCGM_FI_DEV_GPU_TEMP", `DCGM_FI_DEV_GPU_TEMP{cluster="b"}`, "native_int", `{cluster="a"}`, "nosuch"} {
-				form := url.Values{"match[]": {selector}, "start": {queriertest.Seconds(base + from)}, "end": {queriertest.Seconds(base + to)}, "limit": {"7"}}
+			for _, selector := range []string{
+				"DCGM_FI_DEV_GPU_TEMP", `DCGM_FI_DEV_GPU_TEMP{cluster="b"}`, "native_int", `{cluster="a"}`, "nosuch",
+			} {
+				form := queriertest.RangeParams(base+from, base+to, "match[]", selector, "limit", "7")
 				all = append(all, s.Get("/api/v1/label/"+label+"/values", form).Body)
 			}
 		}
@@ -192,23 +204,23 @@ func TestLabelValuesFromColumns(t *testing.T) {
 	ranges := [][2]int64{{-hour, fleetSpan}, {hour, fleetSpan}, {0, 4*hour - 1}, {0, hour}}
 	var want [][]string
 	for _, r := range ranges {
-		want = append(want, ask(r[0], r[1]))
+		want = append(want, get(r[0], r[1]))
 	}
 	for part, dir := range dirs {
-		s.writeDay(base+int64(part)*2*hour, base+int64(part+1)*2*hour, dir)
+		s.writeBlock(base+int64(part)*2*hour, base+int64(part+1)*2*hour, dir)
 	}
 	for i, r := range ranges {
-		if got := ask(r[0], r[1]); !slices.Equal(got, want[i]) {
+		if got := get(r[0], r[1]); !slices.Equal(got, want[i]) {
 			t.Errorf("from %d to %d: got\n%s\nwant\n%s", r[0], r[1], got, want[i])
 		}
 	}
 	if s.Objects.Opens.Load() == 0 {
-		t.Error("nothing was read from columns")
+		t.Error("no object in the bucket was opened")
 	}
 }
 
-// leavesFrom returns how many leaves were read from there.
-func leavesFrom(t testing.TB, reg prometheus.Gatherer, from string) float64 {
+// pushdownCount returns the value of varve_query_pushdowns_total for a source.
+func pushdownCount(t testing.TB, reg prometheus.Gatherer, source string) float64 {
 	t.Helper()
 	families, err := reg.Gather()
 	if err != nil {
@@ -216,7 +228,7 @@ func leavesFrom(t testing.TB, reg prometheus.Gatherer, from string) float64 {
 	}
 	for _, f := range families {
 		for _, m := range f.Metric {
-			if f.GetName() == "varve_query_pushdowns_total" && m.Label[0].GetValue() == from {
+			if f.GetName() == "varve_query_pushdowns_total" && m.Label[0].GetValue() == source {
 				return m.Counter.GetValue()
 			}
 		}
@@ -224,47 +236,49 @@ func leavesFrom(t testing.TB, reg prometheus.Gatherer, from string) float64 {
 	return 0
 }
 
-// result is one of a query, with all that may differ by rounding apart.
-type result struct {
-	keys   []string // series, times, and buckets of histograms
-	values []float64
-	notes  []string
-	err    string
+// flatResult is a query result with its values separated out, so that they can be compared with a tolerance.
+type flatResult struct {
+	keys        []string // series, timestamp and histogram bucket of each value
+	values      []float64
+	annotations []string
+	err         string
 }
 
-func values(ctx context.Context, t testing.TB, engine promql.QueryEngine, q storage.Queryable, c corpusQuery, e evaluation) (r result) {
+func evalFlat(
+	ctx context.Context, t testing.TB, engine promql.QueryEngine, q storage.Queryable, c corpusQuery, e evaluation,
+) (r flatResult) {
 	t.Helper()
 	query, err := newQuery(ctx, engine, q, c, e)
 	if err != nil {
-		return result{err: err.Error()}
+		return flatResult{err: err.Error()}
 	}
 	defer query.Close()
-	ordered := ordered(query.Statement().(*parser.EvalStmt).Expr)
-	answer := query.Exec(ctx)
-	r.notes = slices.Sorted(maps.Keys(answer.Warnings))
-	if answer.Err != nil {
-		r.err = answer.Err.Error()
+	ordered := isOrdered(query.Statement().(*parser.EvalStmt).Expr)
+	res := query.Exec(ctx)
+	r.annotations = slices.Sorted(maps.Keys(res.Warnings))
+	if res.Err != nil {
+		r.err = res.Err.Error()
 		return r
 	}
 	type point struct {
 		key   string
 		value float64
 	}
-	var all []point
+	var points []point
 	add := func(name string, at int64, v float64, h *histogram.FloatHistogram) {
 		key := fmt.Sprintf("%s @%d", name, at)
 		if h == nil {
-			all = append(all, point{key, v})
+			points = append(points, point{key, v})
 			return
 		}
-		all = append(all, point{key + " count", h.Count}, point{key + " sum", h.Sum})
+		points = append(points, point{key + " count", h.Count}, point{key + " sum", h.Sum})
 		for it := h.AllBucketIterator(); it.Next(); {
 			if b := it.At(); b.Count != 0 {
-				all = append(all, point{fmt.Sprint(key, " bucket ", b.Lower, b.Upper), b.Count})
+				points = append(points, point{fmt.Sprint(key, " bucket ", b.Lower, b.Upper), b.Count})
 			}
 		}
 	}
-	switch v := answer.Value.(type) {
+	switch v := res.Value.(type) {
 	case promql.Vector:
 		for _, s := range v {
 			add(s.Metric.String(), s.T, s.F, s.H)
@@ -283,25 +297,26 @@ func values(ctx context.Context, t testing.TB, engine promql.QueryEngine, q stor
 	case promql.String:
 		add(v.V, v.T, 0, nil)
 	}
-	if _, vector := answer.Value.(promql.Vector); vector && !ordered {
-		slices.SortFunc(all, func(a, b point) int { return strings.Compare(a.key, b.key) })
+	if _, vector := res.Value.(promql.Vector); vector && !ordered {
+		slices.SortFunc(points, func(a, b point) int { return strings.Compare(a.key, b.key) })
 	}
-	for _, p := range all {
+	for _, p := range points {
 		r.keys, r.values = append(r.keys, p.key), append(r.values, p.value)
 	}
 	return r
 }
 
-func unlike(want, got result) string {
+// diffFlat describes the first difference beyond rounding error, or returns "" if there is none.
+func diffFlat(want, got flatResult) string {
 	switch {
 	case want.err != got.err:
 		return fmt.Sprintf("got error %q, want %q", got.err, want.err)
-	case !slices.Equal(want.notes, got.notes):
-		return fmt.Sprintf("got annotations %q, want %q", got.notes, want.notes)
+	case !slices.Equal(want.annotations, got.annotations):
+		return fmt.Sprintf("got annotations %q, want %q", got.annotations, want.annotations)
 	}
 	for i := range min(len(want.keys), len(got.keys)) {
 		a, b := want.values[i], got.values[i]
-		near := a == b || a != a && b != b || math.Abs(a-b) <= 1e-9*max(math.Abs(a), math.Abs(b))
+		near := a == b || math.IsNaN(a) && math.IsNaN(b) || math.Abs(a-b) <= 1e-9*max(math.Abs(a), math.Abs(b))
 		if want.keys[i] != got.keys[i] || !near {
 			return fmt.Sprintf("point %d: got %s %v, want %s %v", i, got.keys[i], b, want.keys[i], a)
 		}

@@ -31,10 +31,8 @@ type Options struct {
 
 // Querier evaluates PromQL over the ingesters and the bucket. It is safe for concurrent use.
 type Querier struct {
-	cfg     Config
-	opts    Options
-	log     *slog.Logger
-	metrics *metrics
+	cfg  Config
+	opts Options
 
 	stores   *fanout
 	engine   engine
@@ -53,29 +51,21 @@ func New(cfg Config, opts Options) (*Querier, error) {
 	if opts.Logger == nil {
 		opts.Logger = slog.New(slog.DiscardHandler)
 	}
-	q := &Querier{cfg: cfg, opts: opts, log: opts.Logger, metrics: newMetrics(opts.Registerer)}
+	q := &Querier{cfg: cfg, opts: opts, features: features.NewRegistry()}
 	q.stores = &fanout{
-		ingesters: opts.Ingesters, bucket: opts.Bucket, cfg: cfg, now: opts.Now, localSince: opts.LocalSince, metrics: q.metrics,
-		aliases: alias.NewTable(cfg.MetricAliases),
+		ingesters: opts.Ingesters, bucket: opts.Bucket, cfg: cfg, now: opts.Now, localSince: opts.LocalSince,
+		metrics: newMetrics(opts.Registerer), aliases: alias.NewTable(cfg.MetricAliases),
 	}
 	q.parser = parser.NewParser(parser.Options{
 		// Existing dashboards and rules may use these, and they do not affect other queries.
 		EnableExperimentalFunctions: true,
 		EnableBinopFillModifiers:    true,
 	})
-	q.features = features.NewRegistry()
-	q.stores.pushdown = q.newPushdownReader()
+	if bucket, ok := opts.Bucket.(pushdownStore); ok && bucket.Reader() != nil {
+		q.stores.pushdown = &pushdownReader{q.stores, bucket, bucket.Reader(), opts.Logger}
+	}
 	q.engine = engine{promql.NewEngine(q.engineOptions()), cfg.MaxSamples}
 	return q, nil
-}
-
-// newPushdownReader returns nil if the bucket store does not support pushdown.
-func (q *Querier) newPushdownReader() *pushdownReader {
-	bucket, ok := q.opts.Bucket.(pushdownStore)
-	if !ok || bucket.Reader() == nil {
-		return nil
-	}
-	return &pushdownReader{q.stores, bucket, bucket.Reader(), q.log}
 }
 
 // Engine returns the PromQL engine. It enforces the sample limit and the timeout; the caller must limit concurrency.
@@ -107,7 +97,7 @@ const subqueryStep = 60_000
 
 func (q *Querier) engineOptions() promql.EngineOpts {
 	return promql.EngineOpts{
-		Logger:                   q.log,
+		Logger:                   q.opts.Logger,
 		Reg:                      q.opts.Registerer,
 		MaxSamples:               q.cfg.MaxSamples,
 		Timeout:                  q.cfg.Timeout,

@@ -1,7 +1,9 @@
 package querier
 
 import (
+	"cmp"
 	"context"
+	"slices"
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
@@ -20,7 +22,9 @@ type chunkSeeker interface{ SeeksByChunk() }
 // almost nothing from the HA replicas it is not following. Iterators may return samples outside the querier's range.
 type seekable struct{ Store }
 
-func (s seekable) Querier(ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet) (storage.Querier, series.BlockSet, error) {
+func (s seekable) Querier(
+	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
+) (storage.Querier, series.BlockSet, error) {
 	if _, ok := s.Store.(chunkSeeker); ok {
 		return s.Store.Querier(ctx, tenant, mint, maxt, skip)
 	}
@@ -33,7 +37,9 @@ func (s seekable) Querier(ctx context.Context, tenant string, mint, maxt int64, 
 
 type seekableQuerier struct{ storage.ChunkQuerier }
 
-func (q seekableQuerier) Select(ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher) storage.SeriesSet {
+func (q seekableQuerier) Select(
+	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
+) storage.SeriesSet {
 	untrimmed := *hints
 	untrimmed.DisableTrimming = true // avoid re-encoding the first and last chunks
 	return &seekableSet{ChunkSeriesSet: q.ChunkQuerier.Select(ctx, sorted, &untrimmed, matchers...)}
@@ -60,12 +66,7 @@ func (s *seekableSet) Next() bool {
 
 func (s *seekableSet) At() storage.Series { return s.cur }
 
-func (s *seekableSet) Err() error {
-	if s.err != nil {
-		return s.err
-	}
-	return s.ChunkSeriesSet.Err()
-}
+func (s *seekableSet) Err() error { return cmp.Or(s.err, s.ChunkSeriesSet.Err()) }
 
 // chunkedSeries is a series that exposes its chunks. Each chunk's Ref holds the number of replicas it represents.
 type chunkedSeries interface{ Weighted() []chunks.Meta }
@@ -123,11 +124,7 @@ func (s *seekableSeries) Weighted() []chunks.Meta {
 	if len(s.runs) == 1 {
 		return s.runs[0]
 	}
-	var all []chunks.Meta
-	for _, run := range s.runs {
-		all = append(all, run...)
-	}
-	return all
+	return slices.Concat(s.runs...)
 }
 
 func (s *seekableSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {

@@ -2,6 +2,7 @@ package querier
 
 import (
 	"math"
+	"slices"
 	"testing"
 
 	"github.com/prometheus/prometheus/model/labels"
@@ -13,8 +14,8 @@ import (
 	"github.com/varvedb/varve/pkg/replicas"
 )
 
-// A cluster's ingesters still have what is in the bucket.
-func TestChunksThatTwoStoresHaveAreOne(t *testing.T) {
+// In a cluster, ingesters still hold chunks that are also in the bucket.
+func TestMergeChunksDeduplicates(t *testing.T) {
 	chunk := func(from int64) chunks.Meta {
 		c := chunkenc.NewXORChunk()
 		app, err := c.Appender()
@@ -27,7 +28,8 @@ func TestChunksThatTwoStoresHaveAreOne(t *testing.T) {
 	inBucket := &seekableSeries{labels: labels.FromStrings("a", "b")}
 	inBucket.add(chunk(0))
 	inBucket.add(chunk(10))
-	atIngesters := replicas.Merge(inBucket.labels, [][]chunks.Meta{{chunk(10), chunk(20)}, {chunk(10), chunk(20)}}, 0, math.MaxInt64)
+	held := []chunks.Meta{chunk(10), chunk(20)}
+	atIngesters := replicas.Merge(inBucket.labels, [][]chunks.Meta{held, slices.Clone(held)}, 0, math.MaxInt64)
 	for _, all := range [][]storage.Series{{inBucket, atIngesters}, {atIngesters, inBucket}} {
 		merged := mergeChunks(5, 27)(all...)
 		require.Equal(t, inBucket.labels, merged.Labels())

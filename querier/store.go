@@ -16,9 +16,13 @@ type Store interface {
 	// Querier reads the tenant's samples in [mint, maxt] (Unix ms), omitting data derived solely from the TSDB blocks
 	// in skip. It also returns the TSDB blocks it covers, which stay readable until it is closed. An unknown tenant has
 	// no samples. ctx applies only to this call. Errors carry a series.Kind.
-	Querier(ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet) (q storage.Querier, covered series.BlockSet, err error)
+	Querier(
+		ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
+	) (q storage.Querier, covered series.BlockSet, err error)
 	// ChunkQuerier is like Querier but returns the stored chunks.
-	ChunkQuerier(ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet) (q storage.ChunkQuerier, covered series.BlockSet, err error)
+	ChunkQuerier(
+		ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
+	) (q storage.ChunkQuerier, covered series.BlockSet, err error)
 }
 
 // IngesterStore is a Store that also serves the data that only ingesters hold.

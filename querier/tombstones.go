@@ -22,8 +22,8 @@ type tombstoneStore interface {
 }
 
 func listTombstones(s Store, tenant string, mint, maxt int64) []*block.Tombstone {
-	if d, ok := s.(tombstoneStore); ok {
-		return d.Tombstones(tenant, mint, maxt)
+	if lister, ok := s.(tombstoneStore); ok {
+		return lister.Tombstones(tenant, mint, maxt)
 	}
 	return nil
 }
@@ -49,12 +49,12 @@ type mask struct {
 }
 
 // deletedRanges returns the tombstoned ranges of a series, and whether one of them covers the whole query range.
-func (d *mask) deletedRanges(ls labels.Labels) (gaps []block.TimeRange, covered bool) {
-	for _, t := range d.tombstones {
+func (k *mask) deletedRanges(ls labels.Labels) (gaps []block.TimeRange, covered bool) {
+	for _, t := range k.tombstones {
 		differs := func(m *labels.Matcher) bool { return !m.Matches(ls.Get(m.Name)) }
 		if !slices.ContainsFunc(t.Series, differs) {
 			gaps = append(gaps, block.TimeRange{From: t.From, To: t.To})
-			covered = covered || t.From <= d.queryRange.From && t.To >= d.queryRange.To
+			covered = covered || t.From <= k.queryRange.From && t.To >= k.queryRange.To
 		}
 	}
 	return gaps, covered

@@ -19,8 +19,8 @@ import (
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
-// deletable lets clients delete, at a time.
-func (s *server) deletable(now func() time.Time) {
+// enableDeletion restarts the querier with the admin API enabled and now as its clock.
+func (s *server) enableDeletion(now func() time.Time) {
 	s.Registry = prometheus.NewRegistry()
 	s.Listen(func(_ *querier.Config, o *querier.Options) {
 		o.Now = now
@@ -37,40 +37,38 @@ func (s *server) deletable(now func() time.Time) {
 	})
 }
 
-// appendTeams appends a sample a minute of each team.
+// appendTeams appends one sample per minute for each team.
 func appendTeams(t *testing.T, app storage.AppenderV2, from, to int64, teams ...string) {
 	t.Helper()
 	for _, team := range teams {
 		for at := from; at < to; at += minute {
 			ls := labels.FromStrings("__name__", "x", "team", team)
-			if _, err := app.Append(0, ls, 0, at, 1, nil, nil, storage.AppendV2Options{}); err != nil {
-				t.Fatal(err)
-			}
+			mustAppend(t, app, ls, at, 1)
 		}
 	}
 }
 
-// A deletion hides what was stored before, in the bucket and at ingesters, however it is asked for. What is stored
-// later is there.
+// A tombstone masks earlier writes, in both the bucket and the ingesters and on every endpoint. Later writes stay
+// visible.
 func TestDeletedSeries(t *testing.T) {
-	s := serve(t, nil)
+	s := newServer(t, nil)
 	now := time.Now()
-	end := now.Truncate(24 * time.Hour).UnixMilli() // of two days; after that there are ingesters only
+	end := now.Truncate(24 * time.Hour).UnixMilli() // the bucket holds the two days before this
 	for _, from := range []int64{end - 48*hour, end - 24*hour} {
-		s.writeDay(from, from+24*hour, s.Upload(func(app storage.AppenderV2) {
+		s.writeBlock(from, from+24*hour, s.Upload(func(app storage.AppenderV2) {
 			appendTeams(t, app, from, from+24*hour, "a", "b")
 		}))
 	}
-	s.writeLevels()
+	s.downsampleAll()
 	last := now.UnixMilli()
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { appendTeams(t, app, end, last, "a", "b") })
 	now = time.Now() // after the blocks were cut
-	s.deletable(func() time.Time { return now })
+	s.enableDeletion(func() time.Time { return now })
 
 	count := func(query string) (counts []string) {
 		t.Helper()
-		a := s.Get("/api/v1/query", url.Values{"query": {query}, "time": {queriertest.Seconds(last)}})
-		for _, part := range strings.Split(a.Body, `"value":[`)[1:] {
+		resp := s.Query(query, last)
+		for _, part := range strings.Split(resp.Body, `"value":[`)[1:] {
 			value := strings.Split(part, `"`)[1]
 			counts = append(counts, value)
 		}
@@ -79,21 +77,21 @@ func TestDeletedSeries(t *testing.T) {
 	queries := []string{"sum by (team) (count_over_time(x[4d]))", "count_over_time(x[4d])"}
 	before := count(queries[0])
 	if len(before) != 2 || before[0] != before[1] {
-		t.Fatalf("before: %v", before)
+		t.Fatalf("got counts %v before deletion, want two equal ones", before)
 	}
 	remove := func(form url.Values, want int) queriertest.Response {
 		t.Helper()
-		a := s.Do(http.MethodPost, "/api/v1/admin/tsdb/delete_series", form)
-		if a.Code != want {
-			t.Fatalf("%v: %d %s", form, a.Code, a.Body)
+		resp := s.Do(http.MethodPost, "/api/v1/admin/tsdb/delete_series", form)
+		if resp.Code != want {
+			t.Fatalf("%v: %d %s", form, resp.Code, resp.Body)
 		}
-		return a
+		return resp
 	}
 	remove(url.Values{}, 400)
 	remove(url.Values{"match[]": {`{team=~".*"}`}}, 400)
 	remove(url.Values{"match[]": {`x{team="a"}`}, "start": {queriertest.Seconds(last + hour)}}, 400)
-	// Six hours of the first day, and all from the last hour of the second one on.
-	remove(url.Values{"match[]": {`x{team="a"}`}, "start": {queriertest.Seconds(end - 40*hour)}, "end": {queriertest.Seconds(end - 34*hour - 1)}}, 204)
+	// Delete six hours of the first day, and everything from the last hour of the second day onward.
+	remove(queriertest.RangeParams(end-40*hour, end-34*hour-1, "match[]", `x{team="a"}`), 204)
 	remove(url.Values{"match[]": {`{team="a"}`}, "start": {queriertest.Seconds(end - hour)}}, 204)
 	for _, query := range queries {
 		got := count(query)
@@ -101,26 +99,27 @@ func TestDeletedSeries(t *testing.T) {
 			t.Errorf("%s: got %v, want %v", query, got, want)
 		}
 	}
-	form := url.Values{"match[]": {"x"}, "start": {queriertest.Seconds(end - hour)}, "end": {queriertest.Seconds(last)}}
+	form := queriertest.RangeParams(end-hour, last, "match[]", "x")
 	for _, path := range []string{"/api/v1/series", "/api/v1/label/team/values"} {
-		if a := s.Get(path, form); a.Code != 200 || strings.Contains(a.Body, `"a"`) || !strings.Contains(a.Body, `"b"`) {
-			t.Errorf("%s: %s", path, a.Body)
+		resp := s.Get(path, form)
+		if resp.Code != 200 || strings.Contains(resp.Body, `"a"`) || !strings.Contains(resp.Body, `"b"`) {
+			t.Errorf("%s: %s", path, resp.Body)
 		}
 	}
 
-	// What was cut after that came later.
+	// Blocks cut after the deletion are not masked.
 	s.Upload(func(app storage.AppenderV2) { appendTeams(t, app, end-38*hour, end-37*hour, "a") })
 	for _, query := range queries {
 		if got := count(query); !slices.Equal(got, []string{"2520", before[1]}) {
-			t.Errorf("%s, with an hour that came later: %v", query, got)
+			t.Errorf("%s after backfill: got %v, want 2520 for team a", query, got)
 		}
 	}
 	now = now.Add(time.Hour)
 	remove(url.Values{"match[]": {`x{team="a"}`}}, 204)
 	if got := count(`count_over_time(x{team="a"}[4d])`); len(got) > 0 {
-		t.Errorf("after all was deleted: %v", got)
+		t.Errorf("got %v after deleting everything, want no series", got)
 	}
-	if a := s.Do(http.MethodPost, "/api/v1/admin/tsdb/clean_tombstones", nil); a.Code != 204 {
-		t.Errorf("clean tombstones: %d %s", a.Code, a.Body)
+	if resp := s.Do(http.MethodPost, "/api/v1/admin/tsdb/clean_tombstones", nil); resp.Code != 204 {
+		t.Errorf("clean tombstones: %d %s", resp.Code, resp.Body)
 	}
 }

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
 	"github.com/prometheus/common/route"
 	promconfig "github.com/prometheus/prometheus/config"
 	"github.com/prometheus/prometheus/model/labels"
@@ -34,8 +35,6 @@ const prometheusVersion = "3.16.0"
 type BuildInfo struct {
 	Version   string
 	Revision  string
-	Branch    string
-	BuildUser string
 	BuildDate string
 }
 
@@ -76,6 +75,9 @@ func New(q *querier.Querier, opts Options) (*API, error) {
 	if opts.Gatherer == nil {
 		opts.Gatherer = prometheus.NewRegistry()
 	}
+	if opts.Flags == nil {
+		opts.Flags = map[string]string{} // encode as {}, not null
+	}
 	cfg, deps := q.Config(), q.Options()
 	a := &API{
 		querier: q, cfg: cfg, deps: deps, opts: opts,
@@ -84,7 +86,10 @@ func New(q *querier.Querier, opts Options) (*API, error) {
 	a.queryGate = newGate("queries", cfg.MaxConcurrent, cfg.MaxWait, a.metrics)
 	a.remoteReadGate = newGate("remote_reads", cfg.RemoteReadConcurrent, cfg.MaxWait, a.metrics)
 	a.fetchPool = storerpc.NewPool(cfg.MaxTotalFetchedBytes, "--memory.limit")
-	registerFetchedBytes(deps.Registerer, a.fetchPool.Used)
+	promauto.With(deps.Registerer).NewGaugeFunc(prometheus.GaugeOpts{
+		Name: "varve_queries_read_bytes",
+		Help: "Label and chunk bytes that in-flight read requests have fetched from other processes.",
+	}, func() float64 { return float64(a.fetchPool.Used()) })
 	var err error
 	if a.upstream, err = a.newUpstream(a.features()); err != nil {
 		return nil, err
@@ -114,7 +119,7 @@ func (a *API) newUpstream(registry features.Collector) (*v1.API, error) {
 		func(context.Context) v1.TargetRetriever { return noopRetriever{} },
 		func(context.Context) v1.AlertmanagerRetriever { return noopRetriever{} },
 		func() promconfig.Config { return promconfig.DefaultConfig },
-		a.flags(),
+		a.opts.Flags,
 		v1.GlobalURLOptions{},
 		func(h http.HandlerFunc) http.HandlerFunc { return h }, // the stores report their own readiness
 		admin{a.opts.Delete},
@@ -177,13 +182,6 @@ func (a *API) features() features.Collector {
 		r.Enable(features.TSDB, name)
 	}
 	return r
-}
-
-func (a *API) flags() map[string]string {
-	if a.opts.Flags == nil {
-		return map[string]string{}
-	}
-	return a.opts.Flags
 }
 
 func (a *API) runtimeInfo() (v1.RuntimeInfo, error) {

@@ -162,8 +162,6 @@ func (b BuildInfo) Response() VersionResponse {
 		PrometheusVersion: v1.PrometheusVersion{
 			Version:   prometheusVersion,
 			Revision:  b.Revision,
-			Branch:    b.Branch,
-			BuildUser: b.BuildUser,
 			BuildDate: b.BuildDate,
 			GoVersion: runtime.Version(),
 		},

@@ -9,23 +9,21 @@ import (
 	"testing"
 	"time"
 
-	"github.com/prometheus/prometheus/storage"
-
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
-// FuzzServeHTTP sends requests of any shape: each must be answered, in JSON unless it
-// is a remote read, and none may panic.
+// FuzzServeHTTP checks that arbitrary requests never panic and get a JSON response, except on endpoints that use
+// another format.
 func FuzzServeHTTP(f *testing.F) {
 	s := queriertest.NewServer(f, func(c *querier.Config, _ *querier.Options) {
 		c.MaxSamples, c.MaxBodyBytes, c.Timeout = 10_000, 1<<16, time.Second
 	})
-	queriertest.Fill(f, s.Ingester.DB, func(app storage.AppenderV2) { queriertest.Gauge("x", base, base+hour, "job", "a")(app) })
+	queriertest.Fill(f, s.Ingester.DB, queriertest.Gauge("x", base, base+hour, "job", "a"))
 	for _, seed := range [][5]string{
 		{"GET", "/api/v1/query", "query=x&time=1760047200", "", ""},
 		{"POST", "/api/v1/query_range", "", "query=rate(x[5m])&start=1&end=2&step=1", ""},
-		{"GET", "/api/v1/label/U__gpu_2e_uuid/values", "match[]=x&limit=1", "", fleet},
+		{"GET", "/api/v1/label/U__gpu_2e_uuid/values", "match[]=x&limit=1", "", testTenant},
 		{"POST", "/api/v1/series", "match[]={", "match[]=%zz", "a/b"},
 		{"POST", "/api/v1/read", "", "\x10\x3c\x0a\x0e\x08\x01\x10\x02\x1a\x08\x08\x02", ""},
 		{"POST", "/api/v1/read", "", "\xff\xff\xff\xff\x0f\x00", ""},
@@ -54,9 +52,10 @@ func FuzzServeHTTP(f *testing.F) {
 		if w.Code == http.StatusNoContent || strings.HasSuffix(path, "/read") || strings.HasSuffix(path, "/openapi.yaml") {
 			return
 		}
-		var a queriertest.Response
-		if err := json.Unmarshal(w.Body.Bytes(), &a); err != nil || a.Status != "success" && a.Status != "error" {
-			t.Errorf("%s %q?%q: got %d %q, which is no document of the API: %v", method, path, query, w.Code, w.Body, err)
+		var resp queriertest.Response
+		err = json.Unmarshal(w.Body.Bytes(), &resp)
+		if err != nil || resp.Status != "success" && resp.Status != "error" {
+			t.Errorf("%s %q?%q: got %d %q, want an API response: %v", method, path, query, w.Code, w.Body, err)
 		}
 	})
 }

@@ -46,7 +46,9 @@ func (g *gate) acquire(ctx context.Context) error {
 		return ctx.Err()
 	case <-timer.C:
 		g.rejected.Inc()
-		return series.Errorf(series.Unavailable, "too many concurrent requests: limit of %d %s reached, timed out after %s in queue", cap(g.slots), g.name, g.maxWait)
+		return series.Errorf(series.Unavailable,
+			"too many concurrent requests: limit of %d %s reached, timed out after %s in queue",
+			cap(g.slots), g.name, g.maxWait)
 	}
 }
 

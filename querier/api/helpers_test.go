@@ -10,9 +10,8 @@ import (
 func TestMain(m *testing.M) { leaks.Main(m) }
 
 const (
-	fleet  = queriertest.Tenant
-	base   = queriertest.Base
-	hour   = queriertest.Hour
-	step   = queriertest.Step
-	minute = hour / 60
+	testTenant = queriertest.Tenant
+	base       = queriertest.Base
+	hour       = queriertest.Hour
+	step       = queriertest.Step
 )

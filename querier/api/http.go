@@ -130,7 +130,8 @@ func (a *API) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		a.rejectWithCORS(dw, r, http.StatusNotFound, "not_found", fmt.Sprintf("unknown endpoint %s", r.URL.Path))
 	case !slices.Contains(e.methods, r.Method):
 		dw.Header().Set("Allow", strings.Join(append(slices.Clone(e.methods), http.MethodOptions), ", "))
-		a.rejectWithCORS(dw, r, http.StatusMethodNotAllowed, "bad_data", fmt.Sprintf("%s supports %s, not %s", r.URL.Path, strings.Join(e.methods, " and "), r.Method))
+		message := fmt.Sprintf("%s supports %s, not %s", r.URL.Path, strings.Join(e.methods, " and "), r.Method)
+		a.rejectWithCORS(dw, r, http.StatusMethodNotAllowed, "bad_data", message)
 	default:
 		a.serve(dw, r, e)
 	}
@@ -163,7 +164,8 @@ func (a *API) serve(w *deadlineWriter, r *http.Request, e *endpoint) {
 		httputil.SetCORS(w, a.upstream.CORSOrigin, r)
 		var tooLarge *http.MaxBytesError
 		if errors.As(err, &tooLarge) {
-			a.writeError(w, http.StatusRequestEntityTooLarge, "bad_data", fmt.Sprintf("request body exceeds the limit of %d bytes", tooLarge.Limit))
+			message := fmt.Sprintf("request body exceeds the limit of %d bytes", tooLarge.Limit)
+			a.writeError(w, http.StatusRequestEntityTooLarge, "bad_data", message)
 			return
 		}
 		a.respondError(w, r, err)

@@ -28,14 +28,14 @@ import (
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
-// GF-01: what Grafana and other clients of Prometheus ask for is there, by every
-// method that Prometheus has, always as JSON.
+// Every endpoint that Grafana and other Prometheus clients use supports the same methods as in Prometheus and responds
+// with JSON.
 func TestEndpointsAndMethods(t *testing.T) {
 	s := queriertest.NewServer(t, nil)
 	s.Ingester.Families = map[string][]metadata.Metadata{"x": {{Type: "gauge", Help: "An x."}}}
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("x", base, base+hour, "job", "a"))
 	at := url.Values{"query": {"x"}, "time": {queriertest.Seconds(base + hour/2)}}
-	span := url.Values{"query": {"x"}, "start": {queriertest.Seconds(base)}, "end": {queriertest.Seconds(base + hour)}, "step": {"60"}}
+	span := queriertest.RangeParams(base, base+hour, "query", "x", "step", "60")
 	match := url.Values{"match[]": {"x"}}
 	get, both, post := []string{"GET"}, []string{"GET", "POST"}, []string{"POST", "PUT"}
 	cases := []struct {
@@ -43,7 +43,7 @@ func TestEndpointsAndMethods(t *testing.T) {
 		methods []string
 		form    url.Values
 		code    int
-		data    string // a part of data, or the whole of it if it starts with '='
+		data    string // substring of the data, or all of it if prefixed with '='
 	}{
 		{"/query", both, at, 200, `"resultType":"vector"`},
 		{"/query_range", both, span, 200, `"resultType":"matrix"`},
@@ -84,16 +84,18 @@ func TestEndpointsAndMethods(t *testing.T) {
 	const prefix = "/api/v1"
 	for _, c := range cases {
 		for _, method := range c.methods {
-			a := s.Do(method, prefix+c.path, c.form)
+			resp := s.Do(method, prefix+c.path, c.form)
 			name := method + " " + prefix + c.path
-			if a.Code != c.code || !strings.HasPrefix(a.ContentType, "application/json") {
-				t.Errorf("%s: got %d of type %s: %s; want %d of JSON", name, a.Code, a.ContentType, a.Body, c.code)
+			if resp.Code != c.code || !strings.HasPrefix(resp.ContentType, "application/json") {
+				t.Errorf("%s: got %d %s with type %s, want %d with JSON",
+					name, resp.Code, resp.Body, resp.ContentType, c.code)
 				continue
 			}
-			if wantStatus := map[bool]string{true: "success", false: "error"}[c.code == 200]; a.Status != wantStatus {
-				t.Errorf("%s: status is %q, want %q", name, a.Status, wantStatus)
+			wantStatus := map[bool]string{true: "success", false: "error"}[c.code == 200]
+			if resp.Status != wantStatus {
+				t.Errorf("%s: status is %q, want %q", name, resp.Status, wantStatus)
 			}
-			data := string(a.Data)
+			data := string(resp.Data)
 			if whole, ok := strings.CutPrefix(c.data, "="); ok && data != whole {
 				t.Errorf("%s: data is %s, want %s", name, data, whole)
 			} else if !ok && !strings.Contains(data, c.data) {
@@ -110,39 +112,45 @@ func TestEndpointsAndMethods(t *testing.T) {
 			inURL, inBody := url.Values{name: c.form[name]}, maps.Clone(c.form)
 			inBody.Del(name)
 			want := s.Do("POST", prefix+c.path, c.form)
-			if a := s.Do("POST", prefix+c.path+"?"+inURL.Encode(), inBody); a.Code != 200 || string(a.Data) != string(want.Data) {
-				t.Errorf("POST %s%s with %s in the URL: got %d %s, want %s", prefix, c.path, name, a.Code, a.Body, want.Body)
+			resp := s.Do("POST", prefix+c.path+"?"+inURL.Encode(), inBody)
+			if resp.Code != 200 || string(resp.Data) != string(want.Data) {
+				t.Errorf("POST %s%s with %s in the URL: got %d %s, want %s",
+					prefix, c.path, name, resp.Code, resp.Body, want.Body)
 			}
 		}
 		for _, method := range []string{"GET", "POST", "PUT", "DELETE"} {
 			if slices.Contains(c.methods, method) {
 				continue
 			}
-			a := s.Do(method, prefix+c.path, nil)
-			if a.Code != http.StatusMethodNotAllowed || a.Status != "error" || !strings.Contains(a.Header.Get("Allow"), c.methods[0]) {
-				t.Errorf("%s %s%s: got %d %s with Allow %q, want 405 with %s", method, prefix, c.path, a.Code, a.Body, a.Header.Get("Allow"), c.methods[0])
+			resp := s.Do(method, prefix+c.path, nil)
+			allow := resp.Header.Get("Allow")
+			if resp.Code != http.StatusMethodNotAllowed || resp.Status != "error" || !strings.Contains(allow, c.methods[0]) {
+				t.Errorf("%s %s%s: got %d %s with Allow %q, want 405 with %s",
+					method, prefix, c.path, resp.Code, resp.Body, allow, c.methods[0])
 			}
 		}
 	}
-	if a := s.Get("/api/v1/openapi.yaml", nil); a.Code != 200 || !strings.Contains(a.Body, "openapi:") {
-		t.Errorf("openapi.yaml: got %d %.100s", a.Code, a.Body)
+	if resp := s.Get("/api/v1/openapi.yaml", nil); resp.Code != 200 || !strings.Contains(resp.Body, "openapi:") {
+		t.Errorf("openapi.yaml: got %d %.100s", resp.Code, resp.Body)
 	}
-	if a := s.Get("/api/v1/status/buildinfo", nil); strings.Contains(a.Body, `"features"`) {
-		t.Errorf("buildinfo has features, by which Grafana takes us for Mimir: %s", a.Body)
+	if resp := s.Get("/api/v1/status/buildinfo", nil); strings.Contains(resp.Body, `"features"`) {
+		t.Errorf("buildinfo has a features key, which makes Grafana assume Mimir: %s", resp.Body)
 	}
-	if a := s.Get("/api/v1/notifications/live", nil); a.Code != http.StatusNoContent {
-		t.Errorf("live notifications: got %d, want 204", a.Code)
+	if resp := s.Get("/api/v1/notifications/live", nil); resp.Code != http.StatusNoContent {
+		t.Errorf("live notifications: got %d, want 204", resp.Code)
 	}
 }
 
-// Most answers are short, and a compressor costs more than the query.
-func TestLongAnswersAreCompressed(t *testing.T) {
+// Only large responses are compressed. Most are small, and a compressor would cost more than the query.
+func TestCompression(t *testing.T) {
 	s := queriertest.NewServer(t, nil)
+	large := "/api/v1/query?query=" +
+		url.QueryEscape(`label_replace(vector(1), "x", "`+strings.Repeat("y", 5000)+`", "", "")`)
 	for _, c := range []struct{ name, path, accepts, encoding string }{
-		{"long", "/api/v1/query?query=" + url.QueryEscape("label_replace(vector(1), \"x\", \""+strings.Repeat("y", 5000)+"\", \"\", \"\")"), "gzip", "gzip"},
-		{"short", "/api/v1/query?query=vector(1)", "gzip", ""},
-		{"long, for one who takes none", "/api/v1/query?query=" + url.QueryEscape("label_replace(vector(1), \"x\", \""+strings.Repeat("y", 5000)+"\", \"\", \"\")"), "identity", ""},
-		{"an endpoint of ours", "/api/v1/status/buildinfo", "gzip", ""},
+		{"large", large, "gzip", "gzip"},
+		{"small", "/api/v1/query?query=vector(1)", "gzip", ""},
+		{"large without gzip support", large, "identity", ""},
+		{"Varve handler", "/api/v1/status/buildinfo", "gzip", ""},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, s.URL+c.path, nil)
@@ -159,37 +167,41 @@ func TestLongAnswersAreCompressed(t *testing.T) {
 				body, err = gzip.NewReader(body)
 				require.NoError(t, err)
 			}
-			var a queriertest.Response
-			require.NoError(t, json.NewDecoder(body).Decode(&a))
-			require.Equal(t, "success", a.Status)
+			var resp queriertest.Response
+			require.NoError(t, json.NewDecoder(body).Decode(&resp))
+			require.Equal(t, "success", resp.Status)
 		})
 	}
 }
 
-func TestScriptsOfOtherOriginsMayRead(t *testing.T) {
+func TestCORS(t *testing.T) {
 	s := queriertest.NewServer(t, nil)
-	for _, path := range []string{"/api/v1/query?query=1", "/api/v1/metadata", "/api/v1/nosuch", "/api/v1/query?partial_response=maybe"} {
-		a := s.Do("GET", path, nil, "Origin", "http://grafana.example")
-		if got := a.Header.Get("Access-Control-Allow-Origin"); got != "*" {
+	for _, path := range []string{
+		"/api/v1/query?query=1", "/api/v1/metadata", "/api/v1/nosuch", "/api/v1/query?partial_response=maybe",
+	} {
+		resp := s.Do("GET", path, nil, "Origin", "http://grafana.example")
+		if got := resp.Header.Get("Access-Control-Allow-Origin"); got != "*" {
 			t.Errorf("GET %s: allowed origin is %q, want *", path, got)
 		}
 	}
-	a := s.Do("OPTIONS", "/api/v1/query", nil, "Origin", "http://grafana.example")
-	if a.Code != http.StatusNoContent || a.Header.Get("Access-Control-Allow-Methods") == "" {
-		t.Errorf("OPTIONS: got %d, methods %q; want 204 and methods", a.Code, a.Header.Get("Access-Control-Allow-Methods"))
+	resp := s.Do("OPTIONS", "/api/v1/query", nil, "Origin", "http://grafana.example")
+	methods := resp.Header.Get("Access-Control-Allow-Methods")
+	if resp.Code != http.StatusNoContent || methods == "" {
+		t.Errorf("OPTIONS: got %d with methods %q, want 204 with methods", resp.Code, methods)
 	}
 }
 
-// RW-14: the parameters of the metadata endpoint are honoured.
 func TestMetadataParameters(t *testing.T) {
 	s := queriertest.NewServer(t, nil)
 	s.Ingester.Families = map[string][]metadata.Metadata{
-		"a": {{Type: "gauge"}, {Type: "counter", Help: "it was"}},
+		"a": {{Type: "gauge"}, {Type: "counter", Help: "old"}},
 		"b": {{Type: "unknown", Unit: "W"}},
 		"c": {{Type: "gauge"}},
 	}
-	all := `{"a":[{"type":"gauge","unit":"","help":""},{"type":"counter","unit":"","help":"it was"}],"b":[{"type":"unknown","unit":"W","help":""}],"c":[{"type":"gauge","unit":"","help":""}]}`
+	all := `{"a":[{"type":"gauge","unit":"","help":""},{"type":"counter","unit":"","help":"old"}],` +
+		`"b":[{"type":"unknown","unit":"W","help":""}],"c":[{"type":"gauge","unit":"","help":""}]}`
 	one := `{"a":[{"type":"gauge","unit":"","help":""}]}`
+	two := `{"a":[{"type":"gauge","unit":"","help":""}],"b":[{"type":"unknown","unit":"W","help":""}]}`
 	for query, want := range map[string]string{
 		"":                                 all,
 		"limit=-1&limit_per_metric=0":      all,
@@ -199,26 +211,26 @@ func TestMetadataParameters(t *testing.T) {
 		"metric=b":                         `{"b":[{"type":"unknown","unit":"W","help":""}]}`,
 		"metric=b&limit=0":                 `{}`,
 		"metric=nosuch":                    `{}`,
-		"limit=2&limit_per_metric=1&x=y":   `{"a":[{"type":"gauge","unit":"","help":""}],"b":[{"type":"unknown","unit":"W","help":""}]}`,
+		"limit=2&limit_per_metric=1&x=y":   two,
 		"limit=100000&limit_per_metric=-1": all,
 	} {
-		if a := s.Get("/api/v1/metadata?"+query, nil); a.Code != 200 || string(a.Data) != want {
-			t.Errorf("metadata?%s: got %d %s, want %s", query, a.Code, a.Body, want)
+		if resp := s.Get("/api/v1/metadata?"+query, nil); resp.Code != 200 || string(resp.Data) != want {
+			t.Errorf("metadata?%s: got %d %s, want %s", query, resp.Code, resp.Body, want)
 		}
 	}
 	for _, query := range []string{"limit=many", "limit_per_metric=1.5"} {
-		if a := s.Get("/api/v1/metadata?"+query, nil); a.Code != 400 || a.ErrorType != "bad_data" {
-			t.Errorf("metadata?%s: got %d %s, want 400 bad_data", query, a.Code, a.Body)
+		if resp := s.Get("/api/v1/metadata?"+query, nil); resp.Code != 400 || resp.ErrorType != "bad_data" {
+			t.Errorf("metadata?%s: got %d %s, want 400 bad_data", query, resp.Code, resp.Body)
 		}
 	}
 	for _, query := range []string{"limit=0", "limit=x", "limit=10001"} {
-		if a := s.Get("/api/v1/status/tsdb?"+query, nil); a.Code != 400 || a.ErrorType != "bad_data" {
-			t.Errorf("status/tsdb?%s: got %d %s, want 400 bad_data", query, a.Code, a.Body)
+		if resp := s.Get("/api/v1/status/tsdb?"+query, nil); resp.Code != 400 || resp.ErrorType != "bad_data" {
+			t.Errorf("status/tsdb?%s: got %d %s, want 400 bad_data", query, resp.Code, resp.Body)
 		}
 	}
 }
 
-func TestTenantsAreApart(t *testing.T) {
+func TestTenantIsolation(t *testing.T) {
 	s := queriertest.NewServer(t, func(c *querier.Config, _ *querier.Options) { c.DefaultTenant = "" })
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("x", base, base+hour))
 	cases := map[string]struct {
@@ -226,44 +238,49 @@ func TestTenantsAreApart(t *testing.T) {
 		code   int
 		data   string
 	}{
-		"the tenant":         {[]string{"X-Scope-OrgID", fleet}, 200, `["x"]`},
-		"another tenant":     {[]string{"X-Scope-OrgID", "other"}, 200, `[]`},
-		"no tenant":          {nil, 400, ``},
-		"a path as a tenant": {[]string{"X-Scope-OrgID", "../fleet"}, 400, ``},
-		"two tenants":        {[]string{"X-Scope-OrgID", fleet, "X-Scope-OrgID", "other"}, 400, ``},
+		"owning tenant":  {[]string{"X-Scope-OrgID", testTenant}, 200, `["x"]`},
+		"other tenant":   {[]string{"X-Scope-OrgID", "other"}, 200, `[]`},
+		"no tenant":      {nil, 400, ``},
+		"path traversal": {[]string{"X-Scope-OrgID", "../fleet"}, 400, ``},
+		"two tenants":    {[]string{"X-Scope-OrgID", testTenant, "X-Scope-OrgID", "other"}, 400, ``},
 	}
 	for name, c := range cases {
-		a := s.Do("GET", "/api/v1/label/__name__/values", nil, c.header...)
-		if a.Code != c.code || string(a.Data) != c.data || c.code != 200 && a.ErrorType != "bad_data" {
-			t.Errorf("%s: got %d %s, want %d %s", name, a.Code, a.Body, c.code, c.data)
+		resp := s.Do("GET", "/api/v1/label/__name__/values", nil, c.header...)
+		if resp.Code != c.code || string(resp.Data) != c.data || c.code != 200 && resp.ErrorType != "bad_data" {
+			t.Errorf("%s: got %d %s, want %d %s", name, resp.Code, resp.Body, c.code, c.data)
 		}
 	}
 }
 
-func TestKindsOfErrorsBecomeStatusCodes(t *testing.T) {
+func TestErrorStatusCodes(t *testing.T) {
 	s := queriertest.NewServer(t, nil)
 	now := url.Values{"query": {"x"}, "match[]": {"x"}, "start": {"1"}, "end": {"2"}, "step": {"1"}}
 	for _, c := range []struct {
 		name      string
 		err       error
 		code      int
-		errorType string // of queries
+		errorType string // for the query and series endpoints
 	}{
-		{"starting", series.Errorf(series.Unavailable, "ingester is starting: replay of 3 of 7"), 503, "unavailable"},
-		{"wrapped", fmt.Errorf("ask ingester-3: %w", series.Errorf(series.Unavailable, "it is gone")), 503, "unavailable"},
-		{"limited", series.Errorf(series.Limited, "too many at once"), 429, ""},
-		{"corrupt", series.Errorf(series.Corrupt, "block 01H is damaged"), 500, "internal"},
-		{"unclassified", errors.New("who knows"), 500, "internal"},
-		{"too slow", context.DeadlineExceeded, 503, "timeout"},
+		{"starting", series.Errorf(series.Unavailable, "ingester is starting"), 503, "unavailable"},
+		{"wrapped", fmt.Errorf("query ingester-3: %w", series.Errorf(series.Unavailable, "down")), 503, "unavailable"},
+		{"limited", series.Errorf(series.Limited, "too many requests"), 429, ""},
+		{"corrupt", series.Errorf(series.Corrupt, "block 01H is corrupt"), 500, "internal"},
+		{"unclassified", errors.New("unexpected"), 500, "internal"},
+		{"deadline", context.DeadlineExceeded, 503, "timeout"},
 	} {
 		s.Ingester.FailWith(c.err)
-		for _, path := range []string{"/query", "/query_range", "/series", "/labels", "/label/job/values", "/query_exemplars", "/metadata", "/status/tsdb"} {
-			a := s.Get("/api/v1"+path, now)
-			if a.Code != c.code || a.Status != "error" || !strings.Contains(a.Error, c.err.Error()) && c.errorType != "timeout" {
-				t.Errorf("%s, %s: got %d %s, want %d with %q", path, c.name, a.Code, a.Body, c.code, c.err)
+		for _, path := range []string{
+			"/query", "/query_range", "/series", "/labels", "/label/job/values", "/query_exemplars",
+			"/metadata", "/status/tsdb",
+		} {
+			resp := s.Get("/api/v1"+path, now)
+			hasMessage := strings.Contains(resp.Error, c.err.Error())
+			if resp.Code != c.code || resp.Status != "error" || !hasMessage && c.errorType != "timeout" {
+				t.Errorf("%s, %s: got %d %s, want %d with %q", path, c.name, resp.Code, resp.Body, c.code, c.err)
 			}
-			if exact := path == "/query" || path == "/query_range" || path == "/series"; exact && c.errorType != "" && a.ErrorType != c.errorType {
-				t.Errorf("%s, %s: errorType is %q, want %q", path, c.name, a.ErrorType, c.errorType)
+			exact := path == "/query" || path == "/query_range" || path == "/series"
+			if exact && c.errorType != "" && resp.ErrorType != c.errorType {
+				t.Errorf("%s, %s: errorType is %q, want %q", path, c.name, resp.ErrorType, c.errorType)
 			}
 		}
 	}
@@ -274,7 +291,8 @@ func TestLimits(t *testing.T) {
 		c.MaxSamples, c.MaxSeries, c.MaxLabels = 1000, 3, 3
 	})
 	for i := range 4 {
-		queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("x", base, base+hour, "i", fmt.Sprint(i), fmt.Sprintf("l%d", i), "v"))
+		pairs := []string{"i", fmt.Sprint(i), fmt.Sprintf("l%d", i), "v"}
+		queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("x", base, base+hour, pairs...))
 	}
 	cases := map[string]struct {
 		path string
@@ -283,37 +301,47 @@ func TestLimits(t *testing.T) {
 		kind string
 		text string
 	}{
-		"a query of few samples":     {"/query", url.Values{"query": {"x"}, "time": {queriertest.Seconds(base)}}, 200, "", ""},
-		"a query of many samples":    {"/query_range", url.Values{"query": {"x"}, "start": {queriertest.Seconds(base)}, "end": {queriertest.Seconds(base + hour)}, "step": {"1"}}, 422, "execution", "too many samples"},
-		"more than 11,000 points":    {"/query_range", url.Values{"query": {"x"}, "start": {"0"}, "end": {"99999"}, "step": {"1"}}, 400, "bad_data", "11,000"},
-		"series within the limit":    {"/series", url.Values{"match[]": {`x{i!="3"}`}}, 200, "", ""},
-		"more series than allowed":   {"/series", url.Values{"match[]": {"x"}}, 422, "execution", "more than 3 series"},
-		"as many as asked for":       {"/series", url.Values{"match[]": {"x"}, "limit": {"2"}}, 200, "", ""},
-		"values beyond the limit":    {"/label/i/values", nil, 422, "execution", "4 values of label i"},
-		"values as many as asked":    {"/label/i/values", url.Values{"limit": {"2"}}, 200, "", ""},
-		"names beyond the limit":     {"/labels", nil, 422, "execution", "6 label names"},
-		"a timeout too short":        {"/query", url.Values{"query": {"x"}, "timeout": {"0.000000001"}}, 503, "timeout", "timed out"},
-		"a timeout below zero":       {"/query", url.Values{"query": {"x"}, "timeout": {"-1"}}, 400, "bad_data", "positive"},
-		"PromQL that does not parse": {"/query", url.Values{"query": {"x{"}}, 400, "bad_data", "parse error"},
-		"no query":                   {"/query", nil, 400, "bad_data", ""},
-		"a body of 20 kB":            {"POST /query", url.Values{"query": {"x + " + strings.Repeat(" ", 20_000) + "x"}}, 200, "", ""},
+		"few samples": {"/query", url.Values{"query": {"x"}, "time": {queriertest.Seconds(base)}}, 200, "", ""},
+		"too many samples": {
+			"/query_range", queriertest.RangeParams(base, base+hour, "query", "x", "step", "1"),
+			422, "execution", "too many samples",
+		},
+		"too many points": {
+			"/query_range", queriertest.RangeParams(0, 99_999_000, "query", "x", "step", "1"),
+			400, "bad_data", "11,000",
+		},
+		"few series":        {"/series", url.Values{"match[]": {`x{i!="3"}`}}, 200, "", ""},
+		"too many series":   {"/series", url.Values{"match[]": {"x"}}, 422, "execution", "more than 3 series"},
+		"series with limit": {"/series", url.Values{"match[]": {"x"}, "limit": {"2"}}, 200, "", ""},
+		"too many values":   {"/label/i/values", nil, 422, "execution", "4 values of label i"},
+		"values with limit": {"/label/i/values", url.Values{"limit": {"2"}}, 200, "", ""},
+		"too many names":    {"/labels", nil, 422, "execution", "6 label names"},
+		"tiny timeout": {
+			"/query", url.Values{"query": {"x"}, "timeout": {"0.000000001"}}, 503, "timeout", "timed out",
+		},
+		"negative timeout": {"/query", url.Values{"query": {"x"}, "timeout": {"-1"}}, 400, "bad_data", "positive"},
+		"invalid PromQL":   {"/query", url.Values{"query": {"x{"}}, 400, "bad_data", "parse error"},
+		"no query":         {"/query", nil, 400, "bad_data", ""},
+		"20 kB body": {
+			"POST /query", url.Values{"query": {"x + " + strings.Repeat(" ", 20_000) + "x"}}, 200, "", "",
+		},
 	}
 	for name, c := range cases {
 		method, path := "GET", c.path
 		if after, ok := strings.CutPrefix(c.path, "POST "); ok {
 			method, path = "POST", after
 		}
-		a := s.Do(method, "/api/v1"+path, c.form)
-		if a.Code != c.code || a.ErrorType != c.kind || !strings.Contains(a.Error, c.text) {
-			t.Errorf("%s: got %d %s, want %d %s with %q", name, a.Code, a.Body, c.code, c.kind, c.text)
+		resp := s.Do(method, "/api/v1"+path, c.form)
+		if resp.Code != c.code || resp.ErrorType != c.kind || !strings.Contains(resp.Error, c.text) {
+			t.Errorf("%s: got %d %s, want %d %s with %q", name, resp.Code, resp.Body, c.code, c.kind, c.text)
 		}
 	}
 }
 
-// endless is a body that never ends.
-type endless struct{ sent atomic.Int64 }
+// infiniteReader yields an endless stream and counts the bytes read.
+type infiniteReader struct{ sent atomic.Int64 }
 
-func (e *endless) Read(p []byte) (int, error) {
+func (e *infiniteReader) Read(p []byte) (int, error) {
 	for i := range p {
 		p[i] = 'x'
 	}
@@ -321,33 +349,33 @@ func (e *endless) Read(p []byte) (int, error) {
 	return len(p), nil
 }
 
-func TestBodiesAreBounded(t *testing.T) {
+func TestMaxBodyBytes(t *testing.T) {
 	s := queriertest.NewServer(t, func(c *querier.Config, _ *querier.Options) { c.MaxBodyBytes = 1 << 20 })
 	for _, path := range []string{"/api/v1/query", "/api/v1/series", "/api/v1/read"} {
-		var body *endless
-		begin := func() (io.ReadCloser, error) {
-			body = &endless{}
+		var body *infiniteReader
+		newBody := func() (io.ReadCloser, error) {
+			body = &infiniteReader{}
 			return io.NopCloser(io.LimitReader(body, 100<<20)), nil
 		}
-		first, _ := begin()
+		first, _ := newBody()
 		r, err := http.NewRequestWithContext(t.Context(), "POST", s.URL+path, first)
 		if err != nil {
 			t.Fatal(err)
 		}
-		r.GetBody = begin
+		r.GetBody = newBody
 		r.ContentLength = 100 << 20
 		r.Header.Set("Content-Type", "application/x-www-form-urlencoded")
-		a := s.Send(r)
-		if a.Code != http.StatusRequestEntityTooLarge || a.ErrorType != "bad_data" {
-			t.Errorf("POST %s of 100 MiB: got %d %s, want 413 bad_data", path, a.Code, a.Body)
+		resp := s.Send(r)
+		if resp.Code != http.StatusRequestEntityTooLarge || resp.ErrorType != "bad_data" {
+			t.Errorf("POST %s of 100 MiB: got %d %s, want 413 bad_data", path, resp.Code, resp.Body)
 		}
 		if body.sent.Load() > 20<<20 {
-			t.Errorf("POST %s: %d bytes were taken", path, body.sent.Load())
+			t.Errorf("POST %s: server read %d bytes, want at most 20 MiB", path, body.sent.Load())
 		}
 	}
 }
 
-func TestClientThatGoesAwayFreesItsSlot(t *testing.T) {
+func TestDisconnectReleasesSlot(t *testing.T) {
 	s := queriertest.NewServer(t, func(c *querier.Config, _ *querier.Options) {
 		c.MaxConcurrent, c.MaxWait = 1, time.Millisecond
 	})
@@ -355,43 +383,45 @@ func TestClientThatGoesAwayFreesItsSlot(t *testing.T) {
 	entered := make(chan struct{})
 	s.Ingester.Hang.Store(&entered)
 
-	ctx, goAway := context.WithCancel(t.Context())
+	ctx, cancel := context.WithCancel(t.Context())
 	r, err := http.NewRequestWithContext(ctx, "GET", s.URL+"/api/v1/query?query=x", nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	gone := make(chan error, 1)
+	errc := make(chan error, 1)
 	go func() {
 		response, err := http.DefaultClient.Do(r)
 		if err == nil {
 			response.Body.Close()
 		}
-		gone <- err
+		errc <- err
 	}()
 	<-entered
-	a := s.Get("/api/v1/query?query=x", nil)
-	if a.Code != 503 || a.ErrorType != "unavailable" || a.Header.Get("Retry-After") == "" {
-		t.Errorf("a query while the only slot is taken: got %d %s, want 503 unavailable", a.Code, a.Body)
+	resp := s.Get("/api/v1/query?query=x", nil)
+	if resp.Code != 503 || resp.ErrorType != "unavailable" || resp.Header.Get("Retry-After") == "" {
+		t.Errorf("query with no free slot: got %d %s, want 503 unavailable", resp.Code, resp.Body)
 	}
-	if a := s.Get("/api/v1/status/buildinfo", nil); a.Code != 200 {
-		t.Errorf("what needs no slot: got %d %s", a.Code, a.Body)
+	if resp := s.Get("/api/v1/status/buildinfo", nil); resp.Code != 200 {
+		t.Errorf("ungated endpoint: got %d %s, want 200", resp.Code, resp.Body)
 	}
-	goAway()
-	if err := <-gone; !errors.Is(err, context.Canceled) {
+	cancel()
+	if err := <-errc; !errors.Is(err, context.Canceled) {
 		t.Fatal(err)
 	}
 	s.Ingester.Hang.Store(nil)
-	s.Eventually("a query after the client went away is answered", func() bool {
+	s.Eventually("a query succeeds after the disconnect", func() bool {
 		return s.Get("/api/v1/query?query=x", nil).Code == 200
 	})
 }
 
-func TestWaitingQueryTakesTheSlotThatBecomesFree(t *testing.T) {
-	s := queriertest.NewServer(t, func(c *querier.Config, _ *querier.Options) { c.MaxConcurrent, c.MaxWait = 1, time.Minute })
+func TestQueuedQueryAcquiresSlot(t *testing.T) {
+	s := queriertest.NewServer(t, func(c *querier.Config, _ *querier.Options) {
+		c.MaxConcurrent, c.MaxWait = 1, time.Minute
+	})
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("x", base, base+hour))
 	entered := make(chan struct{})
 	s.Ingester.Hang.Store(&entered)
-	ctx, goAway := context.WithCancel(t.Context())
+	ctx, cancel := context.WithCancel(t.Context())
 	first := make(chan struct{})
 	go func() {
 		defer close(first)
@@ -404,19 +434,19 @@ func TestWaitingQueryTakesTheSlotThatBecomesFree(t *testing.T) {
 	s.Ingester.Hang.Store(nil)
 	second := make(chan queriertest.Response, 1)
 	go func() { second <- s.Get("/api/v1/query?query=x", nil) }()
-	s.Eventually("the second query waits", func() bool { return s.Metric("varve_queries_waiting") == 1 })
-	goAway()
+	s.Eventually("the second query is queued", func() bool { return s.Metric("varve_queries_waiting") == 1 })
+	cancel()
 	<-first
-	if a := <-second; a.Code != 200 {
-		t.Errorf("the query that waited: got %d %s", a.Code, a.Body)
+	if resp := <-second; resp.Code != 200 {
+		t.Errorf("queued query: got %d %s, want 200", resp.Code, resp.Body)
 	}
 }
 
-func TestClientThatNeverReadsIsCutOff(t *testing.T) {
+func TestWriteTimeout(t *testing.T) {
 	s := queriertest.NewServer(t, func(c *querier.Config, _ *querier.Options) {
 		c.MaxConcurrent, c.MaxWait, c.WriteTimeout = 1, time.Minute, time.Second
 	})
-	// An answer of some 20 MB, more than any socket buffer holds.
+	// The response is about 20 MB, more than the socket buffers can hold.
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 		for i := range 100 {
 			queriertest.Gauge("x", base, base+hour, "i", fmt.Sprint(i))(app)
@@ -427,40 +457,43 @@ func TestClientThatNeverReadsIsCutOff(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer connection.Close()
-	form := url.Values{"query": {"x"}, "start": {queriertest.Seconds(base)}, "end": {queriertest.Seconds(base + 10_000_000)}, "step": {"1"}}
+	form := queriertest.RangeParams(base, base+10_000_000, "query", "x", "step", "1")
 	fmt.Fprintf(connection, "GET /api/v1/query_range?%s HTTP/1.1\r\nHost: x\r\n\r\n", form.Encode())
 	s.Eventually("the query holds the slot", func() bool { return s.Metric("varve_queries_in_flight") == 1 })
-	if a := s.Get("/api/v1/query?query=1", nil); a.Code != 200 {
-		t.Errorf("the query after it: got %d %s", a.Code, a.Body)
+	if resp := s.Get("/api/v1/query?query=1", nil); resp.Code != 200 {
+		t.Errorf("next query: got %d %s, want 200", resp.Code, resp.Body)
 	}
 }
 
 func TestExemplars(t *testing.T) {
 	s := queriertest.NewServer(t, nil)
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
-		_, err := app.Append(0, labels.FromStrings("__name__", "x", "job", "a"), 0, base, 1, nil, nil, storage.AppendV2Options{
-			Exemplars: []exemplar.Exemplar{{Labels: labels.FromStrings("trace_id", "t1"), Value: 7, Ts: base, HasTs: true}},
+		ls := labels.FromStrings("__name__", "x", "job", "a")
+		_, err := app.Append(0, ls, 0, base, 1, nil, nil, storage.AppendV2Options{
+			Exemplars: []exemplar.Exemplar{
+				{Labels: labels.FromStrings("trace_id", "t1"), Value: 7, Ts: base, HasTs: true},
+			},
 		})
 		if err != nil {
 			t.Fatal(err)
 		}
 	})
-	a := s.Do("POST", "/api/v1/query_exemplars", url.Values{"query": {"rate(x[5m])"}, "start": {queriertest.Seconds(base - hour)}, "end": {queriertest.Seconds(base + hour)}})
-	if a.Code != 200 || !strings.Contains(string(a.Data), `"trace_id":"t1"`) {
-		t.Errorf("got %d %s, want the exemplar", a.Code, a.Body)
+	resp := s.Do("POST", "/api/v1/query_exemplars", queriertest.RangeParams(base-hour, base+hour, "query", "rate(x[5m])"))
+	if resp.Code != 200 || !strings.Contains(string(resp.Data), `"trace_id":"t1"`) {
+		t.Errorf("got %d %s, want the exemplar", resp.Code, resp.Body)
 	}
 }
 
-func TestStepsBelowAMillisecond(t *testing.T) {
+func TestSubmillisecondStep(t *testing.T) {
 	s := queriertest.NewServer(t, nil)
 	for step, code := range map[string]int{"0.0001": 400, "1e-9": 400, "0.001": 200, "1ms": 200, "0.0015": 200} {
-		a := s.Get("/api/v1/query_range", url.Values{"query": {"vector(1)"}, "start": {"1"}, "end": {"1"}, "step": {step}})
-		if a.Code != code || code == 400 && !strings.Contains(a.Error, `invalid parameter "step"`) {
-			t.Errorf("step %s: got %d %s, want %d", step, a.Code, a.Body, code)
+		resp := s.QueryRange("vector(1)", 1000, 1000, step)
+		if resp.Code != code || code == 400 && !strings.Contains(resp.Error, `invalid parameter "step"`) {
+			t.Errorf("step %s: got %d %s, want %d", step, resp.Code, resp.Body, code)
 		}
 	}
-	// Instant queries have no step: what some clients send is not read.
-	if a := s.Get("/api/v1/query", url.Values{"query": {"vector(1)"}, "step": {"0.0001"}}); a.Code != 200 {
-		t.Errorf("an instant query with a step: got %d %s, want 200", a.Code, a.Body)
+	// Some clients send a step with instant queries. It must be ignored.
+	if resp := s.Get("/api/v1/query", url.Values{"query": {"vector(1)"}, "step": {"0.0001"}}); resp.Code != 200 {
+		t.Errorf("instant query with a step: got %d %s, want 200", resp.Code, resp.Body)
 	}
 }

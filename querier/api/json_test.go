@@ -14,30 +14,31 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestJSONIsThatOfPrometheus(t *testing.T) {
-	random := rand.New(rand.NewPCG(1, 2))
+func TestJSONMatchesPrometheus(t *testing.T) {
+	rng := rand.New(rand.NewPCG(1, 2))
 	values := []float64{
-		0, math.Copysign(0, -1), 1, -17, 0.1, 1e-6, 9.9e-7, 123456.789, 1e15, 1e15 - 1, -1e15, 1e20, 1e21, 1 << 53, -1 << 63, 5e-324,
+		0, math.Copysign(0, -1), 1, -17, 0.1, 1e-6, 9.9e-7, 123456.789, 1e15, 1e15 - 1, -1e15, 1e20, 1e21,
+		1 << 53, -1 << 63, 5e-324,
 		math.NaN(), math.Inf(1), math.Inf(-1), math.MaxFloat64, 1. / 3,
 	}
 	times := []int64{0, 1, 20, 300, 1760059800000, 1760059800007, -1, -1500}
 	texts := []string{"", "a", `"`, `\`, "<b>&", "é", "\x01\n\t", "\xff", "\u2028", "GPU-1", "a\x7f"}
 	metric := func() labels.Labels {
 		b := labels.NewScratchBuilder(3)
-		for _, name := range []string{"__name__", "a", "gpu.uuid é"}[:random.IntN(4)] {
-			b.Add(name, texts[random.IntN(len(texts))])
+		for _, name := range []string{"__name__", "a", "gpu.uuid é"}[:rng.IntN(4)] {
+			b.Add(name, texts[rng.IntN(len(texts))])
 		}
 		return b.Labels()
 	}
-	at := func() int64 { return times[random.IntN(len(times))] }
-	value := func() float64 { return values[random.IntN(len(values))] }
+	at := func() int64 { return times[rng.IntN(len(times))] }
+	value := func() float64 { return values[rng.IntN(len(values))] }
 	for i := range 3000 {
 		var vector promql.Vector
 		var matrix promql.Matrix
-		for range random.IntN(4) {
+		for range rng.IntN(4) {
 			vector = append(vector, promql.Sample{Metric: metric(), T: at(), F: value()})
 			s := promql.Series{Metric: metric()}
-			for range random.IntN(4) {
+			for range rng.IntN(4) {
 				s.Floats = append(s.Floats, promql.FPoint{T: at(), F: value()})
 			}
 			matrix = append(matrix, s)
@@ -46,13 +47,18 @@ func TestJSONIsThatOfPrometheus(t *testing.T) {
 			h := &histogram.FloatHistogram{Count: 1, Sum: 2}
 			vector[0].H, matrix[0].Histograms = h, []promql.HPoint{{H: h}}
 		}
-		for _, result := range []parser.Value{vector, matrix, promql.Scalar{T: at(), V: value()}, promql.String{V: `"result":[]`}} {
-			r := &v1.Response{Status: "success", Data: &v1.QueryData{ResultType: result.Type(), Result: result}, Warnings: []string{`"result":[]`}}
+		for _, result := range []parser.Value{
+			vector, matrix, promql.Scalar{T: at(), V: value()}, promql.String{V: `"result":[]`},
+		} {
+			r := &v1.Response{
+				Status: "success", Data: &v1.QueryData{ResultType: result.Type(), Result: result},
+				Warnings: []string{`"result":[]`},
+			}
 			want, err := v1.JSONCodec{}.Encode(r)
 			require.NoError(t, err)
 			got, err := jsonCodec{}.Encode(r)
 			require.NoError(t, err)
-			if string(got) != string(want) { // some characters may be escaped in another way
+			if string(got) != string(want) { // escaping may differ
 				var a, b any
 				require.NoError(t, json.Unmarshal(want, &a))
 				require.NoError(t, json.Unmarshal(got, &b), string(got))
@@ -65,13 +71,15 @@ func TestJSONIsThatOfPrometheus(t *testing.T) {
 func BenchmarkJSON(b *testing.B) {
 	matrix := make(promql.Matrix, 100)
 	for i := range matrix {
-		matrix[i].Metric = labels.FromStrings("__name__", "util", "cluster", "a", "UUID", "GPU-c0ffee", "node", "gpu-node-17")
+		matrix[i].Metric = labels.FromStrings("__name__", "util", "cluster", "a", "UUID", "GPU-c0ffee",
+			"node", "gpu-node-17")
 		for k := range int64(720) {
-			matrix[i].Floats = append(matrix[i].Floats, promql.FPoint{T: 1760059800000 + k*120_000, F: float64(k * int64(i) % 101)})
+			p := promql.FPoint{T: 1760059800000 + k*120_000, F: float64(k * int64(i) % 101)}
+			matrix[i].Floats = append(matrix[i].Floats, p)
 		}
 	}
 	r := &v1.Response{Status: "success", Data: &v1.QueryData{ResultType: matrix.Type(), Result: matrix}}
-	for name, c := range map[string]v1.Codec{"ours": jsonCodec{}, "Prometheus'": v1.JSONCodec{}} {
+	for name, c := range map[string]v1.Codec{"Varve": jsonCodec{}, "Prometheus": v1.JSONCodec{}} {
 		b.Run(name, func(b *testing.B) {
 			b.ReportAllocs()
 			for b.Loop() {

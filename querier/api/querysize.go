@@ -35,7 +35,8 @@ func dedupSelectors(form url.Values) error {
 	slices.Sort(selectors) // the result is a union, so order is irrelevant
 	selectors = slices.Compact(selectors)
 	if len(selectors) > maxTerms {
-		return series.Errorf(series.Invalid, "invalid parameter %q: %d distinct selectors, limit is %d", "match[]", len(selectors), maxTerms)
+		return series.Errorf(series.Invalid, "invalid parameter %q: %d distinct selectors, limit is %d",
+			"match[]", len(selectors), maxTerms)
 	}
 	form["match[]"] = selectors
 	return nil
@@ -48,10 +49,13 @@ func checkQueries(form url.Values, format bool) error {
 		for _, text := range form[parameter] {
 			s := measureExpr(text)
 			if s.terms > maxTerms {
-				return series.Errorf(series.Invalid, "invalid parameter %q: %d operators and brackets, limit is %d", parameter, s.terms, maxTerms)
+				return series.Errorf(series.Invalid, "invalid parameter %q: %d operators and brackets, limit is %d",
+					parameter, s.terms, maxTerms)
 			}
 			if cost := float64(s.terms) * float64(s.terms) * float64(len(text)); format && cost > maxFormatCost {
-				return series.Errorf(series.Invalid, "invalid parameter %q: %d operators and brackets in %d bytes are too many to format", parameter, s.terms, len(text))
+				return series.Errorf(series.Invalid,
+					"invalid parameter %q: %d operators and brackets in %d bytes are too many to format",
+					parameter, s.terms, len(text))
 			}
 			regexpBytes += s.regexpBytes
 		}
@@ -61,7 +65,9 @@ func checkQueries(form url.Values, format bool) error {
 
 func checkRegexpBytes(bytes int) error {
 	if bytes > maxRegexpBytes {
-		return series.Errorf(series.Invalid, "regular expressions total %d bytes, limit is %d (excluding literal sets such as a|b)", bytes, maxRegexpBytes)
+		return series.Errorf(series.Invalid,
+			"regular expressions total %d bytes, limit is %d (excluding literal sets such as a|b)",
+			bytes, maxRegexpBytes)
 	}
 	return nil
 }

@@ -10,27 +10,30 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-func TestQueriesThatCostTooMuchToParse(t *testing.T) {
+func TestCheckQueries(t *testing.T) {
+	const longSelector = `DCGM_FI_DEV_GPU_TEMP{UUID="GPU-f62e3e46-d5a0-4e53-8f76-0a5d9d0b3a6c"}`
 	for name, c := range map[string]struct {
 		text       string
 		ok, format bool
 	}{
-		"a plain query":                  {`sum by (node) (rate(x{a="b"}[5m]))`, true, true},
-		"a matcher of a megabyte":        {`x{node=~"` + strings.Repeat("node-00001|", 100_000) + `"}`, true, true},
-		"two megabytes of patterns":      {`x{node=~"(` + strings.Repeat(`node\\.1|`, 250_000) + `)"}`, false, false},
-		"brackets in strings":            {`x{a="` + strings.Repeat("(", 20_000) + `", b='\'` + strings.Repeat("[", 20_000) + `'}`, true, true},
-		"many matchers":                  {"a{" + strings.Repeat(`b!="c",`, 20_000) + "}", true, true},
-		"600 long selectors":             {strings.Repeat(`DCGM_FI_DEV_GPU_TEMP{UUID="GPU-f62e3e46-d5a0-4e53-8f76-0a5d9d0b3a6c"} or `, 600) + "a", true, true},
-		"3000 selectors":                 {strings.Repeat("a or ", 3000) + "a", true, false},
-		"a sum of 10,000":                {strings.Repeat("1+", 9999) + "1", true, false},
-		"a sum of 10,002":                {strings.Repeat("1+", 10_001) + "1", false, false},
-		"10,000 parentheses":             {strings.Repeat("(", 10_000) + "1" + strings.Repeat(")", 10_000), true, false},
-		"10,001 parentheses":             {strings.Repeat("(", 10_001) + "1" + strings.Repeat(")", 10_001), false, false},
-		"many signs":                     {strings.Repeat("-", 10_001) + "a", false, false},
-		"many subqueries":                {"a" + strings.Repeat("[1h:]", 10_001), false, false},
-		"a comment with a quote":         {"#\"\n" + strings.Repeat("(", 10_001), false, false},
-		"a string that does not end":     {`x{a="`, true, true}, // the parser says so
-		"an escape that ends the string": {`"\`, true, true},
+		"simple query":     {`sum by (node) (rate(x{a="b"}[5m]))`, true, true},
+		"1 MB literal set": {`x{node=~"` + strings.Repeat("node-00001|", 100_000) + `"}`, true, true},
+		"2 MB regexp":      {`x{node=~"(` + strings.Repeat(`node\\.1|`, 250_000) + `)"}`, false, false},
+		"brackets in strings": {
+			`x{a="` + strings.Repeat("(", 20_000) + `", b='\'` + strings.Repeat("[", 20_000) + `'}`, true, true,
+		},
+		"many matchers":       {"a{" + strings.Repeat(`b!="c",`, 20_000) + "}", true, true},
+		"600 long selectors":  {strings.Repeat(longSelector+" or ", 600) + "a", true, true},
+		"3000 selectors":      {strings.Repeat("a or ", 3000) + "a", true, false},
+		"sum of 10,000":       {strings.Repeat("1+", 9999) + "1", true, false},
+		"sum of 10,002":       {strings.Repeat("1+", 10_001) + "1", false, false},
+		"10,000 parentheses":  {strings.Repeat("(", 10_000) + "1" + strings.Repeat(")", 10_000), true, false},
+		"10,001 parentheses":  {strings.Repeat("(", 10_001) + "1" + strings.Repeat(")", 10_001), false, false},
+		"many signs":          {strings.Repeat("-", 10_001) + "a", false, false},
+		"many subqueries":     {"a" + strings.Repeat("[1h:]", 10_001), false, false},
+		"quote in comment":    {"#\"\n" + strings.Repeat("(", 10_001), false, false},
+		"unterminated string": {`x{a="`, true, true}, // left for the parser to reject
+		"trailing backslash":  {`"\`, true, true},
 	} {
 		for _, parameter := range []string{"query", "match[]"} {
 			for format, ok := range map[bool]bool{false: c.ok, true: c.format} {
@@ -45,7 +48,7 @@ func TestQueriesThatCostTooMuchToParse(t *testing.T) {
 	}
 }
 
-func TestSetsLoseTheirParentheses(t *testing.T) {
+func TestUnwrapSets(t *testing.T) {
 	for text, want := range map[string]string{
 		`x{a=~"(b|c)"}`:                         `x{a=~ "b|c" }`,
 		"x{a!~`(b|c)`} + on (d) y{b = ~ '(b)'}": "x{a!~ `b|c` } + on (d) y{b = ~ '(b)'}",

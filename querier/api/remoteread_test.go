@@ -26,18 +26,20 @@ import (
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
-func TestRemoteReadWithAMatcherThatCannotBe(t *testing.T) {
+func TestRemoteReadInvalidMatcher(t *testing.T) {
 	s := queriertest.NewServer(t, nil)
-	for _, kind := range []prompb.ReadRequest_ResponseType{prompb.ReadRequest_SAMPLES, prompb.ReadRequest_STREAMED_XOR_CHUNKS} {
-		request := prompb.ReadRequest{AcceptedResponseTypes: []prompb.ReadRequest_ResponseType{kind}, Queries: []*prompb.Query{
+	for _, kind := range queriertest.ReadResponseTypes {
+		request := prompb.ReadRequest{Queries: []*prompb.Query{
 			{Matchers: []*prompb.LabelMatcher{{Name: "a", Value: "b"}}},
 			{Matchers: []*prompb.LabelMatcher{{Type: prompb.LabelMatcher_RE, Name: "a", Value: "("}}},
 		}}
-		document, err := request.Marshal()
+		request.AcceptedResponseTypes = []prompb.ReadRequest_ResponseType{kind}
+		encoded, err := request.Marshal()
 		if err != nil {
 			t.Fatal(err)
 		}
-		response, err := http.Post(s.URL+"/api/v1/read", "application/x-protobuf", bytes.NewReader(snappy.Encode(nil, document)))
+		compressed := bytes.NewReader(snappy.Encode(nil, encoded))
+		response, err := http.Post(s.URL+"/api/v1/read", "application/x-protobuf", compressed)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -49,11 +51,10 @@ func TestRemoteReadWithAMatcherThatCannotBe(t *testing.T) {
 	}
 }
 
-func TestRemoteReadByOldClients(t *testing.T) {
+func TestRemoteReadPortableEncodings(t *testing.T) {
 	s := queriertest.NewServer(t, nil)
 	s.Upload(queriertest.Gauge("x", base, base+hour))
-	// With start timestamps the head's chunks are of encodings that Prometheus before
-	// 3.14 cannot read.
+	// With start timestamps, the head uses chunk encodings that Prometheus versions before 3.14 cannot read.
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 		for at := base + hour/2; at < base+2*hour; at += step {
 			n := (at - base) / step
@@ -84,16 +85,16 @@ func TestRemoteReadByOldClients(t *testing.T) {
 	if response.StatusCode != 200 {
 		t.Fatalf("samples: got %d %s", response.StatusCode, body)
 	}
-	document, err := snappy.Decode(nil, body)
+	encoded, err := snappy.Decode(nil, body)
 	if err != nil {
 		t.Fatal(err)
 	}
-	var answer prompb.ReadResponse
-	if err := answer.Unmarshal(document); err != nil {
+	var readResp prompb.ReadResponse
+	if err := readResp.Unmarshal(encoded); err != nil {
 		t.Fatal(err)
 	}
 	got := map[string]int{}
-	for _, series := range answer.Results[0].Timeseries {
+	for _, series := range readResp.Results[0].Timeseries {
 		got[series.Labels[0].Value] += len(series.Samples) + len(series.Histograms)
 	}
 	if fmt.Sprint(got) != fmt.Sprint(want) {
@@ -118,7 +119,7 @@ func TestRemoteReadByOldClients(t *testing.T) {
 			name := series.Labels[0].Value
 			for _, c := range series.Chunks {
 				if c.Type > prompb.Chunk_FLOAT_HISTOGRAM {
-					t.Errorf("a chunk of %s is of encoding %s", name, c.Type)
+					t.Errorf("%s: got non-portable chunk encoding %s", name, c.Type)
 				}
 				chunk, err := chunkenc.FromData(chunkenc.Encoding(c.Type), c.Data)
 				if err != nil {
@@ -137,7 +138,7 @@ func TestRemoteReadByOldClients(t *testing.T) {
 							t.Errorf("histogram at %d: got %s, want %s", at, h, want)
 						}
 						if h.CounterResetHint == histogram.CounterReset {
-							t.Errorf("histogram at %d claims a reset", at)
+							t.Errorf("histogram at %d has an unexpected counter reset hint", at)
 						}
 					}
 					got[name]++
@@ -150,14 +151,15 @@ func TestRemoteReadByOldClients(t *testing.T) {
 	}
 
 	s.Ingester.FailWith(series.Errorf(series.Unavailable, "ingester is starting"))
-	for _, kind := range []prompb.ReadRequest_ResponseType{prompb.ReadRequest_SAMPLES, prompb.ReadRequest_STREAMED_XOR_CHUNKS} {
-		if response, body := s.RemoteRead(base, base+hour, kind); response.StatusCode != 503 || !strings.Contains(string(body), "starting") {
+	for _, kind := range queriertest.ReadResponseTypes {
+		response, body := s.RemoteRead(base, base+hour, kind)
+		if response.StatusCode != 503 || !strings.Contains(string(body), "starting") {
 			t.Errorf("%s while the ingester starts: got %d %s, want 503", kind, response.StatusCode, body)
 		}
 	}
 }
 
-// slowClient reads an answer as a test wants it to.
+// slowClient is an http.ResponseWriter that lets a test control how the client consumes the response.
 type slowClient struct {
 	header   http.Header
 	code     int
@@ -182,12 +184,11 @@ func (c *slowClient) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// serveRead answers a remote read of streamed chunks to c, and tells whether the stream
-// broke off.
-func serveRead(ctx context.Context, s *queriertest.Server, c *slowClient) (broken bool) {
+// serveRead serves a streamed remote read to c and reports whether the handler aborted the stream.
+func serveRead(ctx context.Context, s *queriertest.Server, c *slowClient) (aborted bool) {
 	s.T.Helper()
-	document := queriertest.ReadRequest(s.T, base, base+hour, prompb.ReadRequest_STREAMED_XOR_CHUNKS)
-	r, err := http.NewRequestWithContext(ctx, http.MethodPost, "/api/v1/read", bytes.NewReader(document))
+	encoded := queriertest.ReadRequest(s.T, base, base+hour, prompb.ReadRequest_STREAMED_XOR_CHUNKS)
+	r, err := http.NewRequestWithContext(ctx, http.MethodPost, "/api/v1/read", bytes.NewReader(encoded))
 	if err != nil {
 		s.T.Fatal(err)
 	}
@@ -197,7 +198,7 @@ func serveRead(ctx context.Context, s *queriertest.Server, c *slowClient) (broke
 			if p != http.ErrAbortHandler {
 				panic(p)
 			}
-			broken = true
+			aborted = true
 		}
 	}()
 	s.API.ServeHTTP(c, r)
@@ -210,8 +211,8 @@ func manySeries(app storage.AppenderV2) {
 	}
 }
 
-// A client that reads a little now and then would keep a reader of the head open.
-func TestRemoteReadEndsHoweverSlowlyItIsRead(t *testing.T) {
+// A client that reads slowly must not keep a head querier open indefinitely.
+func TestRemoteReadSlowClient(t *testing.T) {
 	s := queriertest.NewServer(t, func(c *querier.Config, _ *querier.Options) {
 		c.Timeout, c.WriteTimeout = 100*time.Millisecond, time.Hour
 	})
@@ -223,37 +224,38 @@ func TestRemoteReadEndsHoweverSlowlyItIsRead(t *testing.T) {
 		return os.ErrDeadlineExceeded
 	}}
 	if !serveRead(t.Context(), s, hangs) && hangs.code != http.StatusServiceUnavailable {
-		t.Errorf("a client that reads nothing has the whole answer, code %d", hangs.code)
+		t.Errorf("stalled client: got status %d, want an aborted stream or 503", hangs.code)
 	}
 	if hangs.writes > 2 {
-		t.Errorf("a client that reads nothing was written to %d times", hangs.writes)
+		t.Errorf("stalled client: got %d writes, want at most 2", hangs.writes)
 	}
-	trickles := &slowClient{read: func(c *slowClient) error {
-		timer := time.NewTimer(20 * time.Millisecond) // of 100 frames: beyond any bound
+	trickles := &slowClient{read: func(*slowClient) error {
+		timer := time.NewTimer(20 * time.Millisecond) // 100 frames take longer than the request timeout
 		defer timer.Stop()
 		<-timer.C
 		return nil
 	}}
 	if !serveRead(t.Context(), s, trickles) && trickles.code != http.StatusServiceUnavailable {
-		t.Errorf("a client that reads little has the whole answer of %d frames, code %d", trickles.writes, trickles.code)
+		t.Errorf("slow client: got %d writes and status %d, want an aborted stream or 503",
+			trickles.writes, trickles.code)
 	}
 }
 
-func TestStreamEndsWithItsRequest(t *testing.T) {
+func TestRemoteReadCancellation(t *testing.T) {
 	s := queriertest.NewServer(t, nil)
 	queriertest.Fill(t, s.Ingester.DB, manySeries)
-	ctx, goAway := context.WithCancel(t.Context())
+	ctx, cancel := context.WithCancel(t.Context())
 	c := &slowClient{read: func(c *slowClient) error {
 		if c.writes == 3 {
-			goAway()
+			cancel()
 		}
 		return nil
 	}}
-	if broken := serveRead(ctx, s, c); !broken || c.writes > 3+2 {
-		t.Errorf("the stream broke off: %t, after %d writes; want that after 3", broken, c.writes)
+	if aborted := serveRead(ctx, s, c); !aborted || c.writes > 3+2 {
+		t.Errorf("got aborted=%t after %d writes, want an abort after about 3", aborted, c.writes)
 	}
 	whole := &slowClient{read: func(*slowClient) error { return nil }}
-	if broken := serveRead(t.Context(), s, whole); broken || whole.writes < 100 {
-		t.Errorf("without an end: the stream broke off: %t, after %d writes", broken, whole.writes)
+	if aborted := serveRead(t.Context(), s, whole); aborted || whole.writes < 100 {
+		t.Errorf("without cancellation: got aborted=%t after %d writes, want a complete stream", aborted, whole.writes)
 	}
 }

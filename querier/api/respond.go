@@ -124,9 +124,9 @@ func (w *deadlineWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter 
 // errorStatus holds the status code of a remote read's first store error, or 0.
 type errorStatus struct{ atomic.Int32 }
 
-func (f *errorStatus) record(ctx context.Context, err error) {
+func (s *errorStatus) record(ctx context.Context, err error) {
 	code, _ := querier.ClassifyError(ctx, err)
-	f.CompareAndSwap(0, int32(code))
+	s.CompareAndSwap(0, int32(code))
 }
 
 // overrideStatus chooses the status code for an API error. It is generic because Prometheus does not export the type

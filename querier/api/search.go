@@ -35,7 +35,7 @@ func (a *API) withMetadata(search http.Handler) http.Handler {
 type metadataWriter struct {
 	http.ResponseWriter
 	control  *http.ResponseController
-	families map[string][]metadata.Metadata // by family
+	families map[string][]metadata.Metadata
 }
 
 // searchBatch mirrors one line of Prometheus' search response.

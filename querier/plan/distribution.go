@@ -47,8 +47,9 @@ func (req *Request) usesDistributions(cands []candidates) bool {
 	if _, ok := sc.Quantile(); ok || !sc.isThreshold() {
 		return ok
 	}
-	if slices.ContainsFunc(cands, func(c candidates) bool { return c.downsampledOnly && req.chooseDistribution(c).Manifest == nil }) {
-		return false // some day has only aggregates
+	aggregatesOnly := func(c candidates) bool { return c.downsampledOnly && req.chooseDistribution(c).Manifest == nil }
+	if slices.ContainsFunc(cands, aggregatesOnly) {
+		return false
 	}
 	// Aggregates are exact if the subquery steps align with them, but over long ranges only the coarsest are fast
 	// enough.

@@ -100,7 +100,7 @@ func (o Options) find(expr parser.Expr) (sc *Scan, nested []*Scan) {
 			return nil, append(Find(&n.LHS, o), Find(&n.RHS, o)...)
 		}
 		sc, nested = o.find(*operand)
-		// dropping names can create duplicates, which the engine reports
+		// Dropping metric names can create duplicate series, which only the engine reports.
 		mayCollide := c.returnBool && sc != nil && sc.Metric == ""
 		if sc != nil && sc.Aggregation == nil && sc.Comparison == nil && !mayCollide {
 			sc.saveBase(operand)

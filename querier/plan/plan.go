@@ -35,7 +35,7 @@ func SplitRanges(blocks catalog.Compacted, mint, maxt int64) (ranges []block.Tim
 	cuts = slices.Compact(cuts)
 	for i := 1; i < len(cuts); i++ {
 		tr := block.TimeRange{From: cuts[i-1], To: cuts[i]}
-		covered := slices.ContainsFunc(lists, func(manifests []*block.Manifest) bool { return covering(manifests, tr) != nil })
+		covered := slices.ContainsFunc(lists, func(ms []*block.Manifest) bool { return covering(ms, tr) != nil })
 		if covered && tr.From <= maxt && tr.To > mint {
 			ranges = append(ranges, tr)
 		}
@@ -99,7 +99,8 @@ func (req *Request) candidates(blocks catalog.Compacted, s block.TimeRange, clea
 	c.downsampled = slices.DeleteFunc(c.downsampled, func(m *block.Manifest) bool {
 		return !covers(m, best) || c.downsampledOnly && exceeds(best, m)
 	})
-	current := slices.DeleteFunc(slices.Clone(c.downsampled), func(m *block.Manifest) bool { return slices.Contains(fallback, m) })
+	isFallback := func(m *block.Manifest) bool { return slices.Contains(fallback, m) }
+	current := slices.DeleteFunc(slices.Clone(c.downsampled), isFallback)
 	if c.fallback = c.downsampledOnly && len(current) == 0; !c.fallback {
 		c.downsampled = current
 	}
@@ -113,7 +114,9 @@ func (req *Request) candidates(blocks catalog.Compacted, s block.TimeRange, clea
 // NeedsDownsampled reports whether any of the ranges has matching series whose raw samples have expired. Falling back
 // to the engine would omit them.
 func (req *Request) NeedsDownsampled(blocks catalog.Compacted, ranges []block.TimeRange) bool {
-	return slices.ContainsFunc(ranges, func(s block.TimeRange) bool { return req.candidates(blocks, s, true).downsampledOnly })
+	return slices.ContainsFunc(ranges, func(s block.TimeRange) bool {
+		return req.candidates(blocks, s, true).downsampledOnly
+	})
 }
 
 // Plan sets req.Ranges by choosing a block for each range from SplitRanges. clean lists the ranges whose samples are
@@ -163,7 +166,8 @@ func (req *Request) annotate(annos *annotations.Annotations, r scan.Range, c can
 	sc := req.Scans[0]
 	if c.fallback {
 		annos.Add(fmt.Errorf("%w: raw samples of %s have expired, and some downsampled data predates "+
-			"a backfill, a deletion or a change to --deduplication.replica-label", annotations.PromQLInfo, block.Selector(sc.Matchers)))
+			"a backfill, a deletion or a change to --deduplication.replica-label",
+			annotations.PromQLInfo, block.Selector(sc.Matchers)))
 	}
 	if r.HAReplicas {
 		annos.Add(fmt.Errorf("%w: HA replicas of %s were not deduplicated before raw samples expired; "+
@@ -187,8 +191,8 @@ func (req *Request) annotate(annos *annotations.Annotations, r scan.Range, c can
 }
 
 // hasKind reports whether m stores the metric or one of its aliases with the given aggregate kind.
-func (req *Request) hasKind(m *block.Manifest, f block.AggregateKind) bool {
-	return slices.ContainsFunc(req.metricNames(), func(name string) bool { return m.Kind(name) == f })
+func (req *Request) hasKind(m *block.Manifest, kind block.AggregateKind) bool {
+	return slices.ContainsFunc(req.metricNames(), func(name string) bool { return m.Kind(name) == kind })
 }
 
 // RawRanges maps time ranges to the raw blocks that cover them.
@@ -210,7 +214,8 @@ func (req *Request) chooseAggregates(c candidates) scan.Range {
 		if !ok { // corrupt block: reading it reports the error
 			return scan.Range{TimeRange: c.TimeRange, Manifest: m}
 		}
-		if exact, needsBoundary := isExact(req.Scans, res, c.TimeRange); exact && !(needsBoundary && m.HasHAReplicas(req.ReplicaLabels)) {
+		exact, needsBoundary := isExact(req.Scans, res, c.TimeRange)
+		if exact && (!needsBoundary || !m.HasHAReplicas(req.ReplicaLabels)) {
 			return scan.Range{TimeRange: c.TimeRange, Manifest: m, Boundary: needsBoundary}
 		}
 	}
@@ -335,7 +340,8 @@ func (req *Request) worthDownsampling(scanRanges []scan.Range) bool {
 		return false
 	}
 	mint, maxt := req.Bounds()
-	downsampled, raw := int64(0), min(max(0, maxt-scanRanges[len(scanRanges)-1].TimeRange.To), DayMillis) // the current day
+	// Assume that up to one day of raw samples follows the last block.
+	downsampled, raw := int64(0), min(max(0, maxt-scanRanges[len(scanRanges)-1].TimeRange.To), DayMillis)
 	for _, r := range scanRanges {
 		if length := min(r.TimeRange.To, maxt+1) - max(r.TimeRange.From, mint); r.Resolution > 0 {
 			downsampled += length

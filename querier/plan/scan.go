@@ -46,7 +46,8 @@ func (s *Scan) saveBase(node *parser.Expr) {
 func (s *Scan) sameRowType(o *Scan) bool {
 	_, quantile := s.Quantile()
 	_, other := o.Quantile()
-	return s.Dense == o.Dense && s.supportsAggregates() == o.supportsAggregates() && s.isThreshold() == o.isThreshold() && quantile == other
+	return s.Dense == o.Dense && s.supportsAggregates() == o.supportsAggregates() &&
+		s.isThreshold() == o.isThreshold() && quantile == other
 }
 
 // Bounds returns the closed interval of sample timestamps that the scan reads, in Unix ms.
@@ -60,10 +61,7 @@ func (s *Scan) Bounds() (mint, maxt int64) {
 
 // IsInstant reports whether the innermost selector is an instant selector.
 func (s *Scan) IsInstant() bool {
-	if s.Inner != nil {
-		return s.Inner.IsInstant()
-	}
-	return s.Call == nil
+	return s.innermost().Call == nil
 }
 
 // KeepsName reports whether results retain the metric name before aggregation.

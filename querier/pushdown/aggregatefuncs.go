@@ -47,7 +47,8 @@ func (s *summary) merge(o summary) {
 		return
 	}
 	correction, resets, changes := transition(s.last, o.first)
-	s.correction, s.resets, s.changes = s.correction+correction+o.correction, s.resets+resets+o.resets, s.changes+changes+o.changes
+	s.correction = s.correction + correction + o.correction
+	s.resets, s.changes = s.resets+resets+o.resets, s.changes+changes+o.changes
 	s.n, s.sum, s.last, s.lastAt = s.n+o.n, s.sum+o.sum, o.last, o.lastAt
 	if o.min < s.min || math.IsNaN(s.min) {
 		s.min = o.min
@@ -62,7 +63,7 @@ func transition(a, b float64) (correction, resets, changes float64) {
 	if b < a {
 		correction, resets = a, 1
 	}
-	if b != a && !(math.IsNaN(a) && math.IsNaN(b)) {
+	if b != a && (!math.IsNaN(a) || !math.IsNaN(b)) {
 		changes = 1
 	}
 	return correction, resets, changes
@@ -112,7 +113,7 @@ func (s *aggEvaluator) loadTransitions(c encoding.Column, t *[2]slidingSum) {
 		switch isReset := b < a; {
 		case c == encoding.ResetCorrection && isReset:
 			delta = last[i-1]
-		case c == encoding.Resets && isReset, c == encoding.Changes && b != a && !(math.IsNaN(a) && math.IsNaN(b)):
+		case c == encoding.Resets && isReset, c == encoding.Changes && b != a && (!math.IsNaN(a) || !math.IsNaN(b)):
 			delta = 1
 		}
 		transitions = append(transitions, delta)
@@ -255,7 +256,8 @@ func (s *aggEvaluator) latest() (float64, bool) {
 			return encoding.Float(cols[encoding.First][i], s.aggs.Scale), true
 		case hasSamples:
 			last := cols[encoding.LastTime][i]
-			return encoding.Float(cols[encoding.Last][i], s.aggs.Scale), last == s.end || last > s.start && cols[encoding.Stale][i] == 0
+			ok := last == s.end || last > s.start && cols[encoding.Stale][i] == 0
+			return encoding.Float(cols[encoding.Last][i], s.aggs.Scale), ok
 		case cols[encoding.Stale][i] != 0:
 			return 0, false
 		}
@@ -272,7 +274,8 @@ func (s *aggEvaluator) latest() (float64, bool) {
 func (s *aggEvaluator) summarizeBoundary() (acc summary) {
 	ends := s.aggs.Columns[encoding.Time]
 	boundary := &s.aggs.boundary
-	s.boundaryPos += sort.Search(len(boundary.Times)-s.boundaryPos, func(i int) bool { return boundary.Times[s.boundaryPos+i] > s.start })
+	rest := boundary.Times[s.boundaryPos:]
+	s.boundaryPos += sort.Search(len(rest), func(i int) bool { return rest[i] > s.start })
 	for i := s.boundaryPos; i < len(boundary.Times) && boundary.Times[i] <= ends[s.low-1]; i++ {
 		acc.merge(sampleSummary(boundary.Times[i], boundary.At(i)))
 	}

@@ -21,7 +21,8 @@ func (a *aggregates) reset(active []encoding.Column) {
 	for _, c := range a.active {
 		a.Columns[c] = a.Columns[c][:0]
 	}
-	a.starts, a.boundary.Times, a.boundary.Values, a.active = a.starts[:0], a.boundary.Times[:0], a.boundary.Values[:0], active
+	a.starts, a.active = a.starts[:0], active
+	a.boundary.Times, a.boundary.Values = a.boundary.Times[:0], a.boundary.Values[:0]
 }
 
 // addSamples appends raw samples and returns how many it excluded as out of range. A staleness marker becomes an empty,

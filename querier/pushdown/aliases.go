@@ -92,7 +92,8 @@ func (w *worker) dropDuplicates(start, mid int, preferred, other string) {
 		if firsts[i] > lasts[k] || lasts[i] < firsts[k] {
 			return false
 		}
-		if later := lasts[i] - lasts[k]; later > aliasTolerance || later >= -aliasTolerance && firsts[k]-firsts[i] > aliasTolerance {
+		later, earlier := lasts[i]-lasts[k], firsts[k]-firsts[i]
+		if later > aliasTolerance || later >= -aliasTolerance && earlier > aliasTolerance {
 			w.countDuplicates(preferred, cols[encoding.Time][k], counts[k])
 			counts[k], firsts[k] = 0, starts[k]
 			return false

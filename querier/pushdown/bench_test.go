@@ -54,7 +54,8 @@ func buildBlocks(b testing.TB, gpus, n int) (objects memObjects, blocks []*block
 	for gpu := range gpus {
 		for at := baseTime; at < baseTime+int64(n)*day; {
 			to := at + 30*minute + int64(math.Abs(random.NormFloat64())*float64(10*60*minute))
-			ls := labels.FromStrings("cluster", fmt.Sprint("c", gpu/48), "node", fmt.Sprint("n", gpu/8), "UUID", fmt.Sprint("GPU-", gpu),
+			ls := labels.FromStrings("cluster", fmt.Sprint("c", gpu/48), "node", fmt.Sprint("n", gpu/8),
+				"UUID", fmt.Sprint("GPU-", gpu),
 				"namespace", fmt.Sprint("team-", random.IntN(12)), "pod", fmt.Sprint("pod-", len(jobs)))
 			jobs = append(jobs, job{hasher.ID(ls), ls, at, to})
 			at = to + minute
@@ -72,7 +73,9 @@ func buildBlocks(b testing.TB, gpus, n int) (objects memObjects, blocks []*block
 			}
 		}
 		var table, file bytes.Buffer
-		check(b, encoding.WriteTable(&table, ids, []string{"cluster", "node", "UUID", "namespace", "pod"}, func(row int) (labels.Labels, error) { return active[row].labels, nil }))
+		names := []string{"cluster", "node", "UUID", "namespace", "pod"}
+		labelsAt := func(row int) (labels.Labels, error) { return active[row].labels, nil }
+		check(b, encoding.WriteTable(&table, ids, names, labelsAt))
 		w := encoding.NewWriter(&file, encoding.Kind{})
 		for _, metric := range []string{"energy", "util"} {
 			check(b, w.Begin(metric))
@@ -109,16 +112,21 @@ func check(b testing.TB, err error) {
 	}
 }
 
+// newRequest plans a query over all of blocks.
+func newRequest(t testing.TB, query string, steps plan.Steps, blocks []*block.Manifest) plan.Request {
+	expr, err := parser.NewParser(parser.Options{}).ParseExpr(query)
+	check(t, err)
+	scans := plan.Find(&expr, plan.Options{Steps: steps, Lookback: 5 * minute})
+	return plan.Request{Scans: scans, Tenant: "t", Ranges: scan.FullRanges(blocks), MaxSamples: math.MaxInt64}
+}
+
 func BenchmarkInstantQuery(b *testing.B) {
 	objects, blocks := buildBlocks(b, 1500, 1)
 	r := scan.NewReader(objects, 1<<30, nil)
 	at := baseTime + day/2
 	for _, text := range []string{"util", "sum by (cluster) (util)", "sum by (cluster) (avg_over_time(util[1h]))"} {
 		b.Run(text, func(b *testing.B) {
-			expr, err := parser.NewParser(parser.Options{}).ParseExpr(text)
-			check(b, err)
-			o := plan.Options{Steps: plan.Steps{Start: at, End: at, Step: 1}, Lookback: 5 * minute}
-			req := plan.Request{Scans: plan.Find(&expr, o), Tenant: "t", Ranges: scan.FullRanges(blocks), MaxSamples: math.MaxInt64}
+			req := newRequest(b, text, plan.Steps{Start: at, End: at, Step: 1}, blocks)
 			used := time.Duration(0)
 			for b.Loop() {
 				runtime.GC() // two cycles empty the sync.Pools, as between queries on a server
@@ -159,13 +167,11 @@ func BenchmarkEvaluate(b *testing.B) {
 		{"sum by (cluster) (sum_over_time((util < bool 5)[90d:1m]))", 0},
 	} {
 		b.Run(fmt.Sprintf("%s step %dm", c.text, c.step/minute), func(b *testing.B) {
-			expr, err := parser.NewParser(parser.Options{}).ParseExpr(c.text)
-			check(b, err)
-			o := plan.Options{Steps: plan.Steps{Start: baseTime + day, End: baseTime + n*day, Step: c.step}, Lookback: 5 * minute}
+			steps := plan.Steps{Start: baseTime + day, End: baseTime + n*day, Step: c.step}
 			if c.step == 0 {
-				o.Steps = plan.Steps{Start: baseTime + n*day, End: baseTime + n*day, Step: 1}
+				steps.Start, steps.Step = steps.End, 1
 			}
-			req := plan.Request{Scans: plan.Find(&expr, o), Tenant: "t", Ranges: scan.FullRanges(blocks), MaxSamples: math.MaxInt64}
+			req := newRequest(b, c.text, steps, blocks)
 			before := cpuTime(b)
 			for b.Loop() {
 				results, _, err := Evaluate(b.Context(), r, req)

@@ -11,13 +11,13 @@ import (
 // interval.
 
 // dedup deduplicates the aggregates of two HA replicas, stored in [start, mid) and from mid on.
-func (w *aggregates) dedup(start, mid int) {
-	counts := w.Columns[encoding.Count]
-	w.drop(mid, func(i int) bool {
-		k, found := slices.BinarySearch(w.starts[start:mid], w.starts[i])
+func (a *aggregates) dedup(start, mid int) {
+	counts := a.Columns[encoding.Count]
+	a.drop(mid, func(i int) bool {
+		k, found := slices.BinarySearch(a.starts[start:mid], a.starts[i])
 		if k += start; found && counts[i] > counts[k] {
-			for _, c := range w.active {
-				w.Columns[c][k] = w.Columns[c][i]
+			for _, c := range a.active {
+				a.Columns[c][k] = a.Columns[c][i]
 			}
 		}
 		return found

@@ -125,7 +125,7 @@ func (c *call) evalThreshold(ds *distSeries, ranges []scan.Range, emit emitFunc)
 	if len(ds.samples.Times) > 0 {
 		c.inner.evalSamples(&ds.samples, func(step int, v float64) {
 			t := c.inner.steps.At(step)
-			// do not look back into a day covered by a distribution
+			// Do not look back into a day that a distribution covers.
 			if p := rangeAt(ranges, t); p == nil || !p.Distributions {
 				c.addStep(step, v)
 			}
@@ -138,7 +138,9 @@ func (c *call) evalThreshold(ds *distSeries, ranges []scan.Range, emit emitFunc)
 	stepsUntil := func(t int64) {
 		n := sort.Search(len(c.subquery.Times), func(i int) bool { return c.subquery.Times[i] > t })
 		if n > next {
-			steps := downsample.Samples{Times: c.subquery.Times[next:n], Values: c.subquery.Values[next:n], Scale: encoding.FloatScale}
+			steps := downsample.Samples{
+				Times: c.subquery.Times[next:n], Values: c.subquery.Values[next:n], Scale: encoding.FloatScale,
+			}
 			w.addSamples(&steps, downsample.Unbounded)
 			next = n
 		}
@@ -247,7 +249,7 @@ func weightedQuantile(q float64, values []weighted) float64 {
 		total, sorted = total+w.n, sorted && (i == 0 || values[i-1].v <= w.v)
 	}
 	if !sorted {
-		// NaN sorts first, as in the engine
+		// NaN sorts first, as in the engine.
 		slices.SortFunc(values, func(a, b weighted) int { return cmp.Compare(a.v, b.v) })
 	}
 	rank := q * (total - 1)

@@ -37,7 +37,9 @@ var ErrUnsupported = errors.New("scan does not support pushdown")
 // Evaluate executes req and returns each scan's result series, sorted by labels. A staleness marker follows each run of
 // values. It returns promql.ErrTooManySamples if it would exceed req.MaxSamples, and ErrUnsupported if the data
 // requires the engine.
-func Evaluate(ctx context.Context, r *scan.Reader, req plan.Request) ([][]promql.Series, annotations.Annotations, error) {
+func Evaluate(
+	ctx context.Context, r *scan.Reader, req plan.Request,
+) ([][]promql.Series, annotations.Annotations, error) {
 	mint, maxt := req.Bounds()
 	sources, err := r.Sources(ctx, req.Tenant, req.Matchers(), req.Ranges, mint, maxt, true)
 	if err != nil {
@@ -133,8 +135,8 @@ func (e *evaluation) result(workers []*worker) (results [][]promql.Series, annos
 		if sc.Aggregation != nil && len(groups) > 0 {
 			operation := aggregations[sc.Aggregation.Op]
 			for _, g := range mergeGroups(groups, operation.merge) {
-				if req, ok := plan.AsNumber(sc.Aggregation.Param); ok {
-					operation.value = func(c *cell) float64 { return g.quantile(req.Val, c) }
+				if param, ok := plan.AsNumber(sc.Aggregation.Param); ok {
+					operation.value = func(c *cell) float64 { return g.quantile(param.Val, c) }
 				}
 				if s := g.series(sc.Steps, operation.value); len(s.Floats) > 0 { // sweep can leave empty groups
 					out = append(out, s)
@@ -190,20 +192,21 @@ func rangeAt(ranges []scan.Range, t int64) *scan.Range {
 
 // annotateCoarse reports the period for which range bounds were rounded.
 func (e *evaluation) annotateCoarse(annos *annotations.Annotations) {
-	var coarse []scan.Range
-	for _, p := range e.Ranges {
-		if p.Coarse {
-			coarse = append(coarse, p)
+	var from, to, width int64
+	for _, r := range e.Ranges {
+		if !r.Coarse {
+			continue
 		}
+		if width == 0 {
+			from = r.TimeRange.From
+		}
+		to, width = r.TimeRange.To, max(width, plan.Granularity(r))
 	}
-	if len(coarse) == 0 {
-		return
+	if width > 0 {
+		annos.Add(fmt.Errorf("%w: raw samples from %s to %s are no longer available; "+
+			"ranges in this period are rounded to intervals of %s", annotations.PromQLInfo,
+			formatTime(from), formatTime(to), model.Duration(time.Duration(width)*time.Millisecond)))
 	}
-	last := coarse[len(coarse)-1]
-	width := plan.Granularity(slices.MaxFunc(coarse, func(a, b scan.Range) int { return cmp.Compare(plan.Granularity(a), plan.Granularity(b)) }))
-	annos.Add(fmt.Errorf("%w: raw samples from %s to %s are no longer available; ranges in this period are rounded to intervals of %s",
-		annotations.PromQLInfo, formatTime(coarse[0].TimeRange.From), formatTime(last.TimeRange.To),
-		model.Duration(time.Duration(width)*time.Millisecond)))
 }
 
 func formatTime(ms int64) string { return time.UnixMilli(ms).UTC().Format(time.RFC3339) }

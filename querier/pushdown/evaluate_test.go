@@ -5,14 +5,11 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"math"
 	"runtime"
 	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
-
-	"github.com/prometheus/prometheus/promql/parser"
 
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/querier/plan"
@@ -33,10 +30,8 @@ func TestLabelsReadOnce(t *testing.T) {
 	const n = 3
 	objects, blocks := buildBlocks(t, 96, n)
 	c := &countingObjects{memObjects: objects}
-	expr, err := parser.NewParser(parser.Options{}).ParseExpr("sum by (namespace, pod) (util)")
-	check(t, err)
-	o := plan.Options{Steps: plan.Steps{Start: baseTime, End: baseTime + n*day, Step: 60 * minute}, Lookback: 5 * minute}
-	req := plan.Request{Scans: plan.Find(&expr, o), Tenant: "t", Ranges: scan.FullRanges(blocks), MaxSamples: math.MaxInt64}
+	steps := plan.Steps{Start: baseTime, End: baseTime + n*day, Step: 60 * minute}
+	req := newRequest(t, "sum by (namespace, pod) (util)", steps, blocks)
 	results, _, err := Evaluate(t.Context(), scan.NewReader(c, 1, nil), req)
 	check(t, err)
 	workers := int64(runtime.GOMAXPROCS(0))
@@ -67,10 +62,8 @@ func (f *corruptCache) Evict(string, int64) { f.evicted = true }
 
 func TestRetryAfterCacheCorruption(t *testing.T) {
 	objects, blocks := buildBlocks(t, 2, 1)
-	expr, err := parser.NewParser(parser.Options{}).ParseExpr("sum by (pod) (sum_over_time(util[1h]))")
-	check(t, err)
-	o := plan.Options{Steps: plan.Steps{Start: baseTime, End: baseTime + day, Step: 60 * minute}, Lookback: 5 * minute}
-	req := plan.Request{Scans: plan.Find(&expr, o), Tenant: "t", Ranges: scan.FullRanges(blocks), MaxSamples: math.MaxInt64}
+	steps := plan.Steps{Start: baseTime, End: baseTime + day, Step: 60 * minute}
+	req := newRequest(t, "sum by (pod) (sum_over_time(util[1h]))", steps, blocks)
 	want, _, err := Evaluate(t.Context(), scan.NewReader(objects, 1<<20, nil), req)
 	check(t, err)
 	for name, object := range objects {

@@ -25,13 +25,15 @@ type operation func(c *cell, v float64)
 
 // aggregations implements the aggregations that package plan pushes down, except quantile.
 var aggregations = map[parser.ItemType]struct {
-	addSum operation
-	merge  func(c, other *cell)
-	value  func(c *cell) float64
+	add   operation
+	merge func(c, other *cell)
+	value func(c *cell) float64
 }{
-	parser.SUM:   {addSum, mergeSums, func(c *cell) float64 { return c.value + c.comp }},
-	parser.AVG:   {addSum, mergeSums, func(c *cell) float64 { return c.value/c.n + c.comp/c.n }},
-	parser.COUNT: {func(c *cell, _ float64) { c.n++ }, func(c, o *cell) { c.n += o.n }, func(c *cell) float64 { return c.n }},
+	parser.SUM: {addSum, mergeSums, func(c *cell) float64 { return c.value + c.comp }},
+	parser.AVG: {addSum, mergeSums, func(c *cell) float64 { return c.value/c.n + c.comp/c.n }},
+	parser.COUNT: {
+		func(c *cell, _ float64) { c.n++ }, func(c, o *cell) { c.n += o.n }, func(c *cell) float64 { return c.n },
+	},
 	parser.GROUP: {func(*cell, float64) {}, func(_, _ *cell) {}, func(*cell) float64 { return 1 }},
 	parser.MIN:   {addMin, func(c, o *cell) { addMin(c, o.value) }, func(c *cell) float64 { return c.value }},
 	parser.MAX:   {addMax, func(c, o *cell) { addMax(c, o.value) }, func(c *cell) float64 { return c.value }},
@@ -224,7 +226,8 @@ func newProjection(sc *plan.Scan, replicaLabels []string) projection {
 		n.keepName, n.labels, n.dropMetadata = false, slices.Concat(replicaLabels, a.Grouping), true
 	default:
 		n.keepName, n.by = n.keepName && slices.Contains(a.Grouping, labels.MetricName), true
-		n.labels = slices.DeleteFunc(slices.Clone(a.Grouping), func(name string) bool { return slices.Contains(replicaLabels, name) })
+		isReplicaLabel := func(name string) bool { return slices.Contains(replicaLabels, name) }
+		n.labels = slices.DeleteFunc(slices.Clone(a.Grouping), isReplicaLabel)
 	}
 	return n
 }

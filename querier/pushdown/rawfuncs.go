@@ -250,7 +250,9 @@ func (f *fastPath) increase(low, high int, start, end int64, seconds float64) (f
 // extrapolationFactor scales a delta over n samples in [first, last] to the range (start, end]. It matches Prometheus'
 // extrapolatedRate bit for bit: extrapolate to a range bound if a sample is close to it, otherwise by half an interval,
 // and never below zero for a counter.
-func extrapolationFactor(delta, firstValue float64, first, last int64, n float64, start, end int64, counter bool) float64 {
+func extrapolationFactor(
+	delta, firstValue float64, first, last int64, n float64, start, end int64, counter bool,
+) float64 {
 	toStart, toEnd := float64(first-start)/1000, float64(end-last)/1000
 	sampled := float64(last-first) / 1000
 	interval := sampled / (n - 1)

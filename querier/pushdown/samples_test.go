@@ -46,10 +46,12 @@ func TestSamplesMergeMixedScales(t *testing.T) {
 			s.Scale = encoding.FloatScale
 			same := func(a, b promql.FPoint) bool { return a.T == b.T && math.Float64bits(a.F) == math.Float64bits(b.F) }
 			if !slices.EqualFunc(s.floats(), want, same) {
-				t.Fatalf("%v, want %v", s.floats(), want)
+				t.Fatalf("got %v, want %v", s.floats(), want)
 			}
 			s.DropStale(0, s.Scale)
-			want = slices.DeleteFunc(want, func(p promql.FPoint) bool { return math.Float64bits(p.F) == math.Float64bits(staleNaN) })
+			want = slices.DeleteFunc(want, func(p promql.FPoint) bool {
+				return math.Float64bits(p.F) == math.Float64bits(staleNaN)
+			})
 		}
 	}
 }
@@ -87,7 +89,7 @@ func TestQuickselect(t *testing.T) {
 			t.Fatalf("got %v at index %d of %v, want %v", keys[n], n, keys, want)
 		}
 		if slices.Sort(keys); !slices.Equal(keys, want) {
-			t.Fatalf("%v, want %v", keys, want)
+			t.Fatalf("got %v, want %v", keys, want)
 		}
 	}
 }

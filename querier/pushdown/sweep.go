@@ -55,7 +55,8 @@ func (w *worker) sweep(rows []rowRange) error {
 			}
 		}
 		run, n := rows[0], 1
-		for n < len(rows) && run.N < sweepBatchRows && rows[n].First == run.First+int64(run.N) && w.sameGroups(run, rows[n].Row) {
+		for n < len(rows) && run.N < sweepBatchRows && rows[n].First == run.First+int64(run.N) &&
+			w.sameGroups(run, rows[n].Row) {
 			run.N, n = run.N+rows[n].N, n+1
 		}
 		if err := w.sweepRun(run, groups); err != nil {
@@ -111,7 +112,8 @@ func fold(sc *plan.Scan, w *downsample.Aggregates, first, last int64, dst []step
 	for i := 0; i < len(times); {
 		step := sc.Steps.Ceil(downsample.RowEnd(times[i]) + sc.Offset)
 		end := sc.Steps.At(step) - sc.Offset
-		low, high := max(first, downsample.RowEnd(end-sc.Range)+downsample.MidnightOffset+1), min(last, downsample.RowEnd(end)+downsample.MidnightOffset)
+		low := max(first, downsample.RowEnd(end-sc.Range)+downsample.MidnightOffset+1)
+		high := min(last, downsample.RowEnd(end)+downsample.MidnightOffset)
 		if step >= steps || counts[i] == 0 || times[i] < low || times[i] > high {
 			i++
 			continue

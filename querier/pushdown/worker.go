@@ -80,7 +80,7 @@ func newWorker(ctx context.Context, e *evaluation) *worker {
 			call: newCall(sc), groups: map[string]*group{},
 		}
 		if sc.Aggregation != nil {
-			r.operation = aggregations[sc.Aggregation.Op].addSum
+			r.operation = aggregations[sc.Aggregation.Op].add
 		}
 		if e.coarse {
 			r.call.widen(e.widthAt)
@@ -132,7 +132,7 @@ func (w *worker) load(rows []rowRange) error {
 	n := 0
 	for i, s := range rows {
 		n += int(s.N)
-		// read a day's few float exceptions after its other samples
+		// Read a day's few float exceptions after its other samples.
 		if i > 0 && s.From == rows[i-1].From && s.N > rows[i-1].N {
 			rows[i-1], rows[i] = s, rows[i-1]
 		}
@@ -143,10 +143,8 @@ func (w *worker) load(rows []rowRange) error {
 		var err error
 		if s.Source < 0 {
 			err = w.readStoreSeries(w.e.StoreSeries[^s.Source])
-		} else {
-			if err = w.read(s); err == nil {
-				scale = w.e.sources[s.Source].ApplyFactor(w.samples.Values[start:])
-			}
+		} else if err = w.read(s); err == nil {
+			scale = w.e.sources[s.Source].ApplyFactor(w.samples.Values[start:])
 		}
 		if err != nil {
 			return err
@@ -236,7 +234,8 @@ func (w *worker) loadDownsampled(rows []rowRange) error {
 func (w *worker) loadBoundary(s rowRange) (err error) {
 	src, boundary := w.e.sources[s.Source], &w.aggregates.boundary
 	start := len(boundary.Values)
-	if boundary.Times, boundary.Values, err = w.cursor(s).Samples(s, w.mint, w.maxt, boundary.Times, boundary.Values); err != nil {
+	boundary.Times, boundary.Values, err = w.cursor(s).Samples(s, w.mint, w.maxt, boundary.Times, boundary.Values)
+	if err != nil {
 		return err
 	}
 	if duplicates := w.duplicates[src.Metric]; duplicates != nil {
@@ -301,7 +300,8 @@ func (w *worker) evalSamples(s rowRange) error {
 
 // evalAggregates evaluates all scans on the loaded aggregates.
 func (w *worker) evalAggregates(s rowRange) error {
-	return w.evalScans(s, func(r *result, emit emitFunc) { r.call.evalAggregates(&w.aggregates, emit) }, w.aggregates.dropEmpty)
+	eval := func(r *result, emit emitFunc) { r.call.evalAggregates(&w.aggregates, emit) }
+	return w.evalScans(s, eval, w.aggregates.dropEmpty)
 }
 
 // emitFunc receives a scan's value at a step.
@@ -489,7 +489,7 @@ func (w *worker) labels(n projection) labels.Labels {
 
 // valuesOnly reports whether the scan has a single step and ignores sample timestamps.
 func valuesOnly(sc *plan.Scan) bool {
-	return sc.Call != nil && valueFuncs[sc.Call.Func.Name] && sc.Inner == nil && sc.Comparison == nil && sc.Steps.Len() == 1
+	return valueFuncs[sc.FuncName()] && sc.Inner == nil && sc.Comparison == nil && sc.Steps.Len() == 1
 }
 
 // valueFuncs is the set of functions that ignore timestamps.

@@ -42,9 +42,20 @@ func (r *fixture) withZones(n int) *fixture {
 	return r
 }
 
+// seedMatcher returns a matcher that matches every series but changes the choice of standbys.
+func seedMatcher(k int) *labels.Matcher {
+	return labels.MustNewMatcher(labels.MatchNotEqual, "also", fmt.Sprint(k))
+}
+
 // Two of three replicas cover every acknowledged sample. With zones, a whole zone stands by.
 func TestMinimalReadSet(t *testing.T) {
-	for _, c := range []struct{ members, zones, maxQueried int }{{3, 1, 2}, {3, 3, 2}, {6, 3, 4}, {12, 3, 8}, {48, 3, 32}, {12, 1, 11}} {
+	cases := []struct{ members, zones, maxQueried int }{
+		{3, 1, 2}, {3, 3, 2}, {6, 3, 4}, {12, 3, 8}, {48, 3, 32}, {12, 1, 11},
+	}
+	if testing.Short() {
+		cases = cases[:3]
+	}
+	for _, c := range cases {
 		r := newFixture(t, c.members).withCurrentView()
 		if c.zones > 1 {
 			r.withZones(c.zones)
@@ -57,7 +68,7 @@ func TestMinimalReadSet(t *testing.T) {
 		}
 		standbySets := map[string]bool{}
 		for k := range 20 {
-			extra := labels.MustNewMatcher(labels.MatchNotEqual, "also", fmt.Sprint(k)) // vary the seed
+			extra := seedMatcher(k)
 			got, _, err := r.query(t.Context(), eq("__name__", "m"), extra)
 			require.NoError(t, err)
 			require.Equal(t, want, got)
@@ -76,7 +87,8 @@ func TestMinimalReadSet(t *testing.T) {
 				_, _, err = r.query(t.Context(), eq("__name__", "m"), extra)
 				require.NoError(t, err)
 				for i, f := range r.fakes {
-					require.Equal(t, f.calls.Load() == 0, slices.Contains(skipped, r.view.Members[i].Name), "standbys must be stable for a query")
+					require.Equal(t, f.calls.Load() == 0, slices.Contains(skipped, r.view.Members[i].Name),
+						"standbys must be stable for a query")
 				}
 				r.takeCalls()
 			}
@@ -97,8 +109,12 @@ func TestMinimalReadSet(t *testing.T) {
 
 // Results stay complete under any single failure, even if each sample reached only a quorum.
 func TestMinimalReadSetSingleFailure(t *testing.T) {
-	fail := errors.New("its disk is on fire")
-	for seed := range uint64(80) {
+	fail := errors.New("disk failure")
+	runs := uint64(80)
+	if testing.Short() {
+		runs = 8
+	}
+	for seed := range runs {
 		rnd := rand.New(rand.NewPCG(seed, 0))
 		r := newFixture(t, 3+rnd.IntN(6)).withCurrentView()
 		if rnd.IntN(2) == 0 {
@@ -175,7 +191,7 @@ func TestConflictQueriesStandby(t *testing.T) {
 		conflicts := r.store.metrics.hedged.WithLabelValues(hedgeConflict)
 		for k := range 10 {
 			before := testutil.ToFloat64(conflicts)
-			got, _, err := r.query(t.Context(), eq("__name__", "m"), labels.MustNewMatcher(labels.MatchNotEqual, "also", fmt.Sprint(k)))
+			got, _, err := r.query(t.Context(), eq("__name__", "m"), seedMatcher(k))
 			require.NoError(t, err)
 			require.Equal(t, want, got)
 			n := r.takeCalls()
@@ -200,7 +216,7 @@ func TestConflictWithFiveReplicas(t *testing.T) {
 			}
 		}
 		for k := range 5 {
-			got, _, err := r.query(t.Context(), eq("__name__", "m"), labels.MustNewMatcher(labels.MatchNotEqual, "also", fmt.Sprint(k)))
+			got, _, err := r.query(t.Context(), eq("__name__", "m"), seedMatcher(k))
 			require.NoError(t, err)
 			require.Equal(t, want, got)
 		}
@@ -208,6 +224,7 @@ func TestConflictWithFiveReplicas(t *testing.T) {
 }
 
 func TestSlowMemberAwaitedIfStandbyFails(t *testing.T) {
+	t.Parallel()
 	for dead := range 3 {
 		for slow := range 3 {
 			if slow == dead {
@@ -236,12 +253,12 @@ func TestSlowMemberAwaitedIfStandbyFails(t *testing.T) {
 // A known slow member must not trigger hedging to standbys that share none of its slots.
 func TestKnownSlowMemberNotHedged(t *testing.T) {
 	r := newFixture(t, 6).withCurrentView().withZones(3)
-	r.store.cfg.Timeout, r.store.timeouts = time.Hour, newTimeouts(time.Hour)
+	r.setTimeout(time.Hour)
 	r.addSeries("m node-1 0", []point{{1, 7}})
 	r.fakes[0].hang = make(chan struct{})
 	r.store.timeouts.markSlow(r.view.Members[0].Name)
 	for k := range 6 {
-		got, _, err := r.query(t.Context(), eq("__name__", "m"), labels.MustNewMatcher(labels.MatchNotEqual, "also", fmt.Sprint(k)))
+		got, _, err := r.query(t.Context(), eq("__name__", "m"), seedMatcher(k))
 		require.NoError(t, err)
 		require.Len(t, got, 1)
 	}
@@ -263,7 +280,7 @@ func TestSuspectMemberShortTimeout(t *testing.T) {
 // Only the first query pays the hedge delay.
 func TestHungMemberHedged(t *testing.T) {
 	r := newFixture(t, 3).withCurrentView()
-	r.store.cfg.Timeout, r.store.timeouts = 4*time.Minute, newTimeouts(4*time.Minute)
+	r.setTimeout(4 * time.Minute)
 	r.addSeries("m node-1 0", []point{{1, 7}})
 	hedges := r.store.metrics.hedged.WithLabelValues(hedgeSlow)
 	fetch := func() {

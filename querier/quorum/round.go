@@ -228,7 +228,7 @@ func (r *round[T]) handleSlow(start time.Time) {
 	}
 	switch {
 	case r.err != nil || len(slow) == 0:
-	case !withinTimeout && (len(r.standby) == 0 && r.completeWithout(slow) || len(r.standby) > 0 && r.activeQuorumWithout(slow)):
+	case !withinTimeout && r.canAbandon(slow):
 		for _, m := range slow {
 			m.done = true
 			r.q.s.timeouts.markSlow(r.name(m))
@@ -259,8 +259,12 @@ func (r *round[T]) activeQuorumWithout(slow []*reader[T]) bool {
 	return uncovered.Empty()
 }
 
-// completeWithout reports whether the result is complete without the given readers. It may consult the bucket.
-func (r *round[T]) completeWithout(slow []*reader[T]) bool {
+// canAbandon reports whether the result is complete without the given readers. Once no standbys remain, it may consult
+// the bucket.
+func (r *round[T]) canAbandon(slow []*reader[T]) bool {
+	if len(r.standby) > 0 {
+		return r.activeQuorumWithout(slow)
+	}
 	tracker := r.tracker.clone()
 	for _, m := range slow {
 		tracker.add(m.member, errTimeout)

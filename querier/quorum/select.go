@@ -20,7 +20,9 @@ import (
 type sampleQuerier struct{ *querier }
 
 // Select implements storage.Querier. Series are always sorted.
-func (q *sampleQuerier) Select(ctx context.Context, _ bool, hints *storage.SelectHints, matchers ...*labels.Matcher) storage.SeriesSet {
+func (q *sampleQuerier) Select(
+	ctx context.Context, _ bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
+) storage.SeriesSet {
 	return q.selectSeries(ctx, hints, matchers, q.choose)
 }
 
@@ -28,7 +30,9 @@ type chunkQuerier struct{ *querier }
 
 // Select implements storage.ChunkQuerier. Series are always sorted. It queries every replica up front because results
 // are streamed, and resolving a conflict later would require buffering all series.
-func (q *chunkQuerier) Select(ctx context.Context, _ bool, hints *storage.SelectHints, matchers ...*labels.Matcher) storage.ChunkSeriesSet {
+func (q *chunkQuerier) Select(
+	ctx context.Context, _ bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
+) storage.ChunkSeriesSet {
 	all := func(wanted slots.Set, _ []*labels.Matcher) (queried, standby []int) {
 		return q.view.readSet(wanted), nil
 	}
@@ -36,7 +40,10 @@ func (q *chunkQuerier) Select(ctx context.Context, _ bool, hints *storage.Select
 }
 
 // selectSeries starts reading from the members that choose returns.
-func (q *querier) selectSeries(ctx context.Context, hints *storage.SelectHints, matchers []*labels.Matcher, choose func(slots.Set, []*labels.Matcher) (queried, standby []int)) *seriesSet {
+func (q *querier) selectSeries(
+	ctx context.Context, hints *storage.SelectHints, matchers []*labels.Matcher,
+	choose func(slots.Set, []*labels.Matcher) (queried, standby []int),
+) *seriesSet {
 	matchers = slices.Clone(matchers)
 	wanted := q.s.cfg.Keys.Matching(q.tenant, matchers)
 	ctx, _ = q.bindContext(ctx) // results stay in use until the querier is closed
@@ -47,7 +54,9 @@ func (q *querier) selectSeries(ctx context.Context, hints *storage.SelectHints, 
 		return q.streamSeries(ctx, ing, hints, matchers, yield)
 	}
 	s := &seriesSet{mint: max(from, q.mint), maxt: min(to, q.maxt)}
-	s.round = round[seriesReplica]{q: q, ctx: ctx, fetch: fetch, skipFilter: s.skipFilter, allowPartial: series.PartialAllowed(ctx)}
+	s.round = round[seriesReplica]{
+		q: q, ctx: ctx, fetch: fetch, skipFilter: s.skipFilter, allowPartial: series.PartialAllowed(ctx),
+	}
 	members, standby := choose(wanted, matchers)
 	s.start(wanted, members, standby)
 	if len(standby) > 0 {
@@ -67,7 +76,10 @@ type seriesReplica struct {
 }
 
 // streamSeries yields a member's matching series in label order. They are valid until the querier is closed.
-func (q *querier) streamSeries(ctx context.Context, ing Ingester, hints *storage.SelectHints, matchers []*labels.Matcher, yield func(seriesReplica) bool) (annotations.Annotations, error) {
+func (q *querier) streamSeries(
+	ctx context.Context, ing Ingester, hints *storage.SelectHints, matchers []*labels.Matcher,
+	yield func(seriesReplica) bool,
+) (annotations.Annotations, error) {
 	iq, _, err := ing.ChunkQuerier(ctx, q.tenant, q.mint, q.maxt, nil)
 	if err != nil {
 		return nil, err
@@ -163,8 +175,8 @@ func (s *seriesSet) Next() bool {
 type standbyChunks func() (map[string][]chunks.Meta, error)
 
 // Chunks implements replicas.Standby.
-func (o standbyChunks) Chunks(labels series.LabelBytes) ([]chunks.Meta, error) {
-	all, err := o()
+func (load standbyChunks) Chunks(labels series.LabelBytes) ([]chunks.Meta, error) {
+	all, err := load()
 	return all[string(labels)], err
 }
 

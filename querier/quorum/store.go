@@ -12,6 +12,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/metadata"
@@ -53,7 +54,9 @@ func New(cfg Config, view func() *View, reg prometheus.Registerer) *Store {
 
 // Querier implements querier.Store. No ingester is contacted until the matchers are known. The returned block set is
 // empty, so uploaded data is also read from the bucket.
-func (s *Store) Querier(_ context.Context, tenant string, mint, maxt int64, _ series.BlockSet) (storage.Querier, series.BlockSet, error) {
+func (s *Store) Querier(
+	_ context.Context, tenant string, mint, maxt int64, _ series.BlockSet,
+) (storage.Querier, series.BlockSet, error) {
 	q, err := s.open(tenant, mint, maxt)
 	if err != nil {
 		return nil, nil, err
@@ -65,7 +68,9 @@ func (s *Store) Querier(_ context.Context, tenant string, mint, maxt int64, _ se
 func (s *Store) SeeksByChunk() {}
 
 // ChunkQuerier implements querier.Store.
-func (s *Store) ChunkQuerier(_ context.Context, tenant string, mint, maxt int64, _ series.BlockSet) (storage.ChunkQuerier, series.BlockSet, error) {
+func (s *Store) ChunkQuerier(
+	_ context.Context, tenant string, mint, maxt int64, _ series.BlockSet,
+) (storage.ChunkQuerier, series.BlockSet, error) {
 	q, err := s.open(tenant, mint, maxt)
 	if err != nil {
 		return nil, nil, err
@@ -79,7 +84,10 @@ func (s *Store) open(tenant string, mint, maxt int64) (*querier, error) {
 		return nil, err
 	}
 	lifetime, stop := context.WithCancel(context.Background())
-	return &querier{s: s, view: v, tenant: tenant, mint: mint, maxt: maxt, lifetime: lifetime, stop: stop, inBucket: map[string]func() bool{}}, nil
+	return &querier{
+		s: s, view: v, tenant: tenant, mint: mint, maxt: maxt,
+		lifetime: lifetime, stop: stop, inBucket: map[string]func() bool{},
+	}, nil
 }
 
 // querier reads from the members of a single View.
@@ -147,16 +155,20 @@ func (q *querier) bindContext(ctx context.Context) (context.Context, context.Can
 
 // gather calls fetch on members concurrently and passes the responses to merge sequentially. It returns an error if the
 // result may be incomplete.
-func gather[T any](ctx context.Context, q *querier, wanted slots.Set, members, standby []int, fetch func(context.Context, Ingester) (T, error), merge func(T)) error {
+func gather[T any](
+	ctx context.Context, q *querier, wanted slots.Set, members, standby []int,
+	fetch func(context.Context, Ingester) (T, error), merge func(T),
+) error {
 	ctx, cancel := q.bindContext(ctx)
 	defer cancel()
-	r := &round[T]{q: q, ctx: ctx, allowPartial: true, fetch: func(ctx context.Context, ing Ingester, yield func(T) bool) (annotations.Annotations, error) {
+	stream := func(ctx context.Context, ing Ingester, yield func(T) bool) (annotations.Annotations, error) {
 		resp, err := fetch(ctx, ing)
 		if err == nil {
 			yield(resp)
 		}
 		return nil, err
-	}}
+	}
+	r := &round[T]{q: q, ctx: ctx, allowPartial: true, fetch: stream}
 	r.start(wanted, members, standby)
 	r.fill()
 	for _, m := range r.readers {
@@ -170,19 +182,29 @@ func gather[T any](ctx context.Context, q *querier, wanted slots.Set, members, s
 	return r.err
 }
 
-func (q *querier) LabelValues(ctx context.Context, name string, hints *storage.LabelHints, matchers ...*labels.Matcher) ([]string, annotations.Annotations, error) {
-	return q.labels(ctx, matchers, func(ctx context.Context, ing storage.LabelQuerier) ([]string, annotations.Annotations, error) {
+func (q *querier) LabelValues(
+	ctx context.Context, name string, hints *storage.LabelHints, matchers ...*labels.Matcher,
+) ([]string, annotations.Annotations, error) {
+	fetch := func(ctx context.Context, ing storage.LabelQuerier) ([]string, annotations.Annotations, error) {
 		return ing.LabelValues(ctx, name, hints, matchers...)
-	}, hints)
+	}
+	return q.labels(ctx, hints, matchers, fetch)
 }
 
-func (q *querier) LabelNames(ctx context.Context, hints *storage.LabelHints, matchers ...*labels.Matcher) ([]string, annotations.Annotations, error) {
-	return q.labels(ctx, matchers, func(ctx context.Context, ing storage.LabelQuerier) ([]string, annotations.Annotations, error) {
+func (q *querier) LabelNames(
+	ctx context.Context, hints *storage.LabelHints, matchers ...*labels.Matcher,
+) ([]string, annotations.Annotations, error) {
+	fetch := func(ctx context.Context, ing storage.LabelQuerier) ([]string, annotations.Annotations, error) {
 		return ing.LabelNames(ctx, hints, matchers...)
-	}, hints)
+	}
+	return q.labels(ctx, hints, matchers, fetch)
 }
 
-func (q *querier) labels(ctx context.Context, matchers []*labels.Matcher, fetch func(context.Context, storage.LabelQuerier) ([]string, annotations.Annotations, error), hints *storage.LabelHints) ([]string, annotations.Annotations, error) {
+// labels returns the sorted union of the label names or values that fetch reads from a quorum.
+func (q *querier) labels(
+	ctx context.Context, hints *storage.LabelHints, matchers []*labels.Matcher,
+	fetch func(context.Context, storage.LabelQuerier) ([]string, annotations.Annotations, error),
+) ([]string, annotations.Annotations, error) {
 	type response struct {
 		values   []string
 		warnings annotations.Annotations
@@ -191,18 +213,18 @@ func (q *querier) labels(ctx context.Context, matchers []*labels.Matcher, fetch 
 	var annos annotations.Annotations
 	wanted := q.s.cfg.Keys.Matching(q.tenant, matchers)
 	members, standby := q.choose(wanted, matchers)
-	err := gather(ctx, q, wanted, members, standby, func(ctx context.Context, ing Ingester) (a response, err error) {
+	err := gather(ctx, q, wanted, members, standby, func(ctx context.Context, ing Ingester) (resp response, err error) {
 		iq, _, err := ing.ChunkQuerier(ctx, q.tenant, q.mint, q.maxt, nil)
 		if err != nil {
-			return a, err
+			return resp, err
 		}
 		defer iq.Close()
-		a.values, a.warnings, err = fetch(ctx, iq)
-		a.values = slices.Clone(a.values)
-		return a, err
-	}, func(a response) {
-		annos.Merge(a.warnings)
-		for _, v := range a.values {
+		resp.values, resp.warnings, err = fetch(ctx, iq)
+		resp.values = slices.Clone(resp.values)
+		return resp, err
+	}, func(resp response) {
+		annos.Merge(resp.warnings)
+		for _, v := range resp.values {
 			all[v] = struct{}{}
 		}
 	})
@@ -218,7 +240,7 @@ func (q *querier) labels(ctx context.Context, matchers []*labels.Matcher, fetch 
 	return values, annos, nil
 }
 
-// ExemplarQuerier implements querier.Recent.
+// ExemplarQuerier implements querier.IngesterStore.
 func (s *Store) ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error) {
 	return exemplarQuerier{s, ctx, tenant}, nil
 }
@@ -240,31 +262,32 @@ func (e exemplarQuerier) Select(start, end int64, matchers ...[]*labels.Matcher)
 	for _, set := range matchers {
 		wanted = wanted.Union(e.s.cfg.Keys.Matching(e.tenant, set))
 	}
-	found := map[string]*exemplar.QueryResult{}
-	err = gather(e.ctx, q, wanted, q.view.readSet(wanted), nil, func(ctx context.Context, ing Ingester) ([]exemplar.QueryResult, error) {
+	bySeries := map[string]*exemplar.QueryResult{}
+	fetch := func(ctx context.Context, ing Ingester) ([]exemplar.QueryResult, error) {
 		iq, err := ing.ExemplarQuerier(ctx, e.tenant)
 		if err != nil {
 			return nil, err
 		}
 		return iq.Select(start, end, matchers...)
-	}, func(results []exemplar.QueryResult) {
+	}
+	err = gather(e.ctx, q, wanted, q.view.readSet(wanted), nil, fetch, func(results []exemplar.QueryResult) {
 		for _, r := range results {
 			key := string(r.SeriesLabels.Bytes(nil))
 			if labels.ImplementationName == "dedupelabels" {
 				key = r.SeriesLabels.String() // Bytes depends on the symbol table
 			}
-			if old := found[key]; old != nil {
+			if old := bySeries[key]; old != nil {
 				old.Exemplars = append(old.Exemplars, r.Exemplars...)
 			} else {
-				found[key] = &r
+				bySeries[key] = &r
 			}
 		}
 	})
 	if err != nil {
 		return nil, err
 	}
-	all := make([]exemplar.QueryResult, 0, len(found)) // non-nil, to encode as [] in JSON
-	for _, r := range found {
+	all := make([]exemplar.QueryResult, 0, len(bySeries)) // non-nil, to encode as [] in JSON
+	for _, r := range bySeries {
 		r.Exemplars = exemplars.Merge(r.Exemplars)
 		all = append(all, *r)
 	}
@@ -272,8 +295,8 @@ func (e exemplarQuerier) Select(start, end int64, matchers ...[]*labels.Matcher)
 	return all, nil
 }
 
-// Metadata implements querier.Recent. It returns the union of all members' metadata. On a quorum error it also returns
-// the partial result.
+// Metadata implements querier.IngesterStore. It returns the union of all members' metadata. On a quorum error it also
+// returns the partial result.
 func (s *Store) Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error) {
 	q, err := s.open(tenant, 0, math.MaxInt64)
 	if err != nil {
@@ -281,9 +304,10 @@ func (s *Store) Metadata(ctx context.Context, tenant, family string) (map[string
 	}
 	defer q.Close()
 	all := map[string][]metadata.Metadata{}
-	err = gather(ctx, q, slots.All(), q.view.readSet(slots.All()), nil, func(ctx context.Context, ing Ingester) (map[string][]metadata.Metadata, error) {
+	fetch := func(ctx context.Context, ing Ingester) (map[string][]metadata.Metadata, error) {
 		return ing.Metadata(ctx, tenant, family)
-	}, func(resp map[string][]metadata.Metadata) {
+	}
+	err = gather(ctx, q, slots.All(), q.view.readSet(slots.All()), nil, fetch, func(resp map[string][]metadata.Metadata) {
 		for name, meta := range resp {
 			for _, f := range meta {
 				if !slices.Contains(all[name], f) {
@@ -300,8 +324,8 @@ func (s *Store) Metadata(ctx context.Context, tenant, family string) (map[string
 	return all, err
 }
 
-// HeadStats implements querier.Recent. It divides the sum over all members by the replica count, so the result is an
-// estimate if replicas are missing.
+// HeadStats implements querier.IngesterStore. It divides the sum over all members by the replica count, so the result
+// is an estimate if replicas are missing.
 func (s *Store) HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error) {
 	type response struct {
 		stats  *tsdb.Stats
@@ -313,32 +337,34 @@ func (s *Store) HeadStats(ctx context.Context, tenant, label string, limit int) 
 	}
 	defer q.Close()
 	var all []response
-	err = gather(ctx, q, slots.All(), q.view.readSet(slots.All()), nil, func(ctx context.Context, ing Ingester) (a response, err error) {
-		a.stats, a.chunks, err = ing.HeadStats(ctx, tenant, label, limit)
-		return a, err
-	}, func(a response) {
-		if a.stats != nil {
-			all = append(all, a)
+	fetch := func(ctx context.Context, ing Ingester) (resp response, err error) {
+		resp.stats, resp.chunks, err = ing.HeadStats(ctx, tenant, label, limit)
+		return resp, err
+	}
+	err = gather(ctx, q, slots.All(), q.view.readSet(slots.All()), nil, fetch, func(resp response) {
+		if resp.stats != nil {
+			all = append(all, resp)
 		}
 	})
 	if err != nil || len(all) == 0 {
 		return nil, 0, err
 	}
 	numReplicas := uint64(min(q.view.ReplicationFactor, len(q.view.Members)))
-	sum := &tsdb.Stats{MinTime: all[0].stats.MinTime, MaxTime: all[0].stats.MaxTime, IndexPostingStats: &index.PostingsStats{}}
+	p := &index.PostingsStats{}
+	sum := &tsdb.Stats{MinTime: all[0].stats.MinTime, MaxTime: all[0].stats.MaxTime, IndexPostingStats: p}
 	chunks := int64(0)
 	var postings []*index.PostingsStats
-	for _, a := range all {
-		sum.NumSeries += a.stats.NumSeries
-		sum.MinTime, sum.MaxTime = min(sum.MinTime, a.stats.MinTime), max(sum.MaxTime, a.stats.MaxTime)
-		chunks += a.chunks
-		if p := a.stats.IndexPostingStats; p != nil {
-			postings = append(postings, p)
-			sum.IndexPostingStats.NumLabelPairs = max(sum.IndexPostingStats.NumLabelPairs, p.NumLabelPairs)
+	for _, resp := range all {
+		sum.NumSeries += resp.stats.NumSeries
+		sum.MinTime, sum.MaxTime = min(sum.MinTime, resp.stats.MinTime), max(sum.MaxTime, resp.stats.MaxTime)
+		chunks += resp.chunks
+		if stats := resp.stats.IndexPostingStats; stats != nil {
+			postings = append(postings, stats)
+			p.NumLabelPairs = max(p.NumLabelPairs, stats.NumLabelPairs)
 		}
 	}
 	sum.NumSeries /= numReplicas
-	mergeStats := func(field func(*index.PostingsStats) []index.Stat, numReplicas uint64) []index.Stat {
+	mergeStats := func(field func(*index.PostingsStats) []index.Stat) []index.Stat {
 		counts := map[string]uint64{}
 		for _, p := range postings {
 			for _, s := range field(p) {
@@ -354,11 +380,10 @@ func (s *Store) HeadStats(ctx context.Context, tenant, label string, limit int) 
 		})
 		return stats[:min(len(stats), limit)]
 	}
-	p := sum.IndexPostingStats
-	p.CardinalityMetricsStats = mergeStats(func(p *index.PostingsStats) []index.Stat { return p.CardinalityMetricsStats }, numReplicas)
-	p.CardinalityLabelStats = mergeStats(func(p *index.PostingsStats) []index.Stat { return p.CardinalityLabelStats }, numReplicas)
-	p.LabelValueStats = mergeStats(func(p *index.PostingsStats) []index.Stat { return p.LabelValueStats }, numReplicas)
-	p.LabelValuePairsStats = mergeStats(func(p *index.PostingsStats) []index.Stat { return p.LabelValuePairsStats }, numReplicas)
+	p.CardinalityMetricsStats = mergeStats(func(p *index.PostingsStats) []index.Stat { return p.CardinalityMetricsStats })
+	p.CardinalityLabelStats = mergeStats(func(p *index.PostingsStats) []index.Stat { return p.CardinalityLabelStats })
+	p.LabelValueStats = mergeStats(func(p *index.PostingsStats) []index.Stat { return p.LabelValueStats })
+	p.LabelValuePairsStats = mergeStats(func(p *index.PostingsStats) []index.Stat { return p.LabelValuePairsStats })
 	return sum, chunks / int64(numReplicas), nil
 }
 
@@ -369,26 +394,24 @@ type metrics struct {
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
+	factory := promauto.With(reg)
 	m := &metrics{
-		queried: prometheus.NewHistogram(prometheus.HistogramOpts{
+		queried: factory.NewHistogram(prometheus.HistogramOpts{
 			Name:    "varve_querier_ingesters_queried",
 			Help:    "Number of ingesters initially queried per read.",
 			Buckets: []float64{1, 2, 3, 4, 6, 9, 12, 24, 48, 96, 300},
 		}),
-		failures: prometheus.NewCounterVec(prometheus.CounterOpts{
+		failures: factory.NewCounterVec(prometheus.CounterOpts{
 			Name: "varve_querier_ingester_failures_total",
 			Help: "Total number of ingester reads that failed or timed out.",
 		}, []string{"ingester"}),
-		hedged: prometheus.NewCounterVec(prometheus.CounterOpts{
+		hedged: factory.NewCounterVec(prometheus.CounterOpts{
 			Name: "varve_querier_hedged_reads_total",
-			Help: "Total number of reads extended to standby ingesters because of a failure, a slow response or conflicting values.",
+			Help: "Total number of reads extended to standby ingesters, by reason: failure, slow or conflict.",
 		}, []string{"reason"}),
 	}
 	for _, reason := range []string{hedgeFailure, hedgeSlow, hedgeConflict} {
 		m.hedged.WithLabelValues(reason)
-	}
-	if reg != nil {
-		reg.MustRegister(m.queried, m.failures, m.hedged)
 	}
 	return m
 }

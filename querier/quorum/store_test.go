@@ -43,7 +43,9 @@ func (f *fakeIngester) parse(text string) labels.Labels {
 	return labels.FromStrings("__name__", name, "cluster", "c", "node", node, "gpu", gpu)
 }
 
-func (f *fakeIngester) ChunkQuerier(context.Context, string, int64, int64, series.BlockSet) (storage.ChunkQuerier, series.BlockSet, error) {
+func (f *fakeIngester) ChunkQuerier(
+	context.Context, string, int64, int64, series.BlockSet,
+) (storage.ChunkQuerier, series.BlockSet, error) {
 	f.calls.Add(1)
 	if f.err != nil && f.failAfter == 0 {
 		return nil, nil, f.err
@@ -94,7 +96,9 @@ type fakeQuerier struct{ f *fakeIngester }
 
 func (*fakeQuerier) Close() error { return nil }
 
-func (q *fakeQuerier) LabelValues(ctx context.Context, name string, _ *storage.LabelHints, _ ...*labels.Matcher) ([]string, annotations.Annotations, error) {
+func (q *fakeQuerier) LabelValues(
+	ctx context.Context, name string, _ *storage.LabelHints, _ ...*labels.Matcher,
+) ([]string, annotations.Annotations, error) {
 	if err := q.f.wait(ctx); err != nil {
 		return nil, nil, err
 	}
@@ -105,11 +109,15 @@ func (q *fakeQuerier) LabelValues(ctx context.Context, name string, _ *storage.L
 	return values, nil, nil
 }
 
-func (q *fakeQuerier) LabelNames(ctx context.Context, _ *storage.LabelHints, _ ...*labels.Matcher) ([]string, annotations.Annotations, error) {
+func (q *fakeQuerier) LabelNames(
+	ctx context.Context, _ *storage.LabelHints, _ ...*labels.Matcher,
+) ([]string, annotations.Annotations, error) {
 	return []string{"cluster"}, nil, q.f.wait(ctx)
 }
 
-func (q *fakeQuerier) Select(ctx context.Context, _ bool, _ *storage.SelectHints, ms ...*labels.Matcher) storage.ChunkSeriesSet {
+func (q *fakeQuerier) Select(
+	ctx context.Context, _ bool, _ *storage.SelectHints, ms ...*labels.Matcher,
+) storage.ChunkSeriesSet {
 	set := &fakeSet{f: q.f, ctx: ctx}
 	for text, points := range q.f.series {
 		ls := q.f.parse(text)
@@ -190,10 +198,12 @@ func (r *fixture) setTimeout(p time.Duration) {
 }
 
 func (r *fixture) setUnavailable(i int) {
-	r.view.Members[i].Ingester, r.view.Members[i].Reason = nil, "unreachable since noon"
+	r.view.Members[i].Ingester, r.view.Members[i].Reason = nil, "unreachable"
 }
 
-func (r *fixture) query(ctx context.Context, ms ...*labels.Matcher) (map[string][]point, annotations.Annotations, error) {
+func (r *fixture) query(
+	ctx context.Context, ms ...*labels.Matcher,
+) (map[string][]point, annotations.Annotations, error) {
 	q, _, err := r.store.Querier(ctx, "a", 0, 100, nil)
 	if err != nil {
 		return nil, nil, err
@@ -251,6 +261,7 @@ func TestSlowMemberAbandoned(t *testing.T) {
 }
 
 func TestSlowMemberAwaitedIfPeerHangs(t *testing.T) {
+	t.Parallel()
 	for slowIdx := range 3 {
 		r := newFixture(t, 3)
 		r.setTimeout(time.Second)
@@ -270,6 +281,7 @@ func TestSlowMemberAwaitedIfPeerHangs(t *testing.T) {
 
 // The outcome must not depend on the order in which readers are polled.
 func TestSlowMemberAwaitedIfPeerFails(t *testing.T) {
+	t.Parallel()
 	for slowIdx := range 3 {
 		for _, current := range []bool{false, true} {
 			r := newFixture(t, 3)
@@ -279,7 +291,7 @@ func TestSlowMemberAwaitedIfPeerFails(t *testing.T) {
 			r.setTimeout(200 * time.Millisecond)
 			r.addSeries("m node-1 0", []point{{1, 7}})
 			slow := make(chan struct{})
-			r.fakes[slowIdx].hang, r.fakes[(slowIdx+1)%3].err = slow, errors.New("its disk is on fire")
+			r.fakes[slowIdx].hang, r.fakes[(slowIdx+1)%3].err = slow, errors.New("disk failure")
 			time.AfterFunc(time.Second, func() { close(slow) }) // longer than the timeout
 			got, warnings, err := r.query(t.Context(), eq("__name__", "m"))
 			require.NoError(t, err)
@@ -297,26 +309,21 @@ func TestMatchersPruneReadSet(t *testing.T) {
 		want[text] = []point{{1, float64(node)}}
 		r.addSeries(text, want[text])
 	}
-	calls := func() (n int) {
-		for _, f := range r.fakes {
-			n += int(f.calls.Swap(0))
-		}
-		return n
-	}
 	got, _, err := r.query(t.Context(), eq("__name__", "m"))
 	require.NoError(t, err)
 	require.Equal(t, want, got)
-	require.Equal(t, 12, calls())
+	require.Equal(t, 12, r.takeCalls())
 
 	got, _, err = r.query(t.Context(), eq("cluster", "c"), eq("node", "node-7"))
 	require.NoError(t, err)
 	require.Equal(t, map[string][]point{"m node-7 0": {{1, 7}}}, got)
-	require.Equal(t, 3, calls())
+	require.Equal(t, 3, r.takeCalls())
 
-	got, _, err = r.query(t.Context(), eq("cluster", "c"), labels.MustNewMatcher(labels.MatchRegexp, "node", "node-7|node-8"))
+	twoNodes := labels.MustNewMatcher(labels.MatchRegexp, "node", "node-7|node-8")
+	got, _, err = r.query(t.Context(), eq("cluster", "c"), twoNodes)
 	require.NoError(t, err)
 	require.Len(t, got, 2)
-	require.LessOrEqual(t, calls(), 6)
+	require.LessOrEqual(t, r.takeCalls(), 6)
 
 	// A former owner is also queried.
 	keys := slots.DefaultKeys()
@@ -327,11 +334,11 @@ func TestMatchersPruneReadSet(t *testing.T) {
 	got, _, err = r.query(t.Context(), eq("cluster", "c"), eq("node", "node-7"))
 	require.NoError(t, err)
 	require.Equal(t, map[string][]point{"m node-7 0": {{0, 1}, {1, 7}}}, got)
-	require.Equal(t, 4, calls())
+	require.Equal(t, 4, r.takeCalls())
 }
 
 func TestMemberFailures(t *testing.T) {
-	fail := errors.New("its disk is on fire")
+	fail := errors.New("disk failure")
 	faults := map[string]func(*fixture, int){
 		"unavailable":      func(r *fixture, i int) { r.setUnavailable(i) },
 		"fails":            func(r *fixture, i int) { r.fakes[i].err = fail },
@@ -465,7 +472,7 @@ func TestDataLossOnMajority(t *testing.T) {
 	require.Error(t, err, "recovery upload may not be visible yet")
 }
 
-// An outage or data loss does not affect queries that start after Member.Newest.
+// An outage or data loss does not affect queries that start after Member.MaxMissingTime.
 func TestFailureBeforeQueryRange(t *testing.T) {
 	r := newFixture(t, 3)
 	r.addSeries("m n 0", []point{{60, 1}})
@@ -512,9 +519,9 @@ func TestUnknownMembership(t *testing.T) {
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 	require.ErrorContains(t, err, "no known ingesters")
 	r = newFixture(t, 3)
-	r.view.Err = errors.New("the registry cannot be read")
+	r.view.Err = errors.New("registry unavailable")
 	_, _, err = r.query(t.Context(), eq("__name__", "m"))
-	require.ErrorContains(t, err, "the registry cannot be read")
+	require.ErrorContains(t, err, "registry unavailable")
 }
 
 func TestLabelsExemplarsMetadataStats(t *testing.T) {
@@ -573,7 +580,7 @@ func TestLabelsExemplarsMetadataStats(t *testing.T) {
 	}
 }
 
-// TestMain verifies that abandoned reads leak no goroutines.
+// Abandoned reads must not leak goroutines, which TestMain checks.
 func TestCloseMidStream(t *testing.T) {
 	r := newFixture(t, 3)
 	for i := range 500 {
@@ -592,6 +599,7 @@ func TestCloseMidStream(t *testing.T) {
 	require.True(t, set.Next())
 	cancel()
 	for set.Next() {
+		require.NotNil(t, set.At())
 	}
 	require.ErrorIs(t, set.Err(), context.Canceled)
 	require.NoError(t, q.Close())

@@ -26,7 +26,9 @@ import (
 
 // Ingester is the read API of a local or remote ingester.
 type Ingester interface {
-	ChunkQuerier(ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet) (storage.ChunkQuerier, series.BlockSet, error)
+	ChunkQuerier(
+		ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
+	) (storage.ChunkQuerier, series.BlockSet, error)
 	ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error)
 	Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error)
 	HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error)
@@ -36,8 +38,8 @@ type Ingester interface {
 type Member struct {
 	Name string
 	Zone string
-	// Holds is the set of slots for which the member may have unshipped samples: the slots it advertises or owns, or
-	// its last known slots if it is unreachable.
+	// Held is the set of slots for which the member may have unshipped samples: the slots it advertises or owns, or its
+	// last known slots if it is unreachable.
 	Held slots.Set
 	// Lost is the set of slots affected by data loss. The member is still queried for newer samples, but does not count
 	// toward the quorum of these slots.
@@ -46,8 +48,8 @@ type Member struct {
 	// is then complete if all those members respond, however many have lost data. They are required because not every
 	// querier sees the upload yet.
 	Recovered bool
-	// Newest, if nonzero, is the timestamp (Unix ms) of the newest sample that may be missing because of unavailability
-	// or data loss.
+	// MaxMissingTime, if nonzero, is the timestamp (Unix ms) of the newest sample that may be missing because of
+	// unavailability or data loss.
 	MaxMissingTime int64
 	// Ingester is nil while the member is unavailable. Reason describes the unavailability or data loss.
 	Ingester Ingester
@@ -111,7 +113,9 @@ func (v *View) readSet(wanted slots.Set) []int {
 
 // minimalReadSet splits the read set into members to query and standbys. Each slot gets at most maxFailures standbys,
 // minus its failed and unreliable replicas. The seed selects among equivalent splits.
-func (v *View) minimalReadSet(wanted slots.Set, tracker *failureTracker, seed uint64, reliable func(i int) bool) (queried, standby []int) {
+func (v *View) minimalReadSet(
+	wanted slots.Set, tracker *failureTracker, seed uint64, reliable func(i int) bool,
+) (queried, standby []int) {
 	queried = v.readSet(wanted)
 	if v.Current == nil || !v.Current() {
 		return queried, nil
@@ -147,7 +151,9 @@ func (v *View) minimalReadSet(wanted slots.Set, tracker *failureTracker, seed ui
 		}
 	}
 	// Members of a zone usually share no slots, so sorting by zone lets a whole zone stand by.
-	slices.SortFunc(order, func(a, b candidate) int { return cmp.Or(cmp.Compare(a.zone, b.zone), cmp.Compare(a.name, b.name)) })
+	slices.SortFunc(order, func(a, b candidate) int {
+		return cmp.Or(cmp.Compare(a.zone, b.zone), cmp.Compare(a.name, b.name))
+	})
 	queried = queried[:0]
 	for _, h := range order {
 		redundant := true
@@ -184,11 +190,10 @@ type failureTracker struct {
 }
 
 type failure struct {
-	member int
-	slots  slots.Set
-	err    error
-	// See Member.Recovered.
-	recovered bool
+	member    int
+	slots     slots.Set
+	err       error
+	recovered bool // see Member.Recovered
 }
 
 // newFailureTracker returns a tracker seeded with the outages and data losses in v that affect samples at or after mint
@@ -199,7 +204,7 @@ func newFailureTracker(v *View, wanted slots.Set, mint int64, isUploaded func(me
 		switch {
 		case m.MaxMissingTime != 0 && m.MaxMissingTime < mint:
 		case m.Ingester == nil:
-			s.add(i, fmt.Errorf("%s", m.Reason))
+			s.add(i, errors.New(m.Reason))
 		case !m.Lost.Empty():
 			s.failures = append(s.failures, failure{i, m.Lost, errors.New(m.Reason), m.Recovered})
 		}

@@ -12,6 +12,7 @@ import (
 
 // A failed member is not needed below its upload watermark, which is looked up only if there is no quorum.
 func TestUploadedMemberNotRequired(t *testing.T) {
+	t.Parallel()
 	for name, inject := range map[string]func(r *fixture, i int){
 		"unavailable": func(r *fixture, i int) { r.setUnavailable(i) },
 		"fails":       func(r *fixture, i int) { r.fakes[i].err = errors.New("down") },
@@ -64,7 +65,9 @@ func TestWatermarkCoversOnlySamples(t *testing.T) {
 	r.setUnavailable(1)
 	r.view.InBucket = func(_ context.Context, _ string, upTo int64) bool { return upTo <= 100 }
 	calls := r.metadataCalls(t.Context())
-	for name, want := range map[string]bool{"label values": true, "label names": true, "exemplars": false, "metadata": false, "stats": false} {
+	for name, want := range map[string]bool{
+		"label values": true, "label names": true, "exemplars": false, "metadata": false, "stats": false,
+	} {
 		_, err := calls[name]()
 		require.Equal(t, want, err == nil, "%s: %v", name, err)
 	}

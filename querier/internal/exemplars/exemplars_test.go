@@ -18,7 +18,9 @@ func TestMergeRemovesDuplicates(t *testing.T) {
 	x := func(ts int64, value float64, id string) exemplar.Exemplar {
 		return exemplar.Exemplar{Labels: labels.FromStrings("trace_id", id), Value: value, Ts: ts, HasTs: true}
 	}
-	want := []exemplar.Exemplar{x(1, math.NaN(), "a"), x(1, math.NaN(), "b"), x(1, 1, "a"), x(1, 1, "b"), x(1, 2, "a"), x(2, 1, "a")}
+	want := []exemplar.Exemplar{
+		x(1, math.NaN(), "a"), x(1, math.NaN(), "b"), x(1, 1, "a"), x(1, 1, "b"), x(1, 2, "a"), x(2, 1, "a"),
+	}
 	text := func(all []exemplar.Exemplar) (lines []string) {
 		for _, e := range all {
 			lines = append(lines, e.Labels.String(), string(rune('0'+e.Ts)))

@@ -17,15 +17,17 @@ import (
 // Tenant is the tenant that holds the test data.
 const Tenant = "fleet"
 
+// Times and durations of the test data, in milliseconds.
 const (
-	Base = int64(1_760_047_200_000) // 22:00 of a day, Unix ms
+	Base = int64(1_760_047_200_000) // 22:00 UTC, two hours before a day boundary
 	Hour = int64(3_600_000)
-	Step = int64(30_000)
+	Step = int64(30_000) // scrape interval
 )
 
+// TSDBOptions returns options for a TSDB that uses enc for floats and keeps all test data in its head.
 func TSDBOptions(enc chunkenc.Encoding) *tsdb.Options {
 	opts := tsdb.DefaultOptions()
-	opts.IsolationDisabled = true // as the ingester has it
+	opts.IsolationDisabled = true // as in the ingester
 	opts.FloatChunkEncoding = enc
 	opts.EnableSTStorage = enc == chunkenc.EncXOR2
 	opts.EnableHistogramSTEncoding = enc == chunkenc.EncXOR2
@@ -37,6 +39,7 @@ func TSDBOptions(enc chunkenc.Encoding) *tsdb.Options {
 	return opts
 }
 
+// OpenDB opens a TSDB that is closed when the test ends.
 func OpenDB(t testing.TB, enc chunkenc.Encoding) *tsdb.DB {
 	t.Helper()
 	db, err := tsdb.Open(t.TempDir(), slog.New(slog.DiscardHandler), nil, TSDBOptions(enc), nil)
@@ -51,6 +54,7 @@ func OpenDB(t testing.TB, enc chunkenc.Encoding) *tsdb.DB {
 	return db
 }
 
+// Fill calls f with an appender for db and commits it.
 func Fill(t testing.TB, db *tsdb.DB, f func(storage.AppenderV2)) {
 	t.Helper()
 	app := db.AppenderV2(context.Background())
@@ -60,7 +64,7 @@ func Fill(t testing.TB, db *tsdb.DB, f func(storage.AppenderV2)) {
 	}
 }
 
-// gauge fills a series with a sample each 30 s in [from, to), of value 1.
+// Gauge returns a function that appends the value 1 every Step in [from, to). pairs are label names and values.
 func Gauge(name string, from, to int64, pairs ...string) func(storage.AppenderV2) {
 	ls := labels.FromStrings(append([]string{"__name__", name}, pairs...)...)
 	return func(app storage.AppenderV2) {
@@ -72,6 +76,7 @@ func Gauge(name string, from, to int64, pairs ...string) func(storage.AppenderV2
 	}
 }
 
+// Combine returns a function that calls each of fills in order.
 func Combine(fills ...func(storage.AppenderV2)) func(storage.AppenderV2) {
 	return func(app storage.AppenderV2) {
 		for _, f := range fills {
@@ -80,7 +85,7 @@ func Combine(fills ...func(storage.AppenderV2)) func(storage.AppenderV2) {
 	}
 }
 
-// one appends a sample.
+// Sample returns a function that appends one sample: h if it is not nil, and v otherwise.
 func Sample(at int64, v float64, h *histogram.Histogram, name string, pairs ...string) func(storage.AppenderV2) {
 	return func(app storage.AppenderV2) {
 		ls := labels.FromStrings(append([]string{"__name__", name}, pairs...)...)

@@ -1,3 +1,4 @@
+// Package queriertest runs a querier and its HTTP API over a TSDB and a filesystem bucket, for use in tests.
 package queriertest
 
 import (
@@ -33,13 +34,12 @@ import (
 	"github.com/varvedb/varve/querier/api"
 )
 
-// server is a querier behind HTTP over a TSDB and a bucket.
+// Server serves the query API over one fake ingester and a bucket. Its methods fail the test on unexpected errors.
 type Server struct {
 	T        testing.TB
 	Ingester *Ingester
 	Bucket   *bucket.Client
 	Store    *store.Store
-	// columns are objects of the bucket. They count how often one is opened.
 	Objects  Objects
 	URL      string
 	Querier  *querier.Querier
@@ -50,8 +50,8 @@ type Server struct {
 	APIOptions api.Options
 }
 
-// serve makes a server; change may alter what it is made of.
-func NewServer(t testing.TB, change func(*querier.Config, *querier.Options)) *Server {
+// NewServer starts a Server that stops when the test ends. configure may be nil.
+func NewServer(t testing.TB, configure func(*querier.Config, *querier.Options)) *Server {
 	t.Helper()
 	s := &Server{T: t, Ingester: &Ingester{}, Registry: prometheus.NewRegistry()}
 	var err error
@@ -60,8 +60,9 @@ func NewServer(t testing.TB, change func(*querier.Config, *querier.Options)) *Se
 	}
 	s.Objects.dir = s.Bucket.LocalDir
 	cfg := store.DefaultConfig()
-	cfg.SyncInterval, cfg.MaxSnapshotAge = time.Hour, 24*time.Hour // tests refresh when they want
-	if s.Store, err = store.Open(cfg, store.Options{Bucket: s.Bucket, Objects: &s.Objects, Registerer: s.Registry}); err != nil {
+	cfg.SyncInterval, cfg.MaxSnapshotAge = time.Hour, 24*time.Hour // tests sync explicitly
+	opts := store.Options{Bucket: s.Bucket, Objects: &s.Objects, Registerer: s.Registry}
+	if s.Store, err = store.Open(cfg, opts); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
@@ -70,18 +71,18 @@ func NewServer(t testing.TB, change func(*querier.Config, *querier.Options)) *Se
 		}
 	})
 	s.Ingester.DB = OpenDB(t, chunkenc.EncXOR2)
-	s.Listen(change)
+	s.Listen(configure)
 	return s
 }
 
-// listen starts a querier over the server's stores.
-func (s *Server) Listen(change func(*querier.Config, *querier.Options)) {
+// Listen starts a new querier over the same stores and directs subsequent requests to it. configure may be nil.
+func (s *Server) Listen(configure func(*querier.Config, *querier.Options)) {
 	s.T.Helper()
 	cfg := querier.DefaultConfig()
 	cfg.DefaultTenant = Tenant
 	opts := querier.Options{Ingesters: s.Ingester, Bucket: s.Store, Registerer: s.Registry}
-	if change != nil {
-		change(&cfg, &opts)
+	if configure != nil {
+		configure(&cfg, &opts)
 	}
 	var err error
 	if s.Querier, err = querier.New(cfg, opts); err != nil {
@@ -96,8 +97,8 @@ func (s *Server) Listen(change func(*querier.Config, *querier.Options)) {
 	s.URL = web.URL
 }
 
-// upload makes a block of what f appends, puts it into the bucket as an ingester does, and shows that to the store. It
-// returns the block's folder.
+// Upload writes the samples that f appends to a TSDB block and ships it with UploadDir. It returns the block's
+// directory.
 func (s *Server) Upload(f func(storage.AppenderV2)) string {
 	s.T.Helper()
 	dir := blocktest.Write(s.T, f)
@@ -105,6 +106,7 @@ func (s *Server) Upload(f func(storage.AppenderV2)) string {
 	return dir
 }
 
+// UploadDir ships a TSDB block to the bucket as an ingester would, and syncs the bucket store.
 func (s *Server) UploadDir(dir string) {
 	s.T.Helper()
 	buildtest.Ship(s.T, s.Bucket, Tenant, dir, querier.DefaultConfig().ReplicaLabels...)
@@ -113,15 +115,15 @@ func (s *Server) UploadDir(dir string) {
 	}
 }
 
-// lose deletes from the bucket what upload has put there of a block, but for the manifest. It returns the name of an
-// object that is missing then.
+// DeleteObject deletes one object of the block that was shipped from dir, leaving its manifest in place. It returns the
+// object's name.
 func (s *Server) DeleteObject(dir string) string {
 	s.T.Helper()
-	all, err := catalog.List(s.T.Context(), s.Bucket, Tenant, nil)
+	manifests, err := catalog.List(s.T.Context(), s.Bucket, Tenant, nil)
 	if err != nil {
 		s.T.Fatal(err)
 	}
-	for _, m := range all {
+	for _, m := range manifests {
 		if m.Sources[0].String() == filepath.Base(dir) {
 			object := m.Objects(Tenant)[0]
 			if err := s.Bucket.Delete(s.T.Context(), object); err != nil {
@@ -130,11 +132,11 @@ func (s *Server) DeleteObject(dir string) string {
 			return object
 		}
 	}
-	s.T.Fatalf("nothing in the bucket is made of %s", dir)
+	s.T.Fatalf("no block in the bucket has source %s", dir)
 	return ""
 }
 
-// answer is Prometheus' envelope.
+// Response is an HTTP response. The tagged fields hold Prometheus' API envelope if the body is JSON.
 type Response struct {
 	Code        int
 	Header      http.Header
@@ -147,7 +149,7 @@ type Response struct {
 	ContentType string
 }
 
-// do sends a request; form goes into the URL of a GET and the body of a POST.
+// Do sends a request, with form in the body for POST and in the URL otherwise. header holds pairs of names and values.
 func (s *Server) Do(method, path string, form url.Values, header ...string) Response {
 	s.T.Helper()
 	target, body := s.URL+path, io.Reader(nil)
@@ -169,10 +171,11 @@ func (s *Server) Do(method, path string, form url.Values, header ...string) Resp
 	return s.Send(r)
 }
 
+// Send sends r, retrying if the server resets the connection.
 func (s *Server) Send(r *http.Request) Response {
 	s.T.Helper()
 	response, err := http.DefaultClient.Do(r)
-	for tries := 1; hungUp(err) && r.GetBody != nil && tries < 20; tries++ {
+	for tries := 1; isConnReset(err) && r.GetBody != nil && tries < 20; tries++ {
 		if r.Body, err = r.GetBody(); err != nil {
 			s.T.Fatal(err)
 		}
@@ -186,63 +189,90 @@ func (s *Server) Send(r *http.Request) Response {
 	if err != nil {
 		s.T.Fatal(err)
 	}
-	a := Response{Code: response.StatusCode, Header: response.Header, Body: string(body), ContentType: response.Header.Get("Content-Type")}
-	if strings.HasPrefix(a.ContentType, "application/json") && len(body) > 0 {
-		if err := json.Unmarshal(body, &a); err != nil {
-			s.T.Fatalf("%s %s: answer %q is no JSON: %v", r.Method, r.URL, body, err)
+	resp := Response{Code: response.StatusCode, Header: response.Header, Body: string(body)}
+	resp.ContentType = resp.Header.Get("Content-Type")
+	if strings.HasPrefix(resp.ContentType, "application/json") && len(body) > 0 {
+		if err := json.Unmarshal(body, &resp); err != nil {
+			s.T.Fatalf("%s %s: decode response %q: %v", r.Method, r.URL, body, err)
 		}
 	}
-	return a
+	return resp
 }
 
-// hungUp tells whether the server closed a connection before its answer was read: who refuses a large body waits half a second for that, which on a slow
-// machine may be too short.
-func hungUp(err error) bool {
+// isConnReset reports whether the server closed the connection before the response was read. After rejecting a large
+// body, net/http waits only 500 ms before closing, which can be too short on a slow machine.
+func isConnReset(err error) bool {
 	return errors.Is(err, syscall.EPIPE) || errors.Is(err, syscall.ECONNRESET)
 }
 
+// Get sends a GET request.
 func (s *Server) Get(path string, form url.Values) Response {
 	s.T.Helper()
 	return s.Do(http.MethodGet, path, form)
 }
 
-// value returns the one number of an instant query's answer.
+// Query runs an instant query at a Unix millisecond timestamp. params holds pairs of names and values.
+func (s *Server) Query(query string, at int64, params ...string) Response {
+	s.T.Helper()
+	return s.Get("/api/v1/query", addParams(url.Values{"query": {query}, "time": {Seconds(at)}}, params))
+}
+
+// QueryRange runs a range query. params holds pairs of names and values.
+func (s *Server) QueryRange(query string, start, end int64, step string, params ...string) Response {
+	s.T.Helper()
+	return s.Get("/api/v1/query_range", addParams(RangeParams(start, end, "query", query, "step", step), params))
+}
+
+// RangeParams returns a form with start and end, given in Unix ms. params holds pairs of further names and values.
+func RangeParams(start, end int64, params ...string) url.Values {
+	return addParams(url.Values{"start": {Seconds(start)}, "end": {Seconds(end)}}, params)
+}
+
+func addParams(form url.Values, pairs []string) url.Values {
+	for i := 0; i < len(pairs); i += 2 {
+		form.Add(pairs[i], pairs[i+1])
+	}
+	return form
+}
+
+// Value returns the value of an instant query that must yield exactly one series.
 func (s *Server) Value(query string, at int64) string {
 	s.T.Helper()
-	a := s.Get("/api/v1/query", url.Values{"query": {query}, "time": {Seconds(at)}})
+	resp := s.Query(query, at)
 	var data struct {
 		Result []struct {
 			Value [2]any `json:"value"`
 		} `json:"result"`
 	}
-	if a.Code != http.StatusOK {
-		s.T.Fatalf("query %s: %d %s", query, a.Code, a.Body)
+	if resp.Code != http.StatusOK {
+		s.T.Fatalf("query %s: %d %s", query, resp.Code, resp.Body)
 	}
-	if err := json.Unmarshal(a.Data, &data); err != nil {
-		s.T.Fatalf("query %s: %v in %s", query, err, a.Body)
+	if err := json.Unmarshal(resp.Data, &data); err != nil {
+		s.T.Fatalf("query %s: %v in %s", query, err, resp.Body)
 	}
 	if len(data.Result) != 1 {
-		s.T.Fatalf("query %s: %d results in %s, want 1", query, len(data.Result), a.Body)
+		s.T.Fatalf("query %s: %d results in %s, want 1", query, len(data.Result), resp.Body)
 	}
 	return data.Result[0].Value[1].(string)
 }
 
-// strings returns an answer whose data is a list of strings.
-func (a Response) Strings(t testing.TB) []string {
+// Strings decodes the data of a successful response as a list of strings.
+func (r Response) Strings(t testing.TB) []string {
 	t.Helper()
 	var values []string
-	if a.Code != http.StatusOK {
-		t.Fatalf("got %d %s", a.Code, a.Body)
+	if r.Code != http.StatusOK {
+		t.Fatalf("got %d %s", r.Code, r.Body)
 	}
-	if err := json.Unmarshal(a.Data, &values); err != nil {
-		t.Fatalf("%v in %s", err, a.Body)
+	if err := json.Unmarshal(r.Data, &values); err != nil {
+		t.Fatalf("%v in %s", err, r.Body)
 	}
 	return values
 }
 
+// Seconds formats a Unix millisecond timestamp as an API parameter.
 func Seconds(ms int64) string { return fmt.Sprintf("%.3f", float64(ms)/1000) }
 
-// metric returns the value of a metric without labels, or with its first ones.
+// Metric returns the value of the first series of the named gauge.
 func (s *Server) Metric(name string) float64 {
 	s.T.Helper()
 	families, err := s.Registry.Gather()
@@ -258,32 +288,28 @@ func (s *Server) Metric(name string) float64 {
 	return 0
 }
 
-// eventually waits for what other goroutines bring about.
+// Eventually polls f until it returns true, and fails the test after a minute.
 func (s *Server) Eventually(what string, f func() bool) {
 	s.T.Helper()
-	for began := time.Now(); !f(); time.Sleep(time.Millisecond) {
-		if time.Since(began) > time.Minute {
-			s.T.Fatalf("it does not come about that %s", what)
+	for start := time.Now(); !f(); time.Sleep(time.Millisecond) {
+		if time.Since(start) > time.Minute {
+			s.T.Fatalf("timed out waiting until %s", what)
 		}
 	}
 }
 
-// vector asks and returns the values by their labels.
-func (s *Server) Vector(query string, at int64, more ...string) map[string]string {
+// Vector runs an instant query and returns its values, keyed by label set.
+func (s *Server) Vector(query string, at int64, params ...string) map[string]string {
 	s.T.Helper()
-	form := url.Values{"query": {query}, "time": {Seconds(at)}}
-	for i := 0; i < len(more); i += 2 {
-		form.Set(more[i], more[i+1])
-	}
-	a := s.Get("/api/v1/query", form)
-	require.Equal(s.T, http.StatusOK, a.Code, a.Body)
+	resp := s.Query(query, at, params...)
+	require.Equal(s.T, http.StatusOK, resp.Code, resp.Body)
 	var data struct {
 		Result []struct {
 			Metric map[string]string
 			Value  [2]any
 		}
 	}
-	require.NoError(s.T, json.Unmarshal(a.Data, &data))
+	require.NoError(s.T, json.Unmarshal(resp.Data, &data))
 	got := map[string]string{}
 	for _, r := range data.Result {
 		ls := labels.FromMap(r.Metric).String()
@@ -293,10 +319,19 @@ func (s *Server) Vector(query string, at int64, more ...string) map[string]strin
 	return got
 }
 
-// read sends a remote read of all series.
-func (s *Server) RemoteRead(mint, maxt int64, kind prompb.ReadRequest_ResponseType) (*http.Response, []byte) {
+// ReadResponseTypes lists all remote read response types.
+var ReadResponseTypes = []prompb.ReadRequest_ResponseType{
+	prompb.ReadRequest_SAMPLES, prompb.ReadRequest_STREAMED_XOR_CHUNKS,
+}
+
+// RemoteRead sends a remote read for all series and returns the response and its body. params holds pairs of URL
+// parameter names and values.
+func (s *Server) RemoteRead(
+	mint, maxt int64, kind prompb.ReadRequest_ResponseType, params ...string,
+) (*http.Response, []byte) {
 	s.T.Helper()
-	response, err := http.Post(s.URL+"/api/v1/read", "application/x-protobuf", bytes.NewReader(ReadRequest(s.T, mint, maxt, kind)))
+	target := s.URL + "/api/v1/read?" + addParams(url.Values{}, params).Encode()
+	response, err := http.Post(target, "application/x-protobuf", bytes.NewReader(ReadRequest(s.T, mint, maxt, kind)))
 	if err != nil {
 		s.T.Fatal(err)
 	}
@@ -308,7 +343,7 @@ func (s *Server) RemoteRead(mint, maxt int64, kind prompb.ReadRequest_ResponseTy
 	return response, body
 }
 
-// readRequest encodes a remote read of all series.
+// ReadRequest encodes a remote read request for all series.
 func ReadRequest(t testing.TB, mint, maxt int64, kind prompb.ReadRequest_ResponseType) []byte {
 	t.Helper()
 	request := prompb.ReadRequest{
@@ -318,9 +353,9 @@ func ReadRequest(t testing.TB, mint, maxt int64, kind prompb.ReadRequest_Respons
 			Matchers: []*prompb.LabelMatcher{{Type: prompb.LabelMatcher_RE, Name: "__name__", Value: ".+"}},
 		}},
 	}
-	document, err := request.Marshal()
+	encoded, err := request.Marshal()
 	if err != nil {
 		t.Fatal(err)
 	}
-	return snappy.Encode(nil, document)
+	return snappy.Encode(nil, encoded)
 }

@@ -17,18 +17,16 @@ import (
 	"github.com/varvedb/varve/querier"
 )
 
-// recent is an ingester of one tenant: a plain TSDB.
+// Ingester is a querier.IngesterStore that serves Tenant from a plain TSDB.
 type Ingester struct {
 	DB       *tsdb.DB
 	Families map[string][]metadata.Metadata
-	Err      atomic.Pointer[error]
-	// stuck, if set, makes queriers wait until their context ends; each says so first.
-	Hang  atomic.Pointer[chan struct{}]
-	Calls atomic.Int64
+	err      atomic.Pointer[error]
+	// Hang, if set, makes every call send on the channel and then block until its context is done.
+	Hang atomic.Pointer[chan struct{}]
 }
 
 func (r *Ingester) ready(ctx context.Context) error {
-	r.Calls.Add(1)
 	if entered := r.Hang.Load(); entered != nil {
 		select {
 		case *entered <- struct{}{}:
@@ -37,15 +35,16 @@ func (r *Ingester) ready(ctx context.Context) error {
 		<-ctx.Done()
 		return ctx.Err()
 	}
-	if err := r.Err.Load(); err != nil {
+	if err := r.err.Load(); err != nil {
 		return *err
 	}
 	return nil
 }
 
-func (r *Ingester) FailWith(err error) { r.Err.Store(&err) }
+// FailWith makes all subsequent calls return err.
+func (r *Ingester) FailWith(err error) { r.err.Store(&err) }
 
-func (r *Ingester) covered() series.BlockSet {
+func (r *Ingester) blockSet() series.BlockSet {
 	set := series.BlockSet{}
 	for _, b := range r.DB.Blocks() {
 		set[b.Meta().ULID] = struct{}{}
@@ -53,7 +52,10 @@ func (r *Ingester) covered() series.BlockSet {
 	return set
 }
 
-func (r *Ingester) Querier(ctx context.Context, tenant string, mint, maxt int64, _ series.BlockSet) (storage.Querier, series.BlockSet, error) {
+// Querier implements querier.Store.
+func (r *Ingester) Querier(
+	ctx context.Context, tenant string, mint, maxt int64, _ series.BlockSet,
+) (storage.Querier, series.BlockSet, error) {
 	if err := r.ready(ctx); err != nil {
 		return nil, nil, err
 	}
@@ -61,10 +63,13 @@ func (r *Ingester) Querier(ctx context.Context, tenant string, mint, maxt int64,
 		return storage.NoopQuerier(), nil, nil
 	}
 	q, err := r.DB.Querier(mint, maxt)
-	return q, r.covered(), err
+	return q, r.blockSet(), err
 }
 
-func (r *Ingester) ChunkQuerier(ctx context.Context, tenant string, mint, maxt int64, _ series.BlockSet) (storage.ChunkQuerier, series.BlockSet, error) {
+// ChunkQuerier implements querier.Store.
+func (r *Ingester) ChunkQuerier(
+	ctx context.Context, tenant string, mint, maxt int64, _ series.BlockSet,
+) (storage.ChunkQuerier, series.BlockSet, error) {
 	if err := r.ready(ctx); err != nil {
 		return nil, nil, err
 	}
@@ -72,9 +77,10 @@ func (r *Ingester) ChunkQuerier(ctx context.Context, tenant string, mint, maxt i
 		return storage.NoopChunkedQuerier(), nil, nil
 	}
 	q, err := r.DB.ChunkQuerier(mint, maxt)
-	return q, r.covered(), err
+	return q, r.blockSet(), err
 }
 
+// ExemplarQuerier implements querier.IngesterStore.
 func (r *Ingester) ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error) {
 	if err := r.ready(ctx); err != nil {
 		return nil, err
@@ -85,6 +91,7 @@ func (r *Ingester) ExemplarQuerier(ctx context.Context, tenant string) (storage.
 	return r.DB.ExemplarQuerier(ctx)
 }
 
+// Metadata implements querier.IngesterStore.
 func (r *Ingester) Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error) {
 	if err := r.ready(ctx); err != nil || tenant != Tenant {
 		return nil, err
@@ -98,6 +105,7 @@ func (r *Ingester) Metadata(ctx context.Context, tenant, family string) (map[str
 	return nil, nil
 }
 
+// HeadStats implements querier.IngesterStore. It always reports 42 chunks.
 func (r *Ingester) HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error) {
 	if err := r.ready(ctx); err != nil || tenant != Tenant {
 		return nil, 0, err
@@ -105,42 +113,55 @@ func (r *Ingester) HeadStats(ctx context.Context, tenant, label string, limit in
 	return r.DB.Head().Stats(label, limit), 42, nil
 }
 
-// noExemplars answers for a tenant that the ingester does not know.
+// noExemplars is the exemplar querier for unknown tenants.
 type noExemplars struct{}
 
 func (noExemplars) Select(int64, int64, ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
 	return nil, nil
 }
 
-// down is a bucket that cannot be listed.
+// UnavailableStore is a querier.Store that simulates a bucket outage.
 type UnavailableStore struct{ querier.Store }
 
-func (UnavailableStore) Querier(context.Context, string, int64, int64, series.BlockSet) (storage.Querier, series.BlockSet, error) {
+// Querier implements querier.Store.
+func (UnavailableStore) Querier(
+	context.Context, string, int64, int64, series.BlockSet,
+) (storage.Querier, series.BlockSet, error) {
 	return nil, nil, series.Errorf(series.Unavailable, "the bucket is down")
 }
 
-func (UnavailableStore) ChunkQuerier(context.Context, string, int64, int64, series.BlockSet) (storage.ChunkQuerier, series.BlockSet, error) {
+// ChunkQuerier implements querier.Store.
+func (UnavailableStore) ChunkQuerier(
+	context.Context, string, int64, int64, series.BlockSet,
+) (storage.ChunkQuerier, series.BlockSet, error) {
 	return nil, nil, series.Errorf(series.Unavailable, "the bucket is down")
 }
 
-// inFolder reads objects of a bucket that is a folder.
+// Objects reads the objects of a filesystem bucket and counts how often they are opened.
 type Objects struct {
 	dir   string
 	Opens atomic.Int64
 }
 
+// At opens an object.
 func (f *Objects) At(ctx context.Context, name string, size int64) io.ReaderAt {
 	f.Opens.Add(1)
 	return scan.Dir(filepath.Join(f.dir, filepath.Dir(name))).At(ctx, name, size)
 }
 
+// Prefetch does nothing.
 func (*Objects) Prefetch(context.Context, string, int64, int64, int64) error { return nil }
 
+// Evict does nothing.
 func (*Objects) Evict(string, int64) {}
 
+// HangingChunkQuerier simulates a store that never responds.
 type HangingChunkQuerier struct{ storage.ChunkQuerier }
 
-func (HangingChunkQuerier) Select(ctx context.Context, _ bool, _ *storage.SelectHints, _ ...*labels.Matcher) storage.ChunkSeriesSet {
+// Select blocks until ctx is done.
+func (HangingChunkQuerier) Select(
+	ctx context.Context, _ bool, _ *storage.SelectHints, _ ...*labels.Matcher,
+) storage.ChunkSeriesSet {
 	<-ctx.Done()
 	return storage.ErrChunkSeriesSet(ctx.Err())
 }
