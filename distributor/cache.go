@@ -9,38 +9,35 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// labelCache remembers, for label runs as they were sent, what the slow way found
-// out about them: the canonical form or a verdict, and the appender's reference.
-// It is bounded, and safe for concurrent use.
+// labelCache maps the raw labels of a series, meaning its protobuf label fields exactly as the sender encoded them, to
+// the result of validating them and to the appender's series reference. It is bounded and safe for concurrent use.
 //
-// A look-up first tries the entry that followed the entry before the last time:
-// senders keep the order of their series, and comparing bytes is a third of what
-// hashing them and missing the CPU's caches in a map costs. The bytes are always
-// compared: a hash never stands for a series.
+// Senders write their series in a stable order, so each entry points to the entry that followed it last time, and a
+// lookup tries that prediction first. Comparing bytes costs a third as much as hashing them and taking CPU cache misses
+// in a hash table. Hash lookups also compare the bytes, so collisions are harmless.
 //
-// A GPU has a hundred metrics whose labels are the same but for the name. So an entry
-// is a name and the rest, which entries share: it takes a quarter of the memory, and
-// the bytes that are compared are in the CPU's cache.
+// A GPU has about a hundred series that differ only in the metric name. An entry therefore consists of two interned
+// fragments, the name and the remaining labels. This cuts memory use to a quarter and keeps the compared bytes in the
+// CPU cache.
 type labelCache struct {
-	hash   func([]byte) uint64
-	shards []cacheShard
-	parts  partTable
-	budget *cacheBudget
-	unused unusedRefs
+	hash      func([]byte) uint64
+	shards    []cacheShard
+	fragments fragmentTable
+	budget    *cacheBudget
+	unused    unusedRefs
 }
 
-// unusedRefs collects references that no entry has any more, for an appender that keeps
-// something for each.
+// unusedRefs collects the references that have left the cache, to be passed to a Forgetter.
 type unusedRefs struct {
-	wanted bool // never changed
+	enabled bool // Immutable.
 
-	mu     sync.Mutex // may be taken with a shard's held
+	mu     sync.Mutex // May be acquired while holding a shard's lock.
 	refs   []series.Ref
-	closed bool // the cache is closed: the tenant's are all unused
+	closed bool // The cache is closed, so all of the tenant's references are unused.
 }
 
 func (u *unusedRefs) add(r series.Ref) {
-	if !u.wanted || r == (series.Ref{}) {
+	if !u.enabled || r == (series.Ref{}) {
 		return
 	}
 	u.mu.Lock()
@@ -50,8 +47,8 @@ func (u *unusedRefs) add(r series.Ref) {
 	}
 }
 
-// take returns those that were added since, and whether all are unused.
-func (u *unusedRefs) take() (refs []series.Ref, all bool) {
+// drain returns the references added since the last call, and whether all references are unused.
+func (u *unusedRefs) drain() (refs []series.Ref, all bool) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	refs, u.refs = u.refs, nil
@@ -64,69 +61,68 @@ func (u *unusedRefs) close() {
 	u.closed, u.refs = true, nil
 }
 
-// cacheEntry is immutable but for its atomics. It is as large as a line of the CPU's
-// cache, and so lies in one: a prediction that comes true reads no other.
+// cacheEntry is a cached label set. It is immutable except for its atomic fields.
+//
+// INVARIANT: The struct is exactly 64 bytes, so that a correct prediction reads only one CPU cache line of it.
 type cacheEntry struct {
-	name   *part      // the label field of the metric's name; empty where there is none
-	rest   *part      // the other label fields, and where the name stands among them
-	except *exception // nil if the run is canonical
+	name         *fragment     // The __name__ label field. Empty if there is none.
+	rest         *fragment     // All other label fields.
+	nonCanonical *nonCanonical // Nil if the raw labels are valid and canonical.
 
-	next  atomic.Pointer[cacheEntry] // what followed last time
+	next  atomic.Pointer[cacheEntry] // The entry that followed this one last time.
 	flags atomic.Uint32
 
-	// The reference. Written under the shard's lock, version being odd meanwhile.
+	// The series reference, protected by a seqlock: writers hold the shard's lock, and version is odd during a write.
 	version   atomic.Uint32
 	epoch, id atomic.Uint64
 
 	hash uint64
 }
 
-// Flags of an entry.
+// Bits of cacheEntry.flags.
 const (
-	used uint32 = 1 << iota // since the clock's hand passed
-	dead                    // no longer in the cache, or never was
+	flagReferenced uint32 = 1 << iota // Used since the clock hand last passed.
+	flagEvicted                       // Removed from the cache, or never admitted to it.
 )
 
-func (e *cacheEntry) dead() bool { return e.flags.Load()&dead != 0 }
-func (e *cacheEntry) kill()      { e.flags.Or(dead) }
+func (e *cacheEntry) evicted() bool { return e.flags.Load()&flagEvicted != 0 }
+func (e *cacheEntry) markEvicted()  { e.flags.Or(flagEvicted) }
 
-// exception is about a run that is not canonical.
-type exception struct {
-	verdict *verdict          // why it is refused
-	labels  series.LabelBytes // the canonical form, if it is not
+// nonCanonical describes raw labels that cannot be stored as they are. Exactly one field is set.
+type nonCanonical struct {
+	invalid *validationError
+	labels  series.LabelBytes // The canonical form.
 }
 
-// cacheShard is a part of the cache: the entries of some hashes, evicted by a
-// clock. A sweep passes over an entry that was used since the sweep before it, so
-// series that are written again and again outlive any number that come once.
+// cacheShard is an open-addressing hash table with linear probing and CLOCK eviction. The hand skips entries that were
+// used since its previous pass, so regularly written series survive any amount of churn.
 type cacheShard struct {
 	mu     sync.Mutex
-	slots  []*cacheEntry // a power of two of them, linear probing from an entry's home
-	n      int           // slots in use, at most three quarters
-	hand   int           // the slot that the clock looks at next
-	closed bool          // nothing is kept any more
+	slots  []*cacheEntry // INVARIANT: The length is zero or a power of two.
+	n      int           // Occupied slots. INVARIANT: At most 3/4 of len(slots).
+	hand   int           // The next slot to consider for eviction.
+	closed bool          // If set, inserted entries are not stored.
 
 	maxEntries int
 }
 
-// cacheBudget bounds the bytes of one cache, and with of the label caches of all
-// tenants together. A shard that finds it used up evicts entries of its own, and keeps
-// nothing where it has none.
+// cacheBudget limits the size of one cache in bytes. Its parent limits the caches of all tenants together. When either
+// is exceeded, an inserting shard evicts its own entries, and does not store the new entry if it runs out of them.
 type cacheBudget struct {
-	used atomic.Int64
-	max  int64
-	of   *cacheBudget
+	used   atomic.Int64
+	max    int64
+	parent *cacheBudget
 }
 
 func (b *cacheBudget) add(n int64) {
-	for ; b != nil; b = b.of {
+	for ; b != nil; b = b.parent {
 		b.used.Add(n)
 	}
 }
 
-// exceeded tells whether more is used than may be.
+// exceeded reports whether b or its parent is over its limit.
 func (b *cacheBudget) exceeded() bool {
-	for ; b != nil; b = b.of {
+	for ; b != nil; b = b.parent {
 		if b.used.Load() > b.max {
 			return true
 		}
@@ -136,19 +132,17 @@ func (b *cacheBudget) exceeded() bool {
 
 const (
 	cacheShards = 32
-	// smallCache is the size below which one shard serves, so that small bounds
-	// are exact.
-	smallCache = 64 << 10
-	// entryOverhead is what an entry costs: the struct, and slots.
+	// minShardedEntries is the capacity below which a cache has a single shard, so that small limits are exact.
+	minShardedEntries = 64 << 10
+	// entryOverhead is the size of an entry and its share of the hash table, in bytes.
 	entryOverhead = 80
-	// maxCachedRun bounds one entry: bytes that may be a fault of their own are
-	// not worth keeping.
-	maxCachedRun = 64 << 10
+	// maxCachedLabelBytes is the size of the largest cached label set. Larger ones are probably invalid.
+	maxCachedLabelBytes = 64 << 10
 )
 
 func newLabelCache(maxEntries int, maxBytes int64, hash func([]byte) uint64) *labelCache {
 	n := cacheShards
-	if maxEntries < smallCache {
+	if maxEntries < minShardedEntries {
 		n = 1
 	}
 	c := &labelCache{hash: hash, shards: make([]cacheShard, n), budget: &cacheBudget{max: maxBytes}}
@@ -158,14 +152,8 @@ func newLabelCache(maxEntries int, maxBytes int64, hash func([]byte) uint64) *la
 	return c
 }
 
-// share puts the cache under a budget that it has in common with others.
-func (c *labelCache) share(b *cacheBudget) *labelCache {
-	c.budget.of = b
-	return c
-}
-
-// close gives back what the cache holds of the budget. Requests under way may go on
-// using it; nothing they insert is kept.
+// close empties the cache and releases its budget. In-flight requests may continue to use it, but their inserts are not
+// stored.
 func (c *labelCache) close() {
 	c.unused.close()
 	for i := range c.shards {
@@ -180,124 +168,124 @@ func (c *labelCache) close() {
 	}
 }
 
-// predict returns the entry that came after prev the last time, or nil.
+// predict returns the entry that followed prev last time, or nil.
 func predict(prev *cacheEntry) *cacheEntry {
 	if prev == nil {
 		return nil
 	}
-	if e := prev.next.Load(); e != nil && !e.dead() {
+	if e := prev.next.Load(); e != nil && !e.evicted() {
 		return e
 	}
 	return nil
 }
 
-// warm asks for the line of the entry after e, whose turn it is next: the CPU fetches it
-// while it is busy with e.
-func (e *cacheEntry) warm() {
+// prefetchNext reads from the entry after e, so that the CPU loads its cache line while e is being processed.
+func (e *cacheEntry) prefetchNext() {
 	if next := e.next.Load(); next != nil {
 		next.flags.Load()
 	}
 }
 
-// follow predicts that next comes after prev.
-func follow(prev, next *cacheEntry) {
-	if prev != nil && prev.next.Load() != next && !prev.dead() && !next.dead() {
+// link records that next followed prev.
+func link(prev, next *cacheEntry) {
+	if prev != nil && prev.next.Load() != next && !prev.evicted() && !next.evicted() {
 		prev.next.Store(next)
 	}
 }
 
 func (e *cacheEntry) touch() {
-	if e.flags.Load()&used == 0 { // a store would take the line from other cores each time
-		e.flags.Or(used)
+	if e.flags.Load()&flagReferenced == 0 { // An unconditional store would invalidate the cache line on other cores.
+		e.flags.Or(flagReferenced)
 	}
 }
 
-// guess returns the entry's run as a cursor expects it.
-func (e *cacheEntry) guess() remotewrite.Prediction {
-	return remotewrite.Prediction{Before: e.rest.raw[:e.rest.at], Name: e.name.raw, After: e.rest.raw[e.rest.at:]}
+// prediction returns the entry's raw labels in the form that remotewrite.Cursor.Expect takes.
+func (e *cacheEntry) prediction() remotewrite.Prediction {
+	at := e.rest.nameOffset
+	return remotewrite.Prediction{Before: e.rest.raw[:at], Name: e.name.raw, After: e.rest.raw[at:]}
 }
 
-// is tells whether the entry is run's.
-func (e *cacheEntry) is(run []byte) bool {
-	i := e.rest.at
+// matches reports whether the entry's raw labels equal raw.
+func (e *cacheEntry) matches(raw []byte) bool {
+	i := e.rest.nameOffset
 	j := i + len(e.name.raw)
-	return len(run) == len(e.rest.raw)+len(e.name.raw) &&
-		bytes.Equal(run[i:j], e.name.raw) && bytes.Equal(run[:i], e.rest.raw[:i]) && bytes.Equal(run[j:], e.rest.raw[i:])
+	return len(raw) == len(e.rest.raw)+len(e.name.raw) && bytes.Equal(raw[i:j], e.name.raw) &&
+		bytes.Equal(raw[:i], e.rest.raw[:i]) && bytes.Equal(raw[j:], e.rest.raw[i:])
 }
 
-// appendRun appends the run as it was sent.
-func (e *cacheEntry) appendRun(dst []byte) []byte {
-	dst = append(dst, e.rest.raw[:e.rest.at]...)
+// appendRaw appends the entry's raw labels to dst.
+func (e *cacheEntry) appendRaw(dst []byte) []byte {
+	dst = append(dst, e.rest.raw[:e.rest.nameOffset]...)
 	dst = append(dst, e.name.raw...)
-	return append(dst, e.rest.raw[e.rest.at:]...)
+	return append(dst, e.rest.raw[e.rest.nameOffset:]...)
 }
 
-// appendLabels appends the canonical labels of an entry that has no verdict.
+// appendLabels appends the canonical labels of a valid entry to dst.
 func (e *cacheEntry) appendLabels(dst series.LabelBytes) series.LabelBytes {
-	if e.except != nil {
-		return append(dst, e.except.labels...)
+	if e.nonCanonical != nil {
+		return append(dst, e.nonCanonical.labels...)
 	}
-	return e.appendRun(dst)
+	return e.appendRaw(dst)
 }
 
-// String describes the series for messages.
+// String formats the labels for error messages.
 func (e *cacheEntry) String() string { return e.appendLabels(nil).String() }
 
-func (e *cacheEntry) verdict() *verdict {
-	if e.except == nil {
+func (e *cacheEntry) validationError() *validationError {
+	if e.nonCanonical == nil {
 		return nil
 	}
-	return e.except.verdict
+	return e.nonCanonical.invalid
 }
 
-// size is what the entry costs without the parts that it shares.
+// size returns the entry's size in bytes, excluding its shared fragments.
 func (e *cacheEntry) size() int64 {
 	n := int64(entryOverhead)
-	if x := e.except; x != nil {
+	if x := e.nonCanonical; x != nil {
 		n += int64(len(x.labels)) + 48
-		if x.verdict != nil {
-			n += int64(len(x.verdict.message)) + 48
+		if x.invalid != nil {
+			n += int64(len(x.invalid.message)) + 48
 		}
 	}
 	return n
 }
 
-// find returns the entry of run, whose hash is h, or nil.
-func (c *labelCache) find(h uint64, run []byte) *cacheEntry {
+// find returns the entry for raw, whose hash is h, or nil.
+func (c *labelCache) find(h uint64, raw []byte) *cacheEntry {
 	s := c.shard(h)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	e := s.find(h, run)
+	e := s.find(h, raw)
 	if e != nil {
 		e.touch()
 	}
 	return e
 }
 
-// insert keeps a copy of what is known about run, which is sound, and returns its
-// entry, or the entry that another request inserted meanwhile. Where there is no room
-// for it the entry is good for this request alone.
-func (c *labelCache) insert(h uint64, run []byte, labels series.LabelBytes, v *verdict) *cacheEntry {
+// insert caches a copy of raw, which must be well-formed protobuf, with its canonical labels or its validation error.
+// It returns the new entry, or the existing one if another request inserted it first. An entry that does not fit is
+// marked as evicted, but remains usable by the calling request.
+func (c *labelCache) insert(h uint64, raw []byte, labels series.LabelBytes, v *validationError) *cacheEntry {
 	e := &cacheEntry{hash: h}
 	switch {
 	case v != nil:
-		e.except = &exception{verdict: v}
-	case !bytes.Equal(labels, run):
-		e.except = &exception{labels: bytes.Clone(labels)}
+		e.nonCanonical = &nonCanonical{invalid: v}
+	case !bytes.Equal(labels, raw):
+		e.nonCanonical = &nonCanonical{labels: bytes.Clone(labels)}
 	}
-	e.name, e.rest = split(run)
+	e.name, e.rest = splitLabels(raw)
 	s := c.shard(h)
-	if len(run) > maxCachedRun {
-		e.kill()
+	if len(raw) > maxCachedLabelBytes {
+		e.markEvicted()
 		return e
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if other := s.find(h, run); other != nil {
+	if other := s.find(h, raw); other != nil {
 		return other
 	}
-	if !c.keep(s, e) {
-		e.kill()
+	if !c.store(s, e) {
+		e.markEvicted()
 	}
 	return e
 }
@@ -306,7 +294,7 @@ func (c *labelCache) shard(h uint64) *cacheShard {
 	return &c.shards[h>>32%uint64(len(c.shards))]
 }
 
-// size returns the entries and bytes held.
+// size returns the number of entries and their size in bytes.
 func (c *labelCache) size() (entries int, bytes int64) {
 	for i := range c.shards {
 		s := &c.shards[i]
@@ -317,29 +305,29 @@ func (c *labelCache) size() (entries int, bytes int64) {
 	return entries, c.budget.used.Load()
 }
 
-func (s *cacheShard) find(h uint64, run []byte) *cacheEntry {
+func (s *cacheShard) find(h uint64, raw []byte) *cacheEntry {
 	if s.n == 0 {
 		return nil
 	}
-	for i := s.home(h); s.slots[i] != nil; i = s.after(i) {
-		if e := s.slots[i]; e.hash == h && e.is(run) {
+	for i := s.home(h); s.slots[i] != nil; i = s.nextSlot(i) {
+		if e := s.slots[i]; e.hash == h && e.matches(raw) {
 			return e
 		}
 	}
 	return nil
 }
 
-func (s *cacheShard) home(h uint64) int { return int(h) & (len(s.slots) - 1) }
-func (s *cacheShard) after(i int) int   { return (i + 1) & (len(s.slots) - 1) }
+func (s *cacheShard) home(h uint64) int  { return int(h) & (len(s.slots) - 1) }
+func (s *cacheShard) nextSlot(i int) int { return (i + 1) & (len(s.slots) - 1) }
 
-// put adds an entry that is not there yet.
+// put adds an entry that is not yet in the shard.
 func (s *cacheShard) put(e *cacheEntry) {
 	if s.n*4 >= len(s.slots)*3 {
 		s.grow()
 	}
 	i := s.home(e.hash)
 	for s.slots[i] != nil {
-		i = s.after(i)
+		i = s.nextSlot(i)
 	}
 	s.slots[i] = e
 	s.n++
@@ -355,11 +343,10 @@ func (s *cacheShard) grow() {
 	}
 }
 
-// remove empties slot i, and moves entries behind it so that none is cut off from its
-// home.
+// remove empties slot i and shifts later entries back, so that each stays reachable from its home slot.
 func (s *cacheShard) remove(i int) {
 	mask := len(s.slots) - 1
-	for j := s.after(i); s.slots[j] != nil; j = s.after(j) {
+	for j := s.nextSlot(i); s.slots[j] != nil; j = s.nextSlot(j) {
 		if fromHome := (j - s.home(s.slots[j].hash)) & mask; fromHome >= (j-i)&mask {
 			s.slots[i] = s.slots[j]
 			i = j
@@ -369,8 +356,8 @@ func (s *cacheShard) remove(i int) {
 	s.n--
 }
 
-// keep adds e to s, if there is room once others have made way.
-func (c *labelCache) keep(s *cacheShard, e *cacheEntry) bool {
+// store adds e to s, evicting other entries as needed. It reports whether e was added.
+func (c *labelCache) store(s *cacheShard, e *cacheEntry) bool {
 	if s.closed {
 		return false
 	}
@@ -378,11 +365,11 @@ func (c *labelCache) keep(s *cacheShard, e *cacheEntry) bool {
 		c.evict(s)
 	}
 	var shared int64
-	e.name, e.rest, shared = c.parts.share(c.hash, e.name, e.rest)
+	e.name, e.rest, shared = c.fragments.intern(c.hash, e.name, e.rest)
 	c.budget.add(shared + e.size())
 	for c.budget.exceeded() {
 		if s.n == 0 {
-			c.budget.add(-e.size() - c.parts.leave(e.name, e.rest))
+			c.budget.add(-e.size() - c.fragments.release(e.name, e.rest))
 			return false
 		}
 		c.evict(s)
@@ -391,32 +378,30 @@ func (c *labelCache) keep(s *cacheShard, e *cacheEntry) bool {
 	return true
 }
 
-// evict drops the first entry from the hand on that was not used since the hand
-// passed it last. Requests go on using entries meanwhile, so after one round any
-// entry will do.
+// evict advances the clock hand to the first unreferenced entry and removes it. Concurrent requests keep marking
+// entries as referenced, so after one full rotation it removes the next entry regardless.
 func (c *labelCache) evict(s *cacheShard) {
-	for spared := 0; ; s.hand = s.after(s.hand) {
+	for skipped := 0; ; s.hand = s.nextSlot(s.hand) {
 		e := s.slots[s.hand]
 		if e == nil {
 			continue
 		}
-		if spared < s.n && e.flags.And(^used)&used != 0 {
-			spared++
+		if skipped < s.n && e.flags.And(^flagReferenced)&flagReferenced != 0 {
+			skipped++
 			continue
 		}
 		s.remove(s.hand)
-		c.budget.add(-e.size() - c.parts.leave(e.name, e.rest))
-		// Whoever predicted e may hold it a while longer; it must not hold a chain of
-		// entries in turn.
-		e.kill()
+		c.budget.add(-e.size() - c.fragments.release(e.name, e.rest))
+		// Predecessors may still point to e. Unlink it so that it does not keep a chain of entries alive.
+		e.markEvicted()
 		e.next.Store(nil)
 		c.unused.add(e.ref())
 		return
 	}
 }
 
-// ref returns the appender's reference, zero where there is none or where it is
-// just being written: its two parts must never come from two references.
+// ref returns the appender's reference. It returns the zero Ref if there is none, or if a concurrent update could have
+// mixed the epoch of one reference with the ID of another.
 func (e *cacheEntry) ref() series.Ref {
 	version := e.version.Load()
 	r := series.Ref{Epoch: e.epoch.Load(), ID: e.id.Load()}
@@ -426,12 +411,12 @@ func (e *cacheEntry) ref() series.Ref {
 	return r
 }
 
-// setRef keeps the reference for the next request, unless that will not find e.
+// setRef stores r in e for later requests. If e has been evicted, r is recorded as unused instead.
 func (c *labelCache) setRef(e *cacheEntry, r series.Ref) {
 	s := c.shard(e.hash)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if e.dead() {
+	if e.evicted() {
 		c.unused.add(r)
 		return
 	}

@@ -12,89 +12,93 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-func seeded() func([]byte) uint64 {
+func seededHash() func([]byte) uint64 {
 	seed := maphash.MakeSeed()
 	return func(b []byte) uint64 { return maphash.Bytes(seed, b) }
 }
 
-// following returns the entry predicted to come after prev, if it is run's.
-func following(prev *cacheEntry, run []byte) *cacheEntry {
-	if e := predict(prev); e != nil && e.is(run) && !e.dead() {
+// predictedEntry returns the entry predicted to follow prev if it matches raw, and otherwise nil.
+func predictedEntry(prev *cacheEntry, raw []byte) *cacheEntry {
+	if e := predict(prev); e != nil && e.matches(raw) && !e.evicted() {
 		e.touch()
 		return e
 	}
 	return nil
 }
 
-// request looks label sets up as a request does, and tells how many were known.
-func (c *labelCache) request(keys []series.LabelBytes) (known int) {
+// lookupAll looks up or inserts keys as a request does, and returns the number of hits.
+func (c *labelCache) lookupAll(keys []series.LabelBytes) (hits int) {
 	var last *cacheEntry
 	for _, k := range keys {
-		e := following(last, k)
+		e := predictedEntry(last, k)
 		if e == nil {
 			h := c.hash(k)
 			if e = c.find(h, k); e == nil {
 				e = c.insert(h, k, k, nil)
-				known--
+				hits--
 			}
-			follow(last, e)
+			link(last, e)
 		}
-		known++
+		hits++
 		last = e
 	}
-	return known
+	return hits
 }
 
-func keysOf(prefix string, from, to int) []series.LabelBytes {
+func makeKeys(prefix string, from, to int) []series.LabelBytes {
 	var out []series.LabelBytes
 	for i := from; i < to; i++ {
-		out = append(out, run("__name__", prefix, "i", fmt.Sprint(i)))
+		out = append(out, rawLabels("__name__", prefix, "i", fmt.Sprint(i)))
 	}
 	return out
 }
 
-func TestCacheKeepsWhatIsUsedThroughChurn(t *testing.T) {
-	for _, max := range []int{1000, smallCache} {
-		c := newLabelCache(max, 1<<40, seeded())
-		steady := keysOf("steady", 0, max/4)
-		c.request(steady)
-		for round := range 40 { // ten times the cache's size passes through
-			c.request(keysOf("churn", round*max/4, (round+1)*max/4))
-			if known := c.request(steady); round > 0 && known != len(steady) {
-				t.Fatalf("round %d: %d of %d steady series are known", round, known, len(steady))
+func TestCacheKeepsActiveSeriesUnderChurn(t *testing.T) {
+	capacities := []int{1000, minShardedEntries}
+	if testing.Short() {
+		capacities = capacities[:1]
+	}
+	for _, capacity := range capacities {
+		c := newLabelCache(capacity, 1<<40, seededHash())
+		steady := makeKeys("steady", 0, capacity/4)
+		c.lookupAll(steady)
+		for round := range 40 { // Churn through ten times the capacity.
+			c.lookupAll(makeKeys("churn", round*capacity/4, (round+1)*capacity/4))
+			if hits := c.lookupAll(steady); round > 0 && hits != len(steady) {
+				t.Fatalf("round %d: got %d hits for steady series, want %d", round, hits, len(steady))
 			}
 		}
-		if n, _ := c.size(); n > max {
-			t.Errorf("%d entries, the bound is %d", n, max)
+		if n, _ := c.size(); n > capacity {
+			t.Errorf("got %d entries, want at most %d", n, capacity)
 		}
 	}
 }
 
-func TestCacheEntryIsALine(t *testing.T) {
+func TestCacheEntryFitsCacheLine(t *testing.T) {
 	if n := unsafe.Sizeof(cacheEntry{}); n != 64 {
-		t.Errorf("an entry has %d bytes", n)
+		t.Errorf("got entry size %d, want 64", n)
 	}
 }
 
-func TestCacheIsBoundedByBytes(t *testing.T) {
-	const most = 1 << 20
-	c := newLabelCache(1_000_000, most, seeded())
-	c.request(keysOf("k", 0, 20_000))
+func TestCacheByteLimit(t *testing.T) {
+	const limit = 1 << 20
+	c := newLabelCache(1_000_000, limit, seededHash())
+	c.lookupAll(makeKeys("k", 0, 20_000))
 	n, size := c.size()
-	if size > most || n == 0 {
-		t.Errorf("%d entries of %d bytes, the bound is %d", n, size, most)
+	if size > limit || n == 0 {
+		t.Errorf("got %d entries of %d bytes, want a non-empty cache of at most %d bytes", n, size, limit)
 	}
-	if total := c.held(); total != size {
-		t.Errorf("%d bytes are accounted for, %d are held", size, total)
+	if total := c.actualBytes(); total != size {
+		t.Errorf("got size %d, want %d", size, total)
 	}
-	huge := run("__name__", string(make([]byte, maxCachedRun)))
-	if e := c.insert(1, huge, huge, nil); !e.dead() || c.find(1, huge) != nil {
-		t.Error("an oversized label set is kept")
+	huge := rawLabels("__name__", string(make([]byte, maxCachedLabelBytes)))
+	if e := c.insert(1, huge, huge, nil); !e.evicted() || c.find(1, huge) != nil {
+		t.Error("oversized label set was cached")
 	}
 }
 
-// held returns what the cache's entries and parts take.
-func (c *labelCache) held() int64 {
+// actualBytes recomputes the size of the cache's entries and fragments.
+func (c *labelCache) actualBytes() int64 {
 	total := int64(0)
 	for i := range c.shards {
 		for _, e := range c.shards[i].slots {
@@ -103,52 +107,57 @@ func (c *labelCache) held() int64 {
 			}
 		}
 	}
-	for _, p := range c.parts.byHash {
-		for ; p != nil; p = p.chain {
+	for _, p := range c.fragments.byHash {
+		for ; p != nil; p = p.next {
 			total += p.size()
 		}
 	}
 	return total
 }
 
-func TestCacheFindsNothingAfterEviction(t *testing.T) {
+func TestCacheEviction(t *testing.T) {
 	c := newLabelCache(2, 1<<20, func([]byte) uint64 { return 1 })
-	a, b, d := run("__name__", "a"), run("__name__", "b"), run("__name__", "d")
+	a, b, d := rawLabels("__name__", "a"), rawLabels("__name__", "b"), rawLabels("__name__", "d")
 	ea := c.insert(1, a, a, nil)
 	eb := c.insert(1, b, b, nil)
-	follow(ea, eb)
-	ed := c.insert(1, d, d, nil) // one of the others goes
-	gone, kept := ea, eb
-	if eb.dead() {
-		gone, kept = eb, ea
+	link(ea, eb)
+	ed := c.insert(1, d, d, nil) // Evicts a or b.
+	evicted, kept := ea, eb
+	if eb.evicted() {
+		evicted, kept = eb, ea
 	}
-	if !gone.dead() || kept.dead() || c.find(1, gone.appendRun(nil)) != nil || c.find(1, kept.appendRun(nil)) != kept || c.find(1, d) != ed {
-		t.Errorf("a dead %v, b dead %v", ea.dead(), eb.dead())
+	if !evicted.evicted() || kept.evicted() {
+		t.Errorf("a evicted: %v, b evicted: %v, want exactly one", ea.evicted(), eb.evicted())
 	}
-	if following(ea, b) != nil && eb.dead() {
-		t.Error("a dead entry is predicted")
+	if c.find(1, evicted.appendRaw(nil)) != nil || c.find(1, kept.appendRaw(nil)) != kept || c.find(1, d) != ed {
+		t.Error("lookups do not match the entries that should remain")
 	}
-	if gone.next.Load() != nil {
-		t.Error("a dead entry holds another")
+	if predictedEntry(ea, b) != nil && eb.evicted() {
+		t.Error("evicted entry was predicted")
+	}
+	if evicted.next.Load() != nil {
+		t.Error("evicted entry still links to its successor")
 	}
 }
 
-// The cache against a map of everything that was ever inserted: whatever it
-// returns must be that, under any hash.
-func TestCacheAgainstAMap(t *testing.T) {
+// Lookups must agree with a map of all inserted entries, however often the hash function collides.
+func TestCacheMatchesModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		bits := rapid.SampledFrom([]uint64{0, 1, 7, ^uint64(0)}).Draw(t, "bits")
-		hash := seeded()
-		max := rapid.IntRange(1, 20).Draw(t, "max")
-		c := newLabelCache(max, int64(rapid.IntRange(300, 20_000).Draw(t, "bytes")), func(b []byte) uint64 { return hash(b) & bits })
+		hash := seededHash()
+		capacity := rapid.IntRange(1, 20).Draw(t, "max")
+		maxBytes := int64(rapid.IntRange(300, 20_000).Draw(t, "bytes"))
+		c := newLabelCache(capacity, maxBytes, func(b []byte) uint64 { return hash(b) & bits })
 		model := map[string]*cacheEntry{}
 		var last *cacheEntry
 		for range rapid.IntRange(1, 200).Draw(t, "steps") {
-			// Names and other labels that meet in many ways, the name at three places.
-			pairs := []string{"a", fmt.Sprint(rapid.IntRange(0, 3).Draw(t, "a")), "b", fmt.Sprint(rapid.IntRange(0, 1).Draw(t, "b"))}
-			at := 2 * rapid.IntRange(0, 2).Draw(t, "name at")
-			k := run(slices.Insert(pairs, at, "__name__", fmt.Sprint("m", rapid.IntRange(0, 3).Draw(t, "name")))...)
-			e := following(last, k)
+			// Use few values, so that fragments are shared, and vary the position of the metric name.
+			a, b := rapid.IntRange(0, 3).Draw(t, "a"), rapid.IntRange(0, 1).Draw(t, "b")
+			pairs := []string{"a", fmt.Sprint(a), "b", fmt.Sprint(b)}
+			pos := 2 * rapid.IntRange(0, 2).Draw(t, "name position")
+			name := fmt.Sprint("m", rapid.IntRange(0, 3).Draw(t, "name"))
+			k := rawLabels(slices.Insert(pairs, pos, "__name__", name)...)
+			e := predictedEntry(last, k)
 			if e == nil {
 				e = c.find(c.hash(k), k)
 			}
@@ -156,31 +165,32 @@ func TestCacheAgainstAMap(t *testing.T) {
 				e = c.insert(c.hash(k), k, k, nil)
 				model[string(k)] = e
 			}
-			if got := e.appendRun(nil); string(got) != string(k) || model[string(k)] != e {
+			if got := e.appendRaw(nil); string(got) != string(k) || model[string(k)] != e {
 				t.Fatalf("looked up %q, got %q", k, got)
 			}
-			follow(last, e)
+			link(last, e)
 			last = e
 			n, bytes := c.size()
-			if n > max || bytes > c.budget.max || bytes != c.held() {
-				t.Fatalf("%d entries, %d bytes, in truth %d; bounds %d and %d", n, bytes, c.held(), max, c.budget.max)
+			if n > capacity || bytes > c.budget.max || bytes != c.actualBytes() {
+				t.Fatalf("got %d entries and %d bytes (actually %d), want at most %d and %d",
+					n, bytes, c.actualBytes(), capacity, c.budget.max)
 			}
 			for _, e := range c.shards[0].slots {
-				if e != nil && c.shards[0].find(e.hash, e.appendRun(nil)) != e {
-					t.Fatalf("%s is not found from its home", e)
+				if e != nil && c.shards[0].find(e.hash, e.appendRaw(nil)) != e {
+					t.Fatalf("%s is not reachable from its home slot", e)
 				}
 			}
 		}
 		c.close()
-		if n, bytes := c.size(); n != 0 || bytes != 0 || len(c.parts.byHash) != 0 {
-			t.Fatalf("closed, the cache holds %d entries, %d bytes, %d parts", n, bytes, len(c.parts.byHash))
+		if n, bytes := c.size(); n != 0 || bytes != 0 || len(c.fragments.byHash) != 0 {
+			t.Fatalf("closed cache has %d entries, %d bytes, %d fragments", n, bytes, len(c.fragments.byHash))
 		}
 	})
 }
 
-func TestReferenceIsNeverTorn(t *testing.T) {
-	c := newLabelCache(10, 1<<20, seeded())
-	k := run("__name__", "m")
+func TestCacheRefIsAtomic(t *testing.T) {
+	c := newLabelCache(10, 1<<20, seededHash())
+	k := rawLabels("__name__", "m")
 	e := c.insert(c.hash(k), k, k, nil)
 	done := make(chan struct{})
 	go func() {
@@ -191,7 +201,7 @@ func TestReferenceIsNeverTorn(t *testing.T) {
 	}()
 	for {
 		if r := e.ref(); r.Epoch*100 != r.ID && r != (series.Ref{}) {
-			t.Fatalf("reference %+v belongs together never", r)
+			t.Fatalf("got torn reference %+v", r)
 		}
 		select {
 		case <-done:
@@ -202,34 +212,34 @@ func TestReferenceIsNeverTorn(t *testing.T) {
 }
 
 func BenchmarkCacheHashed(b *testing.B) {
-	c := newLabelCache(1<<20, 1<<30, seeded())
-	keys := keysOf("DCGM_FI_DEV_GPU_UTIL", 0, 100_000)
-	c.request(keys)
+	c := newLabelCache(1<<20, 1<<30, seededHash())
+	keys := makeKeys("DCGM_FI_DEV_GPU_UTIL", 0, 100_000)
+	c.lookupAll(keys)
 	b.ReportAllocs()
 	i := 0
 	for b.Loop() {
 		k := keys[i%len(keys)]
 		if c.find(c.hash(k), k) == nil {
-			b.Fatal("missing")
+			b.Fatal("unexpected cache miss")
 		}
 		i += 7919
 	}
 }
 
-// BenchmarkCachePredicted is a hit as nearly all are: the entry that came next last time.
+// BenchmarkCachePredicted measures the common case: a hit by prediction.
 func BenchmarkCachePredicted(b *testing.B) {
-	c := newLabelCache(1<<20, 1<<30, seeded())
-	keys := keysOf("DCGM_FI_DEV_GPU_UTIL", 0, 100_000)
-	c.request(keys)
-	c.request(keys)
+	c := newLabelCache(1<<20, 1<<30, seededHash())
+	keys := makeKeys("DCGM_FI_DEV_GPU_UTIL", 0, 100_000)
+	c.lookupAll(keys)
+	c.lookupAll(keys)
 	b.ReportAllocs()
 	var last *cacheEntry
 	i := 0
 	for b.Loop() {
 		e := predict(last)
-		if e == nil || !e.is(keys[i]) {
+		if e == nil || !e.matches(keys[i]) {
 			if i != 0 {
-				b.Fatal("missing")
+				b.Fatal("unexpected cache miss")
 			}
 			e = c.find(c.hash(keys[i]), keys[i])
 		}
@@ -241,10 +251,10 @@ func BenchmarkCachePredicted(b *testing.B) {
 	}
 }
 
-// BenchmarkCacheInsert is what a new series costs the cache, evictions included.
+// BenchmarkCacheInsert measures inserting a new series, including eviction.
 func BenchmarkCacheInsert(b *testing.B) {
-	c := newLabelCache(1<<16, 1<<30, seeded())
-	keys := keysOf("DCGM_FI_DEV_GPU_UTIL", 0, 200_000)
+	c := newLabelCache(1<<16, 1<<30, seededHash())
+	keys := makeKeys("DCGM_FI_DEV_GPU_UTIL", 0, 200_000)
 	b.ReportAllocs()
 	i := 0
 	for b.Loop() {
@@ -254,13 +264,14 @@ func BenchmarkCacheInsert(b *testing.B) {
 	}
 }
 
-func BenchmarkCheckMiss(b *testing.B) {
-	k := &labelChecker{maxLabels: 256, maxName: 1024, maxValue: 8192}
-	labels := run("Hostname", "gpu-node-0001", "UUID", "GPU-00000001-1f3a-4c5d-9e7b-000000000001", "__name__", "DCGM_FI_DEV_GPU_UTIL",
-		"cluster", "eu-1", "device", "nvidia0", "gpu", "0", "instance", "10.1.2.3:9400", "job", "dcgm-exporter", "modelName", "NVIDIA H100 80GB HBM3")
+func BenchmarkValidateLabels(b *testing.B) {
+	k := &labelValidator{maxLabels: 256, maxName: 1024, maxValue: 8192}
+	labels := rawLabels("Hostname", "gpu-node-0001", "UUID", "GPU-00000001-1f3a-4c5d-9e7b-000000000001",
+		"__name__", "DCGM_FI_DEV_GPU_UTIL", "cluster", "eu-1", "device", "nvidia0", "gpu", "0",
+		"instance", "10.1.2.3:9400", "job", "dcgm-exporter", "modelName", "NVIDIA H100 80GB HBM3")
 	b.ReportAllocs()
 	for b.Loop() {
-		if _, v, err := k.check(labels); v != nil || err != nil {
+		if _, v, err := k.validate(labels); v != nil || err != nil {
 			b.Fatal(v, err)
 		}
 	}

@@ -1,6 +1,7 @@
 package distributor
 
 import (
+	"math"
 	"slices"
 	"time"
 
@@ -8,80 +9,63 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// Config says what a Distributor accepts. All bounds are hard: no request can make
-// it use more.
+// Config configures a Distributor. Start from DefaultConfig. All limits are hard limits.
 type Config struct {
-	// DefaultTenant is the tenant of requests without X-Scope-OrgID. Empty means
-	// that the header is required.
+	// DefaultTenant is the tenant of requests without an X-Scope-OrgID header. If empty, the header is required.
 	DefaultTenant string
 
-	// MaxBodyBytes bounds a request's body as it travels, compressed.
+	// MaxBodyBytes limits the compressed size of a request body.
 	MaxBodyBytes int
-	// MaxDecodedBytes bounds the same body decompressed; a snappy body that
-	// declares more is refused before anything is allocated for it.
+	// MaxDecodedBytes limits the decompressed size of a request body. A snappy body that declares a larger size is
+	// rejected before any memory is allocated for it.
 	MaxDecodedBytes int
-	// MaxRequestBytes bounds the memory that the decoded samples, labels and
-	// exemplars of one request take. It is a multiple of MaxDecodedBytes, as a
-	// message of many empty parts takes more room decoded than it did on the wire.
+	// MaxRequestBytes limits the memory used by the parsed samples, labels and exemplars of a request. It should be a
+	// multiple of MaxDecodedBytes, because small protobuf messages take much more space in memory than on the wire.
 	MaxRequestBytes int
-	// MaxInflightBytes bounds the memory of all requests that are being decoded
-	// and appended at one time. Above it requests are answered 503 at once.
+	// MaxInflightBytes limits the total memory of all in-flight requests. A request that would exceed it fails
+	// immediately with 503.
 	MaxInflightBytes int64
-	// BodyPause is how long a body that is being read may bring next to nothing, BodyTime how long it may take in all. Then it is given up, as it holds
-	// memory.
-	BodyPause time.Duration
-	BodyTime  time.Duration
-	// RetryAfter is what a 503 tells the sender to wait, in whole seconds.
-	RetryAfter time.Duration
 
-	// MaxLabels bounds the labels of a series, the metric name included. A DCGM
-	// exporter on Kubernetes passes 30.
+	// MaxLabelNamesPerSeries limits the number of labels, including the metric name. DCGM exporter series on
+	// Kubernetes can have more than 30.
 	MaxLabelNamesPerSeries int
-	// MaxLabelNameBytes bounds a label name, MaxLabelValueBytes a label value,
-	// both in bytes. The metric name counts as a value.
+	// MaxLabelNameLength and MaxLabelValueLength are in bytes. The metric name counts as a label value.
 	MaxLabelNameLength  int
 	MaxLabelValueLength int
 
-	// FutureTolerance is how far ahead of this machine's clock a timestamp may be.
+	// CreationGracePeriod is how far a timestamp may be ahead of the local clock.
 	CreationGracePeriod time.Duration
 
-	// SampleRate limits each tenant's samples per second on average, SampleBurst
-	// is what it may take at once; both are for all distributors together, see ShareRate. A rate
-	// of 0 means no limit. A request is let in whole while the tenant is not in debt, so that none
-	// is too large to ever pass.
+	// IngestionRate is the per-tenant limit in samples per second, or 0 for no limit. IngestionBurstSize is the burst
+	// size in samples. Both are cluster-wide; see Distributor.SetInstanceCount. A request is admitted in full as long
+	// as the tenant has any tokens left, so requests larger than the burst size can succeed.
 	IngestionRate      float64
 	IngestionBurstSize int
 
-	// RetrySeriesLimit answers 429 instead of 400 where series are refused for the tenant's
-	// limit: for senders that are to keep them until somebody raised it.
+	// RetrySeriesLimit responds with 429 instead of 400 when the tenant's series limit is reached, so that senders can
+	// retry until an operator raises the limit.
 	RetrySeriesLimit bool
 
-	// Exemplars tells whether exemplars are kept. If not, they are dropped and
-	// counted.
+	// Exemplars enables exemplar storage. If false, exemplars are dropped and counted.
 	Exemplars bool
-	// MaxMetadataHelpBytes is where a metric's help text is cut.
-	MaxMetadataHelpBytes int
-	// MaxMetadataFamilies bounds the metric families per tenant whose metadata is
-	// remembered between requests.
-	MaxMetadataFamilies int
 
-	// CacheSeries bounds the label cache of each tenant, CacheBytes those of all
-	// tenants together. A tenant
-	// with more active series than this pays for parsing and checking the labels
-	// of its series again and again, some microseconds each.
-	CacheSeries int
-	CacheBytes  int64
-	// TenantIdle is how long a tenant may write nothing before its cache is
-	// dropped. MaxTenants bounds the tenants that are remembered at all.
-	TenantIdle time.Duration
+	// CacheBytes limits the total size of all tenants' label caches.
+	CacheBytes int64
+	// MaxTenants limits the number of tenants with in-memory state. The least recently active one is evicted first.
 	MaxTenants int
 
-	// PromoteResourceAttributes are the OTLP resource attributes that become
-	// labels of every series of the resource; all others stay on target_info.
+	// PromoteResourceAttributes lists the OTLP resource attributes to add as labels to every series of the resource.
+	// Other attributes appear only on target_info.
 	PromoteResourceAttributes []string
+
+	// The remaining settings are only changed by tests.
+	bodyStallTimeout    time.Duration // See stallDeadline.
+	retryAfter          time.Duration // Default for the Retry-After header.
+	maxMetadataFamilies int           // Per-tenant capacity of the metadata cache.
+	cacheSeries         int           // Per-tenant capacity of the label cache. A miss costs a few microseconds.
 }
 
-// DefaultConfig returns the configuration of the single binary.
+// DefaultConfig returns the default configuration.
 func DefaultConfig() Config {
 	return Config{
 		DefaultTenant:          tenant.Default,
@@ -89,27 +73,24 @@ func DefaultConfig() Config {
 		MaxDecodedBytes:        32 << 20,
 		MaxRequestBytes:        256 << 20,
 		MaxInflightBytes:       1 << 30,
-		BodyPause:              10 * time.Second,
-		BodyTime:               2 * time.Minute,
-		RetryAfter:             5 * time.Second,
 		MaxLabelNamesPerSeries: 256,
 		MaxLabelNameLength:     1024,
 		MaxLabelValueLength:    8 << 10,
 		CreationGracePeriod:    10 * time.Minute,
 		Exemplars:              true,
-		MaxMetadataHelpBytes:   1024,
-		MaxMetadataFamilies:    20_000,
-		CacheSeries:            2_000_000,
 		CacheBytes:             1 << 30,
-		TenantIdle:             time.Hour,
 		MaxTenants:             10_000,
 		PromoteResourceAttributes: []string{
 			"host.name", "k8s.node.name", "k8s.cluster.name", "k8s.namespace.name", "k8s.pod.name",
 		},
+		bodyStallTimeout:    10 * time.Second,
+		retryAfter:          5 * time.Second,
+		maxMetadataFamilies: 20_000,
+		cacheSeries:         2_000_000,
 	}
 }
 
-// Validate reports the first setting that cannot work.
+// Validate returns an error for the first invalid setting.
 func (c Config) Validate() error {
 	if c.DefaultTenant != "" {
 		if err := tenant.Validate(c.DefaultTenant); err != nil {
@@ -124,59 +105,65 @@ func (c Config) Validate() error {
 		{"max decoded bytes", int64(c.MaxDecodedBytes)},
 		{"max request bytes", int64(c.MaxRequestBytes)},
 		{"max in-flight bytes", c.MaxInflightBytes},
-		{"body pause", int64(c.BodyPause)},
-		{"body time", int64(c.BodyTime)},
-		{"retry after", int64(c.RetryAfter)},
-		{"max labels", int64(c.MaxLabelNamesPerSeries)},
-		{"max label name bytes", int64(c.MaxLabelNameLength)},
-		{"max label value bytes", int64(c.MaxLabelValueLength)},
-		{"max metadata help bytes", int64(c.MaxMetadataHelpBytes)},
-		{"max metadata families", int64(c.MaxMetadataFamilies)},
-		{"cache series", int64(c.CacheSeries)},
-		{"cache bytes", c.CacheBytes},
-		{"tenant idle", int64(c.TenantIdle)},
+		{"max label names per series", int64(c.MaxLabelNamesPerSeries)},
+		{"max label name length", int64(c.MaxLabelNameLength)},
+		{"max label value length", int64(c.MaxLabelValueLength)},
+		{"label cache series", int64(c.cacheSeries)},
+		{"label cache bytes", c.CacheBytes},
 		{"max tenants", int64(c.MaxTenants)},
 	} {
 		if f.value <= 0 {
-			return series.Errorf(series.Invalid, "distributor: %s is %d, must be positive", f.name, f.value)
+			return configError("%s must be positive, got %d", f.name, f.value)
 		}
 	}
 	switch {
 	case c.CreationGracePeriod < 0:
-		return series.Errorf(series.Invalid, "distributor: future tolerance is %s, must not be negative", c.CreationGracePeriod)
-	case c.MaxDecodedBytes > 1<<31-1:
-		return series.Errorf(series.Invalid, "distributor: max decoded bytes is %d, at most %d is possible", c.MaxDecodedBytes, 1<<31-1)
+		return configError("creation grace period must not be negative, got %s", c.CreationGracePeriod)
+	case c.MaxDecodedBytes > math.MaxInt32:
+		return configError("max decoded bytes must be at most %d, got %d", math.MaxInt32, c.MaxDecodedBytes)
 	case c.MaxRequestBytes < c.MaxDecodedBytes:
-		return series.Errorf(series.Invalid, "distributor: max request bytes (%d) is below max decoded bytes (%d)", c.MaxRequestBytes, c.MaxDecodedBytes)
-	case c.MaxInflightBytes < c.oneRequest():
-		return series.Errorf(series.Invalid, "distributor: max in-flight bytes (%d) is below the %d that one request may take with max body bytes %d and max decoded bytes %d", c.MaxInflightBytes, c.oneRequest(), c.MaxBodyBytes, c.MaxDecodedBytes)
+		return configError("max request bytes (%d) is below max decoded bytes (%d)",
+			c.MaxRequestBytes, c.MaxDecodedBytes)
+	case c.MaxInflightBytes < c.maxRequestMemory():
+		return configError("max in-flight bytes (%d) is below the %d bytes that one request can use "+
+			"with max body bytes %d and max decoded bytes %d",
+			c.MaxInflightBytes, c.maxRequestMemory(), c.MaxBodyBytes, c.MaxDecodedBytes)
 	case c.IngestionRate < 0:
-		return series.Errorf(series.Invalid, "distributor: sample rate is %g, must not be negative", c.IngestionRate)
+		return configError("ingestion rate must not be negative, got %g", c.IngestionRate)
 	case c.IngestionRate > 0 && c.IngestionBurstSize < 1:
-		return series.Errorf(series.Invalid, "distributor: sample burst is %d, must be positive where a rate is set", c.IngestionBurstSize)
+		return configError("ingestion burst size must be positive when a rate is set, got %d", c.IngestionBurstSize)
 	case slices.Contains(c.PromoteResourceAttributes, ""):
-		return series.Errorf(series.Invalid, "distributor: a promoted resource attribute is empty")
+		return configError("promoted resource attributes must not be empty")
 	}
 	return nil
 }
 
-// CachedSeries is how many series of one tenant the label cache can hold.
-func (c *Config) MaxCachedSeries() int {
-	return int(min(int64(c.CacheSeries), c.CacheBytes/entryOverhead))
+func configError(format string, args ...any) error {
+	return series.Errorf(series.Invalid, "invalid distributor configuration: "+format, args...)
 }
 
-// FitRequests lowers what one request may take, down to its decoded size, to what may be in
-// flight.
+// MaxCachedSeries returns the maximum number of series in one tenant's label cache.
+func (c *Config) MaxCachedSeries() int {
+	return int(min(int64(c.cacheSeries), c.CacheBytes/entryOverhead))
+}
+
+// ClampRequestLimits lowers MaxRequestBytes, but not below MaxDecodedBytes, so that the largest request fits into
+// MaxInflightBytes.
 func (c *Config) ClampRequestLimits() {
-	if over := c.oneRequest() - c.MaxInflightBytes; over > 0 {
-		c.MaxRequestBytes = max(c.MaxRequestBytes-int(over+1)/2, c.MaxDecodedBytes)
+	if excess := c.maxRequestMemory() - c.MaxInflightBytes; excess > 0 {
+		c.MaxRequestBytes = max(c.MaxRequestBytes-int(excess+1)/2, c.MaxDecodedBytes)
 	}
 }
 
-// oneRequest is the most that a single request may take: its body, decoded, and
-// its samples, in OTLP also as they were before the translation. A request below
-// its own bounds must be able to pass when it is alone.
-func (c *Config) oneRequest() int64 {
+// maxRequestMemory returns the most memory that one request can reserve: the compressed body, the decompressed body and
+// the parsed data, which OTLP holds both before and after translation. A request within these limits must succeed when
+// no other request is in flight.
+func (c *Config) maxRequestMemory() int64 {
 	const slack = maxZstdWindow + 1<<20
 	return int64(c.MaxBodyBytes) + int64(c.MaxDecodedBytes) + 2*int64(c.MaxRequestBytes) + slack
+}
+
+// maxRawLabelBytes returns the encoded size of the largest valid label set.
+func (c *Config) maxRawLabelBytes() int {
+	return c.MaxLabelNamesPerSeries * (c.MaxLabelNameLength + c.MaxLabelValueLength + 16)
 }

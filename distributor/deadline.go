@@ -10,70 +10,78 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// A body holds memory that is for all writes while it comes. So it has to go on: who sends 16 MB but for the last byte, and waits, would
-// else hold these for as long as a slow sender may take.
+const (
+	// bodyReadTimeout limits the total time spent reading a request body.
+	bodyReadTimeout = 2 * time.Minute
+	// minGrowthDivisor defines progress: a body must grow by 1/32 of its size so far within each stall timeout. A
+	// sender with a constant rate, however slow, satisfies this for 32 timeouts, which exceeds bodyReadTimeout.
+	minGrowthDivisor = 32
+)
 
-// pace tells how long to wait for a body that goes on: it has to grow by a part of what has come within each pause. One that comes steadily does, however slowly,
-// until it has taken a multiple of pause.
-type pace struct {
-	pause time.Duration
-	end   time.Time // when it must be here, however it comes
-	came  int       // bytes
-	had   int       // bytes at since
-	since time.Time // when it had grown enough last
+// stallDeadline computes the read deadline of a request body.
+//
+// A partially received body counts against the in-flight memory limit shared by all writes. Requiring progress in
+// proportion to its size prevents a client from holding 16 MB for the whole read timeout by withholding the last byte.
+type stallDeadline struct {
+	timeout       time.Duration // Maximum time without progress.
+	end           time.Time     // Deadline regardless of progress.
+	received      int           // Bytes read so far.
+	progressBytes int           // Value of received at progressAt.
+	progressAt    time.Time     // Last time the body made progress.
 }
 
-// growth is the part of a body that has to come within a pause, 1/growth: a steady sender is let off before growth pauses are over, and it costs
-// bandwidth to hold memory.
-const growth = 32
-
-// until returns when to give up, given that n more bytes have come now.
-func (p *pace) until(n int, now time.Time) time.Time {
-	p.came += n
-	if p.came-p.had > p.had/growth {
-		p.had, p.since = p.came, now
+// advance records that n more bytes have arrived and returns the new deadline.
+func (s *stallDeadline) advance(n int, now time.Time) time.Time {
+	s.received += n
+	if s.received-s.progressBytes > s.progressBytes/minGrowthDivisor {
+		s.progressBytes, s.progressAt = s.received, now
 	}
-	if stalled := p.since.Add(p.pause); stalled.Before(p.end) {
-		return stalled
+	if deadline := s.progressAt.Add(s.timeout); deadline.Before(s.end) {
+		return deadline
 	}
-	return p.end
+	return s.end
 }
 
-// pacedBody is a request's body that is given up when it stalls. It goes by the time of the machine, as connections do.
-type pacedBody struct {
-	from  io.Reader
-	conn  *http.ResponseController
-	pace  pace
-	until time.Time // the connection's deadline
-	most  time.Duration
+// deadlineReader reads a request body and fails if it stalls. It uses the system clock, as connection deadlines do.
+type deadlineReader struct {
+	body     io.Reader
+	conn     *http.ResponseController
+	stall    stallDeadline
+	deadline time.Time // Currently set on conn.
 }
 
-func (d *Distributor) pacedBody(w http.ResponseWriter, r *http.Request) *pacedBody {
+func newDeadlineReader(w http.ResponseWriter, r *http.Request, stallTimeout time.Duration) *deadlineReader {
 	now := time.Now()
-	b := &pacedBody{from: r.Body, conn: http.NewResponseController(w), pace: pace{pause: d.cfg.BodyPause, end: now.Add(d.cfg.BodyTime), since: now}, most: d.cfg.BodyTime}
-	b.wait(b.pace.until(0, now))
-	return b
+	dr := &deadlineReader{
+		body:  r.Body,
+		conn:  http.NewResponseController(w),
+		stall: stallDeadline{timeout: stallTimeout, end: now.Add(bodyReadTimeout), progressAt: now},
+	}
+	dr.setDeadline(dr.stall.advance(0, now))
+	return dr
 }
 
-// wait has reads fail from then on; the zero time is never. Where a connection has no deadlines the server's own stay.
-func (b *pacedBody) wait(until time.Time) {
-	b.until = until
-	_ = b.conn.SetReadDeadline(until)
+func (r *deadlineReader) setDeadline(deadline time.Time) {
+	r.deadline = deadline
+	_ = r.conn.SetReadDeadline(deadline) // If unsupported, the server's own timeouts still apply.
 }
 
 // Read implements io.Reader.
-func (b *pacedBody) Read(p []byte) (int, error) {
-	n, err := b.from.Read(p)
-	var timeout net.Error
+func (r *deadlineReader) Read(p []byte) (int, error) {
+	n, err := r.body.Read(p)
+	var netErr net.Error
 	switch {
 	case err == io.EOF:
-		b.wait(time.Time{}) // the server reads on, to see whether the client goes away: a deadline would look like that
-	case errors.As(err, &timeout) && timeout.Timeout():
-		return n, series.Errorf(series.Unavailable, "read body: given up after %d bytes, as it has stalled for %s or took longer than %s: %w", b.pace.came+n, b.pace.pause, b.most, err)
+		// The server keeps reading to detect a client disconnect, and would mistake an expired deadline for one.
+		r.setDeadline(time.Time{})
+	case errors.As(err, &netErr) && netErr.Timeout():
+		return n, series.Errorf(series.Unavailable,
+			"read body: timed out after %d bytes (stall timeout %s, total timeout %s): %w",
+			r.stall.received+n, r.stall.timeout, bodyReadTimeout, err)
 	case err == nil:
-		// Most bodies are here long before it is worth the call.
-		if until := b.pace.until(n, time.Now()); until.Sub(b.until) > b.pace.pause/8 {
-			b.wait(until)
+		// Skip small extensions, so that most requests never update the deadline.
+		if deadline := r.stall.advance(n, time.Now()); deadline.Sub(r.deadline) > r.stall.timeout/8 {
+			r.setDeadline(deadline)
 		}
 	}
 	return n, err

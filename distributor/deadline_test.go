@@ -14,18 +14,18 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestPace(t *testing.T) {
-	// lasts returns for how many seconds a body is waited for that brings bytes(s) in second s.
-	lasts := func(bytes func(second int) int) int {
-		p := pace{pause: 10 * time.Second, end: testNow.Add(2 * time.Minute), since: testNow}
-		until := p.until(0, testNow)
+func TestStallDeadline(t *testing.T) {
+	// survives returns the number of seconds deadline a body times out if bytes(s) bytes arrive in second s.
+	survives := func(bytes func(second int) int) int {
+		stall := stallDeadline{timeout: 10 * time.Second, end: testNow.Add(2 * time.Minute), progressAt: testNow}
+		deadline := stall.advance(0, testNow)
 		for s := 1; ; s++ {
 			now := testNow.Add(time.Duration(s) * time.Second)
-			if now.After(until) {
+			if now.After(deadline) {
 				return s - 1
 			}
 			if n := bytes(s); n > 0 {
-				until = p.until(n, now)
+				deadline = stall.advance(n, now)
 			}
 		}
 	}
@@ -33,55 +33,55 @@ func TestPace(t *testing.T) {
 		bytes func(second int) int
 		want  int
 	}{
-		"nothing comes":                        {func(int) int { return 0 }, 10},
-		"steadily, at a byte a second":         {func(int) int { return 1 }, 120},
-		"steadily, at 100 kB a second":         {func(int) int { return 100_000 }, 120},
-		"some each five seconds":               {func(s int) int { return 1000 * ((s % 5) / 4) }, 120},
-		"all but the end, and nothing":         {func(s int) int { return 16_000_000 * (1 / s) }, 11},
-		"all but the end, and a byte a second": {func(s int) int { return 1 + 16_000_000*(1/s) }, 11},
+		"no data":          {func(int) int { return 0 }, 10},
+		"1 B/s":            {func(int) int { return 1 }, 120},
+		"100 kB/s":         {func(int) int { return 100_000 }, 120},
+		"1 kB every 5 s":   {func(s int) int { return 1000 * ((s % 5) / 4) }, 120},
+		"16 MB then stall": {func(s int) int { return 16_000_000 * (1 / s) }, 11},
+		"16 MB then 1 B/s": {func(s int) int { return 1 + 16_000_000*(1/s) }, 11},
 	} {
-		require.Equal(t, c.want, lasts(c.bytes), name)
+		require.Equal(t, c.want, survives(c.bytes), name)
 	}
 }
 
-// Senders that stop short of the end of their bodies do not keep the memory that is for all writes.
-func TestStalledBodiesGiveTheirMemoryBack(t *testing.T) {
+// A sender that withholds the end of its body must not keep its share of the in-flight memory.
+func TestStalledBodyReleasesMemory(t *testing.T) {
 	for _, path := range []string{"/api/v1/write", "/api/v1/otlp/v1/metrics"} {
-		r := newRig(t, func(c *Config) { c.BodyPause = 200 * time.Millisecond })
+		r := newTestServer(t, func(c *Config) { c.bodyStallTimeout = 200 * time.Millisecond })
 		conn, err := net.Dial("tcp", r.server.Listener.Addr().String())
 		require.NoError(t, err)
 		defer conn.Close()
-		_, err = fmt.Fprintf(conn, "POST %s HTTP/1.1\r\nHost: x\r\nContent-Type: application/x-protobuf\r\nContent-Length: 1000\r\n\r\n%s", path, make([]byte, 999))
+		const header = "POST %s HTTP/1.1\r\nHost: x\r\nContent-Type: %s\r\nContent-Length: 1000\r\n\r\n"
+		_, err = fmt.Fprintf(conn, header+"%s", path, typeProtobuf, make([]byte, 999))
 		require.NoError(t, err)
-		answer, err := http.ReadResponse(bufio.NewReader(conn), nil)
+		resp, err := http.ReadResponse(bufio.NewReader(conn), nil)
 		require.NoError(t, err)
-		text, err := io.ReadAll(answer.Body)
+		text, err := io.ReadAll(resp.Body)
 		require.NoError(t, err)
-		require.Equal(t, 503, answer.StatusCode)
-		require.Contains(t, string(text), "given up after 999 bytes, as it has stalled for 200ms")
+		require.Equal(t, 503, resp.StatusCode)
+		require.Contains(t, string(text), "timed out after 999 bytes (stall timeout 200ms")
 		require.Eventually(t, func() bool { return r.inflight.used.Load() == 0 }, time.Minute, time.Millisecond)
 	}
 }
 
-// deadlines is a connection that remembers its deadline.
-type deadlines struct {
+// deadlineRecorder is a ResponseWriter that records its read deadline.
+type deadlineRecorder struct {
 	http.ResponseWriter
-	until time.Time
+	deadline time.Time
 }
 
-func (d *deadlines) SetReadDeadline(until time.Time) error {
-	d.until = until
+func (d *deadlineRecorder) SetReadDeadline(deadline time.Time) error {
+	d.deadline = deadline
 	return nil
 }
 
-// The deadline of a body is none for what is done with it: the server reads on meanwhile, and would take it for the end of the client.
-func TestBodyThatIsReadHasNoDeadline(t *testing.T) {
-	d := newBare(t, nullAppender{}, nil)
-	conn := &deadlines{}
-	b := d.pacedBody(conn, httptest.NewRequest(http.MethodPost, "/", strings.NewReader("body")))
-	require.False(t, conn.until.IsZero())
+// The server keeps reading while a request is processed, and would mistake an expired deadline for a disconnect.
+func TestDeadlineClearedAfterBodyIsRead(t *testing.T) {
+	conn := &deadlineRecorder{}
+	b := newDeadlineReader(conn, httptest.NewRequest(http.MethodPost, "/", strings.NewReader("body")), time.Minute)
+	require.False(t, conn.deadline.IsZero())
 	body, err := io.ReadAll(b)
 	require.NoError(t, err)
 	require.Equal(t, "body", string(body))
-	require.True(t, conn.until.IsZero())
+	require.True(t, conn.deadline.IsZero())
 }

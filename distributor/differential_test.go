@@ -20,38 +20,46 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// The reference below reads a request with Prometheus' generated decoders, judges
-// each label set with plain maps and labels.Labels, and says what must be stored
-// and how much must be refused for which reason. It shares no code with the write
-// path but the constants.
+// This file compares the write path with a naive reference implementation, which decodes requests with Prometheus'
+// generated code and validates them with maps and labels.Labels. The two share only constants.
 
-type verdicts struct {
-	floats  map[string][]series.Sample // by labels.Labels
-	hists   map[string][]int64         // timestamps
-	refused map[series.Reason]int
-	dropped map[series.Reason]int
-	kept    int // exemplars
+// outcome is what a request stored, rejected and dropped.
+type outcome struct {
+	floats    map[string][]series.Sample // By label set.
+	hists     map[string][]int64         // Timestamps by label set.
+	rejected  map[series.Reason]int
+	dropped   map[series.Reason]int
+	exemplars int
 }
 
-type plainSeries struct {
+func newOutcome() outcome {
+	return outcome{
+		floats:   map[string][]series.Sample{},
+		hists:    map[string][]int64{},
+		rejected: map[series.Reason]int{},
+		dropped:  map[series.Reason]int{},
+	}
+}
+
+type decodedSeries struct {
 	labels    [][2]string
 	samples   []series.Sample
 	hists     []series.Histogram
-	exemplars []plainExemplar
+	exemplars []decodedExemplar
 }
 
-type plainExemplar struct {
+type decodedExemplar struct {
 	labels [][2]string
 	t      int64
 }
 
-func decodeV1(t *rapid.T, body []byte) (out []plainSeries) {
+func decodeV1(t *rapid.T, body []byte) (out []decodedSeries) {
 	var req prompb.WriteRequest
 	if err := req.Unmarshal(body); err != nil {
 		t.Fatal(err)
 	}
 	for _, ts := range req.Timeseries {
-		var s plainSeries
+		var s decodedSeries
 		for _, l := range ts.Labels {
 			s.labels = append(s.labels, [2]string{l.Name, l.Value})
 		}
@@ -62,7 +70,7 @@ func decodeV1(t *rapid.T, body []byte) (out []plainSeries) {
 			s.hists = append(s.hists, series.Histogram{T: h.Timestamp, H: h.ToIntHistogram()})
 		}
 		for _, x := range ts.Exemplars {
-			e := plainExemplar{t: x.Timestamp}
+			e := decodedExemplar{t: x.Timestamp}
 			for _, l := range x.Labels {
 				e.labels = append(e.labels, [2]string{l.Name, l.Value})
 			}
@@ -73,7 +81,7 @@ func decodeV1(t *rapid.T, body []byte) (out []plainSeries) {
 	return out
 }
 
-func decodeV2(t *rapid.T, body []byte) (out []plainSeries) {
+func decodeV2(t *rapid.T, body []byte) (out []decodedSeries) {
 	var req writev2.Request
 	if err := req.Unmarshal(body); err != nil {
 		t.Fatal(err)
@@ -85,7 +93,7 @@ func decodeV2(t *rapid.T, body []byte) (out []plainSeries) {
 		return l
 	}
 	for _, ts := range req.Timeseries {
-		s := plainSeries{labels: names(ts.LabelsRefs)}
+		s := decodedSeries{labels: names(ts.LabelsRefs)}
 		for _, x := range ts.Samples {
 			s.samples = append(s.samples, series.Sample{ST: x.StartTimestamp, T: x.Timestamp, V: x.Value})
 		}
@@ -93,17 +101,17 @@ func decodeV2(t *rapid.T, body []byte) (out []plainSeries) {
 			s.hists = append(s.hists, series.Histogram{T: h.Timestamp, H: h.ToIntHistogram()})
 		}
 		for _, x := range ts.Exemplars {
-			s.exemplars = append(s.exemplars, plainExemplar{names(x.LabelsRefs), x.Timestamp})
+			s.exemplars = append(s.exemplars, decodedExemplar{names(x.LabelsRefs), x.Timestamp})
 		}
 		out = append(out, s)
 	}
 	return out
 }
 
-// judgeLabels says what is wrong with a label set, or returns it.
-func judgeLabels(c Config, l [][2]string) (labels.Labels, series.Reason) {
+// referenceLabels returns the canonical form of l, or the reason why it is invalid.
+func referenceLabels(c Config, l [][2]string) (labels.Labels, series.Reason) {
 	set := map[string]string{}
-	var twice bool
+	var duplicate bool
 	var kept []labels.Label
 	for _, p := range l {
 		switch {
@@ -123,13 +131,13 @@ func judgeLabels(c Config, l [][2]string) (labels.Labels, series.Reason) {
 			return labels.EmptyLabels(), series.ReasonTooManyLabels
 		}
 		if _, ok := set[p[0]]; ok {
-			twice = true
+			duplicate = true
 		}
 		set[p[0]] = p[1]
 		kept = append(kept, labels.Label{Name: p[0], Value: p[1]})
 	}
 	switch {
-	case twice:
+	case duplicate:
 		return labels.EmptyLabels(), series.ReasonDuplicateLabel
 	case set["__name__"] == "":
 		return labels.EmptyLabels(), series.ReasonMissingName
@@ -137,20 +145,20 @@ func judgeLabels(c Config, l [][2]string) (labels.Labels, series.Reason) {
 	return labels.New(kept...), ""
 }
 
-func judgeTime(t, now int64, c Config) series.Reason {
+func referenceTimestamp(t, now int64, c Config) series.Reason {
 	switch {
 	case t > now+c.CreationGracePeriod.Milliseconds():
 		return series.ReasonTooFarInFuture
-	case t < earliest:
+	case t < minTimestamp:
 		return series.ReasonTimestampInvalid
 	}
 	return ""
 }
 
-func judgeExemplar(x plainExemplar, now int64, c Config) series.Reason {
+func referenceExemplar(x decodedExemplar, now int64, c Config) series.Reason {
 	runes := 0
 	seen := map[string]bool{}
-	twice := false
+	duplicate := false
 	for _, p := range x.labels {
 		runes += utf8.RuneCountInString(p[0]) + utf8.RuneCountInString(p[1])
 		switch {
@@ -161,62 +169,62 @@ func judgeExemplar(x plainExemplar, now int64, c Config) series.Reason {
 		case p[1] == "":
 			continue
 		}
-		twice = twice || seen[p[0]]
+		duplicate = duplicate || seen[p[0]]
 		seen[p[0]] = true
 	}
-	if twice || x.t != 0 && judgeTime(x.t, now, c) != "" {
+	if duplicate || x.t != 0 && referenceTimestamp(x.t, now, c) != "" {
 		return series.ReasonExemplarInvalid
 	}
 	return ""
 }
 
-func judgeRequest(p remotewrite.Protocol, in []plainSeries, c Config, now int64) verdicts {
-	v := verdicts{map[string][]series.Sample{}, map[string][]int64{}, map[series.Reason]int{}, map[series.Reason]int{}, 0}
+func referenceOutcome(p remotewrite.Protocol, in []decodedSeries, c Config, now int64) outcome {
+	v := newOutcome()
 	for _, s := range in {
-		l, fault := judgeLabels(c, s.labels)
-		if fault == "" && p == v2 && len(s.samples) > 0 && len(s.hists) > 0 {
-			fault = series.ReasonMixedSamples
+		l, reason := referenceLabels(c, s.labels)
+		if reason == "" && p == v2 && len(s.samples) > 0 && len(s.hists) > 0 {
+			reason = series.ReasonMixedSamples
 		}
-		if fault != "" {
-			v.refused[fault] += len(s.samples) + len(s.hists)
-			v.dropped[fault] += len(s.exemplars)
+		if reason != "" {
+			v.rejected[reason] += len(s.samples) + len(s.hists)
+			v.dropped[reason] += len(s.exemplars)
 			continue
 		}
 		for _, x := range s.samples {
-			if fault := judgeTime(x.T, now, c); fault != "" {
-				v.refused[fault]++
+			if reason := referenceTimestamp(x.T, now, c); reason != "" {
+				v.rejected[reason]++
 				continue
 			}
-			if x.ST != 0 && (x.ST < earliest || x.ST > x.T) {
+			if x.ST != 0 && (x.ST < minTimestamp || x.ST > x.T) {
 				x.ST = 0
 			}
 			v.floats[l.String()] = append(v.floats[l.String()], x)
 		}
 		for _, h := range s.hists {
-			fault := judgeTime(h.T, now, c)
-			if fault == "" && h.H.Validate() != nil {
-				fault = series.ReasonInvalidHistogram
+			reason := referenceTimestamp(h.T, now, c)
+			if reason == "" && h.H.Validate() != nil {
+				reason = series.ReasonInvalidHistogram
 			}
-			if fault != "" {
-				v.refused[fault]++
+			if reason != "" {
+				v.rejected[reason]++
 				continue
 			}
 			v.hists[l.String()] = append(v.hists[l.String()], h.T)
 		}
 		for _, x := range s.exemplars {
-			if fault := judgeExemplar(x, now, c); fault != "" {
-				v.dropped[fault]++
+			if reason := referenceExemplar(x, now, c); reason != "" {
+				v.dropped[reason]++
 			} else {
-				v.kept++
+				v.exemplars++
 			}
 		}
 	}
 	return v
 }
 
-// recorder is an Appender that notes what it is given.
+// recorder is an Appender that records what it receives.
 type recorder struct {
-	got verdicts
+	got outcome
 	t   *rapid.T
 }
 
@@ -225,14 +233,15 @@ func (r *recorder) Append(_ context.Context, _ string, b *series.Batch, res *ser
 	for i := range b.Entries {
 		e, ls := &b.Entries[i], b.Labels(i)
 		key := ls.Labels(&lb).String()
-		if again := series.AppendLabels(nil, ls.Labels(&lb)); string(again) != string(ls) {
-			r.t.Fatalf("label bytes %q are not canonical, %q are", ls, again)
+		if canonical := series.AppendLabels(nil, ls.Labels(&lb)); string(canonical) != string(ls) {
+			r.t.Fatalf("got label bytes %q, want canonical %q", ls, canonical)
 		}
 		r.got.floats[key] = append(r.got.floats[key], b.SamplesOf(e)...)
 		for _, h := range b.HistogramsOf(e) {
 			r.got.hists[key] = append(r.got.hists[key], h.T)
 		}
-		if xs := b.ExemplarsOf(e); !slices.IsSortedFunc(xs, func(a, b series.Exemplar) int { return cmp.Compare(a.T, b.T) }) {
+		xs := b.ExemplarsOf(e)
+		if !slices.IsSortedFunc(xs, func(a, b series.Exemplar) int { return cmp.Compare(a.T, b.T) }) {
 			r.t.Fatalf("exemplars out of order: %v", xs)
 		}
 	}
@@ -240,7 +249,7 @@ func (r *recorder) Append(_ context.Context, _ string, b *series.Batch, res *ser
 	return nil
 }
 
-func (v verdicts) String() string {
+func (v outcome) String() string {
 	var lines []string
 	for k, s := range v.floats {
 		text := k
@@ -259,7 +268,7 @@ func (v verdicts) String() string {
 	for _, m := range []struct {
 		name string
 		by   map[series.Reason]int
-	}{{"refused", v.refused}, {"dropped", v.dropped}} {
+	}{{"rejected", v.rejected}, {"dropped", v.dropped}} {
 		for reason, n := range m.by {
 			if n > 0 {
 				lines = append(lines, fmt.Sprintf("%s %s %d", m.name, reason, n))
@@ -267,106 +276,115 @@ func (v verdicts) String() string {
 		}
 	}
 	slices.Sort(lines)
-	return strings.Join(lines, "\n") + fmt.Sprintf("\n%d exemplars", v.kept)
+	return strings.Join(lines, "\n") + fmt.Sprintf("\n%d exemplars", v.exemplars)
 }
 
-// drawSeries draws series that are often at fault, from few names and values so
-// that they meet in the cache. It has the labels again if there are any.
-func drawSeries(t *rapid.T, e remotewrite.Encoder, now int64, again series.LabelBytes) series.LabelBytes {
-	name := rapid.SampledFrom([]string{"__name__", "__name__", "__name__", "UUID", "a", "b", "z", "Hostname", "", "\xff", "ключ", strings.Repeat("n", 40)})
+// drawSeries adds a random, often invalid, series to e and returns its labels. Names and values come from small sets to
+// cause cache hits. If reuse is not nil, it is used as the labels.
+func drawSeries(t *rapid.T, e remotewrite.Encoder, now int64, reuse series.LabelBytes) series.LabelBytes {
+	name := rapid.SampledFrom([]string{
+		"__name__", "__name__", "__name__", "UUID", "a", "b", "z", "Hostname", "", "\xff", "ключ",
+		strings.Repeat("n", 40),
+	})
 	value := rapid.SampledFrom([]string{"1", "2", "m", "x", "", "\xfe", "значение", strings.Repeat("v", 60)})
-	at := rapid.OneOf(rapid.Int64Range(now-1000, now+1000), rapid.Int64Range(now-1000, now+1000), rapid.SampledFrom([]int64{
-		0, -1, 1, now / 1000, now * 1000, earliest, earliest - 1, now + 600_000, now + 600_001, math.MaxInt64, math.MinInt64,
+	recent := rapid.Int64Range(now-1000, now+1000)
+	timestamp := rapid.OneOf(recent, recent, rapid.SampledFrom([]int64{
+		0, -1, 1, now / 1000, now * 1000, minTimestamp, minTimestamp - 1, now + 600_000, now + 600_001,
+		math.MaxInt64, math.MinInt64,
 	}))
-	drawRun := func(most int, label string) (l series.LabelBytes) {
-		for range rapid.IntRange(0, most).Draw(t, label) {
+	float := rapid.SampledFrom([]float64{0, 1, -1, math.NaN(), math.Inf(1), math.Float64frombits(0x7ff0000000000002)})
+	drawLabels := func(maxLabels int, label string) (l series.LabelBytes) {
+		for range rapid.IntRange(0, maxLabels).Draw(t, label) {
 			l = series.AppendLabel(l, name.Draw(t, "name"), value.Draw(t, "value"))
 		}
 		return l
 	}
-	labels := drawRun(8, "labels")
+	labels := drawLabels(8, "labels")
 	if rapid.Bool().Draw(t, "well formed") {
-		labels = run("__name__", value.Draw(t, "metric"), "a", value.Draw(t, "a"), "b", "1")
+		labels = rawLabels("__name__", value.Draw(t, "metric"), "a", value.Draw(t, "a"), "b", "1")
 		if rapid.Bool().Draw(t, "a label before the name") {
-			labels = append(run("UUID", value.Draw(t, "UUID")), labels...)
+			labels = append(rawLabels("UUID", value.Draw(t, "UUID")), labels...)
 		}
 	}
-	if again != nil {
-		labels = again
+	if reuse != nil {
+		labels = reuse
 	}
 	e.Series(labels)
 	for range rapid.IntRange(0, 3).Draw(t, "samples") {
 		st := int64(0)
 		if rapid.Bool().Draw(t, "has start") {
-			st = at.Draw(t, "start")
+			st = timestamp.Draw(t, "start")
 		}
-		e.Sample(st, at.Draw(t, "time"), rapid.SampledFrom([]float64{0, 1, -1, math.NaN(), math.Inf(1), math.Float64frombits(0x7ff0000000000002)}).Draw(t, "v"))
+		e.Sample(st, timestamp.Draw(t, "time"), float.Draw(t, "v"))
 	}
 	if rapid.IntRange(0, 5).Draw(t, "histogram?") == 0 {
-		h := &histogram.Histogram{Count: 2, Schema: 1, PositiveSpans: []histogram.Span{{Length: 2}}, PositiveBuckets: []int64{1, 0}}
+		h := &histogram.Histogram{
+			Count: 2, Schema: 1, PositiveSpans: []histogram.Span{{Length: 2}}, PositiveBuckets: []int64{1, 0},
+		}
 		if rapid.Bool().Draw(t, "broken") {
 			h.PositiveSpans[0].Length = 3
 		}
-		e.Histogram(series.Histogram{T: at.Draw(t, "time"), H: h})
+		e.Histogram(series.Histogram{T: timestamp.Draw(t, "time"), H: h})
 	}
 	for range rapid.SampledFrom([]int{0, 0, 0, 1, 3}).Draw(t, "exemplars") {
-		e.Exemplar(series.Exemplar{Labels: drawRun(4, "exemplar labels"), T: at.Draw(t, "time"), V: 1})
+		e.Exemplar(series.Exemplar{Labels: drawLabels(4, "exemplar labels"), T: timestamp.Draw(t, "time"), V: 1})
 	}
 	return labels
 }
 
-// drawRequest draws a request, which sends some of the series of the one before it
-// again and in their order, as senders do, with others among them.
-func drawRequest(t *rapid.T, e remotewrite.Encoder, now int64, before []series.LabelBytes) (sent []series.LabelBytes) {
+// drawRequest adds random series to e and returns their labels. Like a real sender, it mostly repeats the series of the
+// previous request in the same order.
+func drawRequest(t *rapid.T, e remotewrite.Encoder, now int64, prev []series.LabelBytes) (sent []series.LabelBytes) {
 	for range rapid.IntRange(0, 12).Draw(t, "series") {
-		var again series.LabelBytes
+		var reuse series.LabelBytes
 		switch rapid.IntRange(0, 9).Draw(t, "next") {
-		case 0: // a new one
-		case 1: // one is missing
-			before = before[min(1, len(before)):]
+		case 0: // Insert a new series.
+		case 1: // Skip a series.
+			prev = prev[min(1, len(prev)):]
 			fallthrough
 		default:
-			if len(before) > 0 {
-				again, before = before[0], before[1:]
+			if len(prev) > 0 {
+				reuse, prev = prev[0], prev[1:]
 			}
 		}
-		sent = append(sent, drawSeries(t, e, now, again))
+		sent = append(sent, drawSeries(t, e, now, reuse))
 	}
 	return sent
 }
 
-func TestPushAgainstAPlainReference(t *testing.T) {
+func TestPushMatchesReference(t *testing.T) {
 	now := ms(testNow)
 	rapid.Check(t, func(t *rapid.T) {
 		rec := &recorder{t: t}
 		cfg := DefaultConfig()
-		cfg.MaxLabelNamesPerSeries, cfg.MaxLabelNameLength, cfg.MaxLabelValueLength, cfg.CacheSeries = 6, 30, 50, rapid.SampledFrom([]int{8, 100}).Draw(t, "cached")
-		d := bare(t, rec, cfg)
+		cfg.MaxLabelNamesPerSeries, cfg.MaxLabelNameLength, cfg.MaxLabelValueLength = 6, 30, 50
+		cfg.cacheSeries = rapid.SampledFrom([]int{8, 100}).Draw(t, "cached")
+		d := mustNew(t, rec, cfg)
 		var sent []series.LabelBytes
 		for range rapid.IntRange(1, 6).Draw(t, "requests") {
 			p := rapid.SampledFrom([]remotewrite.Protocol{v1, v2}).Draw(t, "protocol")
 			e := remotewrite.NewEncoder(p)
 			sent = drawRequest(t, e, now, sent)
 			body := e.AppendBody(nil)
-			var want verdicts
+			var want outcome
 			if p == v1 {
-				want = judgeRequest(p, decodeV1(t, body), cfg, now)
+				want = referenceOutcome(p, decodeV1(t, body), cfg, now)
 			} else {
-				want = judgeRequest(p, decodeV2(t, body), cfg, now)
+				want = referenceOutcome(p, decodeV2(t, body), cfg, now)
 			}
-			rec.got = verdicts{map[string][]series.Sample{}, map[string][]int64{}, map[series.Reason]int{}, map[series.Reason]int{}, 0}
+			rec.got = newOutcome()
 			var res series.AppendResult
-			if err := d.Push(context.Background(), "anonymous", p, body, &res); err != nil {
+			if err := d.push(context.Background(), "anonymous", p, body, &res); err != nil {
 				t.Fatal(err)
 			}
-			res.Rejected.Each(func(r series.Reason, n int) { rec.got.refused[r] += n })
+			res.Rejected.Each(func(r series.Reason, n int) { rec.got.rejected[r] += n })
 			res.Dropped.Each(func(r series.Reason, n int) { rec.got.dropped[r] += n })
-			rec.got.kept = res.Exemplars
+			rec.got.exemplars = res.Exemplars
 			if g, w := rec.got.String(), want.String(); g != w {
 				t.Fatalf("got\n%s\nwant\n%s", g, w)
 			}
-			if n := res.Rejected.Total(); n > 0 && (res.Rejected.First == "" || !utf8.ValidString(res.Rejected.Error())) {
-				t.Fatalf("%d refused, said as %q", n, res.Rejected.Error())
+			if res.Rejected.Total() > 0 && (res.Rejected.First == "" || !utf8.ValidString(res.Rejected.Error())) {
+				t.Fatalf("got rejection message %q, want a valid UTF-8 description", res.Rejected.Error())
 			}
 		}
 	})

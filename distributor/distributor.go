@@ -9,93 +9,83 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/common/model"
 
 	"github.com/varvedb/varve/pkg/series"
 )
 
-const nameLabel = model.MetricNameLabel
-
-// Appender is what the distributor needs of an ingester.
+// Appender stores validated batches. It is a local ingester or, in a cluster, a replicate.Replicator.
 type Appender interface {
-	// Append stores b for the tenant. Entries are in the order of the request and
-	// a series may stand in several of them. Append adds what is stored and what
-	// is refused to res, which it finds empty, and sets each Entry.Ref to the
-	// reference to use next time. Every sample of b is either stored or refused.
+	// Append stores b for the tenant. Entries are in request order, and a series may appear in several of them. Append
+	// accounts for every sample in res, which is initially empty, and sets each Entry.Ref to the reference that the
+	// caller should pass for that series next time.
 	//
-	// An error means that nothing of b counts as stored and is answered by its
-	// series.Kind: Unavailable and Limited ask the sender to send all of it again.
-	// Append must not keep any part of b after it returns; histograms, their
-	// slices and strings are its own to keep.
+	// An error means that none of b is acknowledged. Its series.Kind determines the HTTP status: Unavailable and
+	// Limited make the sender retry the whole request.
+	//
+	// Append must not retain b or its slices. It may retain the histograms and strings that they refer to.
 	Append(ctx context.Context, tenant string, b *series.Batch, res *series.AppendResult) error
 }
 
-// Admitter is an Appender that may know, before a request is read, that it cannot take any now.
+// Admitter is optionally implemented by an Appender that can reject a request before its body is read.
 type Admitter interface {
-	// Admit returns why not; nil where it has to be tried. It must not block.
+	// Admit returns an error if any append would currently fail. It must not block.
 	Admit() error
 }
 
-// Forgetter is an Appender that keeps something for each reference that it gives, and has to hear which
-// ones are not in use any more. It may hear of one twice, and of some that it does not know.
+// Forgetter is optionally implemented by an Appender that holds state for each reference it returns.
 type Forgetter interface {
+	// Forget releases references that are no longer in use. It must tolerate unknown and repeated references.
 	Forget(tenant string, refs []series.Ref)
-	// ForgetTenant is Forget for all references of a tenant.
+	// ForgetTenant releases all references of a tenant.
 	ForgetTenant(tenant string)
 }
 
-// Distributor takes writes. It is safe for concurrent use.
+// Distributor serves write requests. It is safe for concurrent use. Each request goes through these stages:
 //
-//	HTTP -> admit -> read, decompress -> scan -> look up labels, check -> Appender
+//	admit -> read and decompress -> parse -> look up labels and validate -> Appender
 type Distributor struct {
-	cfg      Config
-	appender Appender
-	admits   Admitter  // the appender, nil if it is none
-	forgets  Forgetter // likewise
-	now      func() time.Time
-	logger   *slog.Logger
-	metrics  *metrics
-	tenants  tenants
-	inflight inflight
-	requests sync.Pool // of *request
-	otlp     otlpDecoder
-	among    func() int
+	cfg         Config
+	appender    Appender
+	admitter    Admitter  // Nil unless appender implements it.
+	forgetter   Forgetter // Nil unless appender implements it.
+	now         func() time.Time
+	hash        func([]byte) uint64 // For the label caches.
+	instances   func() int          // See SetInstanceCount.
+	logger      *slog.Logger
+	metrics     *metrics
+	tenants     tenants
+	inflight    inflightBytes
+	cacheBudget cacheBudget // Shared by all label caches.
+	requests    sync.Pool   // Of *request.
+	otlp        otlpDecoder
 }
 
-// New returns a Distributor that hands what it accepts to appender. Its metrics go
-// to reg. now is the clock that timestamps and rates are held against.
-func New(cfg Config, appender Appender, reg prometheus.Registerer, logger *slog.Logger, now func() time.Time) (*Distributor, error) {
-	// Seeded, so that nobody can prepare label sets that collide.
-	seed := maphash.MakeSeed()
-	return newDistributor(cfg, appender, reg, logger, now, func(b []byte) uint64 { return maphash.Bytes(seed, b) })
-}
-
-func newDistributor(cfg Config, appender Appender, reg prometheus.Registerer, logger *slog.Logger, now func() time.Time, hash func([]byte) uint64) (*Distributor, error) {
+// New returns a Distributor that passes valid data to app. The clock now is used to validate timestamps and to enforce
+// rate limits.
+func New(
+	cfg Config, app Appender, reg prometheus.Registerer, logger *slog.Logger, now func() time.Time,
+) (*Distributor, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	d := &Distributor{cfg: cfg, appender: appender, now: now, logger: logger}
-	d.admits, _ = appender.(Admitter)
-	d.forgets, _ = appender.(Forgetter)
-	d.inflight.max = cfg.MaxInflightBytes
-	budget := &cacheBudget{max: cfg.CacheBytes}
+	seed := maphash.MakeSeed() // Random, so that clients cannot craft colliding label sets.
+	d := &Distributor{
+		cfg:         cfg,
+		appender:    app,
+		now:         now,
+		hash:        func(b []byte) uint64 { return maphash.Bytes(seed, b) },
+		instances:   func() int { return 1 },
+		logger:      logger,
+		inflight:    inflightBytes{max: cfg.MaxInflightBytes},
+		cacheBudget: cacheBudget{max: cfg.CacheBytes},
+	}
+	d.admitter, _ = app.(Admitter)
+	d.forgetter, _ = app.(Forgetter)
 	d.tenants = tenants{
-		idle: cfg.TenantIdle, max: cfg.MaxTenants, byName: make(map[string]*tenantState),
-		make: func(name string) *tenantState {
-			cache := newLabelCache(cfg.CacheSeries, cfg.CacheBytes, hash).share(budget)
-			cache.unused.wanted = d.forgets != nil
-			return &tenantState{
-				name:     name,
-				rate:     newBucket(cfg.IngestionRate, cfg.IngestionBurstSize, d.among),
-				cache:    cache,
-				families: &families{max: cfg.MaxMetadataFamilies, maxHelp: cfg.MaxMetadataHelpBytes, maxFamily: cfg.MaxLabelValueLength},
-			}
-		},
-		dropped: func(name string) {
-			if d.forgets != nil {
-				d.forgets.ForgetTenant(name)
-			}
-		},
+		newState:  d.newTenantState,
+		forgetter: d.forgetter,
+		max:       cfg.MaxTenants,
+		byName:    make(map[string]*tenantState),
 	}
 	var err error
 	if d.metrics, err = newMetrics(reg, d); err != nil {
@@ -104,13 +94,24 @@ func newDistributor(cfg Config, appender Appender, reg prometheus.Registerer, lo
 	return d, nil
 }
 
-// ShareRate lets d know among how many distributors each tenant's writes are spread, itself
-// included: it lets in its part of Config.SampleRate and SampleBurst. It is called before the first
-// write; among is called for each, and must not block.
-func (d *Distributor) SetInstanceCount(among func() int) { d.among = among }
+func (d *Distributor) newTenantState(name string) *tenantState {
+	cache := newLabelCache(d.cfg.cacheSeries, d.cfg.CacheBytes, d.hash)
+	cache.budget.parent = &d.cacheBudget
+	cache.unused.enabled = d.forgetter != nil
+	return &tenantState{
+		name:     name,
+		limiter:  newRateLimiter(d.cfg.IngestionRate, d.cfg.IngestionBurstSize, d.instances),
+		cache:    cache,
+		metadata: &metadataCache{max: d.cfg.maxMetadataFamilies, maxNameLength: d.cfg.MaxLabelValueLength},
+	}
+}
 
-// Register mounts the write endpoints: /api/v1/write and /api/v1/push for remote
-// write, /otlp/v1/metrics and /api/v1/otlp/v1/metrics for OTLP.
+// SetInstanceCount sets the function that returns the number of distributors in the cluster, including d. The ingestion
+// rate and burst size are divided evenly between them. It must be called before the first write. count is called on
+// every write and must not block.
+func (d *Distributor) SetInstanceCount(count func() int) { d.instances = count }
+
+// Register adds the remote write and OTLP endpoints to mux.
 func (d *Distributor) Register(mux *http.ServeMux) {
 	mux.HandleFunc("/api/v1/write", d.serveRemoteWrite)
 	mux.HandleFunc("/api/v1/push", d.serveRemoteWrite)
@@ -118,22 +119,18 @@ func (d *Distributor) Register(mux *http.ServeMux) {
 	mux.HandleFunc("/api/v1/otlp/v1/metrics", d.serveOTLP)
 }
 
-// Run forgets tenants that have been idle until ctx ends, and returns nil.
+// Run periodically drops the state of idle tenants until ctx is canceled. It always returns nil.
 func (d *Distributor) Run(ctx context.Context) error {
-	tick := time.NewTicker(time.Minute)
-	defer tick.Stop()
+	ticker := time.NewTicker(time.Minute)
+	defer ticker.Stop()
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-tick.C:
-			if n := d.DropIdle(); n > 0 {
-				d.logger.Info("idle tenants forgotten", slog.Int("tenants", n))
+		case <-ticker.C:
+			if n := d.tenants.dropIdle(d.now()); n > 0 {
+				d.logger.Info("dropped state of idle tenants", "tenants", n)
 			}
 		}
 	}
 }
-
-// DropIdle forgets tenants that wrote nothing for Config.TenantIdle, and returns
-// how many. Run calls it every minute.
-func (d *Distributor) DropIdle() int { return d.tenants.dropIdle(d.now()) }

@@ -1,21 +1,20 @@
-// Package distributor is the write path's door: it takes remote write 1.0 and 2.0
-// and OTLP metrics over HTTP, checks and limits them, and hands batches of label
-// bytes and samples to an Appender.
+// Package distributor is the entry point of the write path. It receives remote write 1.0, remote write 2.0 and OTLP
+// requests over HTTP, validates them, enforces limits, and passes batches of encoded labels and samples to an Appender.
 //
-// Where the specifications leave room or disagree with practice:
+// Every sample received is stored, rejected with a reason, or covered by a retryable error. A response is 429 or 5xx if
+// and only if a retry could succeed.
 //
-//   - A body is valid as a whole or not at all: broken protobuf, a symbol reference
-//     out of range or a message of the other version is 400 and nothing is stored.
-//     Everything else is refused one by one, 400, and its neighbours are stored.
-//   - A missing Content-Type means 1.0, a missing Content-Encoding means snappy, as
-//     Prometheus has it. Any other type or encoding is 415.
-//   - An empty request, one of nothing but metadata, and a series without samples
-//     are no faults: 204. A body of no bytes at all is not snappy: 400.
-//   - Unsorted labels are sorted, labels with an empty value are left out. A label
-//     name that stands twice with values is refused.
-//   - A 2.0 series with floats and histograms is refused, as its specification says
-//     it must not be; in 1.0, which says nothing, both are stored.
-//   - Exemplars, metadata and start timestamps that are bad are dropped and counted;
-//     they never fail the samples beside them.
-//   - Resending must be able to help where the answer is 429 or 5xx, and only there.
+// Where the specifications are silent or differ from common practice, the distributor behaves as follows:
+//
+//   - A malformed body (invalid protobuf, a symbol reference out of range, or a message of the other protocol version)
+//     fails with 400 and nothing is stored. Invalid series and samples are rejected individually: the response is 400,
+//     but the rest of the request is stored.
+//   - As in Prometheus, Content-Type defaults to remote write 1.0 and Content-Encoding to snappy. Unknown types and
+//     encodings fail with 415.
+//   - Empty requests, metadata-only requests and series without samples succeed with 204. A zero-length body is not
+//     valid snappy and fails with 400.
+//   - Labels are sorted, and labels with empty values are removed. Duplicate label names are rejected.
+//   - A 2.0 series with both floats and histograms is rejected, as the specification requires. 1.0 has no such rule, so
+//     both are stored.
+//   - Invalid exemplars, metadata and start timestamps are dropped and counted, without affecting their samples.
 package distributor

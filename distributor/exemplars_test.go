@@ -26,43 +26,63 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// A Prometheus logs an error for each answer that has fewer samples, histograms or exemplars than it sent. So exemplars
-// that are dropped on purpose count as written, and those that a fault has cost do not. Both are counted as discarded.
-func TestExemplarsDroppedOnPurposeCountAsWritten(t *testing.T) {
+// Prometheus logs an error for every response that reports less data than it sent. Exemplars dropped by policy are
+// therefore reported as written, while those lost to an internal error are not. Both are counted as discarded.
+func TestExemplarsDroppedByPolicyCountAsWritten(t *testing.T) {
 	now := time.Now().Truncate(time.Second)
 	trace := func(v string, at time.Duration) series.Exemplar {
-		return series.Exemplar{Labels: run("trace_id", v), T: ms(now.Add(at)), V: 1}
+		return series.Exemplar{Labels: rawLabels("trace_id", v), T: ms(now.Add(at)), V: 1}
 	}
 	for _, c := range []struct {
 		name      string
-		off       bool // in the distributor
-		ring      int  // of the ingester
-		fault     bool
+		disabled  bool // In the distributor.
+		capacity  int  // Of the ingester's exemplar storage.
+		diskError bool
 		exemplars []series.Exemplar
 		written   int
 		dropped   map[series.Reason]int
 	}{
-		{name: "good ones, one of them twice", ring: 10, exemplars: []series.Exemplar{trace("a", -time.Millisecond), trace("a", -time.Millisecond), trace("b", 0)}, written: 3},
-		{name: "switched off", off: true, exemplars: []series.Exemplar{trace("a", 0), trace("b", 0)}, written: 2, dropped: map[series.Reason]int{series.ReasonExemplarsDisabled: 2}},
-		{name: "switched off in ingesters only", exemplars: []series.Exemplar{trace("a", 0)}, written: 1, dropped: map[series.Reason]int{series.ReasonExemplarsDisabled: 1}},
 		{
-			name: "late, too long, from the future", ring: 10, written: 4,
-			exemplars: []series.Exemplar{trace("a", -3*time.Hour), trace("b", 0), trace(strings.Repeat("c", 200), 0), trace("d", time.Hour)},
-			dropped:   map[series.Reason]int{series.ReasonExemplarOutOfOrder: 1, series.ReasonExemplarTooLong: 1, series.ReasonExemplarInvalid: 1},
+			name: "valid with a duplicate", capacity: 10, written: 3,
+			exemplars: []series.Exemplar{trace("a", -time.Millisecond), trace("a", -time.Millisecond), trace("b", 0)},
 		},
-		{name: "a disk that takes no file", ring: 10, fault: true, exemplars: []series.Exemplar{trace("a", 0)}, dropped: map[series.Reason]int{series.ReasonExemplarNotStored: 1}},
+		{
+			name: "disabled", disabled: true, written: 2,
+			exemplars: []series.Exemplar{trace("a", 0), trace("b", 0)},
+			dropped:   map[series.Reason]int{series.ReasonExemplarsDisabled: 2},
+		},
+		{
+			name: "disabled in ingester only", written: 1,
+			exemplars: []series.Exemplar{trace("a", 0)},
+			dropped:   map[series.Reason]int{series.ReasonExemplarsDisabled: 1},
+		},
+		{
+			name: "out of order, too long and in the future", capacity: 10, written: 4,
+			exemplars: []series.Exemplar{
+				trace("a", -3*time.Hour), trace("b", 0), trace(strings.Repeat("c", 200), 0), trace("d", time.Hour),
+			},
+			dropped: map[series.Reason]int{
+				series.ReasonExemplarOutOfOrder: 1, series.ReasonExemplarTooLong: 1, series.ReasonExemplarInvalid: 1,
+			},
+		},
+		{
+			name: "disk error", capacity: 10, diskError: true,
+			exemplars: []series.Exemplar{trace("a", 0)},
+			dropped:   map[series.Reason]int{series.ReasonExemplarNotStored: 1},
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			dir := t.TempDir()
 			cfg := ingester.DefaultConfig()
-			cfg.Dir, cfg.MaintenanceInterval, cfg.HeadStripes, cfg.MaxExemplars = dir, time.Hour, 64, c.ring
-			i, err := ingester.New(cfg, ingester.Options{Bucket: objstore.NewInMemBucket(), Logger: slog.New(slog.DiscardHandler)})
+			cfg.Dir, cfg.MaintenanceInterval, cfg.HeadStripes, cfg.MaxExemplars = dir, time.Hour, 64, c.capacity
+			logger := slog.New(slog.DiscardHandler)
+			i, err := ingester.New(cfg, ingester.Options{Bucket: objstore.NewInMemBucket(), Logger: logger})
 			require.NoError(t, err)
 			require.NoError(t, i.Start(context.Background()))
 			defer func() { require.NoError(t, i.Close()) }()
-			own := DefaultConfig()
-			own.Exemplars = !c.off
-			d, err := New(own, i, prometheus.NewRegistry(), slog.New(slog.DiscardHandler), func() time.Time { return now })
+			distCfg := DefaultConfig()
+			distCfg.Exemplars = !c.disabled
+			d, err := New(distCfg, i, prometheus.NewRegistry(), logger, func() time.Time { return now })
 			require.NoError(t, err)
 			mux := http.NewServeMux()
 			d.Register(mux)
@@ -70,11 +90,15 @@ func TestExemplarsDroppedOnPurposeCountAsWritten(t *testing.T) {
 			defer server.Close()
 			address, err := url.Parse(server.URL + "/api/v1/write")
 			require.NoError(t, err)
-			client, err := promremote.NewWriteClient("test", &promremote.ClientConfig{URL: &config.URL{URL: address}, Timeout: model.Duration(time.Minute), WriteProtoMsg: remoteapi.WriteV2MessageType})
+			client, err := promremote.NewWriteClient("test", &promremote.ClientConfig{
+				URL:           &config.URL{URL: address},
+				Timeout:       model.Duration(time.Minute),
+				WriteProtoMsg: remoteapi.WriteV2MessageType,
+			})
 			require.NoError(t, err)
 			send := func(at time.Time, exemplars ...series.Exemplar) promremote.WriteResponseStats {
 				e := remotewrite.NewEncoder(remotewrite.Protocol2)
-				e.Series(run("__name__", "x"))
+				e.Series(rawLabels("__name__", "x"))
 				e.Sample(0, ms(at), 1)
 				for _, x := range exemplars {
 					e.Exemplar(x)
@@ -85,20 +109,22 @@ func TestExemplarsDroppedOnPurposeCountAsWritten(t *testing.T) {
 			}
 
 			switch {
-			case c.fault:
+			case c.diskError:
 				send(now.Add(-time.Second))
 				require.NoError(t, os.Mkdir(filepath.Join(dir, "anonymous", "has-exemplars"), 0o700))
-			case c.ring > 0: // later ones are late against this one
+			case c.capacity > 0: // Exemplars much older than this one are out of order.
 				send(now.Add(-time.Second), trace("first", -time.Second))
 			}
 			before := testutil.ToFloat64(d.metrics.exemplars)
-			require.Equal(t, promremote.WriteResponseStats{Samples: 1, Exemplars: c.written, Confirmed: true}, send(now, c.exemplars...))
-			lost := 0
+			want := promremote.WriteResponseStats{Samples: 1, Exemplars: c.written, Confirmed: true}
+			require.Equal(t, want, send(now, c.exemplars...))
+			dropped := 0
 			for reason, n := range c.dropped {
-				require.EqualValues(t, n, testutil.ToFloat64(d.metrics.discardedExemplars.WithLabelValues(string(reason))), reason)
-				lost += n
+				discarded := d.metrics.discardedExemplars.WithLabelValues(string(reason))
+				require.EqualValues(t, n, testutil.ToFloat64(discarded), reason)
+				dropped += n
 			}
-			require.EqualValues(t, len(c.exemplars)-lost, testutil.ToFloat64(d.metrics.exemplars)-before)
+			require.EqualValues(t, len(c.exemplars)-dropped, testutil.ToFloat64(d.metrics.exemplars)-before)
 		})
 	}
 }

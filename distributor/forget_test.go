@@ -10,17 +10,17 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// keeper is an appender that keeps a record for each reference, as the replicator does.
-type keeper struct {
-	mu      sync.Mutex
-	last    uint64
-	records map[string]map[series.Ref]bool // by tenant
-	during  func()                         // called by each Append, if it is set
+// refTracker is a Forgetter that holds a record for each reference, like replicate.Replicator.
+type refTracker struct {
+	mu       sync.Mutex
+	last     uint64
+	records  map[string]map[series.Ref]bool // By tenant.
+	onAppend func()                         // Optional.
 }
 
-func (r *keeper) Append(_ context.Context, tenant string, b *series.Batch, res *series.AppendResult) error {
-	if r.during != nil {
-		r.during()
+func (r *refTracker) Append(_ context.Context, tenant string, b *series.Batch, res *series.AppendResult) error {
+	if r.onAppend != nil {
+		r.onAppend()
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -38,7 +38,7 @@ func (r *keeper) Append(_ context.Context, tenant string, b *series.Batch, res *
 	return nil
 }
 
-func (r *keeper) Forget(tenant string, refs []series.Ref) {
+func (r *refTracker) Forget(tenant string, refs []series.Ref) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, ref := range refs {
@@ -46,29 +46,29 @@ func (r *keeper) Forget(tenant string, refs []series.Ref) {
 	}
 }
 
-func (r *keeper) ForgetTenant(tenant string) {
+func (r *refTracker) ForgetTenant(tenant string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	delete(r.records, tenant)
 }
 
-// write pushes a sample of each of these series.
-func write(t *testing.T, d *Distributor, tenant string, names ...string) {
+// pushSeries writes one sample for each metric name.
+func pushSeries(t *testing.T, d *Distributor, tenant string, names ...string) {
 	e := remotewrite.NewEncoder(v1)
 	for _, name := range names {
-		one(e, 1, "__name__", name)
+		addSample(e, 1, "__name__", name)
 	}
 	var res series.AppendResult
-	if err := d.Push(t.Context(), tenant, v1, e.AppendBody(nil), &res); err != nil {
+	if err := d.push(t.Context(), tenant, v1, e.AppendBody(nil), &res); err != nil {
 		t.Error(err)
 	}
 }
 
-// An appender has to keep no more references than the label cache does, whatever comes and goes.
-func TestAppenderForgetsWhatTheCacheForgot(t *testing.T) {
+// Under churn, the appender must not hold more references than the label cache.
+func TestAppenderForgetsEvictedRefs(t *testing.T) {
 	const cached = 50
-	records := &keeper{records: map[string]map[series.Ref]bool{}}
-	d := newBare(t, records, func(c *Config) { c.CacheSeries = cached })
+	records := &refTracker{records: map[string]map[series.Ref]bool{}}
+	d := newTestDistributor(t, records, func(c *Config) { c.cacheSeries = cached })
 	var senders sync.WaitGroup
 	for s := range 4 {
 		senders.Go(func() {
@@ -77,29 +77,29 @@ func TestAppenderForgetsWhatTheCacheForgot(t *testing.T) {
 				for i := range 20 {
 					names = append(names, fmt.Sprint("n", (s+1)*round*7%400+i))
 				}
-				write(t, d, "a", names...)
+				pushSeries(t, d, "a", names...)
 			}
 		})
 	}
 	senders.Wait()
 	if n := len(records.records["a"]); n == 0 || n > cached {
-		t.Errorf("the appender keeps %d references, the cache has %d series", n, cached)
+		t.Errorf("got %d references, want 1 to %d", n, cached)
 	}
 }
 
-// So it is with tenants, also with one that is forgotten while its request is under way.
+// The appender must forget dropped tenants, including one that is dropped during its own request.
 func TestAppenderForgetsTenants(t *testing.T) {
-	records := &keeper{records: map[string]map[series.Ref]bool{}}
-	d := newBare(t, records, func(c *Config) { c.MaxTenants = 1 })
+	records := &refTracker{records: map[string]map[series.Ref]bool{}}
+	d := newTestDistributor(t, records, func(c *Config) { c.MaxTenants = 1 })
 	for i := range 20 {
-		write(t, d, fmt.Sprint("t", i), "x")
+		pushSeries(t, d, fmt.Sprint("t", i), "x")
 	}
 	if len(records.records) != 1 || records.records["t19"] == nil {
-		t.Errorf("the appender keeps %v", records.records)
+		t.Errorf("got records %v, want only tenant t19", records.records)
 	}
-	records.during = func() { d.tenants.get("other", testNow) }
-	write(t, d, "late", "x")
+	records.onAppend = func() { d.tenants.get("other", testNow) }
+	pushSeries(t, d, "evicted", "x")
 	if len(records.records) != 0 {
-		t.Errorf("the appender keeps %v", records.records)
+		t.Errorf("got records %v, want none", records.records)
 	}
 }

@@ -10,110 +10,108 @@ import (
 	"github.com/varvedb/varve/pkg/remotewrite"
 )
 
-// part is a piece of a label run that many series have in common: the label field of
-// the metric's name, or all others.
-type part struct {
-	raw []byte
-	at  int    // of the others: where the name's field stands among them
-	num uint32 // tells parts apart within a request, see refMemo
+// fragment is a piece of raw labels that many series share: either the __name__ field or all other label fields.
+type fragment struct {
+	raw        []byte
+	nameOffset int    // For the other labels: the offset in raw at which the __name__ field belongs.
+	id         uint32 // Key in symbolCache. Zero until the fragment is interned.
 
-	// Of a name: what its metadata said last, and what else before. While an exporter is
-	// updated, series of one name come with either of two texts.
+	// For a name: the two most recent metadata entries. During an exporter rollout, series of the same name arrive with
+	// two different help texts.
 	families [2]atomic.Pointer[family]
 
-	// Under the table's lock.
-	hash  uint64
-	users int
-	chain *part // parts with the same hash
+	// Guarded by fragmentTable.mu.
+	hash     uint64
+	refCount int
+	next     *fragment // The next fragment with the same hash.
 }
 
-// partOverhead is what a part costs beside its bytes: struct, place in the map.
-const partOverhead = 128
+// fragmentOverhead is the size of a fragment's struct and map entry, in bytes.
+const fragmentOverhead = 128
 
-func (p *part) size() int64 { return int64(len(p.raw)) + partOverhead }
+func (p *fragment) size() int64 { return int64(len(p.raw)) + fragmentOverhead }
 
-// learn remembers what the metadata of name p said.
-func (p *part) learn(f *family) {
+// cacheFamily records f as the most recent metadata of the name p.
+func (p *fragment) cacheFamily(f *family) {
 	p.families[1].Store(p.families[0].Swap(f))
 }
 
-// split copies a sound run into its two parts: the first label called __name__, and
-// the rest.
-func split(run []byte) (name, rest *part) {
-	from, to := len(run), len(run)
-	for left := run; len(left) > 0; {
+// splitLabels copies well-formed raw labels into two fragments: the first __name__ field and the rest.
+func splitLabels(raw []byte) (name, rest *fragment) {
+	from, to := len(raw), len(raw)
+	for left := raw; len(left) > 0; {
 		n, _, next, err := remotewrite.NextLabel(left)
 		if err != nil {
-			break // it was checked before
+			break // Unreachable: raw has already been parsed.
 		}
 		if string(n) == model.MetricNameLabel {
-			from, to = len(run)-len(left), len(run)-len(next)
+			from, to = len(raw)-len(left), len(raw)-len(next)
 			break
 		}
 		left = next
 	}
-	name = &part{raw: bytes.Clone(run[from:to])}
-	rest = &part{at: from, raw: append(bytes.Clone(run[:from]), run[to:]...)}
+	name = &fragment{raw: bytes.Clone(raw[from:to])}
+	rest = &fragment{nameOffset: from, raw: append(bytes.Clone(raw[:from]), raw[to:]...)}
 	return name, rest
 }
 
-// partTable holds each part of a cache's entries once. The zero partTable is empty.
-type partTable struct {
+// fragmentTable interns the fragments of a cache's entries. The zero value is ready to use.
+type fragmentTable struct {
 	mu     sync.Mutex
-	byHash map[uint64]*part
-	last   uint32
+	byHash map[uint64]*fragment
+	lastID uint32
 }
 
-// share returns the parts that stand for name and rest from now on, with one user
-// more, and how many bytes the table has grown by.
-func (t *partTable) share(hash func([]byte) uint64, name, rest *part) (*part, *part, int64) {
+// intern returns the shared copies of name and rest, incrementing their reference counts, and the number of bytes by
+// which the table grew.
+func (t *fragmentTable) intern(hash func([]byte) uint64, name, rest *fragment) (*fragment, *fragment, int64) {
 	name.hash, rest.hash = hash(name.raw), hash(rest.raw)
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	name, n := t.shareOne(name)
-	rest, r := t.shareOne(rest)
+	name, n := t.internOne(name)
+	rest, r := t.internOne(rest)
 	return name, rest, n + r
 }
 
-func (t *partTable) shareOne(p *part) (*part, int64) {
+func (t *fragmentTable) internOne(p *fragment) (*fragment, int64) {
 	first := t.byHash[p.hash]
-	for q := first; q != nil; q = q.chain {
-		if q.at == p.at && bytes.Equal(q.raw, p.raw) {
-			q.users++
-			return q, 0
+	for other := first; other != nil; other = other.next {
+		if other.nameOffset == p.nameOffset && bytes.Equal(other.raw, p.raw) {
+			other.refCount++
+			return other, 0
 		}
 	}
 	if t.byHash == nil {
-		t.byHash = make(map[uint64]*part)
+		t.byHash = make(map[uint64]*fragment)
 	}
-	t.last++
-	p.num, p.users, p.chain = t.last, 1, first
+	t.lastID++
+	p.id, p.refCount, p.next = t.lastID, 1, first
 	t.byHash[p.hash] = p
 	return p, p.size()
 }
 
-// leave ends one use of each and returns how many bytes the table has shrunk by. What
-// has no user left may be in use by requests under way.
-func (t *partTable) leave(name, rest *part) int64 {
+// release decrements the reference counts of name and rest, and returns the number of bytes by which the table shrank.
+// In-flight requests may still use a fragment after its removal.
+func (t *fragmentTable) release(name, rest *fragment) int64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return t.leaveOne(name) + t.leaveOne(rest)
+	return t.releaseOne(name) + t.releaseOne(rest)
 }
 
-func (t *partTable) leaveOne(p *part) int64 {
-	if p.users--; p.users > 0 {
+func (t *fragmentTable) releaseOne(p *fragment) int64 {
+	if p.refCount--; p.refCount > 0 {
 		return 0
 	}
 	first := t.byHash[p.hash]
 	switch {
-	case first == p && p.chain == nil:
+	case first == p && p.next == nil:
 		delete(t.byHash, p.hash)
 	case first == p:
-		t.byHash[p.hash] = p.chain
+		t.byHash[p.hash] = p.next
 	default:
-		for q := first; q != nil; q = q.chain {
-			if q.chain == p {
-				q.chain = p.chain
+		for prev := first; prev != nil; prev = prev.next {
+			if prev.next == p {
+				prev.next = p.next
 				break
 			}
 		}

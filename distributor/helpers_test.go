@@ -22,54 +22,55 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// testNow is the clock of all tests.
+// testNow is the initial time of the fake clock.
 var testNow = time.Date(2026, 12, 1, 12, 0, 0, 0, time.UTC)
 
 func ms(t time.Time) int64 { return t.UnixMilli() }
 
-// memory is an ingester of a few lines: it keeps everything, refuses another value
-// at a time it has already, and hands out references that it checks when they come
-// back.
-type memory struct {
+// memAppender is a minimal in-memory ingester. It rejects conflicting values, and verifies that the references it
+// returned come back with the right series.
+type memAppender struct {
 	mu        sync.Mutex
 	epoch     uint64
-	ids       map[string]uint64 // by tenant and canonical labels
+	ids       map[string]uint64 // By canonical labels.
 	floats    map[string]map[int64]uint64
 	hists     map[string][]series.Histogram
 	exemplars map[string][]float64
 	metadata  map[series.Metadata]int
-	order     []string // label sets in the order of the entries
+	order     []string // Label sets in the order in which they were appended.
 	starts    map[string]int64
 	batches   int
-	fail      error
-	limit     int           // this many series of each batch are refused for a limit
-	shed      int           // this many series of each batch are refused for now
-	wait      chan struct{} // if set, Append waits for it
+	err       error
+	limit     int // Reject this many entries per batch with ReasonSeriesLimit.
+	shed      int // Shed this many entries per batch.
 	t         testing.TB
 }
 
-func newMemory(t testing.TB) *memory {
-	return &memory{t: t, epoch: 7, ids: map[string]uint64{}, floats: map[string]map[int64]uint64{}, hists: map[string][]series.Histogram{},
-		exemplars: map[string][]float64{}, metadata: map[series.Metadata]int{}, starts: map[string]int64{}}
+func newMemAppender(t testing.TB) *memAppender {
+	return &memAppender{
+		t:         t,
+		epoch:     7,
+		ids:       map[string]uint64{},
+		floats:    map[string]map[int64]uint64{},
+		hists:     map[string][]series.Histogram{},
+		exemplars: map[string][]float64{},
+		metadata:  map[series.Metadata]int{},
+		starts:    map[string]int64{},
+	}
 }
 
-func (m *memory) Append(ctx context.Context, tenant string, b *series.Batch, res *series.AppendResult) error {
-	if m.wait != nil {
-		select {
-		case <-m.wait:
-		case <-ctx.Done():
-		}
-	}
+func (m *memAppender) Append(_ context.Context, tenant string, b *series.Batch, res *series.AppendResult) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.fail != nil {
-		return m.fail
+	if m.err != nil {
+		return m.err
 	}
 	m.batches++
 	lb := labels.NewScratchBuilder(0)
 	for i := range b.Entries {
 		if i < m.limit {
-			res.Rejected.Add(series.ReasonSeriesLimit, b.Entries[i].Samples.Len(), func() string { return "too many series" })
+			msg := func() string { return "too many series" }
+			res.Rejected.Add(series.ReasonSeriesLimit, b.Entries[i].Samples.Len(), msg)
 			continue
 		}
 		if i < m.shed {
@@ -86,11 +87,11 @@ func (m *memory) Append(ctx context.Context, tenant string, b *series.Batch, res
 			m.ids[string(ls)] = id
 		}
 		if e.Ref.Epoch == m.epoch && e.Ref.ID != id {
-			m.t.Errorf("series %s came with reference %v, its own is %d", key, e.Ref, id)
+			m.t.Errorf("series %s has reference %v, want ID %d", key, e.Ref, id)
 		}
 		e.Ref = series.Ref{Epoch: m.epoch, ID: id}
 		for _, s := range b.SamplesOf(e) {
-			m.float(key, s, res)
+			m.appendFloat(key, s, res)
 		}
 		m.hists[key] = append(m.hists[key], b.HistogramsOf(e)...)
 		res.Histograms += e.Histograms.Len()
@@ -105,13 +106,13 @@ func (m *memory) Append(ctx context.Context, tenant string, b *series.Batch, res
 	return nil
 }
 
-func (m *memory) float(key string, s series.Sample, res *series.AppendResult) {
+func (m *memAppender) appendFloat(key string, s series.Sample, res *series.AppendResult) {
 	if m.floats[key] == nil {
 		m.floats[key] = map[int64]uint64{}
 	}
 	bits := math.Float64bits(s.V)
 	if old, ok := m.floats[key][s.T]; ok && old != bits {
-		res.Rejected.Add(series.ReasonConflict, 1, func() string { return "series " + key + ": another value is stored" })
+		res.Rejected.Add(series.ReasonConflict, 1, func() string { return "series " + key + ": conflicting value" })
 		return
 	}
 	m.floats[key][s.T] = bits
@@ -119,8 +120,8 @@ func (m *memory) float(key string, s series.Sample, res *series.AppendResult) {
 	res.Samples++
 }
 
-// values returns the stored floats of the anonymous tenant's series, by time.
-func (m *memory) values(key string) map[int64]float64 {
+// values returns the stored floats of a series of the default tenant, by timestamp.
+func (m *memAppender) values(key string) map[int64]float64 {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	out := map[int64]float64{}
@@ -130,9 +131,9 @@ func (m *memory) values(key string) map[int64]float64 {
 	return out
 }
 
-type nullAppender struct{}
+type nopAppender struct{}
 
-func (nullAppender) Append(_ context.Context, _ string, b *series.Batch, res *series.AppendResult) error {
+func (nopAppender) Append(_ context.Context, _ string, b *series.Batch, res *series.AppendResult) error {
 	for i := range b.Entries {
 		b.Entries[i].Ref = series.Ref{Epoch: 1, ID: uint64(i + 1)}
 	}
@@ -140,40 +141,31 @@ func (nullAppender) Append(_ context.Context, _ string, b *series.Batch, res *se
 	return nil
 }
 
-// rig is a Distributor behind a real HTTP server, over a memory.
-type rig struct {
+// testServer is a Distributor with a real HTTP server, a fake clock and a memAppender.
+type testServer struct {
 	*Distributor
 	t      testing.TB
-	store  *memory
+	store  *memAppender
 	server *httptest.Server
 	reg    *prometheus.Registry
 	mu     sync.Mutex
 	clock  time.Time
-	logs   bytes.Buffer
 }
 
-func newRig(t testing.TB, change func(*Config)) *rig { return newRigHash(t, change, nil) }
-
-func newRigHash(t testing.TB, change func(*Config), hash func([]byte) uint64) *rig {
+func newTestServer(t testing.TB, configure func(*Config)) *testServer {
 	t.Helper()
 	cfg := DefaultConfig()
-	if change != nil {
-		change(&cfg)
+	if configure != nil {
+		configure(&cfg)
 	}
-	r := &rig{t: t, store: newMemory(t), reg: prometheus.NewRegistry(), clock: testNow}
-	logger := slog.New(slog.NewTextHandler(&r.logs, nil))
+	r := &testServer{t: t, store: newMemAppender(t), reg: prometheus.NewRegistry(), clock: testNow}
 	now := func() time.Time {
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		return r.clock
 	}
 	var err error
-	if hash == nil {
-		r.Distributor, err = New(cfg, r.store, r.reg, logger, now)
-	} else {
-		r.Distributor, err = newDistributor(cfg, r.store, r.reg, logger, now, hash)
-	}
-	if err != nil {
+	if r.Distributor, err = New(cfg, r.store, r.reg, slog.New(slog.DiscardHandler), now); err != nil {
 		t.Fatal(err)
 	}
 	mux := http.NewServeMux()
@@ -182,54 +174,66 @@ func newRigHash(t testing.TB, change func(*Config), hash func([]byte) uint64) *r
 	t.Cleanup(func() {
 		r.server.Close()
 		if used := r.inflight.used.Load(); used != 0 {
-			t.Errorf("%d bytes are still in flight at the end", used)
+			t.Errorf("got %d in-flight bytes after the test, want 0", used)
 		}
 		if n := testutil.ToFloat64(r.metrics.unaccounted); n != 0 {
-			t.Errorf("%v samples are unaccounted for", n)
+			t.Errorf("got %v unaccounted samples, want 0", n)
 		}
 	})
 	return r
 }
 
-func (r *rig) advance(d time.Duration) {
+func (r *testServer) advance(d time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.clock = r.clock.Add(d)
 }
 
-// newBare is a Distributor alone, for what happens thousands of times.
-func newBare(t testing.TB, app Appender, change func(*Config)) *Distributor {
+// newTestDistributor returns a Distributor without an HTTP server.
+func newTestDistributor(t testing.TB, app Appender, configure func(*Config)) *Distributor {
 	t.Helper()
 	cfg := DefaultConfig()
-	if change != nil {
-		change(&cfg)
+	if configure != nil {
+		configure(&cfg)
 	}
-	return bare(t, app, cfg)
+	return mustNew(t, app, cfg)
 }
 
-func bare(t interface{ Fatal(...any) }, app Appender, cfg Config) *Distributor {
-	d, err := New(cfg, app, prometheus.NewRegistry(), slog.New(slog.NewTextHandler(io.Discard, nil)), func() time.Time { return testNow })
+func mustNew(t interface{ Fatal(...any) }, app Appender, cfg Config) *Distributor {
+	d, err := New(cfg, app, prometheus.NewRegistry(), slog.New(slog.DiscardHandler), func() time.Time { return testNow })
 	if err != nil {
 		t.Fatal(err)
 	}
 	return d
 }
 
-type answer struct {
+// push writes a decompressed remote write request, bypassing HTTP and admission.
+func (d *Distributor) push(
+	ctx context.Context, tenant string, p remotewrite.Protocol, body []byte, res *series.AppendResult,
+) error {
+	req := d.getRequest()
+	defer d.putRequest(req)
+	t := d.tenants.get(tenant, d.now())
+	if err := d.scan(t, req, p, body); err != nil {
+		return err
+	}
+	return d.commit(ctx, t, req, res)
+}
+
+type response struct {
 	code   int
 	body   string
 	header http.Header
-	closed bool // the connection is not kept
+	closed bool // The server closed the connection.
 }
 
-// post sends a body as it is, with the headers of protocol p unless others are
-// given.
-func (r *rig) post(p remotewrite.Protocol, body []byte, header ...string) answer {
+// post sends body with the headers of protocol p. Name-value pairs in header override them; an empty value deletes one.
+func (r *testServer) post(p remotewrite.Protocol, body []byte, header ...string) response {
 	r.t.Helper()
 	return r.send(http.MethodPost, "/api/v1/write", p, bytes.NewReader(body), header...)
 }
 
-func (r *rig) send(method, path string, p remotewrite.Protocol, body io.Reader, header ...string) answer {
+func (r *testServer) send(method, path string, p remotewrite.Protocol, body io.Reader, header ...string) response {
 	r.t.Helper()
 	req, err := http.NewRequest(method, r.server.URL+path, body)
 	if err != nil {
@@ -245,7 +249,7 @@ func (r *rig) send(method, path string, p remotewrite.Protocol, body io.Reader, 
 		}
 	}
 	resp, err := r.server.Client().Do(req)
-	for tries := 1; hungUp(err) && req.GetBody != nil && tries < 20; tries++ {
+	for tries := 1; isConnClosed(err) && req.GetBody != nil && tries < 20; tries++ {
 		if req.Body, err = req.GetBody(); err != nil {
 			r.t.Fatal(err)
 		}
@@ -259,17 +263,17 @@ func (r *rig) send(method, path string, p remotewrite.Protocol, body io.Reader, 
 	if err != nil {
 		r.t.Fatal(err)
 	}
-	return answer{resp.StatusCode, string(text), resp.Header, resp.Close}
+	return response{resp.StatusCode, string(text), resp.Header, resp.Close}
 }
 
-// hungUp tells whether the server closed a connection before its answer was read: who refuses a large body waits half a second for that, which on a slow
-// machine may be too short.
-func hungUp(err error) bool {
+// isConnClosed reports whether the server closed the connection before the client read the response. After rejecting a
+// large body, net/http waits only 500 ms for that, which can be too short on a slow machine.
+func isConnClosed(err error) bool {
 	return errors.Is(err, syscall.EPIPE) || errors.Is(err, syscall.ECONNRESET)
 }
 
-// run is a label run as a sender writes it, in the order given.
-func run(pairs ...string) series.LabelBytes {
+// rawLabels encodes name-value pairs as a sender would, without sorting them.
+func rawLabels(pairs ...string) series.LabelBytes {
 	var b series.LabelBytes
 	for i := 0; i < len(pairs); i += 2 {
 		b = series.AppendLabel(b, pairs[i], pairs[i+1])
@@ -277,17 +281,17 @@ func run(pairs ...string) series.LabelBytes {
 	return b
 }
 
-// one is a series with a sample of value v at testNow.
-func one(e remotewrite.Encoder, v float64, pairs ...string) {
-	e.Series(run(pairs...))
+// addSample adds a series with one sample of value v at testNow.
+func addSample(e remotewrite.Encoder, v float64, pairs ...string) {
+	e.Series(rawLabels(pairs...))
 	e.Sample(0, ms(testNow), v)
 }
 
-func (r *rig) discarded(reason series.Reason) float64 {
+func (r *testServer) discarded(reason series.Reason) float64 {
 	return testutil.ToFloat64(r.metrics.discardedSamples.WithLabelValues(string(reason)))
 }
 
-func (r *rig) totalDiscarded() float64 {
+func (r *testServer) totalDiscarded() float64 {
 	families, err := r.reg.Gather()
 	if err != nil {
 		r.t.Fatal(err)
@@ -301,4 +305,12 @@ func (r *rig) totalDiscarded() float64 {
 		}
 	}
 	return n
+}
+
+func (r *testServer) discardedExemplars(reason series.Reason) float64 {
+	return testutil.ToFloat64(r.metrics.discardedExemplars.WithLabelValues(string(reason)))
+}
+
+func (r *testServer) discardedMetadata(reason series.Reason) float64 {
+	return testutil.ToFloat64(r.metrics.discardedMetadata.WithLabelValues(string(reason)))
 }

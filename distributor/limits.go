@@ -10,84 +10,75 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// inflight is the memory of all requests in hand, against one bound.
-type inflight struct {
+// inflightBytes tracks the memory of all in-flight requests.
+type inflightBytes struct {
 	used atomic.Int64
 	max  int64
 }
 
-// reservation is one request's share of the memory in flight.
+// reservation is one request's share of inflightBytes.
 type reservation struct {
-	of    *inflight
-	taken int64
+	inflight *inflightBytes
+	bytes    int64
 }
 
-// grow takes n bytes more. An error is Unavailable: the memory comes back as soon
-// as other requests end.
+// grow reserves n more bytes. It fails with a retryable error, because memory is freed as other requests finish.
 func (r *reservation) grow(n int) error {
-	if r.of == nil {
-		return nil
+	if used := r.inflight.used.Add(int64(n)); used > r.inflight.max {
+		r.inflight.used.Add(-int64(n))
+		return series.Errorf(series.Unavailable, "too many in-flight write bytes: need %d, %d of %d in use",
+			n, used-int64(n), r.inflight.max)
 	}
-	if used := r.of.used.Add(int64(n)); used > r.of.max {
-		r.of.used.Add(-int64(n))
-		return series.Errorf(series.Unavailable, "take %d bytes for a write: writes in hand use %d of %d bytes", n, used-int64(n), r.of.max)
-	}
-	r.taken += int64(n)
+	r.bytes += int64(n)
 	return nil
 }
 
 func (r *reservation) release() {
-	if r.of != nil {
-		r.of.used.Add(-r.taken)
-	}
-	r.taken = 0
+	r.inflight.used.Add(-r.bytes)
+	r.bytes = 0
 }
 
-// bucket limits a tenant's samples per second. It may go into debt: a request is
-// weighed after it has been let in, so that refusing costs nothing and no request
-// is too large to pass.
-type bucket struct {
-	rate  float64 // samples per second, 0 for no limit
-	burst float64
-	among func() int // see Distributor.ShareRate; nil: it is the only one
+// rateLimiter is a token bucket for a tenant's samples whose balance may go negative. Requests are charged after they
+// are admitted, so a rejection needs no decoding and no request is too large to succeed.
+type rateLimiter struct {
+	rate      float64 // Cluster-wide samples per second, or 0 for no limit.
+	burst     float64
+	instances func() int // Returns the number of distributors.
 
-	mu     sync.Mutex
-	tokens float64
-	at     time.Time // when tokens was right
+	mu         sync.Mutex
+	tokens     float64
+	lastRefill time.Time
 }
 
-func newBucket(rate float64, burst int, among func() int) *bucket {
-	b := &bucket{rate: rate, burst: float64(burst), among: among}
-	_, b.tokens = b.share()
+func newRateLimiter(rate float64, burst int, instances func() int) *rateLimiter {
+	b := &rateLimiter{rate: rate, burst: float64(burst), instances: instances}
+	_, b.tokens = b.localLimits()
 	return b
 }
 
-// share returns the part of the tenant's rate and burst that this distributor lets in.
-func (b *bucket) share() (rate, burst float64) {
-	n := 1
-	if b.among != nil {
-		n = b.among()
-	}
-	return shareOf(b.rate, n), max(1, shareOf(b.burst, n))
+// localLimits returns this distributor's share of the rate and burst size.
+func (b *rateLimiter) localLimits() (rate, burst float64) {
+	n := b.instances()
+	return perInstance(b.rate, n), max(1, perInstance(b.burst, n))
 }
 
-// String tells the rate.
-func (b *bucket) String() string {
-	text := fmt.Sprintf("%g samples per second", b.rate)
-	if share, _ := b.share(); share != b.rate {
-		text += fmt.Sprintf(", of which this distributor has a share of %g,", share)
+// String describes the rate limit for error messages.
+func (b *rateLimiter) String() string {
+	s := fmt.Sprintf("%g samples/s", b.rate)
+	if local, _ := b.localLimits(); local != b.rate {
+		s += fmt.Sprintf(" (%g on this distributor)", local)
 	}
-	return text
+	return s
 }
 
-// shareOf divides what a tenant may among so many distributors. Senders are spread evenly over
-// them; one that knows no distributor at all is itself there.
-func shareOf(limit float64, distributors int) float64 {
+// perInstance divides a cluster-wide limit between distributors, assuming that senders are spread evenly. The count is
+// at least 1, because the caller is a distributor even if the cluster view does not list it.
+func perInstance(limit float64, distributors int) float64 {
 	return limit / float64(max(1, distributors))
 }
 
-// wait returns how long the tenant has to wait before it is out of debt.
-func (b *bucket) wait(now time.Time) time.Duration {
+// retryAfter returns the time until the balance is positive again, or 0 if it already is.
+func (b *rateLimiter) retryAfter(now time.Time) time.Duration {
 	if b.rate <= 0 {
 		return 0
 	}
@@ -97,13 +88,13 @@ func (b *bucket) wait(now time.Time) time.Duration {
 	if b.tokens > 0 {
 		return 0
 	}
-	rate, _ := b.share()
+	rate, _ := b.localLimits()
 	seconds := (1 - b.tokens) / rate
 	return time.Duration(min(math.Ceil(seconds), 3600)) * time.Second
 }
 
-// take charges n samples.
-func (b *bucket) take(now time.Time, n int) {
+// charge takes n tokens. A negative n is a refund.
+func (b *rateLimiter) charge(now time.Time, n int) {
 	if b.rate <= 0 {
 		return
 	}
@@ -113,13 +104,13 @@ func (b *bucket) take(now time.Time, n int) {
 	b.tokens -= float64(n)
 }
 
-func (b *bucket) refill(now time.Time) {
-	if b.at.IsZero() {
-		b.at = now
+func (b *rateLimiter) refill(now time.Time) {
+	if b.lastRefill.IsZero() {
+		b.lastRefill = now
 	}
-	if passed := now.Sub(b.at); passed > 0 {
-		rate, burst := b.share()
-		b.tokens = min(burst, b.tokens+passed.Seconds()*rate)
-		b.at = now
+	if elapsed := now.Sub(b.lastRefill); elapsed > 0 {
+		rate, burst := b.localLimits()
+		b.tokens = min(burst, b.tokens+elapsed.Seconds()*rate)
+		b.lastRefill = now
 	}
 }

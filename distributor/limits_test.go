@@ -13,69 +13,68 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-func TestShareOf(t *testing.T) {
+func TestPerInstance(t *testing.T) {
 	for name, c := range map[string]struct {
 		limit        float64
 		distributors int
 		want         float64
 	}{
-		"alone":                    {1000, 1, 1000},
-		"one of four":              {1000, 4, 250},
-		"a view that knows nobody": {1000, 0, 1000},
-		"no limit":                 {0, 3, 0},
+		"single instance":    {1000, 1, 1000},
+		"one of four":        {1000, 4, 250},
+		"empty cluster view": {1000, 0, 1000},
+		"no limit":           {0, 3, 0},
 	} {
-		require.Equal(t, c.want, shareOf(c.limit, c.distributors), name)
+		require.Equal(t, c.want, perInstance(c.limit, c.distributors), name)
 	}
 }
 
-// A tenant's rate is for all distributors together, as many as there are at the moment.
-func TestRateIsShared(t *testing.T) {
-	r := newRig(t, func(c *Config) { c.IngestionRate, c.IngestionBurstSize = 10, 20 })
+// The rate limit is divided between the current number of distributors.
+func TestRateLimitSharedBetweenDistributors(t *testing.T) {
+	r := newTestServer(t, func(c *Config) { c.IngestionRate, c.IngestionBurstSize = 10, 20 })
 	n := 2
 	r.SetInstanceCount(func() int { return n })
 	e := remotewrite.NewEncoder(v2)
 	for range 20 {
-		one(e, 1, "__name__", "x")
+		addSample(e, 1, "__name__", "x")
 	}
-	want204(t, r.post(v2, e.Snappy())) // half of the burst, and ten in debt
+	want204(t, r.post(v2, e.Snappy())) // The local burst is 10, so the balance is now -10.
 	a := r.post(v2, e.Snappy())
 	require.Equal(t, 429, a.code, a.body)
-	require.Equal(t, "3", a.header.Get("Retry-After")) // at half of the rate
-	require.Contains(t, a.body, "its rate of 10 samples per second, of which this distributor has a share of 5, is used up")
+	require.Equal(t, "3", a.header.Get("Retry-After")) // At the local rate of 5/s.
+	require.Contains(t, a.body, "ingestion rate limit of 10 samples/s (5 on this distributor), retry in 3s")
 
-	n = 1 // the other one is gone
+	n = 1 // The other distributor has left.
 	a = r.post(v2, e.Snappy())
 	require.Equal(t, 429, a.code, a.body)
 	require.Equal(t, "2", a.header.Get("Retry-After"))
-	require.Contains(t, a.body, "its rate of 10 samples per second is used up")
+	require.Contains(t, a.body, "ingestion rate limit of 10 samples/s, retry in 2s")
 	r.advance(2 * time.Second)
 	want204(t, r.post(v2, e.Snappy()))
 
-	n = 1000 // no share is so small that nothing ever passes
+	n = 1000 // The local burst is at least 1, so requests still succeed.
 	r.advance(time.Hour)
 	want204(t, r.post(v2, e.Snappy()))
 }
 
-// full is an appender that takes nothing, and says so before it is asked.
-type full struct{ nullAppender }
+// fullAppender is an Admitter that rejects all requests.
+type fullAppender struct{ nopAppender }
 
-func (full) Admit() error { return series.Errorf(series.Unavailable, "disk is full") }
+func (fullAppender) Admit() error { return series.Errorf(series.Unavailable, "disk is full") }
 
-// unread is a body of which nothing may be read.
-type unread struct{ t *testing.T }
+// unreadableBody fails the test if it is read.
+type unreadableBody struct{ t *testing.T }
 
-func (b unread) Read([]byte) (int, error) {
-	b.t.Error("the body is read")
+func (b unreadableBody) Read([]byte) (int, error) {
+	b.t.Error("unexpected read of the request body")
 	return 0, io.EOF
 }
 
-// LM-02: refusing is cheap.
-func TestNothingIsReadThatCannotBeTaken(t *testing.T) {
-	d, mux := newBare(t, full{}, nil), http.NewServeMux()
+func TestAdmitRejectsBeforeReadingBody(t *testing.T) {
+	d, mux := newTestDistributor(t, fullAppender{}, nil), http.NewServeMux()
 	d.Register(mux)
-	for path, media := range map[string]string{"/api/v1/write": "application/x-protobuf", "/otlp/v1/metrics": typeProtobuf} {
-		r := httptest.NewRequest(http.MethodPost, path, unread{t})
-		r.Header.Set("Content-Type", media)
+	for _, path := range []string{"/api/v1/write", "/otlp/v1/metrics"} {
+		r := httptest.NewRequest(http.MethodPost, path, unreadableBody{t})
+		r.Header.Set("Content-Type", typeProtobuf)
 		w := httptest.NewRecorder()
 		mux.ServeHTTP(w, r)
 		require.Equal(t, 503, w.Code, path)
@@ -83,5 +82,5 @@ func TestNothingIsReadThatCannotBeTaken(t *testing.T) {
 		require.Contains(t, w.Body.String(), "disk is full")
 	}
 	n, _, _ := d.tenants.size()
-	require.Zero(t, n, "nor is the tenant remembered")
+	require.Zero(t, n, "a rejected request must not create tenant state")
 }

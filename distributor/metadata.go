@@ -12,70 +12,65 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// A family is one metric family's metadata, as one of its senders says it. Remote
-// write 2.0 repeats it with every sample; it is handed on when it is new and then
-// every metadataInterval, as remote write 1.0 senders do.
+// family is the interned metadata of a metric family. Remote write 2.0 repeats metadata with every series, so it is
+// forwarded to the appender only when it is new and then once per metadataInterval, as 1.0 senders do.
 type family struct {
 	series.Metadata
-	handed atomic.Int64 // Unix milliseconds
+	lastForwarded atomic.Int64 // Unix milliseconds.
 }
 
 const (
-	metadataInterval = 30_000    // milliseconds
-	metadataForget   = 3_600_000 // milliseconds: not said for so long, a family may go
+	metadataInterval = 30_000    // Milliseconds.
+	metadataTTL      = 3_600_000 // Milliseconds after which an unused family may be evicted.
+	maxHelpBytes     = 1024      // Longer help texts are truncated, and metadata with longer units is dropped.
 )
 
-// due tells whether f is to be handed on now, to one caller only.
+// due reports whether f should be forwarded now. It returns true for only one caller per interval.
 func (f *family) due(now int64) bool {
-	last := f.handed.Load()
-	return now-last >= metadataInterval && f.handed.CompareAndSwap(last, now)
+	last := f.lastForwarded.Load()
+	return now-last >= metadataInterval && f.lastForwarded.CompareAndSwap(last, now)
 }
 
-// families interns the metadata of a tenant, boundedly.
-type families struct {
-	max       int
-	maxHelp   int
-	maxFamily int
+// metadataCache interns up to max metric families of a tenant.
+type metadataCache struct {
+	max           int
+	maxNameLength int
 
-	mu    sync.Mutex
-	known map[series.Metadata]*family
-	swept int64 // Unix milliseconds
+	mu        sync.Mutex
+	families  map[series.Metadata]*family
+	lastSweep int64 // Unix milliseconds.
 }
 
-// recall returns the family that m describes, if series of that name had it lately.
-func (s *families) recall(name *part, m *remotewrite.Metadata) *family {
-	for i := range name.families {
-		if f := name.families[i].Load(); f != nil && s.same(f, m) {
+// cachedFamily returns the family that matches m if the name p was recently seen with it, or nil.
+func (p *fragment) cachedFamily(m *remotewrite.Metadata) *family {
+	for i := range p.families {
+		f := p.families[i].Load()
+		if f != nil && f.Type == m.Type && f.Unit == string(m.Unit) && f.Help == string(truncateHelp(m.Help)) {
 			return f
 		}
 	}
 	return nil
 }
 
-// same tells whether f is what m says.
-func (s *families) same(f *family, m *remotewrite.Metadata) bool {
-	return f.Type == m.Type && f.Unit == string(m.Unit) && f.Help == string(s.cut(m.Help))
-}
-
-// cut bounds a help text at a character's edge.
-func (s *families) cut(help []byte) []byte {
-	if len(help) <= s.maxHelp {
+// truncateHelp truncates help to maxHelpBytes at a rune boundary.
+func truncateHelp(help []byte) []byte {
+	if len(help) <= maxHelpBytes {
 		return help
 	}
-	n := s.maxHelp
+	n := maxHelpBytes
 	for n > 0 && !utf8.RuneStart(help[n]) {
 		n--
 	}
 	return help[:n]
 }
 
-// intern returns the family that m describes, or why it is dropped.
-func (s *families) intern(m *remotewrite.Metadata, now int64) (*family, series.Reason) {
-	help := s.cut(m.Help)
+// intern returns the family for m, or nil and the reason for dropping m.
+func (s *metadataCache) intern(m *remotewrite.Metadata, now int64) (*family, series.Reason) {
+	help := truncateHelp(m.Help)
 	switch {
 	case len(m.Family) == 0, !utf8.Valid(m.Family), !utf8.Valid(help), !utf8.Valid(m.Unit):
 		return nil, series.ReasonMetadataInvalid
-	case len(m.Family) > s.maxFamily, len(m.Unit) > s.maxHelp:
+	case len(m.Family) > s.maxNameLength, len(m.Unit) > maxHelpBytes:
 		return nil, series.ReasonMetadataLimit
 	}
 	key := series.Metadata{Family: string(m.Family)}
@@ -83,37 +78,36 @@ func (s *families) intern(m *remotewrite.Metadata, now int64) (*family, series.R
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if f := s.known[key]; f != nil {
+	if f := s.families[key]; f != nil {
 		return f, ""
 	}
-	if len(s.known) >= s.max && !s.sweep(now) {
+	if len(s.families) >= s.max && !s.sweep(now) {
 		return nil, series.ReasonMetadataLimit
 	}
 	f := &family{Metadata: key}
-	if s.known == nil {
-		s.known = make(map[series.Metadata]*family)
+	if s.families == nil {
+		s.families = make(map[series.Metadata]*family)
 	}
-	s.known[key] = f
+	s.families[key] = f
 	return f, ""
 }
 
-// sweep makes room, and tells whether there is some.
-func (s *families) sweep(now int64) bool {
-	if now-s.swept < metadataInterval {
+// sweep evicts expired families, at most once per metadataInterval, and reports whether there is free capacity.
+func (s *metadataCache) sweep(now int64) bool {
+	if now-s.lastSweep < metadataInterval {
 		return false
 	}
-	s.swept = now
-	for key, f := range s.known {
-		if now-f.handed.Load() > metadataForget {
-			delete(s.known, key)
+	s.lastSweep = now
+	for key, f := range s.families {
+		if now-f.lastForwarded.Load() > metadataTTL {
+			delete(s.families, key)
 		}
 	}
-	return len(s.known) < s.max
+	return len(s.families) < s.max
 }
 
-// familyName returns the metric family of a series by its metric name and type:
-// the parts of classic histograms and summaries belong to the family without
-// their suffix, every other series is a family of its name.
+// familyName returns the metric family of a series. For classic histograms and summaries that is the metric name
+// without its suffix, and for other types the name itself.
 func familyName(name []byte, typ model.MetricType) []byte {
 	var suffixes []string
 	switch typ {

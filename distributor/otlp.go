@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"mime"
 	"net/http"
 	"strings"
@@ -23,35 +22,36 @@ const (
 	typeJSON     = "application/json"
 )
 
-// serveOTLP answers one OTLP/HTTP export of metrics.
+// serveOTLP handles an OTLP/HTTP metrics export.
 func (d *Distributor) serveOTLP(w http.ResponseWriter, r *http.Request) {
-	began := d.now()
-	reply := otlpReply{w: w, media: otlpMedia(r.Header)}
+	start := d.now()
+	resp := otlpResponder{w: w, media: otlpMedia(r.Header)}
 	if r.Method != http.MethodPost {
 		w.Header().Set("Allow", http.MethodPost)
-		reply.fail(http.StatusMethodNotAllowed, errors.New("OTLP exports are POSTed"))
+		resp.fail(http.StatusMethodNotAllowed, errors.New("method not allowed, use POST"))
 		return
 	}
-	q := d.begin()
-	defer d.end(q)
+	req := d.getRequest()
+	defer d.putRequest(req)
 	var res series.AppendResult
-	points, err := d.handleOTLP(w, r, q, reply.media, &res)
-	answered := http.StatusOK
+	points, err := d.handleOTLP(w, r, req, resp.media, &res)
+	status := http.StatusOK
 	if err != nil {
-		answered = d.statusOf(w.Header(), err)
-		d.logFault(r, answered, err)
-		reply.fail(answered, err)
+		status = d.errorStatus(w.Header(), err)
+		d.logInternalError(r, status, err)
+		resp.fail(status, err)
 	} else {
-		reply.done(&res, points)
+		resp.succeed(&res, points)
 	}
-	d.metrics.observe("otlp", answered, d.now().Sub(began))
+	d.metrics.observe("otlp", status, d.now().Sub(start))
 }
 
-// handleOTLP reads one export, translates and commits it. It returns the number of
-// data points that came.
-func (d *Distributor) handleOTLP(w http.ResponseWriter, r *http.Request, q *request, media string, res *series.AppendResult) (points int, err error) {
+// handleOTLP reads, translates and stores an export request. It returns the number of data points received.
+func (d *Distributor) handleOTLP(
+	w http.ResponseWriter, r *http.Request, req *request, media string, res *series.AppendResult,
+) (points int, err error) {
 	if media == "" {
-		return 0, series.Errorf(series.Invalid, "Content-Type %.80q: OTLP comes as %s or %s: %w", r.Header.Get("Content-Type"), typeProtobuf, typeJSON, errUnsupportedMedia)
+		return 0, unsupportedMedia("Content-Type", r.Header.Get("Content-Type"), typeProtobuf+" or "+typeJSON)
 	}
 	encoding, err := otlpEncoding(r.Header)
 	if err != nil {
@@ -61,26 +61,26 @@ func (d *Distributor) handleOTLP(w http.ResponseWriter, r *http.Request, q *requ
 	if err != nil {
 		return 0, err
 	}
-	if q.body, err = d.readBody(w, r, q); err != nil {
+	if req.body, err = d.readBody(w, r, req); err != nil {
 		return 0, err
 	}
-	body, err := d.decode(q, encoding)
+	body, err := d.decompressOTLP(req, encoding)
 	if err != nil {
 		return 0, err
 	}
-	export, err := d.parseOTLP(q, media, body)
+	export, err := d.parseOTLP(req, media, body)
 	if err != nil {
 		return 0, err
 	}
 	md := export.Metrics()
 	points = md.DataPointCount()
-	if err := d.translate(r.Context(), t, q, md); err != nil {
+	if err := d.translate(r.Context(), t, req, md); err != nil {
 		return points, err
 	}
-	return points, d.commit(r.Context(), t, q, res)
+	return points, d.commit(r.Context(), t, req, res)
 }
 
-// otlpMedia returns the media type of the body, empty where OTLP has no such.
+// otlpMedia returns the request's media type, or "" if OTLP does not support it.
 func otlpMedia(h http.Header) string {
 	media, _, err := mime.ParseMediaType(h.Get("Content-Type"))
 	if err == nil && (media == typeProtobuf || media == typeJSON) {
@@ -97,34 +97,32 @@ func otlpEncoding(h http.Header) (string, error) {
 	case "gzip", "zstd":
 		return encoding, nil
 	}
-	return "", series.Errorf(series.Invalid, "Content-Encoding %.80q: OTLP comes as gzip, zstd or plain: %w", encoding, errUnsupportedMedia)
+	return "", unsupportedMedia("Content-Encoding", encoding, "gzip, zstd or identity")
 }
 
-// otlpReply answers in the encoding of the request, in JSON where that is unknown.
-type otlpReply struct {
+// otlpResponder writes a response in the media type of the request, or in JSON if that type is unsupported.
+type otlpResponder struct {
 	w     http.ResponseWriter
 	media string
 }
 
-// done answers 200. What was refused stands in the partial success: the data
-// points that were refused before translation are counted as such, and each
-// refused sample as one data point after it, though a classic histogram becomes
-// several.
-func (o otlpReply) done(res *series.AppendResult, points int) {
-	answer := pmetricotlp.NewExportResponse()
+// succeed responds with 200 and reports rejections as a partial success. Each sample rejected after translation counts
+// as one data point. A classic histogram translates to several samples, so the count is capped at points.
+func (o otlpResponder) succeed(res *series.AppendResult, points int) {
+	resp := pmetricotlp.NewExportResponse()
 	if n := res.Rejected.Total(); n > 0 {
-		answer.PartialSuccess().SetRejectedDataPoints(int64(min(n, points)))
-		answer.PartialSuccess().SetErrorMessage(res.Rejected.Error())
+		resp.PartialSuccess().SetRejectedDataPoints(int64(min(n, points)))
+		resp.PartialSuccess().SetErrorMessage(res.Rejected.Error())
 	}
-	marshal := answer.MarshalProto
+	marshal := resp.MarshalProto
 	if o.media == typeJSON {
-		marshal = answer.MarshalJSON
+		marshal = resp.MarshalJSON
 	}
 	o.write(http.StatusOK, marshal)
 }
 
-// fail answers with a google.rpc.Status.
-func (o otlpReply) fail(httpCode int, err error) {
+// fail responds with a google.rpc.Status.
+func (o otlpResponder) fail(httpCode int, err error) {
 	c := code.Code_INVALID_ARGUMENT
 	switch httpCode {
 	case http.StatusTooManyRequests:
@@ -136,32 +134,32 @@ func (o otlpReply) fail(httpCode int, err error) {
 	case http.StatusMethodNotAllowed:
 		c = code.Code_UNIMPLEMENTED
 	}
-	answer := &status.Status{Code: int32(c), Message: strings.ToValidUTF8(err.Error(), "\uFFFD")}
+	st := &status.Status{Code: int32(c), Message: strings.ToValidUTF8(err.Error(), "\uFFFD")}
 	o.write(httpCode, func() ([]byte, error) {
 		if o.media == typeProtobuf {
-			return proto.Marshal(answer)
+			return proto.Marshal(st)
 		}
-		return protojson.Marshal(answer)
+		return protojson.Marshal(st)
 	})
 }
 
-func (o otlpReply) write(httpCode int, marshal func() ([]byte, error)) {
+func (o otlpResponder) write(httpCode int, marshal func() ([]byte, error)) {
 	media := o.media
 	if media == "" {
 		media = typeJSON
 	}
 	body, err := marshal()
-	if err != nil { // strings that are valid UTF-8 always marshal
-		http.Error(o.w, fmt.Sprintf("BUG: marshal answer: %v", err), http.StatusInternalServerError)
+	if err != nil { // Unreachable: valid UTF-8 strings always marshal.
+		http.Error(o.w, fmt.Sprintf("BUG: marshal response: %v", err), http.StatusInternalServerError)
 		return
 	}
 	o.w.Header().Set("Content-Type", media)
 	o.w.WriteHeader(httpCode)
-	_, _ = o.w.Write(body) // nobody is left to tell
+	_, _ = o.w.Write(body) // A write error means that the client has disconnected.
 }
 
-// warnOTLP counts and logs what the translation found odd and kept.
+// warnOTLP counts and logs translation warnings, which do not cause data to be rejected.
 func (d *Distributor) warnOTLP(ctx context.Context, t *tenantState, category string, n int, text string) {
 	d.metrics.otlpWarnings.WithLabelValues(category).Add(float64(n))
-	d.logger.DebugContext(ctx, "odd OTLP metrics", slog.String("tenant", t.name), slog.String("category", category), slog.String("warning", text))
+	d.logger.DebugContext(ctx, "OTLP translation warning", "tenant", t.name, "category", category, "warning", text)
 }

@@ -14,88 +14,88 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// otlpDecoder keeps decompressors between requests.
+// otlpDecoder pools decompressors.
 type otlpDecoder struct {
-	gzip sync.Pool // of *gzip.Reader
-	zstd sync.Pool // of *zstd.Decoder
+	gzip sync.Pool // Of *gzip.Reader.
+	zstd sync.Pool // Of *zstd.Decoder.
 }
 
-// decode returns q's body decompressed, at most MaxDecodedBytes of it.
-func (d *Distributor) decode(q *request, encoding string) (_ []byte, err error) {
+// decompressOTLP returns req's decompressed body, which is limited to MaxDecodedBytes.
+func (d *Distributor) decompressOTLP(req *request, encoding string) (_ []byte, err error) {
 	switch encoding {
 	case "":
-		if len(q.body) > d.cfg.MaxDecodedBytes {
-			return nil, tooLarge(int64(len(q.body)), d.cfg.MaxDecodedBytes)
+		if len(req.body) > d.cfg.MaxDecodedBytes {
+			return nil, tooLarge(int64(len(req.body)), d.cfg.MaxDecodedBytes)
 		}
-		return q.body, nil
+		return req.body, nil
 	case "gzip":
-		q.decoded, err = d.gunzip(q)
+		req.decoded, err = d.gunzip(req)
 	default:
-		q.decoded, err = d.unzstd(q)
+		req.decoded, err = d.unzstd(req)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("decompress %s body of %d bytes: %w", encoding, len(q.body), err)
+		return nil, fmt.Errorf("decompress %s body of %d bytes: %w", encoding, len(req.body), err)
 	}
-	return q.decoded, nil
+	return req.decoded, nil
 }
 
-func (d *Distributor) gunzip(q *request) ([]byte, error) {
+func (d *Distributor) gunzip(req *request) ([]byte, error) {
 	z, _ := d.otlp.gzip.Get().(*gzip.Reader)
 	if z == nil {
 		z = new(gzip.Reader)
 	}
 	defer d.otlp.gzip.Put(z)
-	if err := z.Reset(bytes.NewReader(q.body)); err != nil {
-		return q.decoded, series.Errorf(series.Invalid, "the header is broken: %w", err)
+	if err := z.Reset(bytes.NewReader(req.body)); err != nil {
+		return req.decoded, series.Errorf(series.Invalid, "invalid header: %w", err)
 	}
-	return readAll(z, q.decoded, 8*len(q.body), d.cfg.MaxDecodedBytes, q.memory.grow)
+	return readAll(z, req.decoded, 8*len(req.body), d.cfg.MaxDecodedBytes, req.memory.grow)
 }
 
-// maxZstdWindow bounds what a zstd frame may ask its decoder to remember.
+// maxZstdWindow limits the window size that a zstd frame can request, and thus the decoder's memory.
 const maxZstdWindow = 8 << 20
 
-func (d *Distributor) unzstd(q *request) ([]byte, error) {
+func (d *Distributor) unzstd(req *request) ([]byte, error) {
 	z, _ := d.otlp.zstd.Get().(*zstd.Decoder)
 	if z == nil {
 		var err error
-		// One goroutine less than none: with a concurrency of 1 all work is done
-		// where Read is called.
-		z, err = zstd.NewReader(nil, zstd.WithDecoderConcurrency(1), zstd.WithDecoderLowmem(true), zstd.WithDecoderMaxWindow(maxZstdWindow))
+		// With a concurrency of 1 the decoder starts no goroutines, so it does not need to be closed.
+		z, err = zstd.NewReader(nil,
+			zstd.WithDecoderConcurrency(1), zstd.WithDecoderLowmem(true), zstd.WithDecoderMaxWindow(maxZstdWindow))
 		if err != nil {
-			return nil, series.Errorf(series.Internal, "make decoder: %w", err)
+			return nil, series.Errorf(series.Internal, "create decoder: %w", err)
 		}
 	}
 	defer func() {
-		_ = z.Reset(nil) // lets go of the body
+		_ = z.Reset(nil) // Drop the reference to the body.
 		d.otlp.zstd.Put(z)
 	}()
-	if err := q.memory.grow(maxZstdWindow); err != nil {
-		return q.decoded, err
+	if err := req.memory.grow(maxZstdWindow); err != nil {
+		return req.decoded, err
 	}
-	if err := z.Reset(bytes.NewReader(q.body)); err != nil {
-		return q.decoded, series.Errorf(series.Invalid, "the header is broken: %w", err)
+	if err := z.Reset(bytes.NewReader(req.body)); err != nil {
+		return req.decoded, series.Errorf(series.Invalid, "invalid header: %w", err)
 	}
-	return readAll(z, q.decoded, 8*len(q.body), d.cfg.MaxDecodedBytes, q.memory.grow)
+	return readAll(z, req.decoded, 8*len(req.body), d.cfg.MaxDecodedBytes, req.memory.grow)
 }
 
-// parseOTLP decodes an export request, after a walk over its bytes that bounds
-// what decoding takes: the decoder itself follows any nesting and makes a struct
-// of two hundred bytes of every two bytes.
-func (d *Distributor) parseOTLP(q *request, media string, body []byte) (pmetricotlp.ExportRequest, error) {
+// parseOTLP unmarshals an export request. It first estimates and reserves the memory required, because the decoder has
+// no nesting limit and can expand two bytes of input into a 200-byte struct.
+func (d *Distributor) parseOTLP(req *request, media string, body []byte) (pmetricotlp.ExportRequest, error) {
 	export := pmetricotlp.NewExportRequest()
-	weigh, unmarshal := weighProto, export.UnmarshalProto
+	estimate, unmarshal := estimateProtoSize, export.UnmarshalProto
 	if media == typeJSON {
-		weigh, unmarshal = weighJSON, export.UnmarshalJSON
+		estimate, unmarshal = estimateJSONSize, export.UnmarshalJSON
 	}
-	cost, err := weigh(body)
+	cost, err := estimate(body)
 	if err != nil {
 		return export, series.Errorf(series.Invalid, "decode OTLP export of %d bytes: %w", len(body), err)
 	}
 	if cost > d.cfg.MaxRequestBytes {
-		return export, series.Errorf(series.Invalid, "decode OTLP export of %d bytes: it takes about %d bytes decoded, at most %d are allowed: %w",
+		return export, series.Errorf(series.Invalid,
+			"decode OTLP export of %d bytes: needs about %d bytes of memory, limit is %d: %w",
 			len(body), cost, d.cfg.MaxRequestBytes, remotewrite.ErrTooLarge)
 	}
-	if err := q.memory.grow(cost); err != nil {
+	if err := req.memory.grow(cost); err != nil {
 		return export, err
 	}
 	if err := unmarshal(body); err != nil {
@@ -104,137 +104,91 @@ func (d *Distributor) parseOTLP(q *request, media string, body []byte) (pmetrico
 	return export, nil
 }
 
-// What decoding takes, roughly, in bytes.
+// Approximate decoded sizes, in bytes.
 const (
 	messageCost = 256
 	stringCost  = 24
 )
 
-// maxOTLPDepth bounds nesting: attributes may hold lists of maps of lists.
+// maxOTLPDepth limits message nesting, which is otherwise unbounded because attribute values are recursive.
 const maxOTLPDepth = 64
 
-// otlpKind is a message type of OTLP metrics, as far as nesting goes.
+// otlpKind identifies an OTLP message type, in just enough detail to walk its nested messages.
 type otlpKind uint8
 
 const (
-	otlpLeaf otlpKind = iota // a message without messages in it, or a string
+	otlpLeaf otlpKind = iota // A message without nested messages.
 	otlpExport
 	otlpResourceMetrics
 	otlpResource
 	otlpScopeMetrics
 	otlpScope
 	otlpMetric
-	otlpPoints // Gauge, Sum, Histogram and so on: a list of data points in field 1
+	otlpPoints // Gauge, Sum, Histogram, etc., which all have their data points in field 1.
 	otlpPoint
 	otlpExemplar
 	otlpKeyValue
 	otlpAnyValue
-	otlpValues // ArrayValue
-	otlpMap    // KeyValueList
-	otlpString
+	otlpValues // ArrayValue.
+	otlpMap    // KeyValueList.
+	otlpString // A string, bytes or packed field.
 )
 
-// within returns the type of the length-delimited field n of a message of kind k.
-func (k otlpKind) within(n protowire.Number) otlpKind {
-	switch k {
-	case otlpExport:
-		if n == 1 {
-			return otlpResourceMetrics
-		}
-	case otlpResourceMetrics:
-		switch n {
-		case 1:
-			return otlpResource
-		case 2, 1000:
-			return otlpScopeMetrics
-		}
-	case otlpResource:
-		switch n {
-		case 1:
-			return otlpKeyValue
-		case 3:
-			return otlpLeaf
-		}
-	case otlpScopeMetrics:
-		switch n {
-		case 1:
-			return otlpScope
-		case 2:
-			return otlpMetric
-		}
-	case otlpScope:
-		if n == 3 {
-			return otlpKeyValue
-		}
-	case otlpMetric:
-		switch n {
-		case 5, 7, 9, 10, 11:
-			return otlpPoints
-		case 12:
-			return otlpKeyValue
-		}
-	case otlpPoints:
-		if n == 1 {
-			return otlpPoint
-		}
-	case otlpPoint:
-		return otlpWithinPoint(n)
-	case otlpExemplar:
-		if n == 7 {
-			return otlpKeyValue
-		}
-	case otlpKeyValue:
-		if n == 2 {
-			return otlpAnyValue
-		}
-	case otlpAnyValue:
-		switch n {
-		case 5:
-			return otlpValues
-		case 6:
-			return otlpMap
-		}
-	case otlpValues:
-		if n == 1 {
-			return otlpAnyValue
-		}
-	case otlpMap:
-		if n == 1 {
-			return otlpKeyValue
-		}
-	}
-	return otlpString
-}
-
-// otlpWithinPoint does not tell the four kinds of data points apart. Where a field
-// is a message in one and bytes in another, taking it for a message that it is not
-// only ends the walk into it.
-func otlpWithinPoint(n protowire.Number) otlpKind {
-	switch n {
-	case 1, 7, 9:
-		return otlpKeyValue
-	case 5, 8, 11:
+// fieldKind returns the type of the length-delimited field n in a message of type k.
+//
+// The four data point types share otlpPoint. Some of their field numbers denote a message in one type and a packed
+// field in another. Misreading a packed field as a message merely ends the walk of that field early.
+func (k otlpKind) fieldKind(n protowire.Number) otlpKind {
+	switch {
+	case k == otlpExport && n == 1:
+		return otlpResourceMetrics
+	case k == otlpResourceMetrics && n == 1:
+		return otlpResource
+	case k == otlpResourceMetrics && (n == 2 || n == 1000):
+		return otlpScopeMetrics
+	case k == otlpScopeMetrics && n == 1:
+		return otlpScope
+	case k == otlpScopeMetrics && n == 2:
+		return otlpMetric
+	case k == otlpMetric && (n == 5 || n == 7 || n == 9 || n == 10 || n == 11):
+		return otlpPoints
+	case k == otlpPoints && n == 1:
+		return otlpPoint
+	case k == otlpPoint && (n == 5 || n == 8 || n == 11):
 		return otlpExemplar
-	case 6:
+	case k == otlpResource && n == 1,
+		k == otlpScope && n == 3,
+		k == otlpMetric && n == 12,
+		k == otlpPoint && (n == 1 || n == 7 || n == 9),
+		k == otlpExemplar && n == 7,
+		k == otlpMap && n == 1:
+		return otlpKeyValue
+	case k == otlpKeyValue && n == 2, k == otlpValues && n == 1:
+		return otlpAnyValue
+	case k == otlpAnyValue && n == 5:
+		return otlpValues
+	case k == otlpAnyValue && n == 6:
+		return otlpMap
+	case k == otlpResource && n == 3, k == otlpPoint && n == 6:
 		return otlpLeaf
 	}
 	return otlpString
 }
 
-// weighProto returns roughly what decoding body takes, in bytes.
-func weighProto(body []byte) (int, error) {
-	w := otlpScale{total: len(body)}
+// estimateProtoSize returns the approximate memory needed to unmarshal body, in bytes.
+func estimateProtoSize(body []byte) (int, error) {
+	w := sizeEstimator{total: len(body)}
 	if !w.walk(otlpExport, body, 0) {
-		return 0, fmt.Errorf("messages are nested more than %d deep", maxOTLPDepth)
+		return 0, fmt.Errorf("nesting depth exceeds the limit of %d", maxOTLPDepth)
 	}
 	return w.total, nil
 }
 
-type otlpScale struct{ total int }
+type sizeEstimator struct{ total int }
 
-// walk adds up the fields of msg. Broken protobuf ends the walk: the decoder will
-// end there too. It returns false where msg is nested too deep.
-func (w *otlpScale) walk(k otlpKind, msg []byte, depth int) bool {
+// walk adds the decoded size of msg to the total. It stops at malformed protobuf, where the decoder will stop too. It
+// returns false if msg is nested too deeply.
+func (w *sizeEstimator) walk(k otlpKind, msg []byte, depth int) bool {
 	if depth > maxOTLPDepth {
 		return false
 	}
@@ -257,13 +211,13 @@ func (w *otlpScale) walk(k otlpKind, msg []byte, depth int) bool {
 			return true
 		}
 		msg = msg[size:]
-		switch in := k.within(n); {
-		case in == otlpString || k == otlpLeaf:
-			// Packed bucket counts: a byte becomes eight.
+		switch kind := k.fieldKind(n); {
+		case kind == otlpString || k == otlpLeaf:
+			// In packed bucket counts, one byte can decode to eight.
 			w.total += stringCost + 8*len(content)
 		default:
 			w.total += messageCost
-			if !w.walk(in, content, depth+1) {
+			if !w.walk(kind, content, depth+1) {
 				return false
 			}
 		}
@@ -271,10 +225,9 @@ func (w *otlpScale) walk(k otlpKind, msg []byte, depth int) bool {
 	return true
 }
 
-// weighJSON is weighProto for JSON: objects are messages, and so may be whatever
-// stands between commas.
-func weighJSON(body []byte) (int, error) {
-	total, depth, most := len(body), 0, 0
+// estimateJSONSize is like estimateProtoSize for JSON. It counts objects and arrays as messages.
+func estimateJSONSize(body []byte) (int, error) {
+	total, depth, maxDepth := len(body), 0, 0
 	quoted := false
 	for i := 0; i < len(body); i++ {
 		switch c := body[i]; {
@@ -288,9 +241,8 @@ func weighJSON(body []byte) (int, error) {
 			quoted = true
 			total += stringCost
 		case c == '{' || c == '[':
-			if depth++; depth > most {
-				most = depth
-			}
+			depth++
+			maxDepth = max(maxDepth, depth)
 			total += messageCost
 		case c == '}' || c == ']':
 			depth--
@@ -298,9 +250,9 @@ func weighJSON(body []byte) (int, error) {
 			total += stringCost
 		}
 	}
-	// A list of messages is two levels of JSON, and attributes are at the tenth.
-	if most > 2*maxOTLPDepth {
-		return 0, fmt.Errorf("it is nested %d deep, at most %d is allowed", most, 2*maxOTLPDepth)
+	// A repeated message takes two levels in JSON, and attributes start at level 10.
+	if maxDepth > 2*maxOTLPDepth {
+		return 0, fmt.Errorf("nesting depth %d exceeds the limit of %d", maxDepth, 2*maxOTLPDepth)
 	}
 	return total, nil
 }

@@ -34,35 +34,44 @@ import (
 
 const otlpPath = "/api/v1/otlp/v1/metrics"
 
-// otlp builds an export of one resource and scope.
-type otlp struct {
+// resourceLabels are the labels that the resource of an otlpBuilder adds to each series.
+const resourceLabels = `host_name="node-a", instance="i-1", job="trainer", k8s_pod_name="pod-1"`
+
+// otlpBuilder builds an export request with one resource and one scope.
+type otlpBuilder struct {
 	md pmetric.Metrics
 	sm pmetric.ScopeMetrics
 }
 
-func newOTLP() otlp {
+func newOTLPBuilder() otlpBuilder {
 	md := pmetric.NewMetrics()
 	rm := md.ResourceMetrics().AppendEmpty()
-	for k, v := range map[string]string{"service.name": "trainer", "service.instance.id": "i-1", "host.name": "node-a", "k8s.pod.name": "pod-1", "cloud.region": "eu"} {
+	for k, v := range map[string]string{
+		"service.name":        "trainer",
+		"service.instance.id": "i-1",
+		"host.name":           "node-a",
+		"k8s.pod.name":        "pod-1",
+		"cloud.region":        "eu",
+	} {
 		rm.Resource().Attributes().PutStr(k, v)
 	}
-	return otlp{md, rm.ScopeMetrics().AppendEmpty()}
+	return otlpBuilder{md, rm.ScopeMetrics().AppendEmpty()}
 }
 
-func (o otlp) metric(name string) pmetric.Metric {
+func (o otlpBuilder) metric(name string) pmetric.Metric {
 	m := o.sm.Metrics().AppendEmpty()
 	m.SetName(name)
 	return m
 }
 
-func (o otlp) gauge(name string, v float64, at time.Time) pmetric.NumberDataPoint {
+func (o otlpBuilder) gauge(name string, v float64, at time.Time) pmetric.NumberDataPoint {
 	p := o.metric(name).SetEmptyGauge().DataPoints().AppendEmpty()
 	p.SetDoubleValue(v)
 	p.SetTimestamp(pcommon.NewTimestampFromTime(at))
 	return p
 }
 
-func (o otlp) proto(t testing.TB) []byte {
+func (o otlpBuilder) proto(t testing.TB) []byte {
 	b, err := pmetricotlp.NewExportRequestFromMetrics(o.md).MarshalProto()
 	if err != nil {
 		t.Fatal(err)
@@ -70,7 +79,7 @@ func (o otlp) proto(t testing.TB) []byte {
 	return b
 }
 
-func (o otlp) json(t testing.TB) []byte {
+func (o otlpBuilder) json(t testing.TB) []byte {
 	b, err := pmetricotlp.NewExportRequestFromMetrics(o.md).MarshalJSON()
 	if err != nil {
 		t.Fatal(err)
@@ -78,13 +87,14 @@ func (o otlp) json(t testing.TB) []byte {
 	return b
 }
 
-func (r *rig) export(body []byte, header ...string) answer {
+func (r *testServer) export(body []byte, header ...string) response {
 	r.t.Helper()
-	return r.send("POST", otlpPath, 0, bytes.NewReader(body), append([]string{"Content-Type", typeProtobuf}, header...)...)
+	header = append([]string{"Content-Type", typeProtobuf}, header...)
+	return r.send("POST", otlpPath, 0, bytes.NewReader(body), header...)
 }
 
-// partial reads the partial success of a 200.
-func partial(t *testing.T, a answer) (int64, string) {
+// partialSuccess returns the number of rejected data points and the error message of a 200 response.
+func partialSuccess(t *testing.T, a response) (int64, string) {
 	t.Helper()
 	resp := pmetricotlp.NewExportResponse()
 	unmarshal := resp.UnmarshalProto
@@ -92,7 +102,7 @@ func partial(t *testing.T, a answer) (int64, string) {
 		unmarshal = resp.UnmarshalJSON
 	}
 	if err := unmarshal([]byte(a.body)); a.code != 200 || err != nil {
-		t.Fatalf("status %d, %v: %q", a.code, err, a.body)
+		t.Fatalf("got status %d, %v: %q", a.code, err, a.body)
 	}
 	return resp.PartialSuccess().RejectedDataPoints(), resp.PartialSuccess().ErrorMessage()
 }
@@ -106,7 +116,7 @@ func gzipped(t *testing.T, b []byte) []byte {
 	return out.Bytes()
 }
 
-func zstded(t *testing.T, b []byte) []byte {
+func zstdCompressed(t *testing.T, b []byte) []byte {
 	w, err := zstd.NewWriter(nil)
 	if err != nil {
 		t.Fatal(err)
@@ -116,49 +126,53 @@ func zstded(t *testing.T, b []byte) []byte {
 }
 
 func TestOTLPEncodings(t *testing.T) {
-	o := newOTLP()
+	o := newOTLPBuilder()
 	o.gauge("gpu.util", 42, testNow)
+	asJSON := []string{"Content-Type", "application/json"}
+	asGzip := []string{"Content-Encoding", "gzip"}
+	asZstd := []string{"Content-Encoding", "zstd"}
+	manyJSON := `{"resourceMetrics":[{"scopeMetrics":[{"metrics":[{}` + strings.Repeat(",{}", 1_000_000) + `]}]}]}`
 	for name, c := range map[string]struct {
 		body   []byte
 		header []string
 		want   int
 	}{
-		"protobuf":                  {o.proto(t), nil, 200},
-		"protobuf, identity":        {o.proto(t), []string{"Content-Encoding", "identity"}, 200},
-		"protobuf, gzip":            {gzipped(t, o.proto(t)), []string{"Content-Encoding", "gzip"}, 200},
-		"protobuf, zstd":            {zstded(t, o.proto(t)), []string{"Content-Encoding", "ZSTD"}, 200},
-		"JSON":                      {o.json(t), []string{"Content-Type", "application/json; charset=utf-8"}, 200},
-		"JSON, gzip":                {gzipped(t, o.json(t)), []string{"Content-Type", "application/json", "Content-Encoding", "gzip"}, 200},
-		"an empty export":           {nil, nil, 200},
-		"JSON as protobuf":          {o.json(t), nil, 400},
-		"protobuf as JSON":          {o.proto(t), []string{"Content-Type", "application/json"}, 400},
-		"cut protobuf":              {o.proto(t)[:30], nil, 400},
-		"plain as gzip":             {o.proto(t), []string{"Content-Encoding", "gzip"}, 400},
-		"plain as zstd":             {o.proto(t), []string{"Content-Encoding", "zstd"}, 400},
-		"cut gzip":                  {gzipped(t, o.proto(t))[:40], []string{"Content-Encoding", "gzip"}, 400},
-		"text":                      {o.proto(t), []string{"Content-Type", "text/plain"}, 415},
-		"no type":                   {o.proto(t), []string{"Content-Type", ""}, 415},
-		"snappy":                    {o.proto(t), []string{"Content-Encoding", "snappy"}, 415},
-		"a bad tenant":              {o.proto(t), []string{"X-Scope-OrgID", "a/b"}, 400},
-		"a body of 17 MiB":          {make([]byte, 17<<20), nil, 413},
-		"64 MiB in gzip":            {gzipped(t, make([]byte, 64<<20)), []string{"Content-Encoding", "gzip"}, 413},
-		"64 MiB in zstd":            {zstded(t, make([]byte, 64<<20)), []string{"Content-Encoding", "zstd"}, 413},
-		"1.2 million empty metrics": {manyMetrics(1_200_000), nil, 413},
-		"a million of them, JSON":   {[]byte(`{"resourceMetrics":[{"scopeMetrics":[{"metrics":[{}` + strings.Repeat(",{}", 1_000_000) + `]}]}]}`), []string{"Content-Type", "application/json"}, 413},
-		"nested 5,000 deep":         {nested(5_000), nil, 400},
-		"nested JSON":               {[]byte(`{"a":` + strings.Repeat("[", 100_000)), []string{"Content-Type", "application/json"}, 400},
+		"protobuf":               {o.proto(t), nil, 200},
+		"protobuf, identity":     {o.proto(t), []string{"Content-Encoding", "identity"}, 200},
+		"protobuf, gzip":         {gzipped(t, o.proto(t)), asGzip, 200},
+		"protobuf, zstd":         {zstdCompressed(t, o.proto(t)), []string{"Content-Encoding", "ZSTD"}, 200},
+		"JSON":                   {o.json(t), []string{"Content-Type", "application/json; charset=utf-8"}, 200},
+		"JSON, gzip":             {gzipped(t, o.json(t)), slices.Concat(asJSON, asGzip), 200},
+		"empty export":           {nil, nil, 200},
+		"JSON as protobuf":       {o.json(t), nil, 400},
+		"protobuf as JSON":       {o.proto(t), asJSON, 400},
+		"truncated protobuf":     {o.proto(t)[:30], nil, 400},
+		"plain as gzip":          {o.proto(t), asGzip, 400},
+		"plain as zstd":          {o.proto(t), asZstd, 400},
+		"truncated gzip":         {gzipped(t, o.proto(t))[:40], asGzip, 400},
+		"text":                   {o.proto(t), []string{"Content-Type", "text/plain"}, 415},
+		"no type":                {o.proto(t), []string{"Content-Type", ""}, 415},
+		"snappy":                 {o.proto(t), []string{"Content-Encoding", "snappy"}, 415},
+		"invalid tenant":         {o.proto(t), []string{"X-Scope-OrgID", "a/b"}, 400},
+		"17 MiB body":            {make([]byte, 17<<20), nil, 413},
+		"64 MiB in gzip":         {gzipped(t, make([]byte, 64<<20)), asGzip, 413},
+		"64 MiB in zstd":         {zstdCompressed(t, make([]byte, 64<<20)), asZstd, 413},
+		"too many metrics":       {manyMetrics(1_200_000), nil, 413},
+		"too many metrics, JSON": {[]byte(manyJSON), asJSON, 413},
+		"deep nesting":           {nestedAttribute(5_000), nil, 400},
+		"deep nesting, JSON":     {[]byte(`{"a":` + strings.Repeat("[", 100_000)), asJSON, 400},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := newRig(t, nil)
+			r := newTestServer(t, nil)
 			a := r.export(c.body, c.header...)
 			if a.code != c.want {
-				t.Fatalf("status %d, want %d: %q", a.code, c.want, a.body)
+				t.Fatalf("got status %d, want %d: %q", a.code, c.want, a.body)
 			}
 			if c.want == 200 {
-				if n, text := partial(t, a); n != 0 || text != "" {
-					t.Errorf("%d rejected: %s", n, text)
+				if n, text := partialSuccess(t, a); n != 0 || text != "" {
+					t.Errorf("got %d rejected, want 0: %s", n, text)
 				}
-				if c.body != nil && len(r.store.values(`{__name__="gpu_util", host_name="node-a", instance="i-1", job="trainer", k8s_pod_name="pod-1"}`)) != 1 {
+				if c.body != nil && len(r.store.values(`{__name__="gpu_util", `+resourceLabels+`}`)) != 1 {
 					t.Errorf("stored %v", r.store.floats)
 				}
 				return
@@ -171,37 +185,38 @@ func TestOTLPEncodings(t *testing.T) {
 				err = protojson.Unmarshal([]byte(a.body), &st)
 			}
 			if err != nil || st.Code != int32(code.Code_INVALID_ARGUMENT) || st.Message == "" {
-				t.Errorf("answer %q as %s: %v", a.body, a.header.Get("Content-Type"), err)
+				t.Errorf("got invalid status %q of type %s: %v", a.body, a.header.Get("Content-Type"), err)
 			}
-			if asked := slices.Contains(c.header, "application/json"); asked != (a.header.Get("Content-Type") == typeJSON) && c.want != 415 {
-				t.Errorf("answered as %s", a.header.Get("Content-Type"))
+			sentJSON := slices.Contains(c.header, "application/json")
+			if sentJSON != (a.header.Get("Content-Type") == typeJSON) && c.want != 415 {
+				t.Errorf("got Content-Type %s, want that of the request", a.header.Get("Content-Type"))
 			}
 		})
 	}
 }
 
-// manyMetrics is an export of n empty metrics, two bytes each.
+// manyMetrics returns an export request with n empty metrics of two bytes each.
 func manyMetrics(n int) []byte {
-	return wrap(1, wrap(2, bytes.Repeat([]byte{0x12, 0}, n)))
+	return protoField(1, protoField(2, bytes.Repeat([]byte{0x12, 0}, n)))
 }
 
-// nested is an attribute of lists in lists.
-func nested(depth int) []byte {
+// nestedAttribute returns an export request with a resource attribute of nested arrays.
+func nestedAttribute(depth int) []byte {
 	var v []byte
 	for range depth {
-		v = wrap(5, wrap(1, v)) // AnyValue.array_value.values
+		v = protoField(5, protoField(1, v)) // AnyValue.array_value.values
 	}
-	return wrap(1, wrap(1, wrap(1, wrap(2, v)))) // resource.attributes.value
+	return protoField(1, protoField(1, protoField(1, protoField(2, v)))) // resource.attributes.value
 }
 
-func wrap(field byte, content []byte) []byte {
+func protoField(field byte, content []byte) []byte {
 	out := binary.AppendUvarint([]byte{field<<3 | 2}, uint64(len(content)))
 	return append(out, content...)
 }
 
 func TestOTLPTranslation(t *testing.T) {
-	r := newRig(t, nil)
-	o := newOTLP()
+	r := newTestServer(t, nil)
+	o := newOTLPBuilder()
 	start := testNow.Add(-time.Hour)
 	o.gauge("gpu.temp", 61, testNow).Attributes().PutStr("gpu.id", "0")
 
@@ -218,7 +233,7 @@ func TestOTLPTranslation(t *testing.T) {
 	x.SetDoubleValue(3)
 	x.SetTimestamp(pcommon.NewTimestampFromTime(testNow))
 	x.SetTraceID([16]byte{1, 2, 3})
-	p.Exemplars().AppendEmpty() // without a value: must cost nothing but itself
+	p.Exemplars().AppendEmpty() // An exemplar without a value must not affect other data.
 
 	h := o.metric("latency")
 	h.SetUnit("s")
@@ -238,20 +253,20 @@ func TestOTLPTranslation(t *testing.T) {
 	ep.Positive().BucketCounts().FromRaw([]uint64{2, 0, 1})
 	ep.SetCount(3)
 
-	stale := o.gauge("gone", 0, testNow)
+	stale := o.gauge("stale", 0, testNow)
 	stale.SetFlags(pmetric.DefaultDataPointFlags.WithNoRecordedValue(true))
 
-	if n, text := partial(t, r.export(o.proto(t))); n != 0 {
-		t.Fatalf("%d rejected: %s", n, text)
+	if n, text := partialSuccess(t, r.export(o.proto(t))); n != 0 {
+		t.Fatalf("got %d rejected, want 0: %s", n, text)
 	}
 	now := ms(testNow)
-	with := func(name, more string) string {
-		all := []string{`__name__="` + name + `"`, `host_name="node-a"`, `instance="i-1"`, `job="trainer"`, `k8s_pod_name="pod-1"`}
-		if more != "" {
-			all = append(all, more)
+	with := func(name, extra string) string {
+		pairs := append(strings.Split(resourceLabels, ", "), `__name__="`+name+`"`)
+		if extra != "" {
+			pairs = append(pairs, extra)
 		}
-		slices.Sort(all)
-		return "{" + strings.Join(all, ", ") + "}"
+		slices.Sort(pairs)
+		return "{" + strings.Join(pairs, ", ") + "}"
 	}
 	for key, want := range map[string]float64{
 		with("gpu_temp", `gpu_id="0"`):              61,
@@ -261,7 +276,7 @@ func TestOTLPTranslation(t *testing.T) {
 		with("latency_seconds_bucket", `le="+Inf"`): 6,
 		with("latency_seconds_sum", ""):             4,
 		with("latency_seconds_count", ""):           6,
-		`{__name__="target_info", cloud_region="eu", host_name="node-a", instance="i-1", job="trainer", k8s_pod_name="pod-1"}`: 1,
+		with("target_info", `cloud_region="eu"`):    1,
 	} {
 		if got, ok := r.store.values(key)[now]; !ok || got != want {
 			t.Errorf("%s is %v, want %v", key, got, want)
@@ -276,11 +291,11 @@ func TestOTLPTranslation(t *testing.T) {
 	if got := r.store.exemplars["anonymous/"+with("requests_total", "")]; fmt.Sprint(got) != "[3]" {
 		t.Errorf("exemplars %v", got)
 	}
-	if got := r.store.floats["anonymous/"+with("gone", "")][now]; got != 0x7ff0000000000002 {
-		t.Errorf("a point without a value is stored as %x, want the stale marker", got)
+	if got := r.store.floats["anonymous/"+with("stale", "")][now]; got != 0x7ff0000000000002 {
+		t.Errorf("got %x for a point without a value, want the stale marker", got)
 	}
-	if n := testutil.ToFloat64(r.metrics.discardedExemplars.WithLabelValues(string(series.ReasonExemplarInvalid))); n != 1 {
-		t.Errorf("%v exemplars dropped", n)
+	if n := r.discardedExemplars(series.ReasonExemplarInvalid); n != 1 {
+		t.Errorf("got %v dropped exemplars, want 1", n)
 	}
 	found := false
 	for m := range r.store.metadata {
@@ -290,17 +305,17 @@ func TestOTLPTranslation(t *testing.T) {
 		t.Errorf("metadata %+v", r.store.metadata)
 	}
 	if len(r.store.floats) != 9 || r.totalDiscarded() != 0 {
-		t.Errorf("%d series, %v discarded", len(r.store.floats), r.totalDiscarded())
+		t.Errorf("got %d series and %v discarded, want 9 and 0", len(r.store.floats), r.totalDiscarded())
 	}
 }
 
-// A data point without a recorded value ends all series that the one before made, though senders leave out what it has no value of.
-func TestOTLPEndsAllSeries(t *testing.T) {
-	r := newRig(t, nil)
-	// send exports one data point of each type, with values or without.
-	send := func(at time.Time, ends bool) {
-		o := newOTLP()
-		flags := pmetric.DefaultDataPointFlags.WithNoRecordedValue(ends)
+// A data point flagged NoRecordedValue must mark all of its series as stale, although senders omit its values.
+func TestOTLPStaleMarkers(t *testing.T) {
+	r := newTestServer(t, nil)
+	// send exports one data point of each type, which are either regular or stale.
+	send := func(at time.Time, stale bool) {
+		o := newOTLPBuilder()
+		flags := pmetric.DefaultDataPointFlags.WithNoRecordedValue(stale)
 		stamp := pcommon.NewTimestampFromTime(at)
 		g := o.metric("gauge").SetEmptyGauge().DataPoints().AppendEmpty()
 		g.SetTimestamp(stamp)
@@ -322,12 +337,12 @@ func TestOTLPEndsAllSeries(t *testing.T) {
 		ep := e.DataPoints().AppendEmpty()
 		ep.SetTimestamp(stamp)
 		ep.SetFlags(flags)
-		ep.SetScale(-10) // could not be translated if it meant anything
+		ep.SetScale(-10) // Invalid, but must be ignored in a stale point.
 		s := o.metric("summary").SetEmptySummary().DataPoints().AppendEmpty()
 		s.SetTimestamp(stamp)
 		s.SetFlags(flags)
 		s.QuantileValues().AppendEmpty().SetQuantile(0.5)
-		if !ends {
+		if !stale {
 			g.SetDoubleValue(1)
 			cp.SetDoubleValue(1)
 			hp.BucketCounts().FromRaw([]uint64{3, 2, 1})
@@ -339,33 +354,33 @@ func TestOTLPEndsAllSeries(t *testing.T) {
 			s.SetSum(2)
 			s.SetCount(2)
 		}
-		if n, text := partial(t, r.export(o.proto(t))); n != 0 {
-			t.Fatalf("%d rejected: %s", n, text)
+		if n, text := partialSuccess(t, r.export(o.proto(t))); n != 0 {
+			t.Fatalf("got %d rejected, want 0: %s", n, text)
 		}
 	}
 	send(testNow.Add(-time.Minute), false)
 	send(testNow, true)
-	now, ended := ms(testNow), 0
+	now, staleSeries := ms(testNow), 0
 	for key, samples := range r.store.floats {
 		if strings.Contains(key, "target_info") {
-			continue // it is about the resource
+			continue // Belongs to the resource, not to a data point.
 		}
 		if len(samples) != 2 || !value.IsStaleNaN(math.Float64frombits(samples[now])) {
-			t.Errorf("%s does not end: %v", key, samples)
+			t.Errorf("%s has no stale marker: %v", key, samples)
 		}
-		ended++
+		staleSeries++
 	}
-	if ended != 10 { // gauge, counter, five of the histogram, three of the summary
-		t.Errorf("%d series of floats have ended", ended)
+	if staleSeries != 10 { // One gauge, one counter, five histogram series and three summary series.
+		t.Errorf("got %d stale float series, want 10", staleSeries)
 	}
-	native := r.store.hists[`anonymous/{__name__="exponential", host_name="node-a", instance="i-1", job="trainer", k8s_pod_name="pod-1"}`]
+	native := r.store.hists[`anonymous/{__name__="exponential", `+resourceLabels+`}`]
 	if len(native) != 2 || !value.IsStaleNaN(native[1].H.Sum) {
-		t.Errorf("the native histogram does not end: %+v", native)
+		t.Errorf("native histogram has no stale marker: %+v", native)
 	}
 }
 
-func TestOTLPRefusesDataPointsOneByOne(t *testing.T) {
-	sum := func(o otlp, temporality pmetric.AggregationTemporality) {
+func TestOTLPDataPointsRejectedIndividually(t *testing.T) {
+	sum := func(o otlpBuilder, temporality pmetric.AggregationTemporality) {
 		m := o.metric("bad")
 		m.SetEmptySum().SetAggregationTemporality(temporality)
 		for i := range 3 {
@@ -375,23 +390,35 @@ func TestOTLPRefusesDataPointsOneByOne(t *testing.T) {
 			p.Attributes().PutInt("i", int64(i))
 		}
 	}
+	gaugeAt := func(ts pcommon.Timestamp) func(otlpBuilder) {
+		return func(o otlpBuilder) { o.gauge("bad", 1, testNow).SetTimestamp(ts) }
+	}
 	for name, c := range map[string]struct {
-		bad    func(otlp)
+		bad    func(otlpBuilder)
 		n      int64
 		reason series.Reason
-		part   string
+		msg    string
 	}{
-		"delta temporality":       {func(o otlp) { sum(o, pmetric.AggregationTemporalityDelta) }, 3, series.ReasonDeltaTemporality, `metric "bad": its aggregation temporality is Delta`},
-		"unspecified temporality": {func(o otlp) { sum(o, pmetric.AggregationTemporalityUnspecified) }, 3, series.ReasonDeltaTemporality, "Unspecified"},
-		"the future":              {func(o otlp) { o.gauge("bad", 1, testNow.Add(time.Hour)) }, 1, series.ReasonTooFarInFuture, "too far in the future"},
-		"no timestamp":            {func(o otlp) { o.gauge("bad", 1, testNow).SetTimestamp(0) }, 1, series.ReasonTimestampInvalid, "before 2000"},
-		"the largest timestamp":   {func(o otlp) { o.gauge("bad", 1, testNow).SetTimestamp(math.MaxUint64) }, 1, series.ReasonTooFarInFuture, "future"},
-		"milliseconds":            {func(o otlp) { o.gauge("bad", 1, testNow).SetTimestamp(pcommon.Timestamp(ms(testNow))) }, 1, series.ReasonTimestampInvalid, "before 2000"},
-		"no value": {func(o otlp) {
+		"delta temporality": {
+			func(o otlpBuilder) { sum(o, pmetric.AggregationTemporalityDelta) },
+			3, series.ReasonDeltaTemporality, `metric "bad": aggregation temporality is Delta`,
+		},
+		"unspecified temporality": {
+			func(o otlpBuilder) { sum(o, pmetric.AggregationTemporalityUnspecified) },
+			3, series.ReasonDeltaTemporality, "Unspecified",
+		},
+		"future timestamp": {
+			gaugeAt(pcommon.NewTimestampFromTime(testNow.Add(time.Hour))),
+			1, series.ReasonTooFarInFuture, "too far in the future",
+		},
+		"no timestamp":      {gaugeAt(0), 1, series.ReasonTimestampInvalid, "before 2000"},
+		"maximum timestamp": {gaugeAt(math.MaxUint64), 1, series.ReasonTooFarInFuture, "future"},
+		"milliseconds":      {gaugeAt(pcommon.Timestamp(ms(testNow))), 1, series.ReasonTimestampInvalid, "before 2000"},
+		"no value": {func(o otlpBuilder) {
 			p := o.metric("bad").SetEmptyGauge().DataPoints().AppendEmpty()
 			p.SetTimestamp(pcommon.NewTimestampFromTime(testNow))
 		}, 1, series.ReasonUntranslatable, "has no value"},
-		"a scale too coarse, between good points": {func(o otlp) {
+		"invalid scale between valid points": {func(o otlpBuilder) {
 			m := o.metric("bad")
 			m.SetEmptyExponentialHistogram().SetAggregationTemporality(pmetric.AggregationTemporalityCumulative)
 			for i, scale := range []int32{0, -10, 0} {
@@ -401,7 +428,7 @@ func TestOTLPRefusesDataPointsOneByOne(t *testing.T) {
 				p.Attributes().PutInt("i", int64(i))
 			}
 		}, 1, series.ReasonUntranslatable, "Scale must be >= -4"},
-		"an attribute without a name, between good points": {func(o otlp) {
+		"empty attribute name between valid points": {func(o otlpBuilder) {
 			g := o.metric("bad").SetEmptyGauge()
 			for _, k := range []string{"a", "", "b", "___"} {
 				p := g.DataPoints().AppendEmpty()
@@ -410,8 +437,10 @@ func TestOTLPRefusesDataPointsOneByOne(t *testing.T) {
 				p.Attributes().PutStr(k, "x")
 			}
 		}, 2, series.ReasonUntranslatable, "label name is empty"},
-		"a value that is not UTF-8": {func(o otlp) { o.gauge("bad", 1, testNow).Attributes().PutStr("a", "\xff") }, 1, series.ReasonInvalidUTF8, "bad"},
-		"a histogram that does not add up": {func(o otlp) {
+		"invalid UTF-8": {func(o otlpBuilder) {
+			o.gauge("bad", 1, testNow).Attributes().PutStr("a", "\xff")
+		}, 1, series.ReasonInvalidUTF8, "bad"},
+		"histogram count mismatch": {func(o otlpBuilder) {
 			m := o.metric("bad")
 			m.SetEmptyExponentialHistogram().SetAggregationTemporality(pmetric.AggregationTemporalityCumulative)
 			p := m.ExponentialHistogram().DataPoints().AppendEmpty()
@@ -421,20 +450,21 @@ func TestOTLPRefusesDataPointsOneByOne(t *testing.T) {
 		}, 1, series.ReasonInvalidHistogram, "bad"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := newRig(t, nil)
-			o := newOTLP()
+			r := newTestServer(t, nil)
+			o := newOTLPBuilder()
 			o.gauge("before", 1, testNow)
 			c.bad(o)
 			o.gauge("after", 2, testNow)
 			total := int64(o.md.DataPointCount())
-			n, text := partial(t, r.export(o.proto(t)))
-			if n != c.n || !strings.Contains(text, c.part) || !strings.Contains(text, fmt.Sprintf("%s: %d", c.reason, c.n)) {
-				t.Errorf("%d rejected, want %d: %s", n, c.n, text)
+			n, text := partialSuccess(t, r.export(o.proto(t)))
+			if n != c.n || !strings.Contains(text, c.msg) ||
+				!strings.Contains(text, fmt.Sprintf("%s: %d", c.reason, c.n)) {
+				t.Errorf("got %d rejected, want %d: %s", n, c.n, text)
 			}
 			if got := r.discarded(c.reason); got != float64(c.n) || r.totalDiscarded() != got {
-				t.Errorf("%v discarded for %s, %v in all, want %d", got, c.reason, r.totalDiscarded(), c.n)
+				t.Errorf("got %v discarded for %s and %v in total, want %d", got, c.reason, r.totalDiscarded(), c.n)
 			}
-			stored := int64(-1) // less target_info
+			stored := int64(-1) // Exclude target_info.
 			for _, s := range r.store.floats {
 				stored += int64(len(s))
 			}
@@ -444,7 +474,7 @@ func TestOTLPRefusesDataPointsOneByOne(t *testing.T) {
 			if stored != total-c.n {
 				t.Errorf("%d data points stored, want %d: %v", stored, total-c.n, r.store.floats)
 			}
-			if received := testutil.ToFloat64(r.metrics.received); received != float64(total+1) {
+			if received := testutil.ToFloat64(r.metrics.samplesIn); received != float64(total+1) {
 				t.Errorf("%v samples received, want %d", received, total+1)
 			}
 		})
@@ -452,15 +482,15 @@ func TestOTLPRefusesDataPointsOneByOne(t *testing.T) {
 }
 
 func TestOTLPTargetInfoIsBounded(t *testing.T) {
-	r := newRig(t, nil)
-	o := newOTLP()
-	o.gauge("old", 1, time.Date(2001, 1, 1, 0, 0, 0, 0, time.UTC)) // five million target_infos from here
+	r := newTestServer(t, nil)
+	o := newOTLPBuilder()
+	o.gauge("old", 1, time.Date(2001, 1, 1, 0, 0, 0, 0, time.UTC)) // Implies five million target_info samples.
 	o.gauge("new", 2, testNow)
-	if n, text := partial(t, r.export(o.proto(t))); n != 0 {
-		t.Errorf("%d rejected: %s", n, text)
+	if n, text := partialSuccess(t, r.export(o.proto(t))); n != 0 {
+		t.Errorf("got %d rejected, want 0: %s", n, text)
 	}
 	for _, name := range []string{"old", "new"} {
-		if len(r.store.values(`{__name__="`+name+`", host_name="node-a", instance="i-1", job="trainer", k8s_pod_name="pod-1"}`)) != 1 {
+		if len(r.store.values(`{__name__="`+name+`", `+resourceLabels+`}`)) != 1 {
 			t.Errorf("%s is not stored", name)
 		}
 	}
@@ -470,39 +500,44 @@ func TestOTLPTargetInfoIsBounded(t *testing.T) {
 }
 
 func TestOTLPErrors(t *testing.T) {
-	o := newOTLP()
+	o := newOTLPBuilder()
 	o.gauge("x", 1, testNow)
-	t.Run("an appender that is not available", func(t *testing.T) {
-		r := newRig(t, nil)
-		r.store.fail = series.Errorf(series.Unavailable, "starting")
+	t.Run("appender unavailable", func(t *testing.T) {
+		r := newTestServer(t, nil)
+		r.store.err = series.Errorf(series.Unavailable, "starting")
 		a := r.export(o.json(t), "Content-Type", "application/json")
 		var st struct {
 			Code    int
 			Message string
 		}
-		if err := json.Unmarshal([]byte(a.body), &st); err != nil || a.code != 503 || a.header.Get("Retry-After") == "" || st.Code != int(code.Code_UNAVAILABLE) || st.Message != "starting" {
-			t.Errorf("status %d, %v: %s", a.code, err, a.body)
+		err := json.Unmarshal([]byte(a.body), &st)
+		if err != nil || st.Code != int(code.Code_UNAVAILABLE) || st.Message != "starting" {
+			t.Errorf("got body %s, want status UNAVAILABLE: %v", a.body, err)
+		}
+		if a.code != 503 || a.header.Get("Retry-After") == "" {
+			t.Errorf("got status %d, Retry-After %q, want a retryable 503", a.code, a.header.Get("Retry-After"))
 		}
 	})
-	t.Run("a rate that is used up", func(t *testing.T) {
-		r := newRig(t, func(c *Config) { c.IngestionRate, c.IngestionBurstSize = 1, 1 })
+	t.Run("rate limited", func(t *testing.T) {
+		r := newTestServer(t, func(c *Config) { c.IngestionRate, c.IngestionBurstSize = 1, 1 })
 		if a := r.export(o.proto(t)); a.code != 200 {
-			t.Errorf("status %d", a.code)
+			t.Errorf("got status %d", a.code)
 		}
 		if a := r.export(o.proto(t)); a.code != 429 || a.header.Get("Retry-After") != "2" {
-			t.Errorf("status %d, Retry-After %q", a.code, a.header.Get("Retry-After"))
+			t.Errorf("got status %d, Retry-After %q", a.code, a.header.Get("Retry-After"))
 		}
 	})
-	t.Run("another method", func(t *testing.T) {
-		r := newRig(t, nil)
+	t.Run("wrong method", func(t *testing.T) {
+		r := newTestServer(t, nil)
 		if a := r.send("GET", "/otlp/v1/metrics", 0, nil); a.code != 405 || a.header.Get("Allow") != "POST" {
-			t.Errorf("status %d", a.code)
+			t.Errorf("got status %d", a.code)
 		}
 	})
-	t.Run("promoted attributes are a setting", func(t *testing.T) {
-		r := newRig(t, func(c *Config) { c.PromoteResourceAttributes = []string{"cloud.region"} })
-		if a := r.send("POST", "/otlp/v1/metrics", 0, bytes.NewReader(o.proto(t)), "Content-Type", typeProtobuf); a.code != 200 {
-			t.Errorf("status %d", a.code)
+	t.Run("custom promoted attributes", func(t *testing.T) {
+		r := newTestServer(t, func(c *Config) { c.PromoteResourceAttributes = []string{"cloud.region"} })
+		a := r.send("POST", "/otlp/v1/metrics", 0, bytes.NewReader(o.proto(t)), "Content-Type", typeProtobuf)
+		if a.code != 200 {
+			t.Errorf("got status %d", a.code)
 		}
 		if len(r.store.values(`{__name__="x", cloud_region="eu", instance="i-1", job="trainer"}`)) != 1 {
 			t.Errorf("stored %v", r.store.floats)
@@ -510,24 +545,29 @@ func TestOTLPErrors(t *testing.T) {
 	})
 }
 
-// The real SDK's exporter, with and without compression, and what it makes of a
-// partial success.
-func TestOTLPFromTheSDK(t *testing.T) {
-	for _, compression := range []otlpmetrichttp.Compression{otlpmetrichttp.NoCompression, otlpmetrichttp.GzipCompression} {
-		r := newRig(t, nil)
+// Exports with the OpenTelemetry SDK, with and without compression, and checks that it reports a partial success.
+func TestOTLPWithSDKExporter(t *testing.T) {
+	compressions := []otlpmetrichttp.Compression{otlpmetrichttp.NoCompression, otlpmetrichttp.GzipCompression}
+	for _, compression := range compressions {
+		r := newTestServer(t, nil)
 		r.mu.Lock()
-		r.clock = time.Now() // the SDK takes its own time
+		r.clock = time.Now() // The SDK uses the system clock.
 		r.mu.Unlock()
 		ctx := context.Background()
-		exporter, err := otlpmetrichttp.New(ctx, otlpmetrichttp.WithEndpointURL(r.server.URL+otlpPath), otlpmetrichttp.WithCompression(compression),
+		exporter, err := otlpmetrichttp.New(ctx,
+			otlpmetrichttp.WithEndpointURL(r.server.URL+otlpPath),
+			otlpmetrichttp.WithCompression(compression),
 			otlpmetrichttp.WithRetry(otlpmetrichttp.RetryConfig{Enabled: false}))
 		if err != nil {
 			t.Fatal(err)
 		}
 		reader := sdkmetric.NewPeriodicReader(exporter, sdkmetric.WithInterval(time.Hour))
-		provider := sdkmetric.NewMeterProvider(sdkmetric.WithReader(reader),
-			sdkmetric.WithResource(resource.NewSchemaless(attribute.String("service.name", "trainer"), attribute.String("host.name", "node-b"))),
-			sdkmetric.WithView(sdkmetric.NewView(sdkmetric.Instrument{Name: "native"}, sdkmetric.Stream{Aggregation: sdkmetric.AggregationBase2ExponentialHistogram{MaxSize: 160, MaxScale: 20}})))
+		res := resource.NewSchemaless(
+			attribute.String("service.name", "trainer"), attribute.String("host.name", "node-b"))
+		view := sdkmetric.NewView(sdkmetric.Instrument{Name: "native"},
+			sdkmetric.Stream{Aggregation: sdkmetric.AggregationBase2ExponentialHistogram{MaxSize: 160, MaxScale: 20}})
+		provider := sdkmetric.NewMeterProvider(
+			sdkmetric.WithReader(reader), sdkmetric.WithResource(res), sdkmetric.WithView(view))
 		meter := provider.Meter("test")
 		steps, _ := meter.Int64Counter("steps", metric.WithUnit("{step}"), metric.WithDescription("Steps done."))
 		temp, _ := meter.Float64Gauge("temperature", metric.WithUnit("Cel"))
@@ -560,10 +600,10 @@ func TestOTLPFromTheSDK(t *testing.T) {
 				}
 			}
 		}
-		r.advance(-2 * time.Hour) // now the exporter seems to live in the future
+		r.advance(-2 * time.Hour) // The exporter's timestamps are now in the future.
 		temp.Record(ctx, 72)
 		if err := provider.ForceFlush(ctx); err == nil || !strings.Contains(err.Error(), "too far in the future") {
-			t.Errorf("the exporter reports %v for refused data points", err)
+			t.Errorf("got error %v, want rejected data points", err)
 		}
 		if err := provider.Shutdown(ctx); err != nil && !strings.Contains(err.Error(), "future") {
 			t.Error(err)
@@ -572,25 +612,27 @@ func TestOTLPFromTheSDK(t *testing.T) {
 }
 
 func FuzzOTLP(f *testing.F) {
-	o := newOTLP()
+	o := newOTLPBuilder()
 	o.gauge("x", 1, testNow)
 	f.Add(o.proto(f), false)
 	f.Add(o.json(f), true)
-	f.Add(nested(3), false)
+	f.Add(nestedAttribute(3), false)
 	f.Fuzz(func(t *testing.T, body []byte, asJSON bool) {
-		d := newBare(t, newMemory(t), func(c *Config) { c.MaxDecodedBytes, c.MaxBodyBytes, c.MaxRequestBytes = 1<<20, 1<<20, 8<<20 })
+		d := newTestDistributor(t, newMemAppender(t), func(c *Config) {
+			c.MaxDecodedBytes, c.MaxBodyBytes, c.MaxRequestBytes = 1<<20, 1<<20, 8<<20
+		})
 		media := typeProtobuf
 		if asJSON {
 			media = typeJSON
 		}
-		q := d.begin()
-		defer d.end(q)
-		export, err := d.parseOTLP(q, media, body)
+		req := d.getRequest()
+		defer d.putRequest(req)
+		export, err := d.parseOTLP(req, media, body)
 		if err == nil {
 			tenant := d.tenants.get("anonymous", testNow)
-			if err = d.translate(context.Background(), tenant, q, export.Metrics()); err == nil {
+			if err = d.translate(context.Background(), tenant, req, export.Metrics()); err == nil {
 				var res series.AppendResult
-				err = d.commit(context.Background(), tenant, q, &res)
+				err = d.commit(context.Background(), tenant, req, &res)
 			}
 		}
 		if err != nil && series.KindOf(err) != series.Invalid {

@@ -21,47 +21,47 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// translate fills q with the samples that md becomes by Prometheus' own rules:
-// names escaped and with suffixes, resource attributes promoted as configured,
-// explicit-bucket histograms classic, exponential ones native.
-func (d *Distributor) translate(ctx context.Context, t *tenantState, q *request, md pmetric.Metrics) error {
-	q.refusePoints(md, func(_ pmetric.ResourceMetrics, _ pmetric.ScopeMetrics, m pmetric.Metric) func(point) (series.Reason, string) {
-		return func(p point) (series.Reason, string) { return q.pointFault(m, p) }
+// translate converts md with Prometheus' OTLP translator and adds the result to req.batch. Names are escaped and get
+// unit and type suffixes. Explicit-bucket histograms become classic histograms, and exponential ones native histograms.
+func (d *Distributor) translate(ctx context.Context, t *tenantState, req *request, md pmetric.Metrics) error {
+	req.rejectPoints(md, func(_ pmetric.ResourceMetrics, _ pmetric.ScopeMetrics, m pmetric.Metric) pointCheck {
+		return func(p point) (series.Reason, string) { return req.validatePoint(m, p) }
 	})
-	completeEnds(md)
-	early, refused := q.own, q.received // should the rest be done again
-	q.own = series.AppendResult{}
+	normalizeStalePoints(md)
+	early, rejected := req.local, req.received // Saved in case the conversion has to be repeated.
+	req.local = series.AppendResult{}
 
-	annots, err := d.convert(ctx, t, q, md)
+	conv, err := d.convert(ctx, t, req, md)
 	if err != nil {
 		return err
 	}
-	if annots.errs != nil {
-		// Some data point cannot be translated, and took others of its metric with
-		// it. Find out which, one by one, and do the others again.
-		q.rewind()
-		q.own, q.received = early, refused
-		q.refusePoints(md, d.newIsolation(ctx).fault)
-		early, q.own = q.own, series.AppendResult{}
-		if annots, err = d.convert(ctx, t, q, md); err != nil {
+	if conv.errs != nil {
+		// An untranslatable data point makes the converter skip the rest of its metric. Find and remove such points,
+		// then convert the remainder again.
+		req.rewind()
+		req.local, req.received = early, rejected
+		req.rejectPoints(md, d.newIsolator(ctx).checkFor)
+		early, req.local = req.local, series.AppendResult{}
+		if conv, err = d.convert(ctx, t, req, md); err != nil {
 			return err
 		}
 	}
-	early.Rejected.Merge(&q.own.Rejected)
-	early.Dropped.Merge(&q.own.Dropped)
-	q.own = early
-	for category, n := range otlptranslator.CountWarningsByCategory(annots.warnings) {
-		d.warnOTLP(ctx, t, string(category), n, annots.text())
+	early.Rejected.Merge(&req.local.Rejected)
+	early.Dropped.Merge(&req.local.Dropped)
+	req.local = early
+	for category, n := range otlptranslator.CountWarningsByCategory(conv.warnings) {
+		d.warnOTLP(ctx, t, string(category), n, conv.text())
 	}
-	if annots.errs != nil { // about target_info only: the data points are in
-		d.warnOTLP(ctx, t, "target_info", 1, annots.errs.Error())
+	if conv.errs != nil { // Only target_info can have failed here. The data points are in the batch.
+		d.warnOTLP(ctx, t, "target_info", 1, conv.errs.Error())
 	}
 	return nil
 }
 
-// completeEnds has each data point without a recorded value end all series of its histogram. The values of such a point mean nothing, and senders leave
-// them out; but the converter makes no stale marker of a sum or of buckets that are not there, and may refuse what is.
-func completeEnds(md pmetric.Metrics) {
+// normalizeStalePoints ensures that a histogram data point flagged NoRecordedValue yields a stale marker for each of
+// its series. The values of such a point are meaningless and senders omit them, but the converter emits no marker for
+// a missing sum or bucket, and may reject values that are present.
+func normalizeStalePoints(md pmetric.Metrics) {
 	for _, rm := range md.ResourceMetrics().All() {
 		for _, sm := range rm.ScopeMetrics().All() {
 			for _, m := range sm.Metrics().All() {
@@ -90,7 +90,7 @@ func completeEnds(md pmetric.Metrics) {
 
 type conversion struct {
 	warnings annotations.Annotations
-	errs     error // of the translation
+	errs     error // Errors of individual metrics, which do not fail the request.
 }
 
 func (c conversion) text() string {
@@ -98,21 +98,23 @@ func (c conversion) text() string {
 	return fmt.Sprint(warnings)
 }
 
-// convert runs Prometheus' converter. An error is one that ends the request.
-func (d *Distributor) convert(ctx context.Context, t *tenantState, q *request, md pmetric.Metrics) (conversion, error) {
-	into := &collector{d: d, t: t, q: q}
-	converter := otlptranslator.NewPrometheusConverter(into)
-	warnings, errs := converter.FromMetrics(ctx, md, d.translation())
+// convert runs Prometheus' converter. A returned error fails the whole request.
+func (d *Distributor) convert(
+	ctx context.Context, t *tenantState, req *request, md pmetric.Metrics,
+) (conversion, error) {
+	app := &otlpAppender{d: d, t: t, req: req}
+	converter := otlptranslator.NewPrometheusConverter(app)
+	warnings, errs := converter.FromMetrics(ctx, md, d.translatorSettings())
 	switch {
-	case into.err != nil:
-		return conversion{}, into.err
+	case app.err != nil:
+		return conversion{}, app.err
 	case ctx.Err() != nil:
 		return conversion{}, series.Errorf(series.Unavailable, "translate OTLP metrics: %w", ctx.Err())
 	}
 	return conversion{warnings, errs}, nil
 }
 
-func (d *Distributor) translation() otlptranslator.Settings {
+func (d *Distributor) translatorSettings() otlptranslator.Settings {
 	c := config.DefaultOTLPConfig
 	c.PromoteResourceAttributes = d.cfg.PromoteResourceAttributes
 	return otlptranslator.Settings{
@@ -125,29 +127,30 @@ func (d *Distributor) translation() otlptranslator.Settings {
 	}
 }
 
-// collector is a storage.AppenderV2 that puts what the converter appends through
-// the same checks as remote write, into the request's batch.
-type collector struct {
-	d *Distributor
-	t *tenantState
-	q *request
+// otlpAppender is a storage.AppenderV2 that adds samples to a request's batch, validating them as for remote write.
+type otlpAppender struct {
+	d   *Distributor
+	t   *tenantState
+	req *request
 
-	run         []byte
-	spent       int
-	granted     int
-	targetInfos int
-	err         error // that ends the request
+	rawLabels     []byte
+	usedBytes     int
+	reservedBytes int
+	targetInfos   int
+	err           error // Sticky. Fails the whole request.
 }
 
-// maxTargetInfos bounds the target_info samples of one request: the converter
-// makes one for every two and a half minutes between a resource's first and last
-// data point, and a client may send any two times.
+// maxTargetInfos limits the number of target_info samples per request. The converter emits one every 2.5 minutes
+// between a resource's first and last data point, and the client controls that range.
 const maxTargetInfos = 10_000
 
-var errTargetInfos = errors.New("the data points of a resource are too far apart for target_info between them")
+var errTargetInfos = errors.New("too many target_info samples: the data points of a resource span too long a time")
 
 // Append implements storage.AppenderV2.
-func (c *collector) Append(_ storage.SeriesRef, ls labels.Labels, st, t int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram, opts storage.AOptions) (storage.SeriesRef, error) {
+func (c *otlpAppender) Append(
+	_ storage.SeriesRef, ls labels.Labels, st, t int64, v float64,
+	h *histogram.Histogram, fh *histogram.FloatHistogram, opts storage.AOptions,
+) (storage.SeriesRef, error) {
 	if c.err != nil {
 		return 0, c.err
 	}
@@ -156,13 +159,13 @@ func (c *collector) Append(_ storage.SeriesRef, ls labels.Labels, st, t int64, v
 			return 0, errTargetInfos
 		}
 	}
-	b := &c.q.batch
-	c.run = series.AppendLabels(c.run[:0], ls)
+	b, meta := &c.req.batch, &opts.Metadata
+	c.rawLabels = series.AppendLabels(c.rawLabels[:0], ls)
 	s := remotewrite.Series{
 		Samples:    rangeAt(len(b.Samples)),
 		Histograms: rangeAt(len(b.Histograms)),
 		Exemplars:  rangeAt(len(b.Exemplars)),
-		Metadata:   remotewrite.Metadata{Type: opts.Metadata.Type, Help: bytesOf(opts.Metadata.Help), Unit: bytesOf(opts.Metadata.Unit)},
+		Metadata:   remotewrite.Metadata{Type: meta.Type, Help: bytesOf(meta.Help), Unit: bytesOf(meta.Unit)},
 	}
 	if h != nil || fh != nil {
 		b.Histograms = append(b.Histograms, series.Histogram{ST: st, T: t, H: h, FH: fh})
@@ -170,108 +173,108 @@ func (c *collector) Append(_ storage.SeriesRef, ls labels.Labels, st, t int64, v
 		b.Samples = append(b.Samples, series.Sample{ST: st, T: t, V: v})
 	}
 	for i := range opts.Exemplars {
-		c.exemplar(&opts.Exemplars[i])
+		c.addExemplar(&opts.Exemplars[i])
 	}
-	s.Samples.To, s.Histograms.To, s.Exemplars.To = uint32(len(b.Samples)), uint32(len(b.Histograms)), uint32(len(b.Exemplars))
-	c.err = c.take(&s, len(opts.Exemplars))
+	s.Samples.To = uint32(len(b.Samples))
+	s.Histograms.To = uint32(len(b.Histograms))
+	s.Exemplars.To = uint32(len(b.Exemplars))
+	c.err = c.addSeries(&s, len(opts.Exemplars))
 	return 0, c.err
 }
 
-// take adds s, with labels c.run, to the batch.
-func (c *collector) take(s *remotewrite.Series, exemplars int) error {
-	if err := c.spend(collectedCost + exemplars*256); err != nil {
+// addSeries validates s, whose labels are in c.rawLabels, and adds it to the batch.
+func (c *otlpAppender) addSeries(s *remotewrite.Series, exemplars int) error {
+	if err := c.reserve(sampleCost + exemplars*256); err != nil {
 		return err
 	}
-	c.q.likely = predict(c.q.last)
-	e, err := c.d.lookupRun(c.t, c.q, c.run)
+	c.req.prediction = predict(c.req.prev)
+	e, err := c.d.lookupRaw(c.t, c.req, c.rawLabels)
 	if err != nil {
 		return err
 	}
-	return c.d.take(c.t, c.q, s, e)
+	return c.d.processSeries(c.t, c.req, s, e)
 }
 
-// collectedCost is what a sample takes in the batch, with its entry.
-const collectedCost = 128
+// sampleCost is the approximate size of a sample and its batch entry, in bytes.
+const sampleCost = 128
 
-func (c *collector) spend(n int) error {
-	if c.spent += n; c.spent <= c.granted {
+func (c *otlpAppender) reserve(n int) error {
+	if c.usedBytes += n; c.usedBytes <= c.reservedBytes {
 		return nil
 	}
-	if c.spent > c.d.cfg.MaxRequestBytes {
-		return series.Errorf(series.Invalid, "translate OTLP metrics: the samples take more than %d bytes: %w", c.d.cfg.MaxRequestBytes, remotewrite.ErrTooLarge)
+	if c.usedBytes > c.d.cfg.MaxRequestBytes {
+		return series.Errorf(series.Invalid, "translate OTLP metrics: samples need more than %d bytes of memory: %w",
+			c.d.cfg.MaxRequestBytes, remotewrite.ErrTooLarge)
 	}
 	const step = 256 << 10
-	c.granted += step
-	return c.q.memory.grow(step)
+	c.reservedBytes += step
+	return c.req.memory.grow(step)
 }
 
-func (c *collector) exemplar(x *exemplar.Exemplar) {
-	q := c.q
-	start := len(q.arena)
-	q.arena = series.AppendLabels(q.arena, x.Labels)
-	e := series.Exemplar{Labels: q.arena[start:len(q.arena):len(q.arena)], V: x.Value}
+func (c *otlpAppender) addExemplar(x *exemplar.Exemplar) {
+	req := c.req
+	start := len(req.arena)
+	req.arena = series.AppendLabels(req.arena, x.Labels)
+	e := series.Exemplar{Labels: req.arena[start:len(req.arena):len(req.arena)], V: x.Value}
 	if x.HasTs {
 		e.T = x.Ts
 	}
-	q.batch.Exemplars = append(q.batch.Exemplars, e)
+	req.batch.Exemplars = append(req.batch.Exemplars, e)
 }
 
-// Commit implements storage.AppenderV2; the distributor commits by itself.
-func (c *collector) Commit() error { return nil }
+// Commit implements storage.AppenderV2. It does nothing, because the distributor commits the batch itself.
+func (c *otlpAppender) Commit() error { return nil }
 
 // Rollback implements storage.AppenderV2.
-func (c *collector) Rollback() error { return nil }
+func (c *otlpAppender) Rollback() error { return nil }
 
 func rangeAt(n int) series.Range { return series.Range{From: uint32(n), To: uint32(n)} }
 
-// bytesOf lends a string's bytes, which must not be written to.
+// bytesOf returns the bytes of s without copying. They must not be modified.
 func bytesOf(s string) []byte { return unsafe.Slice(unsafe.StringData(s), len(s)) }
 
-// rewind takes back what a conversion put into q.
-func (q *request) rewind() {
-	for _, f := range q.handed {
-		f.handed.Store(0)
-	}
-	clear(q.entries)
-	clear(q.handed)
-	q.entries, q.handed, q.last, q.likely = q.entries[:0], q.handed[:0], nil, nil
-	q.batch.Reset()
-	q.batch.LabelsOf = q.labels
-	q.arena = q.arena[:0]
-	q.own = series.AppendResult{}
-	q.received, q.badStarts = 0, 0
+// rewind undoes a conversion.
+func (req *request) rewind() {
+	req.unmarkForwarded()
+	req.resetBatch()
+	req.batch.LabelsOf = req.labelsFunc
+	req.arena = req.arena[:0]
+	req.local = series.AppendResult{}
 }
 
-// point is one data point of any type.
+// point is a data point of any metric type.
 type point struct {
-	at        pcommon.Timestamp
-	number    pmetric.NumberDataPoint // of a gauge or sum
+	timestamp pcommon.Timestamp
+	number    pmetric.NumberDataPoint // Only set if isNumber, for gauges and sums.
 	isNumber  bool
 	exemplars *pmetric.ExemplarSlice
-	// copyTo makes a metric of the same type of the point alone.
+	// copyTo replaces a metric's data with just this point.
 	copyTo func(pmetric.Metric)
 }
 
-// judge returns the check that a metric's data points have to pass, nil for none.
-type judge func(pmetric.ResourceMetrics, pmetric.ScopeMetrics, pmetric.Metric) func(point) (series.Reason, string)
+// pointCheck returns the reason and message for rejecting a data point, or an empty reason if it is valid.
+type pointCheck func(point) (series.Reason, string)
 
-// refusePoints removes the data points that do not pass, and counts them. Metrics
-// without any data point go too.
-func (q *request) refusePoints(md pmetric.Metrics, of judge) {
+// metricCheck returns the check for a metric's data points, or nil to accept all of them.
+type metricCheck func(pmetric.ResourceMetrics, pmetric.ScopeMetrics, pmetric.Metric) pointCheck
+
+// rejectPoints removes and counts the data points that fail their check. It also removes metrics that are left empty.
+func (req *request) rejectPoints(md pmetric.Metrics, checkFor metricCheck) {
 	for _, rm := range md.ResourceMetrics().All() {
 		for _, sm := range rm.ScopeMetrics().All() {
 			sm.Metrics().RemoveIf(func(m pmetric.Metric) bool {
-				fault := of(rm, sm, m)
-				if fault == nil {
+				check := checkFor(rm, sm, m)
+				if check == nil {
 					return false
 				}
 				removePoints(m, func(p point) bool {
-					reason, text := fault(p)
+					reason, text := check(p)
 					if reason == "" {
 						return false
 					}
-					q.received++
-					q.own.Rejected.Add(reason, 1, func() string { return fmt.Sprintf("metric %.200q: %s", m.Name(), text) })
+					req.received++
+					msg := func() string { return fmt.Sprintf("metric %.200q: %s", m.Name(), text) }
+					req.local.Rejected.Add(reason, 1, msg)
 					return true
 				})
 				return pointCount(m) == 0
@@ -296,19 +299,19 @@ func pointCount(m pmetric.Metric) int {
 	return 0
 }
 
-// removePoints removes the data points of m for which remove says so.
+// removePoints removes the data points of m for which remove returns true.
 func removePoints(m pmetric.Metric, remove func(point) bool) {
 	switch m.Type() {
 	case pmetric.MetricTypeGauge:
 		m.Gauge().DataPoints().RemoveIf(func(p pmetric.NumberDataPoint) bool {
 			x := p.Exemplars()
-			return remove(point{at: p.Timestamp(), number: p, isNumber: true, exemplars: &x,
+			return remove(point{timestamp: p.Timestamp(), number: p, isNumber: true, exemplars: &x,
 				copyTo: func(to pmetric.Metric) { p.CopyTo(to.SetEmptyGauge().DataPoints().AppendEmpty()) }})
 		})
 	case pmetric.MetricTypeSum:
 		m.Sum().DataPoints().RemoveIf(func(p pmetric.NumberDataPoint) bool {
 			x := p.Exemplars()
-			return remove(point{at: p.Timestamp(), number: p, isNumber: true, exemplars: &x,
+			return remove(point{timestamp: p.Timestamp(), number: p, isNumber: true, exemplars: &x,
 				copyTo: func(to pmetric.Metric) {
 					to.SetEmptySum().SetAggregationTemporality(m.Sum().AggregationTemporality())
 					to.Sum().SetIsMonotonic(m.Sum().IsMonotonic())
@@ -318,7 +321,7 @@ func removePoints(m pmetric.Metric, remove func(point) bool) {
 	case pmetric.MetricTypeHistogram:
 		m.Histogram().DataPoints().RemoveIf(func(p pmetric.HistogramDataPoint) bool {
 			x := p.Exemplars()
-			return remove(point{at: p.Timestamp(), exemplars: &x, copyTo: func(to pmetric.Metric) {
+			return remove(point{timestamp: p.Timestamp(), exemplars: &x, copyTo: func(to pmetric.Metric) {
 				to.SetEmptyHistogram().SetAggregationTemporality(m.Histogram().AggregationTemporality())
 				p.CopyTo(to.Histogram().DataPoints().AppendEmpty())
 			}})
@@ -326,42 +329,43 @@ func removePoints(m pmetric.Metric, remove func(point) bool) {
 	case pmetric.MetricTypeExponentialHistogram:
 		m.ExponentialHistogram().DataPoints().RemoveIf(func(p pmetric.ExponentialHistogramDataPoint) bool {
 			x := p.Exemplars()
-			return remove(point{at: p.Timestamp(), exemplars: &x, copyTo: func(to pmetric.Metric) {
-				to.SetEmptyExponentialHistogram().SetAggregationTemporality(m.ExponentialHistogram().AggregationTemporality())
-				p.CopyTo(to.ExponentialHistogram().DataPoints().AppendEmpty())
+			return remove(point{timestamp: p.Timestamp(), exemplars: &x, copyTo: func(to pmetric.Metric) {
+				h := to.SetEmptyExponentialHistogram()
+				h.SetAggregationTemporality(m.ExponentialHistogram().AggregationTemporality())
+				p.CopyTo(h.DataPoints().AppendEmpty())
 			}})
 		})
 	case pmetric.MetricTypeSummary:
 		m.Summary().DataPoints().RemoveIf(func(p pmetric.SummaryDataPoint) bool {
-			return remove(point{at: p.Timestamp(), copyTo: func(to pmetric.Metric) { p.CopyTo(to.SetEmptySummary().DataPoints().AppendEmpty()) }})
+			return remove(point{timestamp: p.Timestamp(), copyTo: func(to pmetric.Metric) {
+				p.CopyTo(to.SetEmptySummary().DataPoints().AppendEmpty())
+			}})
 		})
 	}
 }
 
-// pointFault finds what the converter would take for something else, or let other
-// data points suffer for: times that cannot be (target_info would reach from
-// there), temporalities that are not cumulative, numbers without a value. Exemplars
-// without a value are dropped here too, as they would cost their metric.
-func (q *request) pointFault(m pmetric.Metric, p point) (series.Reason, string) {
+// validatePoint rejects data points that the converter would misinterpret or that would affect other points: those with
+// a non-cumulative temporality, an invalid timestamp (which would stretch the range of target_info) or no value. It
+// also drops exemplars without a value, which would make the converter skip their metric.
+func (req *request) validatePoint(m pmetric.Metric, p point) (series.Reason, string) {
 	if t := temporality(m); t != pmetric.AggregationTemporalityCumulative {
-		return series.ReasonDeltaTemporality, fmt.Sprintf("its aggregation temporality is %s, only cumulative ones are stored", t)
+		return series.ReasonDeltaTemporality, fmt.Sprintf("aggregation temporality is %s, must be cumulative", t)
 	}
-	at := int64(uint64(p.at) / 1_000_000)
-	if at < earliest || at > q.latest {
-		reason := series.ReasonTimestampInvalid
-		if at > q.latest {
-			reason = series.ReasonTooFarInFuture
-		}
-		return reason, fmt.Sprintf("timestamp %d (nanoseconds) is %s", uint64(p.at), timeSide(at, q.latest))
+	switch ms := int64(p.timestamp / 1_000_000); {
+	case ms > req.maxTime:
+		return series.ReasonTooFarInFuture, fmt.Sprintf("timestamp %d ns is too far in the future", uint64(p.timestamp))
+	case ms < minTimestamp:
+		return series.ReasonTimestampInvalid, fmt.Sprintf("timestamp %d ns is before 2000-01-01", uint64(p.timestamp))
 	}
-	if p.isNumber && p.number.ValueType() == pmetric.NumberDataPointValueTypeEmpty && !p.number.Flags().NoRecordedValue() {
-		return series.ReasonUntranslatable, "a data point has no value"
+	if p.isNumber && p.number.ValueType() == pmetric.NumberDataPointValueTypeEmpty &&
+		!p.number.Flags().NoRecordedValue() {
+		return series.ReasonUntranslatable, "data point has no value"
 	}
 	if p.exemplars != nil {
 		p.exemplars.RemoveIf(func(x pmetric.Exemplar) bool {
 			bad := x.ValueType() == pmetric.ExemplarValueTypeEmpty
 			if bad {
-				q.own.Dropped.Add(series.ReasonExemplarInvalid, 1, nil)
+				req.local.Dropped.Add(series.ReasonExemplarInvalid, 1, nil)
 			}
 			return bad
 		})
@@ -369,14 +373,7 @@ func (q *request) pointFault(m pmetric.Metric, p point) (series.Reason, string) 
 	return "", ""
 }
 
-func timeSide(at, latest int64) string {
-	if at > latest {
-		return "too far in the future"
-	}
-	return "before 2000-01-01"
-}
-
-// temporality returns m's, and cumulative for the types that have none.
+// temporality returns m's aggregation temporality. Types that have none count as cumulative.
 func temporality(m pmetric.Metric) pmetric.AggregationTemporality {
 	switch m.Type() {
 	case pmetric.MetricTypeSum:
@@ -389,48 +386,46 @@ func temporality(m pmetric.Metric) pmetric.AggregationTemporality {
 	return pmetric.AggregationTemporalityCumulative
 }
 
-// isolation finds out which data points cannot be translated, by translating
-// them alone.
-type isolation struct {
+// isolator identifies untranslatable data points by translating each one separately.
+type isolator struct {
 	ctx      context.Context
 	settings otlptranslator.Settings
-	// budget bounds the work: each try goes over all attributes of the resource
-	// again. Above it data points are refused together with their metric.
+	// budget limits the work, since every attempt processes all resource attributes again. Once it is exhausted, the
+	// remaining data points are rejected without an attempt.
 	budget int
 }
 
-// isolationBudget is in attributes of a resource gone over: some tenths of a
-// second's worth.
+// isolationBudget is measured in attributes processed, and corresponds to a few hundred milliseconds.
 const isolationBudget = 1_000_000
 
-func (d *Distributor) newIsolation(ctx context.Context) *isolation {
-	s := &isolation{ctx: ctx, settings: d.translation(), budget: isolationBudget}
+func (d *Distributor) newIsolator(ctx context.Context) *isolator {
+	s := &isolator{ctx: ctx, settings: d.translatorSettings(), budget: isolationBudget}
 	s.settings.DisableTargetInfo = true
 	return s
 }
 
-// fault returns the check of m's data points, nil if all of m can be translated.
-func (s *isolation) fault(rm pmetric.ResourceMetrics, sm pmetric.ScopeMetrics, m pmetric.Metric) func(point) (series.Reason, string) {
-	try := 10 + rm.Resource().Attributes().Len() + sm.Scope().Attributes().Len()
-	if s.budget -= try; s.budget < 0 {
+// checkFor is a metricCheck. It returns nil if m can be translated as a whole.
+func (s *isolator) checkFor(rm pmetric.ResourceMetrics, sm pmetric.ScopeMetrics, m pmetric.Metric) pointCheck {
+	cost := 10 + rm.Resource().Attributes().Len() + sm.Scope().Attributes().Len()
+	if s.budget -= cost; s.budget < 0 {
 		return func(point) (series.Reason, string) {
-			return series.ReasonUntranslatable, "too many data points of the request have to be tried one by one"
+			return series.ReasonUntranslatable, "too many untranslatable data points in the request"
 		}
 	}
 	md := pmetric.NewMetrics()
-	alone := md.ResourceMetrics().AppendEmpty()
-	rm.Resource().CopyTo(alone.Resource())
-	scope := alone.ScopeMetrics().AppendEmpty()
+	single := md.ResourceMetrics().AppendEmpty()
+	rm.Resource().CopyTo(single.Resource())
+	scope := single.ScopeMetrics().AppendEmpty()
 	sm.Scope().CopyTo(scope.Scope())
 	metric := scope.Metrics().AppendEmpty()
 	m.CopyTo(metric)
-	whole := s.try(md)
-	if whole == nil {
+	metricErr := s.try(md)
+	if metricErr == nil {
 		return nil
 	}
 	return func(p point) (series.Reason, string) {
-		if s.budget -= try; s.budget < 0 {
-			return series.ReasonUntranslatable, whole.Error()
+		if s.budget -= cost; s.budget < 0 {
+			return series.ReasonUntranslatable, metricErr.Error()
 		}
 		p.copyTo(metric)
 		if err := s.try(md); err != nil {
@@ -440,15 +435,18 @@ func (s *isolation) fault(rm pmetric.ResourceMetrics, sm pmetric.ScopeMetrics, m
 	}
 }
 
-func (s *isolation) try(md pmetric.Metrics) error {
-	_, err := otlptranslator.NewPrometheusConverter(&nowhere{}).FromMetrics(s.ctx, md, s.settings)
+func (s *isolator) try(md pmetric.Metrics) error {
+	_, err := otlptranslator.NewPrometheusConverter(&discardAppender{}).FromMetrics(s.ctx, md, s.settings)
 	return err
 }
 
-// nowhere is a storage.AppenderV2 that keeps nothing.
-type nowhere struct{ collector }
+// discardAppender is a storage.AppenderV2 that discards all samples.
+type discardAppender struct{ otlpAppender }
 
 // Append implements storage.AppenderV2.
-func (*nowhere) Append(storage.SeriesRef, labels.Labels, int64, int64, float64, *histogram.Histogram, *histogram.FloatHistogram, storage.AOptions) (storage.SeriesRef, error) {
+func (*discardAppender) Append(
+	storage.SeriesRef, labels.Labels, int64, int64, float64,
+	*histogram.Histogram, *histogram.FloatHistogram, storage.AOptions,
+) (storage.SeriesRef, error) {
 	return 0, nil
 }

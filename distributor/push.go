@@ -1,295 +1,285 @@
 package distributor
 
 import (
+	"cmp"
 	"context"
 	"fmt"
-	"log/slog"
 	"slices"
 	"time"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/histogram"
 
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Push takes the decoded body of one remote write request for a tenant and fills
-// res with what became of it. A nil error means that all of the request is dealt
-// with, though some of it may have been refused: that is in res.Refused. With an
-// error res is empty; only with res.ShedBy it says what is stored all the same.
-//
-// The body is not kept, but must not change until Push returns.
-func (d *Distributor) Push(ctx context.Context, tenant string, p remotewrite.Protocol, body []byte, res *series.AppendResult) error {
-	q := d.begin()
-	defer d.end(q)
-	return d.push(ctx, d.tenants.get(tenant, d.now()), q, p, body, res)
-}
-
-func (d *Distributor) push(ctx context.Context, t *tenantState, q *request, p remotewrite.Protocol, body []byte, res *series.AppendResult) error {
-	if err := d.scan(t, q, p, body); err != nil {
-		return err
-	}
-	return d.commit(ctx, t, q, res)
-}
-
-// request is the memory of one write, reused from one to the next.
+// request holds the state and buffers of one write request. Requests are pooled.
 type request struct {
-	body    []byte // as it came
+	body    []byte // Compressed.
 	decoded []byte
 
-	memory  reservation
-	cursor  remotewrite.Cursor
-	checker labelChecker
-	batch   series.Batch
-	labels  func(i int) series.LabelBytes // labelsOf, allocated once
-	entries []*cacheEntry                 // of batch.Entries, one each
-	last    *cacheEntry                   // of the series before
-	likely  *cacheEntry                   // the prediction for the series at hand
-	memo    *refMemo                      // of remote write 2.0
-	handed  []*family                     // whose metadata is in batch
-	arena   []byte                        // labels of exemplars
-	scratch []byte                        // labels of one entry
+	memory     reservation
+	cursor     remotewrite.Cursor
+	validator  labelValidator
+	batch      series.Batch
+	labelsFunc func(i int) series.LabelBytes // The labelsOf method value, allocated once.
+	entries    []*cacheEntry                 // INVARIANT: Parallel to batch.Entries.
+	prev       *cacheEntry                   // Entry of the previous series.
+	prediction *cacheEntry                   // Predicted entry of the current series.
+	symbols    *symbolCache                  // Only used for remote write 2.0.
+	forwarded  []*family                     // Families whose metadata is in batch.
+	arena      []byte                        // Backs the labels of exemplars.
+	scratch    []byte                        // Backs the result of labelsOf.
 
-	now      int64 // Unix milliseconds, when the request began
-	latest   int64 // the last timestamp that is accepted
+	now      int64 // Start of the request, in Unix milliseconds.
+	maxTime  int64 // Highest valid timestamp.
 	protocol remotewrite.Protocol
 
-	// What the distributor itself refuses and drops, and what it counts.
-	own       series.AppendResult
-	received  int // samples and histograms
-	predicted int
-	hashed    int
-	missed    int
-	badStarts int
+	local         series.AppendResult // Data rejected or dropped by the distributor, as opposed to the appender.
+	received      int                 // Samples and histograms, including invalid ones.
+	predictedHits int
+	hashHits      int
+	misses        int
+	droppedStarts int
 }
 
-// Buffers above these sizes are not kept for the next request.
+// Buffers above these sizes are not returned to the pool.
 const (
-	keepBuffer   = 4 << 20 // bytes
-	keepElements = 64 << 10
+	maxPooledBytes    = 4 << 20
+	maxPooledElements = 64 << 10
 )
 
-func (d *Distributor) begin() *request {
-	q, _ := d.requests.Get().(*request)
-	if q == nil {
-		q = &request{checker: labelChecker{
-			maxLabels: d.cfg.MaxLabelNamesPerSeries, maxName: d.cfg.MaxLabelNameLength, maxValue: d.cfg.MaxLabelValueLength,
+func (d *Distributor) getRequest() *request {
+	req, _ := d.requests.Get().(*request)
+	if req == nil {
+		req = &request{validator: labelValidator{
+			maxLabels: d.cfg.MaxLabelNamesPerSeries,
+			maxName:   d.cfg.MaxLabelNameLength,
+			maxValue:  d.cfg.MaxLabelValueLength,
 		}}
-		q.labels = q.labelsOf
+		req.labelsFunc = req.labelsOf
 	}
-	q.batch.LabelsOf = q.labels
+	req.batch.LabelsOf = req.labelsFunc
 	now := d.now()
-	q.memory.of = &d.inflight
-	q.now = now.UnixMilli()
-	q.latest = now.Add(d.cfg.CreationGracePeriod).UnixMilli()
-	return q
+	req.memory.inflight = &d.inflight
+	req.now = now.UnixMilli()
+	req.maxTime = now.Add(d.cfg.CreationGracePeriod).UnixMilli()
+	return req
 }
 
-func (d *Distributor) end(q *request) {
-	q.memory.release()
-	q.cursor.Release()
-	q.checker.release()
-	q.batch.Reset()
-	if cap(q.batch.Samples) > 4*keepElements || cap(q.batch.Entries) > keepElements ||
-		cap(q.batch.Histograms) > keepElements || cap(q.batch.Exemplars) > keepElements || cap(q.batch.Metadata) > keepElements {
-		q.batch = series.Batch{}
+func (d *Distributor) putRequest(req *request) {
+	req.memory.release()
+	req.cursor.Release()
+	req.validator.release()
+	req.resetBatch()
+	b := &req.batch
+	if cap(b.Samples) > 4*maxPooledElements ||
+		max(cap(b.Entries), cap(b.Histograms), cap(b.Exemplars), cap(b.Metadata)) > maxPooledElements {
+		*b = series.Batch{}
 	}
-	q.body, q.decoded, q.arena, q.scratch = keptBuffer(q.body), keptBuffer(q.decoded), keptBuffer(q.arena), keptBuffer(q.scratch)
-	clear(q.entries)
-	clear(q.handed)
-	q.entries, q.handed, q.last, q.likely = q.entries[:0], q.handed[:0], nil, nil
-	q.own.Reset()
-	q.received, q.predicted, q.hashed, q.missed, q.badStarts = 0, 0, 0, 0, 0
-	d.requests.Put(q)
+	req.body, req.decoded = resetBuffer(req.body), resetBuffer(req.decoded)
+	req.arena, req.scratch = resetBuffer(req.arena), resetBuffer(req.scratch)
+	req.local.Reset()
+	req.predictedHits, req.hashHits, req.misses = 0, 0, 0
+	d.requests.Put(req)
 }
 
-func keptBuffer(b []byte) []byte {
-	if cap(b) > keepBuffer {
+// resetBatch empties the batch and the state that was collected with it.
+func (req *request) resetBatch() {
+	req.batch.Reset()
+	clear(req.entries)
+	clear(req.forwarded)
+	req.entries, req.forwarded, req.prev, req.prediction = req.entries[:0], req.forwarded[:0], nil, nil
+	req.received, req.droppedStarts = 0, 0
+}
+
+// unmarkForwarded makes the batch's metadata due again, for when the batch is not stored.
+func (req *request) unmarkForwarded() {
+	for _, f := range req.forwarded {
+		f.lastForwarded.Store(0)
+	}
+}
+
+func resetBuffer(b []byte) []byte {
+	if cap(b) > maxPooledBytes {
 		return nil
 	}
 	return b[:0]
 }
 
-// scan fills q with the series of a remote write request that pass the checks.
-func (d *Distributor) scan(t *tenantState, q *request, p remotewrite.Protocol, body []byte) error {
-	q.protocol = p
-	q.cursor.Reset(p, body, &q.batch, remotewrite.Limits{
-		Run:      d.cfg.maxRun(),
+// scan parses a decompressed remote write request and adds its valid data to req.batch.
+func (d *Distributor) scan(t *tenantState, req *request, p remotewrite.Protocol, body []byte) error {
+	req.protocol = p
+	req.cursor.Reset(p, body, &req.batch, remotewrite.Limits{
+		Run:      d.cfg.maxRawLabelBytes(),
 		Memory:   d.cfg.MaxRequestBytes,
 		Resolved: resolvedPerByte * d.cfg.MaxDecodedBytes,
-		Grow:     q.memory.grow,
+		Grow:     req.memory.grow,
 	})
 	if p == remotewrite.Protocol2 {
-		if q.memo == nil {
-			q.memo = &refMemo{}
+		if req.symbols == nil {
+			req.symbols = &symbolCache{}
 		}
-		q.memo.reset()
+		req.symbols.reset()
 	}
-	for q.next() {
-		s := q.cursor.Series()
-		e, err := d.lookup(t, q, s)
+	for req.next() {
+		s := req.cursor.Series()
+		e, err := d.lookup(t, req, s)
 		if err != nil {
 			return err
 		}
-		if err := d.take(t, q, s, e); err != nil {
+		if err := d.processSeries(t, req, s, e); err != nil {
 			return err
 		}
 	}
-	if err := q.cursor.Err(); err != nil {
+	if err := req.cursor.Err(); err != nil {
 		return err
 	}
-	for _, m := range q.cursor.Metadata() {
-		d.describe(t, q, nil, &m)
+	for _, m := range req.cursor.Metadata() {
+		d.addMetadata(t, req, nil, &m)
 	}
 	return nil
 }
 
-// resolvedPerByte bounds the label bytes that one byte of a 2.0 request may stand
-// for, on average over the largest request.
+// resolvedPerByte limits how much symbol references can amplify a 2.0 request: its resolved labels may total this
+// multiple of MaxDecodedBytes.
 const resolvedPerByte = 16
 
-// maxRun is the size of the largest label run that can be acceptable.
-func (c *Config) maxRun() int {
-	return c.MaxLabelNamesPerSeries * (c.MaxLabelNameLength + c.MaxLabelValueLength + 16)
-}
-
-// next moves to the next series, which is probably the one that came next last time.
-func (q *request) next() bool {
-	if q.likely = predict(q.last); q.likely != nil {
-		q.likely.warm()
-		if q.protocol == remotewrite.Protocol1 {
-			q.cursor.Expect(q.likely.guess())
+// next predicts the next series from the previous one and advances the cursor.
+func (req *request) next() bool {
+	if req.prediction = predict(req.prev); req.prediction != nil {
+		req.prediction.prefetchNext()
+		if req.protocol == remotewrite.Protocol1 {
+			req.cursor.Expect(req.prediction.prediction())
 		}
 	}
-	return q.cursor.Next()
+	return req.cursor.Next()
 }
 
-// take checks one series, whose labels e is about, and adds what is acceptable of it to
-// the batch.
-func (d *Distributor) take(t *tenantState, q *request, s *remotewrite.Series, e *cacheEntry) error {
-	q.received += s.Samples.Len() + s.Histograms.Len() + s.BadHistograms
-	if v := e.verdict(); v != nil {
-		q.refuseSeries(s, v)
+// processSeries validates s, whose cache entry is e, and adds its valid data to the batch.
+func (d *Distributor) processSeries(t *tenantState, req *request, s *remotewrite.Series, e *cacheEntry) error {
+	req.received += s.Samples.Len() + s.Histograms.Len() + s.BadHistograms
+	if v := e.validationError(); v != nil {
+		req.rejectSeries(s, v)
 		return nil
 	}
 	if s.BadHistograms > 0 {
-		fault := s.HistogramError
-		q.own.Rejected.Add(series.ReasonInvalidHistogram, s.BadHistograms, func() string {
-			return fmt.Sprintf("series %s: %s", e, fault)
+		err := s.HistogramError
+		req.local.Rejected.Add(series.ReasonInvalidHistogram, s.BadHistograms, func() string {
+			return fmt.Sprintf("series %s: %s", e, err)
 		})
 	}
-	if q.protocol == remotewrite.Protocol2 && s.Samples.Len() > 0 && s.Histograms.Len() > 0 {
-		q.refuseMixed(s, e)
+	if req.protocol == remotewrite.Protocol2 && s.Samples.Len() > 0 && s.Histograms.Len() > 0 {
+		req.rejectMixed(s, e)
 		return nil
 	}
-	return d.add(t, q, s, e)
+	return d.appendSeries(t, req, s, e)
 }
 
-// add checks the samples of a good series and appends its entry.
-func (d *Distributor) add(t *tenantState, q *request, s *remotewrite.Series, e *cacheEntry) error {
-	q.checkSamples(s, e)
+// appendSeries filters the samples, histograms and exemplars of a valid series and appends a batch entry for the rest.
+func (d *Distributor) appendSeries(t *tenantState, req *request, s *remotewrite.Series, e *cacheEntry) error {
+	req.filterSamples(s, e)
 	if s.Histograms.Len() > 0 {
-		q.checkHistograms(s, e)
+		req.filterHistograms(s, e)
 	}
 	if s.Exemplars.Len() > 0 {
-		if err := q.checkExemplars(s, d.cfg.Exemplars); err != nil {
+		if err := req.filterExemplars(s, d.cfg.Exemplars); err != nil {
 			return err
 		}
 	}
 	if !s.Metadata.IsZero() {
-		d.describe(t, q, e, &s.Metadata)
+		d.addMetadata(t, req, e, &s.Metadata)
 	}
 	if s.Samples.Len() == 0 && s.Histograms.Len() == 0 && s.Exemplars.Len() == 0 {
 		return nil
 	}
 	entry := series.Entry{Ref: e.ref(), Samples: s.Samples, Histograms: s.Histograms, Exemplars: s.Exemplars}
-	if e.except == nil {
-		entry.Labels = s.Run // where they lie; nil in 2.0, and put together if they are needed
+	if e.nonCanonical == nil {
+		entry.Labels = s.Run // Points into the body. Nil for 2.0, where labelsOf builds the labels on demand.
 	}
-	q.batch.Entries = append(q.batch.Entries, entry)
-	q.entries = append(q.entries, e)
+	req.batch.Entries = append(req.batch.Entries, entry)
+	req.entries = append(req.entries, e)
 	return nil
 }
 
-// labelsOf returns the labels of the i-th entry of the batch, valid until it is called
-// again.
-func (q *request) labelsOf(i int) series.LabelBytes {
-	q.scratch = q.entries[i].appendLabels(q.scratch[:0])
-	return q.scratch
+// labelsOf returns the labels of batch entry i. The result is valid until the next call.
+func (req *request) labelsOf(i int) series.LabelBytes {
+	req.scratch = req.entries[i].appendLabels(req.scratch[:0])
+	return req.scratch
 }
 
-// lookup returns what is known about the labels of s: by prediction, by hash, or by
-// finding out.
-func (d *Distributor) lookup(t *tenantState, q *request, s *remotewrite.Series) (*cacheEntry, error) {
-	if e := q.likely; e != nil && (s.Expected || len(s.Refs) > 0 && q.memo.is(e, s.Refs)) && !e.dead() {
-		return q.found(e), nil
+// lookup returns the cache entry for the labels of s, creating it if necessary.
+func (d *Distributor) lookup(t *tenantState, req *request, s *remotewrite.Series) (*cacheEntry, error) {
+	e := req.prediction
+	if e != nil && (s.Expected || len(s.Refs) > 0 && req.symbols.matches(e, s.Refs)) && !e.evicted() {
+		return req.recordPredictedHit(e), nil
 	}
-	run, ok := q.cursor.Labels()
+	raw, ok := req.cursor.Labels()
 	if !ok {
-		return nil, q.cursor.Err()
+		return nil, req.cursor.Err()
 	}
-	e, err := d.lookupRun(t, q, run)
+	e, err := d.lookupRaw(t, req, raw)
 	if err == nil && len(s.Refs) > 0 {
-		q.memo.learn(e, s.Refs, q.cursor.Symbol)
+		req.symbols.add(e, s.Refs, req.cursor.Symbol)
 	}
 	return e, err
 }
 
-// found notes that the prediction was right.
-func (q *request) found(e *cacheEntry) *cacheEntry {
+func (req *request) recordPredictedHit(e *cacheEntry) *cacheEntry {
 	e.touch()
-	q.predicted++
-	q.last = e
+	req.predictedHits++
+	req.prev = e
 	return e
 }
 
-// lookupRun is lookup by the labels' bytes.
-func (d *Distributor) lookupRun(t *tenantState, q *request, run []byte) (*cacheEntry, error) {
-	if e := q.likely; e != nil && e.is(run) && !e.dead() {
-		return q.found(e), nil
+// lookupRaw returns the cache entry for raw. It tries the prediction, then the hash table, and then validates raw.
+func (d *Distributor) lookupRaw(t *tenantState, req *request, raw []byte) (*cacheEntry, error) {
+	if e := req.prediction; e != nil && e.matches(raw) && !e.evicted() {
+		return req.recordPredictedHit(e), nil
 	}
-	h := t.cache.hash(run)
-	e := t.cache.find(h, run)
+	h := t.cache.hash(raw)
+	e := t.cache.find(h, raw)
 	if e != nil {
-		q.hashed++
+		req.hashHits++
 	} else {
-		q.missed++
-		// The request holds the entry to its end, also where the cache does not keep it.
-		if err := q.memory.grow(len(run) + entryOverhead); err != nil {
+		req.misses++
+		// The request retains the entry even if the cache does not, so charge it to the request.
+		if err := req.memory.grow(len(raw) + entryOverhead); err != nil {
 			return nil, err
 		}
-		labels, v, err := q.checker.check(run)
+		labels, v, err := req.validator.validate(raw)
 		if err != nil {
-			return nil, fmt.Errorf("series %d of the request: %w", q.predicted+q.hashed+q.missed, err)
+			return nil, fmt.Errorf("parse labels of series %d: %w", req.predictedHits+req.hashHits+req.misses, err)
 		}
-		e = t.cache.insert(h, run, labels, v)
+		e = t.cache.insert(h, raw, labels, v)
 	}
-	follow(q.last, e)
-	q.last = e
+	link(req.prev, e)
+	req.prev = e
 	return e, nil
 }
 
-// refuseSeries takes everything of s out of the batch again.
-func (q *request) refuseSeries(s *remotewrite.Series, v *verdict) {
-	q.own.Rejected.Add(v.reason, s.Samples.Len()+s.Histograms.Len()+s.BadHistograms, func() string { return v.message })
-	q.own.Dropped.Add(v.reason, s.Exemplars.Len(), func() string { return v.message })
-	q.withdraw(s)
+// rejectSeries rejects all data of a series with invalid labels.
+func (req *request) rejectSeries(s *remotewrite.Series, v *validationError) {
+	msg := func() string { return v.message }
+	req.local.Rejected.Add(v.reason, s.Samples.Len()+s.Histograms.Len()+s.BadHistograms, msg)
+	req.local.Dropped.Add(v.reason, s.Exemplars.Len(), msg)
+	req.removeFromBatch(s)
 }
 
-// refuseMixed refuses a 2.0 series with floats and histograms, which the
-// specification forbids. In 1.0 nothing does, and both kinds are kept.
-func (q *request) refuseMixed(s *remotewrite.Series, e *cacheEntry) {
+// rejectMixed rejects a series with both floats and histograms, which remote write 2.0 forbids.
+func (req *request) rejectMixed(s *remotewrite.Series, e *cacheEntry) {
 	message := func() string {
-		return fmt.Sprintf("series %s: it has %d floats and %d histograms, a series of a remote write 2.0 request has one kind",
+		return fmt.Sprintf("series %s: has %d floats and %d histograms, but remote write 2.0 allows only one type",
 			e, s.Samples.Len(), s.Histograms.Len())
 	}
-	q.own.Rejected.Add(series.ReasonMixedSamples, s.Samples.Len()+s.Histograms.Len(), message)
-	q.own.Dropped.Add(series.ReasonMixedSamples, s.Exemplars.Len(), message)
-	q.withdraw(s)
+	req.local.Rejected.Add(series.ReasonMixedSamples, s.Samples.Len()+s.Histograms.Len(), message)
+	req.local.Dropped.Add(series.ReasonMixedSamples, s.Exemplars.Len(), message)
+	req.removeFromBatch(s)
 }
 
-func (q *request) withdraw(s *remotewrite.Series) {
-	b := &q.batch
+func (req *request) removeFromBatch(s *remotewrite.Series) {
+	b := &req.batch
 	clear(b.Histograms[s.Histograms.From:])
 	clear(b.Exemplars[s.Exemplars.From:])
 	b.Samples = b.Samples[:s.Samples.From]
@@ -297,105 +287,103 @@ func (q *request) withdraw(s *remotewrite.Series) {
 	b.Exemplars = b.Exemplars[:s.Exemplars.From]
 }
 
-// earliest is the first timestamp that is taken for one: 2000-01-01 UTC. What lies
-// before it is zero, negative or in another unit.
-const earliest = 946_684_800_000
+// minTimestamp is the lowest valid timestamp, 2000-01-01 UTC. Earlier timestamps are almost certainly unset or in the
+// wrong unit.
+const minTimestamp = 946_684_800_000
 
-// checkSamples keeps the samples of s whose time can be.
-func (q *request) checkSamples(s *remotewrite.Series, e *cacheEntry) {
-	samples := q.batch.Samples[s.Samples.From:s.Samples.To]
+// filterSamples removes the samples of s that have invalid timestamps.
+func (req *request) filterSamples(s *remotewrite.Series, e *cacheEntry) {
+	samples := req.batch.Samples[s.Samples.From:s.Samples.To]
 	kept := 0
 	for i := range samples {
 		sample := samples[i]
-		if !q.timely(sample.T, e) {
+		if !req.checkTimestamp(sample.T, e) {
 			continue
 		}
 		if sample.ST != 0 {
-			sample.ST = q.start(sample.ST, sample.T)
+			sample.ST = req.checkStartTimestamp(sample.ST, sample.T)
 		}
 		samples[kept] = sample
 		kept++
 	}
 	s.Samples.To = s.Samples.From + uint32(kept)
-	q.batch.Samples = q.batch.Samples[:s.Samples.To]
+	req.batch.Samples = req.batch.Samples[:s.Samples.To]
 }
 
-// checkHistograms keeps the histograms of s that are valid and whose time can be.
-func (q *request) checkHistograms(s *remotewrite.Series, e *cacheEntry) {
-	all := q.batch.Histograms[s.Histograms.From:s.Histograms.To]
-	kept := all[:0]
-	for _, h := range all {
-		if !q.timely(h.T, e) {
+// filterHistograms removes the histograms of s that are invalid or have invalid timestamps.
+func (req *request) filterHistograms(s *remotewrite.Series, e *cacheEntry) {
+	histograms := req.batch.Histograms[s.Histograms.From:s.Histograms.To]
+	kept := histograms[:0]
+	for _, h := range histograms {
+		if !req.checkTimestamp(h.T, e) {
 			continue
 		}
-		if fault := normalize(&h); fault != nil {
-			q.own.Rejected.Add(series.ReasonInvalidHistogram, 1, func() string {
-				return fmt.Sprintf("series %s: native histogram at timestamp %d: %s", e, h.T, fault)
+		if err := normalize(&h); err != nil {
+			req.local.Rejected.Add(series.ReasonInvalidHistogram, 1, func() string {
+				return fmt.Sprintf("series %s: native histogram at timestamp %d: %s", e, h.T, err)
 			})
 			continue
 		}
 		if h.ST != 0 {
-			h.ST = q.start(h.ST, h.T)
+			h.ST = req.checkStartTimestamp(h.ST, h.T)
 		}
 		kept = append(kept, h)
 	}
-	clear(all[len(kept):])
+	clear(histograms[len(kept):])
 	s.Histograms.To = s.Histograms.From + uint32(len(kept))
-	q.batch.Histograms = q.batch.Histograms[:s.Histograms.To]
+	req.batch.Histograms = req.batch.Histograms[:s.Histograms.To]
 }
 
-// timely tells whether a sample of e may have the timestamp t, and counts it as
-// refused if not.
-func (q *request) timely(t int64, e *cacheEntry) bool {
-	if t >= earliest && t <= q.latest {
+// checkTimestamp reports whether t is valid. If not, it records the rejection of one sample of e.
+func (req *request) checkTimestamp(t int64, e *cacheEntry) bool {
+	if t >= minTimestamp && t <= req.maxTime {
 		return true
 	}
 	reason := series.ReasonTimestampInvalid
-	if t > q.latest {
+	if t > req.maxTime {
 		reason = series.ReasonTooFarInFuture
 	}
-	q.own.Rejected.Add(reason, 1, func() string {
-		return fmt.Sprintf("series %s: %s", e, timeFault(t, q.now, q.latest))
+	req.local.Rejected.Add(reason, 1, func() string {
+		return fmt.Sprintf("series %s: %s", e, describeBadTimestamp(t, req.now, req.maxTime))
 	})
 	return false
 }
 
-// start returns the start time to store with a sample at t: none where it cannot
-// be. It is an extra that must not cost the sample.
-func (q *request) start(st, t int64) int64 {
-	if st >= earliest && st <= t {
+// checkStartTimestamp returns st if it is valid for a sample at t, and otherwise 0. Start timestamps are optional, so
+// an invalid one does not cause the sample to be rejected.
+func (req *request) checkStartTimestamp(st, t int64) int64 {
+	if st >= minTimestamp && st <= t {
 		return st
 	}
-	q.badStarts++
+	req.droppedStarts++
 	return 0
 }
 
-// timeFault says in words why timestamp t is refused, and what it looks like.
-func timeFault(t, now, latest int64) string {
-	fault := fmt.Sprintf("timestamp %d is before 2000-01-01", t)
-	if t > latest {
-		fault = fmt.Sprintf("timestamp %d is in the future: %s ahead is allowed, from %s", t,
-			time.Duration(latest-now)*time.Millisecond, time.UnixMilli(now).UTC().Format(time.RFC3339))
+// describeBadTimestamp explains why t is invalid, with a hint if it appears to be in the wrong unit.
+func describeBadTimestamp(t, now, maxTime int64) string {
+	msg := fmt.Sprintf("timestamp %d is before 2000-01-01", t)
+	if t > maxTime {
+		msg = fmt.Sprintf("timestamp %d is too far in the future (more than %s after %s)", t,
+			time.Duration(maxTime-now)*time.Millisecond, time.UnixMilli(now).UTC().Format(time.RFC3339))
 	}
-	// What it would be in another unit, if that were within twenty years.
+	// A unit is plausible if it puts the timestamp within the last 20 years.
 	const near = 20 * 365 * 86_400_000
-	plausible := func(ms int64) bool { return ms > now-near && ms <= latest }
+	plausible := func(ms int64) bool { return ms > now-near && ms <= maxTime }
 	unit := ""
 	switch {
-	case t > 0 && t < earliest && plausible(t*1000):
+	case t > 0 && t < minTimestamp && plausible(t*1000):
 		unit = "seconds"
 	case plausible(t / 1_000):
 		unit = "microseconds"
 	case plausible(t / 1_000_000):
 		unit = "nanoseconds"
 	default:
-		return fault
+		return msg
 	}
-	return fault + "; it looks like " + unit + ", timestamps are in milliseconds"
+	return msg + "; it appears to be in " + unit + " instead of milliseconds"
 }
 
-// normalize reduces resolutions that Prometheus reserves but does not store to the
-// finest that it does, and reports what makes the histogram invalid.
+// normalize validates h, after reducing a reserved schema to the highest resolution that Prometheus supports.
 func normalize(h *series.Histogram) error {
 	if fh := h.FH; fh != nil {
 		if fh.Schema > histogram.ExponentialSchemaMax && histogram.IsExponentialSchemaReserved(fh.Schema) {
@@ -413,123 +401,111 @@ func normalize(h *series.Histogram) error {
 	return h.H.Validate()
 }
 
-// checkExemplars keeps the exemplars of s that are good, with canonical labels and
-// in order of time. The others are dropped and counted: never an error.
-func (q *request) checkExemplars(s *remotewrite.Series, wanted bool) error {
-	all := q.batch.Exemplars[s.Exemplars.From:s.Exemplars.To]
-	kept := all[:0]
-	for _, x := range all {
-		labels, fault, err := q.checker.checkExemplar(x.Labels)
+// filterExemplars drops and counts the invalid exemplars of s, canonicalizes the labels of the rest and sorts them by
+// timestamp. It fails only on malformed protobuf.
+func (req *request) filterExemplars(s *remotewrite.Series, enabled bool) error {
+	exemplars := req.batch.Exemplars[s.Exemplars.From:s.Exemplars.To]
+	kept := exemplars[:0]
+	for _, x := range exemplars {
+		labels, reason, err := req.validator.validateExemplar(x.Labels)
 		if err != nil {
-			return fmt.Errorf("exemplar: %w", err)
+			return fmt.Errorf("parse exemplar labels: %w", err)
 		}
 		switch {
-		case !wanted:
-			fault = series.ReasonExemplarsDisabled
-		case fault == "" && (x.T > q.latest || x.T != 0 && x.T < earliest):
-			fault = series.ReasonExemplarInvalid
+		case !enabled:
+			reason = series.ReasonExemplarsDisabled
+		case reason == "" && (x.T > req.maxTime || x.T != 0 && x.T < minTimestamp):
+			reason = series.ReasonExemplarInvalid
 		}
-		if fault != "" {
-			q.own.Dropped.Add(fault, 1, nil)
+		if reason != "" {
+			req.local.Dropped.Add(reason, 1, nil)
 			continue
 		}
-		start := len(q.arena)
-		q.arena = append(q.arena, labels...)
-		x.Labels = q.arena[start:len(q.arena):len(q.arena)]
+		start := len(req.arena)
+		req.arena = append(req.arena, labels...)
+		x.Labels = req.arena[start:len(req.arena):len(req.arena)]
 		kept = append(kept, x)
 	}
-	slices.SortStableFunc(kept, func(a, b series.Exemplar) int {
-		switch {
-		case a.T < b.T:
-			return -1
-		case a.T > b.T:
-			return 1
-		}
-		return 0
-	})
-	clear(all[len(kept):])
+	slices.SortStableFunc(kept, func(a, b series.Exemplar) int { return cmp.Compare(a.T, b.T) })
+	clear(exemplars[len(kept):])
 	s.Exemplars.To = s.Exemplars.From + uint32(len(kept))
-	q.batch.Exemplars = q.batch.Exemplars[:s.Exemplars.To]
+	req.batch.Exemplars = req.batch.Exemplars[:s.Exemplars.To]
 	return nil
 }
 
-// describe adds metadata to the batch where it is due. With an entry, m describes
-// that series and has no family of its own.
-func (d *Distributor) describe(t *tenantState, q *request, e *cacheEntry, m *remotewrite.Metadata) {
+// addMetadata adds m to the batch if it is due to be forwarded. If e is not nil, m was attached to that series and its
+// family name is derived from the metric name.
+func (d *Distributor) addMetadata(t *tenantState, req *request, e *cacheEntry, m *remotewrite.Metadata) {
 	var f *family
 	if e != nil {
-		f = t.families.recall(e.name, m)
+		f = e.name.cachedFamily(m)
 	}
 	if f == nil {
-		var fault series.Reason
+		var reason series.Reason
 		if e != nil {
-			m.Family = familyName(series.LabelBytes(e.name.raw).Get(nameLabel), m.Type)
+			m.Family = familyName(series.LabelBytes(e.name.raw).Get(model.MetricNameLabel), m.Type)
 		}
-		if f, fault = t.families.intern(m, q.now); f == nil {
-			q.own.Dropped.Add(fault, 1, nil)
+		if f, reason = t.metadata.intern(m, req.now); f == nil {
+			req.local.Dropped.Add(reason, 1, nil)
 			return
 		}
 		if e != nil {
-			e.name.learn(f)
+			e.name.cacheFamily(f)
 		}
 	}
-	if f.due(q.now) {
-		q.batch.Metadata = append(q.batch.Metadata, f.Metadata)
-		q.handed = append(q.handed, f)
+	if f.due(req.now) {
+		req.batch.Metadata = append(req.batch.Metadata, f.Metadata)
+		req.forwarded = append(req.forwarded, f)
 	}
 }
 
-// commit hands the batch on and accounts for every sample received.
-func (d *Distributor) commit(ctx context.Context, t *tenantState, q *request, res *series.AppendResult) error {
-	t.rate.take(d.now(), q.received)
-	d.metrics.countRequest(q)
+// commit passes the batch to the appender and accounts in res for every sample received.
+func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, res *series.AppendResult) error {
+	t.limiter.charge(d.now(), req.received)
+	d.metrics.countRequest(req)
 	res.Reset()
-	offered := len(q.batch.Samples) + len(q.batch.Histograms)
-	if len(q.batch.Entries) > 0 || len(q.batch.Metadata) > 0 {
+	sent := len(req.batch.Samples) + len(req.batch.Histograms)
+	if len(req.batch.Entries) > 0 || len(req.batch.Metadata) > 0 {
 		defer d.forgetUnused(t)
-		if err := d.appender.Append(ctx, t.name, &q.batch, res); err != nil {
-			for _, f := range q.handed {
-				f.handed.Store(0) // the resend brings it again
-			}
+		if err := d.appender.Append(ctx, t.name, &req.batch, res); err != nil {
+			req.unmarkForwarded()
 			res.Reset()
-			// Not stored, not charged: else the resends of a 503 would end in a 429,
-			// which senders do not resend.
-			t.rate.take(d.now(), -q.received)
+			// Refund the tokens. Otherwise retries of a 503 would end in a 429, which senders do not retry by default.
+			t.limiter.charge(d.now(), -req.received)
 			return err
 		}
-		for i, e := range q.entries {
-			if r := q.batch.Entries[i].Ref; r != e.ref() {
+		for i, e := range req.entries {
+			if r := req.batch.Entries[i].Ref; r != e.ref() {
 				t.cache.setRef(e, r)
 			}
 		}
 	}
-	// What waits for a resend is charged when it comes.
-	t.rate.take(d.now(), -res.Shed)
-	if got := res.Samples + res.Histograms + res.Rejected.Total() + res.Shed; got != offered {
-		d.metrics.unaccounted.Add(float64(max(got-offered, offered-got)))
-		d.logger.Error("BUG: appender does not account for all samples", slog.String("tenant", t.name),
-			slog.Int("offered", offered), slog.Int("accounted", got))
+	// Shed samples are charged when they are retried.
+	t.limiter.charge(d.now(), -res.Shed)
+	if got := res.Samples + res.Histograms + res.Rejected.Total() + res.Shed; got != sent {
+		d.metrics.unaccounted.Add(float64(max(got-sent, sent-got)))
+		d.logger.Error("BUG: append result does not match batch", "tenant", t.name, "sent", sent, "accounted", got)
 	}
-	// The distributor's own findings come first in the message.
-	q.own.Rejected.Merge(&res.Rejected)
-	q.own.Dropped.Merge(&res.Dropped)
-	res.Rejected, q.own.Rejected = q.own.Rejected, res.Rejected
-	res.Dropped, q.own.Dropped = q.own.Dropped, res.Dropped
+	// Merge so that the error message describes the distributor's own first rejection, if there is one.
+	req.local.Rejected.Merge(&res.Rejected)
+	req.local.Dropped.Merge(&res.Dropped)
+	res.Rejected, req.local.Rejected = req.local.Rejected, res.Rejected
+	res.Dropped, req.local.Dropped = req.local.Dropped, res.Dropped
 	d.metrics.countAppended(res)
 	return res.ShedErr
 }
 
-// forgetUnused tells the appender which references of the tenant are not in use any more. It is called after each
-// Append: one for a tenant that was dropped meanwhile has left something behind again.
+// forgetUnused tells the appender which of the tenant's references have left the cache. It must run after every Append,
+// because an Append for a concurrently dropped tenant recreates that tenant's state in the appender.
 func (d *Distributor) forgetUnused(t *tenantState) {
-	if d.forgets == nil {
+	if d.forgetter == nil {
 		return
 	}
-	refs, all := t.cache.unused.take()
+	refs, all := t.cache.unused.drain()
 	switch {
 	case all:
-		d.forgets.ForgetTenant(t.name)
+		d.forgetter.ForgetTenant(t.name)
 	case len(refs) > 0:
-		d.forgets.Forget(t.name, refs)
+		d.forgetter.Forget(t.name, refs)
 	}
 }

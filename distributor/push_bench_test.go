@@ -3,21 +3,15 @@ package distributor
 import (
 	"context"
 	"fmt"
-	"io"
-	"log/slog"
 	"runtime"
 	"sync/atomic"
 	"testing"
-	"time"
-
-	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// fleetBodies returns decoded requests of 2,000 series each, all different, with
-// DCGM's labels on Kubernetes.
+// fleetBodies returns decompressed requests of 2,000 distinct series each, labeled like DCGM exporter on Kubernetes.
 func fleetBodies(p remotewrite.Protocol, requests int) [][]byte {
 	enc := remotewrite.NewEncoder(p)
 	bodies := make([][]byte, requests)
@@ -26,7 +20,7 @@ func fleetBodies(p remotewrite.Protocol, requests int) [][]byte {
 		for i := range 2000 {
 			n := r*2000 + i
 			gpu := n / 40
-			enc.Series(run(
+			enc.Series(rawLabels(
 				"DCGM_FI_DRIVER_VERSION", "570.133.20",
 				"Hostname", fmt.Sprintf("gpu-node-%04d", gpu/8),
 				"UUID", fmt.Sprintf("GPU-%08x-1f3a-4c5d-9e7b-%012x", gpu, gpu*7919),
@@ -46,16 +40,13 @@ func fleetBodies(p remotewrite.Protocol, requests int) [][]byte {
 	return bodies
 }
 
-// pusher returns a distributor whose cache knows the series of bodies, and what sends one.
-func pusher(b *testing.B, p remotewrite.Protocol, bodies [][]byte) func(body []byte) {
-	d, err := New(DefaultConfig(), nullAppender{}, prometheus.NewRegistry(), slog.New(slog.NewTextHandler(io.Discard, nil)), func() time.Time { return testNow })
-	if err != nil {
-		b.Fatal(err)
-	}
+// newPusher returns a function that writes a body to a distributor whose cache has been warmed with bodies.
+func newPusher(b *testing.B, p remotewrite.Protocol, bodies [][]byte) func(body []byte) {
+	d := newTestDistributor(b, nopAppender{}, nil)
 	push := func(body []byte) {
 		var res series.AppendResult
-		if err := d.Push(context.Background(), "anonymous", p, body, &res); err != nil || res.Samples != 2000 {
-			b.Errorf("%v, %d samples", err, res.Samples)
+		if err := d.push(context.Background(), "anonymous", p, body, &res); err != nil || res.Samples != 2000 {
+			b.Errorf("got error %v and %d samples, want 2000", err, res.Samples)
 		}
 	}
 	for range 2 {
@@ -68,7 +59,7 @@ func pusher(b *testing.B, p remotewrite.Protocol, bodies [][]byte) func(body []b
 
 func benchmarkPush(b *testing.B, p remotewrite.Protocol) {
 	bodies := fleetBodies(p, 50)
-	push := pusher(b, p, bodies)
+	push := newPusher(b, p, bodies)
 	b.SetBytes(int64(len(bodies[0])))
 	b.ReportAllocs()
 	b.ResetTimer()
@@ -81,11 +72,10 @@ func benchmarkPush(b *testing.B, p remotewrite.Protocol) {
 func BenchmarkPushV1(b *testing.B) { benchmarkPush(b, remotewrite.Protocol1) }
 func BenchmarkPushV2(b *testing.B) { benchmarkPush(b, remotewrite.Protocol2) }
 
-// BenchmarkPushParallel is BenchmarkPushV1 by senders at the same time, each with series of
-// its own.
+// BenchmarkPushParallel is like BenchmarkPushV1 with concurrent senders that write disjoint series.
 func BenchmarkPushParallel(b *testing.B) {
 	bodies := fleetBodies(remotewrite.Protocol1, 50)
-	push := pusher(b, remotewrite.Protocol1, bodies)
+	push := newPusher(b, remotewrite.Protocol1, bodies)
 	var senders atomic.Int64
 	share := len(bodies) / runtime.GOMAXPROCS(0)
 	b.ResetTimer()

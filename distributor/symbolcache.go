@@ -6,69 +6,69 @@ import (
 	"github.com/prometheus/common/model"
 )
 
-// refMemo knows the parts of series by the label references that stand for them in one
-// remote write 2.0 request. Symbols are numbered anew in each request, but within one
-// the same labels have the same references: once the bytes of a part were compared,
-// the references are enough, and a series costs two dozen comparisons of numbers in
-// place of putting its labels together.
-type refMemo struct {
-	request uint32 // counts requests: slots of others are empty
-	names   [memoSlots]nameRefs
-	rests   [memoSlots]restRefs
-	refs    []uint32
+// symbolCache maps fragments to the symbol references that encode them in the current remote write 2.0 request.
+//
+// Every request has its own symbol table, but within a request equal labels have equal references. After a fragment has
+// been compared byte by byte once, a prediction can be verified by comparing about two dozen integers, without
+// resolving the series' labels.
+type symbolCache struct {
+	generation uint32 // Incremented for each request. Slots of other generations are empty.
+	names      [symbolCacheSlots]nameRefs
+	rests      [symbolCacheSlots]restRefs
+	refs       []uint32
 }
 
-// A memo is mapped directly: parts are numbered in the order in which they first came,
-// so those of one request rarely meet in a slot, and if they do one of them is
-// compared by its bytes each time.
-const memoSlots = 1 << 11
+// symbolCacheSlots is the size of the direct-mapped tables. Fragment IDs are assigned in order of arrival, so the
+// fragments of one request rarely collide. A collision only costs a byte comparison.
+const symbolCacheSlots = 1 << 11
 
 type nameRefs struct {
-	request, part uint32
-	label         [2]uint32 // name and value
+	generation, fragmentID uint32
+	label                  [2]uint32 // References of the label's name and value.
 }
 
 type restRefs struct {
-	request, part uint32
-	from, to      uint32 // of refMemo.refs
-	at            uint32 // where the name's two references stand among them
+	generation, fragmentID uint32
+	from, to               uint32 // Range in symbolCache.refs.
+	nameIndex              uint32 // Index in that range at which the __name__ pair belongs.
 }
 
-// reset begins a request.
-func (m *refMemo) reset() {
+// reset prepares the cache for a new request.
+func (m *symbolCache) reset() {
 	m.refs = m.refs[:0]
-	if m.request++; m.request == 0 { // numbers begin anew
+	if m.generation++; m.generation == 0 { // Wrapped around.
 		clear(m.names[:])
 		clear(m.rests[:])
-		m.request = 1
+		m.generation = 1
 	}
 }
 
-// is tells whether refs are known to stand for the labels of e.
-func (m *refMemo) is(e *cacheEntry, refs []uint32) bool {
-	name, rest := &m.names[e.name.num%memoSlots], &m.rests[e.rest.num%memoSlots]
-	if name.request != m.request || name.part != e.name.num || rest.request != m.request || rest.part != e.rest.num {
+// matches reports whether refs are known to encode the labels of e.
+func (m *symbolCache) matches(e *cacheEntry, refs []uint32) bool {
+	name, rest := &m.names[e.name.id%symbolCacheSlots], &m.rests[e.rest.id%symbolCacheSlots]
+	if name.generation != m.generation || name.fragmentID != e.name.id ||
+		rest.generation != m.generation || rest.fragmentID != e.rest.id {
 		return false
 	}
-	known, at := m.refs[rest.from:rest.to], rest.at
+	known, at := m.refs[rest.from:rest.to], rest.nameIndex
 	return len(refs) == len(known)+2 && refs[at] == name.label[0] && refs[at+1] == name.label[1] &&
 		slices.Equal(refs[:at], known[:at]) && slices.Equal(refs[at+2:], known[at:])
 }
 
-// learn remembers that refs, whose labels were compared, stand for e; symbol tells
-// what one of them names.
-func (m *refMemo) learn(e *cacheEntry, refs []uint32, symbol func(uint32) []byte) {
-	if e.name.num == 0 || e.rest.num == 0 || len(m.refs)+len(refs) > keepElements {
+// add records that refs encode the labels of e, which the caller has verified. symbol resolves a reference.
+func (m *symbolCache) add(e *cacheEntry, refs []uint32, symbol func(uint32) []byte) {
+	if e.name.id == 0 || e.rest.id == 0 || len(m.refs)+len(refs) > maxPooledElements {
 		return
 	}
 	for at := 0; at+1 < len(refs); at += 2 {
 		if string(symbol(refs[at])) != model.MetricNameLabel {
 			continue
 		}
-		m.names[e.name.num%memoSlots] = nameRefs{m.request, e.name.num, [2]uint32{refs[at], refs[at+1]}}
+		m.names[e.name.id%symbolCacheSlots] = nameRefs{m.generation, e.name.id, [2]uint32{refs[at], refs[at+1]}}
 		from := len(m.refs)
 		m.refs = append(append(m.refs, refs[:at]...), refs[at+2:]...)
-		m.rests[e.rest.num%memoSlots] = restRefs{m.request, e.rest.num, uint32(from), uint32(len(m.refs)), uint32(at)}
+		to := len(m.refs)
+		m.rests[e.rest.id%symbolCacheSlots] = restRefs{m.generation, e.rest.id, uint32(from), uint32(to), uint32(at)}
 		return
 	}
 }

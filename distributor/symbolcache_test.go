@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestMemoTellsPartsApart(t *testing.T) {
+func TestSymbolCache(t *testing.T) {
 	symbols := []string{"", "__name__", "power", "temperature", "gpu", "0", "1", "UUID", "u"}
 	symbol := func(ref uint32) []byte { return []byte(symbols[ref]) }
 	entry := func(c *labelCache, refs ...uint32) *cacheEntry {
@@ -14,65 +14,68 @@ func TestMemoTellsPartsApart(t *testing.T) {
 		for _, r := range refs {
 			pairs = append(pairs, symbols[r])
 		}
-		k := run(pairs...)
+		k := rawLabels(pairs...)
 		return c.insert(c.hash(k), k, k, nil)
 	}
-	c := newLabelCache(100, 1<<20, seeded())
+	c := newLabelCache(100, 1<<20, seededHash())
 	power0, power1 := []uint32{7, 8, 1, 2, 4, 5}, []uint32{7, 8, 1, 2, 4, 6}
 	temperature1 := []uint32{7, 8, 1, 3, 4, 6}
 	temperature0 := []uint32{7, 8, 1, 3, 4, 5}
 	e0, e1 := entry(c, power0...), entry(c, temperature1...)
 	mixed := entry(c, temperature0...)
 
-	var m refMemo
+	var m symbolCache
 	m.reset()
-	if m.is(e0, power0) {
-		t.Error("known before it was learned")
+	if m.matches(e0, power0) {
+		t.Error("entry matches before it was added")
 	}
-	m.learn(e0, power0, symbol)
-	m.learn(e1, temperature1, symbol)
-	// Both parts were seen, though never together.
-	if !m.is(e0, power0) || !m.is(e1, temperature1) || !m.is(mixed, temperature0) {
-		t.Error("what was learned is not known")
+	m.add(e0, power0, symbol)
+	m.add(e1, temperature1, symbol)
+	// The two fragments of mixed were added separately.
+	if !m.matches(e0, power0) || !m.matches(e1, temperature1) || !m.matches(mixed, temperature0) {
+		t.Error("added entry does not match")
 	}
-	for _, refs := range [][]uint32{power1, temperature0, power0[:4], append(slices.Clone(power0), 4, 5), nil, {7, 8}, {1, 2, 7, 8, 4, 5}, {7, 8, 4, 5, 1, 2}} {
-		if m.is(e0, refs) {
-			t.Errorf("%v is taken for %s", refs, e0)
+	for _, refs := range [][]uint32{
+		power1, temperature0, power0[:4], append(slices.Clone(power0), 4, 5),
+		nil, {7, 8}, {1, 2, 7, 8, 4, 5}, {7, 8, 4, 5, 1, 2},
+	} {
+		if m.matches(e0, refs) {
+			t.Errorf("references %v wrongly match %s", refs, e0)
 		}
 	}
 
-	// Two parts that meet in a slot: the later one is known.
-	far := entry(c, 7, 6, 1, 2, 4, 5)
-	far.rest.num = e0.rest.num + memoSlots
-	m.learn(far, []uint32{7, 6, 1, 2, 4, 5}, symbol)
-	if m.is(e0, power0) || !m.is(far, []uint32{7, 6, 1, 2, 4, 5}) {
-		t.Error("parts in one slot are mistaken for one another")
+	// If two fragments collide, the later one wins.
+	colliding := entry(c, 7, 6, 1, 2, 4, 5)
+	colliding.rest.id = e0.rest.id + symbolCacheSlots
+	m.add(colliding, []uint32{7, 6, 1, 2, 4, 5}, symbol)
+	if m.matches(e0, power0) || !m.matches(colliding, []uint32{7, 6, 1, 2, 4, 5}) {
+		t.Error("colliding fragment did not replace the earlier one")
 	}
 
-	// The next request has other symbols, also when the counter begins anew.
-	for _, request := range []uint32{m.request, math.MaxUint32} {
-		m.request = request
-		m.learn(e0, power0, symbol)
-		if !m.is(e0, power0) {
-			t.Error("what was learned is not known")
+	// A reset invalidates all slots, even when the generation wraps around.
+	for _, generation := range []uint32{m.generation, math.MaxUint32} {
+		m.generation = generation
+		m.add(e0, power0, symbol)
+		if !m.matches(e0, power0) {
+			t.Error("added entry does not match")
 		}
 		m.reset()
-		if m.is(e0, power0) || m.request == 0 {
-			t.Error("another request's references are trusted")
+		if m.matches(e0, power0) || m.generation == 0 {
+			t.Error("references of the previous request still match")
 		}
 	}
 
-	// What the cache has no room for has no number, and is not learned.
+	// Fragments of uncached entries have no ID and are not added.
 	c.close()
-	lost := entry(c, power1...)
-	m.learn(lost, power1, symbol)
-	if m.is(lost, power1) {
-		t.Error("parts without a number are taken for known")
+	uncached := entry(c, power1...)
+	m.add(uncached, power1, symbol)
+	if m.matches(uncached, power1) {
+		t.Error("fragments without an ID match")
 	}
-	// Nor is what has no name, nor more than has a place.
-	m.learn(e0, []uint32{4, 5}, symbol)
-	m.learn(e0, make([]uint32, keepElements+2), symbol)
+	// Neither are label sets without a metric name, or those that exceed the capacity.
+	m.add(e0, []uint32{4, 5}, symbol)
+	m.add(e0, make([]uint32, maxPooledElements+2), symbol)
 	if len(m.refs) != 0 {
-		t.Errorf("%d references are kept", len(m.refs))
+		t.Errorf("got %d stored references, want 0", len(m.refs))
 	}
 }

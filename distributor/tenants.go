@@ -1,29 +1,33 @@
 package distributor
 
 import (
+	"maps"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 )
 
-// tenants holds what the distributor remembers of each tenant. All of it can be
-// lost at any time: it costs time, and a rate limit its debt.
+// tenantIdleTimeout is how long a tenant's state is kept after its last write.
+const tenantIdleTimeout = time.Hour
+
+// tenants holds the per-tenant state. Dropping a tenant's state is always safe: it only causes cache misses and resets
+// the rate limiter.
 type tenants struct {
-	make    func(name string) *tenantState
-	dropped func(name string) // is told of each that is forgotten
-	idle    time.Duration
-	max     int
+	newState  func(name string) *tenantState
+	forgetter Forgetter // Notified of dropped tenants. May be nil.
+	max       int
 
 	mu     sync.RWMutex
 	byName map[string]*tenantState
 }
 
 type tenantState struct {
-	name     string
-	rate     *bucket
-	cache    *labelCache
-	families *families
-	seen     atomic.Int64 // Unix milliseconds
+	name      string
+	limiter   *rateLimiter
+	cache     *labelCache
+	metadata  *metadataCache
+	lastWrite atomic.Int64 // Unix milliseconds.
 }
 
 func (t *tenants) get(name string, now time.Time) *tenantState {
@@ -33,8 +37,8 @@ func (t *tenants) get(name string, now time.Time) *tenantState {
 	if s == nil {
 		s = t.add(name, now)
 	}
-	if ms := now.UnixMilli(); s.seen.Load() < ms {
-		s.seen.Store(ms)
+	if ms := now.UnixMilli(); s.lastWrite.Load() < ms {
+		s.lastWrite.Store(ms)
 	}
 	return s
 }
@@ -48,8 +52,8 @@ func (t *tenants) add(name string, now time.Time) *tenantState {
 	if len(t.byName) >= t.max {
 		t.dropOldest()
 	}
-	s := t.make(name)
-	s.seen.Store(now.UnixMilli())
+	s := t.newState(name)
+	s.lastWrite.Store(now.UnixMilli())
 	t.byName[name] = s
 	return s
 }
@@ -57,7 +61,7 @@ func (t *tenants) add(name string, now time.Time) *tenantState {
 func (t *tenants) dropOldest() {
 	var oldest *tenantState
 	for _, s := range t.byName {
-		if oldest == nil || s.seen.Load() < oldest.seen.Load() {
+		if oldest == nil || s.lastWrite.Load() < oldest.lastWrite.Load() {
 			oldest = s
 		}
 	}
@@ -69,16 +73,18 @@ func (t *tenants) dropOldest() {
 func (t *tenants) drop(s *tenantState) {
 	delete(t.byName, s.name)
 	s.cache.close()
-	t.dropped(s.name)
+	if t.forgetter != nil {
+		t.forgetter.ForgetTenant(s.name)
+	}
 }
 
-// dropIdle forgets tenants that wrote nothing for a while, and returns how many.
+// dropIdle drops the state of idle tenants and returns their number.
 func (t *tenants) dropIdle(now time.Time) int {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	dropped := 0
 	for _, s := range t.byName {
-		if now.UnixMilli()-s.seen.Load() > t.idle.Milliseconds() {
+		if now.UnixMilli()-s.lastWrite.Load() > tenantIdleTimeout.Milliseconds() {
 			t.drop(s)
 			dropped++
 		}
@@ -86,13 +92,10 @@ func (t *tenants) dropIdle(now time.Time) int {
 	return dropped
 }
 
-// size returns the tenants known and what their caches hold.
+// size returns the number of tenants and the total size of their label caches.
 func (t *tenants) size() (tenants, entries int, bytes int64) {
 	t.mu.RLock()
-	states := make([]*tenantState, 0, len(t.byName))
-	for _, s := range t.byName {
-		states = append(states, s)
-	}
+	states := slices.Collect(maps.Values(t.byName))
 	t.mu.RUnlock()
 	for _, s := range states {
 		n, b := s.cache.size()

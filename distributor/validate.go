@@ -12,15 +12,19 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// verdict says why a label set is refused. It is made once per label set and kept.
-type verdict struct {
+// validationError describes why a label set is invalid. It is computed once per label set and cached.
+type validationError struct {
 	reason  series.Reason
 	message string
 }
 
-// labelChecker turns label runs as they were sent into canonical LabelBytes, and
-// judges them. It keeps scratch memory, so each request has its own.
-type labelChecker struct {
+func invalidf(reason series.Reason, format string, args ...any) *validationError {
+	return &validationError{reason, fmt.Sprintf(format, args...)}
+}
+
+// labelValidator validates raw labels and converts them to canonical form. It holds scratch buffers and is not safe for
+// concurrent use.
+type labelValidator struct {
 	maxLabels int
 	maxName   int
 	maxValue  int
@@ -31,90 +35,93 @@ type labelChecker struct {
 
 type labelPair struct{ name, value []byte }
 
-// check returns run in canonical form: sorted by name, labels without a value left
-// out. The bytes are run's own where it is canonical already, else scratch that
-// the next check overwrites. A label set that is refused has a verdict instead. An
-// error means that the run is no protobuf at all.
-func (k *labelChecker) check(run []byte) (series.LabelBytes, *verdict, error) {
-	v, err := k.parse(run)
+func compareNames(a, b labelPair) int { return bytes.Compare(a.name, b.name) }
+
+// validate returns raw in canonical form: sorted by name and without empty values. The result is raw itself if it is
+// already canonical, and otherwise valid until the next call. It returns a validationError for an invalid label set,
+// and an error for malformed protobuf.
+func (k *labelValidator) validate(raw []byte) (series.LabelBytes, *validationError, error) {
+	v, err := k.parse(raw)
 	if err != nil {
 		return nil, nil, err
 	}
 	if v == nil {
-		v = k.arrange()
+		v = k.sortAndValidate()
 	}
 	canonical := k.encode()
 	if v != nil {
 		v.message = fmt.Sprintf("series %s: %s", canonical, v.message)
 		return nil, v, nil
 	}
-	if bytes.Equal(canonical, run) {
-		return run, nil, nil
+	if bytes.Equal(canonical, raw) {
+		return raw, nil, nil
 	}
 	return canonical, nil, nil
 }
 
-// parse collects the labels that have a value, until one is at fault. What follows
-// a fault is still read, as its protobuf must be sound.
-func (k *labelChecker) parse(run []byte) (*verdict, error) {
+// parse collects the non-empty labels up to the first invalid one. It parses the remainder too, to detect malformed
+// protobuf.
+func (k *labelValidator) parse(raw []byte) (*validationError, error) {
 	k.pairs = k.pairs[:0]
-	var fault *verdict
-	for len(run) > 0 {
-		name, value, rest, err := remotewrite.NextLabel(run)
+	var invalid *validationError
+	for len(raw) > 0 {
+		name, value, rest, err := remotewrite.NextLabel(raw)
 		if err != nil {
 			return nil, err
 		}
-		run = rest
-		if fault == nil {
-			if fault = k.judge(name, value); fault == nil && len(value) > 0 {
+		raw = rest
+		if invalid == nil {
+			if invalid = k.validateLabel(name, value); invalid == nil && len(value) > 0 {
 				k.pairs = append(k.pairs, labelPair{name, value})
 			}
 		} else if string(name) == model.MetricNameLabel {
-			// Upper-case labels come before the name, which the message wants.
+			// The error message needs the metric name, which sorts after upper-case labels.
 			k.pairs = append(k.pairs[:min(len(k.pairs), k.maxLabels)], labelPair{name, value})
 		}
 	}
-	return fault, nil
+	return invalid, nil
 }
 
-func (k *labelChecker) judge(name, value []byte) *verdict {
+func (k *labelValidator) validateLabel(name, value []byte) *validationError {
 	switch {
 	case len(name) == 0:
-		return &verdict{series.ReasonEmptyLabelName, fmt.Sprintf("a label with the value %.80q has no name", value)}
+		return invalidf(series.ReasonEmptyLabelName, "empty label name with value %.80q", value)
 	case len(name) > k.maxName:
-		return &verdict{series.ReasonLabelTooLong, fmt.Sprintf("label name %.80q has %d bytes, at most %d are allowed", name, len(name), k.maxName)}
+		return invalidf(series.ReasonLabelTooLong, "label name %.80q has %d bytes, limit is %d",
+			name, len(name), k.maxName)
 	case !utf8.Valid(name):
-		return &verdict{series.ReasonInvalidUTF8, fmt.Sprintf("label name %.80q is not valid UTF-8", name)}
+		return invalidf(series.ReasonInvalidUTF8, "label name %.80q is not valid UTF-8", name)
 	case len(value) > k.maxValue:
-		return &verdict{series.ReasonLabelTooLong, fmt.Sprintf("the value of label %.80q has %d bytes, at most %d are allowed", name, len(value), k.maxValue)}
+		return invalidf(series.ReasonLabelTooLong, "value of label %.80q has %d bytes, limit is %d",
+			name, len(value), k.maxValue)
 	case !utf8.Valid(value):
-		return &verdict{series.ReasonInvalidUTF8, fmt.Sprintf("the value %.80q of label %.80q is not valid UTF-8", value, name)}
+		return invalidf(series.ReasonInvalidUTF8, "value %.80q of label %.80q is not valid UTF-8", value, name)
 	case len(value) > 0 && len(k.pairs) == k.maxLabels:
-		return &verdict{series.ReasonTooManyLabels, fmt.Sprintf("it has more than %d labels", k.maxLabels)}
+		return invalidf(series.ReasonTooManyLabels, "exceeds the limit of %d labels", k.maxLabels)
 	}
 	return nil
 }
 
-// arrange sorts the labels and judges the set as a whole.
-func (k *labelChecker) arrange() *verdict {
-	byName := func(a, b labelPair) int { return bytes.Compare(a.name, b.name) }
-	if !slices.IsSortedFunc(k.pairs, byName) {
-		slices.SortStableFunc(k.pairs, byName)
+// sortAndValidate sorts the labels and checks for duplicate names and a missing metric name.
+func (k *labelValidator) sortAndValidate() *validationError {
+	if !slices.IsSortedFunc(k.pairs, compareNames) {
+		slices.SortStableFunc(k.pairs, compareNames)
 	}
-	named := false
+	hasName := false
 	for i, p := range k.pairs {
 		if i > 0 && bytes.Equal(p.name, k.pairs[i-1].name) {
-			return &verdict{series.ReasonDuplicateLabel, fmt.Sprintf("label %.80q stands twice, with the values %.80q and %.80q", p.name, k.pairs[i-1].value, p.value)}
+			return invalidf(series.ReasonDuplicateLabel, "duplicate label name %.80q with values %.80q and %.80q",
+				p.name, k.pairs[i-1].value, p.value)
 		}
-		named = named || string(p.name) == model.MetricNameLabel
+		hasName = hasName || string(p.name) == model.MetricNameLabel
 	}
-	if !named {
-		return &verdict{series.ReasonMissingName, "it has no metric name"}
+	if !hasName {
+		return invalidf(series.ReasonMissingName, "missing metric name")
 	}
 	return nil
 }
 
-func (k *labelChecker) encode() series.LabelBytes {
+func (k *labelValidator) encode() series.LabelBytes {
 	k.buf = k.buf[:0]
 	for _, p := range k.pairs {
 		k.buf = series.AppendLabel(k.buf, p.name, p.value)
@@ -122,40 +129,38 @@ func (k *labelChecker) encode() series.LabelBytes {
 	return k.buf
 }
 
-// maxExemplarRunes is how many characters the labels of an exemplar may have in
-// all, names and values, as OpenMetrics has it.
+// maxExemplarRunes is the OpenMetrics limit on the combined length of an exemplar's label names and values.
 const maxExemplarRunes = 128
 
-// checkExemplar is check for the labels of an exemplar, which need no name and
-// have a bound of their own. The reason is empty where they are good.
-func (k *labelChecker) checkExemplar(run []byte) (series.LabelBytes, series.Reason, error) {
+// validateExemplar is like validate for exemplar labels, which need no metric name and have their own length limit. The
+// reason is empty if the labels are valid.
+func (k *labelValidator) validateExemplar(raw []byte) (series.LabelBytes, series.Reason, error) {
 	k.pairs = k.pairs[:0]
-	var fault series.Reason
+	var reason series.Reason
 	runes := 0
-	for len(run) > 0 {
-		name, value, rest, err := remotewrite.NextLabel(run)
+	for len(raw) > 0 {
+		name, value, rest, err := remotewrite.NextLabel(raw)
 		if err != nil {
 			return nil, "", err
 		}
-		run = rest
-		if fault != "" {
+		raw = rest
+		if reason != "" {
 			continue
 		}
 		runes += utf8.RuneCount(name) + utf8.RuneCount(value)
 		switch {
 		case len(name) == 0, !utf8.Valid(name), !utf8.Valid(value):
-			fault = series.ReasonExemplarInvalid
+			reason = series.ReasonExemplarInvalid
 		case runes > maxExemplarRunes:
-			fault = series.ReasonExemplarTooLong
+			reason = series.ReasonExemplarTooLong
 		case len(value) > 0:
 			k.pairs = append(k.pairs, labelPair{name, value})
 		}
 	}
-	if fault != "" {
-		return nil, fault, nil
+	if reason != "" {
+		return nil, reason, nil
 	}
-	byName := func(a, b labelPair) int { return bytes.Compare(a.name, b.name) }
-	slices.SortStableFunc(k.pairs, byName)
+	slices.SortStableFunc(k.pairs, compareNames)
 	for i := range k.pairs {
 		if i > 0 && bytes.Equal(k.pairs[i].name, k.pairs[i-1].name) {
 			return nil, series.ReasonExemplarInvalid, nil
@@ -164,11 +169,11 @@ func (k *labelChecker) checkExemplar(run []byte) (series.LabelBytes, series.Reas
 	return k.encode(), "", nil
 }
 
-// release drops pointers into the request.
-func (k *labelChecker) release() {
+// release drops references to the request's memory.
+func (k *labelValidator) release() {
 	clear(k.pairs[:cap(k.pairs)])
 	k.pairs = k.pairs[:0]
-	if cap(k.buf) > keepBuffer {
+	if cap(k.buf) > maxPooledBytes {
 		k.buf = nil
 	}
 }

@@ -137,8 +137,8 @@ groups:
             uploaded their replicas to the bucket.
       - alert: VarveReplicationFailing
         expr: |
-          sum by (ingester) (rate(varve_distributor_owner_failures_total[5m])
-          + rate(varve_distributor_owner_queue_full_total[5m])) > 0
+          sum by (ingester) (rate(varve_distributor_ingester_append_failures_total[5m])
+          + rate(varve_distributor_ingester_queue_full_total[5m])) > 0
         for: 10m
         labels: {severity: warning}
         annotations:

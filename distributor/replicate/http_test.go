@@ -18,40 +18,41 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// A sender drops what is answered with 4xx. So a sample that one of two ingesters refuses gets 503 while the third one
-// is silent, as that one may take it; but not for longer than the third one is expected back, since a sender holds back
-// all else meanwhile.
-func TestConflictWhileAnIngesterIsSilent(t *testing.T) {
+// Senders drop data on a 4xx response. If one ingester accepts a sample, one rejects it and the third is unreachable,
+// the response must be 503, because the third may still accept it. After the restart timeout it becomes 400, because a
+// retrying sender holds back all of its other data.
+func TestConflictWithUnreachableIngester(t *testing.T) {
 	for _, c := range []struct {
-		name   string
-		silent func(*world)
-		back   func(*world)
+		name    string
+		stop    func(*testCluster)
+		restore func(*testCluster)
 	}{
 		{
-			name:   "it does not answer",
-			silent: func(w *world) { w.fakes[2].fails(series.Errorf(series.Unavailable, "connection refused")) },
-			back:   func(w *world) { w.fakes[2].fails(nil) },
+			name:    "calls fail",
+			stop:    func(tc *testCluster) { tc.ingesters[2].setErr(errDown) },
+			restore: func(tc *testCluster) { tc.ingesters[2].setErr(nil) },
 		}, {
-			name:   "it is known to be down",
-			silent: func(w *world) { w.down(2) },
-			back:   func(w *world) { w.down() },
+			name:    "marked down",
+			stop:    func(tc *testCluster) { tc.setDown(2) },
+			restore: func(tc *testCluster) { tc.setDown() },
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			now := time.Date(2026, 12, 1, 12, 0, 0, 0, time.UTC)
-			w := newWorld(t, 3, func(c *Config) { c.Now = func() time.Time { return now } })
-			d, err := distributor.New(distributor.DefaultConfig(), w.Replicator, prometheus.NewRegistry(), slog.New(slog.DiscardHandler), func() time.Time { return now })
+			clock := func() time.Time { return now }
+			tc := newTestCluster(t, 3, func(c *Config) { c.Now = clock })
+			d, err := distributor.New(distributor.DefaultConfig(), tc.Replicator, prometheus.NewRegistry(),
+				slog.New(slog.DiscardHandler), clock)
 			require.NoError(t, err)
 			mux := http.NewServeMux()
 			d.Register(mux)
 			server := httptest.NewServer(mux)
 			defer server.Close()
-			// write sends one sample of node 0, and good ones of another node, and returns the status and how many are
-			// said to be written.
+			// write sends v for node 0 and a valid sample for node 1. It returns the status and the samples written.
 			write := func(v float64) (int, string) {
 				e := remotewrite.NewEncoder(remotewrite.Protocol2)
 				for node, v := range []float64{v, 1} {
-					e.Series(series.LabelBytes(name(node)))
+					e.Series(series.LabelBytes(nodeLabels(node)))
 					e.Sample(0, now.UnixMilli(), v)
 				}
 				req, err := http.NewRequest(http.MethodPost, server.URL+"/api/v1/write", bytes.NewReader(e.Snappy()))
@@ -67,68 +68,67 @@ func TestConflictWhileAnIngesterIsSilent(t *testing.T) {
 				}
 				return resp.StatusCode, resp.Header.Get("X-Prometheus-Remote-Write-Samples-Written")
 			}
-			requireAnswer := func(code int, written string, v float64) {
+			requireResponse := func(code int, written string, v float64) {
 				t.Helper()
 				gotCode, gotWritten := write(v)
 				require.Equal(t, []any{code, written}, []any{gotCode, gotWritten})
 			}
 
-			// Only the first ingester has 5: the others were away.
-			away := series.Errorf(series.Unavailable, "connection refused")
-			w.fakes[1].fails(away)
-			w.fakes[2].fails(away)
-			requireAnswer(503, "0", 5)
-			w.Close() // the first one has it by now
-			w.fakes[1].fails(nil)
-			w.fakes[2].fails(nil)
-			c.silent(w)
-			requireAnswer(503, "1", 6)
-			requireAnswer(503, "1", 6)
-			c.back(w)
-			requireAnswer(204, "2", 6)
+			// Only the first ingester stores the value 5.
+			tc.ingesters[1].setErr(errDown)
+			tc.ingesters[2].setErr(errDown)
+			requireResponse(503, "0", 5)
+			tc.Close() // Wait for the write to the first ingester.
+			tc.ingesters[1].setErr(nil)
+			tc.ingesters[2].setErr(nil)
+			c.stop(tc)
+			requireResponse(503, "1", 6)
+			requireResponse(503, "1", 6)
+			c.restore(tc)
+			requireResponse(204, "2", 6)
 
-			// The third one stays away.
+			// The third ingester stays down beyond the restart timeout.
 			now = now.Add(time.Minute)
-			w.Close()
-			w.fakes[0].takes(name(0), now.UnixMilli(), 5)
-			c.silent(w)
-			requireAnswer(503, "1", 6)
-			w.Close()
-			now = now.Add(w.cfg.RestartTimeout)
-			w.fakes[0].takes(name(0), now.UnixMilli(), 5)
-			requireAnswer(400, "1", 6)
+			tc.Close()
+			tc.ingesters[0].store(nodeLabels(0), now.UnixMilli(), 5)
+			c.stop(tc)
+			requireResponse(503, "1", 6)
+			tc.Close()
+			now = now.Add(tc.cfg.RestartTimeout)
+			tc.ingesters[0].store(nodeLabels(0), now.UnixMilli(), 5)
+			requireResponse(400, "1", 6)
 
-			// It may have been back while the tenant was silent.
-			w.Close()
-			now = now.Add(w.cfg.RestartTimeout + time.Second)
-			w.fakes[0].takes(name(0), now.UnixMilli(), 5)
-			requireAnswer(503, "1", 6)
+			// After a long gap in the tenant's writes, the ingester may have recovered in between.
+			tc.Close()
+			now = now.Add(tc.cfg.RestartTimeout + time.Second)
+			tc.ingesters[0].store(nodeLabels(0), now.UnixMilli(), 5)
+			requireResponse(503, "1", 6)
 		})
 	}
 }
 
-// fails has all calls fail from now on; nil: none does.
-func (f *fake) fails(err error) {
+// setErr makes all subsequent calls fail with err, or succeed if err is nil.
+func (f *fakeIngester) setErr(err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.err = err
 }
 
-// takes puts a sample into f alone.
-func (f *fake) takes(series string, at int64, v float64) {
+// store inserts a sample directly, bypassing replication.
+func (f *fakeIngester) store(series string, ts int64, v float64) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.stored[series][at] = v
+	f.stored[series][ts] = v
 }
 
-// down has exactly these ingesters be known to be down.
-func (w *world) down(which ...int) {
-	members := make([]slots.Member, len(w.fakes))
-	for i, f := range w.fakes {
+// setDown marks exactly the given ingesters as down.
+func (tc *testCluster) setDown(which ...int) {
+	members := make([]slots.Member, len(tc.ingesters))
+	for i, f := range tc.ingesters {
 		members[i] = slots.Member{Name: f.name}
 	}
 	for _, i := range which {
 		members[i].Down = true
 	}
-	w.view = &View{Owners: slots.Assign(members, w.cfg.ReplicationFactor), Ingesters: w.view.Ingesters}
+	tc.view = &View{Owners: slots.Assign(members, tc.cfg.ReplicationFactor), Ingesters: tc.view.Ingesters}
 }

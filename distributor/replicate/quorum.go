@@ -2,135 +2,134 @@ package replicate
 
 import "github.com/varvedb/varve/pkg/series"
 
-// A sample is decided by what the owners of its series answer. With a replication factor of rf,
-// a majority is rf/2+1 of them:
+// decision is the outcome of replicating a sample, based on the votes of its series' owners. With replication factor
+// rf, a quorum is rf/2+1 owners.
 //
-//	stored      a majority has it
-//	refused     so many refuse it that no majority can come about, whatever the others say
-//	undecided   neither, and some owners have not answered: wait
-//	shed        neither, and all have answered or failed. The answers of those that did not take it may still
-//	            make a majority: the sender is asked to come again, though all else is stored
-//	refused     likewise, but nobody is left whose answer could
-//	unavailable there are too few answers for any of these: nothing is said of the rest
+//	stored       A quorum accepted the sample.
+//	rejected     No retry could reach a quorum: too many owners rejected the sample, or a quorum has responded and
+//	             too few of the remaining owners are expected to accept it later.
+//	undecided    Outstanding responses can still change the outcome.
+//	shed         There is no quorum yet, but a retry could reach one. The rest of the batch is stored, and the
+//	             sender is asked to retry.
+//	unavailable  Too few owners responded to decide. The whole request fails.
 //
-// So a conflict on one replica that missed what two others have does not fail a write, and a refusal is final only if
-// no resend can succeed.
+// Thus a conflict on one replica, which may have missed a write that the other two have, does not fail the request.
 //
-// A sender that is asked to come again holds back all that it has, for one sample. So an owner that does not answer is waited for
-// as long as it is expected back (Config.Patience), and no longer: it is gone then, and what the others say is final.
+// A sender that retries because of one sample holds back all of its data. An unreachable owner therefore only counts as
+// a possible vote for Config.RestartTimeout. After that, the votes of the other owners are final.
 type decision uint8
 
 const (
 	undecided decision = iota
 	stored
-	refused
+	rejected
 	shed
 	unavailable
 )
 
-// vote is what an owner says of a sample.
+// vote is an owner's response for a sample.
 type vote uint8
 
 const (
-	has     vote = iota
-	refuses      // for good
-	wants        // it again: refused for now
-	silent       // it did not answer, and is expected to do so soon
-	gone         // it did not answer, and nobody waits for it any more
+	voteAccept      vote = iota
+	voteReject           // Permanently rejected.
+	voteRetry            // Temporarily rejected.
+	voteUnreachable      // No response, but the owner is expected back.
+	voteExpired          // No response for longer than the restart timeout.
 )
 
-// tally counts the votes of the owners of one sample. While they say the same of all samples of an
-// entry, one tally does for all.
+// tally counts the votes for a sample. All samples of an entry share one tally until an owner treats them differently.
 type tally struct {
-	owners uint8 // that were asked
-	have   uint8
-	refuse uint8
-	failed uint8 // they are silent or gone, or want it again
-	want   uint8 // of those that failed: that want it again
-	later  uint8 // owners that may take it when it comes again: that want it, are silent, or were not asked, as they are down for a while
+	owners    uint8 // Owners that the sample was sent to.
+	accepted  uint8
+	rejected  uint8
+	failed    uint8 // Votes other than voteAccept and voteReject.
+	retry     uint8 // voteRetry votes. INVARIANT: retry <= failed.
+	mayAccept uint8 // voteRetry and voteUnreachable votes, plus owners skipped because they are temporarily down.
 }
 
 func (t *tally) add(v vote) {
 	switch v {
-	case has:
-		t.have++
-	case refuses:
-		t.refuse++
-	case wants:
+	case voteAccept:
+		t.accepted++
+	case voteReject:
+		t.rejected++
+	case voteRetry:
 		t.failed++
-		t.want++
-		t.later++
-	case silent:
+		t.retry++
+		t.mayAccept++
+	case voteUnreachable:
 		t.failed++
-		t.later++
-	case gone:
+		t.mayAccept++
+	case voteExpired:
 		t.failed++
 	}
 }
 
-// decide is the rule above.
+// decide applies the rules documented on decision.
 func (t tally) decide(rf int) decision {
-	majority := uint8(rf/2 + 1)
-	answered := t.have + t.refuse
+	quorum := uint8(rf/2 + 1)
+	responded := t.accepted + t.rejected
 	switch {
-	case t.have >= majority:
+	case t.accepted >= quorum:
 		return stored
-	case t.refuse > uint8(rf)-majority:
-		return refused
-	case answered+t.failed < t.owners && t.owners-t.failed >= majority:
+	case t.rejected > uint8(rf)-quorum:
+		return rejected
+	case responded+t.failed < t.owners && t.owners-t.failed >= quorum:
 		return undecided
-	case answered >= majority && t.have+t.later < majority:
-		return refused
-	case answered >= majority || t.want > 0:
+	case responded >= quorum && t.accepted+t.mayAccept < quorum:
+		return rejected
+	case responded >= quorum || t.retry > 0:
 		return shed
 	}
 	return unavailable
 }
 
-// single is a sample, or an exemplar, of an entry of which some owner does not have all. Two owners that refuse
-// different samples of it agree on none of them.
-type single struct {
+// sampleTally is the tally of an individual sample or exemplar. It is needed when an owner accepts only part of an
+// entry, because two owners that reject different samples do not form a quorum against either.
+type sampleTally struct {
 	tally
-	reason series.Reason // why an owner refuses it
-	words  string        // of that owner, "" if it did not describe this one
+	reason series.Reason // Why an owner rejected the sample.
+	msg    string        // That owner's error message, if it described this sample.
 }
 
-// exception is a sample or an exemplar that an owner does not have, though it answered.
+// exception is a sample or exemplar that a responding owner did not accept.
 type exception struct {
-	entry  int // number in the request's batch
-	place  int // in the entry, as series.Appended tells it
+	entry  int // Index in the request's batch.
+	pos    int // Position within the entry, as defined by series.AppendResult.
 	vote   vote
 	reason series.Reason
-	words  string
+	msg    string
 }
 
-// addAll counts what an owner says of the singles of an entry: v but for the exceptions, which are in order.
-func addAll(singles []single, v vote, but []exception) {
-	for k := range singles {
-		s := &singles[k]
-		if len(but) == 0 || but[0].place != k {
+// addAll adds vote v to each of an entry's tallies, except where exceptions, sorted by position, give another vote.
+func addAll(tallies []sampleTally, v vote, exceptions []exception) {
+	for k := range tallies {
+		s := &tallies[k]
+		if len(exceptions) == 0 || exceptions[0].pos != k {
 			s.add(v)
 			continue
 		}
-		x := but[0]
-		but = but[1:]
+		x := exceptions[0]
+		exceptions = exceptions[1:]
 		s.add(x.vote)
-		if x.vote == refuses && (s.reason == "" || s.words == "" && x.words != "") {
-			s.reason, s.words = x.reason, x.words
+		if x.vote == voteReject && (s.reason == "" || s.msg == "" && x.msg != "") {
+			s.reason, s.msg = x.reason, x.msg
 		}
 	}
 }
 
-// decideAll is about the samples of one entry: it is decided when each of them is.
-func decideAll(samples []single, rf int) decision {
-	all := stored
+// decideAll combines the decisions for an entry's samples. It returns stored once every sample is stored, rejected or
+// shed.
+func decideAll(samples []sampleTally, rf int) decision {
+	result := stored
 	for i := range samples {
 		switch samples[i].decide(rf) {
 		case unavailable:
 			return unavailable
 		case undecided:
-			all = undecided
+			result = undecided
 		}
 	}
-	return all
+	return result
 }

@@ -10,50 +10,48 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// table remembers, for each series of a tenant that was written, its slot and the references
-// that its owners gave it. The number of a series in it is what the label cache keeps as its
-// reference, so what stands here is found again without a look at the labels.
-type table struct {
-	mu    sync.Mutex // guards what follows
-	epoch uint64     // of the numbers; another one each time the table is emptied
+// refTable stores the slot of each of a tenant's series and the references that its owners assigned to it. The table's
+// own references are kept in the distributor's label cache, so a known series is routed without reading its labels.
+type refTable struct {
+	mu    sync.Mutex // Guards all fields. Only forget, finishSubBatch and updateRefs acquire it themselves.
+	epoch uint64     // Epoch of the table's references. Changes whenever the table is reset.
 	pages []*page
-	n     int    // records in pages, at most max
-	free  uint32 // the place of the first one that no series has, 0 if there is none; its ids[0] is the next one's
+	n     int    // Number of records in pages. INVARIANT: n <= max.
+	free  uint32 // Position of the first free record, or 0. Free records are linked through ids[0].
 	max   int
-	// lives numbers what references are of: one life of one ingester's memory of this tenant.
-	lives []life
+	// ownerEpochs interns the epochs of owners' references, so that records can store a 16-bit index.
+	ownerEpochs []ownerEpoch
 
-	// flights are the requests of which parts are on their way, by their numbers.
-	flights map[uint32]*flight
-	flight  uint32 // the last number
+	// inflight holds the requests with unfinished sub-batches, by request ID.
+	inflight      map[uint32]*inflightRequest
+	lastRequestID uint32
 
-	// missing are the owners that do not get what they should of this tenant, by name.
-	missing map[string]absence
+	// outages tracks the owners that are missing this tenant's writes, by name.
+	outages map[string]outage
 }
 
-// absence is when an owner did not get what it should: first, and last.
-type absence struct{ since, last time.Time }
+// outage holds the times of the first and the most recent write that an owner missed.
+type outage struct{ since, last time.Time }
 
-// flight is a request of which parts are on their way.
-type flight struct {
-	parts []*part
-	open  int // of them
+// inflightRequest is a request with unfinished sub-batches.
+type inflightRequest struct {
+	subBatches []*subBatch
+	pending    int // Number of unfinished sub-batches.
 }
 
-// begin gives a request a number. The zero number is none.
-func (t *table) begin() uint32 {
-	if t.flight++; t.flight == 0 {
-		t.flight++
+// nextRequestID returns a new, non-zero request ID.
+func (t *refTable) nextRequestID() uint32 {
+	if t.lastRequestID++; t.lastRequestID == 0 {
+		t.lastRequestID++
 	}
-	return t.flight
+	return t.lastRequestID
 }
 
-// after returns what a part to an owner has to wait for: the parts of earlier requests to it that
-// carry some of the same series. So an owner that is slow gets each series' samples in their order
-// all the same.
-func (t *table) after(owner *Owner, earlier []uint32) (waits []<-chan struct{}) {
-	for _, number := range earlier {
-		for _, p := range t.flights[number].parts {
+// doneChannels returns the done channels of the given requests' sub-batches for owner. Waiting for them ensures that
+// even a slow owner receives the samples of each series in order.
+func (t *refTable) doneChannels(owner *Owner, predecessors []uint32) (waits []<-chan struct{}) {
+	for _, id := range predecessors {
+		for _, p := range t.inflight[id].subBatches {
 			if p.owner == owner {
 				waits = append(waits, p.done)
 			}
@@ -62,164 +60,171 @@ func (t *table) after(owner *Owner, earlier []uint32) (waits []<-chan struct{}) 
 	return waits
 }
 
-// ended notes that a part has arrived or failed.
-func (t *table) ended(number uint32) {
+// finishSubBatch records that a sub-batch of request id has finished.
+func (t *refTable) finishSubBatch(id uint32) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	f := t.flights[number]
-	if f.open--; f.open == 0 {
-		delete(t.flights, number)
+	f := t.inflight[id]
+	if f.pending--; f.pending == 0 {
+		delete(t.inflight, id)
 	}
 }
 
-// awaited notes that an owner does not get what it should, and tells whether it is still expected back. Where a tenant
-// has written nothing for longer than patience, the owner may have been back meanwhile.
-func (t *table) awaited(owner string, now time.Time, patience time.Duration) bool {
-	a, ok := t.missing[owner]
-	if !ok || now.Sub(a.last) > patience {
+// recordFailure records that owner missed a write, and reports whether it is still expected back. If the tenant has not
+// written for longer than timeout, the owner may have recovered in between, so a new outage begins.
+func (t *refTable) recordFailure(owner string, now time.Time, timeout time.Duration) bool {
+	a, ok := t.outages[owner]
+	if !ok || now.Sub(a.last) > timeout {
 		a.since = now
 	}
 	a.last = now
-	t.missing[owner] = a
-	return now.Sub(a.since) < patience
+	t.outages[owner] = a
+	return now.Sub(a.since) < timeout
 }
 
-// life is one epoch of one ingester, as the wire tells it.
-type life struct {
+// ownerEpoch identifies the scope of an ingester's references: one lifetime of its in-memory state for the tenant.
+type ownerEpoch struct {
 	owner string
 	epoch uint64
 }
 
-const pageSize = 1 << 8 // 10 kB: a tenant may have a handful of series
+const pageSize = 1 << 8 // Only 10 kB per page, because a tenant may have very few series.
 
 // page holds the records of pageSize series.
 type page [pageSize]record
 
-// record is 40 bytes for each series. A reference of 0 is none.
+// record is the state of one series. It takes 40 bytes.
 type record struct {
-	last  uint32 // the last request that carried the series
-	use   uint32 // how many series had this record before: whoever knows the number of one of them finds nothing
-	slot  slots.Slot
-	lives [refsKept]uint16
-	ids   [refsKept]uint64
+	lastRequestID uint32 // The most recent request that contained the series.
+	generation    uint32 // Incremented when the record is freed, to invalidate stale references.
+	slot          slots.Slot
+	epochs        [maxOwnerRefs]uint16 // Indexes into refTable.ownerEpochs.
+	ids           [maxOwnerRefs]uint64 // The owners' series IDs. Zero marks an unused element.
 }
 
-// refsKept is the number of owners whose references are remembered. More owners than that get
-// labels each time.
-const refsKept = 3
+// maxOwnerRefs is the number of owner references stored per series. Additional owners are sent labels instead.
+const maxOwnerRefs = 3
 
-func newTable(most int) *table {
-	return &table{
-		epoch: rand.Uint64() | 1, max: min(most, math.MaxUint32),
-		flights: map[uint32]*flight{}, missing: map[string]absence{},
+func newRefTable(maxSeries int) *refTable {
+	return &refTable{
+		epoch: rand.Uint64() | 1, max: min(maxSeries, math.MaxUint32),
+		inflight: map[uint32]*inflightRequest{}, outages: map[string]outage{},
 	}
 }
 
-// add returns the number of a new series of that slot. A table that is full is emptied first:
-// all series are then learned again, as after a restart.
-func (t *table) add(slot slots.Slot) series.Ref {
-	if t.free == 0 && t.n >= t.max || len(t.lives) == maxLives {
-		t.epoch, t.pages, t.n, t.free, t.lives = rand.Uint64()|1, nil, 0, 0, nil
+// add allocates a record for a new series and returns its reference. A full table is reset first, after which every
+// series is sent with labels again, as after a restart.
+func (t *refTable) add(slot slots.Slot) series.Ref {
+	if t.free == 0 && t.n >= t.max || len(t.ownerEpochs) == maxOwnerEpochs {
+		t.epoch, t.pages, t.n, t.free, t.ownerEpochs = rand.Uint64()|1, nil, 0, 0, nil
 	}
-	place := t.free
-	if place == 0 {
+	pos := t.free
+	if pos == 0 {
 		if t.n%pageSize == 0 {
 			t.pages = append(t.pages, &page{})
 		}
 		t.n++
-		place = uint32(t.n)
+		pos = uint32(t.n)
 	}
-	r := t.record(place)
+	r := t.record(pos)
 	t.free = uint32(r.ids[0])
-	*r = record{use: r.use, slot: slot}
-	return series.Ref{Epoch: t.epoch, ID: uint64(r.use)<<32 | uint64(place)}
+	*r = record{generation: r.generation, slot: slot}
+	return series.Ref{Epoch: t.epoch, ID: uint64(r.generation)<<32 | uint64(pos)}
 }
 
-// record returns the record at a place. Places count from 1.
-func (t *table) record(place uint32) *record {
-	i := place - 1
+// record returns the record at the 1-based position pos.
+func (t *refTable) record(pos uint32) *record {
+	i := pos - 1
 	return &t.pages[i/pageSize][i%pageSize]
 }
 
-// at returns the record that ref stands for, nil if there is none.
-func (t *table) at(ref series.Ref) *record {
-	place := uint32(ref.ID)
-	if ref.Epoch != t.epoch || place == 0 || uint64(place) > uint64(t.n) {
+// lookup returns the record for ref, or nil if ref is zero or stale.
+func (t *refTable) lookup(ref series.Ref) *record {
+	pos := uint32(ref.ID)
+	if ref.Epoch != t.epoch || pos == 0 || uint64(pos) > uint64(t.n) {
 		return nil
 	}
-	if r := t.record(place); r.use == uint32(ref.ID>>32) {
+	if r := t.record(pos); r.generation == uint32(ref.ID>>32) {
 		return r
 	}
 	return nil
 }
 
-// forget gives the records of numbers that nobody keeps any more to other series.
-func (t *table) forget(numbers []series.Ref) {
+// forget frees the records of refs for reuse.
+func (t *refTable) forget(refs []series.Ref) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	for _, number := range numbers {
-		if r := t.at(number); r != nil {
-			*r = record{use: r.use + 1, ids: [refsKept]uint64{uint64(t.free)}}
-			t.free = uint32(number.ID)
+	for _, ref := range refs {
+		if r := t.lookup(ref); r != nil {
+			*r = record{generation: r.generation + 1, ids: [maxOwnerRefs]uint64{uint64(t.free)}}
+			t.free = uint32(ref.ID)
 		}
 	}
 }
 
-// refOf returns the reference that an ingester gave to the series, zero if none is known.
-func (t *table) refOf(r *record, owner string) series.Ref {
+// ownerRef returns the reference that owner assigned to the series, or the zero Ref if it is unknown.
+func (t *refTable) ownerRef(r *record, owner string) series.Ref {
 	for i, id := range r.ids {
-		if id != 0 && t.lives[r.lives[i]].owner == owner {
-			return series.Ref{Epoch: t.lives[r.lives[i]].epoch, ID: id}
+		if id != 0 && t.ownerEpochs[r.epochs[i]].owner == owner {
+			return series.Ref{Epoch: t.ownerEpochs[r.epochs[i]].epoch, ID: id}
 		}
 	}
 	return series.Ref{}
 }
 
-// learn keeps the reference that an ingester gave to the series; the zero Ref forgets the one
-// before. Where there
-// is no place left another owner's goes: it may own the slot no more.
-func (t *table) learn(number series.Ref, owner string, ref series.Ref) {
-	r := t.at(number)
+// updateRefs stores the references from an owner's response, even if the request has already ended. It also ends the
+// owner's outage.
+func (t *refTable) updateRefs(call Call, sub *subBatch) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	delete(t.outages, sub.owner.name)
+	call.EachRef(func(entry int, ref series.Ref) { t.setOwnerRef(sub.refs[entry], sub.owner.name, ref) })
+}
+
+// setOwnerRef stores the reference that owner assigned to the series ref. A zero ownerRef deletes the stored one. If
+// the record is full, a random reference is replaced, since its ingester may no longer own the slot.
+func (t *refTable) setOwnerRef(ref series.Ref, owner string, ownerRef series.Ref) {
+	r := t.lookup(ref)
 	if r == nil {
-		return // the table was emptied meanwhile
+		return // The record was freed or the table was reset in the meantime.
 	}
-	place := -1
+	pos := -1
 	for i, id := range r.ids {
 		switch {
-		case id != 0 && t.lives[r.lives[i]].owner == owner:
-			place = i
-		case id == 0 && place < 0:
-			place = i
+		case id != 0 && t.ownerEpochs[r.epochs[i]].owner == owner:
+			pos = i
+		case id == 0 && pos < 0:
+			pos = i
 		}
 	}
-	if ref.ID == 0 {
-		if place >= 0 {
-			r.ids[place] = 0
+	if ownerRef.ID == 0 {
+		if pos >= 0 {
+			r.ids[pos] = 0
 		}
 		return
 	}
-	if place < 0 {
-		place = rand.IntN(refsKept)
+	if pos < 0 {
+		pos = rand.IntN(maxOwnerRefs)
 	}
-	if life, ok := t.lifeOf(owner, ref.Epoch); ok {
-		r.lives[place], r.ids[place] = life, ref.ID
+	if idx, ok := t.epochIndex(owner, ownerRef.Epoch); ok {
+		r.epochs[pos], r.ids[pos] = idx, ownerRef.ID
 	}
 }
 
-// maxLives bounds what uint16 can number.
-const maxLives = 1 << 16
+// maxOwnerEpochs is the number of epochs that a uint16 can index.
+const maxOwnerEpochs = 1 << 16
 
-// lifeOf returns the number of an ingester's epoch, if there is room for another one. There
-// are few: one more each time that an ingester is restarted.
-func (t *table) lifeOf(owner string, epoch uint64) (uint16, bool) {
-	for i := len(t.lives) - 1; i >= 0; i-- {
-		if t.lives[i] == (life{owner, epoch}) {
+// epochIndex interns an owner's epoch and returns its index, or false if there are too many. The list is short: it
+// grows by one with each ingester restart.
+func (t *refTable) epochIndex(owner string, epoch uint64) (uint16, bool) {
+	for i := len(t.ownerEpochs) - 1; i >= 0; i-- {
+		if t.ownerEpochs[i] == (ownerEpoch{owner, epoch}) {
 			return uint16(i), true
 		}
 	}
-	if len(t.lives) == maxLives {
+	if len(t.ownerEpochs) == maxOwnerEpochs {
 		return 0, false
 	}
-	t.lives = append(t.lives, life{owner, epoch})
-	return uint16(len(t.lives) - 1), true
+	t.ownerEpochs = append(t.ownerEpochs, ownerEpoch{owner, epoch})
+	return uint16(len(t.ownerEpochs) - 1), true
 }

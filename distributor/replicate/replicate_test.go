@@ -19,64 +19,73 @@ import (
 
 func TestMain(m *testing.M) { leaks.Main(m) }
 
-// fake is an ingester in memory.
-type fake struct {
+var errDown = series.Errorf(series.Unavailable, "connection refused")
+
+// fakeIngester is an in-memory Ingester with injectable failures.
+type fakeIngester struct {
 	name string
 
-	mu     sync.Mutex
-	epoch  uint64
-	refs   map[string]uint64 // by labels
-	names  []string          // by reference - 1
-	stored map[string]map[int64]float64
-	batch  int                      // calls begun
-	label  int                      // entries that came with labels
-	err    error                    // of all calls
-	refuse func(series string) bool // for good
-	oldest int64                    // samples before it are too old
-	full   func(series string) bool // refuse for now, if it is new
-	traces int64                    // exemplars before it are dropped
-	hang   chan struct{}            // calls wait until it is closed
-	learns chan struct{}            // likewise those with labels
+	mu              sync.Mutex
+	epoch           uint64
+	refs            map[string]uint64 // By labels.
+	names           []string          // Labels, indexed by reference ID - 1.
+	stored          map[string]map[int64]float64
+	calls           int                      // Number of calls started.
+	labeledEntries  int                      // Number of entries received with labels.
+	err             error                    // Returned by all calls.
+	reject          func(series string) bool // Selects series to reject permanently.
+	minTime         int64                    // Older samples are rejected.
+	full            func(series string) bool // Selects series to shed if they are new.
+	minExemplarTime int64                    // Older exemplars are dropped.
+	hang            chan struct{}            // Calls block until it is closed.
+	hangLabeled     chan struct{}            // Like hang, for calls that contain labels.
 }
 
-func newFake(name string) *fake {
-	f := &fake{name: name, stored: map[string]map[int64]float64{}}
-	f.forget()
+func newFakeIngester(name string) *fakeIngester {
+	f := &fakeIngester{name: name, stored: map[string]map[int64]float64{}}
+	f.restart()
 	return f
 }
 
-// forget is a restart: samples stay, references do not.
-func (f *fake) forget() { f.epoch, f.refs, f.names = rand.Uint64()|1, map[string]uint64{}, nil }
-
-type fakeCall struct {
-	of      *fake
-	entries []fakeEntry
-	res     series.AppendResult
-	refused []fakeRefusal
-	shed    []fakeRefusal
-	dropped []fakeRefusal
-	refs    map[int]series.Ref
-	unknown []int
+// restart invalidates all references, but keeps the samples.
+func (f *fakeIngester) restart() {
+	f.epoch, f.refs, f.names = rand.Uint64()|1, map[string]uint64{}, nil
 }
 
-type fakeRefusal struct {
-	entry, place int
-	reason       series.Reason
+func newFakeEntry(b *series.Batch, i int) fakeEntry {
+	e := &b.Entries[i]
+	return fakeEntry{index: i, samples: slices.Clone(b.SamplesOf(e)), exemplars: slices.Clone(b.ExemplarsOf(e))}
+}
+
+type fakeCall struct {
+	ingester *fakeIngester
+	entries  []fakeEntry
+	res      series.AppendResult
+	rejected []fakeRejection
+	shed     []fakeRejection
+	dropped  []fakeRejection
+	refs     map[int]series.Ref
+	unknown  []int
+}
+
+type fakeRejection struct {
+	entry, pos int
+	reason     series.Reason
 }
 
 type fakeEntry struct {
-	number    int
+	index     int
 	ref       series.Ref
 	labels    string
 	samples   []series.Sample
 	exemplars []series.Exemplar
 }
 
-func (f *fake) NewCall(_ string, b *series.Batch) Call {
-	c := &fakeCall{of: f}
+func (f *fakeIngester) NewCall(_ string, b *series.Batch) Call {
+	c := &fakeCall{ingester: f}
 	for i := range b.Entries {
-		e := fakeEntry{number: i, ref: b.Entries[i].Ref, samples: slices.Clone(b.SamplesOf(&b.Entries[i])), exemplars: slices.Clone(b.ExemplarsOf(&b.Entries[i]))}
-		if e.ref.ID == 0 {
+		e := newFakeEntry(b, i)
+		if e.ref = b.Entries[i].Ref; e.ref.ID == 0 {
 			e.labels = string(b.Labels(i))
 		}
 		c.entries = append(c.entries, e)
@@ -84,22 +93,24 @@ func (f *fake) NewCall(_ string, b *series.Batch) Call {
 	return c
 }
 
-func (f *fake) NewRetryCall(_ string, b *series.Batch, entries []int) Call {
-	c := &fakeCall{of: f}
+func (f *fakeIngester) NewRetryCall(_ string, b *series.Batch, entries []int) Call {
+	c := &fakeCall{ingester: f}
 	for _, i := range entries {
-		c.entries = append(c.entries, fakeEntry{number: i, labels: string(b.Labels(i)), samples: slices.Clone(b.SamplesOf(&b.Entries[i])), exemplars: slices.Clone(b.ExemplarsOf(&b.Entries[i]))})
+		e := newFakeEntry(b, i)
+		e.labels = string(b.Labels(i))
+		c.entries = append(c.entries, e)
 	}
 	return c
 }
 
 func (c *fakeCall) Do(ctx context.Context) error {
-	f := c.of
+	f := c.ingester
 	f.mu.Lock()
 	hang := f.hang
-	if f.learns != nil && slices.ContainsFunc(c.entries, func(e fakeEntry) bool { return e.labels != "" }) {
-		hang = f.learns
+	if f.hangLabeled != nil && slices.ContainsFunc(c.entries, func(e fakeEntry) bool { return e.labels != "" }) {
+		hang = f.hangLabeled
 	}
-	f.batch++
+	f.calls++
 	f.mu.Unlock()
 	if hang != nil {
 		select {
@@ -118,49 +129,52 @@ func (c *fakeCall) Do(ctx context.Context) error {
 		name := e.labels
 		if name == "" {
 			if e.ref.Epoch != f.epoch {
-				c.unknown = append(c.unknown, e.number)
-				c.refs[e.number] = series.Ref{}
+				c.unknown = append(c.unknown, e.index)
+				c.refs[e.index] = series.Ref{}
 				continue
 			}
 			name = f.names[e.ref.ID-1]
 		} else {
-			f.label++
+			f.labeledEntries++
 			if f.refs[name] == 0 && f.full != nil && f.full(name) {
 				for k := range e.samples {
-					c.shed = append(c.shed, fakeRefusal{entry: e.number, place: k})
+					c.shed = append(c.shed, fakeRejection{entry: e.index, pos: k})
 				}
-				c.refs[e.number] = series.Ref{}
+				c.refs[e.index] = series.Ref{}
 				continue
 			}
 			if f.refs[name] == 0 {
 				f.names = append(f.names, name)
 				f.refs[name] = uint64(len(f.names))
 			}
-			c.refs[e.number] = series.Ref{Epoch: f.epoch, ID: f.refs[name]}
+			c.refs[e.index] = series.Ref{Epoch: f.epoch, ID: f.refs[name]}
 		}
 		if f.stored[name] == nil {
 			f.stored[name] = map[int64]float64{}
 		}
 		for k, s := range e.samples {
-			v, taken := f.stored[name][s.T]
+			v, exists := f.stored[name][s.T]
 			reason := series.Reason("")
 			switch {
-			case s.T < f.oldest:
+			case s.T < f.minTime:
 				reason = series.ReasonTooOld
-			case taken && v != s.V || f.refuse != nil && f.refuse(name):
+			case exists && v != s.V || f.reject != nil && f.reject(name):
 				reason = series.ReasonConflict
 			}
 			if reason != "" {
-				c.res.Rejected.Add(reason, 1, func() string { return fmt.Sprintf("%s refuses sample %d at %d", f.name, k, s.T) })
-				c.refused = append(c.refused, fakeRefusal{e.number, k, reason})
+				c.res.Rejected.Add(reason, 1, func() string {
+					return fmt.Sprintf("%s rejects sample %d at %d", f.name, k, s.T)
+				})
+				c.rejected = append(c.rejected, fakeRejection{e.index, k, reason})
 				continue
 			}
 			f.stored[name][s.T] = s.V
 			c.res.Samples++
 		}
 		for k, x := range e.exemplars {
-			if x.T < f.traces {
-				c.dropped = append(c.dropped, fakeRefusal{e.number, len(e.samples) + k, series.ReasonExemplarOutOfOrder})
+			if x.T < f.minExemplarTime {
+				pos := len(e.samples) + k
+				c.dropped = append(c.dropped, fakeRejection{e.index, pos, series.ReasonExemplarOutOfOrder})
 			}
 		}
 	}
@@ -174,17 +188,17 @@ func (c *fakeCall) Size() int { return fakeSize }
 func (c *fakeCall) AddTo(res *series.AppendResult) {
 	res.Samples += c.res.Samples
 	res.Rejected.Merge(&c.res.Rejected)
-	for _, r := range c.refused {
-		res.OnRejected(r.entry, r.place, r.reason)
+	for _, r := range c.rejected {
+		res.OnRejected(r.entry, r.pos, r.reason)
 	}
 	for _, r := range c.dropped {
 		res.Dropped.Add(r.reason, 1, nil)
-		res.OnDropped(r.entry, r.place, r.reason)
+		res.OnDropped(r.entry, r.pos, r.reason)
 	}
 	for _, r := range c.shed {
 		res.Shed++
-		res.ShedErr = series.Errorf(series.Unavailable, "ingester %s: memory is full", c.of.name)
-		res.OnShed(r.entry, r.place)
+		res.ShedErr = series.Errorf(series.Unavailable, "ingester %s: memory is full", c.ingester.name)
+		res.OnShed(r.entry, r.pos)
 	}
 }
 
@@ -195,42 +209,42 @@ func (c *fakeCall) EachRef(f func(int, series.Ref)) {
 }
 func (c *fakeCall) Unknown() []int { return c.unknown }
 
-// End hands the call's memory to another one, which writes into it.
+// Release overwrites the call's memory to expose any use after release.
 func (c *fakeCall) Release() {
 	for i := range c.unknown {
 		c.unknown[i] = -1
 	}
 }
 
-// world is a replicator before n fakes.
-type world struct {
-	t     testing.TB
-	fakes []*fake
-	view  *View
-	refs  map[string]series.Ref
+// testCluster is a Replicator with fake ingesters.
+type testCluster struct {
+	t         testing.TB
+	ingesters []*fakeIngester
+	view      *View
+	refs      map[string]series.Ref
 	*Replicator
 }
 
-func newWorld(t testing.TB, n int, change func(*Config)) *world {
-	w := &world{t: t, refs: map[string]series.Ref{}}
+func newTestCluster(t testing.TB, n int, configure func(*Config)) *testCluster {
+	tc := &testCluster{t: t, refs: map[string]series.Ref{}}
 	var members []slots.Member
 	var owners []*Owner
 	for i := range n {
-		f := newFake(fmt.Sprintf("ingester-%02d", i))
-		w.fakes = append(w.fakes, f)
+		f := newFakeIngester(fmt.Sprintf("ingester-%02d", i))
+		tc.ingesters = append(tc.ingesters, f)
 		members = append(members, slots.Member{Name: f.name})
 		owners = append(owners, NewOwner(f.name, f))
 	}
 	cfg := DefaultConfig()
-	if change != nil {
-		change(&cfg)
+	if configure != nil {
+		configure(&cfg)
 	}
-	w.view = &View{Owners: slots.Assign(members, cfg.ReplicationFactor), Ingesters: owners}
+	tc.view = &View{Owners: slots.Assign(members, cfg.ReplicationFactor), Ingesters: owners}
 	var err error
-	w.Replicator, err = New(cfg, func() *View { return w.view }, nil)
+	tc.Replicator, err = New(cfg, func() *View { return tc.view }, nil)
 	require.NoError(t, err)
 	t.Cleanup(func() {
-		for _, f := range w.fakes {
+		for _, f := range tc.ingesters {
 			f.mu.Lock()
 			if f.hang != nil {
 				close(f.hang)
@@ -238,44 +252,45 @@ func newWorld(t testing.TB, n int, change func(*Config)) *world {
 			}
 			f.mu.Unlock()
 		}
-		w.Close()
+		tc.Close()
 	})
-	return w
+	return tc
 }
 
-func name(node int) string {
+func nodeLabels(node int) string {
 	return string(series.FromStrings("__name__", "m", "cluster", "eu", "node", fmt.Sprint(node)))
 }
 
-// send writes one sample at time at of each node, like a distributor whose cache remembers
-// references.
-func (w *world) send(ctx context.Context, at int64, v float64, nodes ...int) (series.AppendResult, error) {
+// send writes one sample for each node. Like a distributor, it caches the returned references.
+func (tc *testCluster) send(ctx context.Context, ts int64, v float64, nodes ...int) (series.AppendResult, error) {
 	b := &series.Batch{}
 	for _, node := range nodes {
-		b.Samples = append(b.Samples, series.Sample{T: at, V: v})
+		b.Samples = append(b.Samples, series.Sample{T: ts, V: v})
 		b.Entries = append(b.Entries, series.Entry{
-			Labels: series.LabelBytes(name(node)), Ref: w.refs[name(node)], Samples: series.Range{From: uint32(len(b.Samples) - 1), To: uint32(len(b.Samples))},
+			Labels:  series.LabelBytes(nodeLabels(node)),
+			Ref:     tc.refs[nodeLabels(node)],
+			Samples: series.Range{From: uint32(len(b.Samples) - 1), To: uint32(len(b.Samples))},
 		})
 	}
 	var res series.AppendResult
-	err := w.Append(ctx, "a", b, &res)
+	err := tc.Append(ctx, "a", b, &res)
 	if err == nil {
 		for i, node := range nodes {
-			w.refs[name(node)] = b.Entries[i].Ref
+			tc.refs[nodeLabels(node)] = b.Entries[i].Ref
 		}
-		require.Equal(w.t, len(nodes), res.Samples+res.Rejected.Total()+res.Shed, "every sample is accounted for")
+		require.Equal(tc.t, len(nodes), res.Samples+res.Rejected.Total()+res.Shed, "every sample is accounted for")
 	}
 	return res, err
 }
 
-// copies counts the ingesters that have the sample, and sees that only owners do.
-func (w *world) copies(node int, at int64) int {
+// replicas returns the number of ingesters that have the sample, and checks that all of them are owners.
+func (tc *testCluster) replicas(node int, ts int64) int {
 	n := 0
-	owners := w.view.Owners.Of(w.cfg.Keys.Slot("a", series.LabelBytes(name(node))))
-	for i, f := range w.fakes {
+	owners := tc.view.Owners.Of(tc.cfg.Keys.Slot("a", series.LabelBytes(nodeLabels(node))))
+	for i, f := range tc.ingesters {
 		f.mu.Lock()
-		if _, ok := f.stored[name(node)][at]; ok {
-			require.True(w.t, slices.Contains(owners, uint16(i)), "%s is no owner of node %d", f.name, node)
+		if _, ok := f.stored[nodeLabels(node)][ts]; ok {
+			require.True(tc.t, slices.Contains(owners, uint16(i)), "%s is not an owner of node %d", f.name, node)
 			n++
 		}
 		f.mu.Unlock()
@@ -291,21 +306,21 @@ func nodes(n int) []int {
 	return list
 }
 
-// What all owners say decides a sample by one rule: it is stored by a majority, final if no answer of the silent ones
-// could make one, and else to be sent again. What is decided before all have answered stays so.
+// A sample is stored if a quorum accepts it, rejected if the unreachable owners could not complete a quorum, and
+// retried otherwise. A final decision reached before all votes are in must not change.
 func TestDecideEveryCombination(t *testing.T) {
 	for rf := 1; rf <= 5; rf++ {
-		votes := []vote{has, refuses, silent}
+		votes := []vote{voteAccept, voteReject, voteUnreachable}
 		combinations := 1
 		for range rf {
 			combinations *= len(votes)
 		}
 		for number := range combinations {
-			said, count, early := []vote{}, map[vote]int{}, undecided
+			cast, count, early := []vote{}, map[vote]int{}, undecided
 			owners := tally{owners: uint8(rf)}
-			for n := number; len(said) < rf; n /= len(votes) {
+			for n := number; len(cast) < rf; n /= len(votes) {
 				v := votes[n%len(votes)]
-				said = append(said, v)
+				cast = append(cast, v)
 				count[v]++
 				owners.add(v)
 				if early == undecided {
@@ -315,15 +330,15 @@ func TestDecideEveryCombination(t *testing.T) {
 			majority := rf/2 + 1
 			got := owners.decide(rf)
 			switch {
-			case count[has] >= majority:
-				require.Equal(t, stored, got, "%v", said)
-			case count[has]+count[silent] >= majority:
-				require.Contains(t, []decision{shed, unavailable}, got, "%v: a resend can succeed", said)
+			case count[voteAccept] >= majority:
+				require.Equal(t, stored, got, "%v", cast)
+			case count[voteAccept]+count[voteUnreachable] >= majority:
+				require.Contains(t, []decision{shed, unavailable}, got, "%v: a retry can succeed", cast)
 			default:
-				require.Equal(t, refused, got, "%v: no resend can succeed", said)
+				require.Equal(t, rejected, got, "%v: no retry can succeed", cast)
 			}
-			if early == stored || early == refused {
-				require.Equal(t, early, got, "%v", said)
+			if early == stored || early == rejected {
+				require.Equal(t, early, got, "%v", cast)
 			}
 		}
 	}
@@ -336,348 +351,358 @@ func TestDecide(t *testing.T) {
 		want decision
 	}{
 		{tally{owners: 3}, 3, undecided},
-		{tally{owners: 3, have: 1}, 3, undecided},
-		{tally{owners: 3, have: 2}, 3, stored},
-		{tally{owners: 3, have: 1, refuse: 1}, 3, undecided},
-		{tally{owners: 3, refuse: 2}, 3, refused},
-		{tally{owners: 3, refuse: 1, failed: 1, later: 1}, 3, undecided},
-		{tally{owners: 3, failed: 1, later: 1}, 3, undecided},
-		{tally{owners: 3, failed: 2, later: 2}, 3, unavailable},
-		{tally{owners: 3, have: 1, refuse: 1, failed: 1, later: 1}, 3, shed},
-		{tally{owners: 3, have: 1, refuse: 1, failed: 1, want: 1, later: 1}, 3, shed},
-		{tally{owners: 3, have: 1, failed: 2, want: 1, later: 2}, 3, shed},
+		{tally{owners: 3, accepted: 1}, 3, undecided},
+		{tally{owners: 3, accepted: 2}, 3, stored},
+		{tally{owners: 3, accepted: 1, rejected: 1}, 3, undecided},
+		{tally{owners: 3, rejected: 2}, 3, rejected},
+		{tally{owners: 3, rejected: 1, failed: 1, mayAccept: 1}, 3, undecided},
+		{tally{owners: 3, failed: 1, mayAccept: 1}, 3, undecided},
+		{tally{owners: 3, failed: 2, mayAccept: 2}, 3, unavailable},
+		{tally{owners: 3, accepted: 1, rejected: 1, failed: 1, mayAccept: 1}, 3, shed},
+		{tally{owners: 3, accepted: 1, rejected: 1, failed: 1, retry: 1, mayAccept: 1}, 3, shed},
+		{tally{owners: 3, accepted: 1, failed: 2, retry: 1, mayAccept: 2}, 3, shed},
 
-		// One is gone for good, as far as anybody knows.
-		{tally{owners: 3, have: 1, refuse: 1, failed: 1}, 3, refused},
-		{tally{owners: 3, refuse: 1, failed: 2}, 3, unavailable},
-		{tally{owners: 5, have: 2, refuse: 2, failed: 1}, 5, refused},
-		{tally{owners: 5, have: 2, refuse: 1, failed: 2, later: 1}, 5, shed},
-		{tally{owners: 5, have: 1, refuse: 1, failed: 3}, 5, unavailable},
+		// An owner has been unreachable for longer than the restart timeout.
+		{tally{owners: 3, accepted: 1, rejected: 1, failed: 1}, 3, rejected},
+		{tally{owners: 3, rejected: 1, failed: 2}, 3, unavailable},
+		{tally{owners: 5, accepted: 2, rejected: 2, failed: 1}, 5, rejected},
+		{tally{owners: 5, accepted: 2, rejected: 1, failed: 2, mayAccept: 1}, 5, shed},
+		{tally{owners: 5, accepted: 1, rejected: 1, failed: 3}, 5, unavailable},
 
-		// One was not asked, as it is down, and is expected back; or there are only two.
-		{tally{owners: 2, later: 1, have: 1}, 3, undecided},
-		{tally{owners: 2, later: 1, have: 2}, 3, stored},
-		{tally{owners: 2, later: 1, have: 1, refuse: 1}, 3, shed},
-		{tally{owners: 2, later: 2, have: 1, failed: 1}, 3, unavailable},
-		{tally{owners: 2, have: 1, refuse: 1}, 3, refused},
+		// The third owner was skipped because it is temporarily down, or does not exist.
+		{tally{owners: 2, mayAccept: 1, accepted: 1}, 3, undecided},
+		{tally{owners: 2, mayAccept: 1, accepted: 2}, 3, stored},
+		{tally{owners: 2, mayAccept: 1, accepted: 1, rejected: 1}, 3, shed},
+		{tally{owners: 2, mayAccept: 2, accepted: 1, failed: 1}, 3, unavailable},
+		{tally{owners: 2, accepted: 1, rejected: 1}, 3, rejected},
 	} {
 		require.Equal(t, c.want, c.t.decide(c.rf), "%+v of %d", c.t, c.rf)
 	}
 }
 
-// Each owner says one thing of each sample of an entry: + it has it, - it refuses it, ? it wants it again. One that
-// says nothing of any is away.
+// Each string holds one owner's votes for the samples of an entry: + accepts, - rejects and ? asks for a retry. An
+// empty string is an unreachable owner.
 func TestDecideAll(t *testing.T) {
-	votes := map[rune]vote{'+': has, '-': refuses, '?': wants}
+	votes := map[rune]vote{'+': voteAccept, '-': voteReject, '?': voteRetry}
 	for _, c := range []struct {
 		owners []string
-		want   []decision // of each sample
+		want   []decision // Per sample.
 		all    decision
 	}{
 		{[]string{"+++", "+++"}, []decision{stored, stored, stored}, stored},
 		{[]string{"-++", "+-+", ""}, []decision{shed, shed, stored}, stored},
 		{[]string{"-++", "+-+"}, []decision{undecided, undecided, stored}, undecided},
 		{[]string{"-++", "+-+", "++-"}, []decision{stored, stored, stored}, stored},
-		{[]string{"--+", "+-+"}, []decision{undecided, refused, stored}, undecided},
+		{[]string{"--+", "+-+"}, []decision{undecided, rejected, stored}, undecided},
 		{[]string{"?++", "+-+", ""}, []decision{shed, shed, stored}, stored},
-		{[]string{"?-+", "?-+"}, []decision{shed, refused, stored}, stored},
+		{[]string{"?-+", "?-+"}, []decision{shed, rejected, stored}, stored},
 		{[]string{"-++", "", ""}, []decision{unavailable, unavailable, unavailable}, unavailable},
 		{[]string{"?++", "", ""}, []decision{shed, unavailable, unavailable}, unavailable},
 	} {
 		const samples = 3
-		singles := make([]single, samples)
+		singles := make([]sampleTally, samples)
 		for k := range singles {
 			singles[k].owners = 3
 		}
 		for _, owner := range c.owners {
-			var but []exception
+			var exceptions []exception
 			for k, v := range owner {
 				if v != '+' {
-					but = append(but, exception{place: k, vote: votes[v], reason: series.ReasonConflict})
+					exceptions = append(exceptions, exception{pos: k, vote: votes[v], reason: series.ReasonConflict})
 				}
 			}
 			if owner == "" {
-				addAll(singles, silent, nil)
+				addAll(singles, voteUnreachable, nil)
 			} else {
-				addAll(singles, has, but)
+				addAll(singles, voteAccept, exceptions)
 			}
 		}
 		for k, s := range singles {
 			require.Equal(t, c.want[k], s.decide(3), "%q: sample %d", c.owners, k)
-			require.Equal(t, s.refuse > 0, s.reason != "", "%q: sample %d", c.owners, k)
+			require.Equal(t, s.rejected > 0, s.reason != "", "%q: sample %d", c.owners, k)
 		}
 		require.Equal(t, c.all, decideAll(singles, 3), "%q", c.owners)
 	}
 }
 
-func TestEachOwnerGetsItsSeries(t *testing.T) {
-	w := newWorld(t, 7, nil)
+func TestSeriesRoutedToOwners(t *testing.T) {
+	tc := newTestCluster(t, 7, nil)
 	for round := range int64(3) {
-		res, err := w.send(context.Background(), round, 1, nodes(200)...)
+		res, err := tc.send(context.Background(), round, 1, nodes(200)...)
 		require.NoError(t, err)
 		require.Equal(t, 200, res.Samples)
 	}
-	w.Close() // the third of each, too
+	tc.Close() // Wait for the third replicas.
 	labels := 0
 	for node := range 200 {
 		for round := range int64(3) {
-			require.Equal(t, 3, w.copies(node, round))
+			require.Equal(t, 3, tc.replicas(node, round))
 		}
 	}
-	for _, f := range w.fakes {
-		labels += f.label
+	for _, f := range tc.ingesters {
+		labels += f.labeledEntries
 	}
 	require.GreaterOrEqual(t, labels, 600)
-	require.LessOrEqual(t, labels, 1200, "labels go only until references are there")
+	require.LessOrEqual(t, labels, 1200, "labels are only sent until references are known")
 }
 
-// One of three may hang or be gone: nobody waits for it. Two may not.
-func TestAMajorityIsEnough(t *testing.T) {
-	w := newWorld(t, 3, nil)
-	w.fakes[1].hang = make(chan struct{})
-	res, err := w.send(context.Background(), 1, 1, nodes(10)...)
+// One of three owners may hang or fail without delaying the request. Two may not.
+func TestQuorumSuffices(t *testing.T) {
+	tc := newTestCluster(t, 3, nil)
+	tc.ingesters[1].hang = make(chan struct{})
+	res, err := tc.send(context.Background(), 1, 1, nodes(10)...)
 	require.NoError(t, err)
 	require.Equal(t, 10, res.Samples)
 
-	w.fakes[2].err = series.Errorf(series.Unavailable, "it is stopping")
+	tc.ingesters[2].err = series.Errorf(series.Unavailable, "shutting down")
 	ctx, cancel := context.WithTimeout(context.Background(), 50*time.Millisecond)
 	defer cancel()
-	_, err = w.send(ctx, 2, 1, nodes(10)...)
+	_, err = tc.send(ctx, 2, 1, nodes(10)...)
 	require.Equal(t, series.Unavailable, series.KindOf(err))
-	require.ErrorContains(t, err, "10 of 10 series are not stored by a majority")
+	require.ErrorContains(t, err, "wait for quorum on 10 of 10 series")
 
-	w.fakes[1].mu.Lock()
-	close(w.fakes[1].hang)
-	w.fakes[1].hang, w.fakes[1].err = nil, series.Errorf(series.Internal, "broken")
-	w.fakes[1].mu.Unlock()
-	_, err = w.send(context.Background(), 3, 1, nodes(10)...)
+	tc.ingesters[1].mu.Lock()
+	close(tc.ingesters[1].hang)
+	tc.ingesters[1].hang, tc.ingesters[1].err = nil, series.Errorf(series.Internal, "broken")
+	tc.ingesters[1].mu.Unlock()
+	_, err = tc.send(context.Background(), 3, 1, nodes(10)...)
 	require.Equal(t, series.Unavailable, series.KindOf(err))
-	require.ErrorContains(t, err, "it is stopping")
+	require.ErrorContains(t, err, "shutting down")
 	require.ErrorContains(t, err, "broken")
 
-	w.fakes[1].err = nil
-	_, err = w.send(context.Background(), 3, 1, nodes(10)...)
-	require.NoError(t, err, "the resend")
+	tc.ingesters[1].err = nil
+	_, err = tc.send(context.Background(), 3, 1, nodes(10)...)
+	require.NoError(t, err, "retry")
 }
 
-// An owner that cannot be reached is as one that fails.
+// An owner without a connection counts as failed.
 func TestUnreachableOwner(t *testing.T) {
-	w := newWorld(t, 3, nil)
-	w.view.Ingesters[1] = NewOwner(w.fakes[1].name, nil)
-	for at := range int64(3) {
-		res, err := w.send(context.Background(), at, 1, nodes(4)...)
+	tc := newTestCluster(t, 3, nil)
+	tc.view.Ingesters[1] = NewOwner(tc.ingesters[1].name, nil)
+	for ts := range int64(3) {
+		res, err := tc.send(context.Background(), ts, 1, nodes(4)...)
 		require.NoError(t, err)
 		require.Equal(t, 4, res.Samples)
 	}
-	w.view.Ingesters[2] = NewOwner(w.fakes[2].name, nil)
-	_, err := w.send(context.Background(), 4, 1, nodes(4)...)
+	tc.view.Ingesters[2] = NewOwner(tc.ingesters[2].name, nil)
+	_, err := tc.send(context.Background(), 4, 1, nodes(4)...)
 	require.Equal(t, series.Unavailable, series.KindOf(err))
-	require.ErrorContains(t, err, w.fakes[2].name)
+	require.ErrorContains(t, err, tc.ingesters[2].name)
 }
 
-// What one replica refuses and two have is stored; what two refuse is refused. What one refuses and one has while the third is away
-// is to be sent again, as the third one may take it, and all else is stored.
-func TestRefusals(t *testing.T) {
-	w := newWorld(t, 3, nil)
-	odd := func(s string) bool { return s == name(1) }
-	w.fakes[0].refuse = odd
-	res, err := w.send(context.Background(), 1, 1, nodes(4)...)
+// A sample is stored if only one replica rejects it, and rejected if two do. If one accepts, one rejects and the third
+// is down, that sample must be retried while the rest of the batch is stored.
+func TestRejectionQuorum(t *testing.T) {
+	tc := newTestCluster(t, 3, nil)
+	odd := func(s string) bool { return s == nodeLabels(1) }
+	tc.ingesters[0].reject = odd
+	res, err := tc.send(context.Background(), 1, 1, nodes(4)...)
 	require.NoError(t, err)
 	require.Equal(t, 4, res.Samples)
-	w.Close()
+	tc.Close()
 
-	w.fakes[1].refuse = odd
-	res, err = w.send(context.Background(), 2, 1, nodes(4)...)
+	tc.ingesters[1].reject = odd
+	res, err = tc.send(context.Background(), 2, 1, nodes(4)...)
 	require.NoError(t, err)
 	require.Equal(t, 3, res.Samples)
 	require.Equal(t, 1, res.Rejected.Total())
-	require.Contains(t, res.Rejected.First, "refuses")
-	w.Close()
+	require.Contains(t, res.Rejected.First, "rejects")
+	tc.Close()
 
-	w.fakes[1].refuse, w.fakes[1].err = nil, series.Errorf(series.Unavailable, "gone")
-	res, err = w.send(context.Background(), 3, 1, nodes(4)...)
+	tc.ingesters[1].reject, tc.ingesters[1].err = nil, errDown
+	res, err = tc.send(context.Background(), 3, 1, nodes(4)...)
 	require.NoError(t, err)
 	require.Equal(t, []int{3, 1}, []int{res.Samples, res.Shed})
 	require.Equal(t, series.Unavailable, series.KindOf(res.ShedErr))
-	require.ErrorContains(t, res.ShedErr, "gone")
+	require.ErrorContains(t, res.ShedErr, "connection refused")
 	for _, node := range []int{0, 2, 3} {
-		require.Equal(t, 2, w.copies(node, 3))
+		require.Equal(t, 2, tc.replicas(node, 3))
 	}
 
-	// With two away nobody knows what a majority would say.
-	w.fakes[2].err = w.fakes[1].err
-	_, err = w.send(context.Background(), 4, 1, nodes(4)...)
+	// With two owners down, no decision is possible.
+	tc.ingesters[2].err = tc.ingesters[1].err
+	_, err = tc.send(context.Background(), 4, 1, nodes(4)...)
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 }
 
-// sendSeries writes samples of one series, and an exemplar beside each.
-func (w *world) sendSeries(node int, v float64, times ...int64) (series.AppendResult, error) {
+// sendSeries writes a sample and an exemplar of one series at each of the given times.
+func (tc *testCluster) sendSeries(node int, v float64, times ...int64) (series.AppendResult, error) {
 	b := &series.Batch{}
-	for _, at := range times {
-		b.Samples = append(b.Samples, series.Sample{T: at, V: v})
-		b.Exemplars = append(b.Exemplars, series.Exemplar{T: at, V: v})
+	for _, ts := range times {
+		b.Samples = append(b.Samples, series.Sample{T: ts, V: v})
+		b.Exemplars = append(b.Exemplars, series.Exemplar{T: ts, V: v})
 	}
-	all := series.Range{To: uint32(len(times))}
-	b.Entries = []series.Entry{{Labels: series.LabelBytes(name(node)), Ref: w.refs[name(node)], Samples: all, Exemplars: all}}
+	span := series.Range{To: uint32(len(times))}
+	b.Entries = []series.Entry{{
+		Labels: series.LabelBytes(nodeLabels(node)), Ref: tc.refs[nodeLabels(node)], Samples: span, Exemplars: span,
+	}}
 	var res series.AppendResult
-	err := w.Append(w.t.Context(), "a", b, &res)
+	err := tc.Append(tc.t.Context(), "a", b, &res)
 	if err == nil {
-		w.refs[name(node)] = b.Entries[0].Ref
-		require.Equal(w.t, len(times), res.Samples+res.Rejected.Total()+res.Shed, "every sample is accounted for")
+		tc.refs[nodeLabels(node)] = b.Entries[0].Ref
+		require.Equal(tc.t, len(times), res.Samples+res.Rejected.Total()+res.Shed, "every sample is accounted for")
 	}
 	return res, err
 }
 
-// Owners may refuse different samples of one series in one request: each sample is counted by itself.
-func TestSamplesOfOneSeries(t *testing.T) {
-	gone := series.Errorf(series.Unavailable, "gone")
+// Owners may reject different samples of the same series, so each sample needs its own quorum.
+func TestPerSampleQuorum(t *testing.T) {
+	tenantLimit := series.Errorf(series.Invalid, "limit of 1000 tenants reached")
 	for _, c := range []struct {
-		name     string
-		taken    [3][]int64 // times at which each ingester has another value
-		oldest   [3]int64
-		traces   [3]int64
-		err      [3]error
-		stored   int
-		again    int
-		refused  map[series.Reason]int
-		words    string
-		exemplar int
+		name            string
+		conflicts       [3][]int64 // Timestamps at which each ingester already has a different value.
+		minTime         [3]int64
+		minExemplarTime [3]int64
+		err             [3]error
+
+		stored    int
+		shed      int
+		rejected  map[series.Reason]int
+		msg       string
+		exemplars int
 	}{
 		{
-			name:  "two refuse one each, the third is away: only what neither refuses has a majority, and the third may take the others",
-			taken: [3][]int64{{1}, {2}}, err: [3]error{2: gone}, stored: 1, again: 2, exemplar: 3,
+			name:      "disjoint rejections with one owner down",
+			conflicts: [3][]int64{{1}, {2}}, err: [3]error{2: errDown},
+			stored: 1, shed: 2, exemplars: 3,
 		}, {
-			name:  "two refuse one of them, the third is away",
-			taken: [3][]int64{{1}, {1, 2}}, err: [3]error{2: gone},
-			stored: 1, again: 1, refused: map[series.Reason]int{series.ReasonConflict: 1}, words: "refuses sample", exemplar: 3,
+			name:      "overlapping rejections with one owner down",
+			conflicts: [3][]int64{{1}, {1, 2}}, err: [3]error{2: errDown},
+			stored: 1, shed: 1, exemplars: 3,
+			rejected: map[series.Reason]int{series.ReasonConflict: 1}, msg: "rejects sample",
 		}, {
-			name:  "each refuses another one: all have a majority",
-			taken: [3][]int64{{1}, {2}, {3}}, stored: 3, exemplar: 3,
+			name:      "disjoint rejections",
+			conflicts: [3][]int64{{1}, {2}, {3}},
+			stored:    3, exemplars: 3,
 		}, {
-			name:  "two refuse the same one, and others besides",
-			taken: [3][]int64{{1, 3}, {2, 3}}, stored: 2, refused: map[series.Reason]int{series.ReasonConflict: 1}, exemplar: 3,
+			name:      "overlapping rejections",
+			conflicts: [3][]int64{{1, 3}, {2, 3}},
+			stored:    2, rejected: map[series.Reason]int{series.ReasonConflict: 1}, exemplars: 3,
 		}, {
-			name:  "for several reasons",
-			taken: [3][]int64{{3}, {3}, {3}}, oldest: [3]int64{3, 3, 3},
-			refused: map[series.Reason]int{series.ReasonTooOld: 2, series.ReasonConflict: 1}, words: "refuses sample 0 at 1", exemplar: 3,
+			name:      "multiple reasons",
+			conflicts: [3][]int64{{3}, {3}, {3}}, minTime: [3]int64{3, 3, 3},
+			rejected: map[series.Reason]int{series.ReasonTooOld: 2, series.ReasonConflict: 1},
+			msg:      "rejects sample 0 at 1", exemplars: 3,
 		}, {
-			name:    "two refuse all of the request",
-			err:     [3]error{series.Errorf(series.Invalid, "there are 1000 tenants already"), series.Errorf(series.Invalid, "there are 1000 tenants already"), gone},
-			refused: map[series.Reason]int{series.ReasonRequestRejected: 3}, words: "1000 tenants",
+			name:     "whole request rejected",
+			err:      [3]error{tenantLimit, tenantLimit, errDown},
+			rejected: map[series.Reason]int{series.ReasonRequestRejected: 3}, msg: "1000 tenants",
 		}, {
-			name:   "exemplars that only one has",
-			traces: [3]int64{2, 3}, err: [3]error{2: gone}, stored: 3, exemplar: 1,
+			name:            "exemplars without a quorum",
+			minExemplarTime: [3]int64{2, 3}, err: [3]error{2: errDown},
+			stored: 3, exemplars: 1,
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			w := newWorld(t, 3, nil)
-			for i, f := range w.fakes {
-				f.stored[name(0)] = map[int64]float64{}
-				for _, at := range c.taken[i] {
-					f.stored[name(0)][at] = -1
+			tc := newTestCluster(t, 3, nil)
+			for i, f := range tc.ingesters {
+				f.stored[nodeLabels(0)] = map[int64]float64{}
+				for _, ts := range c.conflicts[i] {
+					f.stored[nodeLabels(0)][ts] = -1
 				}
-				f.oldest, f.traces, f.err = c.oldest[i], c.traces[i], c.err[i]
+				f.minTime, f.minExemplarTime, f.err = c.minTime[i], c.minExemplarTime[i], c.err[i]
 			}
-			res, err := w.sendSeries(0, 1, 1, 2, 3)
+			res, err := tc.sendSeries(0, 1, 1, 2, 3)
 			require.NoError(t, err)
 			got := map[series.Reason]int{}
 			res.Rejected.Each(func(reason series.Reason, n int) { got[reason] = n })
-			if c.refused == nil {
-				c.refused = map[series.Reason]int{}
+			if c.rejected == nil {
+				c.rejected = map[series.Reason]int{}
 			}
-			require.Equal(t, c.refused, got)
-			require.Equal(t, []int{c.stored, c.again}, []int{res.Samples, res.Shed})
-			require.Equal(t, c.exemplar, res.Exemplars)
-			require.Equal(t, 3-c.exemplar, res.Dropped.Total())
-			require.Contains(t, res.Rejected.First, c.words)
+			require.Equal(t, c.rejected, got)
+			require.Equal(t, []int{c.stored, c.shed}, []int{res.Samples, res.Shed})
+			require.Equal(t, c.exemplars, res.Exemplars)
+			require.Equal(t, 3-c.exemplars, res.Dropped.Total())
+			require.Contains(t, res.Rejected.First, c.msg)
 		})
 	}
 }
 
-// What is said to be stored is exactly what a majority has, whoever refuses what.
-func TestAnswersAreExact(t *testing.T) {
-	partly := 0
+// Under random rejections and failures, the result must count exactly the samples that a quorum stored.
+func TestResultMatchesQuorum(t *testing.T) {
+	partial := 0
 	for seed := range uint64(30) {
 		rnd := rand.New(rand.NewPCG(seed, 11))
-		w := newWorld(t, 3+rnd.IntN(3), nil)
+		tc := newTestCluster(t, 3+rnd.IntN(3), nil)
 		for round := range int64(30) {
 			node, first := rnd.IntN(5), 100*round
-			for _, f := range w.fakes {
-				f.err, f.oldest = nil, first+int64(rnd.IntN(4))
+			for _, f := range tc.ingesters {
+				f.err, f.minTime = nil, first+int64(rnd.IntN(4))
 				if rnd.IntN(10) == 0 {
-					f.forget()
+					f.restart()
 				}
-				if f.stored[name(node)] == nil {
-					f.stored[name(node)] = map[int64]float64{}
+				if f.stored[nodeLabels(node)] == nil {
+					f.stored[nodeLabels(node)] = map[int64]float64{}
 				}
 				for range rnd.IntN(4) {
-					f.stored[name(node)][first+int64(rnd.IntN(12))] = -1
+					f.stored[nodeLabels(node)][first+int64(rnd.IntN(12))] = -1
 				}
 			}
 			if rnd.IntN(2) == 0 {
-				w.fakes[rnd.IntN(3)].err = series.Errorf(series.Kind(rnd.IntN(4)), "it is so")
+				tc.ingesters[rnd.IntN(3)].err = series.Errorf(series.Kind(rnd.IntN(4)), "injected error")
 			}
 			var times []int64
-			for at := range int64(12) {
+			for ts := range int64(12) {
 				if rnd.IntN(3) == 0 {
-					times = append(times, first+at)
+					times = append(times, first+ts)
 				}
 			}
-			res, err := w.sendSeries(node, 1, times...)
+			res, err := tc.sendSeries(node, 1, times...)
 			require.NoError(t, err)
-			w.Close()
-			majority := 0
-			for _, at := range times {
-				have := 0
-				for _, f := range w.fakes {
-					if f.stored[name(node)][at] == 1 {
-						have++
+			tc.Close()
+			withQuorum := 0
+			for _, ts := range times {
+				replicas := 0
+				for _, f := range tc.ingesters {
+					if f.stored[nodeLabels(node)][ts] == 1 {
+						replicas++
 					}
 				}
-				if have >= 2 {
-					majority++
+				if replicas >= 2 {
+					withQuorum++
 				}
 			}
-			require.Equal(t, majority, res.Samples, "seed %d", seed)
+			require.Equal(t, withQuorum, res.Samples, "seed %d", seed)
 			if res.Samples > 0 && res.Rejected.Total() > 0 {
-				partly++
+				partial++
 			}
 		}
 	}
-	require.Positive(t, partly)
+	require.Positive(t, partial)
 }
 
-// Metadata alone have as many copies as a sample, so that they are known whoever is away then. It takes a majority to store them; who missed them gets them when they are repeated.
-func TestMetadataAlone(t *testing.T) {
-	w := newWorld(t, 5, nil)
+// A metadata-only batch goes to a rotating set of ReplicationFactor ingesters and needs a quorum of them.
+func TestMetadataOnlyBatch(t *testing.T) {
+	tc := newTestCluster(t, 5, nil)
 	send := func() (got []int, err error) {
-		before := w.begun()
-		err = w.Append(t.Context(), "a", &series.Batch{Metadata: []series.Metadata{{Family: "m"}}}, &series.AppendResult{})
-		w.sending.Wait()
-		for i, n := range w.begun() {
+		before := tc.callCounts()
+		batch := &series.Batch{Metadata: []series.Metadata{{Family: "m"}}}
+		err = tc.Append(t.Context(), "a", batch, &series.AppendResult{})
+		tc.sending.Wait()
+		for i, n := range tc.callCounts() {
 			if n > before[i] {
 				got = append(got, i)
 			}
 		}
 		return got, err
 	}
-	all := map[int]bool{}
+	targets := map[int]bool{}
 	for range 5 {
 		got, err := send()
 		require.NoError(t, err)
 		require.Len(t, got, 3)
 		for _, i := range got {
-			all[i] = true
+			targets[i] = true
 		}
 	}
-	require.Len(t, all, 5)
+	require.Len(t, targets, 5)
 
-	w.fakes[1].err = series.Errorf(series.Unavailable, "gone")
+	tc.ingesters[1].err = errDown
 	for range 5 {
 		_, err := send()
 		require.NoError(t, err)
 	}
-	w.fakes[2].err, w.fakes[3].err = w.fakes[1].err, w.fakes[1].err
+	tc.ingesters[2].err, tc.ingesters[3].err = tc.ingesters[1].err, tc.ingesters[1].err
 	failed := 0
 	for range 5 {
 		if _, err := send(); err != nil {
@@ -685,135 +710,133 @@ func TestMetadataAlone(t *testing.T) {
 			failed++
 		}
 	}
-	require.Equal(t, 3, failed, "one of five has two that work")
+	require.Equal(t, 3, failed, "only two of the five rotations include both healthy ingesters")
 
 	var members []slots.Member
-	for i, f := range w.fakes {
+	for i, f := range tc.ingesters {
 		members = append(members, slots.Member{Name: f.name, Down: i >= 1 && i <= 3})
 	}
-	w.view = &View{Owners: slots.Assign(members, 3), Ingesters: w.view.Ingesters}
+	tc.view = &View{Owners: slots.Assign(members, 3), Ingesters: tc.view.Ingesters}
 	for range 5 {
 		got, err := send()
 		require.NoError(t, err)
-		require.Equal(t, []int{0, 4}, got, "it is known who is down")
+		require.Equal(t, []int{0, 4}, got, "ingesters marked down are skipped")
 	}
 }
 
-// begun returns how many calls each ingester got.
-func (w *world) begun() (calls []int) {
-	for _, f := range w.fakes {
+// callCounts returns the number of calls that each ingester has received.
+func (tc *testCluster) callCounts() (calls []int) {
+	for _, f := range tc.ingesters {
 		f.mu.Lock()
-		calls = append(calls, f.batch)
+		calls = append(calls, f.calls)
 		f.mu.Unlock()
 	}
 	return calls
 }
 
-// A slot has two owners while the third is down, and where there are two ingesters only: nobody can take then what one of them refuses.
-func TestRefusalsWithTwoIngesters(t *testing.T) {
-	w := newWorld(t, 2, nil)
-	w.fakes[1].refuse = func(s string) bool { return s == name(1) }
-	res, err := w.send(context.Background(), 1, 1, nodes(4)...)
+// With only two ingesters, a rejection by one is final, because there is no third owner to complete a quorum.
+func TestRejectionWithTwoIngesters(t *testing.T) {
+	tc := newTestCluster(t, 2, nil)
+	tc.ingesters[1].reject = func(s string) bool { return s == nodeLabels(1) }
+	res, err := tc.send(context.Background(), 1, 1, nodes(4)...)
 	require.NoError(t, err)
 	require.Equal(t, []int{3, 1}, []int{res.Samples, res.Rejected.Total()})
 }
 
-// An ingester that refuses all of a request, as it has no place for another tenant, is one of three.
-func TestRequestRefusedByOneIngester(t *testing.T) {
-	w := newWorld(t, 3, nil)
-	w.fakes[0].err = series.Errorf(series.Invalid, "there are 1000 tenants already")
-	res, err := w.send(context.Background(), 1, 1, nodes(4)...)
+// An ingester that rejects the whole request, for example at its tenant limit, counts as just one vote.
+func TestWholeRequestRejected(t *testing.T) {
+	tc := newTestCluster(t, 3, nil)
+	tc.ingesters[0].err = series.Errorf(series.Invalid, "limit of 1000 tenants reached")
+	res, err := tc.send(context.Background(), 1, 1, nodes(4)...)
 	require.NoError(t, err)
 	require.Equal(t, 4, res.Samples)
-	w.Close()
+	tc.Close()
 
-	w.fakes[1].err = w.fakes[0].err
-	res, err = w.send(context.Background(), 2, 1, nodes(4)...)
+	tc.ingesters[1].err = tc.ingesters[0].err
+	res, err = tc.send(context.Background(), 2, 1, nodes(4)...)
 	require.NoError(t, err)
 	require.Equal(t, []int{0, 4}, []int{res.Samples, res.Rejected.Total()})
 	require.True(t, res.Rejected.Has(series.ReasonRequestRejected))
 	require.Contains(t, res.Rejected.First, "1000 tenants")
 }
 
-// One replica without memory for a new series costs nothing; with two the sender comes again
-// for that series, and all others are stored, and known by reference from then on.
-func TestFullMemory(t *testing.T) {
-	w := newWorld(t, 3, nil)
-	first := func(s string) bool { return s == name(0) }
-	w.fakes[2].full = first
-	res, err := w.send(context.Background(), 1, 1, nodes(4)...)
+// A new series is stored if one replica sheds it. If two do, the sender must retry, but the other series are stored and
+// their references are kept.
+func TestIngesterMemoryFull(t *testing.T) {
+	tc := newTestCluster(t, 3, nil)
+	first := func(s string) bool { return s == nodeLabels(0) }
+	tc.ingesters[2].full = first
+	res, err := tc.send(context.Background(), 1, 1, nodes(4)...)
 	require.NoError(t, err)
 	require.NoError(t, res.ShedErr)
 	require.Equal(t, 4, res.Samples)
-	w.Close()
+	tc.Close()
 
-	w = newWorld(t, 3, nil)
-	w.fakes[1].full, w.fakes[2].full = first, first
-	res, err = w.send(context.Background(), 1, 1, nodes(4)...)
+	tc = newTestCluster(t, 3, nil)
+	tc.ingesters[1].full, tc.ingesters[2].full = first, first
+	res, err = tc.send(context.Background(), 1, 1, nodes(4)...)
 	require.NoError(t, err)
 	require.Equal(t, series.Unavailable, series.KindOf(res.ShedErr))
 	require.ErrorContains(t, res.ShedErr, "memory is full")
 	require.Equal(t, []int{3, 1}, []int{res.Samples, res.Shed})
-	w.Close()
-	labelled := w.fakes[1].label
-	_, err = w.send(context.Background(), 2, 1, 1, 2, 3)
+	tc.Close()
+	labeled := tc.ingesters[1].labeledEntries
+	_, err = tc.send(context.Background(), 2, 1, 1, 2, 3)
 	require.NoError(t, err)
-	w.Close()
-	require.Equal(t, labelled, w.fakes[1].label, "known series went by reference")
+	tc.Close()
+	require.Equal(t, labeled, tc.ingesters[1].labeledEntries, "known series are sent by reference")
 
-	// One is gone besides: what is known has two that take it, what is new has not.
-	w.fakes[0].err = series.Errorf(series.Unavailable, "gone")
-	res, err = w.send(context.Background(), 3, 1, 1, 2, 3)
+	// With another ingester down, the existing series still have a quorum.
+	tc.ingesters[0].err = errDown
+	res, err = tc.send(context.Background(), 3, 1, 1, 2, 3)
 	require.NoError(t, err)
 	require.NoError(t, res.ShedErr)
-	w.Close()
-	w.fakes[0].err = nil
-	w.fakes[1].full, w.fakes[2].full = nil, nil
-	res, err = w.send(context.Background(), 4, 1, nodes(4)...)
+	tc.Close()
+	tc.ingesters[0].err = nil
+	tc.ingesters[1].full, tc.ingesters[2].full = nil, nil
+	res, err = tc.send(context.Background(), 4, 1, nodes(4)...)
 	require.NoError(t, err)
 	require.Equal(t, []int{4, 0}, []int{res.Samples, res.Shed})
 }
 
-// An ingester that was restarted knows no references: it gets labels, in the same request.
-func TestRestartedIngesterIsTaughtAnew(t *testing.T) {
-	w := newWorld(t, 3, nil)
+// A restarted ingester does not recognize old references, so the same request resends the series with labels.
+func TestLabelsResentAfterIngesterRestart(t *testing.T) {
+	tc := newTestCluster(t, 3, nil)
 	for round := range int64(6) {
 		if round == 3 {
-			for _, f := range w.fakes {
+			for _, f := range tc.ingesters {
 				f.mu.Lock()
-				f.forget()
-				f.label = 0
+				f.restart()
+				f.labeledEntries = 0
 				f.mu.Unlock()
 			}
 		}
-		res, err := w.send(context.Background(), round, 1, nodes(20)...)
+		res, err := tc.send(context.Background(), round, 1, nodes(20)...)
 		require.NoError(t, err)
 		require.Equal(t, 20, res.Samples)
-		w.Close()
+		tc.Close()
 	}
 	for node := range 20 {
 		for round := range int64(6) {
-			require.GreaterOrEqual(t, w.copies(node, round), 2)
+			require.GreaterOrEqual(t, tc.replicas(node, round), 2)
 		}
 	}
-	for _, f := range w.fakes {
-		require.LessOrEqual(t, f.label, 20)
+	for _, f := range tc.ingesters {
+		require.LessOrEqual(t, f.labeledEntries, 20)
 	}
 }
 
-// A slow ingester has a bounded queue and costs nobody anything.
-// RW-16: an owner that is slower than the majority gets the samples of a series in their order all
-// the same; other series do not wait.
+// An owner that lags behind the quorum still receives each series' samples in order. Other series are not delayed.
 func TestSlowOwnerGetsSamplesInOrder(t *testing.T) {
-	w := newWorld(t, 3, nil)
-	send := func(at int64, node int) {
+	tc := newTestCluster(t, 3, nil)
+	send := func(ts int64, node int) {
 		t.Helper()
-		_, err := w.send(t.Context(), at, 1, node)
+		_, err := tc.send(t.Context(), ts, 1, node)
 		require.NoError(t, err)
 	}
 	send(1, 0)
-	slow := w.fakes[2]
-	w.Close() // it has the first one, too
+	slow := tc.ingesters[2]
+	tc.Close() // Wait until the slow owner has the first sample.
 	hang := make(chan struct{})
 	slow.mu.Lock()
 	slow.hang = hang
@@ -821,339 +844,341 @@ func TestSlowOwnerGetsSamplesInOrder(t *testing.T) {
 	calls := func() int {
 		slow.mu.Lock()
 		defer slow.mu.Unlock()
-		return slow.batch
+		return slow.calls
 	}
-	began := calls()
+	before := calls()
 	send(2, 0)
 	send(3, 0)
 	send(3, 1)
-	require.Eventually(t, func() bool { return calls()-began == 2 }, time.Minute, time.Millisecond, "the first of node 0, and node 1")
+	require.Eventually(t, func() bool { return calls()-before == 2 }, time.Minute, time.Millisecond,
+		"one call each for nodes 0 and 1")
 	time.Sleep(50 * time.Millisecond)
-	require.Equal(t, 2, calls()-began, "the second of node 0 waits for the first")
+	require.Equal(t, 2, calls()-before, "the next call for node 0 waits for the previous one")
 	slow.mu.Lock()
 	slow.hang = nil
 	slow.mu.Unlock()
 	close(hang)
-	w.Close()
-	require.Equal(t, 3, calls()-began)
-	known, _ := w.tables.Load("a")
-	require.Empty(t, known.(*table).flights)
-	require.Equal(t, 3, w.copies(0, 3))
+	tc.Close()
+	require.Equal(t, 3, calls()-before)
+	known, _ := tc.tables.Load("a")
+	require.Empty(t, known.(*refTable).inflight)
+	require.Equal(t, 3, tc.replicas(0, 3))
 }
 
-// hangs has calls that begin from now on wait until the channel is closed, nil: they do not.
-func (f *fake) hangs(until chan struct{}) {
+// setHang makes subsequent calls block until the channel is closed. A nil channel disables blocking.
+func (f *fakeIngester) setHang(until chan struct{}) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.hang = until
 }
 
-// begun waits until so many calls have begun, and looks whether more do.
-func (f *fake) begun(t *testing.T, n int, why string) {
+// requireCalls waits for n calls to start, and checks that no more follow.
+func (f *fakeIngester) requireCalls(t *testing.T, n int, msg string) {
 	t.Helper()
 	calls := func() int {
 		f.mu.Lock()
 		defer f.mu.Unlock()
-		return f.batch
+		return f.calls
 	}
-	require.Eventually(t, func() bool { return calls() >= n }, time.Minute, time.Millisecond, why)
+	require.Eventually(t, func() bool { return calls() >= n }, time.Minute, time.Millisecond, msg)
 	time.Sleep(50 * time.Millisecond)
-	require.Equal(t, n, calls(), why)
+	require.Equal(t, n, calls(), msg)
 }
 
-// What is not sent to an owner since its queue is full does not let later samples overtake earlier ones.
-func TestFullQueueKeepsTheOrder(t *testing.T) {
-	w := newWorld(t, 3, func(c *Config) { c.Queue = 2 })
-	slow, first, second := w.fakes[2], make(chan struct{}), make(chan struct{})
-	send := func(at int64, node int) {
+// Dropping a sub-batch because of a full queue must not let later samples overtake earlier ones.
+func TestFullQueuePreservesOrder(t *testing.T) {
+	tc := newTestCluster(t, 3, func(c *Config) { c.queueLength = 2 })
+	slow, first, second := tc.ingesters[2], make(chan struct{}), make(chan struct{})
+	send := func(ts int64, node int) {
 		t.Helper()
-		_, err := w.send(t.Context(), at, 1, node)
+		_, err := tc.send(t.Context(), ts, 1, node)
 		require.NoError(t, err)
 	}
-	slow.hangs(first)
+	slow.setHang(first)
 	send(1, 0)
-	slow.begun(t, 1, "the first of node 0")
-	slow.hangs(second)
+	slow.requireCalls(t, 1, "first sample of node 0")
+	slow.setHang(second)
 	send(1, 1)
-	slow.begun(t, 2, "the first of node 1")
-	slow.hangs(nil)
-	send(2, 0) // is not sent to it
+	slow.requireCalls(t, 2, "first sample of node 1")
+	slow.setHang(nil)
+	send(2, 0) // Dropped, because the queue is full.
 	close(second)
-	require.Eventually(t, func() bool { return w.view.Ingesters[2].pending.Load() == 1 }, time.Minute, time.Millisecond)
+	pending := &tc.view.Ingesters[2].pending
+	require.Eventually(t, func() bool { return pending.Load() == 1 }, time.Minute, time.Millisecond)
 	send(3, 0)
-	slow.begun(t, 2, "the third of node 0 waits for the first")
+	slow.requireCalls(t, 2, "the third sample of node 0 waits for the first")
 	close(first)
-	w.Close()
-	require.Equal(t, []int{3, 2, 3}, []int{w.copies(0, 1), w.copies(0, 2), w.copies(0, 3)})
-	known, _ := w.tables.Load("a")
-	require.Empty(t, known.(*table).flights)
+	tc.Close()
+	require.Equal(t, []int{3, 2, 3}, []int{tc.replicas(0, 1), tc.replicas(0, 2), tc.replicas(0, 3)})
+	known, _ := tc.tables.Load("a")
+	require.Empty(t, known.(*refTable).inflight)
 }
 
-// What an ingester does not know by reference any more, and gets again with labels, is not overtaken either.
-func TestTeachingKeepsTheOrder(t *testing.T) {
-	w := newWorld(t, 3, nil)
-	_, err := w.send(t.Context(), 1, 1, 0)
+// Later samples must not overtake entries that are being resent with labels.
+func TestResendPreservesOrder(t *testing.T) {
+	tc := newTestCluster(t, 3, nil)
+	_, err := tc.send(t.Context(), 1, 1, 0)
 	require.NoError(t, err)
-	w.Close()
-	restarted, others, learns := w.fakes[2], make(chan struct{}), make(chan struct{})
-	w.fakes[0].hangs(others)
-	w.fakes[1].hangs(others)
+	tc.Close()
+	restarted, others, labeled := tc.ingesters[2], make(chan struct{}), make(chan struct{})
+	tc.ingesters[0].setHang(others)
+	tc.ingesters[1].setHang(others)
 	restarted.mu.Lock()
-	restarted.forget()
-	restarted.learns = learns
+	restarted.restart()
+	restarted.hangLabeled = labeled
 	restarted.mu.Unlock()
 	sent := make(chan error, 1)
 	go func() {
-		_, err := w.send(t.Context(), 2, 1, 0)
+		_, err := tc.send(t.Context(), 2, 1, 0)
 		sent <- err
 	}()
-	restarted.begun(t, 3, "it gets the second sample by reference, and with labels")
-	w.fakes[0].hangs(nil)
-	w.fakes[1].hangs(nil)
+	restarted.requireCalls(t, 3, "the second sample is sent by reference, then with labels")
+	tc.ingesters[0].setHang(nil)
+	tc.ingesters[1].setHang(nil)
 	close(others)
 	require.NoError(t, <-sent)
-	_, err = w.send(t.Context(), 3, 1, 0)
+	_, err = tc.send(t.Context(), 3, 1, 0)
 	require.NoError(t, err)
-	restarted.begun(t, 3, "the third sample waits")
-	close(learns)
-	w.Close()
-	require.Equal(t, []int{3, 3}, []int{w.copies(0, 2), w.copies(0, 3)})
-	known, _ := w.tables.Load("a")
-	require.Empty(t, known.(*table).flights)
+	restarted.requireCalls(t, 3, "the third sample waits")
+	close(labeled)
+	tc.Close()
+	require.Equal(t, []int{3, 3}, []int{tc.replicas(0, 2), tc.replicas(0, 3)})
+	known, _ := tc.tables.Load("a")
+	require.Empty(t, known.(*refTable).inflight)
 }
 
-func TestQueueIsBounded(t *testing.T) {
-	w := newWorld(t, 3, func(c *Config) { c.Queue = 4 })
-	w.fakes[0].hang = make(chan struct{})
+func TestQueueLengthLimit(t *testing.T) {
+	tc := newTestCluster(t, 3, func(c *Config) { c.queueLength = 4 })
+	tc.ingesters[0].hang = make(chan struct{})
 	for round := range int64(20) {
-		_, err := w.send(context.Background(), round, 1, nodes(5)...)
+		_, err := tc.send(context.Background(), round, 1, nodes(5)...)
 		require.NoError(t, err)
 	}
-	w.fakes[0].mu.Lock()
-	require.LessOrEqual(t, w.fakes[0].batch, 4)
-	w.fakes[0].mu.Unlock()
-	require.LessOrEqual(t, w.view.Ingesters[0].pending.Load(), int64(4))
+	tc.ingesters[0].mu.Lock()
+	require.LessOrEqual(t, tc.ingesters[0].calls, 4)
+	tc.ingesters[0].mu.Unlock()
+	require.LessOrEqual(t, tc.view.Ingesters[0].pending.Load(), int64(4))
 }
 
-// An owner may be behind with so many bytes, and so many may be on their way to it all the same
-// while their requests are: those are no more than there are requests.
-func TestQueueIsBoundedByBytes(t *testing.T) {
-	w := newWorld(t, 3, func(c *Config) { c.QueueBytes = 3 * fakeSize })
-	slow, hang := w.fakes[0], make(chan struct{})
+// Once an owner's backlog exceeds QueueBytes, it is skipped until it catches up.
+func TestQueueBytesLimit(t *testing.T) {
+	tc := newTestCluster(t, 3, func(c *Config) { c.QueueBytes = 3 * fakeSize })
+	slow, hang := tc.ingesters[0], make(chan struct{})
 	slow.hang = hang
 	for round := range int64(20) {
-		res, err := w.send(t.Context(), round, 1, nodes(5)...)
+		res, err := tc.send(t.Context(), round, 1, nodes(5)...)
 		require.NoError(t, err)
 		require.Equal(t, 5, res.Samples)
 	}
-	require.EqualValues(t, 3, w.view.Ingesters[0].pending.Load())
-	require.GreaterOrEqual(t, w.view.Ingesters[0].behind.Load(), int64(3*fakeSize))
+	require.EqualValues(t, 3, tc.view.Ingesters[0].pending.Load())
+	require.GreaterOrEqual(t, tc.view.Ingesters[0].backlogBytes.Load(), int64(3*fakeSize))
 
 	slow.mu.Lock()
 	slow.hang = nil
 	slow.mu.Unlock()
 	close(hang)
-	w.Close()
-	for _, owner := range w.view.Ingesters {
-		require.Zero(t, owner.behind.Load())
+	tc.Close()
+	for _, owner := range tc.view.Ingesters {
+		require.Zero(t, owner.backlogBytes.Load())
 	}
-	_, err := w.send(t.Context(), 20, 1, nodes(5)...)
+	_, err := tc.send(t.Context(), 20, 1, nodes(5)...)
 	require.NoError(t, err)
-	w.Close()
-	require.Equal(t, 3, w.copies(0, 20), "it gets them again")
+	tc.Close()
+	require.Equal(t, 3, tc.replicas(0, 20), "the owner receives writes again")
 }
 
-// What no slot could take is refused before it is read; as long as one can, it has to be tried.
+// Admit fails only if no slot can have a quorum.
 func TestAdmit(t *testing.T) {
-	w := newWorld(t, 3, nil)
-	members := slices.Clone(w.view.Owners.Members())
-	require.NoError(t, w.Admit())
+	tc := newTestCluster(t, 3, nil)
+	members := slices.Clone(tc.view.Owners.Members())
+	require.NoError(t, tc.Admit())
 	members[0].Down = true
-	w.view = &View{Owners: slots.Assign(members, 3), Ingesters: slices.Clone(w.view.Ingesters)}
-	require.NoError(t, w.Admit())
-	w.view.Ingesters[1] = NewOwner(w.fakes[1].name, nil)
-	err := w.Admit()
+	tc.view = &View{Owners: slots.Assign(members, 3), Ingesters: slices.Clone(tc.view.Ingesters)}
+	require.NoError(t, tc.Admit())
+	tc.view.Ingesters[1] = NewOwner(tc.ingesters[1].name, nil)
+	err := tc.Admit()
 	require.Equal(t, series.Unavailable, series.KindOf(err))
-	require.ErrorContains(t, err, "1 of 3 ingesters can be reached, 2 must have each sample")
-	w.view = &View{Owners: slots.Assign(nil, 3)}
-	require.Error(t, w.Admit())
+	require.ErrorContains(t, err, "1 of 3 reachable, need 2")
+	tc.view = &View{Owners: slots.Assign(nil, 3)}
+	require.Error(t, tc.Admit())
 }
 
 func TestTooFewIngesters(t *testing.T) {
-	w := newWorld(t, 1, nil)
-	_, err := w.send(context.Background(), 1, 1, 1)
+	tc := newTestCluster(t, 1, nil)
+	_, err := tc.send(context.Background(), 1, 1, 1)
 	require.Equal(t, series.Unavailable, series.KindOf(err))
-	require.ErrorContains(t, err, "has 1 ingesters, 2 of 3 must have each sample")
-	w = newWorld(t, 2, nil)
-	_, err = w.send(context.Background(), 1, 1, 1)
+	require.ErrorContains(t, err, "has 1, need 2 of 3")
+	tc = newTestCluster(t, 2, nil)
+	_, err = tc.send(context.Background(), 1, 1, 1)
 	require.NoError(t, err)
-	w = newWorld(t, 1, func(c *Config) { c.ReplicationFactor = 1 })
-	_, err = w.send(context.Background(), 1, 1, 1)
+	tc = newTestCluster(t, 1, func(c *Config) { c.ReplicationFactor = 1 })
+	_, err = tc.send(context.Background(), 1, 1, 1)
 	require.NoError(t, err)
 }
 
-// A table that is full begins anew; nothing is mixed up.
-func TestFullTable(t *testing.T) {
-	w := newWorld(t, 3, func(c *Config) { c.MaxSeries = 10 })
+// Resetting a full table must not mix up series.
+func TestFullRefTable(t *testing.T) {
+	tc := newTestCluster(t, 3, func(c *Config) { c.MaxSeries = 10 })
 	for round := range int64(10) {
-		_, err := w.send(context.Background(), round, float64(round), nodes(25)...)
+		_, err := tc.send(context.Background(), round, float64(round), nodes(25)...)
 		require.NoError(t, err)
 	}
-	w.Close()
+	tc.Close()
 	for node := range 25 {
 		for round := range int64(10) {
-			require.Equal(t, 3, w.copies(node, round), "node %d, round %d", node, round)
+			require.Equal(t, 3, tc.replicas(node, round), "node %d, round %d", node, round)
 		}
 	}
 }
 
-// What the caller forgot makes room for other series, whose numbers are others; and a request that
-// fails leaves nothing behind.
-func TestForgottenSeriesMakeRoom(t *testing.T) {
-	w := newWorld(t, 3, nil)
+// Forgotten records are reused under new references, and a failed request does not leak records.
+func TestForgetReusesRecords(t *testing.T) {
+	tc := newTestCluster(t, 3, nil)
 	records := func() int {
-		known, _ := w.tables.Load("a")
-		known.(*table).mu.Lock()
-		defer known.(*table).mu.Unlock()
-		return known.(*table).n
+		known, _ := tc.tables.Load("a")
+		known.(*refTable).mu.Lock()
+		defer known.(*refTable).mu.Unlock()
+		return known.(*refTable).n
 	}
 	for round := range int64(20) {
-		_, err := w.send(t.Context(), round, 1, int(2*round), int(2*round+1), 1000)
+		_, err := tc.send(t.Context(), round, 1, int(2*round), int(2*round+1), 1000)
 		require.NoError(t, err)
-		old := []series.Ref{w.refs[name(int(2*round))], w.refs[name(int(2*round+1))]}
-		w.Forget("a", old)
-		w.Forget("a", old) // it may hear so twice
+		old := []series.Ref{tc.refs[nodeLabels(int(2*round))], tc.refs[nodeLabels(int(2*round+1))]}
+		tc.Forget("a", old)
+		tc.Forget("a", old) // Forget must be idempotent.
 	}
 	require.Equal(t, 3, records())
-	_, err := w.send(t.Context(), 20, 1, nodes(40)...) // all by numbers that other series have had since
+	_, err := tc.send(t.Context(), 20, 1, nodes(40)...) // All cached references are stale.
 	require.NoError(t, err)
-	w.Close()
+	tc.Close()
 	for node := range 40 {
-		require.Equal(t, 3, w.copies(node, 20))
+		require.Equal(t, 3, tc.replicas(node, 20))
 	}
-	had := records()
-	for _, f := range w.fakes {
-		f.err = series.Errorf(series.Unavailable, "down")
+	before := records()
+	for _, f := range tc.ingesters {
+		f.err = errDown
 	}
 	for round := range int64(20) {
-		_, err := w.send(t.Context(), round, 1, 50, 51, 52)
+		_, err := tc.send(t.Context(), round, 1, 50, 51, 52)
 		require.Error(t, err)
-		w.Close()
+		tc.Close()
 	}
-	require.LessOrEqual(t, records(), had+3)
+	require.LessOrEqual(t, records(), before+3)
 
-	w.ForgetTenant("a")
-	_, known := w.tables.Load("a")
+	tc.ForgetTenant("a")
+	_, known := tc.tables.Load("a")
 	require.False(t, known)
 }
 
-// TestFaults sends while ingesters fail, hang, restart and refuse at random. Whatever is
-// acknowledged is on a majority of its owners, with the value that was acknowledged.
+// TestFaults writes while ingesters randomly fail, hang, restart and reject samples. Every acknowledged sample must be
+// on a quorum of its owners, with the acknowledged value.
 func TestFaults(t *testing.T) {
 	for seed := range uint64(20) {
-		synctest.Test(t, func(t *testing.T) { faults(t, seed) }) // it waits for many timeouts
+		synctest.Test(t, func(t *testing.T) { runFaults(t, seed) }) // Fake time, because there are many timeouts.
 	}
 }
 
-func faults(t *testing.T, seed uint64) {
+func runFaults(t *testing.T, seed uint64) {
 	rnd := rand.New(rand.NewPCG(seed, 7))
-	w := newWorld(t, 3+rnd.IntN(5), func(c *Config) { c.Timeout, c.MaxSeries = 20*time.Millisecond, 50 })
+	tc := newTestCluster(t, 3+rnd.IntN(5), func(c *Config) { c.Timeout, c.MaxSeries = 20*time.Millisecond, 50 })
 	type sample struct {
 		node int
-		at   int64
+		ts   int64
 	}
 	acked := map[sample]float64{}
-	type some struct { // of them are acknowledged, the answer does not tell which
+	type partialAck struct { // n of the samples were acknowledged, but the result does not say which.
 		nodes []int
-		at    int64
+		ts    int64
 		v     float64
 		n     int
 	}
-	var partly []some
+	var partial []partialAck
 	for round := range int64(60) {
-		for _, f := range w.fakes {
+		for _, f := range tc.ingesters {
 			f.mu.Lock()
-			f.err, f.refuse = nil, nil
+			f.err, f.reject = nil, nil
 			if f.hang != nil {
 				close(f.hang)
 				f.hang = nil
 			}
 			switch rnd.IntN(12) {
 			case 0:
-				f.err = series.Errorf(series.Unavailable, "down")
+				f.err = errDown
 			case 1:
 				f.hang = make(chan struct{})
 			case 2:
-				f.forget()
+				f.restart()
 			case 3:
-				only := name(rnd.IntN(30))
-				f.refuse = func(s string) bool { return s == only }
+				only := nodeLabels(rnd.IntN(30))
+				f.reject = func(s string) bool { return s == only }
 			case 4:
-				f.err = series.Errorf(series.Invalid, "no place for this tenant")
+				f.err = series.Errorf(series.Invalid, "tenant limit reached")
 			}
 			f.mu.Unlock()
 		}
 		list := rnd.Perm(30)[:1+rnd.IntN(29)]
-		at, v := round-int64(rnd.IntN(3)), float64(rnd.IntN(2))
-		res, err := w.send(context.Background(), at, v, list...)
+		ts, v := round-int64(rnd.IntN(3)), float64(rnd.IntN(2))
+		res, err := tc.send(context.Background(), ts, v, list...)
 		if err != nil {
 			require.Equal(t, series.Unavailable, series.KindOf(err))
 			continue
 		}
 		if res.Rejected.Total()+res.Shed > 0 {
-			partly = append(partly, some{list, at, v, res.Samples})
+			partial = append(partial, partialAck{list, ts, v, res.Samples})
 			continue
 		}
 		for _, node := range list {
-			if before, ok := acked[sample{node, at}]; ok {
+			if before, ok := acked[sample{node, ts}]; ok {
 				require.Equal(t, before, v, "seed %d: two values acknowledged", seed)
 			}
-			acked[sample{node, at}] = v
+			acked[sample{node, ts}] = v
 		}
 	}
-	w.Close()
+	tc.Close()
 	require.NotEmpty(t, acked)
-	have := func(node int, at int64, v float64) (n int) {
-		for _, f := range w.fakes {
-			if got, ok := f.stored[name(node)][at]; ok && got == v {
+	replicas := func(node int, ts int64, v float64) (n int) {
+		for _, f := range tc.ingesters {
+			if got, ok := f.stored[nodeLabels(node)][ts]; ok && got == v {
 				n++
 			}
 		}
 		return n
 	}
 	for s, v := range acked {
-		require.GreaterOrEqual(t, have(s.node, s.at, v), 2, "seed %d: node %d at %d", seed, s.node, s.at)
+		require.GreaterOrEqual(t, replicas(s.node, s.ts, v), 2, "seed %d: node %d at %d", seed, s.node, s.ts)
 	}
-	for _, p := range partly {
-		safe := 0
+	for _, p := range partial {
+		withQuorum := 0
 		for _, node := range p.nodes {
-			if have(node, p.at, p.v) >= 2 {
-				safe++
+			if replicas(node, p.ts, p.v) >= 2 {
+				withQuorum++
 			}
 		}
-		require.GreaterOrEqual(t, safe, p.n, "seed %d: at %d", seed, p.at)
+		require.GreaterOrEqual(t, withQuorum, p.n, "seed %d: at %d", seed, p.ts)
 	}
 }
 
-// BenchmarkAppend is a request of 2,000 known series of 250 nodes, before ingesters that do
-// nothing.
+// BenchmarkAppend measures a request of 2,000 known series from 250 nodes, with no-op ingesters.
 func BenchmarkAppend(b *testing.B) {
 	for _, c := range []struct{ ingesters, down int }{{3, 0}, {3, 1}, {12, 0}} {
 		b.Run(fmt.Sprintf("%d ingesters, %d down", c.ingesters, c.down), func(b *testing.B) {
-			w := newWorld(b, c.ingesters, nil)
-			w.down(nodes(c.down)...)
-			for i := range w.view.Ingesters {
-				w.view.Ingesters[i] = NewOwner(w.fakes[i].name, nothing{})
+			tc := newTestCluster(b, c.ingesters, nil)
+			tc.setDown(nodes(c.down)...)
+			for i := range tc.view.Ingesters {
+				tc.view.Ingesters[i] = NewOwner(tc.ingesters[i].name, nopIngester{})
 			}
 			batch := &series.Batch{}
 			for i := range 2000 {
 				batch.Samples = append(batch.Samples, series.Sample{T: 1, V: 1})
-				batch.Entries = append(batch.Entries, series.Entry{Labels: series.LabelBytes(name(i / 8)), Samples: series.Range{From: uint32(i), To: uint32(i + 1)}})
+				batch.Entries = append(batch.Entries, series.Entry{
+					Labels:  series.LabelBytes(nodeLabels(i / 8)),
+					Samples: series.Range{From: uint32(i), To: uint32(i + 1)},
+				})
 			}
 			b.ReportAllocs()
 			for b.Loop() {
 				var res series.AppendResult
-				if err := w.Append(context.Background(), "a", batch, &res); err != nil {
+				if err := tc.Append(context.Background(), "a", batch, &res); err != nil {
 					b.Fatal(err)
 				}
 			}
@@ -1162,14 +1187,14 @@ func BenchmarkAppend(b *testing.B) {
 	}
 }
 
-// nothing is an ingester that takes everything at once.
-type nothing struct{}
+// nopIngester accepts everything immediately.
+type nopIngester struct{}
 
-func (nothing) NewCall(string, *series.Batch) Call             { return nothing{} }
-func (nothing) NewRetryCall(string, *series.Batch, []int) Call { return nothing{} }
-func (nothing) Size() int                                      { return 0 }
-func (nothing) Do(context.Context) error                       { return nil }
-func (nothing) AddTo(*series.AppendResult)                     {}
-func (nothing) EachRef(func(int, series.Ref))                  {}
-func (nothing) Unknown() []int                                 { return nil }
-func (nothing) Release()                                       {}
+func (nopIngester) NewCall(string, *series.Batch) Call             { return nopIngester{} }
+func (nopIngester) NewRetryCall(string, *series.Batch, []int) Call { return nopIngester{} }
+func (nopIngester) Size() int                                      { return 0 }
+func (nopIngester) Do(context.Context) error                       { return nil }
+func (nopIngester) AddTo(*series.AppendResult)                     {}
+func (nopIngester) EachRef(func(int, series.Ref))                  {}
+func (nopIngester) Unknown() []int                                 { return nil }
+func (nopIngester) Release()                                       {}

@@ -1,0 +1,160 @@
+package replicate
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
+)
+
+// request is the state of one Append call. Requests are pooled.
+type request struct {
+	r      *Replicator
+	tenant string
+	table  *refTable
+	batch  *series.Batch
+	start  time.Time
+	id     uint32 // Key in table.inflight.
+
+	refs            []series.Ref          // Table reference of each entry.
+	added           []series.Ref          // The references that this request added to the table.
+	tallies         []tally               // Votes for each entry.
+	sampleTallies   map[int][]sampleTally // Per-sample votes, by entry, for entries that some owner did not fully accept.
+	subBatches      []*subBatch
+	metadataTally   tally         // Votes for a metadata-only batch.
+	undecided       int           // Number of undecided entries, or 1 for an undecided metadata-only batch.
+	responses       chan response // INVARIANT: Has capacity for all responses, so senders never block.
+	errs            []error       // Errors of failed owners.
+	shedErr         error         // First error of an owner that asked for a retry.
+	droppedMetadata int           // Number of metadata entries that every responding owner dropped.
+
+	// Scratch space for the response being processed.
+	ownerResult series.AppendResult
+	exceptions  []exception
+}
+
+func (r *Replicator) getRequest(tenant string, b *series.Batch) *request {
+	req, _ := r.requests.Get().(*request)
+	if req == nil {
+		req = &request{r: r}
+		req.ownerResult.OnRejected = func(entry, pos int, reason series.Reason) {
+			req.addException(entry, pos, voteReject, reason)
+		}
+		req.ownerResult.OnShed = func(entry, pos int) { req.addException(entry, pos, voteRetry, "") }
+		req.ownerResult.OnDropped = req.ownerResult.OnRejected
+	}
+	t, ok := r.tables.Load(tenant)
+	if !ok {
+		t, _ = r.tables.LoadOrStore(tenant, newRefTable(r.cfg.MaxSeries))
+	}
+	req.tenant, req.table, req.batch = tenant, t.(*refTable), b
+	req.start, req.droppedMetadata = r.cfg.Now(), len(b.Metadata)
+	return req
+}
+
+func (r *Replicator) putRequest(req *request) {
+	for _, p := range req.subBatches {
+		p.detach(req.table, req.id)
+	}
+	clear(req.subBatches)
+	clear(req.exceptions)
+	req.subBatches, req.exceptions = req.subBatches[:0], req.exceptions[:0]
+	req.refs, req.added, req.tallies = req.refs[:0], req.added[:0], req.tallies[:0]
+	req.table, req.batch, req.responses, req.errs, req.shedErr = nil, nil, nil, nil, nil
+	req.undecided, req.sampleTallies, req.metadataTally = 0, nil, tally{}
+	req.ownerResult.Reset()
+	r.requests.Put(req)
+}
+
+// replicate sends the batch to its owners and waits until every entry is decided.
+func (req *request) replicate(ctx context.Context, v *View) error {
+	if err := req.route(v); err != nil {
+		return err
+	}
+	for _, p := range req.subBatches {
+		req.send(p, func() Call { return p.owner.ingester.NewCall(req.tenant, &p.batch) })
+	}
+	return req.wait(ctx)
+}
+
+// route splits the batch into one sub-batch per owner.
+func (req *request) route(v *View) error {
+	rf := req.r.cfg.ReplicationFactor
+	byOwner := make([]*subBatch, len(v.Ingesters))
+	sizeHint := min(len(req.batch.Entries), (rf*len(req.batch.Entries)*5/4)/max(1, len(v.Ingesters)))
+	req.table.mu.Lock()
+	defer req.table.mu.Unlock()
+	req.id = req.table.nextRequestID()
+	var predecessors []uint32 // In-flight requests that share a series with this one.
+	for i := range req.batch.Entries {
+		e := &req.batch.Entries[i]
+		rec := req.table.lookup(e.Ref)
+		if rec == nil {
+			e.Ref = req.table.add(req.r.cfg.Keys.Slot(req.tenant, req.batch.Labels(i)))
+			rec = req.table.lookup(e.Ref)
+			req.added = append(req.added, e.Ref)
+		}
+		owners := v.Owners.Of(rec.slot)
+		if len(owners) <= rf/2 {
+			return series.Errorf(series.Unavailable, "too few ingesters for a quorum: slot %d has %d, need %d of %d",
+				rec.slot, len(owners), rf/2+1, rf)
+		}
+		if n := rec.lastRequestID; n != req.id {
+			rec.lastRequestID = req.id
+			if req.table.inflight[n] != nil && !slices.Contains(predecessors, n) {
+				predecessors = append(predecessors, n)
+			}
+		}
+		req.refs = append(req.refs, e.Ref)
+		req.tallies = append(req.tallies, tally{owners: uint8(len(owners)), mayAccept: req.expectedBack(v, rec.slot)})
+		for _, m := range owners {
+			if byOwner[m] == nil {
+				byOwner[m] = req.newSubBatch(v.Ingesters[m], sizeHint)
+			}
+			byOwner[m].add(req, i, rec)
+		}
+	}
+	if len(req.batch.Entries) == 0 && len(req.batch.Metadata) > 0 {
+		if err := req.routeMetadata(v); err != nil {
+			return err
+		}
+		req.undecided = 1
+	}
+	req.undecided += len(req.batch.Entries)
+	req.table.inflight[req.id] = &inflightRequest{subBatches: slices.Clone(req.subBatches), pending: len(req.subBatches)}
+	for _, p := range req.subBatches {
+		p.done, p.predecessors = make(chan struct{}), req.table.doneChannels(p.owner, predecessors)
+	}
+	req.responses = make(chan response, 2*len(req.subBatches))
+	return nil
+}
+
+// expectedBack returns the number of the slot's usual owners that are down but still within the restart timeout.
+func (req *request) expectedBack(v *View, slot slots.Slot) (n uint8) {
+	for _, m := range v.Owners.Absent(slot) {
+		if req.table.recordFailure(v.Ingesters[m].name, req.start, req.r.cfg.RestartTimeout) {
+			n++
+		}
+	}
+	return n
+}
+
+// routeMetadata creates the sub-batches of a metadata-only batch. Metadata has no slot, so it goes to a rotating set of
+// ReplicationFactor ingesters, which lets reads tolerate as many failures as for samples. An ingester that misses it
+// catches up when the sender repeats it.
+func (req *request) routeMetadata(v *View) error {
+	rf, n := req.r.cfg.ReplicationFactor, len(v.Ingesters)
+	for k := range n {
+		if i := (int(req.id) + k) % n; len(req.subBatches) < rf && !v.Owners.Members()[i].Down {
+			req.newSubBatch(v.Ingesters[i], 0)
+		}
+	}
+	if len(req.subBatches) <= rf/2 {
+		return series.Errorf(series.Unavailable, "write metadata: too few ingesters for a quorum: %d of %d up, need %d",
+			len(req.subBatches), n, rf/2+1)
+	}
+	req.metadataTally.owners = uint8(len(req.subBatches))
+	return nil
+}

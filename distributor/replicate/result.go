@@ -1,0 +1,97 @@
+package replicate
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// fillResult reports the quorum decisions in res. It starts from all data stored and subtracts the exceptions.
+func (req *request) fillResult(res *series.AppendResult) {
+	b := req.batch
+	res.Samples, res.Histograms, res.Exemplars = len(b.Samples), len(b.Histograms), len(b.Exemplars)
+	entries := slices.Sorted(maps.Keys(req.sampleTallies))
+	for _, i := range entries {
+		req.discountSamples(i, res)
+		req.discountExemplars(i, res)
+	}
+	if res.Rejected.Total() > 0 {
+		res.Rejected.First = req.firstRejectionMessage(entries)
+	}
+	res.Dropped.Add(series.ReasonMetadataLimit, req.droppedMetadata, nil)
+}
+
+// discountSamples moves the rejected and shed samples of entry i out of res's stored counts.
+func (req *request) discountSamples(i int, res *series.AppendResult) {
+	samples, _ := req.sizes(i)
+	for k := range req.sampleTallies[i][:samples] {
+		s := &req.sampleTallies[i][k]
+		switch s.decide(req.r.cfg.ReplicationFactor) {
+		case rejected:
+			res.Rejected.Add(s.reason, 1, nil)
+		case shed:
+			res.Shed++
+			if res.ShedErr == nil {
+				res.ShedErr = req.retryError(i, s)
+			}
+		default:
+			continue
+		}
+		if k < req.batch.Entries[i].Samples.Len() {
+			res.Samples--
+		} else {
+			res.Histograms--
+		}
+	}
+}
+
+// retryError explains why a sample of entry i must be retried.
+func (req *request) retryError(i int, s *sampleTally) error {
+	if s.retry > 0 {
+		return req.shedErr
+	}
+	cause := errors.Join(req.errs...)
+	if cause == nil {
+		cause = errors.New("ingester is down")
+	}
+	return series.Errorf(series.Unavailable,
+		"series %s: no quorum: %d ingesters accepted a sample, %d rejected it (%s), and another is unavailable: %w",
+		req.batch.Labels(i), s.accepted, s.rejected, s.reason, cause)
+}
+
+// discountExemplars subtracts the exemplars of entry i that have no quorum. Requests do not wait for exemplars, so this
+// includes undecided ones.
+func (req *request) discountExemplars(i int, res *series.AppendResult) {
+	samples, _ := req.sizes(i)
+	for k := range req.sampleTallies[i][samples:] {
+		s := &req.sampleTallies[i][samples+k]
+		if s.decide(req.r.cfg.ReplicationFactor) != stored {
+			res.Exemplars--
+			if s.reason != "" { // Otherwise it is retried along with its series.
+				res.Dropped.Add(s.reason, 1, nil)
+			}
+		}
+	}
+}
+
+// firstRejectionMessage describes a rejected sample. Each owner only describes the first sample that it rejects, which
+// a quorum may have accepted, so this falls back to a generic message.
+func (req *request) firstRejectionMessage(entries []int) string {
+	msg := ""
+	for _, i := range entries {
+		samples, _ := req.sizes(i)
+		for _, s := range req.sampleTallies[i][:samples] {
+			switch {
+			case s.decide(req.r.cfg.ReplicationFactor) != rejected:
+			case s.msg != "":
+				return s.msg
+			case msg == "":
+				msg = fmt.Sprintf("series %s: sample rejected by ingesters", req.batch.Labels(i))
+			}
+		}
+	}
+	return msg
+}

@@ -1,0 +1,244 @@
+package replicate
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// wait processes responses until every entry is decided. It fails if any entry cannot reach a decision.
+func (req *request) wait(ctx context.Context) error {
+	for req.undecided > 0 {
+		select {
+		case <-ctx.Done():
+			if len(req.batch.Entries) == 0 {
+				return series.Errorf(series.Unavailable, "wait for metadata quorum: %w", ctx.Err())
+			}
+			return series.Errorf(series.Unavailable, "wait for quorum on %d of %d series: %w",
+				req.undecided, len(req.batch.Entries), ctx.Err())
+		case resp := <-req.responses:
+			if err := req.handleResponse(resp); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// handleResponse counts an owner's response, or its failure, as votes.
+func (req *request) handleResponse(resp response) error {
+	p, entries := resp.subBatch, resp.subBatch.entries
+	if p.resent != nil {
+		entries = p.resent
+	}
+	var unknown []int
+	if resp.err == nil {
+		defer resp.call.Release() // Deferred because unknown points into the call's memory.
+		unknown, resp.err = req.readResponse(p, resp.call)
+	}
+	if len(req.batch.Entries) == 0 {
+		return req.countMetadataVote(resp.err)
+	}
+	switch {
+	case resp.err == nil:
+	case series.KindOf(resp.err) == series.Invalid:
+		req.rejectAll(entries, resp.err)
+	default:
+		req.errs = append(req.errs, resp.err)
+		return req.countAll(entries, req.failureVote(p.owner))
+	}
+	if len(unknown) > 0 {
+		entries = req.resendWithLabels(p, unknown)
+	}
+	if len(req.exceptions) == 0 {
+		return req.countAll(entries, voteAccept)
+	}
+	for _, i := range entries {
+		if err := req.count(i, voteAccept, req.exceptionsOf(i)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// failureVote returns the vote of an owner whose call failed.
+func (req *request) failureVote(owner *Owner) vote {
+	req.table.mu.Lock()
+	defer req.table.mu.Unlock()
+	if req.table.recordFailure(owner.name, req.start, req.r.cfg.RestartTimeout) {
+		return voteUnreachable
+	}
+	return voteExpired
+}
+
+// countMetadataVote counts an ingester's response to a metadata-only batch.
+func (req *request) countMetadataVote(err error) error {
+	t := &req.metadataTally
+	switch {
+	case err == nil:
+		t.add(voteAccept)
+	case series.KindOf(err) == series.Invalid:
+		t.add(voteReject)
+	default:
+		t.add(voteUnreachable)
+		req.errs = append(req.errs, err)
+	}
+	switch t.decide(req.r.cfg.ReplicationFactor) {
+	case undecided:
+		return nil
+	case unavailable:
+		return series.Errorf(series.Unavailable, "write metadata: no quorum: %d of %d ingesters accepted, %d failed: %w",
+			t.accepted, t.owners, t.failed, errors.Join(req.errs...))
+	}
+	req.undecided = 0
+	return nil
+}
+
+// readResponse fills req.exceptions, sorted by entry and position, with the samples that the owner did not accept. It
+// returns the sub-batch indexes of the entries whose references the owner did not recognize.
+func (req *request) readResponse(p *subBatch, call Call) (unknown []int, err error) {
+	req.ownerResult.Reset()
+	req.exceptions = req.exceptions[:0]
+	call.AddTo(&req.ownerResult)
+	unknown = call.Unknown()
+	if p.resent != nil && len(unknown) > 0 {
+		return nil, series.Errorf(series.Internal, "ingester %s: unknown reference for a series sent with labels",
+			p.owner.name)
+	}
+	if req.shedErr == nil {
+		req.shedErr = req.ownerResult.ShedErr
+	}
+	described := false
+	for k := range req.exceptions {
+		x := &req.exceptions[k]
+		x.entry = p.entries[x.entry]
+		samples, total := req.sizes(x.entry)
+		if x.pos >= total {
+			return nil, series.Errorf(series.Internal, "ingester %s: series %s: response refers to sample %d of %d",
+				p.owner.name, req.batch.Labels(x.entry), x.pos, total)
+		}
+		if x.vote == voteReject && x.pos < samples && !described {
+			x.msg, described = req.ownerResult.Rejected.First, true
+		}
+	}
+	slices.SortFunc(req.exceptions, func(a, b exception) int {
+		return cmp.Or(cmp.Compare(a.entry, b.entry), cmp.Compare(a.pos, b.pos))
+	})
+	req.exceptions = slices.CompactFunc(req.exceptions, func(a, b exception) bool {
+		return a.entry == b.entry && a.pos == b.pos
+	})
+	if p.resent == nil {
+		req.countDroppedMetadata()
+	}
+	return unknown, nil
+}
+
+// countDroppedMetadata updates req.droppedMetadata. Every owner receives all metadata, so the minimum is what counts.
+func (req *request) countDroppedMetadata() {
+	dropped := 0
+	req.ownerResult.Dropped.Each(func(reason series.Reason, n int) {
+		if reason == series.ReasonMetadataLimit {
+			dropped = n
+		}
+	})
+	req.droppedMetadata = min(req.droppedMetadata, dropped)
+}
+
+// addException records a sample that the owner did not accept. entry is an index into the sub-batch.
+func (req *request) addException(entry, pos int, v vote, reason series.Reason) {
+	req.exceptions = append(req.exceptions, exception{entry: entry, pos: pos, vote: v, reason: reason})
+}
+
+// exceptionsOf returns the exceptions for entry i.
+func (req *request) exceptionsOf(i int) []exception {
+	byEntry := func(x exception, i int) int { return cmp.Compare(x.entry, i) }
+	from, _ := slices.BinarySearchFunc(req.exceptions, i, byEntry)
+	to, _ := slices.BinarySearchFunc(req.exceptions, i+1, byEntry)
+	return req.exceptions[from:to]
+}
+
+// sizes returns the number of samples in entry i, and the number of samples and exemplars together.
+func (req *request) sizes(i int) (samples, total int) {
+	e := &req.batch.Entries[i]
+	samples = e.Samples.Len() + e.Histograms.Len()
+	return samples, samples + e.Exemplars.Len()
+}
+
+// rejectAll records that an owner permanently rejected its whole sub-batch. Other owners may still accept it, for
+// example if only this one has reached its tenant limit.
+func (req *request) rejectAll(entries []int, err error) {
+	req.exceptions = req.exceptions[:0]
+	msg := err.Error()
+	for _, i := range entries {
+		_, total := req.sizes(i)
+		for pos := range total {
+			req.exceptions = append(req.exceptions, exception{i, pos, voteReject, series.ReasonRequestRejected, msg})
+		}
+	}
+}
+
+// countAll counts the same vote for each of the entries.
+func (req *request) countAll(entries []int, v vote) error {
+	for _, i := range entries {
+		if err := req.count(i, v, nil); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// count counts an owner's vote v for entry i, overridden by any exceptions. It fails if the entry becomes unavailable.
+func (req *request) count(i int, v vote, exceptions []exception) error {
+	before := req.decide(i)
+	if len(exceptions) > 0 {
+		req.splitTally(i)
+	}
+	t := &req.tallies[i]
+	t.add(v)
+	if len(req.sampleTallies) > 0 {
+		addAll(req.sampleTallies[i], v, exceptions)
+	}
+	if before != undecided {
+		return nil
+	}
+	switch req.decide(i) {
+	case undecided:
+		return nil
+	case unavailable:
+		return series.Errorf(series.Unavailable, "series %s: no quorum: %d of %d ingesters accepted, %d failed: %w",
+			req.batch.Labels(i), t.accepted, t.owners, t.failed, errors.Join(req.errs...))
+	}
+	req.undecided--
+	return nil
+}
+
+// decide returns the decision for entry i, which depends on its samples only. An entry with nothing but exemplars is
+// decided once a quorum has responded.
+func (req *request) decide(i int) decision {
+	rf := req.r.cfg.ReplicationFactor
+	if len(req.sampleTallies) > 0 {
+		if samples, _ := req.sizes(i); samples > 0 && req.sampleTallies[i] != nil {
+			return decideAll(req.sampleTallies[i][:samples], rf)
+		}
+	}
+	return req.tallies[i].decide(rf)
+}
+
+// splitTally gives each sample and exemplar of entry i its own tally, starting from the entry's votes so far.
+func (req *request) splitTally(i int) {
+	if req.sampleTallies[i] != nil {
+		return
+	}
+	if req.sampleTallies == nil {
+		req.sampleTallies = map[int][]sampleTally{}
+	}
+	_, total := req.sizes(i)
+	tallies := make([]sampleTally, total)
+	for k := range tallies {
+		tallies[k].tally = req.tallies[i]
+	}
+	req.sampleTallies[i] = tallies
+}
