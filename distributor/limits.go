@@ -51,21 +51,21 @@ type rateLimiter struct {
 }
 
 func newRateLimiter(rate float64, burst int, instances func() int) *rateLimiter {
-	b := &rateLimiter{rate: rate, burst: float64(burst), instances: instances}
-	_, b.tokens = b.localLimits()
-	return b
+	l := &rateLimiter{rate: rate, burst: float64(burst), instances: instances}
+	_, l.tokens = l.localLimits()
+	return l
 }
 
 // localLimits returns this distributor's share of the rate and burst size.
-func (b *rateLimiter) localLimits() (rate, burst float64) {
-	n := b.instances()
-	return perInstance(b.rate, n), max(1, perInstance(b.burst, n))
+func (l *rateLimiter) localLimits() (rate, burst float64) {
+	n := l.instances()
+	return perInstance(l.rate, n), max(1, perInstance(l.burst, n))
 }
 
 // String describes the rate limit for error messages.
-func (b *rateLimiter) String() string {
-	s := fmt.Sprintf("%g samples/s", b.rate)
-	if local, _ := b.localLimits(); local != b.rate {
+func (l *rateLimiter) String() string {
+	s := fmt.Sprintf("%g samples/s", l.rate)
+	if local, _ := l.localLimits(); local != l.rate {
 		s += fmt.Sprintf(" (%g on this distributor)", local)
 	}
 	return s
@@ -78,39 +78,39 @@ func perInstance(limit float64, distributors int) float64 {
 }
 
 // retryAfter returns the time until the balance is positive again, or 0 if it already is.
-func (b *rateLimiter) retryAfter(now time.Time) time.Duration {
-	if b.rate <= 0 {
+func (l *rateLimiter) retryAfter(now time.Time) time.Duration {
+	if l.rate <= 0 {
 		return 0
 	}
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.refill(now)
-	if b.tokens > 0 {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.refill(now)
+	if l.tokens > 0 {
 		return 0
 	}
-	rate, _ := b.localLimits()
-	seconds := (1 - b.tokens) / rate
+	rate, _ := l.localLimits()
+	seconds := (1 - l.tokens) / rate
 	return time.Duration(min(math.Ceil(seconds), 3600)) * time.Second
 }
 
 // charge takes n tokens. A negative n is a refund.
-func (b *rateLimiter) charge(now time.Time, n int) {
-	if b.rate <= 0 {
+func (l *rateLimiter) charge(now time.Time, n int) {
+	if l.rate <= 0 {
 		return
 	}
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.refill(now)
-	b.tokens -= float64(n)
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.refill(now)
+	l.tokens -= float64(n)
 }
 
-func (b *rateLimiter) refill(now time.Time) {
-	if b.lastRefill.IsZero() {
-		b.lastRefill = now
+func (l *rateLimiter) refill(now time.Time) {
+	if l.lastRefill.IsZero() {
+		l.lastRefill = now
 	}
-	if elapsed := now.Sub(b.lastRefill); elapsed > 0 {
-		rate, burst := b.localLimits()
-		b.tokens = min(burst, b.tokens+elapsed.Seconds()*rate)
-		b.lastRefill = now
+	if elapsed := now.Sub(l.lastRefill); elapsed > 0 {
+		rate, burst := l.localLimits()
+		l.tokens = min(burst, l.tokens+elapsed.Seconds()*rate)
+		l.lastRefill = now
 	}
 }

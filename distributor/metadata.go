@@ -65,45 +65,45 @@ func truncateHelp(help []byte) []byte {
 }
 
 // intern returns the family for m, or nil and the reason for dropping m.
-func (s *metadataCache) intern(m *remotewrite.Metadata, now int64) (*family, series.Reason) {
+func (c *metadataCache) intern(m *remotewrite.Metadata, now int64) (*family, series.Reason) {
 	help := truncateHelp(m.Help)
 	switch {
 	case len(m.Family) == 0, !utf8.Valid(m.Family), !utf8.Valid(help), !utf8.Valid(m.Unit):
 		return nil, series.ReasonMetadataInvalid
-	case len(m.Family) > s.maxNameLength, len(m.Unit) > maxHelpBytes:
+	case len(m.Family) > c.maxNameLength, len(m.Unit) > maxHelpBytes:
 		return nil, series.ReasonMetadataLimit
 	}
 	key := series.Metadata{Family: string(m.Family)}
 	key.Type, key.Help, key.Unit = m.Type, string(help), string(m.Unit)
 
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if f := s.families[key]; f != nil {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if f := c.families[key]; f != nil {
 		return f, ""
 	}
-	if len(s.families) >= s.max && !s.sweep(now) {
+	if len(c.families) >= c.max && !c.sweep(now) {
 		return nil, series.ReasonMetadataLimit
 	}
 	f := &family{Metadata: key}
-	if s.families == nil {
-		s.families = make(map[series.Metadata]*family)
+	if c.families == nil {
+		c.families = make(map[series.Metadata]*family)
 	}
-	s.families[key] = f
+	c.families[key] = f
 	return f, ""
 }
 
 // sweep evicts expired families, at most once per metadataInterval, and reports whether there is free capacity.
-func (s *metadataCache) sweep(now int64) bool {
-	if now-s.lastSweep < metadataInterval {
+func (c *metadataCache) sweep(now int64) bool {
+	if now-c.lastSweep < metadataInterval {
 		return false
 	}
-	s.lastSweep = now
-	for key, f := range s.families {
+	c.lastSweep = now
+	for key, f := range c.families {
 		if now-f.lastForwarded.Load() > metadataTTL {
-			delete(s.families, key)
+			delete(c.families, key)
 		}
 	}
-	return len(s.families) < s.max
+	return len(c.families) < c.max
 }
 
 // familyName returns the metric family of a series. For classic histograms and summaries that is the metric name

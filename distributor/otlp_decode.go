@@ -177,18 +177,18 @@ func (k otlpKind) fieldKind(n protowire.Number) otlpKind {
 
 // estimateProtoSize returns the approximate memory needed to unmarshal body, in bytes.
 func estimateProtoSize(body []byte) (int, error) {
-	w := sizeEstimator{total: len(body)}
-	if !w.walk(otlpExport, body, 0) {
+	e := sizeEstimator{total: len(body)}
+	if !e.walk(otlpExport, body, 0) {
 		return 0, fmt.Errorf("nesting depth exceeds the limit of %d", maxOTLPDepth)
 	}
-	return w.total, nil
+	return e.total, nil
 }
 
 type sizeEstimator struct{ total int }
 
 // walk adds the decoded size of msg to the total. It stops at malformed protobuf, where the decoder will stop too. It
 // returns false if msg is nested too deeply.
-func (w *sizeEstimator) walk(k otlpKind, msg []byte, depth int) bool {
+func (e *sizeEstimator) walk(k otlpKind, msg []byte, depth int) bool {
 	if depth > maxOTLPDepth {
 		return false
 	}
@@ -203,7 +203,7 @@ func (w *sizeEstimator) walk(k otlpKind, msg []byte, depth int) bool {
 				return true
 			}
 			msg = msg[size:]
-			w.total += 8
+			e.total += 8
 			continue
 		}
 		content, size := protowire.ConsumeBytes(msg)
@@ -214,10 +214,10 @@ func (w *sizeEstimator) walk(k otlpKind, msg []byte, depth int) bool {
 		switch kind := k.fieldKind(n); {
 		case kind == otlpString || k == otlpLeaf:
 			// In packed bucket counts, one byte can decode to eight.
-			w.total += stringCost + 8*len(content)
+			e.total += stringCost + 8*len(content)
 		default:
-			w.total += messageCost
-			if !w.walk(kind, content, depth+1) {
+			e.total += messageCost
+			if !e.walk(kind, content, depth+1) {
 				return false
 			}
 		}

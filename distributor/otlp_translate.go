@@ -147,20 +147,20 @@ const maxTargetInfos = 10_000
 var errTargetInfos = errors.New("too many target_info samples: the data points of a resource span too long a time")
 
 // Append implements storage.AppenderV2.
-func (c *otlpAppender) Append(
+func (a *otlpAppender) Append(
 	_ storage.SeriesRef, ls labels.Labels, st, t int64, v float64,
 	h *histogram.Histogram, fh *histogram.FloatHistogram, opts storage.AOptions,
 ) (storage.SeriesRef, error) {
-	if c.err != nil {
-		return 0, c.err
+	if a.err != nil {
+		return 0, a.err
 	}
 	if opts.MetricFamilyName == "target_info" {
-		if c.targetInfos++; c.targetInfos > maxTargetInfos {
+		if a.targetInfos++; a.targetInfos > maxTargetInfos {
 			return 0, errTargetInfos
 		}
 	}
-	b, meta := &c.req.batch, &opts.Metadata
-	c.rawLabels = series.AppendLabels(c.rawLabels[:0], ls)
+	b, meta := &a.req.batch, &opts.Metadata
+	a.rawLabels = series.AppendLabels(a.rawLabels[:0], ls)
 	s := remotewrite.Series{
 		Samples:    rangeAt(len(b.Samples)),
 		Histograms: rangeAt(len(b.Histograms)),
@@ -173,46 +173,46 @@ func (c *otlpAppender) Append(
 		b.Samples = append(b.Samples, series.Sample{ST: st, T: t, V: v})
 	}
 	for i := range opts.Exemplars {
-		c.addExemplar(&opts.Exemplars[i])
+		a.addExemplar(&opts.Exemplars[i])
 	}
 	s.Samples.To = uint32(len(b.Samples))
 	s.Histograms.To = uint32(len(b.Histograms))
 	s.Exemplars.To = uint32(len(b.Exemplars))
-	c.err = c.addSeries(&s, len(opts.Exemplars))
-	return 0, c.err
+	a.err = a.addSeries(&s, len(opts.Exemplars))
+	return 0, a.err
 }
 
-// addSeries validates s, whose labels are in c.rawLabels, and adds it to the batch.
-func (c *otlpAppender) addSeries(s *remotewrite.Series, exemplars int) error {
-	if err := c.reserve(sampleCost + exemplars*256); err != nil {
+// addSeries validates s, whose labels are in a.rawLabels, and adds it to the batch.
+func (a *otlpAppender) addSeries(s *remotewrite.Series, exemplars int) error {
+	if err := a.reserve(sampleCost + exemplars*256); err != nil {
 		return err
 	}
-	c.req.prediction = predict(c.req.prev)
-	e, err := c.d.lookupRaw(c.t, c.req, c.rawLabels)
+	a.req.prediction = predict(a.req.prev)
+	e, err := a.d.lookupRaw(a.t, a.req, a.rawLabels)
 	if err != nil {
 		return err
 	}
-	return c.d.processSeries(c.t, c.req, s, e)
+	return a.d.processSeries(a.t, a.req, s, e)
 }
 
 // sampleCost is the approximate size of a sample and its batch entry, in bytes.
 const sampleCost = 128
 
-func (c *otlpAppender) reserve(n int) error {
-	if c.usedBytes += n; c.usedBytes <= c.reservedBytes {
+func (a *otlpAppender) reserve(n int) error {
+	if a.usedBytes += n; a.usedBytes <= a.reservedBytes {
 		return nil
 	}
-	if c.usedBytes > c.d.cfg.MaxRequestBytes {
+	if a.usedBytes > a.d.cfg.MaxRequestBytes {
 		return series.Errorf(series.Invalid, "translate OTLP metrics: samples need more than %d bytes of memory: %w",
-			c.d.cfg.MaxRequestBytes, remotewrite.ErrTooLarge)
+			a.d.cfg.MaxRequestBytes, remotewrite.ErrTooLarge)
 	}
 	const step = 256 << 10
-	c.reservedBytes += step
-	return c.req.memory.grow(step)
+	a.reservedBytes += step
+	return a.req.memory.grow(step)
 }
 
-func (c *otlpAppender) addExemplar(x *exemplar.Exemplar) {
-	req := c.req
+func (a *otlpAppender) addExemplar(x *exemplar.Exemplar) {
+	req := a.req
 	start := len(req.arena)
 	req.arena = series.AppendLabels(req.arena, x.Labels)
 	e := series.Exemplar{Labels: req.arena[start:len(req.arena):len(req.arena)], V: x.Value}
@@ -223,10 +223,10 @@ func (c *otlpAppender) addExemplar(x *exemplar.Exemplar) {
 }
 
 // Commit implements storage.AppenderV2. It does nothing, because the distributor commits the batch itself.
-func (c *otlpAppender) Commit() error { return nil }
+func (a *otlpAppender) Commit() error { return nil }
 
 // Rollback implements storage.AppenderV2.
-func (c *otlpAppender) Rollback() error { return nil }
+func (a *otlpAppender) Rollback() error { return nil }
 
 func rangeAt(n int) series.Range { return series.Range{From: uint32(n), To: uint32(n)} }
 

@@ -34,41 +34,41 @@ type restRefs struct {
 }
 
 // reset prepares the cache for a new request.
-func (m *symbolCache) reset() {
-	m.refs = m.refs[:0]
-	if m.generation++; m.generation == 0 { // Wrapped around.
-		clear(m.names[:])
-		clear(m.rests[:])
-		m.generation = 1
+func (c *symbolCache) reset() {
+	c.refs = c.refs[:0]
+	if c.generation++; c.generation == 0 { // Wrapped around.
+		clear(c.names[:])
+		clear(c.rests[:])
+		c.generation = 1
 	}
 }
 
 // matches reports whether refs are known to encode the labels of e.
-func (m *symbolCache) matches(e *cacheEntry, refs []uint32) bool {
-	name, rest := &m.names[e.name.id%symbolCacheSlots], &m.rests[e.rest.id%symbolCacheSlots]
-	if name.generation != m.generation || name.fragmentID != e.name.id ||
-		rest.generation != m.generation || rest.fragmentID != e.rest.id {
+func (c *symbolCache) matches(e *cacheEntry, refs []uint32) bool {
+	name, rest := &c.names[e.name.id%symbolCacheSlots], &c.rests[e.rest.id%symbolCacheSlots]
+	if name.generation != c.generation || name.fragmentID != e.name.id ||
+		rest.generation != c.generation || rest.fragmentID != e.rest.id {
 		return false
 	}
-	known, at := m.refs[rest.from:rest.to], rest.nameIndex
+	known, at := c.refs[rest.from:rest.to], rest.nameIndex
 	return len(refs) == len(known)+2 && refs[at] == name.label[0] && refs[at+1] == name.label[1] &&
 		slices.Equal(refs[:at], known[:at]) && slices.Equal(refs[at+2:], known[at:])
 }
 
 // add records that refs encode the labels of e, which the caller has verified. symbol resolves a reference.
-func (m *symbolCache) add(e *cacheEntry, refs []uint32, symbol func(uint32) []byte) {
-	if e.name.id == 0 || e.rest.id == 0 || len(m.refs)+len(refs) > maxPooledElements {
+func (c *symbolCache) add(e *cacheEntry, refs []uint32, symbol func(uint32) []byte) {
+	if e.name.id == 0 || e.rest.id == 0 || len(c.refs)+len(refs) > maxPooledElements {
 		return
 	}
 	for at := 0; at+1 < len(refs); at += 2 {
 		if string(symbol(refs[at])) != model.MetricNameLabel {
 			continue
 		}
-		m.names[e.name.id%symbolCacheSlots] = nameRefs{m.generation, e.name.id, [2]uint32{refs[at], refs[at+1]}}
-		from := len(m.refs)
-		m.refs = append(append(m.refs, refs[:at]...), refs[at+2:]...)
-		to := len(m.refs)
-		m.rests[e.rest.id%symbolCacheSlots] = restRefs{m.generation, e.rest.id, uint32(from), uint32(to), uint32(at)}
+		c.names[e.name.id%symbolCacheSlots] = nameRefs{c.generation, e.name.id, [2]uint32{refs[at], refs[at+1]}}
+		from := len(c.refs)
+		c.refs = append(append(c.refs, refs[:at]...), refs[at+2:]...)
+		to := len(c.refs)
+		c.rests[e.rest.id%symbolCacheSlots] = restRefs{c.generation, e.rest.id, uint32(from), uint32(to), uint32(at)}
 		return
 	}
 }

@@ -40,15 +40,15 @@ func compareNames(a, b labelPair) int { return bytes.Compare(a.name, b.name) }
 // validate returns raw in canonical form: sorted by name and without empty values. The result is raw itself if it is
 // already canonical, and otherwise valid until the next call. It returns a validationError for an invalid label set,
 // and an error for malformed protobuf.
-func (k *labelValidator) validate(raw []byte) (series.LabelBytes, *validationError, error) {
-	v, err := k.parse(raw)
+func (lv *labelValidator) validate(raw []byte) (series.LabelBytes, *validationError, error) {
+	v, err := lv.parse(raw)
 	if err != nil {
 		return nil, nil, err
 	}
 	if v == nil {
-		v = k.sortAndValidate()
+		v = lv.sortAndValidate()
 	}
-	canonical := k.encode()
+	canonical := lv.encode()
 	if v != nil {
 		v.message = fmt.Sprintf("series %s: %s", canonical, v.message)
 		return nil, v, nil
@@ -61,8 +61,8 @@ func (k *labelValidator) validate(raw []byte) (series.LabelBytes, *validationErr
 
 // parse collects the non-empty labels up to the first invalid one. It parses the remainder too, to detect malformed
 // protobuf.
-func (k *labelValidator) parse(raw []byte) (*validationError, error) {
-	k.pairs = k.pairs[:0]
+func (lv *labelValidator) parse(raw []byte) (*validationError, error) {
+	lv.pairs = lv.pairs[:0]
 	var invalid *validationError
 	for len(raw) > 0 {
 		name, value, rest, err := remotewrite.NextLabel(raw)
@@ -71,47 +71,47 @@ func (k *labelValidator) parse(raw []byte) (*validationError, error) {
 		}
 		raw = rest
 		if invalid == nil {
-			if invalid = k.validateLabel(name, value); invalid == nil && len(value) > 0 {
-				k.pairs = append(k.pairs, labelPair{name, value})
+			if invalid = lv.validateLabel(name, value); invalid == nil && len(value) > 0 {
+				lv.pairs = append(lv.pairs, labelPair{name, value})
 			}
 		} else if string(name) == model.MetricNameLabel {
 			// The error message needs the metric name, which sorts after upper-case labels.
-			k.pairs = append(k.pairs[:min(len(k.pairs), k.maxLabels)], labelPair{name, value})
+			lv.pairs = append(lv.pairs[:min(len(lv.pairs), lv.maxLabels)], labelPair{name, value})
 		}
 	}
 	return invalid, nil
 }
 
-func (k *labelValidator) validateLabel(name, value []byte) *validationError {
+func (lv *labelValidator) validateLabel(name, value []byte) *validationError {
 	switch {
 	case len(name) == 0:
 		return invalidf(series.ReasonEmptyLabelName, "empty label name with value %.80q", value)
-	case len(name) > k.maxName:
+	case len(name) > lv.maxName:
 		return invalidf(series.ReasonLabelTooLong, "label name %.80q has %d bytes, limit is %d",
-			name, len(name), k.maxName)
+			name, len(name), lv.maxName)
 	case !utf8.Valid(name):
 		return invalidf(series.ReasonInvalidUTF8, "label name %.80q is not valid UTF-8", name)
-	case len(value) > k.maxValue:
+	case len(value) > lv.maxValue:
 		return invalidf(series.ReasonLabelTooLong, "value of label %.80q has %d bytes, limit is %d",
-			name, len(value), k.maxValue)
+			name, len(value), lv.maxValue)
 	case !utf8.Valid(value):
 		return invalidf(series.ReasonInvalidUTF8, "value %.80q of label %.80q is not valid UTF-8", value, name)
-	case len(value) > 0 && len(k.pairs) == k.maxLabels:
-		return invalidf(series.ReasonTooManyLabels, "exceeds the limit of %d labels", k.maxLabels)
+	case len(value) > 0 && len(lv.pairs) == lv.maxLabels:
+		return invalidf(series.ReasonTooManyLabels, "exceeds the limit of %d labels", lv.maxLabels)
 	}
 	return nil
 }
 
 // sortAndValidate sorts the labels and checks for duplicate names and a missing metric name.
-func (k *labelValidator) sortAndValidate() *validationError {
-	if !slices.IsSortedFunc(k.pairs, compareNames) {
-		slices.SortStableFunc(k.pairs, compareNames)
+func (lv *labelValidator) sortAndValidate() *validationError {
+	if !slices.IsSortedFunc(lv.pairs, compareNames) {
+		slices.SortStableFunc(lv.pairs, compareNames)
 	}
 	hasName := false
-	for i, p := range k.pairs {
-		if i > 0 && bytes.Equal(p.name, k.pairs[i-1].name) {
+	for i, p := range lv.pairs {
+		if i > 0 && bytes.Equal(p.name, lv.pairs[i-1].name) {
 			return invalidf(series.ReasonDuplicateLabel, "duplicate label name %.80q with values %.80q and %.80q",
-				p.name, k.pairs[i-1].value, p.value)
+				p.name, lv.pairs[i-1].value, p.value)
 		}
 		hasName = hasName || string(p.name) == model.MetricNameLabel
 	}
@@ -121,12 +121,12 @@ func (k *labelValidator) sortAndValidate() *validationError {
 	return nil
 }
 
-func (k *labelValidator) encode() series.LabelBytes {
-	k.buf = k.buf[:0]
-	for _, p := range k.pairs {
-		k.buf = series.AppendLabel(k.buf, p.name, p.value)
+func (lv *labelValidator) encode() series.LabelBytes {
+	lv.buf = lv.buf[:0]
+	for _, p := range lv.pairs {
+		lv.buf = series.AppendLabel(lv.buf, p.name, p.value)
 	}
-	return k.buf
+	return lv.buf
 }
 
 // maxExemplarRunes is the OpenMetrics limit on the combined length of an exemplar's label names and values.
@@ -134,8 +134,8 @@ const maxExemplarRunes = 128
 
 // validateExemplar is like validate for exemplar labels, which need no metric name and have their own length limit. The
 // reason is empty if the labels are valid.
-func (k *labelValidator) validateExemplar(raw []byte) (series.LabelBytes, series.Reason, error) {
-	k.pairs = k.pairs[:0]
+func (lv *labelValidator) validateExemplar(raw []byte) (series.LabelBytes, series.Reason, error) {
+	lv.pairs = lv.pairs[:0]
 	var reason series.Reason
 	runes := 0
 	for len(raw) > 0 {
@@ -154,26 +154,26 @@ func (k *labelValidator) validateExemplar(raw []byte) (series.LabelBytes, series
 		case runes > maxExemplarRunes:
 			reason = series.ReasonExemplarTooLong
 		case len(value) > 0:
-			k.pairs = append(k.pairs, labelPair{name, value})
+			lv.pairs = append(lv.pairs, labelPair{name, value})
 		}
 	}
 	if reason != "" {
 		return nil, reason, nil
 	}
-	slices.SortStableFunc(k.pairs, compareNames)
-	for i := range k.pairs {
-		if i > 0 && bytes.Equal(k.pairs[i].name, k.pairs[i-1].name) {
+	slices.SortStableFunc(lv.pairs, compareNames)
+	for i := range lv.pairs {
+		if i > 0 && bytes.Equal(lv.pairs[i].name, lv.pairs[i-1].name) {
 			return nil, series.ReasonExemplarInvalid, nil
 		}
 	}
-	return k.encode(), "", nil
+	return lv.encode(), "", nil
 }
 
 // release drops references to the request's memory.
-func (k *labelValidator) release() {
-	clear(k.pairs[:cap(k.pairs)])
-	k.pairs = k.pairs[:0]
-	if cap(k.buf) > maxPooledBytes {
-		k.buf = nil
+func (lv *labelValidator) release() {
+	clear(lv.pairs[:cap(lv.pairs)])
+	lv.pairs = lv.pairs[:0]
+	if cap(lv.buf) > maxPooledBytes {
+		lv.buf = nil
 	}
 }

@@ -51,9 +51,9 @@ func (t *refTable) nextRequestID() uint32 {
 // even a slow owner receives the samples of each series in order.
 func (t *refTable) doneChannels(owner *Owner, predecessors []uint32) (waits []<-chan struct{}) {
 	for _, id := range predecessors {
-		for _, p := range t.inflight[id].subBatches {
-			if p.owner == owner {
-				waits = append(waits, p.done)
+		for _, sb := range t.inflight[id].subBatches {
+			if sb.owner == owner {
+				waits = append(waits, sb.done)
 			}
 		}
 	}

@@ -1147,14 +1147,14 @@ func runFaults(t *testing.T, seed uint64) {
 	for s, v := range acked {
 		require.GreaterOrEqual(t, replicas(s.node, s.ts, v), 2, "seed %d: node %d at %d", seed, s.node, s.ts)
 	}
-	for _, p := range partial {
+	for _, ack := range partial {
 		withQuorum := 0
-		for _, node := range p.nodes {
-			if replicas(node, p.ts, p.v) >= 2 {
+		for _, node := range ack.nodes {
+			if replicas(node, ack.ts, ack.v) >= 2 {
 				withQuorum++
 			}
 		}
-		require.GreaterOrEqual(t, withQuorum, p.n, "seed %d: at %d", seed, p.ts)
+		require.GreaterOrEqual(t, withQuorum, ack.n, "seed %d: at %d", seed, ack.ts)
 	}
 }
 

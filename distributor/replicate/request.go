@@ -21,7 +21,7 @@ type request struct {
 	refs            []series.Ref          // Table reference of each entry.
 	added           []series.Ref          // The references that this request added to the table.
 	tallies         []tally               // Votes for each entry.
-	sampleTallies   map[int][]sampleTally // Per-sample votes, by entry, for entries that some owner did not fully accept.
+	sampleTallies   map[int][]sampleTally // By entry. Only for entries that some owner did not fully accept.
 	subBatches      []*subBatch
 	metadataTally   tally         // Votes for a metadata-only batch.
 	undecided       int           // Number of undecided entries, or 1 for an undecided metadata-only batch.
@@ -55,8 +55,8 @@ func (r *Replicator) getRequest(tenant string, b *series.Batch) *request {
 }
 
 func (r *Replicator) putRequest(req *request) {
-	for _, p := range req.subBatches {
-		p.detach(req.table, req.id)
+	for _, sb := range req.subBatches {
+		sb.detach(req.table, req.id)
 	}
 	clear(req.subBatches)
 	clear(req.exceptions)
@@ -73,8 +73,8 @@ func (req *request) replicate(ctx context.Context, v *View) error {
 	if err := req.route(v); err != nil {
 		return err
 	}
-	for _, p := range req.subBatches {
-		req.send(p, func() Call { return p.owner.ingester.NewCall(req.tenant, &p.batch) })
+	for _, sb := range req.subBatches {
+		req.send(sb, func() Call { return sb.owner.ingester.NewCall(req.tenant, &sb.batch) })
 	}
 	return req.wait(ctx)
 }
@@ -124,8 +124,8 @@ func (req *request) route(v *View) error {
 	}
 	req.undecided += len(req.batch.Entries)
 	req.table.inflight[req.id] = &inflightRequest{subBatches: slices.Clone(req.subBatches), pending: len(req.subBatches)}
-	for _, p := range req.subBatches {
-		p.done, p.predecessors = make(chan struct{}), req.table.doneChannels(p.owner, predecessors)
+	for _, sb := range req.subBatches {
+		sb.done, sb.predecessors = make(chan struct{}), req.table.doneChannels(sb.owner, predecessors)
 	}
 	req.responses = make(chan response, 2*len(req.subBatches))
 	return nil

@@ -30,14 +30,14 @@ func (req *request) wait(ctx context.Context) error {
 
 // handleResponse counts an owner's response, or its failure, as votes.
 func (req *request) handleResponse(resp response) error {
-	p, entries := resp.subBatch, resp.subBatch.entries
-	if p.resent != nil {
-		entries = p.resent
+	sb, entries := resp.subBatch, resp.subBatch.entries
+	if sb.resent != nil {
+		entries = sb.resent
 	}
 	var unknown []int
 	if resp.err == nil {
 		defer resp.call.Release() // Deferred because unknown points into the call's memory.
-		unknown, resp.err = req.readResponse(p, resp.call)
+		unknown, resp.err = req.readResponse(sb, resp.call)
 	}
 	if len(req.batch.Entries) == 0 {
 		return req.countMetadataVote(resp.err)
@@ -48,10 +48,10 @@ func (req *request) handleResponse(resp response) error {
 		req.rejectAll(entries, resp.err)
 	default:
 		req.errs = append(req.errs, resp.err)
-		return req.countAll(entries, req.failureVote(p.owner))
+		return req.countAll(entries, req.failureVote(sb.owner))
 	}
 	if len(unknown) > 0 {
-		entries = req.resendWithLabels(p, unknown)
+		entries = req.resendWithLabels(sb, unknown)
 	}
 	if len(req.exceptions) == 0 {
 		return req.countAll(entries, voteAccept)
@@ -99,14 +99,14 @@ func (req *request) countMetadataVote(err error) error {
 
 // readResponse fills req.exceptions, sorted by entry and position, with the samples that the owner did not accept. It
 // returns the sub-batch indexes of the entries whose references the owner did not recognize.
-func (req *request) readResponse(p *subBatch, call Call) (unknown []int, err error) {
+func (req *request) readResponse(sb *subBatch, call Call) (unknown []int, err error) {
 	req.ownerResult.Reset()
 	req.exceptions = req.exceptions[:0]
 	call.AddTo(&req.ownerResult)
 	unknown = call.Unknown()
-	if p.resent != nil && len(unknown) > 0 {
+	if sb.resent != nil && len(unknown) > 0 {
 		return nil, series.Errorf(series.Internal, "ingester %s: unknown reference for a series sent with labels",
-			p.owner.name)
+			sb.owner.name)
 	}
 	if req.shedErr == nil {
 		req.shedErr = req.ownerResult.ShedErr
@@ -114,11 +114,11 @@ func (req *request) readResponse(p *subBatch, call Call) (unknown []int, err err
 	described := false
 	for k := range req.exceptions {
 		x := &req.exceptions[k]
-		x.entry = p.entries[x.entry]
+		x.entry = sb.entries[x.entry]
 		samples, total := req.sizes(x.entry)
 		if x.pos >= total {
 			return nil, series.Errorf(series.Internal, "ingester %s: series %s: response refers to sample %d of %d",
-				p.owner.name, req.batch.Labels(x.entry), x.pos, total)
+				sb.owner.name, req.batch.Labels(x.entry), x.pos, total)
 		}
 		if x.vote == voteReject && x.pos < samples && !described {
 			x.msg, described = req.ownerResult.Rejected.First, true
@@ -130,7 +130,7 @@ func (req *request) readResponse(p *subBatch, call Call) (unknown []int, err err
 	req.exceptions = slices.CompactFunc(req.exceptions, func(a, b exception) bool {
 		return a.entry == b.entry && a.pos == b.pos
 	})
-	if p.resent == nil {
+	if sb.resent == nil {
 		req.countDroppedMetadata()
 	}
 	return unknown, nil
