@@ -5,11 +5,13 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql/parser"
 )
 
-// Filter selects series to hide. The first matching clause decides; series that match no clause are visible.
+// Filter describes the series that retention has removed from a block, with one clause per retention rule. The first
+// matching clause decides whether a series is hidden; series that match no clause are visible.
 type Filter []Clause
 
 // Clause marks the series that match a selector as hidden or visible.
@@ -21,6 +23,7 @@ type Clause struct {
 // Selector is a conjunction of label matchers.
 type Selector []*labels.Matcher
 
+// String returns the selector in PromQL syntax.
 func (s Selector) String() string {
 	texts := make([]string, 0, len(s))
 	for _, m := range s {
@@ -46,10 +49,11 @@ func (s *Selector) UnmarshalText(text []byte) error {
 func (f Filter) Restrict(matchers []*labels.Matcher) (restricted Filter) {
 	for _, c := range f {
 		undecided, disjoint := c.Series, false
-		for _, q := range matchers {
-			disjoint = disjoint || slices.ContainsFunc(c.Series, func(m *labels.Matcher) bool { return excludes(m, q) })
-			if q.Type == labels.MatchEqual {
-				undecided = slices.DeleteFunc(slices.Clone(undecided), func(m *labels.Matcher) bool { return m.Name == q.Name })
+		for _, known := range matchers {
+			disjoint = disjoint || slices.ContainsFunc(c.Series, func(m *labels.Matcher) bool { return excludes(m, known) })
+			if known.Type == labels.MatchEqual {
+				sameLabel := func(m *labels.Matcher) bool { return m.Name == known.Name }
+				undecided = slices.DeleteFunc(slices.Clone(undecided), sameLabel)
 			}
 		}
 		if disjoint {
@@ -86,7 +90,7 @@ func (f Filter) Equal(o Filter) bool {
 
 // MetricSelector returns matchers that select all series of a metric.
 func MetricSelector(metric string) []*labels.Matcher {
-	return []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, labels.MetricName, metric)}
+	return []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, model.MetricNameLabel, metric)}
 }
 
 // Without returns a reader's view of m in which the series hidden by filters have expired. It returns m itself if there
@@ -98,17 +102,15 @@ func (m *Manifest) Without(filters ...Filter) *Manifest {
 		return m
 	}
 	view.Data = nil
-	for _, o := range m.Data {
-		o.Metrics = slices.DeleteFunc(slices.Clone(o.Metrics), view.hidesMetric)
-		if len(o.Metrics) > 0 {
-			view.Data = append(view.Data, o)
+	fullyExpired := func(metric string) bool { return !view.MayContain(MetricSelector(metric)) }
+	for _, f := range m.Data {
+		f.Metrics = slices.DeleteFunc(slices.Clone(f.Metrics), fullyExpired)
+		if len(f.Metrics) > 0 {
+			view.Data = append(view.Data, f)
 		}
 	}
 	return &view
 }
-
-// hidesMetric reports whether all series of a metric are hidden.
-func (m *Manifest) hidesMetric(metric string) bool { return !m.MayContain(MetricSelector(metric)) }
 
 // UnionFilters returns a copy of filters, extended by the non-empty filters in extra that it does not already contain.
 func UnionFilters(filters, extra []Filter) []Filter {
@@ -128,12 +130,12 @@ func restrictAll(filters []Filter, matchers []*labels.Matcher) (restricted []Fil
 	return restricted
 }
 
-// Hidden returns the Expired filters, restricted to the matching series.
+// Hidden returns the Expired filters, restricted to the matching series. It is empty if none of them has expired.
 func (m *Manifest) Hidden(matchers []*labels.Matcher) []Filter {
 	return restrictAll(m.Expired, matchers)
 }
 
-// Missing is like Hidden but also includes the PartiallyExpired filters.
+// Missing is like Hidden but also includes the PartiallyExpired filters, and so describes all incomplete series.
 func (m *Manifest) Missing(matchers []*labels.Matcher) []Filter {
 	return UnionFilters(m.Hidden(matchers), restrictAll(m.PartiallyExpired, matchers))
 }
@@ -143,8 +145,8 @@ func (m *Manifest) FullyRetained() bool { return len(m.Expired)+len(m.PartiallyE
 
 // AffectedBy reports whether f may hide series that are still visible in the block.
 func (m *Manifest) AffectedBy(f Filter) bool {
-	for _, o := range m.Data {
-		for _, metric := range o.Metrics {
+	for _, file := range m.Data {
+		for _, metric := range file.Metrics {
 			restricted := f.Restrict(MetricSelector(metric))
 			if len(restricted) > 0 && !slices.ContainsFunc(m.Hidden(MetricSelector(metric)), restricted.Equal) {
 				return true
@@ -154,14 +156,15 @@ func (m *Manifest) AffectedBy(f Filter) bool {
 	return false
 }
 
-// Covers reports whether every matching series with expired data in m provably also has expired data in o.
+// Covers reports whether m provably retains at least as much of the matching series as o: every series that lost data
+// to retention in m also did in o.
 func (m *Manifest) Covers(o *Manifest, matchers []*labels.Matcher) bool {
 	return allWithin(m.Missing(matchers), o.Missing(matchers))
 }
 
 // Exceeds reports whether m covers o and may retain more of the matching series.
 func (m *Manifest) Exceeds(o *Manifest, matchers []*labels.Matcher) bool {
-	return m.Covers(o, matchers) && !(o.Covers(m, matchers) && allWithin(o.Hidden(matchers), m.Hidden(matchers)))
+	return m.Covers(o, matchers) && (!o.Covers(m, matchers) || !allWithin(o.Hidden(matchers), m.Hidden(matchers)))
 }
 
 func allWithin(filters, others []Filter) bool {

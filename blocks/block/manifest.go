@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/blocks/downsample"
@@ -26,7 +27,9 @@ type Manifest struct {
 	Version int `json:"version,omitzero"`
 	// From and To are the half-open time range in Unix milliseconds.
 	//
-	// INVARIANT: the time ranges of any two blocks are nested or disjoint.
+	// INVARIANT: the time ranges of any two blocks are nested or disjoint, because every block spans exactly one base
+	// range, day or month; see Ranges. catalog.Live relies on this: it only checks whether a block is superseded by
+	// blocks that cover its entire range.
 	From int64 `json:"from"`
 	To   int64 `json:"to"`
 	// Sources lists the TSDB blocks whose samples in this time range are included, and the tombstones that have been
@@ -65,14 +68,17 @@ type Manifest struct {
 	SeriesTable File   `json:"series_table,omitzero"`
 	Data        []File `json:"data,omitzero"`
 
-	name       string    // Object name in the bucket.
-	month      *Manifest // Monthly block that stores this day, or nil.
-	err        error     // See Err.
-	tombstones []*Tombstone
+	name       string       // Object name in the bucket.
+	month      *Manifest    // Monthly block that stores this day, or nil.
+	err        error        // See Err.
+	tombstones []*Tombstone // See AttachTombstones.
 }
 
 // Name returns the manifest's object name. It is empty until the manifest has been encoded or decoded.
 func (m *Manifest) Name() string { return m.name }
+
+// TimeRange returns the time range of the block.
+func (m *Manifest) TimeRange() TimeRange { return TimeRange{m.From, m.To} }
 
 // Err returns a non-nil error if the manifest is corrupt, in which case only its name and time range are known.
 func (m *Manifest) Err() error { return m.err }
@@ -114,7 +120,7 @@ func (f *File) MatchingMetrics(matchers []*labels.Matcher) []string {
 	names := f.Metrics
 	for _, m := range matchers {
 		switch {
-		case m.Name != labels.MetricName:
+		case m.Name != model.MetricNameLabel:
 		case m.Type == labels.MatchEqual:
 			i, ok := slices.BinarySearch(names, m.Value)
 			if !ok {
@@ -130,6 +136,15 @@ func (f *File) MatchingMetrics(matchers []*labels.Matcher) []string {
 
 // Files returns the series table followed by the data files.
 func (m *Manifest) Files() []File { return append([]File{m.SeriesTable}, m.Data...) }
+
+// MetricNames returns the sorted, distinct names of the block's metrics.
+func (m *Manifest) MetricNames() (names []string) {
+	for _, f := range m.Data {
+		names = append(names, f.Metrics...)
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
+}
 
 // Bytes returns the total size of the block's files.
 func (m *Manifest) Bytes() (sum int64) {
@@ -166,7 +181,8 @@ func DecodeManifest(name string, data []byte) (*Manifest, error) {
 		return nil, series.Errorf(series.Corrupt, "parse %s: %w", name, err)
 	}
 	if m.Version != Version || m.From >= m.To {
-		return nil, series.Errorf(series.Corrupt, "parse %s: unsupported version %d or invalid time range [%d, %d)", name, m.Version, m.From, m.To)
+		return nil, series.Errorf(series.Corrupt, "parse %s: unsupported version %d or invalid time range [%d, %d)",
+			name, m.Version, m.From, m.To)
 	}
 	return m, nil
 }
@@ -227,7 +243,8 @@ func (m *Manifest) HasSource(source ulid.ULID) bool {
 
 // Supersedes reports whether m covers o's time range and has all of its sources.
 func (m *Manifest) Supersedes(o *Manifest) bool {
-	return m.From <= o.From && m.To >= o.To && !slices.ContainsFunc(o.Sources, func(id ulid.ULID) bool { return !m.HasSource(id) })
+	missing := func(id ulid.ULID) bool { return !m.HasSource(id) }
+	return m.From <= o.From && m.To >= o.To && !slices.ContainsFunc(o.Sources, missing)
 }
 
 // SupersedesAll reports whether m supersedes every overlapping block in live, which must be sorted by start time. A
@@ -248,9 +265,8 @@ func (m *Manifest) NewestSourceTime() (newest int64) {
 
 // Deduplicated reports whether the block can directly serve queries that deduplicate by replicaLabels.
 func (m *Manifest) Deduplicated(replicaLabels []string) bool {
-	unknown := func(name string) bool { return !slices.Contains(replicaLabels, name) }
 	return m.err == nil && !m.HasHAReplicas(replicaLabels) &&
-		!slices.ContainsFunc(m.ReplicaLabels, unknown) && !slices.ContainsFunc(m.SingleReplicaLabels, unknown)
+		isSubset(m.ReplicaLabels, replicaLabels) && isSubset(m.SingleReplicaLabels, replicaLabels)
 }
 
 // HasHAReplicas reports whether the block may contain series that differ only in replicaLabels.
@@ -260,9 +276,12 @@ func (m *Manifest) HasHAReplicas(replicaLabels []string) bool {
 	})
 }
 
-// NeedsDeduplication reports whether the block is not yet deduplicated by replicaLabels, but can be.
+// NeedsDeduplication reports whether the block is not yet deduplicated by replicaLabels, but can be. That is
+// impossible once it has been deduplicated by a label that is not among them.
 func (m *Manifest) NeedsDeduplication(replicaLabels []string) bool {
-	return m.err == nil && !m.Deduplicated(replicaLabels) && !slices.ContainsFunc(m.ReplicaLabels, func(name string) bool {
-		return !slices.Contains(replicaLabels, name)
-	})
+	return m.err == nil && !m.Deduplicated(replicaLabels) && isSubset(m.ReplicaLabels, replicaLabels)
+}
+
+func isSubset(subset, set []string) bool {
+	return !slices.ContainsFunc(subset, func(s string) bool { return !slices.Contains(set, s) })
 }

@@ -37,23 +37,27 @@ func (m *Manifest) SplitDays() (days []*Manifest) {
 	}
 	for _, day := range m.Days {
 		d := *day
-		d.Version, d.Resolution, d.Revision, d.Labels, d.Series = m.Version, m.Resolution, m.Revision, m.Labels, m.Series
-		d.SeriesTable, d.Data, d.name, d.err, d.month = m.SeriesTable, m.Data, m.name, m.err, m
+		d.Version, d.Resolution, d.Revision = m.Version, m.Resolution, m.Revision
+		d.Labels, d.Series, d.SeriesTable, d.Data = m.Labels, m.Series, m.SeriesTable, m.Data
+		d.name, d.err, d.month = m.name, m.err, m
 		days = append(days, &d)
 	}
 	return days
 }
 
 // Join returns a copy of m extended to the end of next, so that both can be read in one scan. It returns nil unless
-// they are adjacent in the same monthly block and have the same retention filters and tombstones.
+// they are adjacent in the same monthly block and have the same retention filters and tombstones. Apart from its time
+// range, the result describes only the first day.
 func (m *Manifest) Join(next *Manifest) *Manifest {
 	if m.month == nil || m.month != next.month || m.To != next.From ||
-		!slices.EqualFunc(m.Expired, next.Expired, Filter.Equal) || !slices.EqualFunc(m.PartiallyExpired, next.PartiallyExpired, Filter.Equal) {
+		!slices.EqualFunc(m.Expired, next.Expired, Filter.Equal) ||
+		!slices.EqualFunc(m.PartiallyExpired, next.PartiallyExpired, Filter.Equal) {
 		return nil
 	}
 	combined := *m
 	combined.To = next.To
-	if masking := m.MaskingTombstones(nil); !slices.Equal(masking, next.MaskingTombstones(nil)) || !slices.Equal(masking, combined.MaskingTombstones(nil)) {
+	masking := m.MaskingTombstones(nil)
+	if !slices.Equal(masking, next.MaskingTombstones(nil)) || !slices.Equal(masking, combined.MaskingTombstones(nil)) {
 		return nil
 	}
 	return &combined

@@ -59,5 +59,6 @@ func hashSuffix(data []byte) string {
 func ParseStartDay(name string) (TimeRange, bool) {
 	base := path.Base(name)
 	from, err := time.Parse(time.DateOnly, base[:min(len(base), len(time.DateOnly))])
-	return TimeRange{from.UnixMilli(), from.AddDate(0, 0, 1).UnixMilli()}, err == nil && strings.HasSuffix(base, ".json")
+	day := TimeRange{from.UnixMilli(), from.AddDate(0, 0, 1).UnixMilli()}
+	return day, err == nil && strings.HasSuffix(base, ".json")
 }

@@ -1,8 +1,6 @@
 package block
 
-import (
-	"github.com/prometheus/prometheus/tsdb"
-)
+import "github.com/prometheus/prometheus/tsdb"
 
 // TimeRange is the half-open interval [From, To) in Unix milliseconds.
 type TimeRange struct{ From, To int64 }
@@ -14,7 +12,7 @@ func (r TimeRange) Overlaps(o TimeRange) bool { return r.From < o.To && o.From <
 func TSDBRange(b tsdb.BlockMeta) TimeRange { return TimeRange{b.MinTime, max(b.MaxTime, b.MinTime+1)} }
 
 // Ranges defines how blocks are aligned. Its value is the base range in milliseconds, normally 2h. A daily block spans
-// 12 base ranges.
+// 12 base ranges. Both are aligned to the Unix epoch, so a base range never crosses a day boundary.
 type Ranges int64
 
 const baseRangesPerDay = 12

@@ -36,9 +36,10 @@ func NewTombstone(mint, maxt int64, matchers []*labels.Matcher, now time.Time) (
 	return t, err
 }
 
-// Samples stay in an ingester's head for hours, or longer after downtime, so a source can be newer than a tombstone and
-// still hold older samples. If a block ends later than headMargin before the tombstone's creation, sources cut up to
-// maxCutDelay after it also count as older.
+// Whether a sample predates a tombstone is inferred from the time at which its source TSDB block was cut. But samples
+// stay in an ingester's head for hours, or longer after downtime, so a source cut after the tombstone may still hold
+// samples from before it. A tombstone therefore also applies to sources cut up to maxCutDelay after its creation,
+// unless the block's time range ended more than headMargin before then.
 const (
 	headMargin  = 12 * time.Hour
 	maxCutDelay = 24 * time.Hour
@@ -54,7 +55,8 @@ func (t *Tombstone) appliesTo(m *Manifest) bool {
 	})
 }
 
-// AttachTombstones returns the blocks with their Tombstones set. It does not modify the given manifests.
+// AttachTombstones returns the blocks with the tombstones attached that they have yet to apply; see Tombstones. It does
+// not modify the given manifests.
 func AttachTombstones(blocks []*Manifest, tombstones []*Tombstone) []*Manifest {
 	out := slices.Clone(blocks)
 	for i, m := range blocks {
@@ -79,9 +81,10 @@ func (m *Manifest) MaskingTombstones(matchers []*labels.Matcher) (masking []*Tom
 		disjoint := slices.ContainsFunc(t.Series, func(a *labels.Matcher) bool {
 			return slices.ContainsFunc(matchers, func(b *labels.Matcher) bool { return excludes(a, b) })
 		})
-		if !disjoint && t.appliesTo(m) && (m.err != nil || slices.ContainsFunc(m.Data, func(f File) bool {
+		mayMask := func(f File) bool {
 			return len(f.MatchingMetrics(t.Series)) > 0 && len(f.MatchingMetrics(matchers)) > 0
-		})) {
+		}
+		if !disjoint && t.appliesTo(m) && (m.err != nil || slices.ContainsFunc(m.Data, mayMask)) {
 			masking = append(masking, t)
 		}
 	}
