@@ -2,7 +2,6 @@ package downsample
 
 import (
 	"math"
-	"time"
 
 	"github.com/prometheus/prometheus/util/kahansum"
 
@@ -25,9 +24,11 @@ type Resolution struct {
 
 // Resolutions lists the supported resolutions, finest first.
 var Resolutions = []Resolution{
-	{Name: "5m", Width: 5 * time.Minute.Milliseconds(), BoundaryWidth: 30_000},
-	{Name: "1h", Width: time.Hour.Milliseconds(), BoundaryWidth: 60_000, DistributionWidth: 24 * time.Hour.Milliseconds()},
+	{Name: "5m", Width: 5 * minute, BoundaryWidth: minute / 2},
+	{Name: "1h", Width: 60 * minute, BoundaryWidth: minute, DistributionWidth: 24 * 60 * minute},
 }
+
+const minute = 60_000 // In milliseconds.
 
 // Coarsest returns the resolution with the widest intervals.
 func Coarsest() Resolution { return Resolutions[len(Resolutions)-1] }
@@ -58,8 +59,8 @@ func IntervalEnd(t, width int64) int64 {
 }
 
 // MidnightOffset is added to the timestamp of the row for a sample exactly at the start of a block. That sample belongs
-// to the previous day's last interval but is stored with its own day. The offset keeps each day's rows within (From,
-// To], so that the days of a monthly block can be separated.
+// to the previous day's last interval but is stored with its own day. The offset keeps each day's rows within
+// (From, To], so that the days of a monthly block can be separated.
 const MidnightOffset = 1
 
 // RowEnd returns the interval end for a row timestamp by removing any MidnightOffset.
@@ -86,8 +87,10 @@ func (a *Aggregates) Project(columns []encoding.Column) (rows [][]int64) {
 func (a *Aggregates) Monotonic() bool {
 	resets, last := a.Columns[encoding.Resets], a.Columns[encoding.Last]
 	for i, first := range a.Columns[encoding.First] {
-		extremaAtEnds := a.Columns[encoding.Min][i] == first && a.Columns[encoding.Max][i] == last[i] // May be false because of NaN.
-		if resets[i] > 0 || !extremaAtEnds || i > 0 && encoding.Float(first, a.Scale) < encoding.Float(last[i-1], a.Scale) {
+		// With NaN values, the extrema may be elsewhere even though there was no reset.
+		extremaAtEnds := a.Columns[encoding.Min][i] == first && a.Columns[encoding.Max][i] == last[i]
+		decreased := i > 0 && encoding.Float(first, a.Scale) < encoding.Float(last[i-1], a.Scale)
+		if resets[i] > 0 || !extremaAtEnds || decreased {
 			return false
 		}
 	}
@@ -113,8 +116,8 @@ func (a *Aggregates) MergeTail(start, scale int, columns []encoding.Column) {
 	common := max(a.Scale, scale)
 	headFactor, tailFactor := int64(math.Pow10(common-a.Scale)), int64(math.Pow10(common-scale))
 	if min(a.Scale, scale) == encoding.FloatScale || !canMultiply(head, headFactor) || !canMultiply(tail, tailFactor) {
-		toFloats(head, a.Scale)
-		toFloats(tail, scale)
+		columnsToFloats(head, a.Scale)
+		columnsToFloats(tail, scale)
 		a.Scale = encoding.FloatScale
 		return
 	}
@@ -123,7 +126,7 @@ func (a *Aggregates) MergeTail(start, scale int, columns []encoding.Column) {
 	a.Scale = common
 }
 
-func toFloats(columns [][]int64, scale int) {
+func columnsToFloats(columns [][]int64, scale int) {
 	for _, values := range columns {
 		ToFloats(values, scale)
 	}
@@ -169,7 +172,7 @@ type accumulator struct {
 func (b *Builder) Build(s *Samples, valid ValidRange) bool {
 	b.Aggregates.reset(s.Scale)
 	b.Boundary = Samples{b.Boundary.Times[:0], b.Boundary.Values[:0], s.Scale}
-	b.Distribution.Reset()
+	b.Distribution.reset()
 	b.Distribution.Scale = s.Scale
 	b.acc, b.pending, b.pendingEnd = accumulator{end: math.MinInt64}, b.pending[:0], math.MinInt64
 	b.covered = coverage{}
@@ -309,6 +312,7 @@ func (b *Builder) flush() bool {
 	if a.count == 0 {
 		a.fillEmpty(&b.Aggregates)
 	}
+	// The last sample is in the aggregate, so it need not be a boundary sample too.
 	if n := len(b.Boundary.Times); n > 0 && a.count > 0 && b.Boundary.Times[n-1] == a.lastTime {
 		b.Boundary.Times, b.Boundary.Values = b.Boundary.Times[:n-1], b.Boundary.Values[:n-1]
 	}

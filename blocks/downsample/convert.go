@@ -24,7 +24,7 @@ func Convert(columns [][]int64, scale int, factor float64) int {
 			return newScale
 		}
 	}
-	toFloats(columns, scale)
+	columnsToFloats(columns, scale)
 	for _, values := range columns {
 		for i, bits := range values {
 			values[i] = int64(math.Float64bits(alias.Multiply(encoding.Float(bits, encoding.FloatScale), factor)))

@@ -15,13 +15,13 @@ type Distribution struct {
 	Rounded              bool // Set by Builder if rounding changed a value.
 }
 
-// Reset removes all rows and keeps the buffers.
-func (d *Distribution) Reset() {
+// reset removes all rows and keeps the buffers.
+func (d *Distribution) reset() {
 	*d = Distribution{d.Ends[:0], d.Values[:0], d.Counts[:0], d.Intervals[:0], encoding.FloatScale, false}
 }
 
 // lookback is PromQL's default lookback delta in milliseconds.
-const lookback = 5 * 60_000
+const lookback = 5 * minute
 
 // coverage accumulates the time during which a series has a value. A sample lasts until the next sample or stale
 // marker, capped at lookback. As in a subquery, a missed scrape is covered but a pause between jobs is not.
@@ -43,8 +43,7 @@ func (c *coverage) closeAt(t int64) {
 // endDay extends the day's last sample to the next expected scrape, where the next day's coverage starts.
 func (c *coverage) endDay(end int64) { c.closeAt(max(end, c.lastTime+c.gap)) }
 
-// Len returns the number of rows.
-func (d *Distribution) Len() int { return len(d.Ends) }
+func (d *Distribution) numRows() int { return len(d.Ends) }
 
 // maxExactValues is the number of distinct values per series and day above which values are rounded.
 const maxExactValues = 128
@@ -55,7 +54,7 @@ const frequentValueRatio = 16
 
 // add appends the distribution of one day. It may reorder values.
 func (d *Distribution) add(end, interval int64, values []int64) {
-	start := d.Len()
+	start := d.numRows()
 	d.count(values)
 	if len(d.Values)-start > maxExactValues {
 		d.round(start, int64(len(values)/frequentValueRatio))

@@ -8,7 +8,9 @@ import (
 )
 
 func TestRoundingError(t *testing.T) {
-	for _, v := range []int64{0, 1, 999, 1000, 1001, 1999, 2003, 4999, 9999, 619_847, 700_000, 20_000, 1e15 + 12345, -20_003} {
+	for _, v := range []int64{
+		0, 1, 999, 1000, 1001, 1999, 2003, 4999, 9999, 619_847, 700_000, 20_000, 1e15 + 12345, -20_003,
+	} {
 		got := roundDecimal(v)
 		if math.Abs(float64(got-v)) > 0.00131*math.Abs(float64(v)) {
 			t.Errorf("roundDecimal(%d) = %d: error too large", v, got)
@@ -49,8 +51,8 @@ func TestDistributionRounding(t *testing.T) {
 		for _, n := range v.Counts {
 			total += n
 		}
-		if v.Len() > c.maxRows || total != c.values {
-			t.Errorf("%d values: got %d rows with a total count of %d", c.values, v.Len(), total)
+		if v.numRows() > c.maxRows || total != c.values {
+			t.Errorf("%d values: got %d rows with a total count of %d", c.values, v.numRows(), total)
 		}
 		for _, w := range want {
 			near := false

@@ -30,8 +30,8 @@ func AppendPoints(dst []Point, it chunkenc.Iterator, mint, maxt int64) ([]Point,
 			p.T, p.F = it.At()
 		} else if p.T, p.H = it.AtFloatHistogram(&histogram.FloatHistogram{}); value.IsStaleNaN(p.H.Sum) {
 			p.F, p.H = p.H.Sum, nil
-			// The preceding sample may change, invalidating the hint.
 		} else if p.H.CounterResetHint != histogram.GaugeType {
+			// Downsampling may drop the preceding sample, which invalidates the hint.
 			p.H.CounterResetHint = histogram.UnknownCounterReset
 		}
 		dst = append(dst, p)

@@ -14,17 +14,17 @@ import (
 // ValidRange holds inclusive bounds on a metric's plausible values. Exporters emit NVIDIA's "no data" sentinels and
 // occasional garbage, and one such sample would permanently distort an aggregate.
 type ValidRange struct {
-	Min, Max float64
-	// RejectBlanks also excludes DCGM's blank (sentinel) values.
-	RejectBlanks bool
+	lo, hi float64
+	// rejectBlanks also excludes DCGM's blank (sentinel) values.
+	rejectBlanks bool
 }
 
 // Unbounded accepts every value.
-var Unbounded = ValidRange{Min: math.Inf(-1), Max: math.Inf(1)}
+var Unbounded = ValidRange{lo: math.Inf(-1), hi: math.Inf(1)}
 
-// WithoutBounds returns a range with infinite bounds and the same RejectBlanks setting.
+// WithoutBounds returns a range with infinite bounds. It still excludes DCGM's blank values if r does.
 func (r ValidRange) WithoutBounds() ValidRange {
-	return ValidRange{Unbounded.Min, Unbounded.Max, r.RejectBlanks}
+	return ValidRange{Unbounded.lo, Unbounded.hi, r.rejectBlanks}
 }
 
 // contains reports whether v is valid. NaN and infinities always are.
@@ -32,7 +32,7 @@ func (r ValidRange) contains(v float64) bool {
 	if math.IsNaN(v) || math.IsInf(v, 0) {
 		return true
 	}
-	return v >= r.Min && v <= r.Max && !(r.RejectBlanks && isBlank(v))
+	return v >= r.lo && v <= r.hi && !(r.rejectBlanks && isBlank(v))
 }
 
 // isBlank reports whether v is one of the int32, int64 or float64 blank values defined in dcgm_structs.h.
@@ -51,12 +51,14 @@ func (r ValidRange) decimalBounds(scale int) (lo, hi int64) {
 	if scale == encoding.FloatScale {
 		return 1, 0
 	}
-	top := r.Max
-	if r.RejectBlanks {
+	top := r.hi
+	if r.rejectBlanks {
 		top = min(top, 2147483631)
 	}
 	shift := math.Pow10(scale)
-	return int64(min(max(r.Min*shift+1, math.MinInt64), 1<<62+1<<61)), int64(max(min(top*shift-1, 1<<62), math.MinInt64))
+	lo = int64(min(max(r.lo*shift+1, math.MinInt64), 1<<62+1<<61))
+	hi = int64(max(min(top*shift-1, 1<<62), math.MinInt64))
+	return lo, hi
 }
 
 // ValidRanges maps metric names to valid ranges. The first matching rule applies.
@@ -87,49 +89,49 @@ var dcgmRanges = []namedRange{
 	{"DCGM_FI_DEV_*_UTIL", 0, 100},
 	{"DCGM_FI_*_TEMP*", -20, 150},
 	{"DCGM_FI_*POWER_USAGE*", 0, 3000}, {"DCGM_FI_*POWER_WATTS", 0, 3000},
-	{"DCGM_FI_*SM_CLOCK", 0, 5000}, {"DCGM_FI_*VIDEO_CLOCK", 0, 5000}, {"DCGM_FI_*MEM_CLOCK", 0, 50_000}, // MHz
-	{"DCGM_FI_DEV_FB_*", 0, 1 << 20}, // MiB
+	{"DCGM_FI_*SM_CLOCK", 0, 5000}, {"DCGM_FI_*VIDEO_CLOCK", 0, 5000}, {"DCGM_FI_*MEM_CLOCK", 0, 50_000}, // MHz.
+	{"DCGM_FI_DEV_FB_*", 0, 1 << 20}, // MiB.
 	{"DCGM_FI_*", math.Inf(-1), math.Inf(1)},
 }
 
 // ParseValidRanges parses rules in the text form of RangeRule.
 func ParseValidRanges(texts []string) (ValidRanges, error) {
-	t := make(ValidRanges, len(texts))
+	rules := make(ValidRanges, len(texts))
 	for i, text := range texts {
-		if err := t[i].UnmarshalText([]byte(text)); err != nil {
+		if err := rules[i].UnmarshalText([]byte(text)); err != nil {
 			return nil, err
 		}
 	}
-	return t, nil
+	return rules, nil
 }
 
 // MarshalText implements encoding.TextMarshaler.
-func (e RangeRule) MarshalText() ([]byte, error) { return []byte(e.text), nil }
+func (r RangeRule) MarshalText() ([]byte, error) { return []byte(r.text), nil }
 
 // UnmarshalText implements encoding.TextUnmarshaler.
-func (e *RangeRule) UnmarshalText(text []byte) error {
-	if e.text = string(text); e.text == "dcgm" {
-		e.ranges = dcgmRanges
+func (r *RangeRule) UnmarshalText(text []byte) error {
+	if r.text = string(text); r.text == "dcgm" {
+		r.ranges = dcgmRanges
 		return nil
 	}
-	pattern, bounds, _ := strings.Cut(e.text, "=")
+	pattern, bounds, _ := strings.Cut(r.text, "=")
 	from, to, ok := strings.Cut(bounds, "..")
-	if _, err := path.Match(pattern, ""); err != nil || !ok || pattern == "" {
+	if _, loErr := path.Match(pattern, ""); loErr != nil || !ok || pattern == "" {
 		return fmt.Errorf("invalid range %q: must be dcgm or NAME=MIN..MAX, such as coolant_*_celsius=0..90", text)
 	}
-	lo, err := strconv.ParseFloat(cmp.Or(from, "-Inf"), 64)
-	hi, err2 := strconv.ParseFloat(cmp.Or(to, "+Inf"), 64)
-	if err != nil || err2 != nil || !(lo <= hi) {
+	lo, loErr := strconv.ParseFloat(cmp.Or(from, "-Inf"), 64)
+	hi, hiErr := strconv.ParseFloat(cmp.Or(to, "+Inf"), 64)
+	if loErr != nil || hiErr != nil || !(lo <= hi) {
 		return fmt.Errorf("invalid range %q: bounds %q and %q must be numbers in ascending order", text, from, to)
 	}
-	e.ranges = []namedRange{{pattern, lo, hi}}
+	r.ranges = []namedRange{{pattern, lo, hi}}
 	return nil
 }
 
 // ForMetric returns the valid range of a metric, or Unbounded if no rule matches.
-func (t ValidRanges) ForMetric(metric string) ValidRange {
-	for _, e := range t {
-		for _, r := range e.ranges {
+func (rules ValidRanges) ForMetric(metric string) ValidRange {
+	for _, rule := range rules {
+		for _, r := range rule.ranges {
 			if ok, _ := path.Match(r.pattern, metric); ok {
 				return ValidRange{r.lo, r.hi, strings.HasPrefix(metric, "DCGM_FI_")}
 			}

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 
 	"github.com/parquet-go/parquet-go"
 )
@@ -15,8 +16,8 @@ func (f *File) EachChunk(r io.ReaderAt, first, n int64, fn func(chunk []byte) er
 	if f.indexes.chunk < 0 {
 		return errors.New("file has no chunk column")
 	}
-	if first < 0 || n < 0 || first+n > f.groups[len(f.groups)-1] {
-		return fmt.Errorf("rows [%d, %d) out of range: file has %d rows", first, first+n, f.groups[len(f.groups)-1])
+	if first < 0 || n < 0 || first+n > f.numRows() {
+		return fmt.Errorf("rows [%d, %d) out of range: file has %d rows", first, first+n, f.numRows())
 	}
 	for group := 0; n > 0; group++ {
 		start, end := f.groups[group], f.groups[group+1]
@@ -58,7 +59,7 @@ func (f *File) eachChunkInGroup(r io.ReaderAt, group int, first, n int64, fn fun
 			var count int
 			count, err = reader.ReadValues(values[:min(n, int64(len(values)))])
 			for _, v := range values[:count] {
-				if err := fn(append([]byte(nil), v.ByteArray()...)); err != nil {
+				if err := fn(slices.Clone(v.ByteArray())); err != nil {
 					parquet.Release(page)
 					return err
 				}
@@ -67,31 +68,6 @@ func (f *File) eachChunkInGroup(r io.ReaderAt, group int, first, n int64, fn fun
 		}
 		parquet.Release(page)
 		if err != nil && !errors.Is(err, io.EOF) {
-			return err
-		}
-	}
-	return nil
-}
-
-func (f *File) verifyChunks(r io.ReaderAt) error {
-	for _, metric := range f.metrics() {
-		p, err := f.Section(metric)
-		if err != nil {
-			return err
-		}
-		n := int64(0)
-		for _, run := range p.Series {
-			n += int64(run.N)
-		}
-		sum := checksum(0)
-		err = f.EachChunk(r, p.First, n, func(chunk []byte) error {
-			sum.addChunk(chunk)
-			return nil
-		})
-		if err == nil && sum != p.sum {
-			err = fmt.Errorf("checksum mismatch for metric %s", metric)
-		}
-		if err != nil {
 			return err
 		}
 	}

@@ -25,7 +25,10 @@ func TestDecimalRoundTrip(t *testing.T) {
 			}
 		}
 	}
-	for _, v := range []float64{0, math.Copysign(0, -1), 1, -1, 0.1, 123.456, 1e17, 1e18, 1e19, math.MaxFloat64, math.SmallestNonzeroFloat64, math.Inf(1), math.Inf(-1), math.NaN(), 1 << 53, 1<<53 + 2, 9007199254740993} {
+	for _, v := range []float64{
+		0, math.Copysign(0, -1), 1, -1, 0.1, 123.456, 1e17, 1e18, 1e19, math.MaxFloat64, math.SmallestNonzeroFloat64,
+		math.Inf(1), math.Inf(-1), math.NaN(), 1 << 53, 1<<53 + 2, 9007199254740993,
+	} {
 		check(v)
 	}
 	for range 100_000 {
@@ -73,7 +76,8 @@ func TestHasherID(t *testing.T) {
 	if b := hash("cluster", "c1", "node", "n1", "UUID", "GPU-1", "pod", "p2"); a.Locality != b.Locality || a == b {
 		t.Errorf("pods on one GPU must differ only in Hash: %x, %x", a, b)
 	}
-	if b := hash("cluster", "c1", "node", "n1", "UUID", "GPU-2", "pod", "p1"); a.Locality>>24 != b.Locality>>24 || a.Locality == b.Locality {
+	b := hash("cluster", "c1", "node", "n1", "UUID", "GPU-2", "pod", "p1")
+	if a.Locality>>24 != b.Locality>>24 || a.Locality == b.Locality {
 		t.Errorf("GPUs on one node must share only the node prefix: %x, %x", a, b)
 	}
 	if b := hash("cluster", "c2", "node", "n1"); a.Locality>>48 == b.Locality>>48 {
@@ -81,7 +85,7 @@ func TestHasherID(t *testing.T) {
 	}
 	// IDs are part of the storage format and must never change.
 	if want := (ID{0xb4e51ce9f772c0f, 0x731f536ef097ad07}); a != want {
-		t.Errorf("unexpected ID %x", a)
+		t.Errorf("got ID %x, want %x", a, want)
 	}
 }
 
@@ -98,7 +102,8 @@ func TestSeriesTableRoundTrip(t *testing.T) {
 	}
 	var file bytes.Buffer
 	names := []string{"pod", "node", "k8s.gpu/type"}
-	if err := WriteTable(&file, ids, names, func(row int) (labels.Labels, error) { return labelSets[row], nil }); err != nil {
+	rowLabels := func(row int) (labels.Labels, error) { return labelSets[row], nil }
+	if err := WriteTable(&file, ids, names, rowLabels); err != nil {
 		t.Fatal(err)
 	}
 	r := bytes.NewReader(file.Bytes())
@@ -131,12 +136,13 @@ func TestSeriesTableRoundTrip(t *testing.T) {
 func TestTableWithoutLabels(t *testing.T) {
 	var file bytes.Buffer
 	ids := []ID{{1, 2}}
-	if err := WriteTable(&file, ids, nil, func(int) (labels.Labels, error) { return labels.EmptyLabels(), nil }); err != nil {
+	noLabels := func(int) (labels.Labels, error) { return labels.EmptyLabels(), nil }
+	if err := WriteTable(&file, ids, nil, noLabels); err != nil {
 		t.Fatal(err)
 	}
 	table, err := OpenTable(bytes.NewReader(file.Bytes()), int64(file.Len()))
 	if err != nil || !slices.Equal(table.IDs, ids) {
-		t.Errorf("%v, %v", table, err)
+		t.Errorf("got table %v, %v, want IDs %v", table, err, ids)
 	}
 }
 
@@ -169,8 +175,9 @@ func TestSamplesRoundTrip(t *testing.T) {
 			for row := range 40 {
 				s := randomSamples(rng, uint32(row*row), rng.IntN(20_000)*(m%2)+rng.IntN(5))
 				if scale == FloatScale {
+					floats := []float64{math.Pi, math.Float64frombits(value.StaleNaN), math.Inf(1), -0.1}
 					for i := range s.value {
-						s.value[i] = int64(math.Float64bits([]float64{math.Pi, math.Float64frombits(value.StaleNaN), math.Inf(1), -0.1}[i%4]))
+						s.value[i] = int64(math.Float64bits(floats[i%4]))
 					}
 				}
 				metrics[name] = append(metrics[name], s)
@@ -187,7 +194,7 @@ func TestSamplesRoundTrip(t *testing.T) {
 		r := bytes.NewReader(file.Bytes())
 		f, err := Open(r, size)
 		if err != nil || f.Scale != scale {
-			t.Fatalf("scale %d, %v", f.Scale, err)
+			t.Fatalf("got scale %d, %v, want %d", f.Scale, err, scale)
 		}
 		cursor := f.Cursor(r)
 		for _, name := range []string{"metric_3", "metric_0", "metric_1", "metric_4", "metric_2"} {
@@ -318,12 +325,12 @@ func TestChunksRoundTrip(t *testing.T) {
 	r := bytes.NewReader(file.Bytes())
 	f, err := Open(r, int64(file.Len()))
 	if err != nil || f.Scale != ChunkScale {
-		t.Fatalf("scale %d, %v", f.Scale, err)
+		t.Fatalf("got scale %d, %v, want ChunkScale", f.Scale, err)
 	}
 	for _, metric := range []string{"b", "a"} {
 		sec, err := f.Section(metric)
 		if err != nil || len(sec.Series) != 300 {
-			t.Fatalf("%d series, %v", len(sec.Series), err)
+			t.Fatalf("got %d series, %v, want 300", len(sec.Series), err)
 		}
 		first, offset := sec.First, 0
 		for _, run := range sec.Series {

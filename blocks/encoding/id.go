@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/cespare/xxhash/v2"
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 )
 
@@ -50,7 +51,7 @@ type Hasher struct {
 func (h *Hasher) ID(ls labels.Labels) ID {
 	h.buf = h.buf[:0]
 	ls.Range(func(l labels.Label) {
-		if l.Name == labels.MetricName || slices.Contains(h.Without, l.Name) {
+		if l.Name == model.MetricNameLabel || slices.Contains(h.Without, l.Name) {
 			return
 		}
 		h.buf = append(append(append(append(h.buf, l.Name...), 0xff), l.Value...), 0xff)

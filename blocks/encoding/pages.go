@@ -88,8 +88,8 @@ func (cr *columnReader) append(dst []int64, first, n int64) (_ []int64, err erro
 func (cr *columnReader) load(row int64) error {
 	cr.first, cr.end = 0, 0
 	groups := cr.file.groups
-	if row < 0 || row >= groups[len(groups)-1] {
-		return fmt.Errorf("row %d out of range: file has %d rows", row, groups[len(groups)-1])
+	if row < 0 || row >= cr.file.numRows() {
+		return fmt.Errorf("row %d out of range: file has %d rows", row, cr.file.numRows())
 	}
 	if cr.pages == nil || row < groups[cr.group] || row >= groups[cr.group+1] {
 		cr.group = sort.Search(len(groups), func(i int) bool { return groups[i] > row }) - 1
@@ -166,7 +166,8 @@ func (cr *columnReader) read(offset int64, size int) error {
 	}
 	data := raw[in.BytesRead():]
 	if n, sum := int(header.CompressedPageSize), crc32.ChecksumIEEE(data); n != len(data) || sum != uint32(header.CRC) {
-		return fmt.Errorf("got %d bytes with checksum %08x, want %d bytes with checksum %08x", len(data), sum, n, uint32(header.CRC))
+		return fmt.Errorf("got %d bytes with checksum %08x, want %d bytes with checksum %08x",
+			len(data), sum, n, uint32(header.CRC))
 	}
 	if cr.page, err = parquet.Zstd.Decode(cr.page, data); err != nil {
 		return fmt.Errorf("decompress page: %w", err)

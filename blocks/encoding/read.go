@@ -33,7 +33,7 @@ func Open(r io.ReaderAt, size int64) (f *File, err error) {
 	f.HasStarts, f.RowType = f.indexes.numeric[Start] >= 0, detectRowType(&f.indexes)
 	f.Monotonic = f.RowType == AggregateRows && f.indexes.numeric[ResetCorrection] < 0
 	for _, g := range f.file.RowGroups() {
-		f.groups = append(f.groups, f.groups[len(f.groups)-1]+g.NumRows())
+		f.groups = append(f.groups, f.numRows()+g.NumRows())
 		f.pages = append(f.pages, make([]atomic.Pointer[[]format.PageLocation], len(f.file.Schema().Columns())))
 	}
 	if f.indexes.chunk >= 0 {
@@ -59,14 +59,7 @@ func Open(r io.ReaderAt, size int64) (f *File, err error) {
 	return f, nil
 }
 
-func (f *File) metrics() (names []string) {
-	for _, pair := range f.file.Metadata().KeyValueMetadata {
-		if name, ok := strings.CutPrefix(pair.Key, sectionKeyPrefix); ok {
-			names = append(names, name)
-		}
-	}
-	return names
-}
+func (f *File) numRows() int64 { return f.groups[len(f.groups)-1] }
 
 // MemorySize estimates the memory held by f, in bytes.
 func (f *File) MemorySize() int64 {
@@ -83,11 +76,10 @@ func (f *File) Section(metric string) (*Section, error) {
 	if !ok {
 		return nil, nil
 	}
-	sec, err := decodeSection(encoded, f.groups[len(f.groups)-1])
+	sec, err := decodeSection(encoded, f.numRows())
 	if err != nil {
 		return nil, fmt.Errorf("decode section index of %s: %w", metric, err)
 	}
-	sec.Metric = metric
 	return sec, nil
 }
 
@@ -126,13 +118,13 @@ func decodeSection(encoded string, rows int64) (*Section, error) {
 	b, truncated = b[max(0, size):], truncated || size <= 0
 	width := int64(next())
 	sec.Series = make([]Run, n)
-	row, end := uint32(0), sec.First
+	row := uint32(0)
 	for i := range sec.Series {
 		row += uint32(next())
 		sec.Series[i] = Run{Row: row, N: uint32(next())}
 		sec.Series[i].From, sec.Series[i].To = from+nextByte()*width/255, from+(nextByte()*width+254)/255
-		end += int64(sec.Series[i].N)
 	}
+	end := sec.First + sec.numRows()
 	if truncated || len(b) > 0 || sec.First < 0 || end < sec.First || end > rows {
 		return nil, fmt.Errorf("invalid index: rows [%d, %d) of %d, %d trailing bytes", sec.First, end, rows, len(b))
 	}
@@ -142,10 +134,7 @@ func decodeSection(encoded string, rows int64) (*Section, error) {
 // ByteRanges returns the half-open byte ranges that hold the given columns of a section, coalescing nearby ranges. If
 // no columns are given, it covers all except metric and series.
 func (f *File) ByteRanges(sec *Section, cols ...Column) (ranges [][2]int64) {
-	end := sec.First
-	for _, run := range sec.Series {
-		end += int64(run.N)
-	}
+	end := sec.First + sec.numRows()
 	wanted := func(column int) bool {
 		return column != f.indexes.metric && column != f.indexes.series &&
 			(len(cols) == 0 || slices.ContainsFunc(cols, func(c Column) bool { return f.indexes.numeric[c] == column }))
@@ -202,32 +191,48 @@ func (f *File) Size(first, n int64) (bytes int64) {
 
 // Verify reads all rows from r and checks them against the section checksums.
 func (f *File) Verify(r io.ReaderAt) error {
-	if f.Scale == ChunkScale {
-		return f.verifyChunks(r)
-	}
 	cursor := f.Cursor(r)
-	columns := f.Columns()
-	values := make([][]int64, len(columns))
-	for _, metric := range f.metrics() {
+	for _, pair := range f.file.Metadata().KeyValueMetadata {
+		metric, ok := strings.CutPrefix(pair.Key, sectionKeyPrefix)
+		if !ok {
+			continue
+		}
 		sec, err := f.Section(metric)
 		if err != nil {
 			return err
 		}
-		sum, first := checksum(0), sec.First
-		for _, run := range sec.Series {
-			for i, c := range columns {
-				if values[i], err = cursor.Read(c, values[i][:0], first, int64(run.N)); err != nil {
-					return err
-				}
-			}
-			sum.addColumns(values)
-			first += int64(run.N)
+		sum, err := cursor.checksum(sec)
+		if err != nil {
+			return err
 		}
 		if sum != sec.sum {
 			return fmt.Errorf("checksum mismatch for metric %s", metric)
 		}
 	}
 	return nil
+}
+
+// checksum reads the rows of a section and returns their checksum.
+func (c *Cursor) checksum(sec *Section) (sum checksum, err error) {
+	if c.file.Scale == ChunkScale {
+		err = c.file.EachChunk(c.r, sec.First, sec.numRows(), func(chunk []byte) error {
+			sum.addChunk(chunk)
+			return nil
+		})
+		return sum, err
+	}
+	columns, first := c.file.Columns(), sec.First
+	values := make([][]int64, len(columns))
+	for _, run := range sec.Series {
+		for i, col := range columns {
+			if values[i], err = c.Read(col, values[i][:0], first, int64(run.N)); err != nil {
+				return 0, err
+			}
+		}
+		sum.addColumns(values)
+		first += int64(run.N)
+	}
+	return sum, nil
 }
 
 // Cursor reads the numeric columns of a file and is fastest when rows are read in order. It is not safe for concurrent
@@ -248,16 +253,16 @@ func (f *File) Cursor(r io.ReaderAt) *Cursor {
 // Reset points the cursor at another file, reusing its buffers (a few hundred kilobytes).
 func (c *Cursor) Reset(f *File, r io.ReaderAt) {
 	c.file, c.r = f, r
-	for col, s := range c.readers {
-		if s != nil {
-			c.reset(s, Column(col))
+	for col, cr := range c.readers {
+		if cr != nil {
+			c.reset(cr, Column(col))
 		}
 	}
 }
 
-func (c *Cursor) reset(s *columnReader, col Column) {
-	s.reset(c.file, c.r, "column "+columnTypes[col].name, c.file.indexes.numeric[col])
-	s.decoder.floats = c.file.Scale == FloatScale && columnTypes[col].valueType == scaledType
+func (c *Cursor) reset(cr *columnReader, col Column) {
+	cr.reset(c.file, c.r, "column "+columnTypes[col].name, c.file.indexes.numeric[col])
+	cr.decoder.floats = c.file.Scale == FloatScale && columnTypes[col].valueType == scaledType
 }
 
 // Read appends the values of col in rows [first, first+n) to dst, in the representation that Writer.Write accepts.

@@ -78,8 +78,10 @@ var columnTypes = [ColumnCount]struct {
 }{
 	Time: {"time", timestampType}, Value: {"value", scaledType}, Start: {"start", timestampType},
 	Count: {"count", integerType}, Sum: {"sum", scaledType}, Min: {"min", scaledType}, Max: {"max", scaledType},
-	First: {"first", scaledType}, FirstTime: {"first_time", timestampType}, Last: {"last", scaledType}, LastTime: {"last_time", timestampType},
-	ResetCorrection: {"reset_correction", scaledType}, Resets: {"resets", integerType}, Changes: {"changes", integerType}, Stale: {"stale", integerType},
+	First: {"first", scaledType}, FirstTime: {"first_time", timestampType},
+	Last: {"last", scaledType}, LastTime: {"last_time", timestampType},
+	ResetCorrection: {"reset_correction", scaledType}, Resets: {"resets", integerType},
+	Changes: {"changes", integerType}, Stale: {"stale", integerType},
 	OutOfRange: {"out_of_range", integerType}, Interval: {"interval_ms", integerType},
 }
 
@@ -150,19 +152,18 @@ func (k Kind) schema(intEncoding encoding.Encoding) *parquet.Schema {
 // columnOrder is the physical column order in downsampled files. Columns used by the same PromQL function are adjacent
 // so that one range request fetches them.
 var columnOrder = []Column{
-	Min, Max, Time, Count, OutOfRange, Value, Interval, Sum, Stale, LastTime, Last, FirstTime, First, ResetCorrection, Resets,
-	Changes,
+	Min, Max, Time, Count, OutOfRange, Value, Interval, Sum, Stale,
+	LastTime, Last, FirstTime, First, ResetCorrection, Resets, Changes,
 }
 
 // orderedGroup sorts its fields by columnOrder, whereas parquet.Group sorts them by name.
 type orderedGroup struct{ parquet.Group }
 
-// Fields implements parquet.Node.
-func (s orderedGroup) Fields() []parquet.Field {
+func (g orderedGroup) Fields() []parquet.Field {
 	index := func(f parquet.Field) int {
 		return slices.IndexFunc(columnOrder, func(c Column) bool { return columnTypes[c].name == f.Name() })
 	}
-	fields := s.Group.Fields()
+	fields := g.Group.Fields()
 	slices.SortStableFunc(fields, func(a, b parquet.Field) int { return index(a) - index(b) })
 	return fields
 }
@@ -185,14 +186,14 @@ type columnIndexes struct {
 	numeric               [ColumnCount]int
 }
 
-func indexColumns(schema *parquet.Schema) (p columnIndexes) {
+func indexColumns(schema *parquet.Schema) (idx columnIndexes) {
 	names := schema.Columns()
 	index := func(name string) int {
 		return slices.IndexFunc(names, func(path []string) bool { return len(path) == 1 && path[0] == name })
 	}
-	p.metric, p.series, p.chunk = index("metric"), index("series"), index("chunk")
-	for c := range p.numeric {
-		p.numeric[c] = index(columnTypes[c].name)
+	idx.metric, idx.series, idx.chunk = index("metric"), index("series"), index("chunk")
+	for c := range idx.numeric {
+		idx.numeric[c] = index(columnTypes[c].name)
 	}
-	return p
+	return idx
 }

@@ -41,8 +41,8 @@ func WriteTable(w io.Writer, ids []ID, names []string, rowLabels func(row int) (
 			for i, name := range names {
 				values[i] = append(values[i], parquet.ByteArrayValue([]byte(ls.Get(name))).Level(0, 0, i))
 			}
-			id := ids[row].Bytes()
-			values[len(names)] = append(values[len(names)], parquet.FixedLenByteArrayValue(id[:]).Level(0, 0, len(names)))
+			id, idColumn := ids[row].Bytes(), len(names)
+			values[idColumn] = append(values[idColumn], parquet.FixedLenByteArrayValue(id[:]).Level(0, 0, idColumn))
 		}
 		if err := writeRows(out, values); err != nil {
 			return err
@@ -130,13 +130,13 @@ func (t *SeriesTable) Has(label string) bool {
 }
 
 // ReadLabel reads a label's column from r. It returns nil if no series has the label.
-func (t *SeriesTable) ReadLabel(r io.ReaderAt, name string) (ls *LabelColumn, err error) {
+func (t *SeriesTable) ReadLabel(r io.ReaderAt, name string) (col *LabelColumn, err error) {
 	defer func() { err = wrapReadError("label column "+name, recover(), err) }()
 	column, ok := t.columns[name]
 	if !ok {
 		return nil, nil
 	}
-	ls = &LabelColumn{Indexes: make([]uint32, 0, len(t.IDs))}
+	col = &LabelColumn{Indexes: make([]uint32, 0, len(t.IDs))}
 	var last parquet.Dictionary // Each row group has its own dictionary.
 	first := uint32(0)          // Offset of that dictionary in ls.Values.
 	err = eachPage(t.file, r, column, func(p parquet.Page) error {
@@ -145,9 +145,9 @@ func (t *SeriesTable) ReadLabel(r io.ReaderAt, name string) (ls *LabelColumn, er
 			return errors.New("page has no dictionary")
 		}
 		if dictionary != last {
-			last, first = dictionary, uint32(len(ls.Values))
+			last, first = dictionary, uint32(len(col.Values))
 			for i := range dictionary.Len() {
-				ls.Values = append(ls.Values, string(dictionary.Index(int32(i)).ByteArray()))
+				col.Values = append(col.Values, string(dictionary.Index(int32(i)).ByteArray()))
 			}
 		}
 		data := p.Data()
@@ -155,14 +155,14 @@ func (t *SeriesTable) ReadLabel(r io.ReaderAt, name string) (ls *LabelColumn, er
 			if int(i) < 0 || int(i) >= dictionary.Len() {
 				return fmt.Errorf("index %d out of range: dictionary has %d values", i, dictionary.Len())
 			}
-			ls.Indexes = append(ls.Indexes, first+uint32(i))
+			col.Indexes = append(col.Indexes, first+uint32(i))
 		}
 		return nil
 	})
-	if err == nil && len(ls.Indexes) != len(t.IDs) {
-		err = fmt.Errorf("got %d values for %d rows", len(ls.Indexes), len(t.IDs))
+	if err == nil && len(col.Indexes) != len(t.IDs) {
+		err = fmt.Errorf("got %d values for %d rows", len(col.Indexes), len(t.IDs))
 	}
-	return ls, err
+	return col, err
 }
 
 // open opens a Parquet file. Page indexes are loaded on demand, and the leading magic bytes are skipped to save a

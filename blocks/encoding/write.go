@@ -34,10 +34,17 @@ type Writer struct {
 
 // Section describes the contiguous rows of one metric in a file.
 type Section struct {
-	Metric string
-	First  int64 // First row in the file.
-	Series []Run // Sorted by ID.
+	First  int64  // First row in the file.
+	Series []Run  // Sorted by ID.
+	metric string // Only set while writing.
 	sum    checksum
+}
+
+func (sec *Section) numRows() (n int64) {
+	for _, run := range sec.Series {
+		n += int64(run.N)
+	}
+	return n
 }
 
 // checksum is an order-dependent hash of a section's rows.
@@ -127,7 +134,7 @@ func (w *Writer) Begin(metric string) error {
 	if err := w.End(); err != nil {
 		return err
 	}
-	w.sections = append(w.sections, Section{Metric: metric, First: w.rows})
+	w.sections = append(w.sections, Section{metric: metric, First: w.rows})
 	w.metric = []byte(metric)
 	return nil
 }
@@ -244,7 +251,7 @@ func (w *Writer) Close() error {
 			}
 		}
 		// Metadata values must be text.
-		w.out.SetKeyValueMetadata(sectionKeyPrefix+sec.Metric, prefix+base64.RawStdEncoding.EncodeToString(index))
+		w.out.SetKeyValueMetadata(sectionKeyPrefix+sec.metric, prefix+base64.RawStdEncoding.EncodeToString(index))
 	}
 	return w.out.Close()
 }
