@@ -10,6 +10,7 @@ import (
 	"os"
 	"path"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -62,7 +63,7 @@ func fetchFile(ctx context.Context, bkt objstore.BucketReader, object, dir strin
 		return fmt.Errorf("read %s: %w", object, err)
 	}
 	if !strings.HasPrefix(path.Base(file.Name), hex.EncodeToString(hash.Sum(nil)[:16])+".") {
-		return series.Errorf(series.Corrupt, "read %s: content hash mismatch (read %d bytes, wrote %d)",
+		return series.Errorf(series.Corrupt, "read %s: content hash mismatch (got %d bytes, want %d)",
 			object, n, file.Bytes)
 	}
 	return nil
@@ -71,54 +72,44 @@ func fetchFile(ctx context.Context, bkt objstore.BucketReader, object, dir strin
 // MissingTSDBBlocks returns the TSDB blocks whose samples are not fully present in the bucket. It checks file sizes but
 // not content. Call it before deleting a local copy, because uploaded data may since have disappeared.
 func MissingTSDBBlocks(
-	ctx context.Context, bkt objstore.BucketReader, tenant string, blocks []tsdb.BlockMeta,
+	ctx context.Context, bkt objstore.BucketReader, tenant string, metas []tsdb.BlockMeta,
 ) (series.BlockSet, error) {
-	if len(blocks) == 0 {
+	if len(metas) == 0 {
 		return nil, nil
 	}
-	bounds := block.TSDBRange(blocks[0])
-	for _, b := range blocks {
+	bounds := block.TSDBRange(metas[0])
+	for _, b := range metas {
 		tr := block.TSDBRange(b)
 		bounds = block.TimeRange{From: min(bounds.From, tr.From), To: max(bounds.To, tr.To)}
 	}
 	bounds.From -= 24 * time.Hour.Milliseconds() // A daily block can start this long before one of its sources.
-	all, err := listRange(ctx, bkt, tenant, block.RawDir, nil, bounds)
+	blocks, err := listRange(ctx, bkt, tenant, block.RawDir, nil, bounds)
 	if err != nil && series.KindOf(err) != series.Corrupt {
 		return nil, err
 	}
-	present, err := filterPresent(ctx, bkt, tenant, Live(all))
-	if err != nil {
+	live := Live(blocks)
+	group, groupCtx := errgroup.WithContext(ctx)
+	group.SetLimit(maxConcurrentReads)
+	for i, m := range live {
+		group.Go(func() error {
+			ok, err := filesPresent(groupCtx, bkt, tenant, m)
+			if !ok {
+				live[i] = nil
+			}
+			return err
+		})
+	}
+	if err := group.Wait(); err != nil {
 		return nil, err
 	}
+	live = slices.DeleteFunc(live, func(m *block.Manifest) bool { return m == nil })
 	missing := series.BlockSet{}
-	for _, b := range blocks {
-		if !containsTSDBBlock(present, b) {
+	for _, b := range metas {
+		if !containsTSDBBlock(live, b) {
 			missing[b.ULID] = struct{}{}
 		}
 	}
 	return missing, nil
-}
-
-// filterPresent returns the blocks for which filesPresent is true.
-func filterPresent(
-	ctx context.Context, bkt objstore.BucketReader, tenant string, all []*block.Manifest,
-) (present []*block.Manifest, err error) {
-	ok := make([]bool, len(all))
-	group, groupCtx := errgroup.WithContext(ctx)
-	group.SetLimit(maxConcurrentReads)
-	for i, m := range all {
-		group.Go(func() (err error) {
-			ok[i], err = filesPresent(groupCtx, bkt, tenant, m)
-			return err
-		})
-	}
-	err = group.Wait()
-	for i, m := range all {
-		if ok[i] {
-			present = append(present, m)
-		}
-	}
-	return present, err
 }
 
 // filesPresent reports whether all of a block's files exist with the expected sizes.
@@ -127,13 +118,13 @@ func filesPresent(ctx context.Context, bkt objstore.BucketReader, tenant string,
 		return false, nil
 	}
 	for _, file := range m.Files() {
-		attributes, err := bkt.Attributes(ctx, path.Join(block.TenantPrefix(tenant), file.Name))
+		attrs, err := bkt.Attributes(ctx, path.Join(block.TenantPrefix(tenant), file.Name))
 		switch {
 		case bkt.IsObjNotFoundErr(err):
 			return false, nil
 		case err != nil:
 			return false, fmt.Errorf("stat object %s: %w", file.Name, err)
-		case attributes.Size != file.Bytes:
+		case attrs.Size != file.Bytes:
 			return false, nil
 		}
 	}

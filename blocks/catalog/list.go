@@ -38,37 +38,40 @@ const maxConcurrentReads = 64
 // otherwise complete; corrupt manifests then appear as placeholders with a non-nil Err.
 func List(
 	ctx context.Context, bkt objstore.BucketReader, tenant string, known []*block.Manifest,
-) (all []*block.Manifest, err error) {
-	return listRange(ctx, bkt, tenant, block.RawDir, known, block.TimeRange{From: math.MinInt64, To: math.MaxInt64})
+) ([]*block.Manifest, error) {
+	return listRange(ctx, bkt, tenant, block.RawDir, known, allTime)
 }
 
 // ListDownsampled is like List for downsampled blocks. Monthly blocks are split into days.
 func ListDownsampled(
 	ctx context.Context, bkt objstore.BucketReader, tenant string, known []*block.Manifest,
-) (all []*block.Manifest, err error) {
-	return listRange(ctx, bkt, tenant, block.DownsampledDir, known, block.TimeRange{From: math.MinInt64, To: math.MaxInt64})
+) ([]*block.Manifest, error) {
+	return listRange(ctx, bkt, tenant, block.DownsampledDir, known, allTime)
 }
+
+var allTime = block.TimeRange{From: math.MinInt64, To: math.MaxInt64}
 
 // listRange is like List for the manifests in dir whose start day overlaps tr.
 func listRange(
 	ctx context.Context, bkt objstore.BucketReader, tenant, dir string, known []*block.Manifest, tr block.TimeRange,
-) (all []*block.Manifest, err error) {
+) (blocks []*block.Manifest, err error) {
 	for range 5 {
-		if all, err = listOnce(ctx, bkt, path.Join(block.TenantPrefix(tenant), dir), known, tr); !errors.Is(err, errListChanged) {
+		blocks, err = listOnce(ctx, bkt, path.Join(block.TenantPrefix(tenant), dir), known, tr)
+		if !errors.Is(err, errListChanged) {
 			break
 		}
-		known = all
+		known = blocks
 	}
 	if err != nil && series.KindOf(err) != series.Corrupt {
-		return all, err
+		return blocks, err
 	}
 	// List tombstones after manifests, so that a reader that sees a block written after a tombstone also sees the
 	// tombstone.
 	tombstones, tombstoneErr := ListTombstones(ctx, bkt, tenant)
 	if tombstoneErr != nil && series.KindOf(tombstoneErr) != series.Corrupt {
-		return all, tombstoneErr
+		return blocks, tombstoneErr
 	}
-	return block.AttachTombstones(all, tombstones), errors.Join(err, tombstoneErr)
+	return block.AttachTombstones(blocks, tombstones), errors.Join(err, tombstoneErr)
 }
 
 // errListChanged means that the listing must be repeated: a listed manifest was deleted, and its replacement may be
@@ -92,22 +95,26 @@ func listOnce(
 	if err != nil {
 		return known, fmt.Errorf("list %s: %w", dir, err)
 	}
-	all, corrupt := make([]*block.Manifest, len(names)), make([]error, len(names))
+	manifests, corrupt := make([]*block.Manifest, len(names)), make([]error, len(names))
 	var group errgroup.Group // No shared context: one failure must not cancel the other reads.
 	group.SetLimit(maxConcurrentReads)
 	for i, name := range names {
-		if all[i] = byName[name]; all[i] != nil && all[i].Err() == nil {
+		if manifests[i] = byName[name]; manifests[i] != nil && manifests[i].Err() == nil {
 			continue
 		}
-		group.Go(func() (err error) {
-			all[i], err = readManifest(ctx, bkt, name)
+		group.Go(func() error {
+			manifests[i] = nil
+			data, err := readObject(ctx, bkt, name)
+			if err == nil {
+				manifests[i], err = block.DecodeManifest(name, data)
+			}
 			switch {
 			case err == nil:
 				return nil
 			case bkt.IsObjNotFoundErr(err):
 				return fmt.Errorf("%w: %w", errListChanged, err)
 			case series.KindOf(err) == series.Corrupt:
-				all[i], corrupt[i] = block.CorruptManifest(name, err), err
+				manifests[i], corrupt[i] = block.CorruptManifest(name, err), err
 				return nil
 			default:
 				return err
@@ -116,7 +123,7 @@ func listOnce(
 	}
 	err = group.Wait()
 	var blocks []*block.Manifest
-	for _, m := range all {
+	for _, m := range manifests {
 		if m != nil {
 			blocks = append(blocks, m.SplitDays()...)
 		}
@@ -125,7 +132,8 @@ func listOnce(
 	return blocks, cmp.Or(err, errors.Join(corrupt...))
 }
 
-func readManifest(ctx context.Context, bkt objstore.BucketReader, name string) (*block.Manifest, error) {
+// readObject reads a manifest or tombstone object.
+func readObject(ctx context.Context, bkt objstore.BucketReader, name string) ([]byte, error) {
 	r, err := bkt.Get(ctx, name)
 	if err != nil {
 		return nil, fmt.Errorf("read %s: %w", name, err)
@@ -135,5 +143,5 @@ func readManifest(ctx context.Context, bkt objstore.BucketReader, name string) (
 	if err != nil {
 		return nil, fmt.Errorf("read %s: %w", name, err)
 	}
-	return block.DecodeManifest(name, data)
+	return data, nil
 }

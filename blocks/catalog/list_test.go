@@ -52,18 +52,19 @@ func TestListTransientError(t *testing.T) {
 		}
 	}
 	for day := range 40 {
-		upload(time.UnixMilli(from+int64(day)*24*hour).UTC().Format(time.DateOnly), fmt.Sprintf(`{"version": 1, "from": %d, "to": %d}`, 40-day, 41-day))
+		date := time.UnixMilli(from + int64(day)*24*hour).UTC().Format(time.DateOnly)
+		upload(date, fmt.Sprintf(`{"version": 1, "from": %d, "to": %d}`, 40-day, 41-day))
 	}
 	upload("2026-01-01", `{"version`)
 	bkt := &failingBucket{Bucket: inner, object: "/2025-06-20-"}
 	all, err := List(t.Context(), bkt, "t", nil)
 	if len(all) != 40 || err == nil || series.KindOf(err) == series.Corrupt {
-		t.Fatalf("during the failure: got %d blocks and error %v", len(all), err)
+		t.Fatalf("during the failure: got %d blocks and error %v, want 40 and a transient error", len(all), err)
 	}
 	bkt.object = ""
 	all, err = List(t.Context(), bkt, "t", all)
 	if len(all) != 41 || series.KindOf(err) != series.Corrupt {
-		t.Fatalf("after recovery: got %d blocks and error %v", len(all), err)
+		t.Fatalf("after recovery: got %d blocks and error %v, want 41 and corruption", len(all), err)
 	}
 	if !slices.IsSortedFunc(all, func(a, b *block.Manifest) int { return int(a.From - b.From) }) {
 		t.Error("blocks are not sorted by start time")
@@ -97,7 +98,7 @@ func TestListConcurrentReplacement(t *testing.T) {
 	}}
 	all, err := List(t.Context(), bkt, "t", nil)
 	if err != nil || len(all) != 1 || all[0].Name() != next.Name() {
-		t.Errorf("got %v, %v", all, err)
+		t.Errorf("got %v, %v, want only the replacement", all, err)
 	}
 }
 
@@ -112,7 +113,7 @@ func TestListCorruptManifest(t *testing.T) {
 		t.Fatal(err)
 	}
 	if all, err := List(t.Context(), bkt, "t", nil); err != nil || len(all) != 1 || !reflect.DeepEqual(all[0], m) {
-		t.Fatalf("got %v, %v", all, err)
+		t.Fatalf("got %v, %v, want %v", all, err, m)
 	}
 	r, err := bkt.Get(t.Context(), m.Name())
 	if err != nil {
@@ -129,7 +130,7 @@ func TestListCorruptManifest(t *testing.T) {
 			t.Fatal(err)
 		}
 		if all, err := List(t.Context(), bkt, "t", nil); err == nil || len(all) != 1 || all[0].Err() == nil {
-			t.Fatalf("byte %d is %q: got %+v", i, corrupt[i], all)
+			t.Fatalf("byte %d is %q: got %+v, want one corrupt manifest", i, corrupt[i], all)
 		}
 	}
 }

@@ -15,16 +15,16 @@ import (
 // Live returns the blocks that are not superseded, sorted by start time. A block is superseded if live blocks that
 // cover its time range contain all of its sources. Among blocks with the same sources, Live prefers one that is not
 // deduplicated, then the newest version. Corrupt manifests are always live because their sources are unknown.
-func Live(all []*block.Manifest) (live []*block.Manifest) {
-	all = slices.Clone(all)
-	slices.SortFunc(all, func(a, b *block.Manifest) int {
+func Live(blocks []*block.Manifest) (live []*block.Manifest) {
+	blocks = slices.Clone(blocks)
+	slices.SortFunc(blocks, func(a, b *block.Manifest) int {
 		return cmp.Or(
 			cmp.Compare(a.From, b.From), cmp.Compare(b.To, a.To), cmp.Compare(len(b.Sources), len(a.Sources)),
 			cmp.Compare(len(a.ReplicaLabels), len(b.ReplicaLabels)), block.CompareVersions(a, b),
 		)
 	})
 	var covering []*block.Manifest // Live blocks that extend past the start of m.
-	for _, m := range all {
+	for _, m := range blocks {
 		covering = slices.DeleteFunc(covering, func(o *block.Manifest) bool { return o.To <= m.From })
 		if m.Err() != nil || !containSources(covering, m.From, m.To, m.Sources) {
 			covering, live = append(covering, m), append(live, m)
@@ -44,9 +44,9 @@ type LiveSet struct {
 
 // NewLiveSet classifies blocks, which must be sorted by start time. isCorrupt reports whether a block has a missing or
 // corrupt file. Such a block supersedes nothing, so its inputs become live again if they still exist.
-func NewLiveSet(all []*block.Manifest, isCorrupt func(*block.Manifest) bool) (s LiveSet) {
+func NewLiveSet(blocks []*block.Manifest, isCorrupt func(*block.Manifest) bool) (s LiveSet) {
 	var corrupt []*block.Manifest
-	for _, m := range all {
+	for _, m := range blocks {
 		if m.Err() != nil || isCorrupt(m) {
 			corrupt = append(corrupt, m)
 		} else {
@@ -55,11 +55,12 @@ func NewLiveSet(all []*block.Manifest, isCorrupt func(*block.Manifest) bool) (s 
 	}
 	s.Live = Live(s.Intact)
 	for _, m := range corrupt {
-		inLive := func(id ulid.ULID) bool {
+		live := block.Overlapping(s.Live, m.From, m.To)
+		unavailable := func(id ulid.ULID) bool {
 			// One match suffices: build.Shipper never splits a source within a day.
-			return slices.ContainsFunc(block.Overlapping(s.Live, m.From, m.To), func(o *block.Manifest) bool { return o.HasSource(id) })
+			return !slices.ContainsFunc(live, func(o *block.Manifest) bool { return o.HasSource(id) })
 		}
-		if m.Err() != nil || slices.ContainsFunc(m.Sources, func(id ulid.ULID) bool { return !inLive(id) }) {
+		if m.Err() != nil || slices.ContainsFunc(m.Sources, unavailable) {
 			s.Unreadable = append(s.Unreadable, m)
 		}
 	}
@@ -69,15 +70,16 @@ func NewLiveSet(all []*block.Manifest, isCorrupt func(*block.Manifest) bool) (s 
 // Queryable returns the live and unreadable blocks. The latter are included so that queries fail instead of silently
 // omitting data.
 func (s *LiveSet) Queryable() []*block.Manifest {
-	all := slices.Concat(s.Live, s.Unreadable)
-	block.Sort(all)
-	return all
+	blocks := slices.Concat(s.Live, s.Unreadable)
+	block.Sort(blocks)
+	return blocks
 }
 
 // containSources reports whether every source appears in some block that covers [from, to).
-func containSources(all []*block.Manifest, from, to int64, sources []ulid.ULID) bool {
-	return len(all) > 0 && !slices.ContainsFunc(sources, func(id ulid.ULID) bool {
-		return !slices.ContainsFunc(all, func(m *block.Manifest) bool { return m.From <= from && m.To >= to && m.HasSource(id) })
+func containSources(blocks []*block.Manifest, from, to int64, sources []ulid.ULID) bool {
+	return len(blocks) > 0 && !slices.ContainsFunc(sources, func(id ulid.ULID) bool {
+		hasSource := func(m *block.Manifest) bool { return m.From <= from && m.To >= to && m.HasSource(id) }
+		return !slices.ContainsFunc(blocks, hasSource)
 	})
 }
 
@@ -86,7 +88,7 @@ func containsTSDBBlock(live []*block.Manifest, b tsdb.BlockMeta) bool {
 	if len(b.Compaction.Sources) == 0 {
 		return false
 	}
-	for t, to := b.MinTime, max(b.MaxTime, b.MinTime+1); t < to; {
+	for t, to := b.MinTime, block.TSDBRange(b).To; t < to; {
 		candidates, next := block.Overlapping(live, t, t+1), to
 		if !containSources(candidates, t, t+1, b.Compaction.Sources) {
 			return false
@@ -99,10 +101,10 @@ func containsTSDBBlock(live []*block.Manifest, b tsdb.BlockMeta) bool {
 	return true
 }
 
-// FullyCompacted returns non-overlapping blocks that are deduplicated by replicaLabels and each hold all live data of
+// FullyCompacted selects non-overlapping blocks that are deduplicated by replicaLabels and each hold all live data of
 // their time range. The inputs and the result are sorted by start time.
-func FullyCompacted(all, live []*block.Manifest, replicaLabels []string) (compacted []*block.Manifest) {
-	for _, m := range all {
+func FullyCompacted(blocks, live []*block.Manifest, replicaLabels []string) (compacted []*block.Manifest) {
+	for _, m := range blocks {
 		if n := len(compacted); n > 0 && compacted[n-1].To > m.From || !m.Deduplicated(replicaLabels) {
 			continue
 		}
@@ -130,16 +132,18 @@ type Compacted struct {
 // Fallbacks returns the best available block for each resolution and day, even if it lacks backfill. It prefers blocks
 // without HA replicas. As a last resort it returns a corrupt block, so that queries for that day fail. Both inputs must
 // be sorted by start time.
-func Fallbacks(intact, corrupt []*block.Manifest, replicaLabels []string) (all [][]*block.Manifest) {
-	deduplicated := slices.DeleteFunc(slices.Clone(intact), func(m *block.Manifest) bool { return m.HasHAReplicas(replicaLabels) })
+func Fallbacks(intact, corrupt []*block.Manifest, replicaLabels []string) (byResolution [][]*block.Manifest) {
+	hasHAReplicas := func(m *block.Manifest) bool { return m.HasHAReplicas(replicaLabels) }
+	deduplicated := slices.DeleteFunc(slices.Clone(intact), hasHAReplicas)
 	for _, res := range downsample.Resolutions {
 		candidates := slices.DeleteFunc(slices.Concat(deduplicated, intact, corrupt), func(m *block.Manifest) bool {
 			return m.Err() == nil && m.Resolution != res.Width
 		})
 		slices.SortStableFunc(candidates, func(a, b *block.Manifest) int { return cmp.Compare(a.From, b.From) })
-		all = append(all, slices.CompactFunc(candidates, func(a, b *block.Manifest) bool { return a.From == b.From }))
+		sameDay := func(a, b *block.Manifest) bool { return a.From == b.From }
+		byResolution = append(byResolution, slices.CompactFunc(candidates, sameDay))
 	}
-	return all
+	return byResolution
 }
 
 // DownsampledOnly returns the downsampled blocks that may contain series missing from the live raw blocks, sorted by
@@ -148,7 +152,7 @@ func DownsampledOnly(live, downsampled []*block.Manifest) (out []*block.Manifest
 	compacted, coarser := Compacted{Live: live}, map[int64]*block.Manifest{}
 	for _, blocks := range slices.Backward(Fallbacks(downsampled, nil, nil)) {
 		for _, m := range blocks {
-			raw, expired := compacted.Expired(block.TimeRange{From: m.From, To: m.To}, nil)
+			raw, expired := compacted.Expired(m.TimeRange(), nil)
 			covers := func(o *block.Manifest) bool { return o != nil && o.Covers(m, nil) && !m.Exceeds(o, nil) }
 			if expired && !covers(raw) && !covers(coarser[m.From]) {
 				out, coarser[m.From] = append(out, m), m
@@ -162,25 +166,22 @@ func DownsampledOnly(live, downsampled []*block.Manifest) (out []*block.Manifest
 // Expired reports whether raw samples of matching series in tr have expired, or no raw block overlaps tr. In the first
 // case it also returns the affected block.
 func (c *Compacted) Expired(tr block.TimeRange, matchers []*labels.Matcher) (*block.Manifest, bool) {
-	all := block.Overlapping(c.Live, tr.From, tr.To)
-	for _, m := range all {
+	overlapping := block.Overlapping(c.Live, tr.From, tr.To)
+	for _, m := range overlapping {
 		if len(m.Missing(matchers)) > 0 {
 			return m, true
 		}
 	}
-	return nil, len(all) == 0
+	return nil, len(overlapping) == 0
 }
 
-// NewCompacted selects the fully compacted raw and downsampled blocks. It leaves Fallback unset.
-func NewCompacted(all, live, downsampled []*block.Manifest, replicaLabels []string) Compacted {
-	c := Compacted{Raw: FullyCompacted(all, live, replicaLabels), Live: live}
+// NewCompacted selects the fully compacted blocks among the intact raw and downsampled ones. live holds the raw blocks
+// that queries read. NewCompacted leaves Fallback unset.
+func NewCompacted(raw, live, downsampled []*block.Manifest, replicaLabels []string) Compacted {
+	c := Compacted{Raw: FullyCompacted(raw, live, replicaLabels), Live: live}
 	for _, res := range downsample.Resolutions {
-		var candidates []*block.Manifest
-		for _, m := range downsampled {
-			if m.Resolution == res.Width {
-				candidates = append(candidates, m)
-			}
-		}
+		otherResolution := func(m *block.Manifest) bool { return m.Resolution != res.Width }
+		candidates := slices.DeleteFunc(slices.Clone(downsampled), otherResolution)
 		c.Downsampled = append(c.Downsampled, FullyCompacted(candidates, live, replicaLabels))
 	}
 	return c

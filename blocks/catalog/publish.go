@@ -34,9 +34,9 @@ func UploadFile(ctx context.Context, bkt objstore.Bucket, tenant, dir string, fi
 	if err := bucket.UploadFile(ctx, bkt, filepath.Join(dir, path.Base(file.Name)), name); err != nil {
 		return err
 	}
-	attributes, err := bkt.Attributes(ctx, name)
-	if err == nil && attributes.Size != file.Bytes {
-		err = fmt.Errorf("size is %d bytes, want %d", attributes.Size, file.Bytes)
+	attrs, err := bkt.Attributes(ctx, name)
+	if err == nil && attrs.Size != file.Bytes {
+		err = fmt.Errorf("size is %d bytes, want %d", attrs.Size, file.Bytes)
 	}
 	if err != nil {
 		return fmt.Errorf("verify upload of %s: %w", name, err)

@@ -13,7 +13,6 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -43,9 +42,10 @@ func DeleteTombstone(ctx context.Context, bkt objstore.Bucket, tenant string, t 
 
 // ListTombstones returns a tenant's tombstones in creation order. After a series.Corrupt error, the result still
 // contains all readable tombstones.
-func ListTombstones(ctx context.Context, bkt objstore.BucketReader, tenant string) (tombstones []*block.Tombstone, err error) {
+func ListTombstones(ctx context.Context, bkt objstore.BucketReader, tenant string) ([]*block.Tombstone, error) {
+	var tombstones []*block.Tombstone
 	var corrupt []error
-	err = bkt.Iter(ctx, block.TombstonePrefix(tenant)+"/", func(name string) error {
+	err := bkt.Iter(ctx, block.TombstonePrefix(tenant)+"/", func(name string) error {
 		id, err := ulid.ParseStrict(strings.TrimSuffix(path.Base(name), ".json"))
 		if err != nil {
 			return nil // Not a tombstone.
@@ -58,7 +58,7 @@ func ListTombstones(ctx context.Context, bkt objstore.BucketReader, tenant strin
 			corrupt = append(corrupt, err)
 			return nil
 		case err != nil:
-			return fmt.Errorf("read %s: %w", name, err)
+			return err
 		}
 		t.ID = id
 		tombstones = append(tombstones, t)
@@ -71,12 +71,7 @@ func ListTombstones(ctx context.Context, bkt objstore.BucketReader, tenant strin
 }
 
 func readTombstone(ctx context.Context, bkt objstore.BucketReader, name string) (*block.Tombstone, error) {
-	r, err := bkt.Get(ctx, name)
-	if err != nil {
-		return nil, err
-	}
-	defer r.Close()
-	data, err := bucket.ReadAllLimited(r, bucket.MaxMetadataBytes)
+	data, err := readObject(ctx, bkt, name)
 	if err != nil {
 		return nil, err
 	}

@@ -9,14 +9,14 @@ import (
 	"github.com/varvedb/varve/blocks/downsample"
 )
 
-// period returns the retention period for a resolution, or 0 if it is not retained. The coarsest resolution is cheap
-// and is kept as long as any other, so that one block contains all of a day's series however the rules differ or
-// change.
+// period returns the retention period for a resolution, or 0 if it is not retained. The coarsest resolution is cheap,
+// so it is kept as long as any other. One block then contains all of a day's series, whichever rules apply to them and
+// however the rules change.
 func (r *Rule) period(resolution int64) time.Duration {
 	if resolution != downsample.Coarsest().Width {
-		return r.Periods[resolution]
+		return r.periods[resolution]
 	}
-	return slices.Max(slices.Collect(maps.Values(r.Periods)))
+	return slices.Max(slices.Collect(maps.Values(r.periods)))
 }
 
 // pastRetention reports whether data of a resolution that ends at to (Unix ms) is older than its retention period.
@@ -29,7 +29,7 @@ func (r *Rule) pastRetention(resolution, to int64, now time.Time) bool {
 // every coarser resolution that its rule still retains is present in downsampled.
 func (rules Rules) expired(m *block.Manifest, downsampled []*block.Manifest, now time.Time) block.Filter {
 	if m.Resolution < 0 {
-		return nil // corrupt manifest with unknown resolution
+		return nil // Corrupt manifest with unknown resolution.
 	}
 	f := rules.filter(m, downsampled, now)
 	if !slices.ContainsFunc(f, func(c block.Clause) bool { return c.Hidden }) {
@@ -55,7 +55,7 @@ func (rules Rules) ExpiredByRule(m *block.Manifest, downsampled []*block.Manifes
 func (rules Rules) filter(m *block.Manifest, downsampled []*block.Manifest, now time.Time) (f block.Filter) {
 	for _, r := range rules {
 		hidden := r.pastRetention(m.Resolution, m.To, now) && r.isDownsampled(m, downsampled, f, now)
-		f = append(f, block.Clause{Series: r.Matchers, Hidden: hidden})
+		f = append(f, block.Clause{Series: r.matchers, Hidden: hidden})
 	}
 	return f
 }
@@ -72,28 +72,31 @@ func (r *Rule) DeletionTime(m *block.Manifest, since time.Time) time.Time {
 
 // isDownsampled reports whether every coarser resolution that r still retains covers m. preceding has one clause for
 // each rule ahead of r.
-func (r *Rule) isDownsampled(m *block.Manifest, downsampled []*block.Manifest, preceding block.Filter, now time.Time) bool {
+func (r *Rule) isDownsampled(
+	m *block.Manifest, downsampled []*block.Manifest, preceding block.Filter, now time.Time,
+) bool {
 	for _, res := range downsample.Resolutions {
 		covers := func(o *block.Manifest) bool {
-			return o.Resolution == res.Width && o.Supersedes(m) && (!r.mayHaveExpired(o, preceding) || o.Covers(m, r.Matchers))
+			return o.Resolution == res.Width && o.Supersedes(m) &&
+				(!r.mayHaveExpired(o, preceding) || o.Covers(m, r.matchers))
 		}
-		if res.Width > m.Resolution && !r.pastRetention(res.Width, m.To, now) && !slices.ContainsFunc(downsampled, covers) {
+		required := res.Width > m.Resolution && !r.pastRetention(res.Width, m.To, now)
+		if required && !slices.ContainsFunc(downsampled, covers) {
 			return false
 		}
 	}
 	return true
 }
 
-// mayHaveExpired reports whether a previous set of rules may have removed series matching r from the downsampled block
-// m.
+// mayHaveExpired reports whether earlier rules may have removed series that match r from the downsampled block m.
 func (r *Rule) mayHaveExpired(m *block.Manifest, preceding block.Filter) bool {
 	for _, f := range m.Expired {
 		for _, c := range f {
 			sameSelector := func(o block.Clause) bool { return o.Series.String() == c.Series.String() }
-			if !slices.ContainsFunc(preceding, sameSelector) && len(block.Filter{c}.Restrict(r.Matchers)) > 0 {
+			if !slices.ContainsFunc(preceding, sameSelector) && len(block.Filter{c}.Restrict(r.matchers)) > 0 {
 				return true
 			}
-			if sameSelector(block.Clause{Series: r.Matchers}) {
+			if sameSelector(block.Clause{Series: r.matchers}) {
 				break
 			}
 		}

@@ -16,11 +16,13 @@ func TestExpired(t *testing.T) {
 	day := 24 * time.Hour
 	rules, err := Parse([]string{`{job="a"} raw 7d, 1h 30d`, `{job="b"} raw forever`})
 	require.NoError(t, err)
-	source := []ulid.ULID{{1}}
-	raw := &block.Manifest{From: 0, To: day.Milliseconds(), Sources: source}
-	res1h := &block.Manifest{From: 0, To: day.Milliseconds(), Sources: source, Resolution: time.Hour.Milliseconds()}
-	res5m := &block.Manifest{From: 0, To: day.Milliseconds(), Sources: source, Resolution: 300_000}
-	outdated := &block.Manifest{From: 0, To: day.Milliseconds(), Sources: []ulid.ULID{{2}}, Resolution: time.Hour.Milliseconds()}
+	manifest := func(resolution time.Duration, source byte) *block.Manifest {
+		return &block.Manifest{
+			To: day.Milliseconds(), Sources: []ulid.ULID{{source}}, Resolution: resolution.Milliseconds(),
+		}
+	}
+	raw, res5m, res1h := manifest(0, 1), manifest(5*time.Minute, 1), manifest(time.Hour, 1)
+	outdated := manifest(time.Hour, 2)
 	masks := func(f block.Filter, name, job string) bool {
 		clauses := f.Restrict([]*labels.Matcher{
 			labels.MustNewMatcher(labels.MatchEqual, "__name__", name), labels.MustNewMatcher(labels.MatchEqual, "job", job),
@@ -31,7 +33,7 @@ func TestExpired(t *testing.T) {
 		name        string
 		manifest    *block.Manifest
 		downsampled []*block.Manifest
-		age         int // days since the day's end
+		age         int // Days since the day's end.
 		wantExpired bool
 	}{
 		{"raw within retention", raw, []*block.Manifest{res1h}, 6, false},
@@ -51,7 +53,9 @@ func TestExpired(t *testing.T) {
 		if c.manifest == raw {
 			require.False(t, masks(f, "x", "b"), "retained forever")
 		}
-		require.Empty(t, rules.Deletable(c.manifest, c.downsampled, now.Add(-time.Hour), now), "rules changed within the grace period")
-		require.Equal(t, c.wantExpired, masks(rules.Deletable(c.manifest, c.downsampled, time.Time{}, now.Add(GracePeriod)), "x", "a"), c.name)
+		f = rules.Deletable(c.manifest, c.downsampled, now.Add(-time.Hour), now)
+		require.Empty(t, f, "rules changed within the grace period")
+		f = rules.Deletable(c.manifest, c.downsampled, time.Time{}, now.Add(GracePeriod))
+		require.Equal(t, c.wantExpired, masks(f, "x", "a"), c.name)
 	}
 }

@@ -29,19 +29,24 @@ type ruleRecord struct {
 // RecordPrefix returns the bucket prefix of a tenant's rule records.
 func RecordPrefix(tenant string) string { return path.Join(block.TenantPrefix(tenant), "retention") }
 
+func listRecords(ctx context.Context, bkt objstore.BucketReader, tenant string) (names []string, err error) {
+	err = bkt.Iter(ctx, RecordPrefix(tenant)+"/", func(name string) error {
+		names = append(names, name)
+		return nil
+	})
+	return names, err
+}
+
 // ActiveSince returns the time at which rules took effect for a tenant. ok is false if there is no valid record or the
 // latest one holds different rules.
 func ActiveSince(
 	ctx context.Context, bkt objstore.BucketReader, tenant string, rules Rules,
 ) (since time.Time, ok bool, err error) {
-	latest := ""
-	err = bkt.Iter(ctx, RecordPrefix(tenant)+"/", func(name string) error {
-		latest = max(latest, name)
-		return nil
-	})
-	if err != nil || latest == "" {
+	names, err := listRecords(ctx, bkt, tenant)
+	if err != nil || len(names) == 0 {
 		return since, false, err
 	}
+	latest := slices.Max(names)
 	r, err := bkt.Get(ctx, latest)
 	if err != nil {
 		return since, false, fmt.Errorf("read %s: %w", latest, err)
@@ -54,18 +59,14 @@ func ActiveSince(
 	var record ruleRecord
 	ms, parseErr := strconv.ParseInt(strings.TrimSuffix(path.Base(latest), ".json"), 10, 64)
 	if json.Unmarshal(data, &record) != nil || parseErr != nil {
-		return since, false, nil // treat as new rules, which restarts the grace period
+		return since, false, nil // Treat a corrupt record like a rule change, which restarts the grace period.
 	}
 	return time.UnixMilli(ms), slices.Equal(record.Rules, rules.Strings()), nil
 }
 
 // Record stores rules as the tenant's rules as of now and deletes earlier records.
 func Record(ctx context.Context, bkt objstore.Bucket, tenant string, rules Rules, now time.Time) error {
-	var previous []string
-	err := bkt.Iter(ctx, RecordPrefix(tenant)+"/", func(name string) error {
-		previous = append(previous, name)
-		return nil
-	})
+	previous, err := listRecords(ctx, bkt, tenant)
 	if err != nil {
 		return err
 	}

@@ -6,6 +6,7 @@
 package retention
 
 import (
+	"errors"
 	"fmt"
 	"math"
 	"slices"
@@ -24,15 +25,13 @@ import (
 // Rule sets the retention periods of the series that match a selector.
 type Rule struct {
 	Text     string
-	Tenant   string // empty for all tenants
-	Matchers []*labels.Matcher
-	// Periods maps a resolution in milliseconds (0 for raw) to its configured retention period.
-	Periods map[int64]time.Duration
+	Tenant   string // Empty for all tenants.
+	matchers []*labels.Matcher
+	// periods maps a resolution in milliseconds (0 for raw) to its configured retention period.
+	periods map[int64]time.Duration
 }
 
 const forever = time.Duration(math.MaxInt64)
-
-const rawResolution = "raw"
 
 // minPeriod is one day because daily blocks expire as a unit.
 const minPeriod = 24 * time.Hour
@@ -55,10 +54,10 @@ func Parse(texts []string) (rules Rules, err error) {
 
 // parse parses a single rule. On error, pos is the byte offset of the problem.
 func parse(text string) (r Rule, pos int, err error) {
-	r = Rule{Text: text, Periods: map[int64]time.Duration{}}
+	r = Rule{Text: text, periods: map[int64]time.Duration{}}
 	start := strings.IndexByte(text, '{')
 	if start < 0 {
-		return r, 0, fmt.Errorf("expected a selector in braces, such as {__name__=~\"vllm:.+\"}, or {} for all series")
+		return r, 0, errors.New(`expected a selector in braces, such as {__name__=~"vllm:.+"}, or {} for all series`)
 	}
 	if r.Tenant = strings.TrimSpace(text[:start]); r.Tenant != "" {
 		if err := tenant.Validate(r.Tenant); err != nil {
@@ -66,7 +65,7 @@ func parse(text string) (r Rule, pos int, err error) {
 		}
 	}
 	end := selectorEnd(text, start)
-	if r.Matchers, err = parser.NewParser(parser.Options{}).ParseMetricSelector(text[start:end]); err != nil {
+	if r.matchers, err = parser.NewParser(parser.Options{}).ParseMetricSelector(text[start:end]); err != nil {
 		return r, start, err
 	}
 	pos = end
@@ -76,8 +75,8 @@ func parse(text string) (r Rule, pos int, err error) {
 		}
 		pos += len(part) + 1
 	}
-	if _, ok := r.Periods[0]; !ok {
-		return r, end, fmt.Errorf("missing raw retention period, such as raw 30d: recent data is not downsampled")
+	if _, ok := r.periods[0]; !ok {
+		return r, end, errors.New("missing raw retention period, such as raw 30d: recent data is not downsampled")
 	}
 	return r, pos, nil
 }
@@ -105,21 +104,21 @@ func selectorEnd(text string, start int) int {
 // parsePeriod adds a pair such as "1h 2y" to r.Periods.
 func (r *Rule) parsePeriod(fields []string) error {
 	if len(fields) != 2 {
-		return fmt.Errorf("expected a resolution and a period, such as 1h 2y")
+		return errors.New("expected a resolution and a period, such as 1h 2y")
 	}
 	width := int64(0)
-	if fields[0] != rawResolution {
-		i := slices.IndexFunc(downsample.Resolutions, func(l downsample.Resolution) bool { return l.Name == fields[0] })
+	if fields[0] != "raw" {
+		i := slices.IndexFunc(downsample.Resolutions, func(r downsample.Resolution) bool { return r.Name == fields[0] })
 		if i < 0 {
 			return fmt.Errorf("invalid resolution %q: must be raw, 5m or 1h", fields[0])
 		}
 		width = downsample.Resolutions[i].Width
 	}
-	if _, dup := r.Periods[width]; dup {
+	if _, dup := r.periods[width]; dup {
 		return fmt.Errorf("duplicate resolution %s", fields[0])
 	}
 	if fields[1] == "forever" {
-		r.Periods[width] = forever
+		r.periods[width] = forever
 		return nil
 	}
 	period, err := model.ParseDuration(fields[1])
@@ -129,7 +128,7 @@ func (r *Rule) parsePeriod(fields []string) error {
 	if time.Duration(period) < minPeriod {
 		return fmt.Errorf("invalid period %q: must be at least 1d", fields[1])
 	}
-	r.Periods[width] = time.Duration(period)
+	r.periods[width] = time.Duration(period)
 	return nil
 }
 

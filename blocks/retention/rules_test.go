@@ -13,9 +13,9 @@ func TestParse(t *testing.T) {
 	})
 	require.NoError(t, err)
 	day := 24 * time.Hour
-	require.Equal(t, map[int64]time.Duration{0: 7 * day, 3_600_000: 365 * day}, rules[0].Periods)
-	require.Len(t, rules[0].Matchers, 2)
-	require.Equal(t, map[int64]time.Duration{0: 365 * day, 300_000: 730 * day, 3_600_000: forever}, rules[2].Periods)
+	require.Equal(t, map[int64]time.Duration{0: 7 * day, 3_600_000: 365 * day}, rules[0].periods)
+	require.Len(t, rules[0].matchers, 2)
+	require.Equal(t, map[int64]time.Duration{0: 365 * day, 300_000: 730 * day, 3_600_000: forever}, rules[2].periods)
 	require.Len(t, rules.ForTenant("team-a"), 3)
 	require.Len(t, rules.ForTenant("team-b"), 2)
 }
