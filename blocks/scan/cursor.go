@@ -46,11 +46,11 @@ func (c *Cursor) read(column encoding.Column, dst []int64, first int64, n int) (
 	if err == nil {
 		return values, nil
 	}
-	isRetry := false
-	return values, c.src.readError(c.ctx, c.src.r.retryCorrupt(c.src.object, c.src.Bytes, func() error {
+	isRetry := false // The first call only reports the failure above.
+	return values, c.src.readError(c.ctx, c.src.r.retryCorrupt(c.src.object, c.src.fileSize, func() error {
 		if isRetry {
 			// Discard page locations, which may be corrupt.
-			c.columns.Reset(c.src.File, c.src.r.objects.At(c.ctx, c.src.object, c.src.Bytes))
+			c.columns.Reset(c.src.File, c.src.r.objects.At(c.ctx, c.src.object, c.src.fileSize))
 			values, err = c.columns.Read(column, dst, first, int64(n))
 		}
 		isRetry = true
@@ -96,8 +96,8 @@ func (c *Cursor) Aggregates(rr RowRange, mint, maxt int64, dst *downsample.Aggre
 		switch physical := c.src.PhysicalColumn(column); {
 		case physical < 0:
 			dst.Columns[column] = append(dst.Columns[column], make([]int64, c.n)...)
-		// Copy instead of rewinding to decode the column again.
 		case physical != column && slices.Contains(c.src.scanRange.Columns, physical):
+			// Copy instead of rewinding to decode the column again.
 			dst.Columns[column] = append(dst.Columns[column], dst.Columns[physical][start:]...)
 		default:
 			if dst.Columns[column], err = c.read(physical, dst.Columns[column], c.first, c.n); err != nil {
@@ -124,26 +124,26 @@ func (c *Cursor) Aggregates(rr RowRange, mint, maxt int64, dst *downsample.Aggre
 // set, dst.Intervals is filled with zeros.
 func (c *Cursor) Distribution(rr RowRange, mint, maxt int64, intervals bool, dst *downsample.Distribution) (err error) {
 	cols := [][]int64{dst.Ends[:0], dst.Values[:0], dst.Counts[:0], dst.Intervals[:0]}
-	cols[0], err = c.readTimes(rr, mint, maxt, cols[0])
-	for i, column := range []encoding.Column{encoding.Value, encoding.Count, encoding.Interval} {
-		if err == nil && column == encoding.Interval && !intervals {
-			cols[i+1] = append(cols[i+1], make([]int64, c.n)...)
-		} else if err == nil {
-			cols[i+1], err = c.read(column, cols[i+1], c.first, c.n)
-		}
-	}
-	if err != nil {
+	if cols[0], err = c.readTimes(rr, mint, maxt, cols[0]); err != nil {
 		return err
 	}
+	for i, column := range []encoding.Column{encoding.Value, encoding.Count, encoding.Interval} {
+		if column == encoding.Interval && !intervals {
+			cols[i+1] = append(cols[i+1], make([]int64, c.n)...)
+		} else if cols[i+1], err = c.read(column, cols[i+1], c.first, c.n); err != nil {
+			return err
+		}
+	}
 	c.src.dropMasked(rr.Row, 0, cols)
-	*dst = downsample.Distribution{Ends: cols[0], Values: cols[1], Counts: cols[2], Intervals: cols[3], Scale: c.src.ApplyFactor(cols[1])}
+	scale := c.src.ApplyFactor(cols[1])
+	*dst = downsample.Distribution{Ends: cols[0], Values: cols[1], Counts: cols[2], Intervals: cols[3], Scale: scale}
 	return nil
 }
 
 // Histograms appends the unmasked downsampled histograms of rr within the scan range to dst.
 func (c *Cursor) Histograms(rr RowRange, dst []downsample.Point) ([]downsample.Point, error) {
 	s, start := c.src, len(dst)
-	err := s.r.retryCorrupt(s.object, s.Bytes, func() error {
+	err := s.r.retryCorrupt(s.object, s.fileSize, func() error {
 		dst = dst[:start]
 		return s.EachChunk(s.readerAt, rr.First, int64(rr.N), func(b []byte) (err error) {
 			dst, err = downsample.DecodePoints(dst, b)
@@ -189,7 +189,7 @@ func (c *Cursor) startTimestamps() (_ []int64, err error) {
 func (c *Cursor) Rows(rr RowRange, dst [][]int64) (err error) {
 	start := len(dst[0])
 	dst[0], err = c.readTimes(rr, math.MinInt64, MaxTime, dst[0])
-	for i, column := range c.src.Kind.Columns() {
+	for i, column := range c.src.Columns() {
 		if i > 0 && err == nil {
 			dst[i], err = c.read(column, dst[i], c.first, c.n)
 		}

@@ -16,16 +16,15 @@ func (d Dir) At(_ context.Context, name string, _ int64) io.ReaderAt {
 	return fileAt(filepath.Join(string(d), path.Base(name)))
 }
 
-// Load implements ObjectReader as a no-op.
+// Prefetch implements ObjectReader as a no-op.
 func (Dir) Prefetch(context.Context, string, int64, int64, int64) error { return nil }
 
-// Forget implements ObjectReader as a no-op.
+// Evict implements ObjectReader as a no-op.
 func (Dir) Evict(string, int64) {}
 
 // fileAt opens the named file for each read, so it never needs closing.
 type fileAt string
 
-// ReadAt implements io.ReaderAt.
 func (f fileAt) ReadAt(p []byte, off int64) (int, error) {
 	file, err := os.Open(string(f))
 	if err != nil {

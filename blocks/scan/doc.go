@@ -3,5 +3,6 @@
 // Lookups exclude expired series, and reads apply tombstones unless documented otherwise. Data that fails a checksum
 // is fetched a second time before its block is reported as corrupt.
 //
+// Reader.Sources resolves matchers to a Source for each metric and data file, and to a RowRange for each series in it.
 // A row mask is a []bool indexed by series table row. A nil mask selects all rows.
 package scan

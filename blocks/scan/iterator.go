@@ -30,27 +30,24 @@ func (c *chunk) Bytes() []byte {
 
 // Encoding returns an encoding that is always re-encoded for clients, so Bytes is never sent as sample data.
 func (c *chunk) Encoding() chunkenc.Encoding {
-	if slices.ContainsFunc(c.ranges, func(p RowRange) bool { return c.sel.sources[p.Source].Scale == encoding.ChunkScale }) {
+	isHistogram := func(rr RowRange) bool { return c.sel.sources[rr.Source].Scale == encoding.ChunkScale }
+	if slices.ContainsFunc(c.ranges, isHistogram) {
 		return chunkenc.EncFloatHistogramST
 	}
 	return chunkenc.EncXOR2
 }
 
-func (c *chunk) Appender() (chunkenc.Appender, error) {
-	return nil, errors.New("chunk is read-only")
-}
-func (c *chunk) Compact()     {}
-func (c *chunk) Reset([]byte) {}
+func (*chunk) Appender() (chunkenc.Appender, error) { return nil, errors.New("chunk is read-only") }
+func (*chunk) Compact()                             {}
+func (*chunk) Reset([]byte)                         {}
 
-// NumSamples implements chunkenc.Chunk.
 func (c *chunk) NumSamples() (n int) {
-	for _, p := range c.ranges {
-		n += int(p.N)
+	for _, rr := range c.ranges {
+		n += int(rr.N)
 	}
 	return n
 }
 
-// Iterator implements chunkenc.Chunk.
 func (c *chunk) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
 	floats, ok := it.(*FloatIterator)
 	if !ok {
@@ -78,7 +75,7 @@ type errIterator struct {
 	err error
 }
 
-func (f errIterator) Err() error { return f.err }
+func (it errIterator) Err() error { return it.err }
 
 // FloatIterator is a chunkenc.Iterator over a buffer of float samples.
 type FloatIterator struct {
@@ -96,9 +93,7 @@ func (s *FloatIterator) Add(points []promql.FPoint, starts []int64) {
 	s.Points = append(s.Points, points...)
 	if len(starts) > 0 || len(s.Starts) > 0 {
 		s.Starts = append(s.Starts, make([]int64, len(s.Points)-len(s.Starts))...)
-		if len(starts) > 0 {
-			copy(s.Starts[oldLen:], starts)
-		}
+		copy(s.Starts[oldLen:], starts)
 	}
 	if oldLen == 0 || len(points) == 0 || s.Points[oldLen-1].T < s.Points[oldLen].T {
 		return
@@ -139,7 +134,7 @@ func (s *FloatIterator) Seek(t int64) chunkenc.ValueType {
 		return chunkenc.ValNone
 	}
 	from := max(0, s.next-1)
-	i, _ := slices.BinarySearchFunc(s.Points[from:], t, func(p promql.FPoint, t int64) int { return cmp.Compare(p.T, t) })
+	i, _ := slices.BinarySearchFunc(s.Points[from:], promql.FPoint{T: t}, byTime)
 	s.next = from + i
 	return s.Next()
 }

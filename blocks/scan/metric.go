@@ -5,9 +5,9 @@ import (
 	"context"
 	"slices"
 
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/tsdb/chunks"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
 )
@@ -19,7 +19,7 @@ type MetricSeries struct{ sel *selection }
 // the samples. The querier must have exactly one block.
 func (q *Querier) SelectMetric(ctx context.Context, metric string) (*MetricSeries, error) {
 	s := &selection{ctx: ctx, mint: q.mint, maxt: q.maxt, pos: -1}
-	ranges, err := s.find(q, []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, labels.MetricName, metric)}, true)
+	ranges, err := s.find(q, block.MetricSelector(metric), true)
 	if err != nil {
 		return nil, err
 	}
@@ -58,7 +58,8 @@ func (m *MetricSeries) Samples(i int, dst *downsample.Samples) (err error) {
 	*dst = downsample.Samples{Times: dst.Times[:0], Values: dst.Values[:0]}
 	for _, rr := range s.series[i].ranges {
 		start := len(dst.Values)
-		if dst.Times, dst.Values, err = s.cursor(rr.Source).Samples(rr, s.mint, s.maxt, dst.Times, dst.Values); err != nil {
+		dst.Times, dst.Values, err = s.cursor(rr.Source).Samples(rr, s.mint, s.maxt, dst.Times, dst.Values)
+		if err != nil {
 			return err
 		}
 		cols := [][]int64{dst.Times, dst.Values}

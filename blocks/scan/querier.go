@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/util/annotations"
@@ -83,7 +84,6 @@ func (q *Querier) Chunks() storage.ChunkQuerier { return chunkQuerier{q} }
 
 type chunkQuerier struct{ *Querier }
 
-// Select implements storage.ChunkQuerier.
 func (q chunkQuerier) Select(
 	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
 ) storage.ChunkSeriesSet {
@@ -98,47 +98,56 @@ func (q chunkQuerier) Select(
 func (q *Querier) LabelValues(
 	ctx context.Context, name string, hints *storage.LabelHints, matchers ...*labels.Matcher,
 ) ([]string, annotations.Annotations, error) {
-	found := map[string]struct{}{}
-	add := func(value string) { found[value] = struct{}{} }
-	_, annos, err := readPartial(ctx, q.labelBlocks(), func(blocks []*block.Manifest) error {
-		if name == labels.MetricName {
-			defer delete(found, "") // Series without a metric name.
+	return q.collectLabels(ctx, hints, matchers, func(blocks []*block.Manifest, values map[string]struct{}) error {
+		add := func(value string) { values[value] = struct{}{} }
+		if name == model.MetricNameLabel {
+			defer delete(values, "") // Series without a metric name.
 			return q.metrics(ctx, blocks, matchers, add)
 		}
-		return q.eachTable(ctx, blocks, matchers, func(t *SeriesTable, rows []bool) error { return t.eachValue(ctx, name, rows, add) })
+		return q.eachTable(ctx, blocks, matchers, func(t *SeriesTable, rows []bool) error {
+			return t.eachValue(ctx, name, rows, add)
+		})
 	})
-	if err != nil {
-		return nil, nil, err
-	}
-	return applyLimit(slices.Sorted(maps.Keys(found)), hints), annos.Merge(q.dedupWarnings(matchers)), nil
 }
 
 // LabelNames implements storage.LabelQuerier. The result may include names from any part of an overlapping block.
 func (q *Querier) LabelNames(
 	ctx context.Context, hints *storage.LabelHints, matchers ...*labels.Matcher,
 ) ([]string, annotations.Annotations, error) {
-	found := map[string]struct{}{}
-	_, annos, err := readPartial(ctx, q.labelBlocks(), func(blocks []*block.Manifest) error {
+	return q.collectLabels(ctx, hints, matchers, func(blocks []*block.Manifest, names map[string]struct{}) error {
 		return q.eachTable(ctx, blocks, matchers, func(t *SeriesTable, rows []bool) error {
-			found[labels.MetricName] = struct{}{}
+			names[model.MetricNameLabel] = struct{}{}
 			for _, name := range t.Names() {
-				if _, ok := found[name]; ok {
+				if _, ok := names[name]; ok {
 					continue
 				}
-				if err := t.eachValue(ctx, name, rows, func(string) { found[name] = struct{}{} }); err != nil {
+				if err := t.eachValue(ctx, name, rows, func(string) { names[name] = struct{}{} }); err != nil {
 					return err
 				}
 			}
 			return nil
 		})
 	})
+}
+
+// collectLabels returns the strings that collect adds to the set, sorted and truncated to the limit in hints.
+func (q *Querier) collectLabels(
+	ctx context.Context, hints *storage.LabelHints, matchers []*labels.Matcher,
+	collect func(blocks []*block.Manifest, set map[string]struct{}) error,
+) ([]string, annotations.Annotations, error) {
+	set := map[string]struct{}{}
+	_, annos, err := readPartial(ctx, q.labelBlocks(), func(b []*block.Manifest) error { return collect(b, set) })
 	if err != nil {
 		return nil, nil, err
 	}
-	return applyLimit(slices.Sorted(maps.Keys(found)), hints), annos.Merge(q.dedupWarnings(matchers)), nil
+	sorted := slices.Sorted(maps.Keys(set))
+	if hints != nil && hints.Limit > 0 {
+		sorted = sorted[:min(len(sorted), hints.Limit)]
+	}
+	return sorted, annos.Merge(q.dedupWarnings(matchers)), nil
 }
 
-// readPartial calls read for all blocks at once. If that fails and ctx allows partial responses, it retries block by
+// readPartial calls read for all blocks together. If that fails and ctx allows partial responses, it retries block by
 // block and returns the readable ones, with a warning for each failure.
 func readPartial(
 	ctx context.Context, blocks []*block.Manifest, read func([]*block.Manifest) error,
@@ -157,14 +166,7 @@ func readPartial(
 	return readable, annos, ctx.Err()
 }
 
-func applyLimit(values []string, hints *storage.LabelHints) []string {
-	if hints != nil && hints.Limit > 0 && len(values) > hints.Limit {
-		return values[:hints.Limit]
-	}
-	return values
-}
-
-func isNameMatcher(m *labels.Matcher) bool { return m.Name == labels.MetricName }
+func isNameMatcher(m *labels.Matcher) bool { return m.Name == model.MetricNameLabel }
 
 func isLabelMatcher(m *labels.Matcher) bool { return !isNameMatcher(m) }
 
@@ -175,14 +177,14 @@ func (q *Querier) metrics(
 	overlapping := block.Overlapping(blocks, q.mint, q.maxt+1)
 	if slices.ContainsFunc(matchers, isLabelMatcher) {
 		sources, ranges, err := q.r.Find(ctx, q.tenant, matchers, FullRanges(overlapping), q.mint, q.maxt, false)
-		for _, p := range ranges {
-			add(sources[p.Source].Metric)
+		for _, rr := range ranges {
+			add(sources[rr.Source].Metric)
 		}
 		return err
 	}
 	for _, m := range overlapping {
-		for _, o := range m.Data {
-			for _, name := range o.MatchingMetrics(matchers) {
+		for _, file := range m.Data {
+			for _, name := range file.MatchingMetrics(matchers) {
 				add(name)
 			}
 		}
@@ -192,7 +194,7 @@ func (q *Querier) metrics(
 
 // eachTable calls f with the series table and row mask of each block that has matching series.
 func (q *Querier) eachTable(
-	ctx context.Context, blocks []*block.Manifest, matchers []*labels.Matcher, f func(t *SeriesTable, rows []bool) error,
+	ctx context.Context, blocks []*block.Manifest, matchers []*labels.Matcher, f func(*SeriesTable, []bool) error,
 ) error {
 	for _, m := range block.Overlapping(blocks, q.mint, q.maxt+1) {
 		if len(m.Data) == 0 && m.Err() == nil {
@@ -224,7 +226,8 @@ func (q *Querier) dedupWarnings(matchers []*labels.Matcher) (annos annotations.A
 		for _, matcher := range matchers {
 			if slices.Contains(m.ReplicaLabels, matcher.Name) {
 				end := time.UnixMilli(m.To).UTC().Format(time.RFC3339)
-				return annos.Add(fmt.Errorf("HA replicas are stored deduplicated before %s and have no label %s", end, matcher.Name))
+				return annos.Add(fmt.Errorf(
+					"HA replicas are stored deduplicated before %s and have no label %s", end, matcher.Name))
 			}
 		}
 	}

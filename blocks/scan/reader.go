@@ -17,9 +17,9 @@ import (
 type ObjectReader interface {
 	// At returns a reader for an object of the given size. Canceling ctx aborts its reads.
 	At(ctx context.Context, name string, size int64) io.ReaderAt
-	// Load prefetches the byte range [from, to) of an object.
+	// Prefetch caches the byte range [from, to) of an object.
 	Prefetch(ctx context.Context, name string, size, from, to int64) error
-	// Forget evicts any cached data of an object that appears to be corrupt.
+	// Evict drops any cached data of an object that appears to be corrupt.
 	Evict(name string, size int64)
 }
 
@@ -48,7 +48,9 @@ type cacheEntry struct {
 
 // NewReader returns a Reader that caches about cacheSize bytes. onCorrupt, if not nil, is called when a block turns out
 // to have a corrupt or missing file.
-func NewReader(objects ObjectReader, cacheSize int64, onCorrupt func(tenant string, m *block.Manifest, err error)) *Reader {
+func NewReader(
+	objects ObjectReader, cacheSize int64, onCorrupt func(tenant string, m *block.Manifest, err error),
+) *Reader {
 	return &Reader{objects: objects, cacheSize: cacheSize, onCorrupt: onCorrupt, cache: map[string]*cacheEntry{}}
 }
 
@@ -147,7 +149,7 @@ func getOrLoad[T any](ctx context.Context, r *Reader, name string, load func() (
 // openFile returns a data file with verified metadata.
 func (r *Reader) openFile(ctx context.Context, object string, file block.File) (*encoding.File, error) {
 	from := file.Bytes - file.FooterBytes
-	if file.Bytes <= smallFileSize && file.RowType != "" {
+	if file.Bytes <= smallFileSize && file.RowType != "" { // Small downsampled files are fetched whole.
 		from = 0
 	}
 	return getOrLoad(ctx, r, object, func() (f *encoding.File, bytes int64, err error) {

@@ -23,7 +23,7 @@ func TestGetOrLoadCanceledWaiter(t *testing.T) {
 	cancel()
 	reload := func() (int, int64, error) { return 8, 1, nil }
 	if value, err := getOrLoad(ctx, r, "table", reload); !errors.Is(err, context.Canceled) {
-		t.Errorf("got %d, %v", value, err)
+		t.Errorf("canceled query: got %d, %v, want context.Canceled", value, err)
 	}
 	close(done)
 	if value := <-first; value != 7 {

@@ -68,24 +68,27 @@ func (t *SeriesTable) UsedRows(ctx context.Context, matchers []*labels.Matcher, 
 }
 
 // ReclaimableBytes estimates how much storage would be freed by removing the series that f hides.
-func (r *Reader) ReclaimableBytes(ctx context.Context, tenant string, m *block.Manifest, f block.Filter) (bytes int64, err error) {
+func (r *Reader) ReclaimableBytes(
+	ctx context.Context, tenant string, m *block.Manifest, f block.Filter,
+) (bytes int64, err error) {
 	after := m.Without(f)
 	if after == m {
 		return 0, nil
 	}
 	remaining := map[string]bool{}
-	for _, o := range after.Data {
-		remaining[o.Name] = true
+	for _, file := range after.Data {
+		remaining[file.Name] = true
 	}
 	before := *m
 	before.Data = nil
-	for _, o := range m.Data {
-		if remaining[o.Name] {
-			before.Data = append(before.Data, o)
+	for _, file := range m.Data {
+		if remaining[file.Name] {
+			before.Data = append(before.Data, file)
 		} else {
-			bytes += o.Bytes
+			bytes += file.Bytes
 		}
 	}
+	// For the files that remain, count the difference between the rows visible before and after.
 	for sign, view := range map[int64]*block.Manifest{1: &before, -1: after} {
 		err := r.eachSource(ctx, tenant, view, nil, math.MinInt64, MaxTime, func(src *Source) {
 			for _, s := range src.Series {

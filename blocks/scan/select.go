@@ -90,11 +90,11 @@ func (s *selection) find(q *Querier, matchers []*labels.Matcher, load bool) (ran
 		s.sources, ranges, err = q.r.Find(s.ctx, q.tenant, matchers, FullRanges(blocks), s.mint, s.maxt, load)
 		return err
 	}
-	all := q.blocks
+	candidates := q.blocks
 	if !load {
-		all = q.labelBlocks()
+		candidates = q.labelBlocks()
 	}
-	blocks, annos, err := readPartial(s.ctx, all, find)
+	blocks, annos, err := readPartial(s.ctx, candidates, find)
 	if err == nil && len(annos) > 0 {
 		s.annos.Merge(annos)
 		err = find(blocks)
@@ -151,9 +151,9 @@ func (s *selection) sort() {
 	joined := s.series[:0]
 	for _, entry := range s.series {
 		if n := len(joined); n > 0 && labels.Equal(joined[n-1].labels, entry.labels) {
-			all := slices.Concat(joined[n-1].ranges, entry.ranges)
-			slices.SortStableFunc(all, func(a, b RowRange) int { return cmp.Compare(a.From, b.From) })
-			joined[n-1].ranges = all
+			ranges := slices.Concat(joined[n-1].ranges, entry.ranges)
+			slices.SortStableFunc(ranges, func(a, b RowRange) int { return cmp.Compare(a.From, b.From) })
+			joined[n-1].ranges = ranges
 			continue
 		}
 		joined = append(joined, entry)
@@ -189,18 +189,18 @@ func (s *selection) readAhead(source int32) error {
 		}
 	}
 	slices.SortFunc(ranges, func(a, b RowRange) int { return cmp.Compare(a.First, b.First) })
-	all := make(map[int64]FloatIterator, len(ranges))
+	byFirstRow := make(map[int64]FloatIterator, len(ranges))
 	for _, rr := range ranges {
 		points, starts, err := s.readRange(rr)
 		if err != nil {
 			return err
 		}
-		all[rr.First] = FloatIterator{Points: slices.Clone(points), Starts: slices.Clone(starts)}
+		byFirstRow[rr.First] = FloatIterator{Points: slices.Clone(points), Starts: slices.Clone(starts)}
 	}
 	if s.cursors[source] != nil {
 		s.cursors[source].Close()
 	}
-	s.decoded[source], s.cursors[source] = all, nil
+	s.decoded[source], s.cursors[source] = byFirstRow, nil
 	s.open--
 	return nil
 }
@@ -245,13 +245,13 @@ func (s *selection) loadLabels() error {
 	}
 	builder := labels.NewScratchBuilder(32)
 	for _, t := range tables {
-		rows, err := t.LabelSets(s.ctx)
+		sets, err := t.LabelSets(s.ctx)
 		if err != nil {
 			return err
 		}
 		for _, i := range byTable[t.SeriesTable] {
 			rr := s.series[i].ranges[0]
-			s.series[i].labels = rows.Labels(&builder, s.sources[rr.Source].Metric, rr.Row)
+			s.series[i].labels = sets.Labels(&builder, s.sources[rr.Source].Metric, rr.Row)
 		}
 	}
 	return nil
@@ -266,10 +266,8 @@ func (s *selection) close() {
 // Next implements storage.SeriesSet. It stops when the query is canceled.
 func (s *selection) Next() bool { s.pos++; return s.pos < len(s.series) && s.ctx.Err() == nil }
 
-// Err implements storage.SeriesSet.
 func (s *selection) Err() error { return s.ctx.Err() }
 
-// Warnings implements storage.SeriesSet.
 func (s *selection) Warnings() annotations.Annotations { return s.annos }
 
 // metas returns one chunk per block, weighted by the block's number of sources. The heavier chunk wins conflicts, so

@@ -18,7 +18,7 @@ import (
 	"github.com/varvedb/varve/pkg/dedup"
 )
 
-// Range is a block and the time range to read from it.
+// Range is a scan range: a block and the time range to read from it.
 type Range struct {
 	block.TimeRange
 	*block.Manifest
@@ -37,13 +37,13 @@ type Range struct {
 // FullRanges returns ranges that read the given blocks in full.
 func FullRanges(blocks []*block.Manifest) (ranges []Range) {
 	for _, m := range blocks {
-		ranges = append(ranges, Range{TimeRange: block.TimeRange{From: m.From, To: m.To}, Manifest: m, allFiles: true})
+		ranges = append(ranges, Range{TimeRange: m.TimeRange(), Manifest: m, allFiles: true})
 	}
 	return ranges
 }
 
-func (sr *Range) needsFile(o block.File) bool {
-	switch o.RowType {
+func (sr *Range) needsFile(file block.File) bool {
+	switch file.RowType {
 	case block.AggregateRows:
 		return len(sr.Columns) > 0 || sr.allFiles
 	case block.BoundaryRows:
@@ -72,7 +72,6 @@ type Source struct {
 	*encoding.File
 	Metric string
 	Table  *SeriesTable
-	Bytes  int64
 	// Series holds the matching row ranges, sorted by ID.
 	Series []RowRange
 	// Factor converts values to another unit as they are read. Zero means no conversion.
@@ -82,6 +81,7 @@ type Source struct {
 	masks     []mask
 	manifest  *block.Manifest
 	object    string
+	fileSize  int64 // Size of object.
 	r         *Reader
 	readerAt  io.ReaderAt // Shared by all cursors; opening it costs as much as reading a page.
 }
@@ -93,8 +93,8 @@ func (s *Source) readError(ctx context.Context, err error) error {
 // maxConcurrentLookups limits the number of blocks searched in parallel.
 const maxConcurrentLookups = 16
 
-// Sources finds the matching series with data in [mint, maxt], in Unix milliseconds. If load is set, it also prefetches
-// their pages.
+// Sources finds the matching series with data in [mint, maxt], in Unix milliseconds. The result is ordered by scan
+// range. If load is set, Sources also prefetches the pages that hold the series.
 func (r *Reader) Sources(
 	ctx context.Context, tenant string, matchers []*labels.Matcher, ranges []Range, mint, maxt int64, load bool,
 ) ([]*Source, error) {
@@ -118,7 +118,7 @@ func (r *Reader) Sources(
 		if i > 0 && s.object == sources[i-1].object {
 			s.readerAt = sources[i-1].readerAt
 		} else {
-			s.readerAt = r.objects.At(ctx, s.object, s.Bytes)
+			s.readerAt = r.objects.At(ctx, s.object, s.fileSize)
 		}
 		for k := range s.Series {
 			s.Series[k].Source = int32(i)
@@ -142,7 +142,8 @@ func (r *Reader) Find(
 // eachSource calls f for each matching source in a block. It works one file at a time, because the row ranges of a
 // whole monthly block may not fit in memory.
 func (r *Reader) eachSource(
-	ctx context.Context, tenant string, m *block.Manifest, matchers []*labels.Matcher, mint, maxt int64, f func(*Source),
+	ctx context.Context, tenant string, m *block.Manifest, matchers []*labels.Matcher, mint, maxt int64,
+	f func(*Source),
 ) error {
 	if m.Err() != nil {
 		return r.readError(ctx, tenant, m, m.Name(), m.Err())
@@ -165,14 +166,14 @@ func (r *Reader) findInBlock(
 	ctx context.Context, tenant string, matchers []*labels.Matcher, sr Range, mint, maxt int64, load bool,
 ) (sources []*Source, err error) {
 	m := sr.Manifest
-	var t *SeriesTable
+	var t *SeriesTable // Loaded only if some file has a matching metric.
 	var rows []bool
 	if m.Err() != nil {
 		return nil, r.readError(ctx, tenant, m, m.Name(), m.Err())
 	}
-	for _, o := range m.Data {
-		names := o.MatchingMetrics(matchers)
-		if len(names) == 0 || !sr.needsFile(o) {
+	for _, desc := range m.Data {
+		names := desc.MatchingMetrics(matchers)
+		if len(names) == 0 || !sr.needsFile(desc) {
 			continue
 		}
 		if t == nil {
@@ -183,10 +184,13 @@ func (r *Reader) findInBlock(
 				return nil, err
 			}
 		}
-		object := path.Join(block.TenantPrefix(tenant), o.Name)
-		file, err := r.openFile(ctx, object, o)
+		object := path.Join(block.TenantPrefix(tenant), desc.Name)
+		file, err := r.openFile(ctx, object, desc)
 		for i := 0; i < len(names) && err == nil; i++ {
-			s := &Source{File: file, Metric: names[i], Table: t, Bytes: o.Bytes, scanRange: sr, manifest: m, object: object, r: r}
+			s := &Source{
+				File: file, Metric: names[i], Table: t,
+				scanRange: sr, manifest: m, object: object, fileSize: desc.Bytes, r: r,
+			}
 			var retained []bool
 			if retained, err = t.retainedRows(ctx, rows, names[i]); err == nil {
 				s.masks, err = t.masks(ctx, names[i])
@@ -252,11 +256,12 @@ func (s *Source) Bounds(mint, maxt int64) (int64, int64) {
 	if s.RowType == encoding.SampleRows {
 		return max(mint, from), min(maxt, to-1)
 	}
-	return max(mint, from+downsample.MidnightOffset), min(downsample.IntervalEnd(min(maxt, to), s.width())+downsample.MidnightOffset, to)
+	lastRow := downsample.IntervalEnd(min(maxt, to), s.width()) + downsample.MidnightOffset
+	return max(mint, from+downsample.MidnightOffset), min(lastRow, to)
 }
 
 // find returns the row ranges that overlap [mint, maxt] for the series in the row mask.
-func (s *Source) find(ctx context.Context, rows []bool, mint, maxt int64, load bool) (found []RowRange, err error) {
+func (s *Source) find(ctx context.Context, rows []bool, mint, maxt int64, load bool) (ranges []RowRange, err error) {
 	mint, maxt = s.Bounds(mint, maxt)
 	section, err := s.Section(s.Metric)
 	if err == nil && section == nil {
@@ -267,7 +272,7 @@ func (s *Source) find(ctx context.Context, rows []bool, mint, maxt int64, load b
 	}
 	first, n := section.First, int64(0)
 	if rows == nil {
-		found = make([]RowRange, 0, len(section.Series))
+		ranges = make([]RowRange, 0, len(section.Series))
 	}
 	for _, run := range section.Series {
 		if int(run.Row) >= len(s.Table.IDs) {
@@ -276,7 +281,7 @@ func (s *Source) find(ctx context.Context, rows []bool, mint, maxt int64, load b
 		overlap := block.TimeRange{From: max(run.From, mint), To: min(run.To, maxt) + 1}
 		if (rows == nil || rows[run.Row]) && overlap.From < overlap.To &&
 			(len(s.masks) == 0 || !s.fullyMasked(run.Row, overlap)) {
-			found = append(found, RowRange{
+			ranges = append(ranges, RowRange{
 				ID: s.Table.IDs[run.Row], From: s.scanRange.TimeRange.From, First: first, N: run.N, Row: run.Row,
 				Inside: run.From >= mint && run.To <= maxt,
 			})
@@ -286,19 +291,19 @@ func (s *Source) find(ctx context.Context, rows []bool, mint, maxt int64, load b
 	}
 	if load && n > (first-section.First)/8 { // Sparse selections read their pages on demand.
 		for _, byteRange := range s.ByteRanges(section, s.prefetchColumns()...) {
-			if err := s.r.objects.Prefetch(ctx, s.object, s.Bytes, byteRange[0], byteRange[1]); err != nil {
+			if err := s.r.objects.Prefetch(ctx, s.object, s.fileSize, byteRange[0], byteRange[1]); err != nil {
 				return nil, err
 			}
 		}
 	}
-	return found, nil
+	return ranges, nil
 }
 
 // histograms returns the TSDB chunks of a raw native histogram series.
 func (s *Source) histograms(ctx context.Context, rr RowRange) (chks dedup.Chunks, err error) {
-	err = s.r.retryCorrupt(s.object, s.Bytes, func() error {
+	err = s.r.retryCorrupt(s.object, s.fileSize, func() error {
 		chks = nil
-		return s.EachChunk(s.r.objects.At(ctx, s.object, s.Bytes), rr.First, int64(rr.N), func(b []byte) error {
+		return s.EachChunk(s.r.objects.At(ctx, s.object, s.fileSize), rr.First, int64(rr.N), func(b []byte) error {
 			if len(b) < 3 { // Encoding byte and sample count.
 				return fmt.Errorf("truncated chunk of %d bytes", len(b))
 			}

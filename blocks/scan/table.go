@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/cespare/xxhash/v2"
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -34,18 +35,19 @@ func (r *Reader) SeriesTable(ctx context.Context, tenant string, m *block.Manife
 	if m.Err() != nil {
 		return nil, r.readError(ctx, tenant, m, m.Name(), m.Err())
 	}
-	t := &SeriesTable{r: r, tenant: tenant, manifest: m, object: path.Join(block.TenantPrefix(tenant), m.SeriesTable.Name)}
+	file := m.SeriesTable
+	t := &SeriesTable{r: r, tenant: tenant, manifest: m, object: path.Join(block.TenantPrefix(tenant), file.Name)}
 	var err error
 	t.SeriesTable, err = getOrLoad(ctx, r, t.object, func() (table *encoding.SeriesTable, bytes int64, err error) {
-		err = r.retryCorrupt(t.object, m.SeriesTable.Bytes, func() (err error) {
-			if m.SeriesTable.Bytes <= smallFileSize || m.InMonth() && m.SeriesTable.Bytes <= smallMonthlyTableSize {
-				if err := r.objects.Prefetch(ctx, t.object, m.SeriesTable.Bytes, 0, m.SeriesTable.Bytes); err != nil {
+		err = r.retryCorrupt(t.object, file.Bytes, func() (err error) {
+			if file.Bytes <= smallFileSize || m.InMonth() && file.Bytes <= smallMonthlyTableSize {
+				if err := r.objects.Prefetch(ctx, t.object, file.Bytes, 0, file.Bytes); err != nil {
 					return err
 				}
 			}
-			ra := r.objects.At(ctx, t.object, m.SeriesTable.Bytes)
-			if err = m.SeriesTable.VerifyMetadata(ra); err == nil {
-				table, err = encoding.OpenTable(ra, m.SeriesTable.Bytes)
+			ra := r.objects.At(ctx, t.object, file.Bytes)
+			if err = file.VerifyMetadata(ra); err == nil {
+				table, err = encoding.OpenTable(ra, file.Bytes)
 			}
 			return err
 		})
@@ -62,9 +64,10 @@ func (t *SeriesTable) Column(ctx context.Context, label string) (*encoding.Label
 	if !t.Has(label) {
 		return nil, nil
 	}
-	column, err := getOrLoad(ctx, t.r, t.object+"\xff"+label, func() (column *encoding.LabelColumn, bytes int64, err error) {
-		err = t.r.retryCorrupt(t.object, t.manifest.SeriesTable.Bytes, func() (err error) {
-			column, err = t.ReadLabel(t.r.objects.At(ctx, t.object, t.manifest.SeriesTable.Bytes), label)
+	key, size := t.object+"\xff"+label, t.manifest.SeriesTable.Bytes
+	column, err := getOrLoad(ctx, t.r, key, func() (column *encoding.LabelColumn, bytes int64, err error) {
+		err = t.r.retryCorrupt(t.object, size, func() (err error) {
+			column, err = t.ReadLabel(t.r.objects.At(ctx, t.object, size), label)
 			return err
 		})
 		if err != nil {
@@ -76,7 +79,9 @@ func (t *SeriesTable) Column(ctx context.Context, label string) (*encoding.Label
 }
 
 // IDsBy returns the result of hash for each row. It is cached under key, which must uniquely identify the function.
-func (t *SeriesTable) IDsBy(ctx context.Context, key string, hash func(labels.Labels) encoding.ID) ([]encoding.ID, error) {
+func (t *SeriesTable) IDsBy(
+	ctx context.Context, key string, hash func(labels.Labels) encoding.ID,
+) ([]encoding.ID, error) {
 	return getOrLoad(ctx, t.r, t.object+"\xff\xff\xff"+key, func() ([]encoding.ID, int64, error) {
 		sets, err := t.LabelSets(ctx)
 		if err != nil {
@@ -103,7 +108,8 @@ func (t *SeriesTable) AliasedIDs(ctx context.Context, names [][2]string) ([]enco
 		}
 		columns := make([]renamedColumn, 0, len(sets.names))
 		for i, name := range sets.names {
-			if sets.columns[i] != nil && !slices.Contains(t.manifest.SingleReplicaLabels, name) { // IDs exclude single-replica labels.
+			// IDs exclude single-replica labels.
+			if sets.columns[i] != nil && !slices.Contains(t.manifest.SingleReplicaLabels, name) {
 				columns = append(columns, renamedColumn{name, sets.columns[i], nil})
 			}
 		}
@@ -172,7 +178,7 @@ func ColumnSize(column *encoding.LabelColumn) int64 {
 func (t *SeriesTable) matchRows(ctx context.Context, matchers []*labels.Matcher) ([]bool, error) {
 	var rows []bool
 	for _, m := range matchers {
-		if m.Name == labels.MetricName {
+		if m.Name == model.MetricNameLabel {
 			continue
 		}
 		column, err := t.Column(ctx, m.Name)
@@ -223,27 +229,27 @@ type LabelSets struct {
 }
 
 // LabelSets loads all label columns.
-func (t *SeriesTable) LabelSets(ctx context.Context) (r LabelSets, err error) {
-	r.names = slices.Clone(t.Names())
-	i, _ := slices.BinarySearch(r.names, labels.MetricName)
-	r.names = slices.Insert(r.names, i, labels.MetricName)
-	r.columns = make([]*encoding.LabelColumn, len(r.names))
-	for i, name := range r.names {
-		if name != labels.MetricName {
-			if r.columns[i], err = t.Column(ctx, name); err != nil {
-				return r, err
+func (t *SeriesTable) LabelSets(ctx context.Context) (sets LabelSets, err error) {
+	sets.names = slices.Clone(t.Names())
+	i, _ := slices.BinarySearch(sets.names, model.MetricNameLabel)
+	sets.names = slices.Insert(sets.names, i, model.MetricNameLabel)
+	sets.columns = make([]*encoding.LabelColumn, len(sets.names))
+	for i, name := range sets.names {
+		if name != model.MetricNameLabel {
+			if sets.columns[i], err = t.Column(ctx, name); err != nil {
+				return sets, err
 			}
 		}
 	}
-	return r, nil
+	return sets, nil
 }
 
 // Labels returns the label set of a row. It includes __name__ unless metric is empty.
-func (r *LabelSets) Labels(b *labels.ScratchBuilder, metric string, row uint32) labels.Labels {
+func (s *LabelSets) Labels(b *labels.ScratchBuilder, metric string, row uint32) labels.Labels {
 	b.Reset()
-	for i, name := range r.names {
+	for i, name := range s.names {
 		value := metric
-		if c := r.columns[i]; c != nil {
+		if c := s.columns[i]; c != nil {
 			value = c.Values[c.Indexes[row]]
 		}
 		if value != "" {

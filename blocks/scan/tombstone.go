@@ -22,8 +22,8 @@ type mask struct {
 }
 
 // masks resolves the tombstones that apply to a metric.
-func (t *SeriesTable) masks(ctx context.Context, metric string) (all []mask, err error) {
-	if len(t.manifest.Tombstones()) == 0 {
+func (t *SeriesTable) masks(ctx context.Context, metric string) (masks []mask, err error) {
+	if len(t.manifest.Tombstones()) == 0 { // Fast path.
 		return nil, nil
 	}
 	for _, tomb := range t.manifest.MaskingTombstones(block.MetricSelector(metric)) {
@@ -31,9 +31,9 @@ func (t *SeriesTable) masks(ctx context.Context, metric string) (all []mask, err
 		if err != nil {
 			return nil, err
 		}
-		all = append(all, mask{block.TimeRange{From: tomb.From, To: tomb.To}, rows})
+		masks = append(masks, mask{block.TimeRange{From: tomb.From, To: tomb.To}, rows})
 	}
-	return all, nil
+	return masks, nil
 }
 
 // Masked reports whether tombstones may mask any of the source's rows.
@@ -132,11 +132,13 @@ func maskPoints(gaps []block.TimeRange, points []promql.FPoint, starts []int64) 
 // UnmaskedRanges returns the elements of times in which no tombstone masks stored samples of matching series. It has to
 // inspect file metadata, because a block with nothing to purge is not rewritten and keeps the tombstone attached.
 func (r *Reader) UnmaskedRanges(
-	ctx context.Context, tenant string, compacted catalog.Compacted, times []block.TimeRange, matchers []*labels.Matcher,
+	ctx context.Context, tenant string, compacted catalog.Compacted, times []block.TimeRange,
+	matchers []*labels.Matcher,
 ) []block.TimeRange {
 	memo := map[string]bool{}
 	matches := func(m *block.Manifest, tomb block.Tombstone) bool {
-		if slices.ContainsFunc(tomb.Series, func(lm *labels.Matcher) bool { return slices.Contains(m.ReplicaLabels, lm.Name) }) {
+		onReplicaLabel := func(lm *labels.Matcher) bool { return slices.Contains(m.ReplicaLabels, lm.Name) }
+		if slices.ContainsFunc(tomb.Series, onReplicaLabel) {
 			return true // A deduplicated block does not record which HA replica a sample came from.
 		}
 		key := m.Name() + tomb.ID.String()
@@ -150,14 +152,16 @@ func (r *Reader) UnmaskedRanges(
 	lists := append([][]*block.Manifest{compacted.Raw}, compacted.Downsampled...)
 	times = slices.Clone(times)
 	for _, m := range slices.Concat(lists...) {
-		tr := block.TimeRange{From: m.From, To: m.To}
+		tr, coarsest := m.TimeRange(), lists[len(lists)-1]
 		for _, tomb := range m.MaskingTombstones(matchers) {
-			// Checking a monthly block once avoids checking each of its days.
+			// If an equally complete block of the coarsest resolution has no matching samples, m has none either. That
+			// block is usually monthly, so one lookup replaces a lookup per day.
 			provesUnmasked := func(c *block.Manifest) bool {
-				return c.Supersedes(m) && !c.HasSource(tomb.ID) && c.Covers(m, matchers) && !m.Exceeds(c, matchers) && !matches(c, *tomb)
+				return c.Supersedes(m) && !c.HasSource(tomb.ID) && c.Covers(m, matchers) && !m.Exceeds(c, matchers) &&
+					!matches(c, *tomb)
 			}
 			if slices.ContainsFunc(times, tr.Overlaps) &&
-				!slices.ContainsFunc(block.Overlapping(lists[len(lists)-1], m.From, m.To), provesUnmasked) && matches(m, *tomb) {
+				!slices.ContainsFunc(block.Overlapping(coarsest, m.From, m.To), provesUnmasked) && matches(m, *tomb) {
 				times = slices.DeleteFunc(times, tr.Overlaps)
 			}
 		}
@@ -167,11 +171,13 @@ func (r *Reader) UnmaskedRanges(
 
 // MatchesTombstone reports whether file metadata shows samples within a tombstone's selector and time range. It returns
 // true for a corrupt manifest, whose contents are unknown.
-func (r *Reader) MatchesTombstone(ctx context.Context, tenant string, m *block.Manifest, tomb *block.Tombstone) (bool, error) {
+func (r *Reader) MatchesTombstone(
+	ctx context.Context, tenant string, m *block.Manifest, tomb *block.Tombstone,
+) (found bool, err error) {
 	if m.Err() != nil {
 		return true, nil
 	}
-	found := false
-	err := r.eachSource(ctx, tenant, m.WithoutTombstones(), tomb.Series, tomb.From, min(tomb.To, MaxTime), func(*Source) { found = true })
+	mint, maxt := tomb.From, min(tomb.To, MaxTime)
+	err = r.eachSource(ctx, tenant, m.WithoutTombstones(), tomb.Series, mint, maxt, func(*Source) { found = true })
 	return found, err
 }
