@@ -12,7 +12,8 @@ import (
 
 // Backfill may arrive for a day whose raw samples have expired. A series can then appear in two versions of a
 // downsampled block: the old one, and a new one built from the backfill. Their overlap is unknown, so for each interval
-// the version with more samples wins, and the old version wins ties.
+// the version with more samples wins, and the old version wins ties. Versions are numbered by their position in
+// Input.Blocks, where the new one comes first.
 
 // dropSupersededRows removes the old versions of series whose raw samples are still complete. ranges must be sorted by
 // series and version.
@@ -21,7 +22,8 @@ func (w *rewriter) dropSupersededRows(
 ) (kept []inputRange, err error) {
 	var complete []bool // Indexed by the new version's table row; nil means all.
 	if i := slices.IndexFunc(ranges, func(r inputRange) bool { return r.input == 0 }); i >= 0 {
-		if complete, err = ranges[i].source.Table.FilterRows(ctx, nil, w.in.Blocks[0].Missing(block.MetricSelector(metric))); err != nil {
+		missing := w.in.Blocks[0].Missing(block.MetricSelector(metric))
+		if complete, err = ranges[i].source.Table.FilterRows(ctx, nil, missing); err != nil {
 			return nil, err
 		}
 	}
@@ -53,14 +55,14 @@ func (w *rewriter) mergeVersions(sections *sectionWriter, ranges []inputRange) e
 	values := make([][]*int64, len(w.in.Blocks)) // Distribution counts, by version.
 	for i, r := range ranges {
 		bufs[i] = newRowBuffer(r.source.Kind)
-		if err := bufs[i].read(r); err != nil {
+		if err := r.cursor.Rows(*r.RowRange, bufs[i].columns); err != nil {
 			return err
 		}
 		if bufs[i].kind.RowType == encoding.AggregateRows {
 			best.add(r.input, bufs[i])
 		}
 		for row, t := range bufs[i].columns[0] {
-			// The midnight row is excluded because it follows its aggregate.
+			// The midnight row (see downsample.MidnightOffset) is kept or dropped together with its aggregate.
 			if bufs[i].kind.RowType == encoding.DistributionRows && t == downsample.RowEnd(t) {
 				values[r.input] = append(values[r.input], &bufs[i].counts()[row])
 			}

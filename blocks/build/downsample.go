@@ -17,12 +17,14 @@ import (
 // sources and deduplication state, and excludes out-of-range samples. previous lists earlier versions at this
 // resolution, from which partially expired metrics inherit their aggregate kind.
 func Downsample(
-	ctx context.Context, dir string, b Block, res downsample.Resolution, valid downsample.ValidRanges, previous ...*block.Manifest,
+	ctx context.Context, dir string, b Block, res downsample.Resolution, valid downsample.ValidRanges,
+	previous ...*block.Manifest,
 ) (*block.Manifest, error) {
 	q := b.Reader.Querier(b.Tenant, []*block.Manifest{b.Manifest}, b.From, b.To-1)
 	m, err := writeDownsampled(ctx, dir, &rawBlockInput{Block: b, q: q}, &block.Manifest{
 		From: b.From, To: b.To, Resolution: res.Width, Sources: b.Sources, Labels: b.Labels, Series: b.Series,
-		ReplicaLabels: b.ReplicaLabels, SingleReplicaLabels: b.SingleReplicaLabels, ValidRanges: valid, Expired: b.Expired, PartiallyExpired: b.PartiallyExpired,
+		ReplicaLabels: b.ReplicaLabels, SingleReplicaLabels: b.SingleReplicaLabels, ValidRanges: valid,
+		Expired: b.Expired, PartiallyExpired: b.PartiallyExpired,
 	}, previous...)
 	return m, errors.Join(err, q.Close())
 }
@@ -30,30 +32,38 @@ func Downsample(
 // downsampleInput supplies the raw samples to downsample.
 type downsampleInput interface {
 	writeTable(ctx context.Context, w *writer) error
-	metrics() []string
+	MetricNames() []string
 	// eachSeries calls f for each series of a metric in ID order. f must not retain the samples. If the metric has
 	// native histograms, eachSeries returns false without calling f.
-	eachSeries(ctx context.Context, metric string, f func(id encoding.ID, row uint32, s *downsample.Samples) error) (bool, error)
+	eachSeries(ctx context.Context, metric string, f samplesFunc) (bool, error)
 	// eachHistogram is like eachSeries for a metric with native histograms.
-	eachHistogram(ctx context.Context, metric string, f func(id encoding.ID, row uint32, points []downsample.Point) error) error
+	eachHistogram(ctx context.Context, metric string, f pointsFunc) error
 }
 
+// samplesFunc and pointsFunc receive the ID, series table row and data of one series.
+type (
+	samplesFunc = func(id encoding.ID, row uint32, s *downsample.Samples) error
+	pointsFunc  = func(id encoding.ID, row uint32, points []downsample.Point) error
+)
+
 // writeDownsampled writes the block described by m and fills in the rest of m.
-func writeDownsampled(ctx context.Context, dir string, src downsampleInput, m *block.Manifest, previous ...*block.Manifest) (_ *block.Manifest, err error) {
+func writeDownsampled(
+	ctx context.Context, dir string, src downsampleInput, m *block.Manifest, previous ...*block.Manifest,
+) (_ *block.Manifest, err error) {
 	res, _ := downsample.ByWidth(m.Resolution)
 	if !res.HasDistribution(m.From, m.To) {
 		res.DistributionWidth = 0
 	}
 	m.Version, m.Kinds, m.OutOfRange = block.Version, map[string]block.AggregateKind{}, map[string]int64{}
 	w := &downsampleWriter{
-		writer: newWriter(dir, m, Input{TargetFileSize: defaultFileSize}), src: src, res: res, previous: previous,
+		writer: newWriter(dir, m, Input{}), src: src, res: res, previous: previous,
 		builder: downsample.Builder{Resolution: res, From: m.From, To: m.To},
 	}
 	defer func() { err = errors.Join(err, w.close()) }()
 	if err := src.writeTable(ctx, w.writer); err != nil {
 		return nil, fmt.Errorf("write series table: %w", err)
 	}
-	return m, w.writeAll(ctx, src.metrics(), w.writeMetric)
+	return m, w.writeAll(ctx, src.MetricNames(), w.writeMetric)
 }
 
 // rawBlockInput is a downsampleInput backed by a raw block.
@@ -63,32 +73,17 @@ type rawBlockInput struct {
 	samples downsample.Samples // Reused for each series.
 }
 
-func (b *rawBlockInput) metrics() (names []string) {
-	for _, o := range b.Data {
-		names = append(names, o.Metrics...)
-	}
-	slices.Sort(names)
-	return slices.Compact(names)
-}
-
 // writeTable copies the raw block's series table, so that row numbers stay valid.
 func (b *rawBlockInput) writeTable(ctx context.Context, w *writer) error {
-	f, err := w.create()
-	if err != nil {
-		return err
-	}
 	table := b.SeriesTable
-	src := b.Reader.Open(ctx, b.Tenant, table)
-	var dst io.Writer = struct{ io.Writer }{f} // Hide os.File.ReadFrom, which would bypass the hash.
-	if _, err = io.Copy(dst, io.NewSectionReader(src, 0, table.Bytes)); err == nil {
-		w.m.SeriesTable, err = f.finish(w.fileName, func(r io.ReaderAt, _ int64) error { return table.VerifyMetadata(r) })
-	}
-	return errors.Join(err, f.Close())
+	src := io.NewSectionReader(b.Reader.Open(ctx, b.Tenant, table), 0, table.Bytes)
+	return w.writeTableFile(
+		func(dst io.Writer) error { _, err := io.Copy(dst, src); return err },
+		func(r io.ReaderAt, _ int64) error { return table.VerifyMetadata(r) },
+	)
 }
 
-func (b *rawBlockInput) eachSeries(
-	ctx context.Context, metric string, f func(id encoding.ID, row uint32, s *downsample.Samples) error,
-) (bool, error) {
+func (b *rawBlockInput) eachSeries(ctx context.Context, metric string, f samplesFunc) (bool, error) {
 	if err := b.q.Close(); err != nil { // Release the previous metric.
 		return false, err
 	}
@@ -108,9 +103,7 @@ func (b *rawBlockInput) eachSeries(
 	return true, ctx.Err()
 }
 
-func (b *rawBlockInput) eachHistogram(
-	ctx context.Context, metric string, f func(id encoding.ID, row uint32, points []downsample.Point) error,
-) error {
+func (b *rawBlockInput) eachHistogram(ctx context.Context, metric string, f pointsFunc) error {
 	selected, err := b.q.SelectMetric(ctx, metric)
 	if err != nil {
 		return err
@@ -151,8 +144,8 @@ func (w *downsampleWriter) writeMetric(ctx context.Context, metric string) error
 	}
 	// If some series have expired, the remaining ones may misrepresent the metric's kind.
 	partial := len(w.m.Missing(block.MetricSelector(metric))) > 0
-	hadKind := func(f block.AggregateKind) bool {
-		return slices.ContainsFunc(w.previous, func(old *block.Manifest) bool { return old.Kind(metric) == f })
+	hadKind := func(kind block.AggregateKind) bool {
+		return slices.ContainsFunc(w.previous, func(old *block.Manifest) bool { return old.Kind(metric) == kind })
 	}
 	if !floats || partial && hadKind(block.KindHistogram) {
 		return w.writeHistograms(ctx, metric)
@@ -187,8 +180,10 @@ func (w *downsampleWriter) writeHistograms(ctx context.Context, metric string) e
 	return errors.Join(err, sections.end())
 }
 
-func (w *downsampleWriter) writeSeries(sections *sectionWriter, id encoding.ID, row uint32, s *downsample.Samples, valid downsample.ValidRange) error {
-	if !w.builder.Build(s, valid) {
+func (w *downsampleWriter) writeSeries(
+	sections *sectionWriter, id encoding.ID, row uint32, s *downsample.Samples, valid downsample.ValidRange,
+) error {
+	if !w.builder.Build(s, valid) { // A decimal sum might overflow.
 		downsample.ToFloats(s.Values, s.Scale)
 		s.Scale = encoding.FloatScale
 		w.builder.Build(s, valid)
@@ -203,7 +198,8 @@ func (w *downsampleWriter) writeSeries(sections *sectionWriter, id encoding.ID, 
 	if b.Distribution.Rounded {
 		w.m.Kinds[sections.metric] = block.KindRounded
 	}
-	aggKind := encoding.Kind{Scale: s.Scale, RowType: encoding.AggregateRows, Monotonic: !w.gauge && b.Aggregates.Monotonic()}
+	monotonic := !w.gauge && b.Aggregates.Monotonic()
+	aggKind := encoding.Kind{Scale: s.Scale, RowType: encoding.AggregateRows, Monotonic: monotonic}
 	return errors.Join(
 		sections.writeRows(aggKind, id, row, b.Aggregates.Project(aggKind.Columns())...),
 		sections.writeRows(encoding.Kind{Scale: s.Scale}, id, row, b.Boundary.Times, b.Boundary.Values),

@@ -6,7 +6,6 @@ import (
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
-	"github.com/prometheus/prometheus/tsdb"
 
 	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/blocks/block"
@@ -53,13 +52,12 @@ func simulateDay(tb testing.TB, nodes int, profile fleet.Profile) []testSeries {
 	return all
 }
 
-// BenchmarkDownsample writes one day of 64 GPUs at each resolution. The "share" metric is the size relative to the raw
-// block. Run with -cpu=1 to measure CPU time.
+// BenchmarkDownsample writes one day of 64 GPUs at each resolution. The "size/raw" metric is the size relative to the
+// raw block. Run with -cpu=1 to measure CPU time.
 func BenchmarkDownsample(b *testing.B) {
 	const nodes = 8
 	for _, profile := range []fleet.Profile{fleet.Default25, fleet.H100Full} {
-		blocks := []tsdb.BlockReader{createTSDBBlock(b, simulateDay(b, nodes, profile))}
-		in := Input{From: from, To: from + 24*hour, TSDBBlocks: blocks, Now: from + 48*hour}
+		in := dayInput(createTSDBBlock(b, simulateDay(b, nodes, profile)))
 		m, dir := mustWrite(b, in)
 		measure := func(name string, write func() (*block.Manifest, error)) {
 			b.Run(string(profile)+"/"+name, func(b *testing.B) {
@@ -72,7 +70,7 @@ func BenchmarkDownsample(b *testing.B) {
 				}
 				b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/float64(m.Samples), "ns/sample")
 				b.ReportMetric(float64(out.Bytes())*365/(8*nodes)/1e6, "MB/GPU-year")
-				b.ReportMetric(float64(out.Bytes())/float64(m.Bytes()), "share")
+				b.ReportMetric(float64(out.Bytes())/float64(m.Bytes()), "size/raw")
 			})
 		}
 		measure("raw", func() (*block.Manifest, error) { return Write(b.Context(), dir, in) })

@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"crypto/sha256"
 	"encoding/hex"
+	"errors"
 	"fmt"
 	"hash"
 	"io"
@@ -34,14 +35,8 @@ func (s *sectionWriter) writeSamples(id encoding.ID) error {
 		buf   *samples
 		scale int
 	}{{&s.w.decimals, s.scale}, {&s.w.floats, encoding.FloatScale}} {
-		if len(group.buf.times) == 0 {
-			continue
-		}
-		f, err := s.file(encoding.Kind{Scale: group.scale, HasStarts: group.buf.hasStarts})
-		if err == nil {
-			err = f.w.Write(id, row, group.buf.times, group.buf.values, group.buf.starts)
-		}
-		if err != nil {
+		kind := encoding.Kind{Scale: group.scale, HasStarts: group.buf.hasStarts}
+		if err := s.writeRows(kind, id, row, group.buf.times, group.buf.values, group.buf.starts); err != nil {
 			return err
 		}
 		s.w.m.Samples += int64(len(group.buf.times))
@@ -49,7 +44,8 @@ func (s *sectionWriter) writeSamples(id encoding.ID) error {
 	for _, c := range s.w.histograms {
 		f, err := s.file(encoding.Kind{Scale: encoding.ChunkScale})
 		if err == nil {
-			err = f.w.WriteChunk(id, row, c.MinTime, c.MaxTime, append([]byte{byte(c.Chunk.Encoding())}, c.Chunk.Bytes()...))
+			data := append([]byte{byte(c.Chunk.Encoding())}, c.Chunk.Bytes()...)
+			err = f.w.WriteChunk(id, row, c.MinTime, c.MaxTime, data)
 		}
 		if err != nil {
 			return err
@@ -115,7 +111,7 @@ func (s *sectionWriter) end() error {
 		if err := s.w.files[kind].w.End(); err != nil {
 			return err
 		}
-		if s.w.files[kind].w.Size() > s.w.in.TargetFileSize {
+		if s.w.files[kind].w.Size() > s.w.in.targetFileSize {
 			if err := s.w.finish(kind); err != nil {
 				return err
 			}
@@ -126,7 +122,7 @@ func (s *sectionWriter) end() error {
 
 // file is a Parquet file being written under a temporary name.
 type file struct {
-	*os.File
+	tmp     *os.File
 	out     *bufio.Writer
 	hash    hash.Hash
 	w       *encoding.Writer // Nil for the series table.
@@ -138,13 +134,28 @@ func (w *writer) create() (*file, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &file{File: f, out: bufio.NewWriterSize(f, 1<<20), hash: sha256.New()}, nil
+	return &file{tmp: f, out: bufio.NewWriterSize(f, 1<<20), hash: sha256.New()}, nil
 }
 
-// Write implements io.Writer.
-func (f *file) Write(s []byte) (int, error) {
-	f.hash.Write(s)
-	return f.out.Write(s)
+func (f *file) Write(p []byte) (int, error) {
+	f.hash.Write(p)
+	return f.out.Write(p)
+}
+
+// writeTableFile stores the output of write as the block's series table, after checking it with verify.
+func (w *writer) writeTableFile(write func(io.Writer) error, verify verifyFunc) (err error) {
+	f, err := w.create()
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, f.tmp.Close()) }()
+	if err := write(f); err != nil {
+		return err
+	}
+	if w.m.SeriesTable, err = w.commit(f, verify); err != nil {
+		return err
+	}
+	return w.notify(w.m.SeriesTable)
 }
 
 // kinds returns the kinds of the open files in a deterministic order, so that two compactors produce the same manifest.
@@ -179,12 +190,12 @@ func (w *writer) file(kind encoding.Kind) (*file, error) {
 func (w *writer) finish(kind encoding.Kind) error {
 	f := w.files[kind]
 	delete(w.files, kind)
-	defer f.Close()
+	defer f.tmp.Close()
 	if err := f.w.Close(); err != nil {
 		return err
 	}
 	footer := int64(0)
-	o, err := f.finish(w.fileName, func(r io.ReaderAt, size int64) error {
+	desc, err := w.commit(f, func(r io.ReaderAt, size int64) error {
 		written, err := encoding.Open(r, size)
 		if err != nil {
 			return err
@@ -195,9 +206,9 @@ func (w *writer) finish(kind encoding.Kind) error {
 	if err != nil {
 		return err
 	}
-	o.Metrics, o.RowType, o.FooterBytes = f.metrics, w.rowType(kind), footer
-	w.m.Data = append(w.m.Data, o)
-	return w.notify(o)
+	desc.Metrics, desc.RowType, desc.FooterBytes = f.metrics, w.rowType(kind), footer
+	w.m.Data = append(w.m.Data, desc)
+	return w.notify(desc)
 }
 
 func (w *writer) rowType(kind encoding.Kind) string {
@@ -214,11 +225,11 @@ func (w *writer) rowType(kind encoding.Kind) string {
 	return block.BoundaryRows
 }
 
-func (w *writer) notify(o block.File) error {
-	if w.in.OnFile == nil {
+func (w *writer) notify(desc block.File) error {
+	if w.in.onFile == nil {
 		return nil
 	}
-	return w.in.OnFile(o)
+	return w.in.onFile(desc)
 }
 
 // fileName derives a name from the content hash and the block's inputs. Blocks must not share files even if the content
@@ -232,21 +243,24 @@ func (w *writer) fileName(hash []byte) string {
 	return path.Join(w.m.Dir(), hex.EncodeToString(hash[:16])+"."+hex.EncodeToString(inputHash[:4])+".parquet")
 }
 
-// finish flushes the file, verifies it and moves it to its final name.
-func (f *file) finish(name func(hash []byte) string, verify func(r io.ReaderAt, size int64) error) (o block.File, err error) {
+// verifyFunc reads a file back and checks its contents.
+type verifyFunc func(r io.ReaderAt, size int64) error
+
+// commit flushes f, verifies it and moves it to its final name.
+func (w *writer) commit(f *file, verify verifyFunc) (desc block.File, err error) {
 	if err := f.out.Flush(); err != nil {
-		return o, err
+		return desc, err
 	}
-	info, err := f.Stat()
+	info, err := f.tmp.Stat()
 	if err != nil {
-		return o, err
+		return desc, err
 	}
-	o = block.File{Name: name(f.hash.Sum(nil)), Bytes: info.Size()}
-	if err := verify(f, o.Bytes); err != nil {
-		return o, fmt.Errorf("verify %s: %w", o.Name, err)
+	desc = block.File{Name: w.fileName(f.hash.Sum(nil)), Bytes: info.Size()}
+	if err := verify(f.tmp, desc.Bytes); err != nil {
+		return desc, fmt.Errorf("verify %s: %w", desc.Name, err)
 	}
-	if o.MetadataChecksum, err = encoding.MetadataChecksum(f, o.Bytes); err != nil {
-		return o, fmt.Errorf("verify %s: %w", o.Name, err)
+	if desc.MetadataChecksum, err = encoding.MetadataChecksum(f.tmp, desc.Bytes); err != nil {
+		return desc, fmt.Errorf("verify %s: %w", desc.Name, err)
 	}
-	return o, os.Rename(f.Name(), filepath.Join(filepath.Dir(f.Name()), path.Base(o.Name)))
+	return desc, os.Rename(f.tmp.Name(), filepath.Join(w.dir, path.Base(desc.Name)))
 }

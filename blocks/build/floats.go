@@ -2,9 +2,6 @@ package build
 
 import (
 	"context"
-	"errors"
-	"io"
-	"slices"
 
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/model/labels"
@@ -29,44 +26,28 @@ type FloatSource interface {
 func DownsampleFloats(
 	ctx context.Context, dir string, tr block.TimeRange, source ulid.ULID, src FloatSource, res downsample.Resolution,
 ) (*block.Manifest, error) {
-	m := &block.Manifest{From: tr.From, To: tr.To, Resolution: res.Width, Sources: []ulid.ULID{source}, ValidRanges: downsample.DefaultValidRanges()}
-	return writeDownsampled(ctx, dir, floatInput{src}, m)
+	return writeDownsampled(ctx, dir, floatInput{src}, &block.Manifest{
+		From: tr.From, To: tr.To, Resolution: res.Width, Sources: []ulid.ULID{source},
+		ValidRanges: downsample.DefaultValidRanges(),
+	})
 }
 
 // floatInput adapts a FloatSource to downsampleInput.
 type floatInput struct{ src FloatSource }
 
-func (in floatInput) metrics() []string { return in.src.Metrics() }
+func (in floatInput) MetricNames() []string { return in.src.Metrics() }
 
-func (in floatInput) eachSeries(
-	_ context.Context, metric string, f func(encoding.ID, uint32, *downsample.Samples) error,
-) (bool, error) {
+func (in floatInput) eachSeries(_ context.Context, metric string, f samplesFunc) (bool, error) {
 	return true, in.src.EachSeries(metric, f)
 }
 
-func (floatInput) eachHistogram(context.Context, string, func(encoding.ID, uint32, []downsample.Point) error) error {
-	return nil
-}
+func (floatInput) eachHistogram(context.Context, string, pointsFunc) error { return nil }
 
 func (in floatInput) writeTable(_ context.Context, w *writer) error {
 	ids, sets := in.src.LabelSets()
 	names := map[string]bool{}
 	for _, ls := range sets {
-		ls.Range(func(res labels.Label) { names[res.Name] = true })
+		ls.Range(func(l labels.Label) { names[l.Name] = true })
 	}
-	delete(names, labels.MetricName)
-	for name := range names {
-		w.m.Labels = append(w.m.Labels, name)
-	}
-	slices.Sort(w.m.Labels)
-	w.m.Series = len(ids)
-	f, err := w.create()
-	if err != nil {
-		return err
-	}
-	err = encoding.WriteTable(f, ids, w.m.Labels, func(row int) (labels.Labels, error) { return sets[row], nil })
-	if err == nil {
-		w.m.SeriesTable, err = f.finish(w.fileName, func(io.ReaderAt, int64) error { return nil })
-	}
-	return errors.Join(err, f.Close())
+	return w.encodeTable(ids, names, func(row int) (labels.Labels, error) { return sets[row], nil })
 }

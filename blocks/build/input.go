@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
@@ -18,20 +19,25 @@ import (
 
 // inputReader reads an input block in either format. Series references are specific to the reader.
 type inputReader interface {
-	// eachLabelSet calls f for each label set that may have samples in [from, to). f returns the series key and must
-	// not retain the labels.
-	eachLabelSet(ctx context.Context, from, to int64, f func(ref uint64, ls labels.Labels) seriesKey) error
+	// eachLabelSet calls f for each label set that may have samples in [from, to).
+	eachLabelSet(ctx context.Context, from, to int64, f labelSetFunc) error
 	// labels resolves a reference from eachLabelSet. The result is valid until the next call.
 	labels(ref uint64) (labels.Labels, error)
 	// metrics returns all metric names, including "" if there are unnamed series. eachLabelSet must be called first.
 	metrics(ctx context.Context) ([]string, error)
 	// selectMetric calls f for each series of a metric. The references are valid until the next call.
-	selectMetric(ctx context.Context, name string, makeKey func(labels.Labels) seriesKey, f func(ref uint64, k seriesKey)) error
+	selectMetric(ctx context.Context, name string, makeKey keyFunc, f func(ref uint64, k seriesKey)) error
 	// chunks returns the chunks that overlap [from, to] for a reference from selectMetric. Each Ref holds the chunk's
 	// weight for replicas.MergeWeighted.
 	chunks(ref uint64, from, to int64) ([]chunks.Meta, error)
 	close() error
 }
+
+// keyFunc computes the key of a series.
+type keyFunc func(labels.Labels) seriesKey
+
+// labelSetFunc is called with a label set that it must not retain, and returns the key of its series.
+type labelSetFunc func(ref uint64, ls labels.Labels) seriesKey
 
 // tsdbReader is the inputReader for a TSDB block.
 type tsdbReader struct {
@@ -57,25 +63,23 @@ func newTSDBReader(b tsdb.BlockReader) (inputReader, error) {
 
 func (b *tsdbReader) close() error { return errors.Join(b.ix.Close(), b.data.Close()) }
 
-func (b *tsdbReader) eachLabelSet(ctx context.Context, from, to int64, f func(uint64, labels.Labels) seriesKey) error {
+func (b *tsdbReader) eachLabelSet(ctx context.Context, from, to int64, f labelSetFunc) error {
 	name, value := index.AllPostingsKey()
 	return b.eachPosting(ctx, name, value, func(ref uint64, ls labels.Labels) {
-		b.hasUnnamed = b.hasUnnamed || !ls.Has(labels.MetricName)
+		b.hasUnnamed = b.hasUnnamed || !ls.Has(model.MetricNameLabel)
 		if slices.ContainsFunc(b.metas, func(m chunks.Meta) bool { return m.MinTime < to && m.MaxTime >= from }) {
 			f(ref, ls)
 		}
 	})
 }
 
-func (b *tsdbReader) selectMetric(
-	ctx context.Context, name string, makeKey func(labels.Labels) seriesKey, f func(uint64, seriesKey),
-) error {
-	label, value := labels.MetricName, name
+func (b *tsdbReader) selectMetric(ctx context.Context, name string, makeKey keyFunc, f func(uint64, seriesKey)) error {
+	label, value := model.MetricNameLabel, name
 	if name == "" { // There are no postings for an absent label.
 		label, value = index.AllPostingsKey()
 	}
 	return b.eachPosting(ctx, label, value, func(ref uint64, ls labels.Labels) {
-		if name != "" || !ls.Has(labels.MetricName) {
+		if name != "" || !ls.Has(model.MetricNameLabel) {
 			f(ref, makeKey(ls))
 		}
 	})
@@ -104,15 +108,15 @@ func (b *tsdbReader) labels(ref uint64) (labels.Labels, error) {
 	return b.builder.Labels(), nil
 }
 
-func (b *tsdbReader) metrics(ctx context.Context) (all []string, err error) {
-	names, err := b.ix.LabelValues(ctx, labels.MetricName, nil)
+func (b *tsdbReader) metrics(ctx context.Context) (metrics []string, err error) {
+	names, err := b.ix.LabelValues(ctx, model.MetricNameLabel, nil)
 	for _, name := range names {
-		all = append(all, strings.Clone(name))
+		metrics = append(metrics, strings.Clone(name))
 	}
 	if b.hasUnnamed {
-		all = append(all, "")
+		metrics = append(metrics, "")
 	}
-	return all, err
+	return metrics, err
 }
 
 func (b *tsdbReader) chunks(ref uint64, from, to int64) ([]chunks.Meta, error) {
@@ -148,7 +152,7 @@ type parquetReader struct {
 
 func (p *parquetReader) close() error { return p.q.Close() }
 
-func (p *parquetReader) eachLabelSet(ctx context.Context, from, to int64, f func(uint64, labels.Labels) seriesKey) error {
+func (p *parquetReader) eachLabelSet(ctx context.Context, from, to int64, f labelSetFunc) error {
 	if p.From >= to || p.To <= from {
 		return nil
 	}
@@ -184,17 +188,12 @@ func (p *parquetReader) labels(ref uint64) (labels.Labels, error) {
 	return p.labelSets.Labels(&p.builder, "", uint32(ref)), nil
 }
 
-func (p *parquetReader) metrics(context.Context) (all []string, err error) {
-	for _, o := range p.Data {
-		all = append(all, o.Metrics...)
-	}
-	return all, nil
-}
+func (p *parquetReader) metrics(context.Context) ([]string, error) { return p.MetricNames(), nil }
 
 func (p *parquetReader) selectMetric(
-	ctx context.Context, name string, makeKey func(labels.Labels) seriesKey, f func(uint64, seriesKey),
+	ctx context.Context, name string, makeKey keyFunc, f func(uint64, seriesKey),
 ) error {
-	if p.keys == nil { // Adjacent blocks are skipped when the series table is written.
+	if p.keys == nil { // The block is adjacent to the output, so its keys were not computed for the series table.
 		err := p.eachLabelSet(ctx, p.From, p.To, func(_ uint64, ls labels.Labels) seriesKey { return makeKey(ls) })
 		if err != nil {
 			return err
@@ -215,9 +214,9 @@ func (p *parquetReader) selectMetric(
 	return nil
 }
 
-func (p *parquetReader) chunks(ref uint64, from, to int64) (all []chunks.Meta, err error) {
+func (p *parquetReader) chunks(ref uint64, from, to int64) ([]chunks.Meta, error) {
 	if m := p.selected.Chunk(int(ref)); m.MinTime <= to && m.MaxTime >= from {
-		all = append(all, m)
+		return []chunks.Meta{m}, nil
 	}
-	return all, nil
+	return nil, nil
 }

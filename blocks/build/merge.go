@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"iter"
 	"math"
 	"slices"
 
@@ -26,57 +27,67 @@ type inputSeries struct {
 }
 
 func (w *writer) writeMetric(ctx context.Context, metric string) error {
-	all, err := w.find(ctx, metric)
+	inputs, err := w.find(ctx, metric)
 	if err != nil {
 		return err
 	}
-	scale, err := w.detectScale(metric, all)
+	scale, err := w.detectScale(metric, inputs)
+	if err != nil {
+		return err
+	}
 	sections := sectionWriter{w: w, metric: metric, scale: scale}
-	for len(all) > 0 && err == nil {
-		n := 1
-		for n < len(all) && all[n].id == all[0].id {
-			n++
+	for versions := range runs(inputs, func(s inputSeries) encoding.ID { return s.id }) {
+		if err := w.merge(metric, versions, scale, math.MaxInt); err != nil {
+			return err
 		}
-		if err = w.merge(metric, all[:n], scale, math.MaxInt); err == nil {
-			err = sections.writeSamples(all[0].id)
+		if err := errors.Join(sections.writeSamples(versions[0].id), ctx.Err()); err != nil {
+			return err
 		}
-		all = all[n:]
-		err = errors.Join(err, ctx.Err())
-	}
-	if err != nil {
-		return err
 	}
 	return sections.end()
 }
 
+// runs yields the maximal subslices of s whose elements have the same key.
+func runs[T any, K comparable](s []T, key func(T) K) iter.Seq[[]T] {
+	return func(yield func([]T) bool) {
+		for start, end := 0, 1; start < len(s); end++ {
+			if end < len(s) && key(s[end]) == key(s[start]) {
+				continue
+			}
+			if !yield(s[start:end]) {
+				return
+			}
+			start = end
+		}
+	}
+}
+
 // find returns a metric's series from all inputs, sorted by ID, HA replica and input.
-func (w *writer) find(ctx context.Context, metric string) (all []inputSeries, err error) {
-	for i, o := range w.inputs {
-		err := o.selectMetric(ctx, metric, w.key, func(ref uint64, k seriesKey) {
+func (w *writer) find(ctx context.Context, metric string) (matches []inputSeries, err error) {
+	for i, r := range w.inputs {
+		err := r.selectMetric(ctx, metric, w.key, func(ref uint64, k seriesKey) {
 			if _, ok := w.rows[k.id]; ok { // Other series lie outside the block's time range.
-				all = append(all, inputSeries{k, int32(i), ref})
+				matches = append(matches, inputSeries{k, int32(i), ref})
 			}
 		})
 		if err != nil {
 			return nil, err
 		}
 	}
-	slices.SortFunc(all, func(a, b inputSeries) int {
+	slices.SortFunc(matches, func(a, b inputSeries) int {
 		return cmp.Or(a.id.Compare(b.id), cmp.Compare(a.haReplica, b.haReplica), cmp.Compare(a.input, b.input))
 	})
-	return all, nil
+	return matches, nil
 }
 
 // detectScale picks the metric's scale from a subset of its samples.
-func (w *writer) detectScale(metric string, all []inputSeries) (int, error) {
+func (w *writer) detectScale(metric string, inputs []inputSeries) (int, error) {
 	const maxSeries, maxSamples = 16, 256
 	var values []float64
-	for i := range min(maxSeries, len(all)) {
-		idx := i * len(all) / maxSeries
-		if len(all) < maxSeries {
-			idx = i
-		}
-		if err := w.merge(metric, all[idx:idx+1], encoding.FloatScale, maxSamples); err != nil {
+	n := min(maxSeries, len(inputs))
+	for i := range n {
+		idx := i * len(inputs) / n
+		if err := w.merge(metric, inputs[idx:idx+1], encoding.FloatScale, maxSamples); err != nil {
 			return 0, err
 		}
 		for _, bits := range w.floats.values {
@@ -86,8 +97,8 @@ func (w *writer) detectScale(metric string, all []inputSeries) (int, error) {
 	return encoding.DetectScale(values), nil
 }
 
-// merge combines the versions of one series and buffers up to limit samples in w.decimals, w.floats and w.histograms.
-// versions must be sorted by HA replica.
+// merge combines the versions of one series, one per input and HA replica, and buffers up to limit samples in
+// w.decimals, w.floats and w.histograms. versions must be sorted by HA replica.
 func (w *writer) merge(metric string, versions []inputSeries, scale, limit int) error {
 	w.decimals.clear()
 	w.floats.clear()
@@ -105,13 +116,9 @@ func (w *writer) merge(metric string, versions []inputSeries, scale, limit int) 
 		}
 	}
 	haReplicas := make([]dedup.Replica, 0, 2)
-	for len(versions) > 0 {
-		n := 1
-		for n < len(versions) && versions[n].haReplica == versions[0].haReplica {
-			n++
-		}
-		chunkLists := make([][]chunks.Meta, 0, n)
-		for _, s := range versions[:n] {
+	for run := range runs(versions, func(s inputSeries) int32 { return s.haReplica }) {
+		chunkLists := make([][]chunks.Meta, 0, len(run))
+		for _, s := range run {
 			metas, err := w.inputs[s.input].chunks(s.ref, from, to)
 			if err != nil {
 				return err
@@ -119,8 +126,7 @@ func (w *writer) merge(metric string, versions []inputSeries, scale, limit int) 
 			chunkLists = append(chunkLists, metas)
 		}
 		merged := replicas.MergeWeighted(labels.EmptyLabels(), chunkLists, from, to)
-		haReplicas = append(haReplicas, dedup.Replica{ID: w.haReplicas[versions[0].haReplica], Samples: merged})
-		versions = versions[n:]
+		haReplicas = append(haReplicas, dedup.Replica{ID: w.haReplicas[run[0].haReplica], Samples: merged})
 	}
 	iterate := func(it chunkenc.Iterator) chunkenc.Iterator {
 		if !hasHAReplicas {
@@ -151,8 +157,8 @@ func (w *writer) merge(metric string, versions []inputSeries, scale, limit int) 
 
 func (w *writer) add(t int64, v float64, start int64, scale int) {
 	if scale != encoding.FloatScale {
-		if r, ok := encoding.ToDecimal(v, scale); ok {
-			w.decimals.add(t, r, start)
+		if d, ok := encoding.ToDecimal(v, scale); ok {
+			w.decimals.add(t, d, start)
 			return
 		}
 	}
@@ -205,7 +211,6 @@ func endsWith(s, o *scan.FloatIterator, from int) bool {
 // onlyHistograms skips float samples.
 type onlyHistograms struct{ chunkenc.Iterator }
 
-// Next implements chunkenc.Iterator.
 func (o onlyHistograms) Next() chunkenc.ValueType {
 	for {
 		if kind := o.Iterator.Next(); kind != chunkenc.ValFloat {

@@ -27,7 +27,7 @@ func RewriteDownsampled(ctx context.Context, dir string, blocks ...Block) (*bloc
 		}
 	}
 	m.Version, m.Resolution = block.Version, blocks[0].Resolution
-	in := Input{Blocks: blocks, TargetFileSize: defaultFileSize}
+	in := Input{Blocks: blocks}
 	for _, b := range blocks { // Each version may hold a different HA replica of the same series.
 		in.ReplicaLabels = union(in.ReplicaLabels, b.SingleReplicaLabels)
 	}
@@ -53,12 +53,16 @@ const (
 // blocks must be sorted, lie in one month and share a Reader. Either all or none of them must be deduplicated.
 func WriteMonth(ctx context.Context, dir string, blocks []Block) (*block.Manifest, error) {
 	month := block.MonthRange(blocks[0].From)
-	m := &block.Manifest{Version: block.Version, From: month.From, To: month.To, Resolution: blocks[0].Resolution, Kinds: blocks[0].AllKinds()}
-	in := Input{TargetFileSize: monthlyFileSize}
+	m := &block.Manifest{
+		Version: block.Version, From: month.From, To: month.To,
+		Resolution: blocks[0].Resolution, Kinds: blocks[0].AllKinds(),
+	}
+	in := Input{targetFileSize: monthlyFileSize}
 	var manifests []*block.Manifest
 	for _, b := range blocks {
 		day := mergeManifests([]Block{b})
-		day.ReplicaLabels = union(b.ReplicaLabels, b.SingleReplicaLabels) // The only HA replica may differ from day to day.
+		// The value of a single-replica label may differ from day to day, so treat the label as deduplicated.
+		day.ReplicaLabels = union(b.ReplicaLabels, b.SingleReplicaLabels)
 		day.Kinds = kindOverrides(m.Kinds, day.Kinds)
 		m.Days, m.Revision = append(m.Days, day), max(m.Revision, b.Revision+1)
 		in.ReplicaLabels, manifests = union(in.ReplicaLabels, b.SingleReplicaLabels), append(manifests, b.Manifest)
@@ -121,12 +125,13 @@ func rewrite(ctx context.Context, dir string, m *block.Manifest, in Input) (err 
 	if err != nil {
 		return err
 	}
-	for _, o := range w.inputs {
-		o.(*parquetReader).labelSets = nil // Free the label columns.
+	for _, r := range w.inputs {
+		r.(*parquetReader).labelSets = nil // Free the label columns.
 	}
 	return w.writeAll(ctx, metrics, w.writeMetric)
 }
 
+// rewriter copies the rows of downsampled blocks without aggregating them again.
 type rewriter struct {
 	*writer
 	buffers []*rowBuffer // Rows of the current series, one buffer per kind.
@@ -149,8 +154,8 @@ type inputRange struct {
 func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 	var ranges []inputRange
 	for i, b := range w.in.Blocks {
-		full := scan.FullRanges([]*block.Manifest{b.Manifest})
-		sources, err := b.Reader.Sources(ctx, b.Tenant, block.MetricSelector(metric), full, math.MinInt64, scan.MaxTime, true)
+		matchers, full := block.MetricSelector(metric), scan.FullRanges([]*block.Manifest{b.Manifest})
+		sources, err := b.Reader.Sources(ctx, b.Tenant, matchers, full, math.MinInt64, scan.MaxTime, true)
 		if err != nil {
 			return err
 		}
@@ -174,15 +179,10 @@ func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 		}
 	}
 	sections := sectionWriter{w: w.writer, metric: metric}
-	for len(ranges) > 0 && ctx.Err() == nil {
-		n := 1
-		for n < len(ranges) && ranges[n].ID == ranges[0].ID {
-			n++
-		}
-		if err := w.writeSeries(&sections, ranges[:n]); err != nil {
+	for run := range runs(ranges, func(r inputRange) encoding.ID { return r.ID }) {
+		if err := errors.Join(w.writeSeries(&sections, run), ctx.Err()); err != nil {
 			return err
 		}
-		ranges = ranges[n:]
 	}
 	return errors.Join(sections.end(), ctx.Err())
 }
@@ -218,12 +218,12 @@ func (w *rewriter) writeSeries(sections *sectionWriter, ranges []inputRange) (er
 func (w *rewriter) copyRows(sections *sectionWriter, ranges []inputRange) (err error) {
 	for _, r := range ranges {
 		var points []downsample.Point
-		if kind := r.source.Kind; kind.Scale == encoding.ChunkScale {
+		if r.hasHistograms() {
 			points, err = r.cursor.Histograms(*r.RowRange, nil)
 		} else {
-			err = w.buffer(kind).read(r)
+			err = r.cursor.Rows(*r.RowRange, w.buffer(r.source.Kind).columns)
 		}
-		if err == nil && len(points) > 0 {
+		if err == nil {
 			err = sections.writePoints(r.ID, w.rows[r.ID], points)
 		}
 		if err != nil {
@@ -248,6 +248,3 @@ func newRowBuffer(kind encoding.Kind) *rowBuffer {
 func (buf *rowBuffer) counts() []int64 {
 	return buf.columns[slices.Index(buf.kind.Columns(), encoding.Count)]
 }
-
-// read appends the unmasked rows of r.
-func (buf *rowBuffer) read(r inputRange) error { return r.cursor.Rows(*r.RowRange, buf.columns) }

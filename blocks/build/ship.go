@@ -17,7 +17,8 @@ import (
 type Shipper struct {
 	Ranges            block.Ranges
 	KeepReplicaLabels []string // See Input.
-	TargetFileSize    int64
+	// TargetFileSize is the size in bytes above which no more metrics are added to a file. The default is 128 MiB.
+	TargetFileSize int64
 }
 
 // Ship converts and uploads b and returns the published manifests. dir must be empty. To limit disk usage, each file is
@@ -27,12 +28,13 @@ func (s Shipper) Ship(
 ) (written []*block.Manifest, err error) {
 	meta := b.Meta()
 	in := Input{
-		TSDBBlocks: []tsdb.BlockReader{b}, Sources: meta.Compaction.Sources, KeepReplicaLabels: s.KeepReplicaLabels, TargetFileSize: s.TargetFileSize,
-		OnFile: func(o block.File) error {
-			if err := catalog.UploadFile(ctx, bkt, tenant, dir, o); err != nil {
+		TSDBBlocks: []tsdb.BlockReader{b}, Sources: meta.Compaction.Sources,
+		KeepReplicaLabels: s.KeepReplicaLabels, targetFileSize: s.TargetFileSize,
+		onFile: func(f block.File) error {
+			if err := catalog.UploadFile(ctx, bkt, tenant, dir, f); err != nil {
 				return err
 			}
-			return os.Remove(filepath.Join(dir, path.Base(o.Name)))
+			return os.Remove(filepath.Join(dir, path.Base(f.Name)))
 		},
 	}
 	for _, tr := range split(s.Ranges, meta) {

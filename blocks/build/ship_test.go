@@ -19,23 +19,24 @@ import (
 func TestSplit(t *testing.T) {
 	for _, c := range []struct {
 		from, to int64 // Hours.
-		want     []block.TimeRange
+		want     [][2]int64
 	}{
-		{0, 2, []block.TimeRange{{0, 2}}},
-		{3, 4, []block.TimeRange{{2, 4}}},
-		{3, 3, []block.TimeRange{{2, 4}}},
-		{3, 5, []block.TimeRange{{0, 24}}},
-		{22, 26, []block.TimeRange{{0, 24}, {24, 48}}},
-		{0, 72, []block.TimeRange{{0, 24}, {24, 48}, {48, 72}}},
-		{-2, 0, []block.TimeRange{{-2, 0}}},
-		{-3, -1, []block.TimeRange{{-24, 0}}},
+		{0, 2, [][2]int64{{0, 2}}},
+		{3, 4, [][2]int64{{2, 4}}},
+		{3, 3, [][2]int64{{2, 4}}},
+		{3, 5, [][2]int64{{0, 24}}},
+		{22, 26, [][2]int64{{0, 24}, {24, 48}}},
+		{0, 72, [][2]int64{{0, 24}, {24, 48}, {48, 72}}},
+		{-2, 0, [][2]int64{{-2, 0}}},
+		{-3, -1, [][2]int64{{-24, 0}}},
 	} {
-		for i := range c.want {
-			c.want[i].From, c.want[i].To = c.want[i].From*hour, c.want[i].To*hour
+		var want []block.TimeRange
+		for _, hours := range c.want {
+			want = append(want, block.TimeRange{From: hours[0] * hour, To: hours[1] * hour})
 		}
 		got := split(block.Ranges(2*hour), tsdb.BlockMeta{MinTime: c.from * hour, MaxTime: c.to * hour})
-		if !slices.Equal(got, c.want) {
-			t.Errorf("%d to %d: got %v, want %v", c.from, c.to, got, c.want)
+		if !slices.Equal(got, want) {
+			t.Errorf("%dh to %dh: got %v, want %v", c.from, c.to, got, want)
 		}
 	}
 }
@@ -49,11 +50,11 @@ func TestMissingTSDBBlocks(t *testing.T) {
 	unshipped.Compaction.Sources = []ulid.ULID{unshipped.ULID}
 	missing := func() series.BlockSet {
 		t.Helper()
-		found, err := catalog.MissingTSDBBlocks(t.Context(), bkt, "t", []tsdb.BlockMeta{shipped, unshipped})
+		set, err := catalog.MissingTSDBBlocks(t.Context(), bkt, "t", []tsdb.BlockMeta{shipped, unshipped})
 		if err != nil {
 			t.Fatal(err)
 		}
-		return found
+		return set
 	}
 	if len(missing()) != 2 {
 		t.Error("empty bucket: want both blocks missing")
@@ -62,11 +63,11 @@ func TestMissingTSDBBlocks(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got := missing(); len(got) != 1 || !got.Has(unshipped.ULID) {
-		t.Errorf("got %v", got)
+		t.Errorf("got missing blocks %v, want only %s", got, unshipped.ULID)
 	}
 	all, err := catalog.List(t.Context(), bkt, "t", nil)
 	if err != nil || len(all) != 1 {
-		t.Fatalf("got %v, %v", all, err)
+		t.Fatalf("got %v, %v, want one block", all, err)
 	}
 	if err := bkt.Upload(t.Context(), all[0].Objects("t")[1], strings.NewReader("short")); err != nil {
 		t.Fatal(err)

@@ -1,6 +1,7 @@
 package build
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -10,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
@@ -26,7 +28,7 @@ import (
 type Input struct {
 	From, To int64 // Half-open time range in Unix milliseconds.
 	// TSDBBlocks and Blocks supply the samples. For deduplication they must also cover the margin given by
-	// dedup.Around. If values conflict at a timestamp, the one backed by the most sources wins.
+	// dedup.ReadRange. If values conflict at a timestamp, the one backed by the most sources wins.
 	TSDBBlocks []tsdb.BlockReader
 	Blocks     []Block
 	// Sources are recorded in the manifest. They need not be sorted.
@@ -37,10 +39,10 @@ type Input struct {
 	// HA replica, they are recorded as SingleReplicaLabels, which saves writing a deduplicated block later.
 	KeepReplicaLabels []string
 	Now               int64 // Unix milliseconds.
-	// OnFile, if set, is called for each completed file and may delete it.
-	OnFile func(block.File) error
-	// TargetFileSize is the size in bytes above which no more metrics are added to a file. The default is 128 MiB.
-	TargetFileSize int64
+
+	// onFile, if set, is called for each completed file and may delete it.
+	onFile         func(block.File) error
+	targetFileSize int64 // See Shipper.
 }
 
 // Block is an existing Parquet block used as input.
@@ -60,13 +62,11 @@ func Write(ctx context.Context, dir string, in Input) (m *block.Manifest, err er
 			m, err = nil, series.Errorf(series.Corrupt, "read blocks: %v", p)
 		}
 	}()
-	if in.TargetFileSize == 0 {
-		in.TargetFileSize = defaultFileSize
-	}
 	m = &block.Manifest{Version: block.Version, From: in.From, To: in.To, Sources: slices.Clone(in.Sources)}
-	overlapping := slices.DeleteFunc(slices.Clone(in.Blocks), func(b Block) bool { return b.From >= m.To || b.To <= m.From })
-	// A deduplicated block must not list more tombstones than its non-deduplicated counterpart, or it would supersede
-	// it.
+	isAdjacent := func(b Block) bool { return !b.TimeRange().Overlaps(m.TimeRange()) }
+	overlapping := slices.DeleteFunc(slices.Clone(in.Blocks), isAdjacent)
+	// A deduplicated block must not list more tombstones than the non-deduplicated block it is derived from. It would
+	// then supersede that block, whose HA replicas would be deleted early.
 	isDeduplicated := func(b Block) bool { return len(b.ReplicaLabels) > 0 }
 	inherit(m, overlapping, len(in.ReplicaLabels) == 0 || slices.ContainsFunc(overlapping, isDeduplicated))
 	w := newWriter(dir, m, in)
@@ -79,6 +79,7 @@ func Write(ctx context.Context, dir string, in Input) (m *block.Manifest, err er
 }
 
 func newWriter(dir string, m *block.Manifest, in Input) *writer {
+	in.targetFileSize = cmp.Or(in.targetFileSize, defaultFileSize)
 	return &writer{
 		in: in, dir: dir, m: m, hasher: encoding.Hasher{Without: union(in.ReplicaLabels, in.KeepReplicaLabels)},
 		haReplicaIndex: map[string]int32{}, rows: map[encoding.ID]uint32{}, files: map[encoding.Kind]*file{},
@@ -93,7 +94,15 @@ func (w *writer) begin(ctx context.Context) ([]string, error) {
 	if err := w.writeTable(ctx); err != nil {
 		return nil, fmt.Errorf("write series table: %w", err)
 	}
-	return w.metrics(ctx)
+	var metrics []string
+	for _, r := range w.inputs {
+		names, err := r.metrics(ctx)
+		if err != nil {
+			return nil, err
+		}
+		metrics = union(metrics, names)
+	}
+	return metrics, nil
 }
 
 // writeAll calls write for each metric and then finishes all open files.
@@ -134,6 +143,7 @@ func inherit(m *block.Manifest, inputs []Block, addTombstones bool) {
 	m.Sources = slices.Compact(m.Sources)
 }
 
+// writer writes the files of one block into dir and records them in m.
 type writer struct {
 	in             Input
 	dir            string
@@ -172,11 +182,11 @@ func (s *samples) add(t, v, start int64) {
 
 func (w *writer) open(ctx context.Context) error {
 	for _, b := range w.in.TSDBBlocks {
-		o, err := newTSDBReader(b)
+		r, err := newTSDBReader(b)
 		if err != nil {
 			return err
 		}
-		w.inputs = append(w.inputs, o)
+		w.inputs = append(w.inputs, r)
 	}
 	from, to := w.in.From, w.in.To-1
 	if len(w.in.ReplicaLabels) > 0 {
@@ -191,11 +201,11 @@ func (w *writer) open(ctx context.Context) error {
 
 func (w *writer) close() error {
 	var errs []error
-	for _, o := range w.inputs {
-		errs = append(errs, o.close())
+	for _, r := range w.inputs {
+		errs = append(errs, r.close())
 	}
 	for _, f := range w.files { // Files remain open only after an error.
-		errs = append(errs, f.Close())
+		errs = append(errs, f.tmp.Close())
 	}
 	return errors.Join(errs...)
 }
@@ -236,14 +246,15 @@ func (w *writer) labelSets(
 	ctx context.Context,
 ) (seen map[encoding.ID]labelSetRef, names map[string]bool, hasHAReplicas bool, err error) {
 	seen, names = map[encoding.ID]labelSetRef{}, map[string]bool{}
-	for i, o := range w.inputs {
-		err := o.eachLabelSet(ctx, w.in.From, w.in.To, func(ref uint64, ls labels.Labels) seriesKey {
+	for i, r := range w.inputs {
+		err := r.eachLabelSet(ctx, w.in.From, w.in.To, func(ref uint64, ls labels.Labels) seriesKey {
 			k := w.key(ls)
 			prev, ok := seen[k.id]
 			if !ok {
 				seen[k.id] = labelSetRef{ref, int32(i), k.haReplica}
 			}
-			if other := ok && prev.haReplica != k.haReplica; !ok || other { // One HA replica may lack the replica label.
+			// Collect the label names of every HA replica, because one of them may lack the replica label.
+			if other := ok && prev.haReplica != k.haReplica; !ok || other {
 				hasHAReplicas = hasHAReplicas || other
 				ls.Range(func(l labels.Label) { names[l.Name] = true })
 			}
@@ -253,14 +264,13 @@ func (w *writer) labelSets(
 			return nil, nil, false, err
 		}
 	}
-	delete(names, labels.MetricName)
 	return seen, names, hasHAReplicas, nil
 }
 
 func (w *writer) writeTable(ctx context.Context) error {
 	seen, names, hasHAReplicas, err := w.labelSets(ctx)
 	if err == nil && hasHAReplicas && len(w.in.KeepReplicaLabels) > 0 {
-		w.hasher.Without = nil
+		w.hasher.Without = nil // The HA replicas are kept, so their IDs must include the replica labels.
 		seen, names, _, err = w.labelSets(ctx)
 	}
 	if err != nil {
@@ -277,48 +287,28 @@ func (w *writer) writeTable(ctx context.Context) error {
 		}
 	}
 	for _, b := range w.in.Blocks {
-		w.m.ReplicaLabels = append(w.m.ReplicaLabels, b.ReplicaLabels...)
+		w.m.ReplicaLabels = union(w.m.ReplicaLabels, b.ReplicaLabels)
 	}
-	slices.Sort(w.m.ReplicaLabels)
-	w.m.ReplicaLabels = slices.Compact(w.m.ReplicaLabels)
-	w.m.Labels = slices.Sorted(maps.Keys(names))
 	ids := slices.SortedFunc(maps.Keys(seen), encoding.ID.Compare)
 	for row, id := range ids {
 		w.rows[id] = uint32(row)
 	}
-	w.m.Series = len(ids)
-	f, err := w.create()
-	if err != nil {
-		return err
-	}
-	err = encoding.WriteTable(f, ids, w.m.Labels, func(row int) (labels.Labels, error) {
+	return w.encodeTable(ids, names, func(row int) (labels.Labels, error) {
 		loc := seen[ids[row]]
 		return w.inputs[loc.input].labels(loc.ref)
 	})
-	if err == nil {
-		w.m.SeriesTable, err = f.finish(w.fileName, func(r io.ReaderAt, size int64) error {
-			table, err := encoding.OpenTable(r, size)
-			if err == nil && !slices.Equal(table.IDs, ids) {
-				err = errors.New("series IDs differ from those written")
-			}
-			return err
-		})
-	}
-	if err == nil {
-		err = w.notify(w.m.SeriesTable)
-	}
-	return errors.Join(err, f.Close())
 }
 
-// metrics returns the sorted metric names of all inputs.
-func (w *writer) metrics(ctx context.Context) (all []string, err error) {
-	for _, o := range w.inputs {
-		names, err := o.metrics(ctx)
-		if err != nil {
-			return nil, err
+// encodeTable writes a series table with the given sorted IDs and a column for each label name except __name__.
+func (w *writer) encodeTable(ids []encoding.ID, names map[string]bool, row func(int) (labels.Labels, error)) error {
+	delete(names, model.MetricNameLabel)
+	w.m.Labels, w.m.Series = slices.Sorted(maps.Keys(names)), len(ids)
+	write := func(dst io.Writer) error { return encoding.WriteTable(dst, ids, w.m.Labels, row) }
+	return w.writeTableFile(write, func(r io.ReaderAt, size int64) error {
+		table, err := encoding.OpenTable(r, size)
+		if err == nil && !slices.Equal(table.IDs, ids) {
+			err = errors.New("series IDs differ from those written")
 		}
-		all = append(all, names...)
-	}
-	slices.Sort(all)
-	return slices.Compact(all), nil
+		return err
+	})
 }

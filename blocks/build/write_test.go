@@ -13,6 +13,7 @@ import (
 	"testing"
 
 	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql"
@@ -61,6 +62,17 @@ func openTSDBBlock(t testing.TB, series []storage.Series) tsdb.BlockReader {
 	return b
 }
 
+// dayInput returns the input for the daily block that starts at from.
+func dayInput(blocks ...tsdb.BlockReader) Input {
+	return Input{From: from, To: from + 24*hour, TSDBBlocks: blocks, Now: from + 48*hour}
+}
+
+// deduplicated returns in with HA deduplication by replicaLabels enabled.
+func deduplicated(in Input, replicaLabels ...string) Input {
+	in.ReplicaLabels = replicaLabels
+	return in
+}
+
 // mustWrite writes a block and returns its manifest and directory.
 func mustWrite(t testing.TB, in Input) (*block.Manifest, string) {
 	t.Helper()
@@ -75,8 +87,8 @@ func mustWrite(t testing.TB, in Input) (*block.Manifest, string) {
 // readBack decodes a metric's samples directly from the block's files, keyed by seriesName.
 func readBack(t testing.TB, m *block.Manifest, dir, metric string) map[string][]promql.FPoint {
 	t.Helper()
-	file := func(o block.File) *os.File {
-		f, err := os.Open(filepath.Join(dir, filepath.Base(o.Name)))
+	file := func(desc block.File) *os.File {
+		f, err := os.Open(filepath.Join(dir, filepath.Base(desc.Name)))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -100,13 +112,13 @@ func readBack(t testing.TB, m *block.Manifest, dir, metric string) map[string][]
 			}
 		}
 	}
-	found := map[string][]promql.FPoint{}
-	for _, o := range m.Data {
-		if !slices.Contains(o.Metrics, metric) {
+	bySeries := map[string][]promql.FPoint{}
+	for _, desc := range m.Data {
+		if !slices.Contains(desc.Metrics, metric) {
 			continue
 		}
-		r := file(o)
-		f, err := encoding.Open(r, o.Bytes)
+		r := file(desc)
+		f, err := encoding.Open(r, desc.Bytes)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -125,21 +137,22 @@ func readBack(t testing.TB, m *block.Manifest, dir, metric string) map[string][]
 				t.Fatal(err)
 			}
 			for i, ts := range times {
-				found[names[run.Row]] = append(found[names[run.Row]], promql.FPoint{T: ts, F: encoding.Float(values[i], f.Scale)})
+				name := names[run.Row]
+				bySeries[name] = append(bySeries[name], promql.FPoint{T: ts, F: encoding.Float(values[i], f.Scale)})
 			}
 			first += int64(run.N)
 		}
 	}
-	for _, points := range found {
+	for _, points := range bySeries {
 		slices.SortFunc(points, func(a, b promql.FPoint) int { return int(a.T - b.T) })
 	}
-	return found
+	return bySeries
 }
 
 func seriesName(ls labels.Labels, without ...string) string {
 	var b strings.Builder
 	ls.Range(func(l labels.Label) {
-		if l.Name != labels.MetricName && !slices.Contains(without, l.Name) {
+		if l.Name != model.MetricNameLabel && !slices.Contains(without, l.Name) {
 			fmt.Fprintf(&b, "%s=%q ", l.Name, l.Value)
 		}
 	})
@@ -147,12 +160,17 @@ func seriesName(ls labels.Labels, without ...string) string {
 }
 
 func equalPoints(a, b []promql.FPoint) bool {
-	return slices.EqualFunc(a, b, func(a, b promql.FPoint) bool { return a.T == b.T && math.Float64bits(a.F) == math.Float64bits(b.F) })
+	return slices.EqualFunc(a, b, func(a, b promql.FPoint) bool {
+		return a.T == b.T && math.Float64bits(a.F) == math.Float64bits(b.F)
+	})
 }
 
 func TestWriteLossless(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 2))
-	special := []float64{math.NaN(), math.Float64frombits(value.StaleNaN), math.Inf(1), math.Inf(-1), math.Copysign(0, -1), 1 << 63, math.Pi, math.SmallestNonzeroFloat64}
+	special := []float64{
+		math.NaN(), math.Float64frombits(value.StaleNaN), math.Inf(1), math.Inf(-1), math.Copysign(0, -1),
+		1 << 63, math.Pi, math.SmallestNonzeroFloat64,
+	}
 	kinds := map[string]func() float64{
 		"util":  func() float64 { return float64(rng.IntN(101)) },
 		"power": func() float64 { return math.Round(rng.Float64()*700_000) / 1000 },
@@ -160,7 +178,7 @@ func TestWriteLossless(t *testing.T) {
 		"mixed": func() float64 {
 			return []float64{special[rng.IntN(len(special))], float64(rng.IntN(5))}[min(1, rng.IntN(50))]
 		},
-		"silent": nil,
+		"empty": nil,
 	}
 	var blocks []tsdb.BlockReader
 	want := map[string][]testSeries{}
@@ -168,7 +186,8 @@ func TestWriteLossless(t *testing.T) {
 		var all []testSeries
 		for name, next := range kinds {
 			for i := range 30 {
-				s := testSeries{labels: labels.FromStrings("__name__", name, "cluster", fmt.Sprint("c", i%3), "gpu", fmt.Sprint(i), "k8s.pod/name", fmt.Sprint("pod-", i/2))}
+				s := testSeries{labels: labels.FromStrings("__name__", name, "cluster", fmt.Sprint("c", i%3),
+					"gpu", fmt.Sprint(i), "k8s.pod/name", fmt.Sprint("pod-", i/2))}
 				ts := from + n*6*hour
 				for next != nil && i%5 != int(n) && len(s.points) < 300 {
 					s.points = append(s.points, promql.FPoint{T: ts, F: next()})
@@ -182,9 +201,9 @@ func TestWriteLossless(t *testing.T) {
 		}
 		blocks = append(blocks, createTSDBBlock(t, all))
 	}
-	m, dir := mustWrite(t, Input{From: from, To: from + 24*hour, TSDBBlocks: blocks, ReplicaLabels: []string{"replica"}, Now: from + 48*hour})
+	m, dir := mustWrite(t, deduplicated(dayInput(blocks...), "replica"))
 	if m.Series != 30 || m.Samples == 0 {
-		t.Errorf("%d label sets, %d samples", m.Series, m.Samples)
+		t.Errorf("got %d label sets and %d samples, want 30 label sets and some samples", m.Series, m.Samples)
 	}
 	for name, all := range want {
 		got := readBack(t, m, dir, name)
@@ -193,7 +212,7 @@ func TestWriteLossless(t *testing.T) {
 			points[seriesName(s.labels)] = append(points[seriesName(s.labels)], s.points...)
 		}
 		if len(got) != len(points) {
-			t.Errorf("%s: %d series, want %d", name, len(got), len(points))
+			t.Errorf("%s: got %d series, want %d", name, len(got), len(points))
 		}
 		for series, want := range points {
 			if !equalPoints(got[series], want) {
@@ -208,11 +227,12 @@ func TestWriteClipsToTimeRange(t *testing.T) {
 	for ts := from - 2*hour; ts < from+26*hour; ts += hour / 4 {
 		s.points = append(s.points, promql.FPoint{T: ts, F: 1})
 	}
-	after := testSeries{labels: labels.FromStrings("__name__", "up", "job", "y"), points: []promql.FPoint{{T: from + 24*hour, F: 1}}}
-	m, dir := mustWrite(t, Input{From: from, To: from + 24*hour, TSDBBlocks: []tsdb.BlockReader{createTSDBBlock(t, []testSeries{s, after})}, Now: from + 48*hour})
+	after := testSeries{labels.FromStrings("__name__", "up", "job", "y"), []promql.FPoint{{T: from + 24*hour, F: 1}}}
+	m, dir := mustWrite(t, dayInput(createTSDBBlock(t, []testSeries{s, after})))
 	got := readBack(t, m, dir, "up")
-	if points := got[`job="x" `]; len(got) != 1 || len(points) != 96 || points[0].T != from || points[95].T != from+24*hour-hour/4 {
-		t.Errorf("got %v", got)
+	points := got[`job="x" `]
+	if len(got) != 1 || len(points) != 96 || points[0].T != from || points[95].T != from+24*hour-hour/4 {
+		t.Errorf("got %v, want one series with the 96 samples of the day", got)
 	}
 }
 
@@ -231,9 +251,9 @@ func appendTSDBBlock(t testing.TB, add func(app storage.AppenderV2)) tsdb.BlockR
 func selectSamples(t testing.TB, q storage.Querier, matchers ...*labels.Matcher) map[string][]string {
 	t.Helper()
 	if len(matchers) == 0 {
-		matchers = append(matchers, labels.MustNewMatcher(labels.MatchRegexp, labels.MetricName, ".+"))
+		matchers = append(matchers, labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, ".+"))
 	}
-	found := map[string][]string{}
+	bySeries := map[string][]string{}
 	set := q.Select(t.Context(), true, nil, matchers...)
 	for set.Next() {
 		s := set.At()
@@ -247,7 +267,7 @@ func selectSamples(t testing.TB, q storage.Querier, matchers ...*labels.Matcher)
 				_, h := it.AtFloatHistogram(nil)
 				sample += h.String()
 			}
-			found[s.Labels().String()] = append(found[s.Labels().String()], sample)
+			bySeries[s.Labels().String()] = append(bySeries[s.Labels().String()], sample)
 		}
 		if it.Err() != nil {
 			t.Fatal(it.Err())
@@ -256,7 +276,7 @@ func selectSamples(t testing.TB, q storage.Querier, matchers ...*labels.Matcher)
 	if set.Err() != nil {
 		t.Fatal(set.Err())
 	}
-	return found
+	return bySeries
 }
 
 func newDirReader(dir string) *scan.Reader { return scan.NewReader(scan.Dir(dir), 1<<20, nil) }
@@ -267,13 +287,13 @@ func TestWriteMatchesTSDB(t *testing.T) {
 	rng := rand.New(rand.NewPCG(11, 12))
 	b := appendTSDBBlock(t, func(app storage.AppenderV2) {
 		for i := range 20 {
-			ts, started := from, from-hour
+			ts, lastStart := from, from-hour
 			for n := range 400 {
 				ts += 1 + rng.Int64N(60_000)
 				if rng.IntN(100) == 0 {
-					started = ts
+					lastStart = ts
 				}
-				start := started * int64(i%2)
+				start := lastStart * int64(i%2)
 				ls := labels.FromStrings("__name__", fmt.Sprint("metric_", i/5), "gpu", fmt.Sprint(i), "job", "x")
 				var err error
 				switch kind := (i + n/150) % 4; kind {
@@ -284,9 +304,11 @@ func TestWriteMatchesTSDB(t *testing.T) {
 					}
 					_, err = app.Append(0, ls, start, ts, v, nil, nil, storage.AppendV2Options{})
 				case 2:
-					_, err = app.Append(0, ls, start, ts, 0, tsdbutil.GenerateTestHistogram(int64(n)), nil, storage.AppendV2Options{})
+					h := tsdbutil.GenerateTestHistogram(int64(n))
+					_, err = app.Append(0, ls, start, ts, 0, h, nil, storage.AppendV2Options{})
 				case 3:
-					_, err = app.Append(0, ls, start, ts, 0, nil, tsdbutil.GenerateTestFloatHistogram(int64(n)), storage.AppendV2Options{})
+					fh := tsdbutil.GenerateTestFloatHistogram(int64(n))
+					_, err = app.Append(0, ls, start, ts, 0, nil, fh, storage.AppendV2Options{})
 				}
 				if err != nil {
 					t.Fatal(err)
@@ -302,11 +324,14 @@ func TestWriteMatchesTSDB(t *testing.T) {
 	defer q.Close()
 	want := selectSamples(t, q)
 	if len(want) != 20 {
-		t.Fatalf("%d series", len(want))
+		t.Fatalf("got %d series from TSDB, want 20", len(want))
 	}
-	m, dir := mustWrite(t, Input{From: from, To: to, TSDBBlocks: []tsdb.BlockReader{b}, ReplicaLabels: []string{"replica"}, Now: to + hour})
-	rewritten, rewrittenDir := mustWrite(t, Input{From: from, To: to, Blocks: []Block{{m, newDirReader(dir), "t"}}, Now: to + hour})
-	if rewritten.Samples != m.Samples || m.Samples != 20*400 || rewritten.SeriesTable.MetadataChecksum != m.SeriesTable.MetadataChecksum || !slices.Equal(m.Labels, []string{"gpu", "job"}) {
+	m, dir := mustWrite(t, deduplicated(dayInput(b), "replica"))
+	in := dayInput()
+	in.Blocks = []Block{{m, newDirReader(dir), "t"}}
+	rewritten, rewrittenDir := mustWrite(t, in)
+	if rewritten.Samples != m.Samples || m.Samples != 20*400 || !slices.Equal(m.Labels, []string{"gpu", "job"}) ||
+		rewritten.SeriesTable.MetadataChecksum != m.SeriesTable.MetadataChecksum {
 		t.Errorf("original: %+v\nrewritten: %+v", m, rewritten)
 	}
 	for _, written := range []struct {
@@ -324,7 +349,7 @@ func TestWriteMatchesTSDB(t *testing.T) {
 			}
 		}
 		if len(got) != len(want) {
-			t.Errorf("%d series, want %d", len(got), len(want))
+			t.Errorf("got %d series, want %d", len(got), len(want))
 		}
 		if err := querier.Close(); err != nil {
 			t.Error(err)
@@ -345,12 +370,15 @@ func TestWriteSingleReplica(t *testing.T) {
 		{series(0, "a", "0"), series(0, "a", "1")}, {series(1, "b", "0")}, {series(2, "a", "0"), series(2, "b", "0")},
 	} {
 		from := from + int64(day)*24*hour
-		m, err := Write(t.Context(), dir, Input{From: from, To: from + 24*hour, TSDBBlocks: []tsdb.BlockReader{createTSDBBlock(t, input)}, KeepReplicaLabels: replica, Now: from + 48*hour})
+		m, err := Write(t.Context(), dir, Input{
+			From: from, To: from + 24*hour, Now: from + 48*hour,
+			TSDBBlocks: []tsdb.BlockReader{createTSDBBlock(t, input)}, KeepReplicaLabels: replica,
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
 		if m.Deduplicated(replica) != (day < 2) || m.Deduplicated(nil) != (day == 2) {
-			t.Errorf("day %d: %+v", day, m)
+			t.Errorf("day %d: wrong deduplication state in %+v", day, m)
 		}
 		if _, err := m.Encode("t"); err != nil { // Assigns the name.
 			t.Fatal(err)
@@ -359,11 +387,13 @@ func TestWriteSingleReplica(t *testing.T) {
 	}
 	got := selectSamples(t, newDirReader(dir).Querier("t", written, from, from+72*hour))
 	want := map[string]int{
-		`{__name__="util", gpu="0", replica="a"}`: 2, `{__name__="util", gpu="0", replica="b"}`: 2, `{__name__="util", gpu="1", replica="a"}`: 1,
+		`{__name__="util", gpu="0", replica="a"}`: 2,
+		`{__name__="util", gpu="0", replica="b"}`: 2,
+		`{__name__="util", gpu="1", replica="a"}`: 1,
 	}
 	for name, n := range want {
 		if len(got[name]) != n || len(got) != len(want) {
-			t.Errorf("%s has %d samples, want %d; there are %d series", name, len(got[name]), n, len(got))
+			t.Errorf("%s: got %d samples, want %d (%d series in total)", name, len(got[name]), n, len(got))
 		}
 	}
 }
@@ -377,15 +407,17 @@ func TestWriteBackfill(t *testing.T) {
 		}
 		return s
 	}
-	first, dir := mustWrite(t, Input{From: from, To: from + 24*hour, TSDBBlocks: []tsdb.BlockReader{createTSDBBlock(t, []testSeries{series(1, "a", 1, 3, 5)})}, Now: from + 48*hour})
-	backfill := createTSDBBlock(t, []testSeries{series(2, "a", 2, 3, 6, 30), series(2, "b", 4)})
-	second, dir := mustWrite(t, Input{
-		From: from, To: from + 24*hour, TSDBBlocks: []tsdb.BlockReader{backfill}, Blocks: []Block{{first, newDirReader(dir), "t"}}, Now: from + 48*hour,
-	})
+	first, dir := mustWrite(t, dayInput(createTSDBBlock(t, []testSeries{series(1, "a", 1, 3, 5)})))
+	in := dayInput(createTSDBBlock(t, []testSeries{series(2, "a", 2, 3, 6, 30), series(2, "b", 4)}))
+	in.Blocks = []Block{{first, newDirReader(dir), "t"}}
+	second, dir := mustWrite(t, in)
 	got := readBack(t, second, dir, "util")
-	want := []promql.FPoint{{T: from + hour, F: 1}, {T: from + 2*hour, F: 2}, {T: from + 3*hour, F: 1}, {T: from + 5*hour, F: 1}, {T: from + 6*hour, F: 2}}
+	want := []promql.FPoint{
+		{T: from + hour, F: 1}, {T: from + 2*hour, F: 2}, {T: from + 3*hour, F: 1},
+		{T: from + 5*hour, F: 1}, {T: from + 6*hour, F: 2},
+	}
 	if !equalPoints(got[`gpu="a" `], want) || len(got[`gpu="b" `]) != 1 {
-		t.Errorf("got %v", got)
+		t.Errorf("got %v, want %v for GPU a and one sample for GPU b", got, want)
 	}
 }
 
@@ -395,7 +427,8 @@ func TestWriteDeduplicates(t *testing.T) {
 	var all []testSeries
 	for haReplica := range 2 {
 		for gpu := range 5 {
-			s := testSeries{labels: labels.FromStrings("__name__", "util", "gpu", fmt.Sprint(gpu), "replica", fmt.Sprint(haReplica))}
+			ls := labels.FromStrings("__name__", "util", "gpu", fmt.Sprint(gpu), "replica", fmt.Sprint(haReplica))
+			s := testSeries{labels: ls}
 			for ts := from + int64(haReplica)*7000; ts < from+25*hour; ts += 15_000 {
 				if rng.IntN(500) > 0 {
 					s.points = append(s.points, promql.FPoint{T: ts, F: float64(rng.IntN(100))})
@@ -404,25 +437,27 @@ func TestWriteDeduplicates(t *testing.T) {
 			all = append(all, s)
 		}
 	}
-	now := from + 48*hour
 	b := createTSDBBlock(t, all)
-	m, dir := mustWrite(t, Input{From: from, To: from + 24*hour, TSDBBlocks: []tsdb.BlockReader{b, b}, ReplicaLabels: []string{"replica"}, Now: now})
+	in := deduplicated(dayInput(b, b), "replica")
+	m, dir := mustWrite(t, in)
 	if !slices.Equal(m.ReplicaLabels, []string{"replica"}) || !slices.Equal(m.Labels, []string{"gpu"}) {
-		t.Errorf("replica labels %v, labels %v", m.ReplicaLabels, m.Labels)
+		t.Errorf("got replica labels %v and labels %v, want [replica] and [gpu]", m.ReplicaLabels, m.Labels)
 	}
 	got := readBack(t, m, dir, "util")
 	for gpu := range 5 {
 		var haReplicas []dedup.Replica
 		for haReplica := range 2 {
-			haReplicas = append(haReplicas, dedup.Replica{ID: fmt.Sprint(haReplica), Samples: promql.NewStorageSeries(promql.Series{Floats: all[haReplica*5+gpu].points})})
+			samples := promql.NewStorageSeries(promql.Series{Floats: all[haReplica*5+gpu].points})
+			haReplicas = append(haReplicas, dedup.Replica{ID: fmt.Sprint(haReplica), Samples: samples})
 		}
 		var want []promql.FPoint
-		for it := dedup.Iterate(nil, dedup.Series{Replicas: haReplicas, From: from, To: from + 24*hour - 1, Now: now}); it.Next() != chunkenc.ValNone; {
+		it := dedup.Iterate(nil, dedup.Series{Replicas: haReplicas, From: in.From, To: in.To - 1, Now: in.Now})
+		for it.Next() != chunkenc.ValNone {
 			ts, v := it.At()
 			want = append(want, promql.FPoint{T: ts, F: v})
 		}
 		if name := fmt.Sprintf("gpu=%q ", fmt.Sprint(gpu)); len(want) < 5000 || !equalPoints(got[name], want) {
-			t.Errorf("%s: %d samples, want %d", name, len(got[name]), len(want))
+			t.Errorf("%s: got %d samples, want %d", name, len(got[name]), len(want))
 		}
 	}
 }
@@ -435,7 +470,8 @@ func BenchmarkWrite(b *testing.B) {
 			rng := rand.New(rand.NewPCG(5, 6))
 			for m := range 480 / hours / 6 {
 				for gpu := range 100 {
-					s := testSeries{labels: labels.FromStrings("__name__", fmt.Sprint("DCGM_", m), "cluster", "c", "node", fmt.Sprint(gpu/8), "UUID", fmt.Sprint("GPU-", gpu))}
+					s := testSeries{labels: labels.FromStrings("__name__", fmt.Sprint("DCGM_", m),
+						"cluster", "c", "node", fmt.Sprint(gpu/8), "UUID", fmt.Sprint("GPU-", gpu))}
 					v := 0.
 					for ts := from; ts < from+hours*hour; ts += 15_000 {
 						if rng.IntN(3) == 0 {
@@ -446,7 +482,8 @@ func BenchmarkWrite(b *testing.B) {
 					all = append(all, s)
 				}
 			}
-			in := Input{From: from, To: from + hours*hour, TSDBBlocks: []tsdb.BlockReader{createTSDBBlock(b, all)}, Now: from + 48*hour}
+			in := dayInput(createTSDBBlock(b, all))
+			in.To = from + hours*hour
 			var m *block.Manifest
 			b.ResetTimer()
 			for b.Loop() {
@@ -464,12 +501,13 @@ func BenchmarkWrite(b *testing.B) {
 // The manifest records the replica label even if only one of the HA replicas has it.
 func TestWriteMissingReplicaLabel(t *testing.T) {
 	var blocks []tsdb.BlockReader
-	for _, ls := range []labels.Labels{labels.FromStrings("__name__", "up"), labels.FromStrings("__name__", "up", "replica", "b")} {
+	for _, pairs := range [][]string{{"__name__", "up"}, {"__name__", "up", "replica", "b"}} {
+		ls := labels.FromStrings(pairs...)
 		blocks = append(blocks, createTSDBBlock(t, []testSeries{{ls, []promql.FPoint{{T: from, F: 1}}}}))
 	}
-	m, _ := mustWrite(t, Input{From: from, To: from + 24*hour, TSDBBlocks: blocks, ReplicaLabels: []string{"other", "replica"}, Now: from + 48*hour})
+	m, _ := mustWrite(t, deduplicated(dayInput(blocks...), "other", "replica"))
 	if !slices.Equal(m.ReplicaLabels, []string{"replica"}) || len(m.Labels) > 0 {
-		t.Errorf("replica labels %q, labels %q", m.ReplicaLabels, m.Labels)
+		t.Errorf("got replica labels %q and labels %q, want [replica] and none", m.ReplicaLabels, m.Labels)
 	}
 }
 
@@ -477,10 +515,10 @@ func TestQueryUnboundedRange(t *testing.T) {
 	m, dir := mustWrite(t, Input{From: from, To: from + 24*hour, TSDBBlocks: []tsdb.BlockReader{
 		createTSDBBlock(t, []testSeries{{labels.FromStrings("__name__", "up"), []promql.FPoint{{T: from, F: 1}}}}),
 	}})
-	q := scan.NewReader(scan.Dir(dir), 1<<20, nil).Querier("t", []*block.Manifest{m}, math.MinInt64, math.MaxInt64)
+	q := newDirReader(dir).Querier("t", []*block.Manifest{m}, math.MinInt64, math.MaxInt64)
 	defer q.Close()
 	if got := selectSamples(t, q); len(got) != 1 {
-		t.Errorf("got %v", got)
+		t.Errorf("got %v, want one series", got)
 	}
 }
 
@@ -488,17 +526,20 @@ func TestQueryUnboundedRange(t *testing.T) {
 func TestWriteUnnamedSeries(t *testing.T) {
 	point := []promql.FPoint{{T: from, F: 1}}
 	first, dir := mustWrite(t, Input{From: from, To: from + 24*hour, TSDBBlocks: []tsdb.BlockReader{
-		createTSDBBlock(t, []testSeries{{labels.FromStrings("job", "x"), point}, {labels.FromStrings("__name__", "up", "job", "x"), point}}),
+		createTSDBBlock(t, []testSeries{
+			{labels.FromStrings("job", "x"), point},
+			{labels.FromStrings("__name__", "up", "job", "x"), point},
+		}),
 	}})
-	reader := scan.NewReader(scan.Dir(dir), 1<<20, nil)
+	reader := newDirReader(dir)
 	rewritten, dir := mustWrite(t, Input{From: from, To: from + 24*hour, Blocks: []Block{{first, reader, "t"}}})
-	q := scan.NewReader(scan.Dir(dir), 1<<20, nil).Querier("t", []*block.Manifest{rewritten}, from, from)
+	q := newDirReader(dir).Querier("t", []*block.Manifest{rewritten}, from, from)
 	defer q.Close()
 	if got := selectSamples(t, q, labels.MustNewMatcher(labels.MatchEqual, "job", "x")); len(got) != 2 {
-		t.Errorf("got %v", got)
+		t.Errorf("got %v, want two series", got)
 	}
-	if names, _, err := q.LabelValues(t.Context(), labels.MetricName, nil); !slices.Equal(names, []string{"up"}) {
-		t.Errorf("metrics are %q, %v", names, err)
+	if names, _, err := q.LabelValues(t.Context(), model.MetricNameLabel, nil); !slices.Equal(names, []string{"up"}) {
+		t.Errorf("got metric names %q, %v, want [up]", names, err)
 	}
 }
 
@@ -508,9 +549,11 @@ func TestFileNamesUniquePerBlock(t *testing.T) {
 	b := createTSDBBlock(t, []testSeries{{labels.FromStrings("__name__", "up"), []promql.FPoint{{T: from, F: 1}}}})
 	names := map[string]bool{}
 	for ingester := range byte(2) {
-		m, _ := mustWrite(t, Input{From: from, To: from + 2*hour, TSDBBlocks: []tsdb.BlockReader{b}, Sources: []ulid.ULID{{ingester}}})
-		for _, o := range m.Files() {
-			names[o.Name] = true
+		in := dayInput(b)
+		in.To, in.Sources = from+2*hour, []ulid.ULID{{ingester}}
+		m, _ := mustWrite(t, in)
+		for _, f := range m.Files() {
+			names[f.Name] = true
 		}
 	}
 	if len(names) != 4 {
