@@ -31,19 +31,16 @@ func DefaultConfig() Config {
 
 // Validate returns an error for the first invalid setting.
 func (c Config) Validate() error {
-	for _, f := range []struct {
-		name  string
-		value int64
-		min   int64
-	}{
-		{"sync interval", int64(c.SyncInterval), int64(time.Millisecond)},
-		{"sync timeout", int64(c.SyncTimeout), 1},
-		{"max snapshot age", int64(c.MaxSnapshotAge), int64(c.SyncInterval)},
-		{"max tenants", int64(c.MaxTenants), 1},
-	} {
-		if f.value < f.min {
-			return series.Errorf(series.Invalid, "bucket store: invalid %s %d: must be at least %d", f.name, f.value, f.min)
-		}
+	switch {
+	case c.SyncInterval < time.Millisecond:
+		return series.Errorf(series.Invalid, "bucket store: sync interval %s must be at least 1ms", c.SyncInterval)
+	case c.SyncTimeout <= 0:
+		return series.Errorf(series.Invalid, "bucket store: sync timeout %s must be positive", c.SyncTimeout)
+	case c.MaxSnapshotAge < c.SyncInterval:
+		return series.Errorf(series.Invalid, "bucket store: max snapshot age %s must be at least the sync interval %s",
+			c.MaxSnapshotAge, c.SyncInterval)
+	case c.MaxTenants <= 0:
+		return series.Errorf(series.Invalid, "bucket store: max tenants %d must be positive", c.MaxTenants)
 	}
 	return nil
 }

@@ -1,9 +1,7 @@
 package store
 
-import "context"
-
 // SyncAll runs one iteration of the background sync.
-func SyncAll(s *Store) { s.syncer.syncAll(context.Background()) }
+func SyncAll(s *Store) { s.syncer.syncAll() }
 
 // NumTenants returns the number of cached tenants.
 func NumTenants(s *Store) int {

@@ -1,61 +1,38 @@
 package store
 
-import "github.com/prometheus/client_golang/prometheus"
-
-type counters struct {
-	syncFailures prometheus.Counter
-	corruptions  prometheus.Counter
-}
-
-func newCounters(reg prometheus.Registerer) *counters {
-	counter := func(name, help string) prometheus.Counter {
-		c := prometheus.NewCounter(prometheus.CounterOpts{Name: name, Help: help})
-		if reg != nil {
-			reg.MustRegister(c)
-		}
-		return c
-	}
-	return &counters{
-		syncFailures: counter("varve_bucket_store_sync_failures_total", "Total number of failed block list syncs."),
-		corruptions:  counter("varve_bucket_store_corruptions_total", "Total number of blocks quarantined after a query found corruption."),
-	}
-}
-
-// collector computes gauges from the current snapshots at scrape time.
-type collector struct{ s *Store }
-
-var (
-	loadedDesc = newDesc("varve_bucket_store_blocks_loaded",
-		"Number of queryable raw blocks across all synced tenants.")
-	unreadableDesc = newDesc("varve_bucket_store_blocks_unreadable", "Number of unreadable blocks that no other block covers.")
-	syncAgeDesc    = newDesc("varve_bucket_store_sync_age_seconds", "Time since the last successful sync, for the stalest tenant.")
+import (
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
 )
 
-func newDesc(name, help string) *prometheus.Desc { return prometheus.NewDesc(name, help, nil, nil) }
-
-func (c *collector) Describe(ch chan<- *prometheus.Desc) {
-	for _, d := range []*prometheus.Desc{loadedDesc, unreadableDesc, syncAgeDesc} {
-		ch <- d
+func (s *syncer) registerMetrics(reg prometheus.Registerer) {
+	factory := promauto.With(reg)
+	s.failures = factory.NewCounter(prometheus.CounterOpts{
+		Name: "varve_bucket_store_sync_failures_total",
+		Help: "Total number of failed block list syncs.",
+	})
+	s.corruptions = factory.NewCounter(prometheus.CounterOpts{
+		Name: "varve_bucket_store_corruptions_total",
+		Help: "Total number of blocks quarantined after a query found corruption.",
+	})
+	// gauge registers a gauge that is computed at scrape time by folding the current snapshots.
+	gauge := func(name, help string, fold func(acc float64, snap *snapshot) float64) {
+		factory.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, func() (acc float64) {
+			s.mu.Lock()
+			defer s.mu.Unlock()
+			for _, t := range s.tenants {
+				// Empty snapshots are only synced on demand, so their age is meaningless.
+				if snap := t.current.Load(); snap != nil && !snap.empty() {
+					acc = fold(acc, snap)
+				}
+			}
+			return acc
+		})
 	}
-}
-
-func (c *collector) Collect(ch chan<- prometheus.Metric) {
-	s := c.s.syncer
-	now := s.now()
-	var loaded, unreadable int
-	var age float64
-	s.mu.Lock()
-	for _, t := range s.tenants {
-		// empty snapshots are only synced on demand
-		if current := t.current.Load(); current != nil && !current.empty() {
-			age = max(age, now.Sub(current.syncedAt).Seconds())
-			loaded, unreadable = loaded+len(current.queryableRaw), unreadable+current.numUnreadable
-		}
-	}
-	s.mu.Unlock()
-	for d, v := range map[*prometheus.Desc]float64{
-		loadedDesc: float64(loaded), unreadableDesc: float64(unreadable), syncAgeDesc: age,
-	} {
-		ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, v)
-	}
+	gauge("varve_bucket_store_blocks_loaded", "Number of queryable raw blocks across all synced tenants.",
+		func(n float64, snap *snapshot) float64 { return n + float64(len(snap.queryableRaw)) })
+	gauge("varve_bucket_store_blocks_unreadable", "Number of unreadable blocks that no other block covers.",
+		func(n float64, snap *snapshot) float64 { return n + float64(snap.numUnreadable) })
+	gauge("varve_bucket_store_sync_age_seconds", "Time since the last successful sync, for the stalest tenant.",
+		func(age float64, snap *snapshot) float64 { return max(age, s.now().Sub(snap.syncedAt).Seconds()) })
 }

@@ -4,9 +4,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"log/slog"
-	"math/rand/v2"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/oklog/ulid/v2"
@@ -37,12 +35,8 @@ type Options struct {
 
 // Store is a queryable view of the bucket. It is safe for concurrent use.
 type Store struct {
-	cfg    Config
 	syncer *syncer
 	reader *scan.Reader
-
-	stop context.CancelFunc
-	wg   sync.WaitGroup
 }
 
 // metadataCacheBytes limits the memory used to cache series tables and Parquet metadata.
@@ -59,30 +53,8 @@ func Open(cfg Config, opts Options) (*Store, error) {
 	if opts.Logger == nil {
 		opts.Logger = slog.New(slog.DiscardHandler)
 	}
-	s := &Store{cfg: cfg, syncer: newSyncer(cfg, opts, newCounters(opts.Registerer))}
-	s.reader = scan.NewReader(opts.Objects, metadataCacheBytes, s.syncer.quarantine)
-	if opts.Registerer != nil {
-		opts.Registerer.MustRegister(&collector{s})
-	}
-	ctx, stop := context.WithCancel(context.Background())
-	s.stop = stop
-	s.wg.Go(func() { s.syncLoop(ctx) })
-	return s, nil
-}
-
-// syncLoop syncs all tenants periodically, with 10% jitter to spread the load from multiple queriers.
-func (s *Store) syncLoop(ctx context.Context) {
-	for {
-		delay := s.cfg.SyncInterval + time.Duration(rand.Int64N(int64(s.cfg.SyncInterval)/10+1))
-		timer := time.NewTimer(delay)
-		select {
-		case <-ctx.Done():
-			timer.Stop()
-			return
-		case <-timer.C:
-		}
-		s.syncer.syncAll(ctx)
-	}
+	s := startSyncer(cfg, opts)
+	return &Store{syncer: s, reader: scan.NewReader(opts.Objects, metadataCacheBytes, s.quarantine)}, nil
 }
 
 // Sync updates the tenant's snapshot immediately.
@@ -110,7 +82,7 @@ func (s *Store) Blocks(ctx context.Context, tenant string) ([]tsdb.BlockMeta, er
 func syntheticULID(m *block.Manifest) (id ulid.ULID) {
 	hash := sha256.Sum256([]byte(m.Name()))
 	copy(id[:], hash[:])
-	_ = id.SetTime(uint64(max(0, m.NewestSourceTime()))) // cannot overflow: taken from another ULID
+	_ = id.SetTime(uint64(max(0, m.NewestSourceTime()))) // Cannot overflow: taken from another ULID.
 	return id
 }
 
@@ -143,8 +115,6 @@ func (s *Store) Reader() *scan.Reader { return s.reader }
 
 // Close stops all syncs and waits for them to return.
 func (s *Store) Close() error {
-	s.stop()
-	s.wg.Wait()
 	s.syncer.close()
 	return nil
 }
@@ -182,8 +152,9 @@ func (s *Store) querier(
 	}
 	var blocks []*block.Manifest
 	overlaps := func(m *block.Manifest) bool { return m.From <= maxt && m.To > mint }
+	notSkipped := func(id ulid.ULID) bool { return !skip.Has(id) }
 	for _, m := range snap.queryableRaw {
-		skipped := len(m.Sources) > 0 && !slices.ContainsFunc(m.Sources, func(id ulid.ULID) bool { return !skip.Has(id) })
+		skipped := len(m.Sources) > 0 && !slices.ContainsFunc(m.Sources, notSkipped)
 		// Never skip a block written after a tombstone: the tombstone masks the ingester's copy of its samples.
 		if overlaps(m) && (!skipped || m.PostdatesTombstone()) {
 			blocks = append(blocks, m)

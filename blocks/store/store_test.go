@@ -61,7 +61,7 @@ type testEnv struct {
 	bkt   objstore.Bucket
 	store *store.Store
 	reg   *prometheus.Registry
-	now   atomic.Int64 // Unix ms, the store's clock
+	now   atomic.Int64 // Unix ms, the store's clock.
 	cfg   store.Config
 }
 
@@ -108,7 +108,7 @@ func (env *testEnv) countSamples(ctx context.Context, mint, maxt int64, skip ser
 		it := set.At().Iterator(nil)
 		for it.Next() == chunkenc.ValFloat {
 			if at, v := it.At(); v != float64(at/step) {
-				return 0, fmt.Errorf("sample at %d is %g", at, v)
+				return 0, fmt.Errorf("sample at %d: got %g, want %d", at, v, at/step)
 			}
 			n++
 		}
@@ -176,7 +176,8 @@ func TestQuarantineFallsBackToInputs(t *testing.T) {
 	}
 	cfg := compactor.DefaultConfig(2 * time.Hour)
 	cfg.Dir, cfg.MinFreeDisk = t.TempDir(), 1
-	c, err := compactor.New(cfg, compactor.Options{Bucket: bkt, Now: func() time.Time { return time.Now().Add(time.Hour) }})
+	now := func() time.Time { return time.Now().Add(time.Hour) }
+	c, err := compactor.New(cfg, compactor.Options{Bucket: bkt, Now: now})
 	require.NoError(t, err)
 	for c.RunOnce(t.Context()) {
 	}
@@ -186,7 +187,7 @@ func TestQuarantineFallsBackToInputs(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, found.Raw, 1)
 	require.NoError(t, env.bkt.Delete(t.Context(), found.Raw[0].Objects(testTenant)[1]))
-	env = newTestEnv(t, bkt, nil) // start with cold caches
+	env = newTestEnv(t, bkt, nil) // Start with cold caches.
 	_, err = env.countSamples(t.Context(), 0, 3*blockRange, nil)
 	require.Equal(t, series.Corrupt, series.KindOf(err))
 	env.requireSamples(0, 3*blockRange, 3*samplesPerBlock)
@@ -200,7 +201,7 @@ type faultyBucket struct {
 	// manifests, if set, is the number of manifest reads allowed before reads start to hang.
 	manifests *atomic.Int64
 	mu        sync.Mutex
-	lists     map[string]int // calls by prefix
+	lists     map[string]int // Calls by prefix.
 }
 
 func (f *faultyBucket) listings(tenant string) int {

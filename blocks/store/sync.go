@@ -4,6 +4,7 @@ import (
 	"context"
 	"log/slog"
 	"maps"
+	"math/rand/v2"
 	"slices"
 	"strings"
 	"sync"
@@ -19,20 +20,24 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// snapshot is an immutable view of a tenant's blocks and tombstones. Raw blocks are sorted by time.
+// listing is the content of a tenant's catalog at the time of a sync.
+type listing struct {
+	syncedAt         time.Time
+	raw, downsampled []*block.Manifest
+	tombstones       []*block.Tombstone
+}
+
+// snapshot is an immutable view of a tenant's blocks, derived from a listing by applying retention and quarantine. All
+// lists are sorted by start time.
 type snapshot struct {
-	syncedAt           time.Time
-	raw                []*block.Manifest // as listed, before retention is applied
+	listing
 	intactRaw          []*block.Manifest
-	queryableRaw       []*block.Manifest // live or unreadable
-	numUnreadable      int               // within queryableRaw
-	downsampled        []*block.Manifest // as listed, before retention is applied
+	queryableRaw       []*block.Manifest // Live or unreadable.
+	numUnreadable      int               // Unreadable blocks in queryableRaw.
 	intactDownsampled  []*block.Manifest
 	corruptDownsampled []*block.Manifest
-	downsampledOnly    []*block.Manifest // have series whose raw data has expired
-
-	tombstones     []*block.Tombstone
-	compactedCache sync.Map // joined replica labels -> catalog.Compacted
+	downsampledOnly    []*block.Manifest // Blocks with series whose raw data has expired.
+	compactedCache     sync.Map          // Maps joined replica labels to a catalog.Compacted.
 }
 
 func (s *snapshot) empty() bool {
@@ -51,26 +56,27 @@ func (s *snapshot) compacted(replicaLabels []string) catalog.Compacted {
 	return compacted
 }
 
-// newSnapshot computes the live set and masks expired series. Quarantined blocks do not supersede others, so queries
-// fall back to their inputs if those still exist.
-func newSnapshot(
-	syncedAt time.Time, raw, downsampled []*block.Manifest, quarantined map[string]time.Time,
-	rules retention.Rules,
-) *snapshot {
+// installSnapshot computes the live set of a listing, masks expired series and makes the result the tenant's current
+// snapshot. Quarantined blocks do not supersede others, so queries fall back to their inputs if those still exist. The
+// caller must hold t.mu.
+func (s *syncer) installSnapshot(t *tenantState, l listing) {
 	isCorrupt := func(m *block.Manifest) bool {
-		_, ok := quarantined[m.Name()]
+		_, ok := t.quarantined[m.Name()]
 		return ok || m.Resolution < 0
 	}
-	set := catalog.NewLiveSet(raw, isCorrupt)
-	intact := slices.DeleteFunc(slices.Clone(downsampled), isCorrupt)
-	applyRetention := func(blocks []*block.Manifest) []*block.Manifest { return rules.Apply(blocks, intact, syncedAt) }
+	set, rules := catalog.NewLiveSet(l.raw, isCorrupt), s.retention.ForTenant(t.name)
+	intact := slices.DeleteFunc(slices.Clone(l.downsampled), isCorrupt)
+	corrupt := slices.DeleteFunc(slices.Clone(l.downsampled), func(m *block.Manifest) bool { return !isCorrupt(m) })
 	next := &snapshot{
-		syncedAt: syncedAt, raw: raw, intactRaw: applyRetention(set.Intact), queryableRaw: applyRetention(set.Queryable()), numUnreadable: len(set.Unreadable),
-		downsampled: downsampled, intactDownsampled: applyRetention(intact),
-		corruptDownsampled: applyRetention(slices.DeleteFunc(slices.Clone(downsampled), func(m *block.Manifest) bool { return !isCorrupt(m) })),
+		listing:            l,
+		intactRaw:          rules.Apply(set.Intact, intact, l.syncedAt),
+		queryableRaw:       rules.Apply(set.Queryable(), intact, l.syncedAt),
+		numUnreadable:      len(set.Unreadable),
+		intactDownsampled:  rules.Apply(intact, intact, l.syncedAt),
+		corruptDownsampled: rules.Apply(corrupt, intact, l.syncedAt),
 	}
 	next.downsampledOnly = catalog.DownsampledOnly(next.queryableRaw, next.intactDownsampled)
-	return next
+	t.current.Store(next)
 }
 
 // syncer maintains the snapshots of recently queried tenants.
@@ -79,29 +85,42 @@ type syncer struct {
 	bucket      objstore.BucketReader
 	log         *slog.Logger
 	now         func() time.Time
-	retention   func(tenant string) retention.Rules
+	retention   retention.Rules
 	failures    prometheus.Counter
 	corruptions prometheus.Counter
 
-	ctx   context.Context // parent of all syncs; canceled by stop
+	ctx   context.Context // Parent of all syncs; canceled by stop.
 	stop  context.CancelFunc
-	tasks sync.WaitGroup // running syncs
-	sem   chan struct{}  // limits concurrent syncs across tenants
+	tasks sync.WaitGroup // Running syncs and syncLoop.
+	sem   chan struct{}  // Limits concurrent syncs across tenants.
 
-	mu      sync.Mutex // guards tenants and orders tasks.Go before close
+	mu      sync.Mutex // Guards tenants and orders tasks.Go before close.
 	tenants map[string]*tenantState
 }
 
 const maxConcurrentSyncs = 16
 
-func newSyncer(cfg Config, opts Options, m *counters) *syncer {
+func startSyncer(cfg Config, opts Options) *syncer {
 	s := &syncer{
-		cfg: cfg, bucket: opts.Bucket, log: opts.Logger, now: opts.Now, retention: opts.Retention.ForTenant,
-		failures: m.syncFailures, corruptions: m.corruptions,
+		cfg: cfg, bucket: opts.Bucket, log: opts.Logger, now: opts.Now, retention: opts.Retention,
 		sem: make(chan struct{}, maxConcurrentSyncs), tenants: map[string]*tenantState{},
 	}
+	s.registerMetrics(opts.Registerer)
 	s.ctx, s.stop = context.WithCancel(context.Background())
+	s.tasks.Go(s.syncLoop)
 	return s
+}
+
+// syncLoop syncs all tenants periodically, with 10% jitter to spread the load from multiple queriers.
+func (s *syncer) syncLoop() {
+	for {
+		select {
+		case <-s.ctx.Done():
+			return
+		case <-time.After(s.cfg.SyncInterval + rand.N(s.cfg.SyncInterval/10+1)):
+			s.syncAll()
+		}
+	}
 }
 
 // close cancels all syncs and waits for them to return.
@@ -116,7 +135,7 @@ func (s *syncer) close() {
 type tenantState struct {
 	name    string
 	current atomic.Pointer[snapshot]
-	lastUse atomic.Int64 // Unix ms
+	lastUse atomic.Int64 // Unix ms.
 	// syncLock is a cancelable mutex held during a sync. It guards the four fields below. The manifests are kept after
 	// a failure so that the next sync does not read them again.
 	syncLock    chan struct{}
@@ -125,8 +144,8 @@ type tenantState struct {
 	raw         []*block.Manifest
 	downsampled []*block.Manifest
 
-	mu          sync.Mutex           // guards quarantined and stores to current
-	quarantined map[string]time.Time // manifest name -> time of quarantine
+	mu          sync.Mutex           // Guards quarantined and stores to current.
+	quarantined map[string]time.Time // Time of quarantine by manifest name.
 }
 
 // empty reports whether the tenant has no known data. Such a tenant may not exist at all.
@@ -149,9 +168,7 @@ func (s *syncer) get(ctx context.Context, tenant string) (*snapshot, error) {
 	err := s.sync(ctx, t, false)
 	current = t.current.Load()
 	switch {
-	case err == nil:
-		return current, nil
-	case current != nil && s.now().Sub(current.syncedAt) <= s.cfg.MaxSnapshotAge:
+	case err == nil, current != nil && s.now().Sub(current.syncedAt) <= s.cfg.MaxSnapshotAge:
 		return current, nil
 	case current != nil:
 		return nil, series.Errorf(series.Unavailable,
@@ -253,26 +270,25 @@ func (s *syncer) loadSnapshot(ctx context.Context, t *tenantState) error {
 	if err != nil && series.KindOf(err) != series.Corrupt {
 		return err
 	}
-	if err != nil { // only queries that need those blocks will fail
+	if err != nil { // Only queries that need those blocks will fail.
 		s.log.Error("failed to read raw block manifests", "tenant", t.name, "err", err)
 	}
 	t.downsampled, err = catalog.ListDownsampled(ctx, s.bucket, t.name, t.downsampled)
 	if err != nil && series.KindOf(err) != series.Corrupt {
 		return err
 	}
-	if err != nil { // queries fall back to raw blocks
+	if err != nil { // Queries fall back to raw blocks.
 		s.log.Error("failed to read downsampled block manifests", "tenant", t.name, "err", err)
 	}
 	tombstones, err := catalog.ListTombstones(ctx, s.bucket, t.name)
-	if err != nil && series.KindOf(err) != series.Corrupt { // corruption was logged above
+	if err != nil && series.KindOf(err) != series.Corrupt { // Corruption was logged above.
 		return err
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	maps.DeleteFunc(t.quarantined, func(_ string, since time.Time) bool { return syncedAt.Sub(since) >= quarantineDuration })
-	next := newSnapshot(syncedAt, raw, t.downsampled, t.quarantined, s.retention(t.name))
-	next.tombstones = tombstones
-	t.current.Store(next)
+	elapsed := func(_ string, since time.Time) bool { return syncedAt.Sub(since) >= quarantineDuration }
+	maps.DeleteFunc(t.quarantined, elapsed)
+	s.installSnapshot(t, listing{syncedAt, raw, t.downsampled, tombstones})
 	return nil
 }
 
@@ -287,15 +303,10 @@ func (s *syncer) quarantine(tenant string, m *block.Manifest, err error) {
 	if _, known := t.quarantined[m.Name()]; known {
 		return
 	}
-	if t.quarantined == nil {
-		t.quarantined = map[string]time.Time{}
-	}
 	t.quarantined[m.Name()] = s.now()
 	s.corruptions.Inc()
 	s.log.Error("quarantined corrupt block", "tenant", tenant, "block", m.Name(), "err", err)
 	if last := t.current.Load(); last != nil {
-		next := newSnapshot(last.syncedAt, last.raw, last.downsampled, t.quarantined, s.retention(tenant))
-		next.tombstones = last.tombstones
-		t.current.Store(next)
+		s.installSnapshot(t, last.listing)
 	}
 }

@@ -1,9 +1,6 @@
 package store
 
-import (
-	"context"
-	"time"
-)
+import "time"
 
 // tenant returns the tenant's state, creating it if necessary, and marks it as used.
 func (s *syncer) tenant(name string) *tenantState {
@@ -14,7 +11,7 @@ func (s *syncer) tenant(name string) *tenantState {
 		if len(s.tenants) >= s.cfg.MaxTenants {
 			s.evictLocked()
 		}
-		t = &tenantState{name: name, syncLock: make(chan struct{}, 1)}
+		t = &tenantState{name: name, syncLock: make(chan struct{}, 1), quarantined: map[string]time.Time{}}
 		s.tenants[name] = t
 	}
 	t.lastUse.Store(s.now().UnixMilli())
@@ -63,12 +60,12 @@ func (s *syncer) tenantsToSync() []*tenantState {
 	return due
 }
 
-func (s *syncer) syncAll(ctx context.Context) {
+func (s *syncer) syncAll() {
 	for _, t := range s.tenantsToSync() {
-		if ctx.Err() != nil {
+		if s.ctx.Err() != nil {
 			return
 		}
-		if err := s.sync(ctx, t, true); err != nil && ctx.Err() == nil {
+		if err := s.sync(s.ctx, t, true); err != nil && s.ctx.Err() == nil {
 			s.log.Warn("failed to sync block list", "tenant", t.name, "err", err)
 		}
 	}
