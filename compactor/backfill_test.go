@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/prometheus/prometheus/model/histogram"
-
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/tsdbutil"
@@ -21,7 +20,9 @@ import (
 
 // retained returns the retained downsampled blocks of a resolution in milliseconds.
 func (env *testEnv) retained(resolution int64) []*block.Manifest {
-	return slices.DeleteFunc(retainedDownsampled(env.downsampledBlocks(), nil), func(m *block.Manifest) bool { return m.Resolution != resolution })
+	return slices.DeleteFunc(retainedDownsampled(env.downsampledBlocks(), nil), func(m *block.Manifest) bool {
+		return m.Resolution != resolution
+	})
 }
 
 const century = 100 * 365 * 24 * time.Hour
@@ -30,11 +31,12 @@ const century = 100 * 365 * 24 * time.Hour
 func TestBackfillRewrittenBeforeMerge(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1y, 1h forever")
 	env.applyRules(`{team="guests"} raw 30d`, "{} raw 30d, 1h forever")
-	env.shipSeries(int(env.startHour), 24, [2]string{"util", "imported"})
+	env.shipSeries(int(env.startHour), 24, "util/imported")
 	env.c.cfg.WaitPeriod = century
 	env.compactAt(env.c, env.now)
 	require.Len(t, env.liveBlocks(), 3)
-	require.False(t, slices.ContainsFunc(env.liveBlocks(), (*block.Manifest).FullyRetained), "retention must have rewritten the backfilled block")
+	require.False(t, slices.ContainsFunc(env.liveBlocks(), (*block.Manifest).FullyRetained),
+		"retention must have rewritten the backfilled block")
 	env.c.cfg.WaitPeriod = time.Minute
 	env.advance()
 	require.Empty(t, env.seriesIn(env.liveBlocks()))
@@ -45,7 +47,7 @@ func TestBackfillRewrittenBeforeMerge(t *testing.T) {
 func TestBackfillAfterRuleReverted(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1d")
 	env.applyRules()
-	env.shipSeries(int(env.startHour), 48, [2]string{"util", "home"})
+	env.shipSeries(int(env.startHour), 48, "util/home")
 	env.advance()
 	require.Equal(t, []string{"util/home"}, env.seriesIn(env.liveBlocks()))
 	env.applyRules("{} raw 1d, 1h forever")
@@ -56,10 +58,11 @@ func TestBackfillAfterRuleReverted(t *testing.T) {
 func TestBackfillInTwoHalves(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1d, 1h forever")
 	for _, from := range []int{12, 0} {
-		env.shipSeries(int(env.startHour)+from, 12, [2]string{"util", "imported"})
+		env.shipSeries(int(env.startHour)+from, 12, "util/imported")
 		env.advance()
 	}
-	require.EqualValues(t, 7*1440-1, env.compactMonth(env.c, env.now).Samples, "the halves share the aggregate that ends at noon")
+	require.EqualValues(t, 7*1440-1, env.compactMonth(env.c, env.now).Samples,
+		"the halves share the aggregate that ends at noon")
 }
 
 // Backfilling a counter-like or native histogram series must not change the aggregate kind of existing series.
@@ -68,26 +71,27 @@ func TestBackfillWithDifferentAggregateKind(t *testing.T) {
 		env := newMonthEnv(t, "{} raw 1d, 1h forever")
 		buildtest.Ship(t, env.bucket, tenant, blocktest.Write(t, func(app storage.AppenderV2) {
 			for k := range int64(2500) {
-				_, err := app.Append(0, labels.FromStrings("__name__", "util", "team", "late"), 0,
+				_, err := app.Append(0, labels.FromStrings("__name__", "util", "team", "imported"), 0,
 					testDay.UnixMilli()+env.startHour*hour+k*15000, float64(k), h, nil, storage.AppendV2Options{})
 				require.NoError(t, err)
 			}
 		}))
 		env.advance()
 		require.Contains(t, []block.AggregateKind{block.KindExact, block.KindRounded}, env.retained(hour)[0].Kind("util"))
-		require.Contains(t, env.seriesIn(append(env.liveBlocks(), env.retained(hour)...)), "util/late")
+		require.Contains(t, env.seriesIn(append(env.liveBlocks(), env.retained(hour)...)), "util/imported")
 	}
 }
 
 // Backfilled raw data is kept until its downsampled block has been verified.
 func TestBackfillWithCorruptDownsampledBlock(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1d, 1h forever")
-	env.shipSeries(int(env.startHour), 24, [2]string{"util", "imported"})
+	env.shipSeries(int(env.startHour), 24, "util/imported")
 	env.c.owns = func(key string) bool {
 		return !strings.Contains(key, "/retention/") && !strings.Contains(key, "/month/")
 	}
 	env.compactAt(env.c, env.now)
-	require.NoError(t, env.bucket.Upload(t.Context(), env.retained(hour)[0].Objects(tenant)[1], strings.NewReader("corrupt")))
+	object := env.retained(hour)[0].Objects(tenant)[1]
+	require.NoError(t, env.bucket.Upload(t.Context(), object, strings.NewReader("corrupt")))
 	env.c.owns = func(string) bool { return true }
 	env.advance()
 	require.Contains(t, env.seriesIn(env.liveBlocks()), "util/imported")
@@ -96,17 +100,16 @@ func TestBackfillWithCorruptDownsampledBlock(t *testing.T) {
 // A tombstone does not mask a later import, even if only the deduplicated block remains.
 func TestBackfillAfterTombstone(t *testing.T) {
 	env := &monthEnv{testEnv: &testEnv{t: t, bucket: newMemBucket()}, now: time.Now().AddDate(0, 0, 40)}
-	env.shipSeries(0, 24, [2]string{"util", "a"}, [2]string{"util", "b"})
+	env.shipSeries(0, 24, "util/a", "util/b")
 	env.c = env.newCompactor(env.now)
 	env.c.replicaLabels, env.c.cfg.MinTombstoneAge = func(string) []string { return []string{"team"} }, century
 	env.advance()
-	temp := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "__name__", "temp")}
-	tomb, err := block.NewTombstone(0, maxTime, temp, time.Now())
+	tomb, err := block.NewTombstone(0, maxTime, block.MetricSelector("temp"), time.Now())
 	require.NoError(t, err)
 	require.NoError(t, catalog.PublishTombstone(t.Context(), env.bucket, tenant, tomb))
-	time.Sleep(2 * time.Millisecond) // ULID timestamps have millisecond precision
+	time.Sleep(2 * time.Millisecond) // ULID timestamps have millisecond precision.
 	env.advance()
-	env.shipSeries(0, 24, [2]string{"temp", "a"})
+	env.shipSeries(0, 24, "temp/a")
 	env.advance()
 	require.EqualValues(t, 2*1440, env.dailyBlock("team").Samples)
 }
@@ -115,7 +118,7 @@ func TestBackfillAfterTombstone(t *testing.T) {
 func TestBackfillWithWrongReplicaLabel(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1d, 1h forever")
 	env.c.replicaLabels = func(string) []string { return []string{"team"} }
-	env.shipSeries(int(env.startHour), 48, [2]string{"other", "home"})
+	env.shipSeries(int(env.startHour), 48, "other/home")
 	env.advance()
 	env.c.replicaLabels = func(string) []string { return nil }
 	env.advance()

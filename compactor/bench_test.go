@@ -27,10 +27,11 @@ func BenchmarkMerge(b *testing.B) {
 				from := testDay.Add(time.Duration(n/c.replicas) * 2 * time.Hour)
 				buildtest.Ship(b, bkt, tenant, blocktest.Write(b, func(app storage.AppenderV2) {
 					for i := range series {
-						ls := labels.FromStrings("__name__", fmt.Sprint("DCGM_", i%10), "UUID", fmt.Sprint("GPU-", i/10), "cluster", "eu-1")
+						ls := labels.FromStrings("__name__", fmt.Sprint("DCGM_", i%10),
+							"UUID", fmt.Sprint("GPU-", i/10), "cluster", "eu-1")
 						for k := range samples {
-							at := from.Add(time.Duration(k) * 15 * time.Second).UnixMilli()
-							_, err := app.Append(0, ls, 0, at, float64(300+(i*k)%17), nil, nil, storage.AppendV2Options{})
+							ts := from.Add(time.Duration(k) * 15 * time.Second).UnixMilli()
+							_, err := app.Append(0, ls, 0, ts, float64(300+(i*k)%17), nil, nil, storage.AppendV2Options{})
 							require.NoError(b, err)
 						}
 					}
@@ -43,8 +44,9 @@ func BenchmarkMerge(b *testing.B) {
 			blocks, err := catalog.List(b.Context(), bkt, tenant, nil)
 			require.NoError(b, err)
 			j := mergeJob{block.TimeRange{From: blocks[0].From, To: blocks[len(blocks)-1].To}, blocks}
+			view := &tenantView{name: tenant, raw: catalog.LiveSet{Live: blocks}}
 			for b.Loop() {
-				require.NoError(b, c.merge(b.Context(), tenant, j, blocks, nil))
+				require.NoError(b, c.runJob(b.Context(), view, j))
 			}
 			total := int64(0)
 			for _, m := range blocks {

@@ -36,15 +36,16 @@ func (c *Compactor) verifyBlocks(ctx context.Context, tenant string, blocks []*b
 // verificationTTL is how long a verified block is assumed to be intact.
 const verificationTTL = 24 * time.Hour
 
+// recheckInterval is how often an unreadable block is verified again.
 const recheckInterval = 24 * time.Hour
 
-// recheckUnreadable verifies each unreadable block once per recheckInterval, in case an operator has restored it.
+// recheckUnreadable verifies the unreadable blocks that are due, in case an operator has restored their files.
 func (c *Compactor) recheckUnreadable(ctx context.Context, tenant string, unreadable []*block.Manifest) {
 	for _, m := range unreadable {
 		if !c.corrupt[m.Name()] || c.inBackoff(m.Name()) {
 			continue
 		}
-		c.backoffs[m.Name()] = &backoff{until: c.now().Add(recheckInterval)}
+		c.backoffs[m.Name()] = backoff{until: c.now().Add(recheckInterval)}
 		delete(c.verifiedAt, m.Name())
 		if err := c.verifyBlocks(ctx, tenant, []*block.Manifest{m}, m.From, m.To); err != nil {
 			c.log.Error("block is unreadable and no other block covers it",
@@ -55,13 +56,11 @@ func (c *Compactor) recheckUnreadable(ctx context.Context, tenant string, unread
 
 // retainedRaw returns the raw blocks to keep. It separately returns the non-deduplicated blocks that are older than
 // haRetention and have a deduplicated version.
-func retainedRaw(
-	intact, live []*block.Manifest, replicaLabels []string, haRetention time.Duration, now time.Time,
-) (kept, expired []*block.Manifest) {
-	compacted := catalog.FullyCompacted(intact, live, replicaLabels)
-	for _, m := range live {
+func (t *tenantView) retainedRaw(haRetention time.Duration, now time.Time) (kept, expired []*block.Manifest) {
+	compacted := catalog.FullyCompacted(t.raw.Intact, t.raw.Live, t.replicaLabels)
+	for _, m := range t.raw.Live {
 		hasDeduplicated := slices.ContainsFunc(compacted, func(c *block.Manifest) bool {
-			return c.From == m.From && c.To == m.To && c != m
+			return c.TimeRange() == m.TimeRange() && c != m
 		})
 		if hasDeduplicated && len(m.ReplicaLabels) == 0 && now.Sub(time.UnixMilli(m.To)) > haRetention {
 			expired = append(expired, m)
@@ -79,47 +78,55 @@ func retainedRaw(
 
 // deletionCandidate tracks an object that no retained block references.
 type deletionCandidate struct {
-	since    time.Time // first seen unreferenced
-	modified time.Time // bucket clock; changes if the object is uploaded again
+	since    time.Time // When the object was first seen unreferenced.
+	modified time.Time // By the bucket's clock. Changes if the object is uploaded again.
 }
 
 // cleanup deletes superseded blocks and abandoned uploads.
-func (c *Compactor) cleanup(
-	ctx context.Context, tenant string, state *tenantState, raw catalog.LiveSet, downsampled []*block.Manifest, replicaLabels []string,
-) error {
-	keptDownsampled := retainedDownsampled(downsampled, replicaLabels)
-	kept, expired := retainedRaw(raw.Intact, raw.Live, replicaLabels, c.cfg.HAReplicaRetention, c.now())
-	objects := map[string]time.Time{} // modification times
-	err := c.bucket.IterWithAttributes(ctx, block.TenantPrefix(tenant)+"/", func(o objstore.IterObjectAttributes) error {
+func (c *Compactor) cleanup(ctx context.Context, t *tenantView) error {
+	keptRaw, expired := t.retainedRaw(c.cfg.HAReplicaRetention, c.now())
+	keptDownsampled := retainedDownsampled(t.downsampled, t.replicaLabels)
+	objects := map[string]time.Time{} // Modification time by name.
+	prefix := block.TenantPrefix(t.name) + "/"
+	err := c.bucket.IterWithAttributes(ctx, prefix, func(o objstore.IterObjectAttributes) error {
 		if !strings.HasSuffix(o.Name, "/") {
 			objects[o.Name], _ = o.LastModified()
 		}
 		return nil
 	}, objstore.WithRecursiveIter(), objstore.WithUpdatedAt())
 	if err != nil {
-		return fmt.Errorf("list objects of tenant %s: %w", tenant, err)
+		return fmt.Errorf("list objects of tenant %s: %w", t.name, err)
 	}
-	c.markIncomplete(tenant, slices.Concat(kept, keptDownsampled), objects)
-	unreadable := slices.Concat(raw.Unreadable, unrecoverable(state.downsampled, downsampled, raw.Intact))
-	referenced := objectNames(tenant, slices.Concat(kept, keptDownsampled, unreadable))
+	c.markIncomplete(t.name, slices.Concat(keptRaw, keptDownsampled), objects)
+
+	unreadable := slices.Concat(t.raw.Unreadable, t.unrecoverable)
+	referenced := objectNames(t.name, slices.Concat(keptRaw, keptDownsampled, unreadable))
+	// An expired non-deduplicated block is still live, so queriers read it until its manifest is gone. Delete only the
+	// manifest now. The files then become orphans and are deleted after another delay.
 	for _, m := range expired {
-		for _, name := range m.Objects(tenant) {
-			referenced[name] = referenced[name] || name != m.Name() // delete the manifest first, the files a delay later
+		for _, name := range m.Objects(t.name) {
+			referenced[name] = referenced[name] || name != m.Name()
 		}
 	}
+	hasRules := len(c.retention.ForTenant(t.name)) > 0 // Otherwise the rule record is obsolete.
 	maps.DeleteFunc(objects, func(name string, _ time.Time) bool {
 		dir := path.Dir(name)
-		hasRules := len(c.retention.ForTenant(tenant)) > 0 // otherwise the rule record is obsolete
-		return referenced[name] || block.MayBelongToCorrupt(unreadable, tenant, name) ||
-			hasRules && dir == retention.RecordPrefix(tenant) || dir == block.TombstonePrefix(tenant)
+		return referenced[name] || block.MayBelongToCorrupt(unreadable, t.name, name) ||
+			hasRules && dir == retention.RecordPrefix(t.name) || dir == block.TombstonePrefix(t.name)
 	})
-	state.candidates = updateCandidates(state.candidates, objects, c.now())
-	toDelete := dueForDeletion(state.candidates, objectNames(tenant, slices.Concat(state.raw, state.downsampled)), c.cfg.DeletionDelay, c.now())
-	err = errors.Join(c.cancelUnsafeDeletions(ctx, tenant, state.raw, kept, toDelete), c.cancelUnsafeDeletions(ctx, tenant, downsampled, keptDownsampled, toDelete))
+
+	toDelete := c.dueForDeletion(t, objects)
+	err = errors.Join(
+		c.cancelUnsafeDeletions(ctx, t.name, t.state.raw, keptRaw, toDelete),
+		c.cancelUnsafeDeletions(ctx, t.name, t.downsampled, keptDownsampled, toDelete),
+	)
 	// Manifests sort last. Delete them first, because a manifest without its files looks like a corrupt block.
-	names := slices.Sorted(maps.Keys(toDelete))
-	slices.Reverse(names)
-	return errors.Join(err, c.deleteObjects(ctx, names))
+	for _, name := range slices.Backward(slices.Sorted(maps.Keys(toDelete))) {
+		if deleteErr := c.bucket.Delete(ctx, name); deleteErr != nil && !c.bucket.IsObjNotFoundErr(deleteErr) {
+			return errors.Join(err, fmt.Errorf("delete %s: %w", name, deleteErr))
+		}
+	}
+	return err
 }
 
 func objectNames(tenant string, blocks []*block.Manifest) map[string]bool {
@@ -137,8 +144,7 @@ func (c *Compactor) markIncomplete(tenant string, kept []*block.Manifest, object
 	for _, m := range kept {
 		for _, name := range m.Objects(tenant) {
 			if _, ok := objects[name]; !ok {
-				c.log.Error("block file is missing",
-					"tenant", tenant, "file", name)
+				c.log.Error("block file is missing", "tenant", tenant, "file", name)
 				c.markCorrupt(m)
 				break
 			}
@@ -146,39 +152,35 @@ func (c *Compactor) markIncomplete(tenant string, kept []*block.Manifest, object
 	}
 }
 
-// updateCandidates returns a candidate for each object, carrying over its previous entry unless it was modified.
-func updateCandidates(previous map[string]deletionCandidate, objects map[string]time.Time, now time.Time) map[string]deletionCandidate {
-	candidates := make(map[string]deletionCandidate, len(objects))
-	for name, modified := range objects {
-		cand, ok := previous[name]
+// dueForDeletion records the unreferenced objects as deletion candidates and returns those that have been candidates
+// for longer than DeletionDelay, which protects running queries and stale catalog snapshots. Objects not listed in any
+// manifest may belong to an upload in progress, so they must also outlast the longest upload.
+func (c *Compactor) dueForDeletion(t *tenantView, unreferenced map[string]time.Time) map[string]bool {
+	inManifest := objectNames(t.name, slices.Concat(t.state.raw, t.state.downsampled))
+	candidates, toDelete, now := map[string]deletionCandidate{}, map[string]bool{}, c.now()
+	for name, modified := range unreferenced {
+		cand, ok := t.state.candidates[name]
 		if !ok || !cand.modified.Equal(modified) {
 			cand = deletionCandidate{now, modified}
 		}
 		candidates[name] = cand
-	}
-	return candidates
-}
-
-// dueForDeletion returns the candidates that have been unreferenced for longer than delay, which protects running
-// queries and stale catalog snapshots. Objects not listed in any manifest may belong to an upload in progress, so they
-// must also outlast the longest upload.
-func dueForDeletion(candidates map[string]deletionCandidate, inManifest map[string]bool, delay time.Duration, now time.Time) map[string]bool {
-	toDelete := map[string]bool{}
-	for name, cand := range candidates {
-		wait := delay
+		wait := c.cfg.DeletionDelay
 		if !inManifest[name] {
-			wait = max(delay, 2*catalog.MaxUploadDuration)
+			wait = max(wait, 2*catalog.MaxUploadDuration)
 		}
 		if now.Sub(cand.since) > wait {
 			toDelete[name] = true
 		}
 	}
+	t.state.candidates = candidates
 	return toDelete
 }
 
 // cancelUnsafeDeletions removes a block's objects from toDelete if its replacements fail verification, or if it was
 // marked corrupt but another compactor has since rewritten it.
-func (c *Compactor) cancelUnsafeDeletions(ctx context.Context, tenant string, blocks, kept []*block.Manifest, toDelete map[string]bool) error {
+func (c *Compactor) cancelUnsafeDeletions(
+	ctx context.Context, tenant string, blocks, kept []*block.Manifest, toDelete map[string]bool,
+) error {
 	var errs []error
 	for _, m := range blocks {
 		if !toDelete[m.Name()] {
@@ -194,14 +196,4 @@ func (c *Compactor) cancelUnsafeDeletions(ctx context.Context, tenant string, bl
 		}
 	}
 	return errors.Join(errs...)
-}
-
-// deleteObjects deletes objects in order, ignoring those that no longer exist.
-func (c *Compactor) deleteObjects(ctx context.Context, names []string) error {
-	for _, name := range names {
-		if err := c.bucket.Delete(ctx, name); err != nil && !c.bucket.IsObjNotFoundErr(err) {
-			return fmt.Errorf("delete %s: %w", name, err)
-		}
-	}
-	return nil
 }

@@ -1,6 +1,7 @@
 package compactor
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -50,7 +51,7 @@ type Compactor struct {
 	retention     retention.Rules
 
 	tenants  map[string]*tenantState
-	backoffs map[string]*backoff // by job key or manifest name
+	backoffs map[string]backoff // By job key or manifest name.
 	// verifiedAt and corrupt are keyed by manifest name.
 	verifiedAt map[string]time.Time
 	corrupt    map[string]bool
@@ -58,10 +59,19 @@ type Compactor struct {
 
 // tenantState caches per-tenant information between passes.
 type tenantState struct {
-	raw         []*block.Manifest
-	downsampled []*block.Manifest
-	candidates  map[string]deletionCandidate // by object name
-	unaffected  map[string]bool              // (block, tombstone) pairs known not to match
+	raw, downsampled []*block.Manifest            // As last listed, including corrupt blocks.
+	candidates       map[string]deletionCandidate // By object name.
+	unaffected       map[string]bool              // Pairs of block and tombstone that are known not to match.
+}
+
+// tenantView is a tenant's blocks at the time that its jobs are planned.
+type tenantView struct {
+	name          string
+	state         *tenantState
+	replicaLabels []string // Sorted.
+	raw           catalog.LiveSet
+	downsampled   []*block.Manifest // Readable downsampled blocks.
+	unrecoverable []*block.Manifest // Unreadable downsampled blocks that cannot be rebuilt.
 }
 
 type backoff struct {
@@ -89,7 +99,7 @@ func New(cfg Config, opts Options) (*Compactor, error) {
 	return &Compactor{
 		cfg: cfg, bucket: opts.Bucket, owns: opts.Owns, replicaLabels: opts.ReplicaLabels, retention: opts.Retention,
 		log: opts.Logger, now: opts.Now, metrics: newMetrics(opts.Registerer),
-		tenants: map[string]*tenantState{}, backoffs: map[string]*backoff{},
+		tenants: map[string]*tenantState{}, backoffs: map[string]backoff{},
 		verifiedAt: map[string]time.Time{}, corrupt: map[string]bool{},
 	}, nil
 }
@@ -103,12 +113,10 @@ func (c *Compactor) Run(ctx context.Context) error {
 		if more := c.RunOnce(ctx); more {
 			continue
 		}
-		timer := time.NewTimer(c.cfg.Interval + time.Duration(rand.Int64N(int64(c.cfg.Interval)/10+1)))
 		select {
 		case <-ctx.Done():
-		case <-timer.C:
+		case <-time.After(c.cfg.Interval + rand.N(c.cfg.Interval/10+1)):
 		}
-		timer.Stop()
 	}
 	return nil
 }
@@ -125,13 +133,10 @@ func (c *Compactor) RunOnce(ctx context.Context) (more bool) {
 	}
 	states, succeeded, jobs := map[string]*tenantState{}, true, 0
 	for _, tenant := range tenants {
-		state := c.tenants[tenant]
-		if state == nil {
-			state = &tenantState{}
-		}
+		state := cmp.Or(c.tenants[tenant], &tenantState{})
 		states[tenant] = state
 		ran, pending := true, 0
-		for i := 0; ran && i < maxJobsPerTenant; i++ { // replan after each job
+		for i := 0; ran && i < maxJobsPerTenant; i++ { // Replan after each job.
 			if ran, pending, err = c.compactTenant(ctx, tenant, state); err != nil {
 				c.recordFailure(ctx, tenant, err)
 				succeeded = false
@@ -142,7 +147,7 @@ func (c *Compactor) RunOnce(ctx context.Context) (more bool) {
 		}
 		more, jobs = more || ran, jobs+pending
 	}
-	c.tenants = states // drops deleted tenants
+	c.tenants = states // Drops deleted tenants.
 	c.pruneState()
 	c.metrics.pending.Set(float64(jobs))
 	if succeeded {
@@ -161,7 +166,7 @@ func (c *Compactor) pruneState() {
 	}
 	maps.DeleteFunc(c.verifiedAt, func(manifest string, _ time.Time) bool { return !exists[manifest] })
 	maps.DeleteFunc(c.corrupt, func(manifest string, _ bool) bool { return !exists[manifest] })
-	maps.DeleteFunc(c.backoffs, func(_ string, b *backoff) bool { return c.now().Sub(b.until) > recheckInterval })
+	maps.DeleteFunc(c.backoffs, func(_ string, b backoff) bool { return c.now().Sub(b.until) > recheckInterval })
 }
 
 // recordFailure logs and counts err unless the compactor is shutting down.
@@ -173,46 +178,36 @@ func (c *Compactor) recordFailure(ctx context.Context, tenant string, err error)
 	c.log.Error("compaction failed", "tenant", tenant, "err", err)
 }
 
-// job is a unit of work. Its key determines which compactor owns it.
-type job struct {
-	key string
-	run func() error
+// job is a unit of work that writes new blocks.
+type job interface {
+	// key identifies the job within a tenant and determines which compactor owns it.
+	key() string
+	// describe names the operation in errors.
+	describe() string
+	// diskBytes estimates the temporary disk space that the job needs.
+	diskBytes() int64
+	// run executes the job, using the empty directory dir for temporary files.
+	run(ctx context.Context, c *Compactor, t *tenantView, dir string) error
 }
 
 // compactTenant cleans up, plans the tenant's jobs and runs them until one succeeds. pending counts the planned jobs,
 // including those owned by other compactors.
-func (c *Compactor) compactTenant(ctx context.Context, tenant string, state *tenantState) (ran bool, pending int, err error) {
-	raw, err := c.syncRaw(ctx, tenant, state)
-	if err != nil && series.KindOf(err) != series.Corrupt {
+func (c *Compactor) compactTenant(
+	ctx context.Context, tenant string, state *tenantState,
+) (ran bool, pending int, err error) {
+	t, err := c.syncTenant(ctx, tenant, state)
+	if t == nil {
 		return false, 0, err
 	}
-	downsampled, listErr := c.syncDownsampled(ctx, tenant, state)
-	if listErr != nil {
-		return false, 0, listErr
-	}
 	errs := []error{err}
-	unreadable := unrecoverable(state.downsampled, downsampled, raw.Intact)
-	c.recheckUnreadable(ctx, tenant, slices.Concat(raw.Unreadable, unreadable))
-	replicaLabels := slices.Sorted(slices.Values(c.replicaLabels(tenant)))
+	c.recheckUnreadable(ctx, tenant, slices.Concat(t.raw.Unreadable, t.unrecoverable))
 	if c.owns(tenant) {
-		errs = append(errs, c.cleanup(ctx, tenant, state, raw, downsampled, replicaLabels))
+		errs = append(errs, c.cleanup(ctx, t))
 	}
-	var jobs []job
-	for _, j := range planMerges(raw, replicaLabels, c.cfg, c.now()) {
-		run := func() error { return c.merge(ctx, tenant, j, raw.Live, replicaLabels) }
-		// Defer backfill until an operator restores or deletes an unreadable downsampled block in its range.
-		if !anyOverlaps(unreadable, j.From, j.To) {
-			jobs = append(jobs, job{j.key(), run})
-		}
-	}
-	// Downsampling must apply tombstones, so pending jobs prevent their removal below.
-	for _, s := range planDownsampling(raw, downsampled, unreadable, replicaLabels, c.cfg.BlockRanges) {
-		jobs = append(jobs, job{s.key(), func() error { return c.runDownsample(ctx, tenant, s, downsampled) }})
-	}
-	rewrites, err := c.planRewrites(ctx, tenant, state, raw, downsampled, replicaLabels, len(jobs) == 0)
-	jobs, errs = append(jobs, rewrites...), append(errs, err)
+	jobs, err := c.planJobs(ctx, t)
+	errs = append(errs, err)
 	for _, j := range jobs {
-		done, err := c.tryJob(ctx, tenant, j.key, j.run)
+		done, err := c.tryJob(ctx, t, j)
 		if errs = append(errs, err); done {
 			return true, len(jobs), errors.Join(errs...)
 		}
@@ -220,65 +215,93 @@ func (c *Compactor) compactTenant(ctx context.Context, tenant string, state *ten
 	return false, len(jobs), errors.Join(errs...)
 }
 
-// planRewrites returns the purge, retention and monthly compaction jobs. idle is true if no merge or downsampling job
-// is pending.
-func (c *Compactor) planRewrites(
-	ctx context.Context, tenant string, state *tenantState, raw catalog.LiveSet, downsampled []*block.Manifest, replicaLabels []string,
-	idle bool,
-) (jobs []job, err error) {
-	purges, err := c.planPurges(ctx, tenant, state, raw, downsampled, replicaLabels, idle)
-	for _, r := range purges {
-		if !r.InMonth() {
-			jobs = append(jobs, job{r.key(), func() error { return c.rewrite(ctx, tenant, r, nil) }})
-		}
+// syncTenant lists the tenant's blocks. If some raw manifests or tombstones are corrupt, it returns both a usable view
+// and an error. Corrupt downsampled blocks are only logged, because they are rebuilt if their raw data still exists.
+func (c *Compactor) syncTenant(ctx context.Context, tenant string, state *tenantState) (*tenantView, error) {
+	var rawErr, err error
+	state.raw, rawErr = catalog.List(ctx, c.bucket, tenant, state.raw)
+	if rawErr != nil && series.KindOf(rawErr) != series.Corrupt {
+		return nil, rawErr
 	}
-	expired, retentionErr := c.planRetention(ctx, tenant, raw, downsampled, replicaLabels)
-	for _, r := range expired {
-		if !r.InMonth() {
-			jobs = append(jobs, job{r.key(), func() error { return c.rewrite(ctx, tenant, r, downsampled) }})
-		}
+	state.downsampled, err = catalog.ListDownsampled(ctx, c.bucket, tenant, state.downsampled)
+	if err != nil && series.KindOf(err) != series.Corrupt {
+		return nil, err
 	}
-	usable := queryableDownsampled(downsampled, raw.Live, replicaLabels)
-	for _, deduplicated := range []bool{true, false} { // keep non-deduplicated days in a separate series table
-		include := func(m *block.Manifest) bool { return m.Deduplicated(replicaLabels) == deduplicated }
-		for _, m := range planMonths(raw.Live, usable, include, slices.Concat(purges, expired), c.now()) {
-			jobs = append(jobs, job{m.key(), func() error { return c.writeMonth(ctx, tenant, m) }})
-		}
+	if err != nil {
+		c.log.Error("failed to read downsampled block manifests", "tenant", tenant, "err", err)
 	}
-	return jobs, errors.Join(err, retentionErr)
+	isCorrupt := func(m *block.Manifest) bool { return m.Resolution < 0 || c.corrupt[m.Name()] }
+	t := &tenantView{
+		name: tenant, state: state, replicaLabels: slices.Sorted(slices.Values(c.replicaLabels(tenant))),
+		raw:         catalog.NewLiveSet(state.raw, isCorrupt),
+		downsampled: slices.DeleteFunc(slices.Clone(state.downsampled), isCorrupt),
+	}
+	t.unrecoverable = unrecoverable(state.downsampled, t.downsampled, t.raw.Intact)
+	return t, rawErr
 }
 
-// tryJob runs a job unless another compactor owns it or it is backing off.
-func (c *Compactor) tryJob(ctx context.Context, tenant, key string, run func() error) (done bool, err error) {
-	key = tenant + "/" + key
+// planJobs returns the tenant's jobs in order of priority: merges, downsampling, purges, retention and monthly
+// compaction. The jobs are valid even if there is an error.
+func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, err error) {
+	for _, j := range planMerges(t.raw, t.replicaLabels, c.cfg, c.now()) {
+		// Defer backfill until an operator restores or deletes an unreadable downsampled block in its range.
+		if !anyOverlaps(t.unrecoverable, j.From, j.To) {
+			jobs = append(jobs, j)
+		}
+	}
+	jobs = append(jobs, planDownsampling(t, c.cfg.BlockRanges)...)
+	// Merging and downsampling must apply tombstones, so tombstones are only deleted if neither is pending.
+	purges, purgeErr := c.planPurges(ctx, t, len(jobs) == 0)
+	expired, retentionErr := c.planRetention(ctx, t)
+	rewrites := slices.Concat(purges, expired)
+	for _, j := range rewrites {
+		if !j.InMonth() { // The days of a monthly block are rewritten together by a monthJob.
+			jobs = append(jobs, j)
+		}
+	}
+	usable := t.queryableDownsampled()
+	// Days that are not deduplicated go into a separate block, so that their labels stay out of the others' table.
+	for _, deduplicated := range []bool{true, false} {
+		include := func(m *block.Manifest) bool { return m.Deduplicated(t.replicaLabels) == deduplicated }
+		jobs = append(jobs, planMonths(t.raw.Live, usable, include, rewrites, c.now())...)
+	}
+	return jobs, errors.Join(purgeErr, retentionErr)
+}
+
+// tryJob runs a job unless another compactor owns it or it is backing off. A failed job backs off exponentially, from
+// one minute up to one hour.
+func (c *Compactor) tryJob(ctx context.Context, t *tenantView, j job) (done bool, err error) {
+	key := t.name + "/" + j.key()
 	if ctx.Err() != nil || !c.owns(key) || c.inBackoff(key) {
 		return false, nil
 	}
 	start := time.Now()
-	defer func() { c.metrics.seconds.Add(time.Since(start).Seconds()) }()
-	if err := run(); err != nil {
-		c.extendBackoff(ctx, key)
-		return false, err
+	err = c.runJob(ctx, t, j)
+	c.metrics.seconds.Add(time.Since(start).Seconds())
+	if err == nil {
+		delete(c.backoffs, key)
+		return true, nil
 	}
-	delete(c.backoffs, key)
-	return true, nil
+	if ctx.Err() == nil {
+		failures := c.backoffs[key].failures
+		c.backoffs[key] = backoff{failures + 1, c.now().Add(min(time.Minute<<min(failures, 6), time.Hour))}
+	}
+	return false, fmt.Errorf("%s: %w", j.describe(), err)
 }
 
-func (c *Compactor) inBackoff(key string) bool {
-	b := c.backoffs[key]
-	return b != nil && c.now().Before(b.until)
-}
+func (c *Compactor) inBackoff(key string) bool { return c.now().Before(c.backoffs[key].until) }
 
-// extendBackoff delays a failed job exponentially, from one minute up to one hour.
-func (c *Compactor) extendBackoff(ctx context.Context, key string) {
-	if ctx.Err() != nil {
-		return
+// runJob runs j in a temporary directory.
+func (c *Compactor) runJob(ctx context.Context, t *tenantView, j job) error {
+	if err := os.MkdirAll(c.cfg.Dir, 0o777); err != nil {
+		return err
 	}
-	b := c.backoffs[key]
-	if b == nil {
-		b = &backoff{}
-		c.backoffs[key] = b
+	if err := c.checkDiskSpace(j.diskBytes()); err != nil {
+		return err
 	}
-	b.until = c.now().Add(min(time.Minute<<min(b.failures, 6), time.Hour))
-	b.failures++
+	dir, err := os.MkdirTemp(c.cfg.Dir, "job-*")
+	if err != nil {
+		return err
+	}
+	return errors.Join(j.run(ctx, c, t, dir), os.RemoveAll(dir))
 }

@@ -63,9 +63,9 @@ func newReplicatedEnv(t *testing.T, b *bucket.Client) *testEnv {
 					ls := labels.FromStrings("__name__", "x", "gpu", fmt.Sprint(i))
 					for k := range 24 {
 						if (k+i+rangeIdx)%7 == replica {
-							continue // missed by this ingester
+							continue // Missed by this ingester.
 						}
-						at := testDay.Add(time.Duration(rangeIdx)*2*time.Hour + time.Duration(k)*5*time.Minute).UnixMilli()
+						ts := testDay.Add(time.Duration(rangeIdx)*2*time.Hour + time.Duration(k)*5*time.Minute).UnixMilli()
 						n := int64(rangeIdx*24 + k)
 						v, h := float64(n), (*histogram.Histogram)(nil)
 						if i == 5 {
@@ -73,13 +73,13 @@ func newReplicatedEnv(t *testing.T, b *bucket.Client) *testEnv {
 						} else if k == 3 && replica == rangeIdx%3 && (k+i+rangeIdx)%7 > 2 {
 							v = -1
 						}
-						_, err := app.Append(0, ls, 0, at, v, h, nil, storage.AppendV2Options{})
+						_, err := app.Append(0, ls, 0, ts, v, h, nil, storage.AppendV2Options{})
 						require.NoError(t, err)
 						want := fmt.Sprint(n)
 						if i == 5 {
 							want = fmt.Sprint(tsdbutil.GenerateTestHistogram(n % 50).Count)
 						}
-						env.want[fmt.Sprint(ls, at)] = want
+						env.want[fmt.Sprint(ls, ts)] = want
 					}
 				}
 			}))
@@ -140,8 +140,13 @@ func newMemBucket() *bucket.Client { return &bucket.Client{Bucket: objstore.NewI
 func TestMergeDailyBlock(t *testing.T) {
 	fsBucket, err := bucket.OpenDir(t.TempDir())
 	require.NoError(t, err)
-	for name, b := range map[string]*bucket.Client{"filesystem": fsBucket, "in-memory": newMemBucket(), "S3": blocktest.NewS3(t).Client} {
+	for name, b := range map[string]*bucket.Client{
+		"filesystem": fsBucket, "in-memory": newMemBucket(), "S3": blocktest.NewS3(t).Client,
+	} {
 		t.Run(name, func(t *testing.T) {
+			if testing.Short() && name != "in-memory" {
+				t.Skip("skipping slow bucket in short mode")
+			}
 			env := newReplicatedEnv(t, b)
 			env.requireSamples()
 			require.Len(t, env.liveBlocks(), 3*numRanges)
@@ -181,28 +186,30 @@ type crashingBucket struct {
 
 var errInjected = errors.New("injected failure")
 
-func (f *crashingBucket) countWrite() error {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	f.remaining--
-	if f.remaining < 0 {
+func (b *crashingBucket) countWrite() error {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.remaining--
+	if b.remaining < 0 {
 		return errInjected
 	}
 	return nil
 }
 
-func (f *crashingBucket) Upload(ctx context.Context, name string, r io.Reader, options ...objstore.ObjectUploadOption) error {
-	if err := f.countWrite(); err != nil {
+func (b *crashingBucket) Upload(
+	ctx context.Context, name string, r io.Reader, options ...objstore.ObjectUploadOption,
+) error {
+	if err := b.countWrite(); err != nil {
 		return err
 	}
-	return f.Bucket.Upload(ctx, name, r, options...)
+	return b.Bucket.Upload(ctx, name, r, options...)
 }
 
-func (f *crashingBucket) Delete(ctx context.Context, name string) error {
-	if err := f.countWrite(); err != nil {
+func (b *crashingBucket) Delete(ctx context.Context, name string) error {
+	if err := b.countWrite(); err != nil {
 		return err
 	}
-	return f.Bucket.Delete(ctx, name)
+	return b.Bucket.Delete(ctx, name)
 }
 
 // A crash at any point loses no data, and the next compactor finishes the work.

@@ -43,7 +43,7 @@ func DefaultConfig(blockDuration time.Duration) Config {
 		ValidRanges:        downsample.DefaultValidRanges(),
 		HAReplicaRetention: 30 * 24 * time.Hour,
 		MinTombstoneAge:    7 * 24 * time.Hour,
-		Interval:           5 * time.Minute, // each pass lists every object
+		Interval:           5 * time.Minute, // Each pass lists every object.
 		// A head is compacted once it spans 1.5 block ranges. The remainder allows for the upload.
 		UploadGracePeriod:  blockDuration*3/4 + blockDuration,
 		WaitPeriod:         10 * time.Minute,
@@ -61,7 +61,8 @@ func (c Config) Validate() error {
 	case c.BlockRanges <= 0:
 		return series.Errorf(series.Invalid, "compactor: invalid block duration %d ms: must be positive", c.BlockRanges)
 	case c.HAReplicaRetention < 0:
-		return series.Errorf(series.Invalid, "compactor: invalid HA replica retention %s: must not be negative", c.HAReplicaRetention)
+		return series.Errorf(series.Invalid, "compactor: invalid HA replica retention %s: must not be negative",
+			c.HAReplicaRetention)
 	case c.Interval <= 0:
 		return series.Errorf(series.Invalid, "compactor: invalid interval %s: must be positive", c.Interval)
 	}

@@ -2,9 +2,7 @@ package compactor
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"os"
 	"slices"
 	"time"
 
@@ -12,8 +10,6 @@ import (
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/downsample"
-	"github.com/varvedb/varve/blocks/scan"
-	"github.com/varvedb/varve/pkg/series"
 )
 
 // downsampleJob builds the missing resolutions of a daily block.
@@ -22,12 +18,22 @@ type downsampleJob struct {
 	resolutions []downsample.Resolution
 }
 
-func (j *downsampleJob) key() string { return fmt.Sprintf("downsample/%d", j.day.From) }
+func (j downsampleJob) key() string      { return fmt.Sprintf("downsample/%d", j.day.From) }
+func (j downsampleJob) describe() string { return "downsample block " + j.day.Name() }
+func (j downsampleJob) diskBytes() int64 { return 2 * j.day.Bytes() }
 
-// alignedResolutions returns the resolutions whose intervals align with both ends of s.
-func alignedResolutions(s block.TimeRange) (aligned []downsample.Resolution) {
+func (j downsampleJob) run(ctx context.Context, c *Compactor, t *tenantView, dir string) error {
+	inputs, err := c.download(ctx, t.name, dir, []*block.Manifest{j.day}, newDirReader(dir))
+	if err != nil {
+		return err
+	}
+	return c.writeResolutions(ctx, dir, inputs[0], j.resolutions, t.downsampled)
+}
+
+// alignedResolutions returns the resolutions whose intervals align with both ends of m.
+func alignedResolutions(m *block.Manifest) (aligned []downsample.Resolution) {
 	for _, res := range downsample.Resolutions {
-		if s.From%res.Width == 0 && s.To%res.Width == 0 {
+		if m.From%res.Width == 0 && m.To%res.Width == 0 {
 			aligned = append(aligned, res)
 		}
 	}
@@ -36,23 +42,24 @@ func alignedResolutions(s block.TimeRange) (aligned []downsample.Resolution) {
 
 // planDownsampling returns a job for each fully compacted day that is missing a resolution, newest first. It skips days
 // with an unreadable downsampled block, which a block built from the remaining raw data would wrongly supersede.
-func planDownsampling(raw catalog.LiveSet, downsampled, unreadable []*block.Manifest, replicaLabels []string, ranges block.Ranges) (jobs []downsampleJob) {
-	compacted := catalog.NewCompacted(raw.Intact, raw.Live, downsampled, replicaLabels)
+func planDownsampling(t *tenantView, ranges block.Ranges) (jobs []job) {
+	compacted := catalog.NewCompacted(t.raw.Intact, t.raw.Live, t.downsampled, t.replicaLabels)
 	current := slices.Concat(compacted.Downsampled...)
 	for _, m := range slices.Backward(compacted.Raw) {
-		tr := block.TimeRange{From: m.From, To: m.To}
-		if tr != ranges.Day(m.From) || anyOverlaps(unreadable, tr.From, tr.To) {
+		if m.TimeRange() != ranges.Day(m.From) || anyOverlaps(t.unrecoverable, m.From, m.To) {
 			continue
 		}
 		acceptable := current
-		if !m.FullyRetained() { // expired data cannot be deduplicated by new labels
-			acceptable = downsampled
+		if !m.FullyRetained() { // Expired data cannot be deduplicated again, so accept any replica labels.
+			acceptable = t.downsampled
 		}
 		exists := func(res downsample.Resolution) bool {
-			return slices.ContainsFunc(acceptable, func(o *block.Manifest) bool { return o.Resolution == res.Width && o.Supersedes(m) })
+			return slices.ContainsFunc(acceptable, func(o *block.Manifest) bool {
+				return o.Resolution == res.Width && o.Supersedes(m)
+			})
 		}
-		if j := (downsampleJob{m, slices.DeleteFunc(alignedResolutions(tr), exists)}); len(j.resolutions) > 0 {
-			jobs = append(jobs, j)
+		if missing := slices.DeleteFunc(alignedResolutions(m), exists); len(missing) > 0 {
+			jobs = append(jobs, downsampleJob{m, missing})
 		}
 	}
 	return jobs
@@ -63,90 +70,52 @@ func anyOverlaps(blocks []*block.Manifest, from, to int64) bool {
 	return slices.ContainsFunc(blocks, func(m *block.Manifest) bool { return m.From < to && m.To > from })
 }
 
-func (c *Compactor) runDownsample(ctx context.Context, tenant string, j downsampleJob, downsampled []*block.Manifest) (err error) {
-	defer func() {
-		if err != nil {
-			err = fmt.Errorf("downsample block starting at %s: %w", time.UnixMilli(j.day.From).UTC().Format(time.RFC3339), err)
-		}
-	}()
-	dir, err := c.createWorkDir("downsample-*", 2*j.day.Bytes())
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	reader := scan.NewReader(scan.Dir(dir), tableCacheBytes, nil)
-	inputs, err := c.download(ctx, tenant, dir, []*block.Manifest{j.day}, reader)
-	if err != nil {
-		return err
-	}
-	return c.writeResolutions(ctx, dir, inputs[0], j.resolutions, downsampled)
-}
-
 // downsampleNew downsamples a daily block that was just built in dir. Partially expired blocks are left to
 // planDownsampling, because their output must be merged with the existing downsampled blocks.
-func (c *Compactor) downsampleNew(ctx context.Context, dir string, d build.Block) error {
-	if !d.FullyRetained() {
+func (c *Compactor) downsampleNew(ctx context.Context, dir string, b build.Block) error {
+	if !b.FullyRetained() {
 		return nil
 	}
-	return c.writeResolutions(ctx, dir, d, alignedResolutions(block.TimeRange{From: d.From, To: d.To}), nil)
+	return c.writeResolutions(ctx, dir, b, alignedResolutions(b.Manifest), nil)
 }
 
 // writeResolutions downsamples d, whose files are in dir, and uploads one block per resolution. existing is the
 // tenant's downsampled blocks.
 func (c *Compactor) writeResolutions(
-	ctx context.Context, dir string, d build.Block, resolutions []downsample.Resolution, existing []*block.Manifest,
+	ctx context.Context, dir string, b build.Block, resolutions []downsample.Resolution, existing []*block.Manifest,
 ) error {
 	for _, res := range resolutions {
-		m, err := c.buildAndUpload(ctx, d.Tenant, dir, func() (*block.Manifest, error) {
-			old := downsampledForDay(existing, d.Manifest, res.Width)
-			m, err := build.Downsample(ctx, dir, d, res, c.cfg.ValidRanges, old...)
-			if err != nil || d.FullyRetained() {
+		m, err := c.buildAndUpload(ctx, b.Tenant, dir, func() (*block.Manifest, error) {
+			old := downsampledForDay(existing, b.Manifest, res.Width)
+			m, err := build.Downsample(ctx, dir, b, res, c.cfg.ValidRanges, old...)
+			if err != nil || b.FullyRetained() {
 				return m, err
 			}
-			return c.mergeExpired(ctx, dir, build.Block{Manifest: m, Reader: d.Reader, Tenant: d.Tenant}, old)
+			// Carry over the aggregates whose raw data has expired. They survive only in the old blocks.
+			inputs, err := c.download(ctx, b.Tenant, dir, old, b.Reader)
+			if err != nil || len(inputs) == 0 {
+				return m, err
+			}
+			inputs = slices.Insert(inputs, 0, build.Block{Manifest: m, Reader: b.Reader, Tenant: b.Tenant})
+			return build.RewriteDownsampled(ctx, dir, inputs...)
 		})
 		if err != nil {
 			return fmt.Errorf("write resolution %s: %w", res.Name, err)
 		}
 		for _, metric := range m.UnboundedMetrics {
 			c.log.Warn("ignoring valid range, more than 0.1% of samples are out of range",
-				"tenant", d.Tenant, "metric", metric, "day", time.UnixMilli(d.From).UTC().Format(time.DateOnly))
+				"tenant", b.Tenant, "metric", metric, "day", time.UnixMilli(b.From).UTC().Format(time.DateOnly),
+				"flag", "--compactor.valid-ranges")
 		}
 	}
 	return nil
 }
 
-// mergeExpired copies into d the aggregates whose raw data has expired and which survive only in existing.
-func (c *Compactor) mergeExpired(
-	ctx context.Context, dir string, d build.Block, existing []*block.Manifest,
-) (*block.Manifest, error) {
-	old, err := c.download(ctx, d.Tenant, dir, existing, d.Reader)
-	if err != nil || len(old) == 0 {
-		return d.Manifest, err
-	}
-	return build.RewriteDownsampled(ctx, dir, append([]build.Block{d}, old...)...)
-}
-
 // downsampledForDay returns the retained downsampled blocks for one day and resolution.
 func downsampledForDay(blocks []*block.Manifest, day *block.Manifest, resolution int64) []*block.Manifest {
 	return retainedDownsampled(slices.DeleteFunc(slices.Clone(blocks), func(m *block.Manifest) bool {
-		return m.Resolution != resolution || m.From != day.From || m.To != day.To
+		return m.Resolution != resolution || m.TimeRange() != day.TimeRange()
 	}), day.ReplicaLabels)
-}
-
-// syncDownsampled lists the tenant's downsampled blocks and returns the readable ones. The others are later rebuilt if
-// their raw data still exists.
-func (c *Compactor) syncDownsampled(ctx context.Context, tenant string, state *tenantState) ([]*block.Manifest, error) {
-	blocks, err := catalog.ListDownsampled(ctx, c.bucket, tenant, state.downsampled)
-	state.downsampled = blocks
-	if err != nil && series.KindOf(err) != series.Corrupt {
-		return nil, err
-	}
-	if err != nil {
-		c.log.Error("failed to read downsampled block manifests", "tenant", tenant, "err", err)
-	}
-	unreadable := func(m *block.Manifest) bool { return m.Resolution < 0 || c.corrupt[m.Name()] }
-	return slices.DeleteFunc(slices.Clone(blocks), unreadable), nil
 }
 
 // unrecoverable returns the downsampled blocks that are unreadable and cannot be rebuilt because their raw data has
@@ -157,13 +126,14 @@ func unrecoverable(blocks, readable, intact []*block.Manifest) (unreadable []*bl
 			return o.FullyRetained() && o.From <= m.From && o.To >= m.To && (m.Resolution < 0 || o.Supersedes(m))
 		}
 		if m.Resolution < 0 && m.InMonth() && !anyOverlaps(intact, m.From, m.To) {
-			continue // a corrupt monthly manifest also expands to days that never had data
+			continue // A corrupt monthly manifest also expands to days that never had data.
 		}
 		// The sources of a corrupt manifest are unknown, so a backfilled block could be mistaken for the complete day.
 		expired := func(o *block.Manifest) bool {
 			return m.Resolution < 0 && !o.FullyRetained() && o.From < m.To && o.To > m.From
 		}
-		if !slices.Contains(readable, m) && (!slices.ContainsFunc(intact, canRebuild) || slices.ContainsFunc(intact, expired)) {
+		if !slices.Contains(readable, m) &&
+			(!slices.ContainsFunc(intact, canRebuild) || slices.ContainsFunc(intact, expired)) {
 			unreadable = append(unreadable, m)
 		}
 	}
@@ -194,13 +164,15 @@ func retainedDownsampled(blocks []*block.Manifest, replicaLabels []string) (kept
 
 // queryableDownsampled returns the retained downsampled blocks that queriers use: those deduplicated by replicaLabels,
 // and those that cannot be rebuilt because their raw data has expired.
-func queryableDownsampled(blocks, live []*block.Manifest, replicaLabels []string) []*block.Manifest {
-	compacted := catalog.Compacted{Live: live}
-	return slices.DeleteFunc(retainedDownsampled(blocks, replicaLabels), func(m *block.Manifest) bool {
-		if m.Deduplicated(replicaLabels) {
-			return false
-		}
-		_, expired := compacted.Expired(block.TimeRange{From: m.From, To: m.To}, nil)
-		return !expired
+func (t *tenantView) queryableDownsampled() []*block.Manifest {
+	return slices.DeleteFunc(retainedDownsampled(t.downsampled, t.replicaLabels), func(m *block.Manifest) bool {
+		return !m.Deduplicated(t.replicaLabels) && !t.rawExpired(m)
 	})
+}
+
+// rawExpired reports whether some or all of the raw data of the downsampled block m has expired.
+func (t *tenantView) rawExpired(m *block.Manifest) bool {
+	compacted := catalog.Compacted{Live: t.raw.Live}
+	_, expired := compacted.Expired(m.TimeRange(), nil)
+	return expired
 }

@@ -2,9 +2,7 @@ package compactor
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"os"
 	"slices"
 	"strings"
 	"time"
@@ -19,33 +17,17 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// syncRaw lists the tenant's raw blocks. The result is still usable if the error is series.Corrupt.
-func (c *Compactor) syncRaw(ctx context.Context, tenant string, state *tenantState) (catalog.LiveSet, error) {
-	blocks, err := catalog.List(ctx, c.bucket, tenant, state.raw)
-	state.raw = blocks
-	return catalog.NewLiveSet(blocks, func(m *block.Manifest) bool { return c.corrupt[m.Name()] }), err
-}
-
 // tableCacheBytes limits the memory that a job uses to cache series tables.
 const tableCacheBytes = 64 << 20
 
-// merge combines the inputs of j into one block that preserves HA replicas. For a daily block, it then derives a
-// deduplicated version if needed and downsamples the result. live is the tenant's live raw blocks.
-func (c *Compactor) merge(
-	ctx context.Context, tenant string, j mergeJob, live []*block.Manifest, replicaLabels []string,
-) (err error) {
-	defer func() {
-		if err != nil {
-			from := time.UnixMilli(j.From).UTC().Format(time.RFC3339)
-			err = fmt.Errorf("merge %d blocks starting at %s: %w", len(j.inputs), from, err)
-		}
-	}()
-	dir, err := c.createWorkDir("merge-*", 4*j.bytes()) // inputs, two raw outputs and downsampled outputs
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	reader := scan.NewReader(scan.Dir(dir), tableCacheBytes, nil)
+func newDirReader(dir string) *scan.Reader {
+	return scan.NewReader(scan.Dir(dir), tableCacheBytes, nil)
+}
+
+// run combines the inputs into one block that preserves HA replicas. For a daily block, it then derives a deduplicated
+// version if needed and downsamples the result.
+func (j mergeJob) run(ctx context.Context, c *Compactor, t *tenantView, dir string) (err error) {
+	tenant, replicaLabels, reader := t.name, t.replicaLabels, newDirReader(dir)
 	in := build.Input{From: j.From, To: j.To, Now: c.now().UnixMilli()}
 	for _, m := range j.inputs {
 		in.Sources = append(in.Sources, m.Sources...)
@@ -53,8 +35,7 @@ func (c *Compactor) merge(
 	if in.Blocks, err = c.download(ctx, tenant, dir, j.inputs, reader); err != nil {
 		return err
 	}
-	first := j.inputs[0]
-	alreadyMerged := len(j.inputs) == 1 && first.From == j.From && first.To == j.To
+	alreadyMerged := len(j.inputs) == 1 && j.inputs[0].TimeRange() == j.TimeRange
 	deduplicated := slices.ContainsFunc(j.inputs, func(m *block.Manifest) bool { return len(m.ReplicaLabels) > 0 })
 	if !alreadyMerged && !deduplicated {
 		in.KeepReplicaLabels = replicaLabels
@@ -70,8 +51,8 @@ func (c *Compactor) merge(
 	// Deduplication near the day's boundaries depends on samples in the adjacent blocks.
 	in.ReplicaLabels, in.KeepReplicaLabels = replicaLabels, nil
 	from, to := dedup.ReadRange(j.From, j.To-1, in.Now)
-	adjacent := slices.DeleteFunc(slices.Clone(live), func(m *block.Manifest) bool {
-		return m.From > to || m.To <= from || m.From < j.To && m.To > j.From
+	adjacent := slices.DeleteFunc(slices.Clone(t.raw.Live), func(m *block.Manifest) bool {
+		return m.From > to || m.To <= from || j.Overlaps(m.TimeRange())
 	})
 	extra, err := c.download(ctx, tenant, dir, adjacent, reader)
 	if err != nil {
@@ -91,8 +72,9 @@ func (c *Compactor) download(
 ) (inputs []build.Block, err error) {
 	for _, m := range blocks {
 		// The days of a monthly block share its files but have their own filters.
-		if !slices.ContainsFunc(inputs, func(d build.Block) bool { return d.Name() == m.Name() }) {
-			if err := c.checkDiskSpace(m.Stored().Bytes()); err != nil { // the job may have budgeted for only one day
+		if !slices.ContainsFunc(inputs, func(b build.Block) bool { return b.Name() == m.Name() }) {
+			// The job's estimate may cover only one day of a monthly block.
+			if err := c.checkDiskSpace(m.Stored().Bytes()); err != nil {
 				return nil, err
 			}
 			if err := c.fetch(ctx, tenant, dir, m.Stored()); err != nil {
@@ -139,37 +121,25 @@ func (c *Compactor) buildAndUpload(
 	if err := catalog.Upload(uploadCtx, c.bucket, tenant, dir, m); err != nil {
 		return nil, err
 	}
-	c.recordUpload(m)
+	delete(c.corrupt, m.Name()) // A rebuilt block can have the same name.
+	c.metrics.written.Inc()
+	c.metrics.samples.Add(float64(m.Samples))
 	c.log.Info("uploaded block", "tenant", tenant,
 		"from", time.UnixMilli(m.From).UTC(), "to", time.UnixMilli(m.To).UTC(),
-		"series", m.Series, "samples", m.Samples, "bytes", m.Bytes(), "resolution", time.Duration(m.Resolution)*time.Millisecond,
+		"series", m.Series, "samples", m.Samples, "bytes", m.Bytes(),
+		"resolution", time.Duration(m.Resolution)*time.Millisecond,
 		"replica_labels", strings.Join(m.ReplicaLabels, ","), "duration", time.Since(start).Round(time.Millisecond))
 	return m, nil
 }
 
-func (c *Compactor) recordUpload(m *block.Manifest) {
-	delete(c.corrupt, m.Name()) // a rebuilt block can have the same name
-	c.metrics.written.Inc()
-	c.metrics.samples.Add(float64(m.Samples))
-}
-
-// createWorkDir creates a temporary directory if need bytes are available. The disk may be shared with an ingester's
-// WAL and must not fill up.
-func (c *Compactor) createWorkDir(pattern string, need int64) (string, error) {
-	if err := os.MkdirAll(c.cfg.Dir, 0o777); err != nil {
-		return "", err
-	}
-	if err := c.checkDiskSpace(need); err != nil {
-		return "", err
-	}
-	return os.MkdirTemp(c.cfg.Dir, pattern)
-}
-
+// checkDiskSpace returns an error unless need bytes can be written to the work directory. Its disk may be shared with
+// an ingester's WAL and must not fill up.
 func (c *Compactor) checkDiskSpace(need int64) error {
 	need += c.cfg.MinFreeDisk
 	free, err := disk.Free(c.cfg.Dir)
 	if err == nil && free < need {
-		err = series.Errorf(series.Unavailable, "insufficient disk space in %s: %d MiB free, %d MiB required", c.cfg.Dir, free>>20, need>>20)
+		err = series.Errorf(series.Unavailable, "insufficient disk space in %s: %d MiB free, %d MiB required",
+			c.cfg.Dir, free>>20, need>>20)
 	}
 	return err
 }

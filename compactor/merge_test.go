@@ -26,10 +26,11 @@ import (
 
 // shipRange uploads one series for the given 2h range of testDay.
 func (env *testEnv) shipRange(rangeIdx int, gpu string) {
+	ls := labels.FromStrings("__name__", "util", "gpu", gpu)
 	buildtest.Ship(env.t, env.bucket, tenant, blocktest.Write(env.t, func(app storage.AppenderV2) {
 		for k := range 24 {
-			at := testDay.Add(time.Duration(rangeIdx)*2*time.Hour + time.Duration(k)*5*time.Minute).UnixMilli()
-			_, err := app.Append(0, labels.FromStrings("__name__", "util", "gpu", gpu), 0, at, float64(k), nil, nil, storage.AppendV2Options{})
+			ts := testDay.Add(time.Duration(rangeIdx)*2*time.Hour + time.Duration(k)*5*time.Minute).UnixMilli()
+			_, err := app.Append(0, ls, 0, ts, float64(k), nil, nil, storage.AppendV2Options{})
 			require.NoError(env.t, err)
 		}
 	}))
@@ -40,11 +41,12 @@ func (env *testEnv) dailyBlock(replicaLabels ...string) *block.Manifest {
 	env.t.Helper()
 	blocks, err := catalog.List(env.t.Context(), env.bucket, tenant, nil)
 	require.NoError(env.t, err)
-	found := catalog.FullyCompacted(blocks, catalog.Live(blocks), replicaLabels)
-	if len(found) == 0 || found[0].From != testDay.UnixMilli() || found[0].To != testDay.Add(24*time.Hour).UnixMilli() {
+	compacted := catalog.FullyCompacted(blocks, catalog.Live(blocks), replicaLabels)
+	day := block.TimeRange{From: testDay.UnixMilli(), To: testDay.Add(24 * time.Hour).UnixMilli()}
+	if len(compacted) == 0 || compacted[0].TimeRange() != day {
 		return nil
 	}
-	return found[0]
+	return compacted[0]
 }
 
 func (env *testEnv) downsampledBlocks() []*block.Manifest {
@@ -119,9 +121,9 @@ func TestHAReplicaRetention(t *testing.T) {
 		buildtest.Ship(env.t, env.bucket, tenant, blocktest.Write(env.t, func(app storage.AppenderV2) {
 			for k := range 24 {
 				for haReplica := range 2 {
-					at := testDay.Add(time.Duration(rangeIdx)*2*time.Hour + time.Duration(k)*5*time.Minute).UnixMilli()
+					ts := testDay.Add(time.Duration(rangeIdx)*2*time.Hour + time.Duration(k)*5*time.Minute).UnixMilli()
 					ls := labels.FromStrings("__name__", "util", "replica", fmt.Sprint(haReplica))
-					_, err := app.Append(0, ls, 0, at+int64(haReplica), float64(k), nil, nil, storage.AppendV2Options{})
+					_, err := app.Append(0, ls, 0, ts+int64(haReplica), float64(k), nil, nil, storage.AppendV2Options{})
 					require.NoError(env.t, err)
 				}
 			}
@@ -147,7 +149,7 @@ func TestHAReplicaRetention(t *testing.T) {
 	env.compactAt(c, testDay.Add(24*time.Hour+c.cfg.HAReplicaRetention+6*time.Hour))
 	require.Equal(t, deduplicated, env.dailyBlock("other", "replica"))
 	require.Equal(t, 9, env.countRawObjects())
-	c.replicaLabels = func(string) []string { return []string{"other"} } // no effect once the HA replicas are deleted
+	c.replicaLabels = func(string) []string { return []string{"other"} } // No effect once the HA replicas are deleted.
 	env.compactAt(c, testDay.Add(24*time.Hour+c.cfg.HAReplicaRetention+7*time.Hour))
 	require.Equal(t, 9, env.countRawObjects())
 }

@@ -1,6 +1,9 @@
 package compactor
 
-import "github.com/prometheus/client_golang/prometheus"
+import (
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+)
 
 type metrics struct {
 	written, samples     prometheus.Counter
@@ -10,12 +13,12 @@ type metrics struct {
 
 func newMetrics(reg prometheus.Registerer) *metrics {
 	counter := func(name, help string) prometheus.Counter {
-		return prometheus.NewCounter(prometheus.CounterOpts{Name: name, Help: help})
+		return promauto.With(reg).NewCounter(prometheus.CounterOpts{Name: name, Help: help})
 	}
 	gauge := func(name, help string) prometheus.Gauge {
-		return prometheus.NewGauge(prometheus.GaugeOpts{Name: name, Help: help})
+		return promauto.With(reg).NewGauge(prometheus.GaugeOpts{Name: name, Help: help})
 	}
-	m := &metrics{
+	return &metrics{
 		written:  counter("varve_compactor_blocks_written_total", "Total number of blocks written."),
 		samples:  counter("varve_compactor_samples_total", "Total number of samples in written blocks."),
 		seconds:  counter("varve_compactor_seconds_total", "Total time spent running jobs, including bucket I/O."),
@@ -24,8 +27,4 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 			"Unix timestamp of the last pass over all tenants that had no failures."),
 		pending: gauge("varve_compactor_todo_compactions", "Number of pending jobs across all compactors."),
 	}
-	if reg != nil {
-		reg.MustRegister(m.written, m.samples, m.seconds, m.failures, m.lastSuccess, m.pending)
-	}
-	return m
 }

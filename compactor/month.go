@@ -2,10 +2,8 @@ package compactor
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"maps"
-	"os"
 	"slices"
 	"time"
 
@@ -19,13 +17,34 @@ import (
 // because they serve shorter queries and a month of them would need too much local disk.
 type monthJob struct {
 	block.TimeRange
-	days []*block.Manifest // sorted by time, with pending filters applied
+	days []*block.Manifest // Sorted by time, with pending filters applied.
 }
 
-func (j *monthJob) key() string { return fmt.Sprintf("month/%d", j.From) }
+func (j monthJob) key() string { return fmt.Sprintf("month/%d", j.From) }
+
+func (j monthJob) describe() string {
+	return "write monthly block " + time.UnixMilli(j.From).UTC().Format("2006-01")
+}
+
+func (j monthJob) diskBytes() (sum int64) {
+	for _, bytes := range j.inputSizes() {
+		sum += 2 * bytes
+	}
+	return sum
+}
+
+func (j monthJob) run(ctx context.Context, c *Compactor, t *tenantView, dir string) error {
+	inputs, err := c.download(ctx, t.name, dir, j.days, scan.NewReader(scan.Dir(dir), 4*tableCacheBytes, nil))
+	if err != nil {
+		return err
+	}
+	write := func() (*block.Manifest, error) { return build.WriteMonth(ctx, dir, inputs) }
+	_, err = c.buildAndUpload(ctx, t.name, dir, write)
+	return err
+}
 
 // inputSizes returns the size in bytes of each distinct input block, keyed by manifest name.
-func (j *monthJob) inputSizes() map[string]int64 {
+func (j monthJob) inputSizes() map[string]int64 {
 	sizes := map[string]int64{}
 	for _, d := range j.days {
 		sizes[d.Name()] = d.Stored().Bytes()
@@ -37,11 +56,11 @@ func (j *monthJob) inputSizes() map[string]int64 {
 const monthWaitPeriod = 48 * time.Hour
 
 // planMonths returns jobs, newest first, for the completed months that span several blocks and for the monthly blocks
-// affected by rewrites. live holds raw blocks and usable downsampled ones, both sorted by time. include selects the
-// days that may share a block.
+// affected by rewrites. live lists the raw blocks and usable the downsampled ones, both sorted by time. include selects
+// the days that may share a block.
 func planMonths(
 	live, usable []*block.Manifest, include func(*block.Manifest) bool, rewrites []rewriteJob, now time.Time,
-) (jobs []monthJob) {
+) (jobs []job) {
 	byMonth := map[int64][]*block.Manifest{}
 	for _, d := range usable {
 		month := block.MonthRange(d.From)
@@ -56,7 +75,8 @@ func planMonths(
 			if !include(d) {
 				continue
 			}
-			input := d.WithoutTombstones() // downsampling again applies tombstones more precisely
+			// Leave tombstones to the purge of the raw block, after which downsampling applies them exactly.
+			input := d.WithoutTombstones()
 			if i := slices.IndexFunc(rewrites, func(r rewriteJob) bool { return r.original == d }); i >= 0 {
 				input, shrinks = rewrites[i].Manifest, shrinks || d.InMonth()
 			}
@@ -71,32 +91,9 @@ func planMonths(
 }
 
 // awaitsDownsampling reports whether any raw block in the month has yet to be downsampled.
-func (j *monthJob) awaitsDownsampling(live, downsampled []*block.Manifest) bool {
+func (j monthJob) awaitsDownsampling(live, downsampled []*block.Manifest) bool {
 	return slices.ContainsFunc(live, func(raw *block.Manifest) bool {
-		return raw.From < j.To && raw.To > j.From &&
+		return j.Overlaps(raw.TimeRange()) &&
 			!slices.ContainsFunc(downsampled, func(d *block.Manifest) bool { return d.Supersedes(raw) })
 	})
-}
-
-func (c *Compactor) writeMonth(ctx context.Context, tenant string, j monthJob) (err error) {
-	defer func() {
-		if err != nil {
-			err = fmt.Errorf("write monthly block %s: %w", time.UnixMilli(j.From).UTC().Format("2006-01"), err)
-		}
-	}()
-	need := int64(0)
-	for _, bytes := range j.inputSizes() {
-		need += 2 * bytes
-	}
-	dir, err := c.createWorkDir("month-*", need)
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	inputs, err := c.download(ctx, tenant, dir, j.days, scan.NewReader(scan.Dir(dir), 4*tableCacheBytes, nil))
-	if err != nil {
-		return err
-	}
-	_, err = c.buildAndUpload(ctx, tenant, dir, func() (*block.Manifest, error) { return build.WriteMonth(ctx, dir, inputs) })
-	return err
 }

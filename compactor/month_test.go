@@ -32,7 +32,7 @@ func TestMonthlyBlock(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	month := block.MonthRange(testDay.AddDate(0, 0, -40).UnixMilli())
 	startHour := (month.From - testDay.UnixMilli()) / hour
-	env.shipSeries(int(startHour), 72, [2]string{"util", "home"}, [2]string{"util", "guests"}, [2]string{"debug", "home"})
+	env.shipSeries(int(startHour), 72, "util/home", "util/guests", "debug/home")
 	now := time.Now()
 	c := env.newCompactor(now)
 	after := func(days int) time.Time { return now.AddDate(0, 0, days) }
@@ -42,7 +42,7 @@ func TestMonthlyBlock(t *testing.T) {
 	require.EqualValues(t, 9*1440, m.Samples)
 	require.Equal(t, m.Name(), env.compactMonth(env.newCompactor(now), after(2)).Name(), "block must not be rewritten")
 
-	env.shipSeries(int(startHour)+24, 1, [2]string{"util", "late"})
+	env.shipSeries(int(startHour)+24, 1, "util/imported")
 	require.EqualValues(t, 9*1440+60, env.compactMonth(c, after(3)).Samples)
 	env.deleteTeam("guests", startHour+23, startHour+26, after(3))
 	m = env.compactMonth(c, after(4))
@@ -59,7 +59,7 @@ func TestMonthlyBlock(t *testing.T) {
 	env.compactAt(c, after(7))
 	env.compactAt(c, after(15))
 	require.Equal(t, []string{"debug/home"}, env.seriesIn(env.liveBlocks()))
-	env.shipSeries(int(startHour)+24, 1, [2]string{"debug", "late"})
+	env.shipSeries(int(startHour)+24, 1, "debug/imported")
 	require.EqualValues(t, 9*1440+120-180, env.compactMonth(c, after(16)).Samples, "aggregates must outlive raw data")
 	env.deleteTeam("guests", startHour, startHour+72, after(16))
 	m = env.compactMonth(c, after(17))
@@ -68,7 +68,8 @@ func TestMonthlyBlock(t *testing.T) {
 
 	end := time.UnixMilli(month.To)
 	require.Equal(t, m.Name(), env.compactMonth(c, end.AddDate(0, 0, 206)).Name(), "days must expire together")
-	require.Equal(t, []string{"debug/home", "debug/late"}, env.seriesIn(env.compactMonth(c, end.AddDate(0, 0, 208)).SplitDays()))
+	m = env.compactMonth(c, end.AddDate(0, 0, 208))
+	require.Equal(t, []string{"debug/home", "debug/imported"}, env.seriesIn(m.SplitDays()))
 	require.Zero(t, env.countTombstones())
 }
 
@@ -76,14 +77,15 @@ func TestMonthlyBlock(t *testing.T) {
 type monthEnv struct {
 	*testEnv
 	c         *Compactor
-	startHour int64 // start of the month, in hours since testDay
+	startHour int64 // Start of the month, in hours since testDay.
 	now       time.Time
 }
 
 func newMonthEnv(t *testing.T, rule string) *monthEnv {
 	env := &monthEnv{testEnv: &testEnv{t: t, bucket: newMemBucket()}, now: time.Now()}
-	env.c, env.startHour = env.newCompactor(env.now), (block.MonthRange(testDay.AddDate(0, 0, -40).UnixMilli()).From-testDay.UnixMilli())/hour
-	env.shipSeries(int(env.startHour), 48, [2]string{"util", "home"}, [2]string{"util", "guests"}, [2]string{"util", "secret"})
+	month := block.MonthRange(testDay.AddDate(0, 0, -40).UnixMilli())
+	env.c, env.startHour = env.newCompactor(env.now), (month.From-testDay.UnixMilli())/hour
+	env.shipSeries(int(env.startHour), 48, "util/home", "util/guests", "util/secret")
 	env.applyRules(rule)
 	return env
 }
@@ -125,7 +127,7 @@ func TestBackfillAfterPurge(t *testing.T) {
 		env.deleteTeam(team, env.startHour, env.startHour+48, env.now)
 		env.advance()
 		require.Zero(t, env.countTombstones())
-		env.shipSeries(int(env.startHour), 24, [2]string{"other", "late"})
+		env.shipSeries(int(env.startHour), 24, "other/imported")
 		env.advance()
 		require.EqualValues(t, 5-2*i, env.seriesDays())
 	}
@@ -139,7 +141,7 @@ func TestMonthlyBlockRestored(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, env.bucket.Delete(t.Context(), object))
 	env.advance()
-	env.shipSeries(int(env.startHour), 24, [2]string{"other", "late"})
+	env.shipSeries(int(env.startHour), 24, "other/imported")
 	env.deleteTeam("secret", env.startHour, env.startHour+48, env.now)
 	env.advance()
 	require.NoError(t, env.bucket.Upload(t.Context(), object, saved))
@@ -163,8 +165,8 @@ func TestReplicaLabelChangeAfterExpiry(t *testing.T) {
 // Backfill into a day whose raw data has expired adds new series and keeps the aggregates of existing ones.
 func TestBackfillAfterExpiry(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1d, 1h forever")
-	env.shipSeries(int(env.startHour), 48, [2]string{"util", "imported"})
-	env.shipSeries(int(env.startHour), 1, [2]string{"util", "home"})
+	env.shipSeries(int(env.startHour), 48, "util/imported")
+	env.shipSeries(int(env.startHour), 1, "util/home")
 	env.advance()
 	require.Equal(t, 8., env.seriesDays())
 	require.Empty(t, env.seriesIn(env.liveBlocks()))

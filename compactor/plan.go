@@ -18,11 +18,17 @@ type mergeJob struct {
 }
 
 // key depends only on the time range, so that ownership is stable as inputs are added.
-func (j *mergeJob) key() string { return fmt.Sprintf("%d/%d", j.To-j.From, j.From) }
+func (j mergeJob) key() string { return fmt.Sprintf("%d/%d", j.To-j.From, j.From) }
 
-func (j *mergeJob) bytes() (sum int64) {
+func (j mergeJob) describe() string {
+	from := time.UnixMilli(j.From).UTC().Format(time.RFC3339)
+	return fmt.Sprintf("merge %d blocks starting at %s", len(j.inputs), from)
+}
+
+// diskBytes allows for the inputs, two raw outputs and the downsampled outputs.
+func (j mergeJob) diskBytes() (sum int64) {
 	for _, m := range j.inputs {
-		sum += m.Bytes()
+		sum += 4 * m.Bytes()
 	}
 	return sum
 }
@@ -39,7 +45,8 @@ func planMerges(raw catalog.LiveSet, replicaLabels []string, cfg Config, now tim
 	for _, from := range slices.Backward(slices.Sorted(maps.Keys(byDay))) {
 		day := mergeJob{cfg.BlockRanges.Day(from), byDay[from]}
 		// Deduplication also needs the first block of the next day.
-		if closesAt := time.UnixMilli(cfg.BlockRanges.Base(day.To).To).Add(cfg.UploadGracePeriod); now.Before(closesAt) {
+		closesAt := time.UnixMilli(cfg.BlockRanges.Base(day.To).To).Add(cfg.UploadGracePeriod)
+		if now.Before(closesAt) {
 			jobs = append(jobs, planOpenDay(day.inputs, cfg, now)...)
 		} else if waitElapsed(day.inputs, cfg, now) && !isCompacted(day, raw.Intact, replicaLabels) {
 			jobs = append(jobs, day)
@@ -48,15 +55,15 @@ func planMerges(raw catalog.LiveSet, replicaLabels []string, cfg Config, now tim
 	return jobs
 }
 
-// planOpenDay groups blocks, which must be sorted by time, by identical range.
+// planOpenDay returns a job for each range that has several blocks, newest first. blocks must be sorted by time.
 func planOpenDay(blocks []*block.Manifest, cfg Config, now time.Time) (jobs []mergeJob) {
 	for len(blocks) > 0 {
 		n := 1
-		for n < len(blocks) && blocks[n].From == blocks[0].From && blocks[n].To == blocks[0].To {
+		for n < len(blocks) && blocks[n].TimeRange() == blocks[0].TimeRange() {
 			n++
 		}
 		if n > 1 && waitElapsed(blocks[:n], cfg, now) {
-			jobs = append(jobs, mergeJob{block.TimeRange{From: blocks[0].From, To: blocks[0].To}, blocks[:n]})
+			jobs = append(jobs, mergeJob{blocks[0].TimeRange(), blocks[:n]})
 		}
 		blocks = blocks[n:]
 	}
@@ -81,9 +88,10 @@ func waitElapsed(blocks []*block.Manifest, cfg Config, now time.Time) bool {
 // isCompacted reports whether a day consists of a single daily block and, if deduplication is needed, its deduplicated
 // version. intact must be sorted by time.
 func isCompacted(day mergeJob, intact []*block.Manifest, replicaLabels []string) bool {
-	isDay := func(m *block.Manifest) bool { return m.From == day.From && m.To == day.To }
+	isDay := func(m *block.Manifest) bool { return m.TimeRange() == day.TimeRange }
 	if len(day.inputs) > 1 || !isDay(day.inputs[0]) {
 		return false
 	}
-	return !day.inputs[0].NeedsDeduplication(replicaLabels) || slices.ContainsFunc(catalog.FullyCompacted(intact, day.inputs, replicaLabels), isDay)
+	return !day.inputs[0].NeedsDeduplication(replicaLabels) ||
+		slices.ContainsFunc(catalog.FullyCompacted(intact, day.inputs, replicaLabels), isDay)
 }

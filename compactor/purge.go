@@ -16,13 +16,10 @@ import (
 
 // planPurges returns rewrites for the daily and monthly blocks that contain tombstoned data. Shorter blocks need none,
 // because merging applies tombstones. If idle is set, it also deletes old tombstones that no longer mask anything.
-func (c *Compactor) planPurges(
-	ctx context.Context, tenant string, state *tenantState, raw catalog.LiveSet, downsampled []*block.Manifest, replicaLabels []string,
-	idle bool,
-) (jobs []rewriteJob, err error) {
-	tombstones, err := catalog.ListTombstones(ctx, c.bucket, tenant)
+func (c *Compactor) planPurges(ctx context.Context, t *tenantView, idle bool) (jobs []rewriteJob, err error) {
+	tombstones, err := catalog.ListTombstones(ctx, c.bucket, t.name)
 	if err != nil && series.KindOf(err) != series.Corrupt || len(tombstones) == 0 {
-		state.unaffected = nil
+		t.state.unaffected = nil
 		return nil, err
 	}
 	objects, err := rangecache.New(rangecache.Config{}, c.bucket, nil, nil)
@@ -32,15 +29,14 @@ func (c *Compactor) planPurges(
 	defer objects.Close()
 	reader := scan.NewReader(objects, tableCacheBytes, nil)
 	inUse := map[ulid.ULID]bool{}
-	compacted := catalog.Compacted{Live: raw.Live}
 	canRewrite := func(m *block.Manifest) bool {
-		return m.Resolution > 0 && m.SupersedesAll(raw.Live) || slices.Contains(raw.Live, m)
+		return m.Resolution > 0 && m.SupersedesAll(t.raw.Live) || slices.Contains(t.raw.Live, m)
 	}
-	for _, m := range slices.Concat(raw.Live, raw.Unreadable, retainedDownsampled(downsampled, replicaLabels)) {
-		if _, expired := compacted.Expired(block.TimeRange{From: m.From, To: m.To}, nil); m.Resolution > 0 && !expired {
-			continue // will be rebuilt from the purged raw block
+	for _, m := range slices.Concat(t.raw.Live, t.raw.Unreadable, retainedDownsampled(t.downsampled, t.replicaLabels)) {
+		if m.Resolution > 0 && !t.rawExpired(m) {
+			continue // It will be rebuilt from the purged raw block.
 		}
-		ids, err := state.matchingTombstones(ctx, tenant, reader, m)
+		ids, err := t.matchingTombstones(ctx, reader, m)
 		if err != nil {
 			return nil, fmt.Errorf("match tombstones against block %s: %w", m.Name(), err)
 		}
@@ -51,46 +47,44 @@ func (c *Compactor) planPurges(
 		mustWaitFor := func(r rewriteJob) bool { return m.Resolution > 0 && r.From < m.To && r.To > m.From }
 		day := c.cfg.BlockRanges.Day(m.From)
 		if len(ids) > 0 && m.To >= day.To && !slices.ContainsFunc(jobs, mustWaitFor) && canRewrite(m) {
-			jobs = append(jobs, rewriteJob{m, m})
+			jobs = append(jobs, rewriteJob{Manifest: m, original: m})
 		}
 	}
-	unreadable := unrecoverable(state.downsampled, downsampled, raw.Intact) // keep tombstones in case these are restored
 	for _, tomb := range tombstones {
-		if anyOverlaps(unreadable, tomb.From, tomb.To) {
-			continue
+		if anyOverlaps(t.unrecoverable, tomb.From, tomb.To) {
+			continue // The tombstone must still apply if an operator restores the block.
 		}
 		old := c.now().UnixMilli()-int64(tomb.ID.Time()) > c.cfg.MinTombstoneAge.Milliseconds()
-		if idle && old && !inUse[tomb.ID] && c.owns(tenant) {
-			if err := catalog.DeleteTombstone(ctx, c.bucket, tenant, tomb); err != nil {
+		if idle && old && !inUse[tomb.ID] && c.owns(t.name) {
+			if err := catalog.DeleteTombstone(ctx, c.bucket, t.name, tomb); err != nil {
 				return jobs, err
 			}
-			c.log.Info("deleted fully applied tombstone", "tenant", tenant, "series", tomb.Series.String())
+			c.log.Info("deleted fully applied tombstone", "tenant", t.name, "series", tomb.Series.String())
 		}
 	}
 	return jobs, nil
 }
 
 // matchingTombstones returns the IDs of the tombstones that mask data in m. It caches negative results.
-func (s *tenantState) matchingTombstones(
-	ctx context.Context, tenant string, r *scan.Reader, m *block.Manifest,
-) (ids []ulid.ULID, err error) {
+func (t *tenantView) matchingTombstones(ctx context.Context, r *scan.Reader, m *block.Manifest) ([]ulid.ULID, error) {
+	if t.state.unaffected == nil {
+		t.state.unaffected = map[string]bool{}
+	}
+	var ids []ulid.ULID
 	for _, tomb := range m.MaskingTombstones(nil) {
 		key := fmt.Sprint(m.Name(), "/", m.From, "/", tomb.ID)
-		if s.unaffected[key] {
+		if t.state.unaffected[key] {
 			continue
 		}
-		matches, err := r.MatchesTombstone(ctx, tenant, m, tomb)
+		matches, err := r.MatchesTombstone(ctx, t.name, m, tomb)
 		if err != nil {
 			return nil, err
 		}
 		if matches {
 			ids = append(ids, tomb.ID)
-			continue
+		} else {
+			t.state.unaffected[key] = true
 		}
-		if s.unaffected == nil {
-			s.unaffected = map[string]bool{}
-		}
-		s.unaffected[key] = true
 	}
 	return ids, nil
 }

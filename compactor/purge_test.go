@@ -48,14 +48,14 @@ func (env *testEnv) sampleCounts() (raw int64, downsampled []int64) {
 // Purging rewrites the raw and downsampled blocks, preserves later writes, and eventually removes the tombstone.
 func TestPurge(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
-	env.shipSeries(0, 24, [2]string{"util", "home"}, [2]string{"util", "guests"}, [2]string{"temp", "guests"})
+	env.shipSeries(0, 24, "util/home", "util/guests", "temp/guests")
 	now := time.Now().Add(time.Minute)
 	c := env.newCompactor(now)
 	compactAfter := func(days int) { env.compactAt(c, now.Add(time.Duration(days)*24*time.Hour)) }
 	compactAfter(1)
 	env.deleteTeam("guests", 2, 5, time.Now())
 	env.deleteTeam("nonexistent", 0, 24, time.Now())
-	time.Sleep(2 * time.Millisecond) // later blocks must have newer ULIDs than the tombstones
+	time.Sleep(2 * time.Millisecond) // Later blocks must have newer ULIDs than the tombstones.
 	raw, _ := env.sampleCounts()
 	require.EqualValues(t, 3*1440, raw)
 	compactAfter(1)
@@ -64,7 +64,7 @@ func TestPurge(t *testing.T) {
 	require.Equal(t, []int64{raw, raw}, downsampled)
 	require.Equal(t, 2, env.countTombstones(), "tombstones are newer than MinTombstoneAge")
 
-	env.shipSeries(3, 1, [2]string{"util", "guests"})
+	env.shipSeries(3, 1, "util/guests")
 	compactAfter(4)
 	raw, downsampled = env.sampleCounts()
 	require.EqualValues(t, 3*1440-2*180+60, raw, "samples written after the tombstone must survive")
@@ -81,7 +81,7 @@ func TestPurge(t *testing.T) {
 
 func TestPurgeDownsampledOnly(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
-	env.shipSeries(0, 24, [2]string{"util", "home"}, [2]string{"util", "guests"})
+	env.shipSeries(0, 24, "util/home", "util/guests")
 	now := time.Now().Add(time.Minute)
 	c := env.newCompactor(now)
 	var err error
@@ -106,7 +106,7 @@ func TestPurgeDownsampledOnly(t *testing.T) {
 // Tombstones and retention apply to both the deduplicated and the non-deduplicated block.
 func TestPurgeHAReplicas(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
-	env.shipSeries(0, 24, [2]string{"util", "a"}, [2]string{"util", "b"}, [2]string{"debug", "a"})
+	env.shipSeries(0, 24, "util/a", "util/b", "debug/a")
 	c := env.newCompactor(afterWait)
 	c.replicaLabels = func(string) []string { return []string{"team"} }
 	var err error
@@ -140,7 +140,7 @@ func TestPurgeHAReplicas(t *testing.T) {
 	compactAfter(9)
 	check(2*1080, 1080)
 	compactAfter(40)
-	compactAfter(41) // past the deletion delay
+	compactAfter(41) // Past the deletion delay.
 	require.Equal(t, []string{"team"}, env.liveBlocks()[0].ReplicaLabels)
 	require.EqualValues(t, 1080, env.liveBlocks()[0].Samples)
 }
@@ -155,9 +155,9 @@ func TestPurgeHistograms(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, catalog.PublishTombstone(t.Context(), env.bucket, tenant, tomb))
 	before := len(env.want)
-	for at := tomb.From; at < tomb.To; at += 5 * 60_000 {
+	for ts := tomb.From; ts < tomb.To; ts += 5 * 60_000 {
 		for _, gpu := range []string{"4", "5"} {
-			delete(env.want, fmt.Sprint(labels.FromStrings("__name__", "x", "gpu", gpu), at))
+			delete(env.want, fmt.Sprint(labels.FromStrings("__name__", "x", "gpu", gpu), ts))
 		}
 	}
 	require.Less(t, len(env.want), before)

@@ -1,8 +1,8 @@
 package compactor
 
 import (
-	"math"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -18,15 +18,16 @@ import (
 	"github.com/varvedb/varve/pkg/rangecache"
 )
 
-// shipSeries uploads one sample per minute for each {metric, team} pair, starting from hours after testDay.
-func (env *testEnv) shipSeries(from, hours int, series ...[2]string) {
+// shipSeries uploads one sample per minute for each "metric/team" series, starting from hours after testDay.
+func (env *testEnv) shipSeries(from, hours int, series ...string) {
 	env.t.Helper()
 	buildtest.Ship(env.t, env.bucket, tenant, blocktest.Write(env.t, func(app storage.AppenderV2) {
-		for _, pair := range series {
-			ls := labels.FromStrings("__name__", pair[0], "team", pair[1])
+		for _, s := range series {
+			metric, team, _ := strings.Cut(s, "/")
+			ls := labels.FromStrings("__name__", metric, "team", team)
 			for k := from * 60; k < (from+hours)*60; k++ {
-				at := testDay.Add(time.Duration(k) * time.Minute).UnixMilli()
-				_, err := app.Append(0, ls, 0, at, float64(k%100), nil, nil, storage.AppendV2Options{})
+				ts := testDay.Add(time.Duration(k) * time.Minute).UnixMilli()
+				_, err := app.Append(0, ls, 0, ts, float64(k%100), nil, nil, storage.AppendV2Options{})
 				require.NoError(env.t, err)
 			}
 		}
@@ -40,13 +41,13 @@ func (env *testEnv) seriesIn(blocks []*block.Manifest) []string {
 	require.NoError(env.t, err)
 	defer objects.Close()
 	r := scan.NewReader(objects, 1<<20, nil)
-	sources, found, err := r.Find(env.t.Context(), tenant, nil, scan.FullRanges(blocks), math.MinInt64, math.MaxInt64-1, false)
+	sources, ranges, err := r.Find(env.t.Context(), tenant, nil, scan.FullRanges(blocks), minTime, maxTime, false)
 	require.NoError(env.t, err)
 	var names []string
-	for _, f := range found {
-		teams, err := sources[f.Source].Table.Column(env.t.Context(), "team")
+	for _, rr := range ranges {
+		teams, err := sources[rr.Source].Table.Column(env.t.Context(), "team")
 		require.NoError(env.t, err)
-		names = append(names, sources[f.Source].Metric+"/"+teams.Values[teams.Indexes[f.Row]])
+		names = append(names, sources[rr.Source].Metric+"/"+teams.Values[teams.Indexes[rr.Row]])
 	}
 	slices.Sort(names)
 	return slices.Compact(names)
@@ -70,7 +71,7 @@ func TestRetention(t *testing.T) {
 	})
 	require.NoError(t, err)
 	env := &testEnv{t: t, bucket: newMemBucket()}
-	env.shipSeries(0, 24, [2]string{"debug", "home"}, [2]string{"util", "home"}, [2]string{"util", "guests"})
+	env.shipSeries(0, 24, "debug/home", "util/home", "util/guests")
 	c := env.newCompactor(afterWait)
 	c.retention = rules
 	end := testDay.Add(24 * time.Hour)
@@ -91,20 +92,23 @@ func TestRetention(t *testing.T) {
 	compactAfter(15)
 	require.Equal(t, []string{"util/guests", "util/home"}, env.seriesIn(env.liveBlocks()))
 
-	env.shipSeries(2, 2, [2]string{"debug", "late"}, [2]string{"util", "late"})
+	env.shipSeries(2, 2, "debug/imported", "util/imported")
 	compactAfter(16)
 	require.Len(t, env.liveBlocks(), 1)
-	require.Equal(t, []string{"util/guests", "util/home", "util/late"}, env.seriesIn(env.liveBlocks()))
+	require.Equal(t, []string{"util/guests", "util/home", "util/imported"}, env.seriesIn(env.liveBlocks()))
 	require.Equal(t, map[time.Duration][]string{
-		res5m: {"util/home", "util/late"}, res1h: {"debug/home", "debug/late", "util/guests", "util/home", "util/late"},
+		res5m: {"util/home", "util/imported"},
+		res1h: {"debug/home", "debug/imported", "util/guests", "util/home", "util/imported"},
 	}, env.seriesByResolution())
 
 	compactAfter(38)
-	require.Equal(t, []string{"util/home", "util/late"}, env.seriesIn(env.liveBlocks()))
+	require.Equal(t, []string{"util/home", "util/imported"}, env.seriesIn(env.liveBlocks()))
 	compactAfter(365 + 8)
 	require.Empty(t, env.seriesIn(env.liveBlocks()))
 	compactAfter(2*365 + 8)
-	require.Equal(t, map[time.Duration][]string{res5m: nil, res1h: {"util/home", "util/late"}}, env.seriesByResolution())
+	require.Equal(t, map[time.Duration][]string{
+		res5m: nil, res1h: {"util/home", "util/imported"},
+	}, env.seriesByResolution())
 	compactAfter(2*365 + 9)
 	require.LessOrEqual(t, env.countRawObjects(), 3, "superseded blocks must be deleted")
 }

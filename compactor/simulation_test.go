@@ -41,55 +41,55 @@ type chaosBucket struct {
 	seed      uint64
 	failReads bool
 
-	mu         sync.Mutex // guards the fields below
+	mu         sync.Mutex // Guards the fields below.
 	calls      map[string]uint64
 	writes     int
-	crashAfter int // number of writes
+	crashAfter int // Number of writes.
 	onWrite    map[int]func()
 }
 
 // roll returns a pseudo-random number in [0, sides). It depends only on the seed, the name and the number of earlier
 // calls for that name, so it is independent of goroutine scheduling.
-func (m *chaosBucket) roll(name string, sides uint64) uint64 {
-	name = path.Base(name) // directory names may be random
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.calls[name]++
+func (b *chaosBucket) roll(name string, sides uint64) uint64 {
+	name = path.Base(name) // Directory names may be random.
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.calls[name]++
 	h := fnv.New64a()
-	fmt.Fprint(h, m.seed, name, m.calls[name])
+	fmt.Fprint(h, b.seed, name, b.calls[name])
 	return rand.New(rand.NewPCG(h.Sum64(), 0)).Uint64N(sides)
 }
 
-func (m *chaosBucket) readFault(name string) error {
-	m.mu.Lock()
-	crashed := m.writes > m.crashAfter
-	m.mu.Unlock()
+func (b *chaosBucket) readFault(name string) error {
+	b.mu.Lock()
+	crashed := b.writes > b.crashAfter
+	b.mu.Unlock()
 	switch {
 	case crashed:
 		return errInjected
-	case m.failReads && m.roll(name, 50) == 0:
-		_, err := m.Bucket.Attributes(context.Background(), "nonexistent")
+	case b.failReads && b.roll(name, 50) == 0:
+		_, err := b.Bucket.Attributes(context.Background(), "nonexistent")
 		return err
-	case m.failReads && m.roll(name, 50) == 0:
+	case b.failReads && b.roll(name, 50) == 0:
 		return errInjected
 	}
 	return nil
 }
 
 // mutate runs the write op, possibly injecting an error before or after it.
-func (m *chaosBucket) mutate(name string, op func() error) error {
-	m.mu.Lock()
-	m.writes++
-	hook := m.onWrite[m.writes]
-	crashed := m.writes > m.crashAfter
-	m.mu.Unlock()
+func (b *chaosBucket) mutate(name string, op func() error) error {
+	b.mu.Lock()
+	b.writes++
+	hook := b.onWrite[b.writes]
+	crashed := b.writes > b.crashAfter
+	b.mu.Unlock()
 	if hook != nil {
 		hook()
 	}
 	if crashed {
 		return errInjected
 	}
-	switch m.roll(name, 40) {
+	switch b.roll(name, 40) {
 	case 0:
 		return errInjected
 	case 1:
@@ -101,26 +101,28 @@ func (m *chaosBucket) mutate(name string, op func() error) error {
 	return op()
 }
 
-func (m *chaosBucket) Upload(ctx context.Context, name string, r io.Reader, options ...objstore.ObjectUploadOption) error {
-	return m.mutate(name, func() error { return m.Bucket.Upload(ctx, name, r, options...) })
+func (b *chaosBucket) Upload(
+	ctx context.Context, name string, r io.Reader, options ...objstore.ObjectUploadOption,
+) error {
+	return b.mutate(name, func() error { return b.Bucket.Upload(ctx, name, r, options...) })
 }
 
-func (m *chaosBucket) Delete(ctx context.Context, name string) error {
-	return m.mutate(name, func() error { return m.Bucket.Delete(ctx, name) })
+func (b *chaosBucket) Delete(ctx context.Context, name string) error {
+	return b.mutate(name, func() error { return b.Bucket.Delete(ctx, name) })
 }
 
-func (m *chaosBucket) Get(ctx context.Context, name string) (io.ReadCloser, error) {
-	if err := m.readFault(name); err != nil {
+func (b *chaosBucket) Get(ctx context.Context, name string) (io.ReadCloser, error) {
+	if err := b.readFault(name); err != nil {
 		return nil, err
 	}
-	return m.Bucket.Get(ctx, name)
+	return b.Bucket.Get(ctx, name)
 }
 
-func (m *chaosBucket) Attributes(ctx context.Context, name string) (objstore.ObjectAttributes, error) {
-	if err := m.readFault(name); err != nil {
+func (b *chaosBucket) Attributes(ctx context.Context, name string) (objstore.ObjectAttributes, error) {
+	if err := b.readFault(name); err != nil {
 		return objstore.ObjectAttributes{}, err
 	}
-	return m.Bucket.Attributes(ctx, name)
+	return b.Bucket.Attributes(ctx, name)
 }
 
 // simStart is fixed for reproducibility and is later than any modification time in the bucket.
@@ -133,9 +135,8 @@ type simulation struct {
 	ids       *rand.ChaCha8
 	now       time.Time
 	reader    *store.Store
-	corrupted bool     // a block file has been deleted
-	events    []string // logged on failure
-
+	corrupted bool     // A block file has been deleted.
+	events    []string // Logged on failure.
 }
 
 func newSimulation(t *testing.T, seed uint64) *simulation {
@@ -146,7 +147,9 @@ func newSimulation(t *testing.T, seed uint64) *simulation {
 	}
 	cache, err := rangecache.New(rangecache.Config{}, sim.bucket, nil, nil)
 	require.NoError(t, err)
-	sim.reader, err = store.Open(store.DefaultConfig(), store.Options{Bucket: sim.bucket, Objects: cache, Now: func() time.Time { return sim.now }})
+	sim.reader, err = store.Open(store.DefaultConfig(), store.Options{
+		Bucket: sim.bucket, Objects: cache, Now: func() time.Time { return sim.now },
+	})
 	require.NoError(t, err)
 	t.Cleanup(func() {
 		require.NoError(t, sim.reader.Close())
@@ -167,15 +170,15 @@ func (sim *simulation) writeTSDBBlock(from time.Time, length time.Duration, back
 	}
 	dir := blocktest.Write(sim.t, func(app storage.AppenderV2) {
 		add := func(ls labels.Labels, k int, h bool) {
-			at := from.Add(length*time.Duration(k)/3 + offset).UnixMilli()
-			v, hist, text := float64(at/1000), (*histogram.Histogram)(nil), fmt.Sprint(float64(at/1000))
+			ts := from.Add(length*time.Duration(k)/3 + offset).UnixMilli()
+			v, hist, text := float64(ts/1000), (*histogram.Histogram)(nil), fmt.Sprint(float64(ts/1000))
 			if h {
-				v, hist = 0, tsdbutil.GenerateTestHistogram(at/1000%50)
+				v, hist = 0, tsdbutil.GenerateTestHistogram(ts/1000%50)
 				text = fmt.Sprint(hist.Count)
 			}
-			_, err := app.Append(0, ls, 0, at, v, hist, nil, storage.AppendV2Options{})
+			_, err := app.Append(0, ls, 0, ts, v, hist, nil, storage.AppendV2Options{})
 			require.NoError(sim.t, err)
-			sim.want[sampleKey(ls, at)] = text
+			sim.want[sampleKey(ls, ts)] = text
 		}
 		for k := range 3 {
 			add(labels.FromStrings("__name__", "x", "gpu", fmt.Sprint(sim.rng.IntN(3))), k, false)
@@ -187,27 +190,27 @@ func (sim *simulation) writeTSDBBlock(from time.Time, length time.Duration, back
 		}
 	})
 	name := filepath.Join(dir, bucket.MetaFile)
-	document, err := os.ReadFile(name)
+	data, err := os.ReadFile(name)
 	require.NoError(sim.t, err)
 	var meta tsdb.BlockMeta
-	require.NoError(sim.t, json.Unmarshal(document, &meta))
+	require.NoError(sim.t, json.Unmarshal(data, &meta))
 	meta.ULID = ulid.MustNew(ulid.Timestamp(sim.now), sim.ids)
 	meta.Compaction.Sources = []ulid.ULID{meta.ULID}
-	document, err = json.Marshal(meta)
+	data, err = json.Marshal(meta)
 	require.NoError(sim.t, err)
-	require.NoError(sim.t, os.WriteFile(name, document, 0o666))
+	require.NoError(sim.t, os.WriteFile(name, data, 0o666))
 	sim.logf("created block %s covering %s from %s", meta.ULID, length, from.UTC().Format("01-02 15:04"))
 	return dir
 }
 
-func sampleKey(ls labels.Labels, at int64) string {
-	return fmt.Sprint(labels.NewBuilder(ls).Del("replica").Labels(), at)
+func sampleKey(ls labels.Labels, ts int64) string {
+	return fmt.Sprint(labels.NewBuilder(ls).Del("replica").Labels(), ts)
 }
 
 // upload ships a block for a random range within two days.
 func (sim *simulation) upload(backfill bool) {
 	from, length := simStart.Add(time.Duration(sim.rng.IntN(24))*2*time.Hour), 2*time.Hour
-	if sim.rng.IntN(20) == 0 { // an ingester with a different block duration
+	if sim.rng.IntN(20) == 0 { // An ingester with a different block duration.
 		from, length = simStart.Add(21*time.Hour), 6*time.Hour
 	}
 	buildtest.Ship(sim.t, sim.bucket, tenant, sim.writeTSDBBlock(from, length, backfill), "replica")
@@ -217,23 +220,23 @@ func (sim *simulation) upload(backfill bool) {
 func (sim *simulation) runPass(c, other *Compactor) {
 	skew := time.Duration(sim.rng.IntN(3)-1) * time.Hour
 	c.now = func() time.Time { return sim.now.Add(skew) }
-	m := &chaosBucket{
+	bkt := &chaosBucket{
 		Bucket: sim.bucket.Bucket, seed: sim.rng.Uint64(), failReads: sim.rng.IntN(2) == 0,
 		calls: map[string]uint64{}, crashAfter: 1e6, onWrite: map[int]func(){},
 	}
 	if sim.rng.IntN(3) == 0 {
-		m.crashAfter = sim.rng.IntN(12)
+		bkt.crashAfter = sim.rng.IntN(12)
 	}
 	if sim.rng.IntN(4) == 0 {
-		m.onWrite[1+sim.rng.IntN(12)] = func() { sim.upload(true) }
+		bkt.onWrite[1+sim.rng.IntN(12)] = func() { sim.upload(true) }
 	}
 	if other != nil && sim.rng.IntN(4) == 0 {
-		m.onWrite[1+sim.rng.IntN(12)] = func() { sim.runPass(other, nil) }
+		bkt.onWrite[1+sim.rng.IntN(12)] = func() { sim.runPass(other, nil) }
 	}
-	sim.logf("compactor %p: pass started, clock skew %s, crash after %d writes", c, skew, m.crashAfter)
-	c.bucket = &bucket.Client{Bucket: m}
+	sim.logf("compactor %p: pass started, clock skew %s, crash after %d writes", c, skew, bkt.crashAfter)
+	c.bucket = &bucket.Client{Bucket: bkt}
 	c.RunOnce(sim.t.Context())
-	sim.logf("compactor %p: pass finished after %d writes", c, m.writes)
+	sim.logf("compactor %p: pass finished after %d writes", c, bkt.writes)
 }
 
 // corruptBlock deletes a file of a random block that other blocks fully cover.
@@ -271,7 +274,7 @@ func (sim *simulation) verify() {
 		if err = sim.compare(q, minTime, maxTime, "all"); err == nil {
 			break
 		}
-		if !sim.corrupted || tries > 5 { // each failure quarantines a block, so retry
+		if !sim.corrupted || tries > 5 { // Each failure quarantines a block, so retry.
 			sim.fail("%v", err)
 		}
 	}
@@ -325,10 +328,10 @@ func (sim *simulation) compare(q storage.Querier, mint, maxt int64, desc string)
 	}
 	n := 0
 	for key, text := range sim.want {
-		var at int64
-		_, err := fmt.Sscan(key[len(key)-13:], &at)
+		var ts int64
+		_, err := fmt.Sscan(key[len(key)-13:], &ts)
 		require.NoError(sim.t, err)
-		if at < mint || at > maxt {
+		if ts < mint || ts > maxt {
 			continue
 		}
 		n++
@@ -341,14 +344,19 @@ func (sim *simulation) compare(q storage.Querier, mint, maxt int64, desc string)
 }
 
 func TestNoDataLossUnderFaults(t *testing.T) {
-	for seed := range uint64(numSeeds) {
+	steps := []time.Duration{time.Minute, 5 * time.Minute, time.Hour, 3 * time.Hour, 30 * time.Hour}
+	seeds, passes := uint64(5), 30
+	if testing.Short() {
+		seeds, passes = 2, 10
+	}
+	for seed := range seeds {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			sim := newSimulation(t, seed)
 			for range 12 {
 				sim.upload(false)
 			}
 			compactors := [2]*Compactor{}
-			for range 30 {
+			for range passes {
 				for i := range compactors {
 					if compactors[i] == nil || sim.rng.IntN(10) == 0 {
 						compactors[i] = sim.startCompactor()
@@ -357,7 +365,7 @@ func TestNoDataLossUnderFaults(t *testing.T) {
 				i := sim.rng.IntN(2)
 				sim.runPass(compactors[i], compactors[1-i])
 				sim.verify()
-				sim.now = sim.now.Add([]time.Duration{time.Minute, 5 * time.Minute, time.Hour, 3 * time.Hour, 30 * time.Hour}[sim.rng.IntN(5)])
+				sim.now = sim.now.Add(steps[sim.rng.IntN(len(steps))])
 				if sim.rng.IntN(30) == 0 {
 					sim.now = sim.now.Add(30 * 24 * time.Hour)
 				}
@@ -372,8 +380,6 @@ func TestNoDataLossUnderFaults(t *testing.T) {
 		})
 	}
 }
-
-const numSeeds = 5
 
 func (sim *simulation) startCompactor() *Compactor {
 	c := sim.newCompactor(sim.now)
