@@ -35,15 +35,15 @@ import (
 type Config struct {
 	Bucket   *bucket.Client
 	Tenant   string
-	From, To int64               // half-open, in Unix milliseconds
-	Match    [][]*labels.Matcher // union of selectors; empty selects all series
+	From, To int64               // Half-open, in Unix milliseconds.
+	Match    [][]*labels.Matcher // Union of selectors; empty selects all series.
 	// ReplicaLabels are used to deduplicate HA replicas and are dropped from the output. If empty, no deduplication is
 	// done.
 	ReplicaLabels []string
-	Dir           string // for temporary files
+	Dir           string // For temporary files.
 	Now           func() time.Time
-	Out           io.Writer // receives the final report
-	Progress      io.Writer // receives progress updates
+	Out           io.Writer // Receives the final report.
+	Progress      io.Writer // Receives progress updates.
 }
 
 // Target is an export destination. See NewTSDBTarget and NewOpenMetricsTarget.
@@ -80,7 +80,7 @@ func Run(ctx context.Context, cfg Config, target Target) (err error) {
 	}
 	set := e.inventory.LiveSet(inventory.Raw)
 	days := splitDays(set.Live, cfg.From, cfg.To)
-	e.unreadable = overlapping(set.Unreadable, cfg.From, cfg.To)
+	e.unreadable = block.Overlapping(set.Unreadable, cfg.From, cfg.To)
 	if len(days) == 0 && len(e.unreadable) == 0 {
 		return series.Errorf(series.Invalid, "tenant %s has no samples %s in the bucket%s", cfg.Tenant, e.formatRange(),
 			availableRangeHint(set.Live))
@@ -90,7 +90,8 @@ func Run(ctx context.Context, cfg Config, target Target) (err error) {
 		return fmt.Errorf("%w; is another export of tenant %s running?", err, cfg.Tenant)
 	}
 	defer func() { err = errors.Join(err, cleanup()) }()
-	objects, err := rangecache.New(rangecache.Config{Dir: filepath.Join(workDir, "cache"), Bytes: rangeCacheBytes}, cfg.Bucket, nil, nil)
+	cacheCfg := rangecache.Config{Dir: filepath.Join(workDir, "cache"), Bytes: rangeCacheBytes}
+	objects, err := rangecache.New(cacheCfg, cfg.Bucket, nil, nil)
 	if err != nil {
 		return err
 	}
@@ -109,8 +110,8 @@ func Run(ctx context.Context, cfg Config, target Target) (err error) {
 }
 
 const (
-	rangeCacheBytes = 4 << 30   // disk cache for remote buckets
-	tableCacheBytes = 256 << 20 // memory cache for series tables
+	rangeCacheBytes = 4 << 30   // Disk cache for remote buckets.
+	tableCacheBytes = 256 << 20 // Memory cache for series tables.
 )
 
 func validate(cfg Config) error {
@@ -118,7 +119,8 @@ func validate(cfg Config) error {
 		return err
 	}
 	if cfg.From >= cfg.To {
-		return series.Errorf(series.Invalid, "invalid time range %s to %s: start must be before end", cliutil.Time(cfg.From), cliutil.Time(cfg.To))
+		return series.Errorf(series.Invalid, "invalid time range %s to %s: start must be before end",
+			cliutil.Time(cfg.From), cliutil.Time(cfg.To))
 	}
 	for _, m := range slices.Concat(cfg.Match...) {
 		if slices.Contains(cfg.ReplicaLabels, m.Name) && !m.Matches("") {
@@ -138,13 +140,13 @@ type exporter struct {
 	unreadable []*block.Manifest
 	totalDays  int
 
-	mu        sync.Mutex // guards the fields below while days are exported
+	mu        sync.Mutex // Guards the fields below while days are exported.
 	inventory *inventory.Inventory
 	done      int
-	existing  int // days that were already exported
+	existing  int // Days that were already exported.
 	samples   int64
-	dedupOnly []string // days whose HA replicas were requested but no longer exist
-	failed    []error  // one per unreadable day
+	dedupOnly []string // Days whose HA replicas were requested but no longer exist.
+	failed    []error  // One per unreadable day.
 }
 
 func (e *exporter) exportDays(ctx context.Context, days []block.TimeRange) error {
@@ -217,7 +219,7 @@ func (e *exporter) exportDay(ctx context.Context, timeRange block.TimeRange) (sa
 		if err != nil {
 			return 0, err
 		}
-		defer os.RemoveAll(dir) // Run removes the parent directory if this fails
+		defer os.RemoveAll(dir) // Run removes the parent directory if this fails.
 		if m, err = e.mergeInputs(ctx, dir, p); err != nil {
 			return 0, err
 		}

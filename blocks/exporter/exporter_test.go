@@ -55,10 +55,10 @@ func bits(v float64) string { return fmt.Sprintf("%016x", math.Float64bits(v)) }
 // fixture is a tenant with an HA pair and data for hours 0-6 and 24-26. Two ingesters have uploaded hours 0-2.
 type fixture struct {
 	*testing.T
-	bucket *bucket.Client
-	sent   samples
-	config Config
-	out    bytes.Buffer
+	bucket   *bucket.Client
+	ingested samples
+	config   Config
+	out      bytes.Buffer
 }
 
 func newFixture(t *testing.T) *fixture {
@@ -68,7 +68,7 @@ func newFixture(t *testing.T) *fixture {
 }
 
 func newFixtureWithBucket(t *testing.T, bkt *bucket.Client) *fixture {
-	f := &fixture{T: t, bucket: bkt, sent: samples{}}
+	f := &fixture{T: t, bucket: bkt, ingested: samples{}}
 	for _, rangeIdx := range []int64{0, 1, 2, 12} {
 		block := blocktest.Write(t, func(app storage.AppenderV2) { f.fill(app, testDay.UnixMilli()+rangeIdx*2*hour) })
 		buildtest.Ship(t, f.bucket, testTenant, block, "replica")
@@ -90,9 +90,9 @@ func (f *fixture) fill(app storage.AppenderV2, from int64) {
 		_, err := app.Append(0, ls, start, t, v, h, nil, storage.AppendV2Options{})
 		require.NoError(f, err)
 		if h != nil {
-			f.sent.add(ls, t, h)
+			f.ingested.add(ls, t, h)
 		} else {
-			f.sent.add(ls, t, bits(v))
+			f.ingested.add(ls, t, bits(v))
 		}
 	}
 	for i, replica := range []string{"a", "b"} {
@@ -101,14 +101,15 @@ func (f *fixture) fill(app storage.AppenderV2, from int64) {
 			energy := labels.FromStrings("__name__", "energy", "UUID", gpu, "replica", replica)
 			for t := from; t < from+2*hour; t += minute {
 				n := (t - testDay.UnixMilli()) / minute
-				if at := t + int64(i)*7_000; replica == "b" || n <= 5*60+10 || n >= 5*60+20 {
-					add(util, 0, at, float64(n%100), nil)
-					add(energy, testDay.UnixMilli(), at, float64(n)/3, nil)
+				if ts := t + int64(i)*7_000; replica == "b" || n <= 5*60+10 || n >= 5*60+20 {
+					add(util, 0, ts, float64(n%100), nil)
+					add(energy, testDay.UnixMilli(), ts, float64(n)/3, nil)
 				}
 			}
 		}
 	}
-	odd, latency := labels.FromStrings("__name__", "pod.odd", "k8s.node", "a \"b\"\n\\"), labels.FromStrings("__name__", "latency")
+	odd := labels.FromStrings("__name__", "pod.odd", "k8s.node", "a \"b\"\n\\")
+	latency := labels.FromStrings("__name__", "latency")
 	values := []float64{math.Inf(1), math.NaN(), math.Float64frombits(value.StaleNaN), -0.5, 1e300}
 	for t := from; t < from+2*hour; t += minute {
 		n := (t - testDay.UnixMilli()) / minute
@@ -144,7 +145,7 @@ func readBlocks(t testing.TB, dir string) samples {
 	db, err := tsdb.OpenDBReadOnly(dir, t.TempDir(), nil)
 	require.NoError(t, err)
 	defer db.Close()
-	all, err := db.Blocks() // sorted by time
+	all, err := db.Blocks() // Sorted by time.
 	require.NoError(t, err)
 	last := int64(0)
 	for _, r := range all {
@@ -165,12 +166,12 @@ func readBlocks(t testing.TB, dir string) samples {
 				require.GreaterOrEqual(t, it.AtT(), meta.MinTime)
 				require.Less(t, it.AtT(), meta.MaxTime)
 				if kind == chunkenc.ValHistogram {
-					at, h := it.AtHistogram(nil)
-					got.add(set.At().Labels(), at, h)
+					ts, h := it.AtHistogram(nil)
+					got.add(set.At().Labels(), ts, h)
 					continue
 				}
-				at, v := it.At()
-				got.add(set.At().Labels(), at, bits(v))
+				ts, v := it.At()
+				got.add(set.At().Labels(), ts, bits(v))
 			}
 			require.NoError(t, it.Err())
 		}
@@ -200,19 +201,19 @@ func withDedup(c *Config) { c.ReplicaLabels = []string{"replica"} }
 // The export matches the ingested samples both before and after compaction.
 func TestExportTSDB(t *testing.T) {
 	f := newFixture(t)
-	require.Equal(t, f.sent, f.export(nil))
+	require.Equal(t, f.ingested, f.export(nil))
 	deduplicated := f.export(withDedup)
 	for _, gpu := range []string{"GPU-1", "GPU-2"} {
 		util := deduplicated[labels.FromStrings("__name__", "util", "UUID", gpu).String()]
 		require.Len(t, util, 8*60)
-		replicaA := f.sent[labels.FromStrings("__name__", "util", "UUID", gpu, "replica", "a").String()]
+		replicaA := f.ingested[labels.FromStrings("__name__", "util", "UUID", gpu, "replica", "a").String()]
 		require.Equal(t, replicaA[:5*60], util[:5*60], "HA replica a has no gaps in this range")
 		require.Equal(t, replicaA[len(replicaA)-2*60:], util[6*60:])
 	}
 	require.Len(t, deduplicated, 6)
 
 	f.compact()
-	require.Equal(t, f.sent, f.export(nil))
+	require.Equal(t, f.ingested, f.export(nil))
 	require.Equal(t, deduplicated, f.export(withDedup))
 
 	dir := t.TempDir()
@@ -222,7 +223,7 @@ func TestExportTSDB(t *testing.T) {
 
 func TestExportFromS3(t *testing.T) {
 	f := newFixtureWithBucket(t, blocktest.NewS3(t).Client)
-	require.Equal(t, f.sent, f.export(nil))
+	require.Equal(t, f.ingested, f.export(nil))
 }
 
 func TestExportTimeRangeAndSelectors(t *testing.T) {
@@ -238,14 +239,18 @@ func TestExportTimeRangeAndSelectors(t *testing.T) {
 		`{UUID="GPU-2", __name__="util", replica="b"}`, `{UUID="GPU-2", __name__="energy", replica="b"}`,
 		`{UUID="GPU-1", __name__="util", replica="b"}`,
 	} {
-		want[name] = f.sent[name][3*60 : 7*60]
+		want[name] = f.ingested[name][3*60 : 7*60]
 	}
 	require.Equal(t, want, got)
 
-	err := f.run(NewTSDBTarget(t.TempDir()), func(c *Config) { withDedup(c); c.Match = [][]*labels.Matcher{{eq("replica", "b")}} })
+	err := f.run(NewTSDBTarget(t.TempDir()), func(c *Config) {
+		withDedup(c)
+		c.Match = [][]*labels.Matcher{{eq("replica", "b")}}
+	})
 	require.ErrorContains(t, err, `replica="b" uses an HA replica label`)
 	err = f.run(NewTSDBTarget(t.TempDir()), func(c *Config) { c.From = testDay.AddDate(0, 1, 0).UnixMilli() })
-	require.ErrorContains(t, err, "has no samples from 2026-04-01 00:00:00 in the bucket; data is available from 2026-03-01")
+	require.ErrorContains(t, err,
+		"has no samples from 2026-04-01 00:00:00 in the bucket; data is available from 2026-03-01")
 	err = f.run(NewTSDBTarget(t.TempDir()), func(c *Config) { c.Tenant = "other" })
 	require.ErrorContains(t, err, "tenant other has no samples at any time in the bucket")
 }
@@ -271,7 +276,7 @@ func TestExportResume(t *testing.T) {
 	require.NoError(t, os.Rename(second, second+tmpSuffix))
 	require.NoError(t, f.run(NewTSDBTarget(dir), nil))
 	require.Contains(t, f.out.String(), "already exported: 1 day")
-	require.Equal(t, f.sent, readBlocks(t, dir))
+	require.Equal(t, f.ingested, readBlocks(t, dir))
 }
 
 // interruptingTarget cancels the export just before a commit.
@@ -280,9 +285,9 @@ type interruptingTarget struct {
 	stop func()
 }
 
-func (s interruptingTarget) newWriter(ctx context.Context, tr block.TimeRange, fingerprint [32]byte) (writer, error) {
-	w, err := s.Target.newWriter(ctx, tr, fingerprint)
-	return interruptingWriter{w, s.stop}, err
+func (t interruptingTarget) newWriter(ctx context.Context, tr block.TimeRange, fingerprint [32]byte) (writer, error) {
+	w, err := t.Target.newWriter(ctx, tr, fingerprint)
+	return interruptingWriter{w, t.stop}, err
 }
 
 type interruptingWriter struct {
@@ -312,9 +317,9 @@ func TestExportCorruptBlock(t *testing.T) {
 	require.Equal(t, series.Corrupt, series.KindOf(err))
 	require.Contains(t, f.out.String(), "skipped: 2026-03-01")
 	got := readBlocks(t, dir)
-	require.Len(t, got, len(f.sent))
-	for name, sent := range f.sent {
-		require.Equal(t, sent[len(sent)-len(got[name]):], got[name])
+	require.Len(t, got, len(f.ingested))
+	for name, ingested := range f.ingested {
+		require.Equal(t, ingested[len(ingested)-len(got[name]):], got[name])
 	}
 }
 
@@ -337,14 +342,14 @@ func TestExportOpenMetrics(t *testing.T) {
 		}
 		require.NoError(t, err)
 		if entry == textparse.EntrySeries {
-			_, at, v := p.Series()
+			_, ts, v := p.Series()
 			var ls labels.Labels
 			p.Labels(&ls)
-			got.add(ls, *at, bits(v))
+			got.add(ls, *ts, bits(v))
 		}
 	}
 	want := samples{}
-	for name, all := range f.sent {
+	for name, all := range f.ingested {
 		for _, s := range all {
 			if strings.HasSuffix(s, bits(math.Float64frombits(value.StaleNaN))) || strings.Contains(name, "latency") {
 				continue

@@ -32,7 +32,7 @@ type OpenMetricsTarget struct {
 
 // Close writes the EOF marker and flushes the output.
 func (o *OpenMetricsTarget) Close() error {
-	_, _ = o.out.WriteString("# EOF\n") // Flush returns the error
+	_, _ = o.out.WriteString("# EOF\n") // Flush returns the error.
 	return o.out.Flush()
 }
 
@@ -43,7 +43,8 @@ func (o *OpenMetricsTarget) skipped() (descs []string) {
 		descs = append(descs, fmt.Sprintf("%d stale markers (not supported by OpenMetrics)", o.skippedStale))
 	}
 	if o.skippedHistograms > 0 {
-		descs = append(descs, fmt.Sprintf("%d native histogram samples (not supported by OpenMetrics)", o.skippedHistograms))
+		descs = append(descs,
+			fmt.Sprintf("%d native histogram samples (not supported by OpenMetrics)", o.skippedHistograms))
 	}
 	return descs
 }
@@ -51,6 +52,7 @@ func (o *OpenMetricsTarget) skipped() (descs []string) {
 func (o *OpenMetricsTarget) newWriter(context.Context, block.TimeRange, [sha256.Size]byte) (writer, error) {
 	return o, nil
 }
+
 func (o *OpenMetricsTarget) commit() error { return nil }
 func (o *OpenMetricsTarget) close() error  { return nil }
 
@@ -80,7 +82,7 @@ func (o *OpenMetricsTarget) add(s outputSeries) (samples int64, err error) {
 
 // appendSeries appends ls in OpenMetrics syntax, quoting names that are not valid legacy names.
 func appendSeries(b []byte, ls labels.Labels) []byte {
-	name := ls.Get(labels.MetricName)
+	name := ls.Get(model.MetricNameLabel)
 	legacy := model.LegacyValidation.IsValidMetricName(name)
 	if legacy {
 		b = append(b, name...)
@@ -90,7 +92,7 @@ func appendSeries(b []byte, ls labels.Labels) []byte {
 		b = append(appendQuoted(b, name), ',')
 	}
 	ls.Range(func(l labels.Label) {
-		if l.Name == labels.MetricName {
+		if l.Name == model.MetricNameLabel {
 			return
 		}
 		if model.LegacyValidation.IsValidLabelName(l.Name) {

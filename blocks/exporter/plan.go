@@ -26,7 +26,8 @@ func splitDays(blocks []*block.Manifest, from, to int64) (days []block.TimeRange
 
 // dayPlan describes how to read at most one day.
 type dayPlan struct {
-	block.TimeRange // clipped to the data, since Prometheus rejects writes that overlap a block
+	// The range is clipped to the data, because Prometheus rejects new samples that are older than the end of a block.
+	block.TimeRange
 	// direct is a block that can be exported as is. If it is nil, inputs must be merged first.
 	direct *block.Manifest
 	inputs []*block.Manifest
@@ -35,7 +36,7 @@ type dayPlan struct {
 // planDay selects the blocks for tr, which must lie within one day, deduplicating by replicaLabels if any are given.
 // now is in Unix milliseconds.
 func planDay(set catalog.LiveSet, tr block.TimeRange, replicaLabels []string, now int64) dayPlan {
-	live := overlapping(set.Live, tr.From, tr.To)
+	live := block.Overlapping(set.Live, tr.From, tr.To)
 	if len(live) == 0 {
 		return dayPlan{TimeRange: tr}
 	}
@@ -45,7 +46,7 @@ func planDay(set catalog.LiveSet, tr block.TimeRange, replicaLabels []string, no
 	}
 	candidates := live
 	if len(replicaLabels) > 0 {
-		candidates = overlapping(catalog.FullyCompacted(set.Intact, set.Live, replicaLabels), tr.From, tr.To)
+		candidates = block.Overlapping(catalog.FullyCompacted(set.Intact, set.Live, replicaLabels), tr.From, tr.To)
 	}
 	if len(candidates) == 1 && candidates[0].From <= p.From && candidates[0].To >= p.To {
 		p.direct = candidates[0]
@@ -55,16 +56,6 @@ func planDay(set catalog.LiveSet, tr block.TimeRange, replicaLabels []string, no
 	if len(replicaLabels) > 0 {
 		from, to = dedup.ReadRange(from, to, now)
 	}
-	p.inputs = overlapping(set.Live, from, to+1)
+	p.inputs = block.Overlapping(set.Live, from, to+1)
 	return p
-}
-
-// overlapping returns the blocks that overlap [from, to).
-func overlapping(blocks []*block.Manifest, from, to int64) (result []*block.Manifest) {
-	for _, m := range blocks {
-		if m.From < to && m.To > from {
-			result = append(result, m)
-		}
-	}
-	return result
 }

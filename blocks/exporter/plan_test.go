@@ -12,7 +12,8 @@ import (
 
 // manifest returns a block covering [from, to) in hours since testDay, with one source per byte of sources.
 func manifest(from, to int64, sources string) *block.Manifest {
-	m := &block.Manifest{From: testDay.UnixMilli() + from*hour, To: testDay.UnixMilli() + to*hour, Labels: []string{"replica"}}
+	m := &block.Manifest{From: testDay.UnixMilli() + from*hour, To: testDay.UnixMilli() + to*hour}
+	m.Labels = []string{"replica"}
 	for _, s := range []byte(sources) {
 		m.Sources = append(m.Sources, ulid.ULID{s})
 	}
@@ -44,8 +45,14 @@ func TestPlanDay(t *testing.T) {
 	}{
 		{"without deduplication", []*block.Manifest{original, deduplicated, next}, nil, original, nil},
 		{"already deduplicated", []*block.Manifest{original, deduplicated, next}, []string{"replica"}, deduplicated, nil},
-		{"deduplication needs the adjacent block", []*block.Manifest{original, next}, []string{"replica"}, nil, []*block.Manifest{original, next}},
-		{"unmerged backfill", []*block.Manifest{original, deduplicated, backfill, next}, nil, nil, []*block.Manifest{original, backfill}},
+		{
+			"deduplication needs the adjacent block", []*block.Manifest{original, next}, []string{"replica"},
+			nil, []*block.Manifest{original, next},
+		},
+		{
+			"unmerged backfill", []*block.Manifest{original, deduplicated, backfill, next}, nil,
+			nil, []*block.Manifest{original, backfill},
+		},
 	} {
 		set := catalog.NewLiveSet(c.blocks, func(*block.Manifest) bool { return false })
 		p := planDay(set, tr, c.replicaLabels, now)
@@ -53,6 +60,7 @@ func TestPlanDay(t *testing.T) {
 		require.Same(t, c.direct, p.direct, c.name)
 		require.Equal(t, c.inputs, p.inputs, c.name)
 	}
-	p := planDay(catalog.NewLiveSet([]*block.Manifest{backfill}, func(*block.Manifest) bool { return false }), tr, nil, now)
-	require.Equal(t, block.TimeRange{From: backfill.From, To: backfill.To}, p.TimeRange, "range must be clipped to the data")
+	set := catalog.NewLiveSet([]*block.Manifest{backfill}, func(*block.Manifest) bool { return false })
+	p := planDay(set, tr, nil, now)
+	require.Equal(t, backfill.TimeRange(), p.TimeRange, "range must be clipped to the data")
 }

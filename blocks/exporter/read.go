@@ -39,17 +39,11 @@ func (noSTIterator) AtST() int64 { return 0 }
 func (e *exporter) copyBlock(
 	ctx context.Context, r *scan.Reader, m *block.Manifest, tr block.TimeRange, w writer,
 ) (samples int64, err error) {
-	var metrics []string
-	for _, o := range m.Data {
-		metrics = append(metrics, o.Metrics...)
-	}
-	slices.Sort(metrics)
-	for _, name := range slices.Compact(metrics) {
-		nameMatcher := labels.MustNewMatcher(labels.MatchEqual, labels.MetricName, name)
+	for _, name := range m.MetricNames() {
 		for i, match := range e.Match {
 			q := r.Querier(e.Tenant, []*block.Manifest{m}, tr.From, tr.To-1)
 			// Unsorted selection reads the file sequentially.
-			set := q.Chunks().Select(ctx, false, nil, append([]*labels.Matcher{nameMatcher}, match...)...)
+			set := q.Chunks().Select(ctx, false, nil, append(block.MetricSelector(name), match...)...)
 			n, err := e.copySeries(set, e.Match[:i], tr, w)
 			samples += n
 			if err = errors.Join(err, q.Close()); err != nil {

@@ -28,7 +28,8 @@ func availableRangeHint(blocks []*block.Manifest) string {
 	if len(blocks) == 0 {
 		return ""
 	}
-	return fmt.Sprintf("; data is available from %s to %s", cliutil.Time(blocks[0].From), cliutil.Time(maxTime(blocks)))
+	return fmt.Sprintf("; data is available from %s to %s",
+		cliutil.Time(blocks[0].From), cliutil.Time(maxTime(blocks)))
 }
 
 func maxTime(blocks []*block.Manifest) (end int64) {
@@ -41,22 +42,24 @@ func maxTime(blocks []*block.Manifest) (end int64) {
 // report prints a summary of the export. It returns an error if any day was unreadable.
 func (e *exporter) report() error {
 	printf := func(format string, args ...any) { fmt.Fprintf(e.Out, format+"\n", args...) }
-	printf("exported %s from tenant %s: %d samples", cliutil.Plural(e.done-e.existing-len(e.failed), "day"), e.Tenant, e.samples)
+	exported := e.done - e.existing - len(e.failed)
+	printf("exported %s from tenant %s: %d samples", cliutil.Plural(exported, "day"), e.Tenant, e.samples)
 	if e.existing > 0 {
 		printf("already exported: %s", cliutil.Plural(e.existing, "day"))
 	}
 	if len(e.dedupOnly) > 0 {
-		printf("only deduplicated data is available for %s: %s", cliutil.Plural(len(e.dedupOnly), "day"), strings.Join(e.dedupOnly, ", "))
+		printf("only deduplicated data is available for %s: %s",
+			cliutil.Plural(len(e.dedupOnly), "day"), strings.Join(e.dedupOnly, ", "))
 	}
 	for _, desc := range e.target.skipped() {
 		printf("skipped: %s", desc)
 	}
-	expired := slices.DeleteFunc(overlapping(e.inventory.LiveSet(inventory.Raw).Live, e.From, e.To), (*block.Manifest).FullyRetained)
+	live := e.inventory.LiveSet(inventory.Raw).Live
+	expired := slices.DeleteFunc(block.Overlapping(live, e.From, e.To), (*block.Manifest).FullyRetained)
 	if len(expired) > 0 {
-		printf("skipped: expired samples before %s (downsampled data is not exported)",
-			cliutil.Time(maxTime(expired)))
+		printf("skipped: expired samples before %s (downsampled data is not exported)", cliutil.Time(maxTime(expired)))
 	}
-	if end := maxTime(e.inventory.LiveSet(inventory.Raw).Live); end < min(e.To, e.Now().UnixMilli()) {
+	if end := maxTime(live); end < min(e.To, e.Now().UnixMilli()) {
 		printf("no data after %s has been uploaded yet", cliutil.Time(end))
 	}
 	for _, m := range e.unreadable {

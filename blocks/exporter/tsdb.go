@@ -38,21 +38,21 @@ type tsdbTarget struct {
 	maxRunBytes int
 }
 
-func (b *tsdbTarget) concurrency() int { return runtime.GOMAXPROCS(0) }
+func (t *tsdbTarget) concurrency() int { return runtime.GOMAXPROCS(0) }
 func (*tsdbTarget) skipped() []string  { return nil }
 
 // tmpSuffix marks incomplete blocks. Prometheus ignores them and deletes them on startup.
 const tmpSuffix = ".tmp-for-creation"
 
-func (b *tsdbTarget) newWriter(ctx context.Context, timeRange block.TimeRange, fingerprint [sha256.Size]byte) (writer, error) {
-	if err := os.MkdirAll(b.dir, 0o777); err != nil {
+func (t *tsdbTarget) newWriter(ctx context.Context, tr block.TimeRange, fingerprint [sha256.Size]byte) (writer, error) {
+	if err := os.MkdirAll(t.dir, 0o777); err != nil {
 		return nil, err
 	}
-	entries, err := os.ReadDir(b.dir)
+	entries, err := os.ReadDir(t.dir)
 	if err != nil {
 		return nil, err
 	}
-	w := &tsdbWriter{ctx: ctx, timeRange: timeRange, maxRunBytes: b.maxRunBytes}
+	w := &tsdbWriter{ctx: ctx, timeRange: tr, maxRunBytes: t.maxRunBytes}
 	if err := errors.Join(w.id.SetTime(ulid.Now()), w.id.SetEntropy(fingerprint[:10])); err != nil {
 		return nil, err
 	}
@@ -63,13 +63,13 @@ func (b *tsdbTarget) newWriter(ctx context.Context, timeRange block.TimeRange, f
 		case err != nil || !bytes.Equal(id.Entropy(), w.id.Entropy()):
 		case !isTmp:
 			return nil, nil
-		default: // left over from an interrupted export
-			if err := os.RemoveAll(filepath.Join(b.dir, f.Name())); err != nil {
+		default: // Left over from an interrupted export.
+			if err := os.RemoveAll(filepath.Join(t.dir, f.Name())); err != nil {
 				return nil, err
 			}
 		}
 	}
-	w.finalDir = filepath.Join(b.dir, w.id.String())
+	w.finalDir = filepath.Join(t.dir, w.id.String())
 	w.tmpDir = w.finalDir + tmpSuffix
 	return w, os.Mkdir(w.tmpDir, 0o777)
 }
@@ -87,7 +87,7 @@ type tsdbWriter struct {
 
 	run      []encodedSeries
 	runBytes int
-	runs     []string // directories of flushed runs
+	runs     []string // Directories of flushed runs.
 }
 
 type encodedSeries struct {
@@ -95,35 +95,35 @@ type encodedSeries struct {
 	chunks []chunks.Meta
 }
 
-func (b *tsdbWriter) close() error { return os.RemoveAll(b.tmpDir) }
+func (w *tsdbWriter) close() error { return os.RemoveAll(w.tmpDir) }
 
-func (b *tsdbWriter) add(s outputSeries) (samples int64, err error) {
-	const overhead = 512 // estimated bytes per series
+func (w *tsdbWriter) add(s outputSeries) (samples int64, err error) {
+	const overhead = 512 // Estimated bytes per series.
 	metas, err := storage.ExpandChunks(storage.NewSeriesToChunkEncoder(s).Iterator(nil))
 	if err != nil || len(metas) == 0 {
 		return 0, err
 	}
-	b.run = append(b.run, encodedSeries{s.labels, metas})
-	b.runBytes += overhead
+	w.run = append(w.run, encodedSeries{s.labels, metas})
+	w.runBytes += overhead
 	for _, c := range metas {
 		samples += int64(c.Chunk.NumSamples())
-		b.runBytes += len(c.Chunk.Bytes())
+		w.runBytes += len(c.Chunk.Bytes())
 	}
-	if b.runBytes >= b.maxRunBytes {
-		err = b.flushRun()
+	if w.runBytes >= w.maxRunBytes {
+		err = w.flushRun()
 	}
 	return samples, err
 }
 
 // flushRun writes the buffered series as a temporary TSDB block.
-func (b *tsdbWriter) flushRun() error {
-	dir := filepath.Join(b.tmpDir, fmt.Sprintf("run-%d", len(b.runs)))
-	slices.SortFunc(b.run, func(x, y encodedSeries) int { return labels.Compare(x.labels, y.labels) })
-	meta := tsdb.BlockMeta{ULID: ulid.MustNew(ulid.Now(), ulid.DefaultEntropy()), MinTime: b.timeRange.From, MaxTime: b.timeRange.To}
-	if err := writeRun(b.ctx, dir, b.run, &meta.Stats); err != nil {
+func (w *tsdbWriter) flushRun() error {
+	dir := filepath.Join(w.tmpDir, fmt.Sprintf("run-%d", len(w.runs)))
+	slices.SortFunc(w.run, func(x, y encodedSeries) int { return labels.Compare(x.labels, y.labels) })
+	meta := tsdb.BlockMeta{ULID: ulid.Make(), MinTime: w.timeRange.From, MaxTime: w.timeRange.To}
+	if err := writeRun(w.ctx, dir, w.run, &meta.Stats); err != nil {
 		return err
 	}
-	b.runs, b.run, b.runBytes = append(b.runs, dir), nil, 0
+	w.runs, w.run, w.runBytes = append(w.runs, dir), nil, 0
 	return writeMeta(dir, meta)
 }
 
@@ -189,27 +189,27 @@ func writeMeta(dir string, meta tsdb.BlockMeta) error {
 	return errors.Join(err, f.Sync(), f.Close())
 }
 
-func (b *tsdbWriter) commit() error {
-	if len(b.run) > 0 {
-		if err := b.flushRun(); err != nil {
+func (w *tsdbWriter) commit() error {
+	if len(w.run) > 0 {
+		if err := w.flushRun(); err != nil {
 			return err
 		}
 	}
-	if len(b.runs) == 0 {
+	if len(w.runs) == 0 {
 		return nil
 	}
-	result := b.runs[0]
-	if len(b.runs) > 1 {
+	result := w.runs[0]
+	if len(w.runs) > 1 {
 		log := slog.New(slog.DiscardHandler)
-		compactor, err := tsdb.NewLeveledCompactor(b.ctx, nil, log, []int64{24 * time.Hour.Milliseconds()}, nil, nil)
+		compactor, err := tsdb.NewLeveledCompactor(w.ctx, nil, log, []int64{24 * time.Hour.Milliseconds()}, nil, nil)
 		if err != nil {
 			return err
 		}
-		ids, err := compactor.Compact(b.tmpDir, b.runs, nil)
+		ids, err := compactor.Compact(w.tmpDir, w.runs, nil)
 		if err != nil {
 			return err
 		}
-		result = filepath.Join(b.tmpDir, ids[0].String())
+		result = filepath.Join(w.tmpDir, ids[0].String())
 	}
 	buf, err := os.ReadFile(filepath.Join(result, bucket.MetaFile))
 	if err != nil {
@@ -219,9 +219,9 @@ func (b *tsdbWriter) commit() error {
 	if err != nil {
 		return err
 	}
-	meta.ULID = b.id
+	meta.ULID = w.id
 	if err := writeMeta(result, meta.BlockMeta); err != nil {
 		return err
 	}
-	return fileutil.Rename(result, b.finalDir)
+	return fileutil.Rename(result, w.finalDir)
 }

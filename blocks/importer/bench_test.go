@@ -27,8 +27,8 @@ func BenchmarkImport(b *testing.B) {
 						"__name__", fmt.Sprint("DCGM_", i%4), "node", fmt.Sprint(i/32), "UUID", fmt.Sprint(i/4))}
 					start := baseTime.AddDate(0, 0, from)
 					for minute := range width * 24 * 60 {
-						at := start.Add(time.Duration(minute) * time.Minute)
-						s.Floats = append(s.Floats, promql.FPoint{T: at.UnixMilli(), F: float64(rng.IntN(100))})
+						ts := start.Add(time.Duration(minute) * time.Minute)
+						s.Floats = append(s.Floats, promql.FPoint{T: ts.UnixMilli(), F: float64(rng.IntN(100))})
 					}
 					samples += len(s.Floats)
 					all = append(all, promql.NewStorageSeries(s))

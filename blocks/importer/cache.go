@@ -22,25 +22,25 @@ import (
 // are downloaded.
 type blockCache struct {
 	source *bucket.Client
-	dir    string // existing directory for temporary copies
+	dir    string // Existing directory for temporary copies.
 	labels map[string]string
 	show   func(status string)
 
-	mu     sync.Mutex // guards blocks and each entry's refs
+	mu     sync.Mutex // Guards blocks and each entry's refs.
 	blocks map[ulid.ULID]*cacheEntry
 }
 
 type cacheEntry struct {
-	refs int // days that still need the block
+	refs int // Days that still need the block.
 
-	mu     sync.Mutex // held while opening the block
-	opened *openBlock // nil until first use
+	mu     sync.Mutex // Held while opening the block.
+	opened *openBlock // Nil until first use.
 }
 
 type openBlock struct {
 	blockView
-	block *tsdb.Block // nil if tombstones cover all of its data
-	dir   string      // temporary copy, if any
+	block *tsdb.Block // Nil if tombstones cover all of its data.
+	dir   string      // Temporary copy, if any.
 }
 
 // reset sets the reference counts for days and closes unreferenced blocks. No day may be in progress.
@@ -93,9 +93,9 @@ func (c *blockCache) get(ctx context.Context, b *sourceBlock) (*openBlock, error
 	entry.mu.Lock()
 	defer entry.mu.Unlock()
 	for attempt := 1; entry.opened == nil; attempt++ {
-		o, err := c.open(ctx, b)
+		opened, err := c.open(ctx, b)
 		if err == nil {
-			entry.opened = o
+			entry.opened = opened
 			break
 		}
 		exists, existsErr := c.source.Exists(ctx, path.Join(b.ULID.String(), bucket.MetaFile))
@@ -118,9 +118,9 @@ func (c *blockCache) open(ctx context.Context, b *sourceBlock) (o *openBlock, er
 			err = errors.Join(err, o.close())
 		}
 	}()
-	defer func() { // the index reader can panic on malformed input
-		if entry := recover(); entry != nil {
-			err = series.Errorf(series.Corrupt, "open block: %v", entry)
+	defer func() { // The index reader can panic on malformed input.
+		if p := recover(); p != nil {
+			err = series.Errorf(series.Corrupt, "open block: %v", p)
 		}
 	}()
 	dir := filepath.Join(c.source.LocalDir, b.ULID.String())

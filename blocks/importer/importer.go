@@ -32,17 +32,17 @@ import (
 
 // Config configures an import.
 type Config struct {
-	Source *bucket.Client // see OpenSource
-	Bucket *bucket.Client // destination bucket
-	Tenant string         // destination tenant
+	Source *bucket.Client // See OpenSource.
+	Bucket *bucket.Client // Destination bucket.
+	Tenant string         // Destination tenant.
 	// Labels are added to every series that does not already have them.
 	Labels      map[string]string
-	Dir         string // for temporary files
-	Concurrency int    // number of days converted in parallel
+	Dir         string // For temporary files.
+	Concurrency int    // Number of days converted in parallel.
 	DryRun      bool
 	Now         func() time.Time
-	Out         io.Writer // receives the final report
-	Progress    io.Writer // receives progress updates
+	Out         io.Writer // Receives the final report.
+	Progress    io.Writer // Receives progress updates.
 }
 
 // Run imports the days that the tenant does not have yet. It skips corrupt TSDB blocks and returns a series.Corrupt
@@ -67,7 +67,7 @@ func Run(ctx context.Context, cfg Config) (err error) {
 	}
 	defer func() { err = errors.Join(err, cleanup()) }()
 	im.workDir = workDir
-	for { // reduce concurrency until the import fits on disk
+	for { // Reduce concurrency until the import fits on disk.
 		err := checkDiskSpace(im.workDir, im.plan.peakDiskUsage(cfg.Source.LocalDir == "", im.Concurrency))
 		if err == nil {
 			break
@@ -81,7 +81,7 @@ func Run(ctx context.Context, cfg Config) (err error) {
 	if err == nil {
 		err = im.verifyUploads(ctx)
 	}
-	im.progress.end()
+	im.progress.printer.End()
 	im.printSummary()
 	if err != nil {
 		if ctx.Err() != nil {
@@ -97,17 +97,17 @@ type importer struct {
 	Config
 	workDir     string
 	known       map[ulid.ULID]*sourceBlock
-	manifestErr error // corrupt manifests in the destination
-	// tombstones predate this import and must not mask its data.
+	manifestErr error // Corrupt manifests in the destination.
+	// tombstones predate this import and must not mask its data, so they are recorded as already applied.
 	tombstones []*block.Tombstone
 	plan       plan
 	progress   *progress
 
-	mu       sync.Mutex     // guards the fields below while days are imported
-	finished map[int64]bool // by start of day
+	mu       sync.Mutex     // Guards the fields below while days are imported.
+	finished map[int64]bool // By start of day.
 	uploaded []*block.Manifest
-	failed   []error // one per failed day
-	existing int     // days that were already imported
+	failed   []error // One per failed day.
+	existing int     // Days that were already imported.
 }
 
 // replan lists the source and the destination and updates im.plan.
@@ -138,16 +138,16 @@ func (im *importer) replan(ctx context.Context) error {
 // filterComplete returns the blocks whose files all exist. Files can be missing if a compactor deleted the orphans of
 // an interrupted import just as a later run uploaded them again.
 func (im *importer) filterComplete(ctx context.Context, blocks []*block.Manifest) ([]*block.Manifest, error) {
-	found, prefix := map[string]bool{}, block.TenantPrefix(im.Tenant)+"/"
+	exists, prefix := map[string]bool{}, block.TenantPrefix(im.Tenant)+"/"
 	err := im.Bucket.Iter(ctx, prefix, func(name string) error {
-		found[name] = true
+		exists[name] = true
 		return nil
 	}, objstore.WithRecursiveIter())
 	if err != nil {
 		return nil, fmt.Errorf("list %s: %w", prefix, err)
 	}
 	return slices.DeleteFunc(slices.Clone(blocks), func(m *block.Manifest) bool {
-		return slices.ContainsFunc(m.Objects(im.Tenant), func(name string) bool { return !found[name] })
+		return slices.ContainsFunc(m.Objects(im.Tenant), func(name string) bool { return !exists[name] })
 	}), nil
 }
 
@@ -175,7 +175,8 @@ func checkDiskSpace(dir string, need int64) error {
 // compaction inputs or its successor can be used instead.
 func (im *importer) importAll(ctx context.Context) (err error) {
 	cache := &blockCache{
-		source: im.Source, dir: im.workDir, labels: im.Labels, show: im.progress.show, blocks: map[ulid.ULID]*cacheEntry{},
+		source: im.Source, dir: im.workDir, labels: im.Labels, show: im.progress.show,
+		blocks: map[ulid.ULID]*cacheEntry{},
 	}
 	defer func() { err = errors.Join(err, cache.reset(nil)) }()
 	for {
@@ -258,7 +259,7 @@ func (im *importer) upload(ctx context.Context, dir string, m *block.Manifest) e
 
 // buildDay writes the Parquet block for d into dir, leaving HA deduplication to the compactor. It returns a
 // series.Corrupt error if an input is unreadable despite having passed verification.
-func (im *importer) buildDay(ctx context.Context, cache *blockCache, d dayPlan, dir string) (m *block.Manifest, err error) {
+func (im *importer) buildDay(ctx context.Context, cache *blockCache, d dayPlan, dir string) (*block.Manifest, error) {
 	in := build.Input{From: d.from, To: d.to, Sources: slices.Clone(d.sources), Now: im.Now().UnixMilli()}
 	for _, tomb := range im.tombstones {
 		if tomb.From < d.to && tomb.To > d.from {
@@ -266,7 +267,7 @@ func (im *importer) buildDay(ctx context.Context, cache *blockCache, d dayPlan, 
 		}
 	}
 	for _, b := range d.blocks {
-		o, err := cache.get(ctx, b)
+		opened, err := cache.get(ctx, b)
 		if errors.Is(err, errBlockUnavailable) || series.KindOf(err) == series.Corrupt {
 			im.excludeBlock(b, err)
 			return nil, errBlockUnavailable
@@ -274,14 +275,13 @@ func (im *importer) buildDay(ctx context.Context, cache *blockCache, d dayPlan, 
 		if err != nil {
 			return nil, err
 		}
-		if o.block != nil {
-			view := o.blockView
-			view.from, view.to = d.from, d.to
-			in.TSDBBlocks = append(in.TSDBBlocks, view)
+		if opened.block != nil {
+			in.TSDBBlocks = append(in.TSDBBlocks, opened.blockView)
 		}
 	}
-	im.progress.show(fmt.Sprintf("converting %s (%s)", cliutil.Day(d.from), cliutil.Plural(len(in.TSDBBlocks), "block")))
-	m, err = build.Write(ctx, dir, in)
+	inputs := cliutil.Plural(len(in.TSDBBlocks), "block")
+	im.progress.show(fmt.Sprintf("converting %s (%s)", cliutil.Day(d.from), inputs))
+	m, err := build.Write(ctx, dir, in)
 	if bucket.Classify(err) != bucket.Transient {
 		return nil, series.Errorf(series.Corrupt, "%w", err)
 	}

@@ -35,9 +35,9 @@ import (
 // gauge returns a series with a sample every ten minutes in [from, to), in hours since baseTime.
 func gauge(from, to int, name string, extra ...string) storage.Series {
 	s := promql.Series{Metric: labels.FromStrings(append([]string{"__name__", name}, extra...)...)}
-	for at := baseTime.Add(time.Duration(from) * time.Hour); at.Before(baseTime.Add(time.Duration(to) * time.Hour)); {
-		s.Floats = append(s.Floats, promql.FPoint{T: at.UnixMilli(), F: float64(at.Unix() / 600 % 1000)})
-		at = at.Add(10 * time.Minute)
+	for ts := baseTime.Add(time.Duration(from) * time.Hour); ts.Before(baseTime.Add(time.Duration(to) * time.Hour)); {
+		s.Floats = append(s.Floats, promql.FPoint{T: ts.UnixMilli(), F: float64(ts.Unix() / 600 % 1000)})
+		ts = ts.Add(10 * time.Minute)
 	}
 	return promql.NewStorageSeries(s)
 }
@@ -69,72 +69,72 @@ type testEnv struct {
 }
 
 func newTestEnv(t testing.TB) *testEnv {
-	s := &testEnv{TB: t}
+	env := &testEnv{TB: t}
 	target, err := bucket.OpenDir(t.TempDir())
 	require.NoError(t, err)
-	s.Config = Config{
+	env.Config = Config{
 		Bucket: target, Tenant: "acme", Dir: t.TempDir(), Concurrency: 1,
-		Out: &s.out, Progress: io.Discard,
+		Out: &env.out, Progress: io.Discard,
 		Now: func() time.Time { return baseTime.AddDate(1, 0, 0) },
 	}
-	return s
+	return env
 }
 
-func (s *testEnv) run(source, tenant string) error {
-	s.Helper()
+func (env *testEnv) run(source, tenant string) error {
+	env.Helper()
 	var err error
-	s.Source, err = OpenSource(s.Context(), source, tenant)
-	require.NoError(s, err)
-	s.out.Reset()
-	return Run(s.Context(), s.Config)
+	env.Source, err = OpenSource(env.Context(), source, tenant)
+	require.NoError(env, err)
+	env.out.Reset()
+	return Run(env.Context(), env.Config)
 }
 
 // sampleCounts returns the number of imported samples by day of month and series, with keys like "15 util{a=b}".
-func (s *testEnv) sampleCounts() map[string]int {
-	s.Helper()
-	all, err := catalog.List(s.Context(), s.Bucket, s.Tenant, nil)
-	require.NoError(s, err)
-	found := map[string]int{}
+func (env *testEnv) sampleCounts() map[string]int {
+	env.Helper()
+	all, err := catalog.List(env.Context(), env.Bucket, env.Tenant, nil)
+	require.NoError(env, err)
+	counts := map[string]int{}
 	for _, m := range all {
-		open := func(o block.File) *os.File {
-			f, err := os.Open(filepath.Join(s.Bucket.LocalDir, block.TenantPrefix(s.Tenant), o.Name))
-			require.NoError(s, err)
-			s.Cleanup(func() { f.Close() })
+		open := func(file block.File) *os.File {
+			f, err := os.Open(filepath.Join(env.Bucket.LocalDir, block.TenantPrefix(env.Tenant), file.Name))
+			require.NoError(env, err)
+			env.Cleanup(func() { f.Close() })
 			return f
 		}
 		r := open(m.SeriesTable)
 		table, err := encoding.OpenTable(r, m.SeriesTable.Bytes)
-		require.NoError(s, err)
+		require.NoError(env, err)
 		names := make([][]string, len(table.IDs))
 		for _, name := range slices.Sorted(slices.Values(table.Names())) {
 			column, err := table.ReadLabel(r, name)
-			require.NoError(s, err)
+			require.NoError(env, err)
 			for row, value := range column.Indexes {
 				if column.Values[value] != "" {
 					names[row] = append(names[row], name+"="+column.Values[value])
 				}
 			}
 		}
-		for _, o := range m.Data {
-			f, err := encoding.Open(open(o), o.Bytes)
-			require.NoError(s, err)
-			for _, metric := range o.Metrics {
+		for _, file := range m.Data {
+			f, err := encoding.Open(open(file), file.Bytes)
+			require.NoError(env, err)
+			for _, metric := range file.Metrics {
 				section, err := f.Section(metric)
-				require.NoError(s, err)
+				require.NoError(env, err)
 				for _, run := range section.Series {
 					name := fmt.Sprintf("%s %s{%s}", cliutil.Day(m.From)[8:], metric, strings.Join(names[run.Row], ","))
-					found[name] += int(run.N)
+					counts[name] += int(run.N)
 				}
 			}
 		}
 	}
-	return found
+	return counts
 }
 
 // objects returns the sorted names of the tenant's objects.
-func (s *testEnv) objects() (names []string) {
-	s.Helper()
-	require.NoError(s, s.Bucket.Iter(s.Context(), block.TenantPrefix(s.Tenant)+"/", func(name string) error {
+func (env *testEnv) objects() (names []string) {
+	env.Helper()
+	require.NoError(env, env.Bucket.Iter(env.Context(), block.TenantPrefix(env.Tenant)+"/", func(name string) error {
 		names = append(names, name)
 		return nil
 	}, objstore.WithRecursiveIter()))
@@ -144,7 +144,7 @@ func (s *testEnv) objects() (names []string) {
 
 // External labels are added, downsampled and deleted blocks are skipped, and reruns import only missing days.
 func TestImportThanos(t *testing.T) {
-	s, source := newTestEnv(t), t.TempDir()
+	env, source := newTestEnv(t), t.TempDir()
 	for _, replica := range []string{"a", "b"} {
 		lbls := map[string]string{"cluster": "eu", "replica": replica}
 		writeBlock(t, source, lbls, gauge(0, 30, "util", "gpu", "0"), gauge(0, 30, "util", "gpu", "1", "cluster", "us"))
@@ -161,49 +161,49 @@ func TestImportThanos(t *testing.T) {
 		}
 	}
 
-	s.DryRun = true
-	require.NoError(t, s.run(source, ""))
-	require.Contains(t, s.out.String(), "2025-06-15  2 blocks")
-	require.Empty(t, s.objects())
-	s.DryRun = false
-	require.NoError(t, s.run(source, ""))
-	require.Equal(t, want, s.sampleCounts())
-	require.Contains(t, s.out.String(), "imported 2 days into tenant acme")
-	require.Contains(t, s.out.String(), "1 block (downsampled)")
-	require.Contains(t, s.out.String(), "1 block (marked for deletion)")
-	before := s.objects()
-	require.NoError(t, s.run(source, ""))
-	require.Contains(t, s.out.String(), "imported 0 days into tenant acme")
-	require.Contains(t, s.out.String(), "already imported: 2 days")
-	require.Equal(t, before, s.objects())
-	require.NoError(t, s.Bucket.Delete(t.Context(), before[0]))
-	require.NoError(t, s.run(source, ""))
-	require.Contains(t, s.out.String(), "imported 1 day into tenant acme")
-	require.Equal(t, before, s.objects())
-	entries, err := os.ReadDir(filepath.Join(s.Dir, s.Tenant))
+	env.DryRun = true
+	require.NoError(t, env.run(source, ""))
+	require.Contains(t, env.out.String(), "2025-06-15  2 blocks")
+	require.Empty(t, env.objects())
+	env.DryRun = false
+	require.NoError(t, env.run(source, ""))
+	require.Equal(t, want, env.sampleCounts())
+	require.Contains(t, env.out.String(), "imported 2 days into tenant acme")
+	require.Contains(t, env.out.String(), "1 block (downsampled)")
+	require.Contains(t, env.out.String(), "1 block (marked for deletion)")
+	before := env.objects()
+	require.NoError(t, env.run(source, ""))
+	require.Contains(t, env.out.String(), "imported 0 days into tenant acme")
+	require.Contains(t, env.out.String(), "already imported: 2 days")
+	require.Equal(t, before, env.objects())
+	require.NoError(t, env.Bucket.Delete(t.Context(), before[0]))
+	require.NoError(t, env.run(source, ""))
+	require.Contains(t, env.out.String(), "imported 1 day into tenant acme")
+	require.Equal(t, before, env.objects())
+	entries, err := os.ReadDir(filepath.Join(env.Dir, env.Tenant))
 	require.NoError(t, err)
 	require.Len(t, entries, 1, "only the lock file should remain")
 }
 
 // All shards are imported, without Mimir's internal labels.
 func TestImportMimir(t *testing.T) {
-	s, source := newTestEnv(t), t.TempDir()
+	env, source := newTestEnv(t), t.TempDir()
 	for i := range 2 {
 		external := map[string]string{bucket.ShardLabel: fmt.Sprintf("%d_of_2", i+1), "__org_id__": "team-a"}
 		blockDir := writeBlock(t, filepath.Join(source, "team-a"), external, gauge(0, 2, "util", "gpu", fmt.Sprint(i)))
 		editMeta(t, blockDir, func(m *bucket.Meta) { m.Compaction.Sources = testBlock(0, 0, 2, 7, 8).Compaction.Sources })
 	}
-	require.ErrorContains(t, s.run(source, ""), "found directories team-a")
+	require.ErrorContains(t, env.run(source, ""), "found directories team-a")
 	blocks, err := filepath.Glob(filepath.Join(source, "team-a", "*"))
 	require.NoError(t, err)
-	require.ErrorContains(t, s.run(blocks[0], ""), "the path looks like a block")
-	require.NoError(t, s.run(source, "team-a"))
-	require.Equal(t, map[string]int{"15 util{gpu=0}": 12, "15 util{gpu=1}": 12}, s.sampleCounts())
+	require.ErrorContains(t, env.run(blocks[0], ""), "the path looks like a block")
+	require.NoError(t, env.run(source, "team-a"))
+	require.Equal(t, map[string]int{"15 util{gpu=0}": 12, "15 util{gpu=1}": 12}, env.sampleCounts())
 }
 
 // TSDB tombstones are applied, extra labels are added, and unimported WAL data is reported.
 func TestImportPrometheus(t *testing.T) {
-	s, source := newTestEnv(t), t.TempDir()
+	env, source := newTestEnv(t), t.TempDir()
 	require.NoError(t, os.MkdirAll(filepath.Join(source, "wal", "00000000"), 0o777))
 	native := promql.NewStorageSeries(promql.Series{
 		Metric:     labels.FromStrings("__name__", "rpc_seconds"),
@@ -224,12 +224,12 @@ func TestImportPrometheus(t *testing.T) {
 		require.NoError(t, b.Delete(t.Context(), from, baseTime.AddDate(1, 0, 0).UnixMilli(), matcher))
 		require.NoError(t, b.Close())
 	}
-	s.Labels = map[string]string{"cluster": "eu"}
-	require.NoError(t, s.run(source, ""))
+	env.Labels = map[string]string{"cluster": "eu"}
+	require.NoError(t, env.run(source, ""))
 	require.Equal(t, map[string]int{
 		"15 util{cluster=eu,gpu=0}": 24, "15 util{cluster=eu,gpu=1}": 6, "15 rpc_seconds{cluster=eu}": 1,
-	}, s.sampleCounts())
-	require.Contains(t, s.out.String(), "samples after 2025-06-15 03:50:00")
+	}, env.sampleCounts())
+	require.Contains(t, env.out.String(), "samples after 2025-06-15 03:50:00")
 }
 
 // Corrupt blocks are skipped, and the blocks they superseded are imported instead.
@@ -274,14 +274,14 @@ func TestImportCorruptBlocks(t *testing.T) {
 
 	want := map[string]int{"15 intact{}": 144, "16 intact{}": 144, "16 input{}": 12}
 	for _, src := range []string{source, config} {
-		s := newTestEnv(t)
-		s.Concurrency = 3
-		err := s.run(src, "")
+		env := newTestEnv(t)
+		env.Concurrency = 3
+		err := env.run(src, "")
 		require.ErrorContains(t, err, "skipped 3 corrupt blocks", src)
-		require.Equal(t, want, s.sampleCounts(), src)
-		require.Contains(t, s.out.String(), "1 block (incomplete upload")
+		require.Equal(t, want, env.sampleCounts(), src)
+		require.Contains(t, env.out.String(), "1 block (incomplete upload")
 		want := filepath.Base(noIndex) + ", 2025-06-15 00:00:00 to 2025-06-15 01:50:00: index is missing"
-		require.Contains(t, s.out.String(), want)
+		require.Contains(t, env.out.String(), want)
 	}
 }
 
@@ -293,16 +293,18 @@ type interruptingBucket struct {
 	stop      context.CancelFunc
 }
 
-func (s *interruptingBucket) Upload(ctx context.Context, name string, r io.Reader, o ...objstore.ObjectUploadOption) error {
+func (b *interruptingBucket) Upload(
+	ctx context.Context, name string, r io.Reader, opts ...objstore.ObjectUploadOption,
+) error {
 	if strings.HasSuffix(name, ".json") {
-		if s.remaining--; s.remaining == 0 {
-			defer s.stop()
-			if !s.after {
+		if b.remaining--; b.remaining == 0 {
+			defer b.stop()
+			if !b.after {
 				return errors.New("stopped")
 			}
 		}
 	}
-	return s.Bucket.Upload(ctx, name, r, o...)
+	return b.Bucket.Upload(ctx, name, r, opts...)
 }
 
 // A resumed import produces the same objects as an uninterrupted one.
@@ -316,19 +318,19 @@ func TestImportResume(t *testing.T) {
 	want := reference.objects()
 	require.Len(t, want, 5*3)
 	for _, after := range []bool{false, true} {
-		s := newTestEnv(t)
+		env := newTestEnv(t)
 		var err error
-		s.Source, err = OpenSource(t.Context(), source, "")
+		env.Source, err = OpenSource(t.Context(), source, "")
 		require.NoError(t, err)
 		ctx, stop := context.WithCancel(t.Context())
-		target := s.Bucket
-		s.Bucket = &bucket.Client{Bucket: &interruptingBucket{target.Bucket, 3, after, stop}, LocalDir: target.LocalDir}
-		require.ErrorContains(t, Run(ctx, s.Config), "run the same command again to resume")
-		s.Bucket = target
+		target := env.Bucket
+		env.Bucket = &bucket.Client{Bucket: &interruptingBucket{target.Bucket, 3, after, stop}, LocalDir: target.LocalDir}
+		require.ErrorContains(t, Run(ctx, env.Config), "run the same command again to resume")
+		env.Bucket = target
 		existing := map[bool]int{false: 2, true: 3}[after]
-		require.NoError(t, s.run(source, ""))
-		require.Contains(t, s.out.String(), fmt.Sprintf("already imported: %d days", existing))
-		require.Equal(t, want, s.objects())
+		require.NoError(t, env.run(source, ""))
+		require.Contains(t, env.out.String(), fmt.Sprintf("already imported: %d days", existing))
+		require.Equal(t, want, env.objects())
 	}
 }
 
@@ -336,14 +338,14 @@ func TestImportResume(t *testing.T) {
 func TestImportIndependentOfBlockBoundaries(t *testing.T) {
 	var files [][]string
 	for _, cuts := range [][]int{{0, 50}, {0, 24, 50}, {0, 2, 20, 23, 26, 47, 48, 50}} {
-		s, source := newTestEnv(t), t.TempDir()
+		env, source := newTestEnv(t), t.TempDir()
 		for i := range cuts[1:] {
 			writeBlock(t, source, nil, gauge(cuts[i], cuts[i+1], "util", "gpu", "0"), gauge(cuts[i], cuts[i+1], "power"))
 		}
-		require.NoError(t, s.run(source, ""))
+		require.NoError(t, env.run(source, ""))
 		isManifest := func(name string) bool { return strings.HasSuffix(name, ".json") }
-		objects := slices.DeleteFunc(s.objects(), isManifest)
-		for i, name := range objects { // keep the content hash, drop the source hash
+		objects := slices.DeleteFunc(env.objects(), isManifest)
+		for i, name := range objects { // Keep the content hash, drop the source hash.
 			objects[i], _, _ = strings.Cut(name, ".")
 		}
 		files = append(files, objects)
@@ -355,18 +357,18 @@ func TestImportIndependentOfBlockBoundaries(t *testing.T) {
 
 // An existing tombstone does not mask imported data, even if the source blocks are older than the tombstone.
 func TestImportAfterTombstone(t *testing.T) {
-	s, source := newTestEnv(t), t.TempDir()
+	env, source := newTestEnv(t), t.TempDir()
 	writeBlock(t, source, nil, gauge(0, 30, "util"))
 	addTombstone := func() {
 		t.Helper()
-		matcher := labels.MustNewMatcher(labels.MatchEqual, "__name__", "util")
-		d, err := block.NewTombstone(0, baseTime.AddDate(0, 1, 0).UnixMilli(), []*labels.Matcher{matcher}, time.Now().Add(time.Hour))
+		maxt := baseTime.AddDate(0, 1, 0).UnixMilli()
+		tomb, err := block.NewTombstone(0, maxt, block.MetricSelector("util"), time.Now().Add(time.Hour))
 		require.NoError(t, err)
-		require.NoError(t, catalog.PublishTombstone(t.Context(), s.Bucket, s.Tenant, d))
+		require.NoError(t, catalog.PublishTombstone(t.Context(), env.Bucket, env.Tenant, tomb))
 	}
 	countMasked := func() (n int) {
 		t.Helper()
-		all, err := catalog.List(t.Context(), s.Bucket, s.Tenant, nil)
+		all, err := catalog.List(t.Context(), env.Bucket, env.Tenant, nil)
 		require.NoError(t, err)
 		require.Len(t, all, 2)
 		for _, m := range all {
@@ -375,7 +377,7 @@ func TestImportAfterTombstone(t *testing.T) {
 		return n
 	}
 	addTombstone()
-	require.NoError(t, s.run(source, ""))
+	require.NoError(t, env.run(source, ""))
 	require.Zero(t, countMasked())
 	addTombstone()
 	require.Equal(t, 2, countMasked())

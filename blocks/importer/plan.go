@@ -2,6 +2,7 @@ package importer
 
 import (
 	"cmp"
+	"maps"
 	"slices"
 	"time"
 
@@ -14,9 +15,9 @@ import (
 // sourceBlock is a TSDB block in the source.
 type sourceBlock struct {
 	*bucket.Meta
-	bytes int64      // total file size
-	skip  skipReason // empty if the block is usable
-	err   error      // set if the block is corrupt
+	bytes int64      // Total file size.
+	skip  skipReason // Empty if the block is usable.
+	err   error      // Set if the block is corrupt.
 }
 
 // skipReason explains in the report why a TSDB block was not imported.
@@ -32,18 +33,18 @@ const (
 
 // dayPlan lists the inputs of one daily block.
 type dayPlan struct {
-	from, to int64 // half-open, in Unix milliseconds
+	from, to int64 // Half-open, in Unix milliseconds.
 	blocks   []*sourceBlock
 	sources  []ulid.ULID
-	bytes    int64 // input size, prorated by overlap with the day
+	bytes    int64 // Input size, prorated by overlap with the day.
 }
 
 // plan describes the work of an import. Days are ordered newest first.
 type plan struct {
 	days            []dayPlan
-	existing        int     // number of days already imported
-	tooRecent       []int64 // start times of days that may still receive blocks
-	downsampledOnly []int64 // start times of days without raw data
+	existing        int     // Number of days already imported.
+	tooRecent       []int64 // Start times of days that may still receive blocks.
+	downsampledOnly []int64 // Start times of days without raw data.
 	skipped         map[skipReason][]*sourceBlock
 }
 
@@ -86,13 +87,13 @@ func newPlan(blocks []*sourceBlock, existing []*block.Manifest, now time.Time) p
 }
 
 // reasonToSkip returns why b should not be imported, or "" if it should.
-func reasonToSkip(b *sourceBlock, all []*sourceBlock) skipReason {
+func reasonToSkip(b *sourceBlock, blocks []*sourceBlock) skipReason {
 	switch {
 	case b.skip != "":
 		return b.skip
 	case b.Thanos.Downsample.Resolution != 0:
 		return skipDownsampled
-	case slices.ContainsFunc(all, func(other *sourceBlock) bool { return other.skip == "" && supersedes(other, b) }):
+	case slices.ContainsFunc(blocks, func(other *sourceBlock) bool { return other.skip == "" && supersedes(other, b) }):
 		return skipSuperseded
 	}
 	return ""
@@ -110,9 +111,9 @@ func supersedes(a, b *sourceBlock) bool {
 	return containsAll(a.Compaction.Sources, b.Compaction.Sources)
 }
 
-func containsAll(all, subset []ulid.ULID) bool {
-	set := make(map[ulid.ULID]bool, len(all))
-	for _, id := range all {
+func containsAll(ids, subset []ulid.ULID) bool {
+	set := make(map[ulid.ULID]bool, len(ids))
+	for _, id := range ids {
 		set[id] = true
 	}
 	return !slices.ContainsFunc(subset, func(id ulid.ULID) bool { return !set[id] })
@@ -122,16 +123,11 @@ func containsAll(all, subset []ulid.ULID) bool {
 func dayStarts(blocks []*sourceBlock) []int64 {
 	starts := map[int64]bool{}
 	for _, b := range blocks {
-		for from := midnight(b.MinTime); from == midnight(b.MinTime) || from < b.MaxTime; from += dayMillis {
+		for from := midnight(b.MinTime); from < block.TSDBRange(b.BlockMeta).To; from += dayMillis {
 			starts[from] = true
 		}
 	}
-	sorted := make([]int64, 0, len(starts))
-	for from := range starts {
-		sorted = append(sorted, from)
-	}
-	slices.SortFunc(sorted, func(a, b int64) int { return cmp.Compare(b, a) })
-	return sorted
+	return slices.SortedFunc(maps.Keys(starts), func(a, b int64) int { return cmp.Compare(b, a) })
 }
 
 // midnight rounds t down to the start of its UTC day.
@@ -140,7 +136,7 @@ func midnight(t int64) int64 { return t - ((t%dayMillis)+dayMillis)%dayMillis }
 func planDay(blocks []*sourceBlock, from int64) dayPlan {
 	d := dayPlan{from: from, to: from + dayMillis}
 	for _, b := range blocks {
-		end := max(b.MaxTime, b.MinTime+1) // exclusive
+		end := block.TSDBRange(b.BlockMeta).To
 		if b.MinTime < d.to && end > d.from {
 			d.blocks = append(d.blocks, b)
 			d.sources = append(d.sources, b.Compaction.Sources...)
@@ -160,7 +156,7 @@ func coversDay(m *block.Manifest, d dayPlan) bool {
 
 // peakDiskUsage estimates the scratch space in bytes for the days in progress and, if download is set, their inputs.
 func (p *plan) peakDiskUsage(download bool, concurrency int) (peak int64) {
-	type use struct{ first, last int } // indexes into p.days
+	type use struct{ first, last int } // Indexes into p.days.
 	uses := map[*sourceBlock]use{}
 	for i, d := range p.days {
 		for _, b := range d.blocks {
@@ -175,7 +171,7 @@ func (p *plan) peakDiskUsage(download bool, concurrency int) (peak int64) {
 		end := min(i+concurrency, len(p.days))
 		need := int64(0)
 		for _, d := range p.days[i:end] {
-			need += d.bytes // upper bound: Parquet output is smaller
+			need += d.bytes // Upper bound: Parquet output is smaller.
 		}
 		for b, u := range uses {
 			if download && u.first < end && u.last >= i {

@@ -55,6 +55,8 @@ func shard(name string) func(*sourceBlock) {
 	}
 }
 
+func markCorrupt(b *sourceBlock) { b.skip = skipCorrupt }
+
 func markDownsampled(b *sourceBlock) { b.Thanos.Downsample.Resolution = 300_000 }
 
 // format renders each day as "DAY: BLOCKS of NUM_SOURCES", followed by the skipped days and blocks.
@@ -100,7 +102,7 @@ func TestPlan(t *testing.T) {
 	for name, c := range map[string]struct {
 		blocks   []*sourceBlock
 		existing []*block.Manifest
-		hours    int // current time since baseTime; 0 means a year later
+		hours    int // Current time since baseTime; 0 means a year later.
 		want     string
 	}{
 		"single day": {blocks: []*sourceBlock{testBlock(1, 0, 2), testBlock(2, 2, 4)}, want: "15: 1 2 of 2"},
@@ -132,7 +134,7 @@ func TestPlan(t *testing.T) {
 			want:   "15: 3 of 2; superseded: 4",
 		},
 		"compacted block is corrupt": {
-			blocks: []*sourceBlock{testBlock(1, 0, 2), testBlock(2, 2, 4), testBlock(3, 0, 4, 1, 2).with(func(b *sourceBlock) { b.skip = skipCorrupt })},
+			blocks: []*sourceBlock{testBlock(1, 0, 2), testBlock(2, 2, 4), testBlock(3, 0, 4, 1, 2).with(markCorrupt)},
 			want:   "15: 1 2 of 2; corrupt: 3",
 		},
 		"compacted block is downsampled": {
@@ -144,8 +146,10 @@ func TestPlan(t *testing.T) {
 			want:   "16: 1 of 1; 15: no raw data; downsampled: 3",
 		},
 		"shards have the same sources": {
-			blocks: []*sourceBlock{testBlock(3, 0, 4, 1, 2).with(shard("1_of_2")), testBlock(4, 0, 4, 1, 2).with(shard("2_of_2"))},
-			want:   "15: 3 4 of 4",
+			blocks: []*sourceBlock{
+				testBlock(3, 0, 4, 1, 2).with(shard("1_of_2")), testBlock(4, 0, 4, 1, 2).with(shard("2_of_2")),
+			},
+			want: "15: 3 4 of 4",
 		},
 		"already imported": {
 			blocks:   []*sourceBlock{testBlock(1, 0, 2), testBlock(2, 24, 26)},
@@ -170,13 +174,14 @@ func TestPlan(t *testing.T) {
 }
 
 func TestPeakDiskUsage(t *testing.T) {
-	p := newPlan([]*sourceBlock{testBlock(1, 0, 48), testBlock(2, 0, 24), testBlock(3, 24, 48), testBlock(4, 72, 96)}, nil, baseTime.AddDate(1, 0, 0))
+	blocks := []*sourceBlock{testBlock(1, 0, 48), testBlock(2, 0, 24), testBlock(3, 24, 48), testBlock(4, 72, 96)}
+	p := newPlan(blocks, nil, baseTime.AddDate(1, 0, 0))
 	for _, c := range []struct {
 		download          bool
 		concurrency, want int
 	}{{true, 1, 2000 + 1500}, {true, 2, 3000 + 3000}, {false, 1, 1500}, {false, 2, 3000}, {false, 9, 4000}} {
 		if got := p.peakDiskUsage(c.download, c.concurrency); got != int64(c.want) {
-			t.Errorf("%+v: got %d", c, got)
+			t.Errorf("peakDiskUsage(%t, %d) = %d, want %d", c.download, c.concurrency, got, c.want)
 		}
 	}
 }

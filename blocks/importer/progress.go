@@ -14,9 +14,9 @@ import (
 type progress struct {
 	printer *cliutil.Progress
 
-	mu                    sync.Mutex // guards the fields below
+	mu                    sync.Mutex // Guards the fields below.
 	days, totalDays       int
-	bytes, totalBytes     int64 // input size
+	bytes, totalBytes     int64 // Input size.
 	samples, writtenBytes int64
 }
 
@@ -52,5 +52,3 @@ func (p *progress) show(status string) {
 	p.printer.Show(fmt.Sprintf("%d of %d days, %s samples, %s%s; %s", p.days, p.totalDays, cliutil.Count(p.samples),
 		cliutil.Bytes(p.writtenBytes), p.printer.ETA(p.bytes, p.totalBytes), status))
 }
-
-func (p *progress) end() { p.printer.End() }

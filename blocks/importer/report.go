@@ -33,7 +33,8 @@ func (im *importer) printSummary() {
 		maxSeries, samples, bytes = max(maxSeries, m.Series), samples+m.Samples, bytes+m.Bytes()
 	}
 	im.printf("imported %s into tenant %s in %s: %d samples, %s, up to %d label sets per day",
-		cliutil.Plural(len(im.uploaded), "day"), im.Tenant, location(im.Bucket), samples, cliutil.Bytes(bytes), maxSeries)
+		cliutil.Plural(len(im.uploaded), "day"), im.Tenant, location(im.Bucket),
+		samples, cliutil.Bytes(bytes), maxSeries)
 }
 
 func (im *importer) printSkipped() {
@@ -60,20 +61,16 @@ func (im *importer) printSkipped() {
 		im.printf("skipped: %v", err)
 	}
 	for _, from := range im.plan.tooRecent {
-		im.printf("skipped: %s (import it at least %.0f hours after the day ends)", cliutil.Day(from), minDayAge.Hours())
+		im.printf("skipped: %s (import it at least %.0f hours after the day ends)",
+			cliutil.Day(from), minDayAge.Hours())
 	}
 	if hasWAL(im.Source) {
-		im.printf("skipped: samples after %s (still in the Prometheus WAL)",
-			cliutil.Time(im.sourceMaxTime()))
+		end := int64(0)
+		for _, b := range im.known {
+			end = max(end, b.MaxTime)
+		}
+		im.printf("skipped: samples after %s (still in the Prometheus WAL)", cliutil.Time(end))
 	}
-}
-
-// sourceMaxTime returns the end of the newest TSDB block in Unix milliseconds.
-func (im *importer) sourceMaxTime() (end int64) {
-	for _, b := range im.known {
-		end = max(end, b.MaxTime)
-	}
-	return end
 }
 
 // corruptionError returns an error if any data was skipped because of corruption.

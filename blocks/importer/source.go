@@ -65,19 +65,19 @@ func listBlocks(ctx context.Context, source *bucket.Client, known map[ulid.ULID]
 	if len(ids) == 0 {
 		return nil, series.Errorf(series.Invalid, "no TSDB blocks in %s%s", location(source), noBlocksHint(names))
 	}
-	found := make([]*sourceBlock, len(ids))
+	blocks := make([]*sourceBlock, len(ids))
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(inspectConcurrency)
 	for i, id := range ids {
-		if found[i] = known[id]; found[i] != nil {
+		if blocks[i] = known[id]; blocks[i] != nil {
 			continue
 		}
 		group.Go(func() (err error) {
-			found[i], err = inspectBlock(ctx, source, id)
+			blocks[i], err = inspectBlock(ctx, source, id)
 			return err
 		})
 	}
-	return found, group.Wait()
+	return blocks, group.Wait()
 }
 
 // listDirs returns the top-level directories of source. It bypasses the filesystem provider, which opens every
@@ -173,6 +173,6 @@ func hasWAL(source *bucket.Client) bool {
 	if source.LocalDir == "" {
 		return false
 	}
-	files, _ := os.ReadDir(filepath.Join(source.LocalDir, "wal")) // an error means no WAL
+	files, _ := os.ReadDir(filepath.Join(source.LocalDir, "wal")) // An error means no WAL.
 	return len(files) > 0
 }

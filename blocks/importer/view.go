@@ -31,16 +31,14 @@ func externalLabels(m *bucket.Meta, extra map[string]string) (lbls []labels.Labe
 	return lbls
 }
 
-// blockView restricts a TSDB block to a time range and adds external labels to its series.
+// blockView adds external labels to the series of a TSDB block.
 type blockView struct {
 	tsdb.BlockReader
-	from, to int64 // half-open, in Unix milliseconds
-	labels   []labels.Label
+	labels []labels.Label
 	// conflicts is true if some series already have one of the labels. As in Prometheus, the series' own value wins.
 	conflicts bool
 }
 
-// newBlockView returns a view of b. The caller must set its time range.
 func newBlockView(ctx context.Context, b tsdb.BlockReader, external []labels.Label) (blockView, error) {
 	v := blockView{BlockReader: b, labels: external}
 	ix, err := b.Index()
@@ -57,38 +55,20 @@ func (v blockView) Index() (tsdb.IndexReader, error) {
 	return viewIndex{ix, v}, err
 }
 
-// viewIndex overrides only the methods that package build uses to read labels.
+// viewIndex overrides only Series, which is how package build reads labels.
 type viewIndex struct {
 	tsdb.IndexReader
 	view blockView
 }
 
-func (ix viewIndex) LabelNames(ctx context.Context, matchers ...*labels.Matcher) ([]string, error) {
-	names, err := ix.IndexReader.LabelNames(ctx, matchers...)
-	for _, l := range ix.view.labels {
-		names = append(names, l.Name)
-	}
-	slices.Sort(names)
-	return slices.Compact(names), err
-}
-
-// Series adds the external labels and drops chunks outside the view, since a TSDB block may span weeks.
 func (ix viewIndex) Series(ref storage.SeriesRef, b *labels.ScratchBuilder, metas *[]chunks.Meta) error {
-	if err := ix.IndexReader.Series(ref, b, metas); err != nil {
+	if err := ix.IndexReader.Series(ref, b, metas); err != nil || len(ix.view.labels) == 0 {
 		return err
-	}
-	if metas != nil {
-		*metas = slices.DeleteFunc(*metas, func(m chunks.Meta) bool {
-			return m.MinTime >= ix.view.to || m.MaxTime < ix.view.from
-		})
-	}
-	if len(ix.view.labels) == 0 {
-		return nil
 	}
 	own := labels.EmptyLabels()
 	if ix.view.conflicts {
 		own = b.Labels()
-		b.Reset() // Add is not allowed after Labels
+		b.Reset() // Add is not allowed after Labels.
 		own.Range(func(l labels.Label) { b.Add(l.Name, l.Value) })
 	}
 	for _, l := range ix.view.labels {

@@ -24,13 +24,14 @@ type Expiry struct {
 	To            time.Time `json:"to"`
 	FirstDeletion time.Time `json:"first_deletion"`
 	LastDeletion  time.Time `json:"last_deletion"`
-	Bytes         int64     `json:"bytes"` // estimated
+	Bytes         int64     `json:"bytes"` // Estimated.
 }
 
 // Cells formats the row for table output.
 func (e Expiry) Cells() []string {
 	return []string{
-		e.Tenant, e.Rule, e.Resolution, timeCell(e.From), timeCell(e.To), timeCell(e.FirstDeletion), timeCell(e.LastDeletion), cliutil.Bytes(e.Bytes),
+		e.Tenant, e.Rule, e.Resolution, timeCell(e.From), timeCell(e.To),
+		timeCell(e.FirstDeletion), timeCell(e.LastDeletion), cliutil.Bytes(e.Bytes),
 	}
 }
 
@@ -77,7 +78,7 @@ func (inv *Inventory) Expired(
 	for i, rule := range rules {
 		for _, resolution := range []string{Raw, "5m", "1h"} {
 			if byRule := byResolution[resolution]; byRule != nil && byRule[i].Bytes > 0 {
-				byRule[i].Tenant, byRule[i].Rule, byRule[i].Resolution = inv.Tenant, rule.Text, resolution
+				byRule[i].Tenant, byRule[i].Rule, byRule[i].Resolution = inv.tenant, rule.Text, resolution
 				rows = append(rows, byRule[i])
 			}
 		}
@@ -93,7 +94,7 @@ func (inv *Inventory) reclaimableBytes(
 	key, stored := fmt.Sprint(m.Name(), m.Expired, filter), *m.Stored()
 	if _, ok := cache[key]; !ok {
 		stored.Expired = m.Expired
-		cache[key], err = r.ReclaimableBytes(ctx, inv.Tenant, &stored, filter)
+		cache[key], err = r.ReclaimableBytes(ctx, inv.tenant, &stored, filter)
 	}
 	n := int64(max(1, len(stored.Days)))
 	return (cache[key] + n - 1) / n, err

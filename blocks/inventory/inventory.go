@@ -17,10 +17,10 @@ import (
 
 // Inventory is a point-in-time listing of a tenant's blocks.
 type Inventory struct {
-	Tenant    string
-	Manifests []*block.Manifest // sorted by start time; includes corrupt manifests
+	Manifests []*block.Manifest // Sorted by start time; includes corrupt manifests.
 
-	withTombstones []*block.Manifest // split into days, with unapplied tombstones attached
+	tenant         string
+	withTombstones []*block.Manifest // Split into days, with unapplied tombstones attached.
 }
 
 // Load lists a tenant's blocks. If prev is not nil, its manifests are reused instead of being read again.
@@ -28,10 +28,10 @@ func Load(ctx context.Context, bkt objstore.BucketReader, tenant string, prev *I
 	if prev == nil {
 		prev = &Inventory{}
 	}
-	inv := &Inventory{Tenant: tenant}
+	inv := &Inventory{tenant: tenant}
 	var err error
 	inv.Manifests, err = catalog.List(ctx, bkt, tenant, prev.Manifests)
-	if err != nil && series.KindOf(err) != series.Corrupt { // corrupt manifests are still listed
+	if err != nil && series.KindOf(err) != series.Corrupt { // Corrupt manifests are still listed.
 		return nil, err
 	}
 	downsampled, err := catalog.ListDownsampled(ctx, bkt, tenant, prev.Manifests)
@@ -70,7 +70,8 @@ func resolutionName(m *block.Manifest) string {
 
 // LiveSet returns the live set of the named resolution.
 func (inv *Inventory) LiveSet(resolution string) catalog.LiveSet {
-	blocks := slices.DeleteFunc(inv.splitDays(), func(m *block.Manifest) bool { return resolutionName(m) != resolution })
+	otherResolution := func(m *block.Manifest) bool { return resolutionName(m) != resolution }
+	blocks := slices.DeleteFunc(inv.splitDays(), otherResolution)
 	return catalog.NewLiveSet(blocks, func(*block.Manifest) bool { return false })
 }
 

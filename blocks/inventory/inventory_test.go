@@ -63,7 +63,8 @@ func TestBlockStates(t *testing.T) {
 		return rows
 	}
 	require.ElementsMatch(t, []string{
-		"1 00:00 raw, separate, live", "1 00:00 raw, deduplicated, live", "1 00:00 5m, deduplicated, live", "1 00:00 1h, deduplicated, live",
+		"1 00:00 raw, separate, live", "1 00:00 raw, deduplicated, live",
+		"1 00:00 5m, deduplicated, live", "1 00:00 1h, deduplicated, live",
 		"1 00:00 raw, separate, superseded", "1 02:00 raw, separate, superseded",
 		"2 00:00 raw, separate, live",
 	}, rows())

@@ -3,7 +3,6 @@ package inventory
 import (
 	"context"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/thanos-io/objstore"
@@ -22,14 +21,15 @@ type Tenant struct {
 	From    time.Time `json:"from,omitzero"`
 	To      time.Time `json:"to,omitzero"`
 	Blocks  int       `json:"blocks"`
-	Samples int64     `json:"samples"` // in live raw blocks, counting each unmerged replica
-	Bytes   int64     `json:"bytes"`   // includes superseded blocks
+	Samples int64     `json:"samples"` // In live raw blocks, counting each unmerged replica.
+	Bytes   int64     `json:"bytes"`   // Includes superseded blocks.
 }
 
 // Cells formats the row for table output.
 func (t Tenant) Cells() []string {
 	return []string{
-		t.Name, timeCell(t.From), timeCell(t.To), fmt.Sprint(t.Blocks), cliutil.Count(t.Samples), cliutil.Bytes(t.Bytes),
+		t.Name, timeCell(t.From), timeCell(t.To),
+		fmt.Sprint(t.Blocks), cliutil.Count(t.Samples), cliutil.Bytes(t.Bytes),
 	}
 }
 
@@ -43,14 +43,11 @@ func timeCell(t time.Time) string {
 func utcTime(ms int64) time.Time { return time.UnixMilli(ms).UTC() }
 
 func (inv *Inventory) summary() Tenant {
-	t := Tenant{Name: inv.Tenant, Blocks: len(inv.Manifests)}
+	t := Tenant{Name: inv.tenant, Blocks: len(inv.Manifests)}
 	last := int64(0)
-	for i, m := range inv.Manifests {
-		if i == 0 {
-			t.From = utcTime(m.From)
-		}
+	for _, m := range inv.Manifests {
 		last = max(last, m.To)
-		t.To = utcTime(last)
+		t.From, t.To = utcTime(inv.Manifests[0].From), utcTime(last)
 		t.Bytes += m.Bytes()
 	}
 	for _, m := range inv.LiveSet(Raw).Live {
@@ -79,34 +76,29 @@ func Summaries(ctx context.Context, bkt objstore.BucketReader, progress *cliutil
 }
 
 // BlockHeaders are the table headers for Block rows.
-var BlockHeaders = []string{"FROM", "TO", "RESOLUTION", "SERIES", "SAMPLES", "BYTES", "B/SAMPLE", "HA REPLICAS", "STATE"}
+var BlockHeaders = []string{
+	"FROM", "TO", "RESOLUTION", "SERIES", "SAMPLES", "BYTES", "B/SAMPLE", "HA REPLICAS", "STATE",
+}
 
 // Block describes a block in the bucket.
 type Block struct {
-	Name           string    `json:"name"` // manifest object name
+	Name           string    `json:"name"` // Manifest object name.
 	From           time.Time `json:"from"`
 	To             time.Time `json:"to"`
 	Resolution     string    `json:"resolution"`
-	Series         int       `json:"series"` // distinct label sets, ignoring the metric name
+	Series         int       `json:"series"` // Distinct label sets, ignoring the metric name.
 	Samples        int64     `json:"samples"`
 	Bytes          int64     `json:"bytes"`
 	BytesPerSample float64   `json:"bytes_per_sample"`
-	HAReplicas     string    `json:"ha_replicas"`
+	HAReplicas     string    `json:"ha_replicas"` // "none", "separate", "deduplicated", or "-" if unknown.
 	State          string    `json:"state"`
 }
 
-// Values of Block.HAReplicas.
-const (
-	haNone         = "none"
-	haSeparate     = "separate"
-	haDeduplicated = "deduplicated"
-)
-
 // Cells formats the row for table output.
-func (m Block) Cells() []string {
+func (b Block) Cells() []string {
 	return []string{
-		timeCell(m.From), timeCell(m.To), m.Resolution, fmt.Sprint(m.Series), cliutil.Count(m.Samples), cliutil.Bytes(m.Bytes),
-		fmt.Sprintf("%.2f", m.BytesPerSample), m.HAReplicas, m.State,
+		timeCell(b.From), timeCell(b.To), b.Resolution, fmt.Sprint(b.Series), cliutil.Count(b.Samples),
+		cliutil.Bytes(b.Bytes), fmt.Sprintf("%.2f", b.BytesPerSample), b.HAReplicas, b.State,
 	}
 }
 
@@ -128,16 +120,13 @@ func (inv *Inventory) Blocks(replicaLabels []string) []Block {
 func perSample(bytes, samples int64) float64 { return float64(bytes) / float64(max(1, samples)) }
 
 func haStatus(m *block.Manifest, replicaLabels []string) string {
-	hasReplicas := func(name string) bool {
-		return slices.Contains(m.Labels, name) && !slices.Contains(m.SingleReplicaLabels, name)
-	}
 	switch {
-	case m.SeriesTable.Name == "": // corrupt manifest
+	case m.Err() != nil:
 		return "-"
 	case len(m.ReplicaLabels) > 0:
-		return haDeduplicated
-	case slices.ContainsFunc(replicaLabels, hasReplicas):
-		return haSeparate
+		return "deduplicated"
+	case m.HasHAReplicas(replicaLabels):
+		return "separate"
 	}
-	return haNone
+	return "none"
 }

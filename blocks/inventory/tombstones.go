@@ -17,7 +17,7 @@ var TombstoneHeaders = []string{"CREATED", "SERIES", "FROM", "TO", "STATE"}
 type Tombstone struct {
 	Created time.Time `json:"created"`
 	Series  string    `json:"series"`
-	From    time.Time `json:"from,omitzero"` // zero if unbounded
+	From    time.Time `json:"from,omitzero"` // Zero if unbounded.
 	To      time.Time `json:"to"`
 	// Live and Superseded count the blocks in each state that still contain matching data.
 	Live       int `json:"live_blocks"`
@@ -44,11 +44,12 @@ func (inv *Inventory) Tombstone(
 		row.From = utcTime(t.From)
 	}
 	affected := map[string]bool{}
+	sameID := func(o *block.Tombstone) bool { return o.ID == t.ID }
 	for _, m := range inv.withTombstones {
-		if affected[m.Name()] || !slices.ContainsFunc(m.MaskingTombstones(nil), func(o *block.Tombstone) bool { return o.ID == t.ID }) {
+		if affected[m.Name()] || !slices.ContainsFunc(m.MaskingTombstones(nil), sameID) {
 			continue
 		}
-		matches, err := r.MatchesTombstone(ctx, inv.Tenant, m, t)
+		matches, err := r.MatchesTombstone(ctx, inv.tenant, m, t)
 		if err != nil {
 			return row, err
 		}

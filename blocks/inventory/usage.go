@@ -8,8 +8,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/prometheus/prometheus/model/labels"
-
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
@@ -28,7 +26,7 @@ type Usage struct {
 	Metric         string  `json:"metric"`
 	Series         int     `json:"series"`
 	Samples        int64   `json:"samples"`
-	Bytes          int64   `json:"bytes"` // estimated; excludes the shared series table
+	Bytes          int64   `json:"bytes"` // Estimated; excludes the shared series table.
 	BytesPerSample float64 `json:"bytes_per_sample"`
 }
 
@@ -61,7 +59,8 @@ func (inv *Inventory) Periods(resolution string) (periods []string) {
 
 // Usage returns per-metric usage for one of Periods, largest first. If metric is empty, it covers all metrics. It reads
 // block metadata, and native histogram chunks to count their samples.
-func (inv *Inventory) Usage(ctx context.Context, r *scan.Reader, resolution, period, metric string) (rows []Usage, err error) {
+func (inv *Inventory) Usage(ctx context.Context, r *scan.Reader, resolution, period, metric string) ([]Usage, error) {
+	var rows []Usage
 	var blocks []*block.Manifest
 	names := map[string]bool{}
 	for _, m := range inv.LiveSet(resolution).Live {
@@ -69,13 +68,11 @@ func (inv *Inventory) Usage(ctx context.Context, r *scan.Reader, resolution, per
 			continue
 		}
 		blocks = append(blocks, m.Stored())
-		for _, o := range m.Data {
-			for _, name := range o.Metrics {
-				names[name] = true
-			}
+		for _, name := range m.MetricNames() {
+			names[name] = true
 		}
 	}
-	for name := range names { // one metric at a time, to bound memory
+	for name := range names { // One metric at a time, to bound memory.
 		if metric != "" && name != metric {
 			continue
 		}
@@ -93,8 +90,8 @@ func (inv *Inventory) Usage(ctx context.Context, r *scan.Reader, resolution, per
 
 // measure fills in the totals for u.Metric across blocks.
 func (inv *Inventory) measure(ctx context.Context, r *scan.Reader, blocks []*block.Manifest, u *Usage) error {
-	matchers := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, labels.MetricName, u.Metric)}
-	sources, err := r.Sources(ctx, inv.Tenant, matchers, scan.FullRanges(blocks), math.MinInt64, math.MaxInt64-1, false)
+	matchers := block.MetricSelector(u.Metric)
+	sources, err := r.Sources(ctx, inv.tenant, matchers, scan.FullRanges(blocks), math.MinInt64, scan.MaxTime, false)
 	if err != nil {
 		return err
 	}
@@ -121,7 +118,7 @@ func countSamples(ctx context.Context, src *scan.Source, rr scan.RowRange) (int6
 		return src.CountSamples(ctx, rr)
 	case src.RowType == encoding.AggregateRows:
 		return int64(rr.N), nil
-	case src.Scale != encoding.ChunkScale: // boundary samples or value distributions
+	case src.Scale != encoding.ChunkScale: // Boundary samples or value distributions.
 		return 0, nil
 	}
 	cursor := src.Cursor(ctx)

@@ -6,6 +6,7 @@ import (
 
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
@@ -23,7 +24,7 @@ type Corruption struct {
 }
 
 // Cells formats the row for table output.
-func (d Corruption) Cells() []string { return []string{d.Tenant, d.From, d.Object, d.Error} }
+func (c Corruption) Cells() []string { return []string{c.Tenant, c.From, c.Object, c.Error} }
 
 // Verifier checks block files against the hashes in their manifests.
 type Verifier struct {
@@ -31,8 +32,8 @@ type Verifier struct {
 	ReplicaLabels func(tenant string) []string
 	Progress      *cliutil.Progress
 
-	Blocks int   // blocks read so far
-	Bytes  int64 // bytes read so far
+	Blocks int   // Blocks read so far.
+	Bytes  int64 // Bytes read so far.
 }
 
 // Verify reads all of a tenant's blocks that are not superseded and returns the corrupt ones. A non-nil error means
@@ -49,12 +50,12 @@ func (v *Verifier) Verify(ctx context.Context, tenant string) (corrupt []Corrupt
 		if states[m] == stateSuperseded {
 			continue
 		}
-		corruptErr, err := v.check(ctx, m.Name(), func() error { return catalog.Fetch(ctx, v.Bucket, tenant, "", m) })
+		corruptErr, err := v.check(ctx, tenant, m)
 		if err != nil {
 			return corrupt, err
 		}
 		if corruptErr != nil {
-			corrupt = append(corrupt, newCorruption(tenant, m.From, m.Name(), corruptErr))
+			corrupt = append(corrupt, Corruption{tenant, cliutil.Time(m.From), m.Name(), corruptErr.Error()})
 		}
 		v.Blocks++
 		v.Bytes += m.Bytes()
@@ -62,21 +63,17 @@ func (v *Verifier) Verify(ctx context.Context, tenant string) (corrupt []Corrupt
 	return corrupt, nil
 }
 
-func newCorruption(tenant string, from int64, object string, corruptErr error) Corruption {
-	return Corruption{Tenant: tenant, From: cliutil.Time(from), Object: object, Error: corruptErr.Error()}
-}
-
-// check calls read and separates corruption from transient errors. It confirms corruption with a second read, in case
-// it happened in transit. If the manifest object no longer exists, a compactor has superseded the block and the failure
-// is ignored.
-func (v *Verifier) check(ctx context.Context, object string, read func() error) (corruptErr, err error) {
-	if err = read(); bucket.Classify(err) != bucket.Transient {
-		err = read()
+// check reads a block and separates corruption from transient errors. It confirms corruption with a second read, in
+// case it happened in transit. If the manifest no longer exists, a compactor has deleted the block since it was listed,
+// and the failure is ignored.
+func (v *Verifier) check(ctx context.Context, tenant string, m *block.Manifest) (corruptErr, err error) {
+	if err = catalog.Fetch(ctx, v.Bucket, tenant, "", m); bucket.Classify(err) != bucket.Transient {
+		err = catalog.Fetch(ctx, v.Bucket, tenant, "", m)
 	}
 	if bucket.Classify(err) == bucket.Transient {
 		return nil, err
 	}
-	exists, existsErr := v.Bucket.Exists(ctx, object)
+	exists, existsErr := v.Bucket.Exists(ctx, m.Name())
 	if existsErr != nil || !exists {
 		return nil, existsErr
 	}
