@@ -27,15 +27,16 @@ const restoredDir = "restored-series"
 // restoreSeries searches the backup for series that have samples in dirs but no series record. It stages their records
 // in a file that repairDir prepends to the first corrupt segment, so that they precede their samples.
 func (r *repair) restoreSeries(dir string, dirs []*logDir) error {
-	known := map[uint64]struct{}{}
-	orphans := map[uint64]int64{} // sample count by series reference
+	known := map[chunks.HeadSeriesRef]bool{}
+	orphans := map[chunks.HeadSeriesRef]int64{} // Sample count by series reference.
 	for _, l := range dirs {
 		err := r.eachRecord(l.dir, l.indexes(), nil, func(rec []byte) {
-			for _, ref := range seriesRefs(rec) {
-				known[ref] = struct{}{}
+			dec := newDecoder() // A shared decoder would retain all labels in its symbol table.
+			for _, s := range decodeSeries(&dec, rec) {
+				known[s.Ref] = true
 			}
-			for _, ref := range sampleRefs(rec) {
-				if _, ok := known[ref]; !ok {
+			for _, ref := range sampleRefs(&dec, rec) {
+				if !known[ref] {
 					orphans[ref]++
 				}
 			}
@@ -44,9 +45,8 @@ func (r *repair) restoreSeries(dir string, dirs []*logDir) error {
 			return err
 		}
 	}
-	lost, sums, err := r.readBackup(filepath.Join(dir, SeriesBackupDir), func(ref uint64) bool {
-		_, ok := known[ref]
-		return !ok && orphans[ref] > 0
+	lost, sums, err := r.readBackup(filepath.Join(dir, SeriesBackupDir), func(ref chunks.HeadSeriesRef) bool {
+		return !known[ref] && orphans[ref] > 0
 	})
 	if err != nil {
 		return err
@@ -54,7 +54,8 @@ func (r *repair) restoreSeries(dir string, dirs []*logDir) error {
 	for _, l := range dirs {
 		for _, s := range l.segments {
 			for _, h := range s.scan.holes {
-				r.report.Faults[h.faultIndex].Restored = h.isRecordIn(sums)
+				// Nothing is lost if the hole covers exactly one record and the backup has that record.
+				r.report.Faults[h.faultIndex].Restored = len(h.spans) == 1 && h.spans[0].n == h.sum.n && sums[h.sum]
 			}
 		}
 	}
@@ -67,17 +68,12 @@ func (r *repair) restoreSeries(dir string, dirs []*logDir) error {
 		r.report.RestoredSeries = len(lost)
 	}
 	for ref, samples := range orphans {
-		if _, restored := lost[chunks.HeadSeriesRef(ref)]; !restored {
+		if _, restored := lost[ref]; !restored {
 			r.report.OrphanedSeries++
 			r.report.OrphanedSamples += samples
 		}
 	}
 	return nil
-}
-
-// isRecordIn reports whether h covers exactly one record and that record is in sums.
-func (h *hole) isRecordIn(sums map[recordSum]bool) bool {
-	return len(h.spans) == 1 && h.spans[0].n == h.sum.n && sums[h.sum]
 }
 
 // prefixFor returns the file to prepend to the segment at path, or "".
@@ -90,7 +86,7 @@ func (r *repair) prefixFor(path string) string {
 
 // readBackup returns the backed-up series for which missing returns true, and the checksums of all backup records. It
 // skips corrupt records.
-func (r *repair) readBackup(dir string, missing func(ref uint64) bool) (
+func (r *repair) readBackup(dir string, missing func(chunks.HeadSeriesRef) bool) (
 	lost map[chunks.HeadSeriesRef]labels.Labels, sums map[recordSum]bool, err error,
 ) {
 	indexes, err := listSegments(dir)
@@ -104,12 +100,8 @@ func (r *repair) readBackup(dir string, missing func(ref uint64) bool) (
 	sums = map[recordSum]bool{}
 	dec := newDecoder()
 	err = r.eachRecord(dir, indexes, sums, func(rec []byte) {
-		if record.Type(rec[0]) != record.Series {
-			return
-		}
-		list, _ := dec.Series(rec, nil) // validated by inspect
-		for _, s := range list {
-			if missing(uint64(s.Ref)) {
+		for _, s := range decodeSeries(&dec, rec) {
+			if missing(s.Ref) {
 				lost[s.Ref] = s.Labels // The last record wins.
 			}
 		}
@@ -120,22 +112,10 @@ func (r *repair) readBackup(dir string, missing func(ref uint64) bool) (
 // eachRecord calls visit for each valid record in the given segments. If sums is not nil, it collects their checksums.
 func (r *repair) eachRecord(dir string, indexes []int, sums map[recordSum]bool, visit func(rec []byte)) error {
 	for _, i := range indexes {
-		f, err := os.Open(wlog.SegmentName(dir, i))
-		if err != nil {
-			return series.Errorf(series.Unavailable, "open segment: %w", err)
-		}
-		sc := newScanner(func(rec []byte) error {
-			if _, err := inspect(rec); err != nil {
-				return err
-			}
-			visit(rec)
-			return nil
-		})
+		sc := newScanner(func(rec []byte, _ recordInfo) { visit(rec) })
 		sc.sums = sums
-		_, _, err = sc.run(r.ctx, f, nil)
-		f.Close()
-		if err != nil {
-			return series.Errorf(series.Unavailable, "read segment %s: %w", wlog.SegmentName(dir, i), err)
+		if _, err := sc.scanFile(r.ctx, wlog.SegmentName(dir, i)); err != nil {
+			return err
 		}
 	}
 	return nil
@@ -146,7 +126,7 @@ func writeSeries(dir string, byRef map[chunks.HeadSeriesRef]labels.Labels) (stri
 	if err := os.RemoveAll(dir); err != nil {
 		return "", err
 	}
-	w, err := wlog.NewSize(nil, nil, dir, 1<<30*pageSize, compression.Snappy)
+	w, err := wlog.NewSize(nil, nil, dir, 1<<30*pageSize, compression.Snappy) // Never cut a second segment.
 	if err != nil {
 		return "", err
 	}

@@ -13,6 +13,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/prometheus/prometheus/tsdb/fileutil"
 	"github.com/prometheus/prometheus/tsdb/wlog"
 
 	"github.com/varvedb/varve/pkg/series"
@@ -28,7 +29,9 @@ type quarantine struct{ dir string }
 
 // rewrite atomically replaces the segment at path with the output of writePatched and returns the path of the
 // quarantined original.
-func (q quarantine) rewrite(ctx context.Context, path, prefixFile string, sc scanResult, trailer []byte) (string, error) {
+func (q quarantine) rewrite(
+	ctx context.Context, path, prefixFile string, sc scanResult, trailer []byte,
+) (string, error) {
 	tmp := path + tmpSuffix
 	defer os.Remove(tmp)
 	if err := writePatched(path, tmp, prefixFile, sc, trailer); err != nil {
@@ -41,28 +44,25 @@ func (q quarantine) rewrite(ctx context.Context, path, prefixFile string, sc sca
 	if err != nil {
 		return "", series.Errorf(series.Unavailable, "quarantine segment: %w", err)
 	}
-	if err := os.Rename(tmp, path); err != nil {
+	if err := fileutil.Rename(tmp, path); err != nil {
 		return "", series.Errorf(series.Unavailable, "replace segment: %w", err)
-	}
-	if err := syncDir(filepath.Dir(path)); err != nil {
-		return "", series.Errorf(series.Unavailable, "sync directory: %w", err)
 	}
 	return quarantined, nil
 }
 
-// writePatched copies segment src to dst and syncs it, filling holes and truncating a torn tail. If set, the contents
-// of prefixFile are prepended and the trailer record is appended.
+// writePatched copies segment src to dst and syncs it, filling holes and truncating a torn tail. The contents of
+// prefixFile are prepended and the trailer record is appended. src, prefixFile and trailer are all optional.
 func writePatched(src, dst, prefixFile string, sc scanResult, trailer []byte) (err error) {
 	f, err := os.OpenFile(dst, os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o666)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, f.Close()) }()
-	base, err := writePrefix(f, prefixFile)
+	base, err := copyFile(f, prefixFile)
 	if err != nil {
 		return err
 	}
-	if err := copyFile(f, src); err != nil {
+	if _, err := copyFile(f, src); err != nil {
 		return err
 	}
 	size := base + sc.size
@@ -84,26 +84,13 @@ func writePatched(src, dst, prefixFile string, sc scanResult, trailer []byte) (e
 	return f.Sync()
 }
 
-// writePrefix copies prefixFile, if set, to the empty file f and returns its size.
-func writePrefix(f *os.File, prefixFile string) (int64, error) {
-	if prefixFile == "" {
-		return 0, nil
-	}
-	if err := copyFile(f, prefixFile); err != nil {
-		return 0, err
-	}
-	return f.Seek(0, io.SeekCurrent)
-}
-
 // fillSpans overwrites each span, offset by base, with a filler record. A span too short for a frame header can only
 // occur at the end of a page, where zeros are valid padding.
 func fillSpans(f io.WriterAt, base int64, spans []span) error {
 	for _, s := range spans {
 		b := make([]byte, s.n)
 		if s.n >= headerLen {
-			if err := putFrame(b, make([]byte, s.n-headerLen)); err != nil {
-				return err
-			}
+			b = encodeFrame(b[headerLen:])
 		}
 		if _, err := f.WriteAt(b, base+s.off); err != nil {
 			return err
@@ -115,10 +102,7 @@ func fillSpans(f io.WriterAt, base int64, spans []span) error {
 // appendRecord appends rec to a segment of the given size, starting a new page if it does not fit. Skipped bytes read
 // as zero padding.
 func appendRecord(f io.WriterAt, size int64, rec []byte) error {
-	b := make([]byte, headerLen+len(rec))
-	if err := putFrame(b, rec); err != nil {
-		return err
-	}
+	b := encodeFrame(rec)
 	if used := size % pageSize; used+int64(len(b)) > pageSize {
 		size += pageSize - used
 	}
@@ -128,17 +112,13 @@ func appendRecord(f io.WriterAt, size int64, rec []byte) error {
 
 // verify checks that a repaired segment has no holes.
 func verify(ctx context.Context, path string) error {
-	f, err := os.Open(path)
+	sc, err := newScanner(func([]byte, recordInfo) {}).scanFile(ctx, path)
 	if err != nil {
-		return series.Errorf(series.Unavailable, "open repaired segment: %w", err)
-	}
-	defer f.Close()
-	sc, _, err := newScanner(func(rec []byte) error { _, err := inspect(rec); return err }).run(ctx, f, nil)
-	if err != nil {
-		return series.Errorf(series.Unavailable, "read repaired segment: %w", err)
+		return err
 	}
 	if len(sc.holes) > 0 {
-		return series.Errorf(series.Internal, "BUG: repaired segment has %d holes, first at %d: %s", len(sc.holes), sc.holes[0].start(), sc.holes[0].cause)
+		return series.Errorf(series.Internal, "BUG: repaired segment has %d holes, first at %d: %s",
+			len(sc.holes), sc.holes[0].start(), sc.holes[0].cause)
 	}
 	return nil
 }
@@ -201,21 +181,10 @@ func (q quarantine) list() ([]quarantinedFile, error) {
 func createSegment(path, prefixFile string, trailer []byte) error {
 	tmp := path + tmpSuffix
 	defer os.Remove(tmp)
-	f, err := os.OpenFile(tmp, os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o666)
-	if err != nil {
+	if err := writePatched("", tmp, prefixFile, scanResult{}, trailer); err != nil {
 		return err
 	}
-	size, err := writePrefix(f, prefixFile)
-	if err == nil && trailer != nil {
-		err = appendRecord(f, size, trailer)
-	}
-	if err := errors.Join(err, f.Sync(), f.Close()); err != nil {
-		return err
-	}
-	if err := os.Rename(tmp, path); err != nil {
-		return err
-	}
-	return syncDir(filepath.Dir(path))
+	return fileutil.Rename(tmp, path)
 }
 
 // createCheckpoint atomically creates a checkpoint with one segment; see createSegment.
@@ -230,10 +199,7 @@ func createCheckpoint(dir, prefixFile string, trailer []byte) error {
 	if err := createSegment(wlog.SegmentName(tmp, 0), prefixFile, trailer); err != nil {
 		return err
 	}
-	if err := os.Rename(tmp, dir); err != nil {
-		return err
-	}
-	return syncDir(filepath.Dir(dir))
+	return fileutil.Rename(tmp, dir)
 }
 
 // removeTemporary deletes the temporary files of an interrupted repair.
@@ -255,14 +221,17 @@ func removeTemporary(dir string) error {
 	return nil
 }
 
-func copyFile(dst io.Writer, src string) error {
+// copyFile copies the file src to dst and returns its size. If src is "", it copies nothing.
+func copyFile(dst io.Writer, src string) (int64, error) {
+	if src == "" {
+		return 0, nil
+	}
 	f, err := os.Open(src)
 	if err != nil {
-		return err
+		return 0, err
 	}
 	defer f.Close()
-	_, err = io.Copy(dst, f)
-	return err
+	return io.Copy(dst, f)
 }
 
 func copyTo(dst, src string) error {
@@ -270,7 +239,8 @@ func copyTo(dst, src string) error {
 	if err != nil {
 		return err
 	}
-	return errors.Join(copyFile(f, src), f.Sync(), f.Close())
+	_, err = copyFile(f, src)
+	return errors.Join(err, f.Sync(), f.Close())
 }
 
 func syncDir(dir string) error {

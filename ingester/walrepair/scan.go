@@ -4,13 +4,15 @@ import (
 	"bytes"
 	"context"
 	"encoding/binary"
-	"errors"
 	"fmt"
 	"hash/crc32"
 	"io"
+	"os"
 
 	"github.com/golang/snappy"
 	"github.com/prometheus/prometheus/util/compression"
+
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // Frame format, from Prometheus's tsdb/wlog: type and compression flags (1 byte), length (2), CRC-32C (4), payload.
@@ -42,12 +44,12 @@ type span struct {
 type hole struct {
 	kind       Kind
 	spans      []span
-	records    int // lower bound on records dropped
+	records    int // Lower bound on records dropped.
 	cause      string
-	truncated  bool  // the last record is incomplete
-	end        int64 // end offset declared by the last corrupt frame; 0 if unknown
-	atTail     bool  // no valid record follows in the segment
-	faultIndex int   // index into Report.Faults
+	truncated  bool  // The last record is incomplete.
+	end        int64 // End offset declared by the last corrupt frame; 0 if unknown.
+	atTail     bool  // No valid record follows in the segment.
+	faultIndex int   // Index into Report.Faults.
 
 	// sum comes from the header of the first corrupt frame, if it has type frameFull.
 	sum recordSum
@@ -75,18 +77,18 @@ func (h *hole) torn(s scanResult) bool {
 }
 
 func (h *hole) toFault(dir string, segment int, dataEnd int64) Fault {
-	d := Fault{Kind: h.kind, Dir: dir, Segment: segment, Offset: h.start(), Records: h.records, Cause: h.cause}
+	fault := Fault{Kind: h.kind, Dir: dir, Segment: segment, Offset: h.start(), Records: h.records, Cause: h.cause}
 	for _, s := range h.spans {
-		d.Bytes += max(0, min(int64(s.n), dataEnd-s.off))
+		fault.Bytes += max(0, min(int64(s.n), dataEnd-s.off))
 	}
-	return d
+	return fault
 }
 
 type scanResult struct {
 	size    int64
-	dataEnd int64 // offset after the last nonzero byte
-	records int64 // valid records, excluding fillers
+	dataEnd int64 // Offset after the last nonzero byte.
 	holes   []hole
+	times   []sampleTimes // Sample records adjacent to a hole or segment boundary.
 }
 
 // sampleTimes holds a sample record's time range and the number of holes preceding it in the segment.
@@ -97,34 +99,42 @@ type sampleTimes struct {
 
 // scanner reads one segment frame by frame.
 type scanner struct {
-	visit func(rec []byte) error // returns an error if the record is invalid
+	visit func(rec []byte, info recordInfo) // Called for each valid record.
 
 	out    scanResult
-	inHole bool // the last hole can still be extended
+	inHole bool // The last hole can still be extended.
 
 	// The record being assembled, if frames is not empty.
 	frames  []span
 	flags   byte
 	payload []byte
 
-	sums    map[recordSum]bool // optional; collects the checksums of valid records
+	sums    map[recordSum]bool // Optional; collects the checksums of valid records.
 	decoded compression.DecodeBuffer
-	times   []sampleTimes
-	last    *sampleTimes // optional; set by visit for each sample record
 }
 
-func newScanner(visit func(rec []byte) error) *scanner {
+func newScanner(visit func(rec []byte, info recordInfo)) *scanner {
 	return &scanner{visit: visit, decoded: compression.NewSyncDecodeBuffer()}
 }
 
-// run scans the segment in f. If last is not nil, visit must store each sample record's time range there, and run
-// returns the ranges adjacent to holes and segment boundaries. It fails only on read errors and cancellation.
-func (s *scanner) run(ctx context.Context, f io.Reader, last *sampleTimes) (scanResult, []sampleTimes, error) {
-	s.last = last
+// scanFile scans the segment at path. It fails only on read errors and cancellation.
+func (s *scanner) scanFile(ctx context.Context, path string) (scanResult, error) {
+	f, err := os.Open(path)
+	if err != nil {
+		return s.out, series.Errorf(series.Unavailable, "open segment: %w", err)
+	}
+	defer f.Close()
+	if err := s.scan(ctx, f); err != nil {
+		return s.out, series.Errorf(series.Unavailable, "read segment %s: %w", path, err)
+	}
+	return s.out, nil
+}
+
+func (s *scanner) scan(ctx context.Context, f io.Reader) error {
 	buf := make([]byte, 32*pageSize)
 	for {
 		if err := ctx.Err(); err != nil {
-			return s.out, nil, err
+			return err
 		}
 		n, err := io.ReadFull(f, buf)
 		for i := 0; i < n; i += pageSize {
@@ -134,7 +144,7 @@ func (s *scanner) run(ctx context.Context, f io.Reader, last *sampleTimes) (scan
 			break
 		}
 		if err != nil {
-			return s.out, nil, err
+			return err
 		}
 	}
 	if len(s.frames) > 0 {
@@ -144,7 +154,7 @@ func (s *scanner) run(ctx context.Context, f io.Reader, last *sampleTimes) (scan
 	if s.inHole {
 		s.out.holes[len(s.out.holes)-1].atTail = true
 	}
-	return s.out, s.times, nil
+	return nil
 }
 
 // scanPage scans the next page. The last page of a segment may be partial.
@@ -175,7 +185,7 @@ type frame struct {
 	typ     byte
 	flags   byte
 	payload []byte
-	n       int // declared length including the header; 0 if unknown
+	n       int // Declared length including the header; 0 if unknown.
 	sum     recordSum
 	cause   string
 }
@@ -186,7 +196,7 @@ const (
 	frameOK frameState = iota
 	framePadding
 	frameBad
-	frameTruncated // extends past the end of the segment
+	frameTruncated // Extends past the end of the segment.
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
@@ -251,13 +261,11 @@ func resync(b []byte, i int, f frame) int {
 func (s *scanner) addFrame(off int64, f frame) {
 	sp := span{off, f.n}
 	if f.typ == frameFull || f.typ == frameFirst {
-		if len(s.frames) > 0 {
-			s.dropRecord("incomplete record")
-		}
+		s.dropRecord("incomplete record")
 		s.flags, s.payload = f.flags, s.payload[:0]
 	} else if len(s.frames) == 0 || f.flags != s.flags {
 		newRecord := len(s.frames) > 0 || !s.inHole // Otherwise f continues a record that was already dropped.
-		s.dropRecord("")
+		s.dropRecord("incomplete record")
 		h := s.extendHole("unexpected continuation frame", sp)
 		h.end, h.truncated = 0, false
 		if newRecord && h.records == 0 {
@@ -275,54 +283,46 @@ func (s *scanner) addFrame(off int64, f frame) {
 	}
 }
 
-// finishRecord passes the assembled record to visit.
+// finishRecord validates the assembled record and passes it to visit.
 func (s *scanner) finishRecord() {
 	rec, err := s.decompress()
-	filler := err == nil && isFiller(rec)
-	if err == nil && !filler {
-		err = s.visit(rec)
+	if err == nil && !isFiller(rec) {
+		var info recordInfo
+		if info, err = inspect(rec); err == nil {
+			s.visit(rec, info)
+			s.trackTimes(info)
+		}
 	}
 	if err != nil {
 		s.dropRecord(err.Error())
 		return
 	}
 	s.frames, s.inHole = s.frames[:0], false
-	if filler {
-		return
-	}
-	s.out.records++
-	s.trackTimes()
 }
 
 // trackTimes retains the time ranges of only the first and last sample records between two holes.
-func (s *scanner) trackTimes() {
-	if s.last == nil || s.last.max == 0 {
+func (s *scanner) trackTimes(info recordInfo) {
+	if info.maxT == 0 { // No samples.
 		return
 	}
-	t := *s.last
-	t.holes = len(s.out.holes)
-	*s.last = sampleTimes{}
-	if n := len(s.times); n >= 2 && s.times[n-1].holes == t.holes && s.times[n-2].holes == t.holes {
-		s.times[n-1] = t
-		return
+	times, t := s.out.times, sampleTimes{min: info.minT, max: info.maxT, holes: len(s.out.holes)}
+	if n := len(times); n >= 2 && times[n-1].holes == t.holes && times[n-2].holes == t.holes {
+		times = times[:n-1]
 	}
-	s.times = append(s.times, t)
+	s.out.times = append(times, t)
 }
 
-func (s *scanner) decompress() ([]byte, error) {
+func (s *scanner) decompress() (rec []byte, err error) {
+	rec = s.payload
 	switch s.flags {
 	case snappyFlag:
 		if n, err := snappy.DecodedLen(s.payload); err == nil && n > maxSnappyRatio*len(s.payload) {
 			return nil, fmt.Errorf("record of %d bytes declares an uncompressed size of %d bytes", len(s.payload), n)
 		}
-		return wrapDecode(compression.Decode(compression.Snappy, s.payload, s.decoded))
+		rec, err = compression.Decode(compression.Snappy, s.payload, s.decoded)
 	case zstdFlag:
-		return wrapDecode(compression.Decode(compression.Zstd, s.payload, s.decoded))
+		rec, err = compression.Decode(compression.Zstd, s.payload, s.decoded)
 	}
-	return s.payload, nil
-}
-
-func wrapDecode(rec []byte, err error) ([]byte, error) {
 	if err != nil {
 		return nil, fmt.Errorf("decompress record: %w", err)
 	}
@@ -349,9 +349,6 @@ func (s *scanner) dropRecord(cause string) {
 	if len(s.frames) == 0 {
 		return
 	}
-	if cause == "" {
-		cause = "incomplete record"
-	}
 	h := s.extendHole(cause, s.frames...)
 	h.records++
 	last := s.frames[len(s.frames)-1]
@@ -375,14 +372,9 @@ func isFiller(rec []byte) bool {
 	return len(bytes.TrimLeft(rec, "\x00")) == 0
 }
 
-// putFrame encodes rec as a single frame. len(b) must be headerLen+len(rec).
-func putFrame(b, rec []byte) error {
-	if len(b) != headerLen+len(rec) || len(b) > pageSize {
-		return errors.New("BUG: record does not fit its frame")
-	}
-	b[0] = frameFull
-	binary.BigEndian.PutUint16(b[1:], uint16(len(rec)))
-	binary.BigEndian.PutUint32(b[3:], crc32.Checksum(rec, castagnoli))
-	copy(b[headerLen:], rec)
-	return nil
+// encodeFrame encodes rec, which must fit in a page, as a single frame.
+func encodeFrame(rec []byte) []byte {
+	b := binary.BigEndian.AppendUint16([]byte{frameFull}, uint16(len(rec)))
+	b = binary.BigEndian.AppendUint32(b, crc32.Checksum(rec, castagnoli))
+	return append(b, rec...)
 }

@@ -53,15 +53,15 @@ const maxMissing = 100_000
 // Fault describes a contiguous corrupt region or a run of missing segments.
 type Fault struct {
 	Kind    Kind
-	Dir     string // WAL, WBL or checkpoint directory
-	Segment int    // segment index; the first one if several are missing
-	Offset  int64  // byte offset in the segment
-	Bytes   int64  // bytes dropped
-	Records int    // lower bound on records dropped; 0 if unknown
-	Missing int    // segments missing, for MissingSegment
+	Dir     string // WAL, WBL or checkpoint directory.
+	Segment int    // Segment index; the first one if several are missing.
+	Offset  int64  // Byte offset in the segment.
+	Bytes   int64  // Bytes dropped.
+	Records int    // Lower bound on records dropped; 0 if unknown.
+	Missing int    // Segments missing, for MissingSegment.
 	// Restored is true if the fault affected a single series record that is in the backup, so no data was lost.
 	Restored bool
-	Cause    string // the check that failed
+	Cause    string // The check that failed.
 
 	// LastBefore is the highest timestamp in the last sample record before the fault, and FirstAfter is the lowest in
 	// the first one after it. Both are Unix milliseconds, or 0 if there is no such record.
@@ -74,10 +74,8 @@ type Fault struct {
 // Report summarizes a call to Repair.
 type Report struct {
 	Segments int
-	Bytes    int64
-	Records  int64
-	Series   int64 // entries in series records, including duplicates
-	Newest   int64 // highest sample timestamp in milliseconds, or 0
+	Series   int64 // Entries in series records, including duplicates.
+	Newest   int64 // Highest sample timestamp in milliseconds, or 0.
 	// Unknown counts records of an unknown type, which the TSDB skips. Either a newer version wrote them or their type
 	// is corrupt.
 	Unknown int64
@@ -89,17 +87,6 @@ type Report struct {
 	OrphanedSeries  int
 	OrphanedSamples int64
 	Faults          []Fault
-}
-
-// Count returns the number of faults of kind k.
-func (r *Report) Count(k Kind) int {
-	n := 0
-	for i := range r.Faults {
-		if r.Faults[i].Kind == k {
-			n++
-		}
-	}
-	return n
 }
 
 // Repair scans and repairs the WAL, its latest checkpoint and the out-of-order log (WBL) in the TSDB directory dir. The
@@ -150,17 +137,19 @@ func Repair(ctx context.Context, dir string, logger *slog.Logger, beforeRepair f
 	return r.report, nil
 }
 
+// repair holds the state of one call to Repair.
 type repair struct {
 	ctx        context.Context
 	quarantine quarantine
 	report     Report
-	maxRef     uint64 // highest series reference in any record
+	maxRef     uint64 // Highest series reference in any record.
 
 	// restoredFile holds the restored series records, padded to full pages. It is prepended to firstCorrupt, the path
 	// of the first segment with a fault.
 	restoredFile, firstCorrupt string
 }
 
+// role identifies the kind of log in a directory: the WAL, the WBL or a checkpoint.
 type role uint8
 
 const (
@@ -174,21 +163,20 @@ type logDir struct {
 	dir         string
 	role        role
 	segments    []*segment
-	missing     []Fault // gaps in the segment sequence
-	placeholder string  // checkpoint to create if the leading segments are missing
+	missing     []Fault // Gaps in the segment sequence.
+	placeholder string  // Checkpoint to create if the leading segments are missing.
 }
 
-func (l *logDir) indexes() (all []int) {
+func (l *logDir) indexes() (indexes []int) {
 	for _, s := range l.segments {
-		all = append(all, s.index)
+		indexes = append(indexes, s.index)
 	}
-	return all
+	return indexes
 }
 
 type segment struct {
 	index int
 	scan  scanResult
-	times []sampleTimes // sample records adjacent to a hole or segment boundary
 }
 
 // scanWAL scans the latest checkpoint in dir, if any, and the segments after it, in replay order.
@@ -230,11 +218,12 @@ func (r *repair) scanDir(dir string, role role, after int) (*logDir, error) {
 		return l, err
 	}
 	for _, i := range indexes {
-		s, err := r.scanSegment(dir, i)
+		scan, err := newScanner(r.countRecord).scanFile(r.ctx, wlog.SegmentName(dir, i))
 		if err != nil {
 			return l, err
 		}
-		l.segments = append(l.segments, s)
+		l.segments = append(l.segments, &segment{i, scan})
+		r.report.Segments++
 	}
 	l.classify()
 	return l, nil
@@ -253,14 +242,16 @@ func (l *logDir) findMissing(indexes []int, after int) error {
 	}
 	for _, i := range indexes {
 		if n := i - next; n > 0 {
-			d := Fault{Kind: MissingSegment, Dir: l.dir, Segment: next, Missing: n, Cause: "segment file not found"}
+			fault := Fault{Kind: MissingSegment, Dir: l.dir, Segment: next, Missing: n, Cause: "segment file not found"}
 			if l.role == inOrder && after < 0 && next == 0 {
 				// One empty checkpoint is equivalent to i empty segments.
 				l.placeholder = wlog.CheckpointDir(l.dir, i-1)
 			} else if n > maxMissing {
-				return series.Errorf(series.Corrupt, "segments %d to %d missing in %s (limit %d): check whether %s is a stray file", next, i-1, l.dir, maxMissing, wlog.SegmentName(l.dir, i))
+				return series.Errorf(series.Corrupt,
+					"segments %d to %d missing in %s (limit %d): check whether %s is a stray file",
+					next, i-1, l.dir, maxMissing, wlog.SegmentName(l.dir, i))
 			}
-			l.missing = append(l.missing, d)
+			l.missing = append(l.missing, fault)
 		}
 		next = i + 1
 	}
@@ -282,55 +273,30 @@ func (l *logDir) classify() {
 	}
 }
 
-func (r *repair) scanSegment(dir string, index int) (*segment, error) {
-	path := wlog.SegmentName(dir, index)
-	f, err := os.Open(path)
-	if err != nil {
-		return nil, series.Errorf(series.Unavailable, "open segment: %w", err)
+// countRecord adds a valid record to the totals.
+func (r *repair) countRecord(_ []byte, info recordInfo) {
+	r.maxRef = max(r.maxRef, info.maxRef)
+	r.report.Series += int64(info.series)
+	r.report.Newest = max(r.report.Newest, info.maxT)
+	if info.unknown {
+		r.report.Unknown++
 	}
-	defer f.Close()
-	s := &segment{index: index}
-	var last sampleTimes
-	sc := newScanner(func(rec []byte) error {
-		info, err := inspect(rec)
-		if err != nil {
-			return err
-		}
-		r.maxRef = max(r.maxRef, info.maxRef)
-		r.report.Series += int64(info.series)
-		if info.unknown {
-			r.report.Unknown++
-		}
-		if info.samples > 0 {
-			last = sampleTimes{min: info.minT, max: info.maxT}
-			r.report.Newest = max(r.report.Newest, info.maxT)
-		}
-		return nil
-	})
-	s.scan, s.times, err = sc.run(r.ctx, f, &last)
-	if err != nil {
-		return nil, series.Errorf(series.Unavailable, "read segment %s: %w", path, err)
-	}
-	r.report.Segments++
-	r.report.Bytes += s.scan.size
-	r.report.Records += s.scan.records
-	return s, nil
 }
 
 // collectFaults adds the faults in dirs to the report in replay order, with the surrounding sample timestamps.
 func (r *repair) collectFaults(dirs []*logDir) {
 	var before int64
-	var pending []int // faults whose FirstAfter is not yet known
+	var pending []int // Faults whose FirstAfter is not yet known.
 	onSamples := func(t sampleTimes) {
 		for _, i := range pending {
 			r.report.Faults[i].FirstAfter = t.min
 		}
 		pending, before = pending[:0], t.max
 	}
-	add := func(d Fault) {
-		d.LastBefore = before
+	add := func(fault Fault) {
+		fault.LastBefore = before
 		pending = append(pending, len(r.report.Faults))
-		r.report.Faults = append(r.report.Faults, d)
+		r.report.Faults = append(r.report.Faults, fault)
 	}
 	for _, l := range dirs {
 		missing := l.missing
@@ -344,8 +310,8 @@ func (r *repair) collectFaults(dirs []*logDir) {
 				add(h.toFault(l.dir, s.index, s.scan.dataEnd))
 			})
 		}
-		for _, d := range missing {
-			add(d)
+		for _, fault := range missing {
+			add(fault)
 		}
 	}
 }
@@ -353,7 +319,7 @@ func (r *repair) collectFaults(dirs []*logDir) {
 // walk visits the segment's sample time ranges and holes in file order.
 func (s *segment) walk(onSamples func(sampleTimes), onHole func(*hole)) {
 	h := 0
-	for _, t := range s.times {
+	for _, t := range s.scan.times {
 		for h < t.holes {
 			onHole(&s.scan.holes[h])
 			h++
@@ -367,17 +333,9 @@ func (s *segment) walk(onSamples func(sampleTimes), onHole func(*hole)) {
 
 // mayHaveLostSeries reports whether dirs contain a fault other than a torn tail.
 func mayHaveLostSeries(dirs []*logDir) bool {
-	for _, l := range dirs {
-		if len(l.missing) > 0 {
-			return true
-		}
-		for _, s := range l.segments {
-			if s.corrupt() {
-				return true
-			}
-		}
-	}
-	return false
+	return slices.ContainsFunc(dirs, func(l *logDir) bool {
+		return len(l.missing) > 0 || slices.ContainsFunc(l.segments, (*segment).corrupt)
+	})
 }
 
 func (s *segment) corrupt() bool {
@@ -392,11 +350,11 @@ func (r *repair) repairDir(l *logDir, trailer []byte) error {
 			return series.Errorf(series.Unavailable, "create checkpoint %s for missing segments: %w", l.placeholder, err)
 		}
 	}
-	for _, d := range l.missing {
-		if l.placeholder != "" && d.Segment == 0 {
+	for _, fault := range l.missing {
+		if l.placeholder != "" && fault.Segment == 0 {
 			continue
 		}
-		for i := d.Segment; i < d.Segment+d.Missing; i++ {
+		for i := fault.Segment; i < fault.Segment+fault.Missing; i++ {
 			path := wlog.SegmentName(l.dir, i)
 			if err := createSegment(path, r.prefixFor(path), trailer); err != nil {
 				return series.Errorf(series.Unavailable, "create missing segment: %w", err)
@@ -427,12 +385,12 @@ func (r *repair) repairDir(l *logDir, trailer []byte) error {
 }
 
 func (r *repair) log(logger *slog.Logger) {
-	for _, d := range r.report.Faults {
+	for _, fault := range r.report.Faults {
 		logger.Warn("found WAL corruption",
-			"kind", string(d.Kind), "dir", d.Dir, "segment", d.Segment, "offset", d.Offset,
-			"bytes_skipped", d.Bytes, "min_records_lost", d.Records, "segments_missing", d.Missing,
-			"cause", d.Cause, "restored", d.Restored, "quarantine_path", d.QuarantinePath,
-			"last_sample_before", formatTime(d.LastBefore), "first_sample_after", formatTime(d.FirstAfter))
+			"kind", string(fault.Kind), "dir", fault.Dir, "segment", fault.Segment, "offset", fault.Offset,
+			"bytes_skipped", fault.Bytes, "min_records_lost", fault.Records, "segments_missing", fault.Missing,
+			"cause", fault.Cause, "restored", fault.Restored, "quarantine_path", fault.QuarantinePath,
+			"last_sample_before", formatTime(fault.LastBefore), "first_sample_after", formatTime(fault.FirstAfter))
 	}
 	if r.report.RestoredSeries > 0 {
 		logger.Info("restored series records from backup", "series", r.report.RestoredSeries)

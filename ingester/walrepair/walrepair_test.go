@@ -9,6 +9,7 @@ import (
 	"hash/crc32"
 	"io"
 	"log/slog"
+	"maps"
 	"math"
 	"math/rand/v2"
 	"os"
@@ -42,11 +43,6 @@ const (
 	nSeries  = 40
 	nRounds  = 500
 )
-
-type sample struct {
-	t int64
-	v float64
-}
 
 // samples maps a label set and timestamp to a value.
 type samples map[string]map[int64]float64
@@ -272,9 +268,18 @@ func repair(t *testing.T, dir string) walrepair.Report {
 	}
 	second, err := walrepair.Repair(t.Context(), dir, nil, nil)
 	if err != nil || len(second.Faults) != 0 {
-		t.Fatalf("second repair found %+v, %v; want nothing", second.Faults, err)
+		t.Fatalf("second repair found %+v, %v; want no faults", second.Faults, err)
 	}
 	return rep
+}
+
+func countCorruptions(rep walrepair.Report) (n int) {
+	for _, fault := range rep.Faults {
+		if fault.Kind == walrepair.Corruption {
+			n++
+		}
+	}
+	return n
 }
 
 func TestRepair(t *testing.T) {
@@ -284,7 +289,7 @@ func TestRepair(t *testing.T) {
 		corrupt func(t *testing.T, dir string)
 		// Expected results.
 		kinds   []walrepair.Kind
-		maxLost int // samples
+		maxLost int // Samples.
 		logName string
 		segment int
 	}{
@@ -422,10 +427,14 @@ func TestRepair(t *testing.T) {
 				s = segments(t, filepath.Join(dir, "wbl"))
 				editFile(t, s[0], flip(100))
 			},
-			kinds: []walrepair.Kind{walrepair.Corruption, walrepair.TornTail, walrepair.Corruption}, maxLost: 3 * samplesPerRecord, logName: "wal", segment: 1,
+			kinds:   []walrepair.Kind{walrepair.Corruption, walrepair.TornTail, walrepair.Corruption},
+			maxLost: 3 * samplesPerRecord, logName: "wal", segment: 1,
 		},
 	}
 	for _, compr := range []compression.Type{compression.None, compression.Snappy, compression.Zstd} {
+		if testing.Short() && compr != compression.Snappy {
+			continue
+		}
 		base, want := writeTSDB(t, compr)
 		if n := len(segments(t, filepath.Join(base, "wal"))); n < 4 {
 			t.Fatalf("test wrote %d segments, needs at least 4", n)
@@ -437,14 +446,14 @@ func TestRepair(t *testing.T) {
 				before := readTree(t, dir)
 				rep := repair(t, dir)
 				var kinds []walrepair.Kind
-				for _, d := range rep.Faults {
-					kinds = append(kinds, d.Kind)
+				for _, fault := range rep.Faults {
+					kinds = append(kinds, fault.Kind)
 				}
 				if !slices.Equal(kinds, tt.kinds) {
 					t.Fatalf("faults = %+v; want kinds %v", rep.Faults, tt.kinds)
 				}
 				if len(tt.kinds) == 0 {
-					if after := readTree(t, dir); !equalTree(before, after) {
+					if after := readTree(t, dir); !maps.Equal(before, after) {
 						t.Fatal("repair modified an intact WAL")
 					}
 				} else {
@@ -460,30 +469,30 @@ func TestRepair(t *testing.T) {
 }
 
 // checkFault verifies a fault's location, surrounding timestamps and quarantined segment.
-func checkFault(t *testing.T, dir string, d walrepair.Fault, logName string, segment int) {
+func checkFault(t *testing.T, dir string, fault walrepair.Fault, logName string, segment int) {
 	t.Helper()
-	if filepath.Base(d.Dir) != logName || segment >= 0 && d.Segment != segment {
-		t.Errorf("fault is in %s segment %d, want %s segment %d", d.Dir, d.Segment, logName, segment)
+	if filepath.Base(fault.Dir) != logName || segment >= 0 && fault.Segment != segment {
+		t.Errorf("fault is in %s segment %d, want %s segment %d", fault.Dir, fault.Segment, logName, segment)
 	}
-	if d.Cause == "" {
+	if fault.Cause == "" {
 		t.Error("fault has no cause")
 	}
-	if d.Kind == walrepair.MissingSegment {
+	if fault.Kind == walrepair.MissingSegment {
 		return
 	}
-	if d.Bytes <= 0 || d.Records < 1 {
-		t.Errorf("fault covers %d bytes and %d records, want both > 0", d.Bytes, d.Records)
+	if fault.Bytes <= 0 || fault.Records < 1 {
+		t.Errorf("fault covers %d bytes and %d records, want both > 0", fault.Bytes, fault.Records)
 	}
-	if d.Segment > 0 && d.LastBefore < start-3600_000 {
-		t.Errorf("LastBefore = %d, want the timestamp of a written sample", d.LastBefore)
+	if fault.Segment > 0 && fault.LastBefore < start-3600_000 {
+		t.Errorf("LastBefore = %d, want the timestamp of a written sample", fault.LastBefore)
 	}
-	if after := d.FirstAfter; d.Kind == walrepair.TornTail != (after == 0) {
-		t.Errorf("%s: unexpected FirstAfter %d", d.Kind, after)
+	if after := fault.FirstAfter; fault.Kind == walrepair.TornTail != (after == 0) {
+		t.Errorf("%s: unexpected FirstAfter %d", fault.Kind, after)
 	}
-	if filepath.Dir(d.QuarantinePath) != filepath.Join(dir, "corrupt-segments") {
-		t.Errorf("QuarantinePath = %q, want a file in corrupt-segments", d.QuarantinePath)
+	if filepath.Dir(fault.QuarantinePath) != filepath.Join(dir, "corrupt-segments") {
+		t.Errorf("QuarantinePath = %q, want a file in corrupt-segments", fault.QuarantinePath)
 	}
-	if _, err := os.Stat(d.QuarantinePath); err != nil {
+	if _, err := os.Stat(fault.QuarantinePath); err != nil {
 		t.Errorf("stat quarantined segment: %v", err)
 	}
 }
@@ -505,18 +514,6 @@ func readTree(t *testing.T, dir string) map[string]string {
 	return out
 }
 
-func equalTree(a, b map[string]string) bool {
-	if len(a) != len(b) {
-		return false
-	}
-	for k, v := range a {
-		if w, ok := b[k]; !ok || v != w {
-			return false
-		}
-	}
-	return true
-}
-
 // withCheckpoint returns a copy of base with the first half of the WAL checkpointed.
 func withCheckpoint(t *testing.T, base string) string {
 	t.Helper()
@@ -531,7 +528,8 @@ func withCheckpoint(t *testing.T, base string) string {
 	}
 	keep := func(chunks.HeadSeriesRef) bool { return true }
 	mid := (first + last) / 2
-	if _, err := wlog.Checkpoint(slog.New(slog.DiscardHandler), w, first, mid, keep, start-7200_000, false, true); err != nil {
+	logger := slog.New(slog.DiscardHandler)
+	if _, err := wlog.Checkpoint(logger, w, first, mid, keep, start-7200_000, false, true); err != nil {
 		t.Fatal(err)
 	}
 	if err := w.Truncate(mid + 1); err != nil {
@@ -671,7 +669,7 @@ func TestLostSeriesRefsNotReused(t *testing.T) {
 		return b
 	})
 	rep := repair(t, dir)
-	if rep.Count(walrepair.Corruption) != 1 || rep.OrphanedSeries != 1 || rep.OrphanedSamples != 300 {
+	if countCorruptions(rep) != 1 || rep.OrphanedSeries != 1 || rep.OrphanedSamples != 300 {
 		t.Fatalf("report = %+v; want one corruption that orphans 300 samples of one series", rep)
 	}
 	name := appendOne(t, dir, "later")
@@ -849,7 +847,7 @@ func TestRepairUndecodableRecords(t *testing.T) {
 				t.Fatal(err)
 			}
 			rep := repair(t, dir)
-			if got := rep.Count(walrepair.Corruption) == 1; got != tt.corrupted {
+			if got := countCorruptions(rep) == 1; got != tt.corrupted {
 				t.Fatalf("faults = %+v; want corrupt = %v", rep.Faults, tt.corrupted)
 			}
 			readTSDB(t, dir)
@@ -898,11 +896,12 @@ func TestBeforeRepairCallback(t *testing.T) {
 		}
 		return all
 	}
-	corrupted, errDiskFull := content(), errors.New("the disk is full")
+	corrupted, errDiskFull := content(), errors.New("disk full")
 	for range 2 {
 		reported := 0
 		var out bytes.Buffer
-		_, err := walrepair.Repair(t.Context(), base, slog.New(slog.NewTextHandler(&out, nil)), func(r walrepair.Report) error {
+		logger := slog.New(slog.NewTextHandler(&out, nil))
+		_, err := walrepair.Repair(t.Context(), base, logger, func(r walrepair.Report) error {
 			reported = len(r.Faults)
 			return errDiskFull
 		})
@@ -941,7 +940,10 @@ func TestRepairLogFields(t *testing.T) {
 	if _, err := walrepair.Repair(t.Context(), base, slog.New(slog.NewTextHandler(&out, nil)), nil); err != nil {
 		t.Fatal(err)
 	}
-	for _, want := range []string{"kind=corruption", "segment=2", fmt.Sprintf("offset=%d", frameOff), "last_sample_before=2026-", "first_sample_after=2026-"} {
+	for _, want := range []string{
+		"kind=corruption", "segment=2", fmt.Sprintf("offset=%d", frameOff),
+		"last_sample_before=2026-", "first_sample_after=2026-",
+	} {
 		if !strings.Contains(out.String(), want) {
 			t.Errorf("log output does not contain %s:\n%s", want, out.String())
 		}
@@ -982,7 +984,7 @@ func writeRecords(t testing.TB, dir string, n int, compr compression.Type) []str
 	for i := range n {
 		list := make([]record.RefSample, 1+rng.IntN(40))
 		if i%17 == 0 {
-			list = make([]record.RefSample, 4000) // larger than a page
+			list = make([]record.RefSample, 4000) // Larger than a page.
 		}
 		for j := range list {
 			list[j] = record.RefSample{Ref: chunks.HeadSeriesRef(j), T: start + int64(i), V: rng.Float64()}
@@ -1072,8 +1074,8 @@ func FuzzRepair(f *testing.F) {
 	})
 }
 
-// flipBytes applies edits of 5 bytes each (segment, page, offset in page, xor) and
-// returns the pages it changed.
+// flipBytes corrupts the segments in dir and returns the (segment, page) pairs that it changed. Every five bytes of
+// flips encode one edit: the segment, the page, a two-byte offset in the page, and an XOR mask.
 func flipBytes(t *testing.T, dir string, flips []byte) map[[2]int]bool {
 	t.Helper()
 	files, _ := filepath.Glob(filepath.Join(dir, "[0-9]*"))
@@ -1099,7 +1101,11 @@ func TestRepairRandomCorruption(t *testing.T) {
 	dir := filepath.Join(base, "wal")
 	records := writeRecords(t, dir, 120, compression.Snappy)
 	pages := recordPages(t, dir)
-	for seed := range uint64(150) {
+	seeds := uint64(150)
+	if testing.Short() {
+		seeds = 15
+	}
+	for seed := range seeds {
 		rng := rand.New(rand.NewPCG(seed, 0))
 		flips := make([]byte, 5*(1+rng.IntN(12)))
 		for i := range flips {
@@ -1117,8 +1123,7 @@ func TestRepairRandomCorruption(t *testing.T) {
 	}
 }
 
-// FuzzRecord checks that any record that Repair leaves in a log can be read by
-// the decoder that replay uses.
+// FuzzRecord checks that record.Decoder, which WAL replay uses, accepts every record that Repair keeps.
 func FuzzRecord(f *testing.F) {
 	var enc record.Encoder
 	l := labels.FromStrings("__name__", "a", "b", "c")
@@ -1130,16 +1135,23 @@ func FuzzRecord(f *testing.F) {
 	f.Add(enc.MinValidTime(start, nil))
 	v2 := record.Encoder{EnableSTStorage: true}
 	f.Add(v2.Samples([]record.RefSample{{Ref: 1, ST: 5, T: start, V: 2}, {Ref: 9, ST: 6, T: start, V: 2}}, nil))
-	h := &histogram.Histogram{Schema: 1, Count: 3, Sum: 2, PositiveSpans: []histogram.Span{{Offset: 1, Length: 2}}, PositiveBuckets: []int64{1, 1}}
-	custom := &histogram.Histogram{Schema: histogram.CustomBucketsSchema, Count: 3, Sum: 2, PositiveSpans: []histogram.Span{{Offset: 0, Length: 2}}, PositiveBuckets: []int64{1, 1}, CustomValues: []float64{1, 2}}
+	h := &histogram.Histogram{
+		Schema: 1, Count: 3, Sum: 2,
+		PositiveSpans: []histogram.Span{{Offset: 1, Length: 2}}, PositiveBuckets: []int64{1, 1},
+	}
+	custom := &histogram.Histogram{
+		Schema: histogram.CustomBucketsSchema, Count: 3, Sum: 2, CustomValues: []float64{1, 2},
+		PositiveSpans: []histogram.Span{{Offset: 0, Length: 2}}, PositiveBuckets: []int64{1, 1},
+	}
 	for _, e := range []*record.Encoder{&enc, &v2} {
 		for _, h := range []*histogram.Histogram{h, custom} {
 			b, _ := e.HistogramSamples([]record.RefHistogramSample{{Ref: 1, T: start, H: h}}, nil)
 			f.Add(b)
 			f.Add(e.CustomBucketsHistogramSamples([]record.RefHistogramSample{{Ref: 1, T: start, H: h}}, nil))
-			b, _ = e.FloatHistogramSamples([]record.RefFloatHistogramSample{{Ref: 1, T: start, FH: h.ToFloat(nil)}}, nil)
+			floats := []record.RefFloatHistogramSample{{Ref: 1, T: start, FH: h.ToFloat(nil)}}
+			b, _ = e.FloatHistogramSamples(floats, nil)
 			f.Add(b)
-			f.Add(e.CustomBucketsFloatHistogramSamples([]record.RefFloatHistogramSample{{Ref: 1, T: start, FH: h.ToFloat(nil)}}, nil))
+			f.Add(e.CustomBucketsFloatHistogramSamples(floats, nil))
 		}
 	}
 	f.Fuzz(func(t *testing.T, rec []byte) {
