@@ -28,7 +28,7 @@ func (c *testMember) accepts(t *testing.T, tenant string) bool {
 	err := c.writeAt(tenant, time.Now())
 	if err != nil {
 		require.Equal(t, series.Unavailable, series.KindOf(err), err)
-		require.ErrorContains(t, err, "registry in the bucket does not say so yet")
+		require.ErrorContains(t, err, "not yet announced in the cluster registry")
 	}
 	return err == nil
 }
