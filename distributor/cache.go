@@ -47,8 +47,8 @@ func (u *unusedRefs) add(r series.Ref) {
 	}
 }
 
-// drain returns the references added since the last call, and whether all references are unused.
-func (u *unusedRefs) drain() (refs []series.Ref, all bool) {
+// drain returns the references added since the last call, and whether the cache is closed.
+func (u *unusedRefs) drain() (refs []series.Ref, closed bool) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	refs, u.refs = u.refs, nil

@@ -501,9 +501,9 @@ func (d *Distributor) forgetUnused(t *tenantState) {
 	if d.forgetter == nil {
 		return
 	}
-	refs, all := t.cache.unused.drain()
+	refs, closed := t.cache.unused.drain()
 	switch {
-	case all:
+	case closed:
 		d.forgetter.ForgetTenant(t.name)
 	case len(refs) > 0:
 		d.forgetter.Forget(t.name, refs)

@@ -49,15 +49,15 @@ func (t *refTable) nextRequestID() uint32 {
 
 // doneChannels returns the done channels of the given requests' sub-batches for owner. Waiting for them ensures that
 // even a slow owner receives the samples of each series in order.
-func (t *refTable) doneChannels(owner *Owner, predecessors []uint32) (waits []<-chan struct{}) {
+func (t *refTable) doneChannels(owner *Owner, predecessors []uint32) (done []<-chan struct{}) {
 	for _, id := range predecessors {
 		for _, sb := range t.inflight[id].subBatches {
 			if sb.owner == owner {
-				waits = append(waits, sb.done)
+				done = append(done, sb.done)
 			}
 		}
 	}
-	return waits
+	return done
 }
 
 // finishSubBatch records that a sub-batch of request id has finished.

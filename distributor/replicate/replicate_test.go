@@ -400,9 +400,9 @@ func TestDecideAll(t *testing.T) {
 		{[]string{"?++", "", ""}, []decision{shed, unavailable, unavailable}, unavailable},
 	} {
 		const samples = 3
-		singles := make([]sampleTally, samples)
-		for k := range singles {
-			singles[k].owners = 3
+		tallies := make([]sampleTally, samples)
+		for k := range tallies {
+			tallies[k].owners = 3
 		}
 		for _, owner := range c.owners {
 			var exceptions []exception
@@ -412,16 +412,16 @@ func TestDecideAll(t *testing.T) {
 				}
 			}
 			if owner == "" {
-				addAll(singles, voteUnreachable, nil)
+				addAll(tallies, voteUnreachable, nil)
 			} else {
-				addAll(singles, voteAccept, exceptions)
+				addAll(tallies, voteAccept, exceptions)
 			}
 		}
-		for k, s := range singles {
+		for k, s := range tallies {
 			require.Equal(t, c.want[k], s.decide(3), "%q: sample %d", c.owners, k)
 			require.Equal(t, s.rejected > 0, s.reason != "", "%q: sample %d", c.owners, k)
 		}
-		require.Equal(t, c.all, decideAll(singles, 3), "%q", c.owners)
+		require.Equal(t, c.all, decideAll(tallies, 3), "%q", c.owners)
 	}
 }
 
