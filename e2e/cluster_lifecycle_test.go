@@ -47,7 +47,7 @@ func TestClusterLeaveUploadsAcknowledgedWrites(t *testing.T) {
 	}
 	require.NoError(t, write(0))
 	acked, rejection := 1, ""
-	const leaving = "this ingester is leaving"
+	const leaving = "ingester is leaving the cluster"
 	leaver.requestLeave()
 	for left := false; !left; left = leaver.exitsWithin(20 * time.Millisecond) {
 		err := write(acked)

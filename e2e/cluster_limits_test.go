@@ -103,7 +103,7 @@ func TestClusterSeriesLimit(t *testing.T) {
 			rejected, text := s.write(limit, 2*limit)
 			t.Logf("accepted %d series above the limit of %d: %s", limit-rejected, limit, text)
 			require.LessOrEqual(t, limit-rejected, tolerance)
-			require.Contains(t, text, "the tenant's limit is 20000 series in the cluster")
+			require.Contains(t, text, "per-tenant limit of 20000 active series reached (about ")
 			require.Contains(t, text, `pod="pod-`)
 			mustAccept(0, limit)
 
@@ -140,7 +140,7 @@ func TestClusterRateLimit(t *testing.T) {
 	require.Zero(t, rejected, text)
 	code, text := first.post(remotewrite.Protocol2, nil)
 	require.Equal(t, 429, code, text)
-	require.Contains(t, text, "its rate of 100 samples per second, of which this distributor has a share of 50, is used up")
+	require.Contains(t, text, "ingestion rate limit of 100 samples/s (50 on this distributor)")
 	s.to = second
 	rejected, text = s.write(0, 5000)
 	require.Zero(t, rejected, text)
@@ -148,6 +148,6 @@ func TestClusterRateLimit(t *testing.T) {
 	second.kill()
 	waitFor(t, "the remaining distributor has the full rate", func() bool {
 		code, text := first.post(remotewrite.Protocol2, nil)
-		return code == 429 && strings.Contains(text, "its rate of 100 samples per second is used up")
+		return code == 429 && strings.Contains(text, "ingestion rate limit of 100 samples/s, retry in")
 	})
 }

@@ -56,7 +56,7 @@ func TestDashboard(t *testing.T) {
 		"--from="+end.Add(-2*time.Hour).Format(time.RFC3339), "--to="+end.Format(time.RFC3339))
 	out, err := load.CombinedOutput()
 	require.NoError(t, err, "%s", out)
-	require.Contains(t, string(out), "0 rejected")
+	require.Contains(t, string(out), ", 0 rejected")
 
 	content, err := os.ReadFile("../deploy/grafana/dashboards/fleet.json")
 	require.NoError(t, err)

@@ -44,7 +44,7 @@ func outOfOrderWithFutureSample(t *testing.T, s *server, now time.Time) func(*te
 		require.Equal(t, 204, code, text)
 		code, text = write(s, "e", -7201*time.Second)
 		require.Equal(t, 400, code, text)
-		require.Contains(t, text, "behind the present, at most 2h0m0s is accepted")
+		require.Contains(t, text, "behind the current time, outside the out-of-order time window of 2h0m0s")
 		require.Len(t, s.samples(`{__name__=~"c|d|e"}`, now), 2)
 	}
 }
@@ -76,7 +76,7 @@ func driverUpgrade(t *testing.T, s *server, now time.Time) func(*testing.T, *ser
 		code, text := send(s, append(gpus("2", 2000, second, 1), gpus(other, 1500, second, 1)...))
 		require.Equal(t, 400, code, text)
 		require.Contains(t, text, "rejected 500 in total (series_limit: 500)")
-		require.Contains(t, text, "the tenant has 3000 live series already, which is its limit")
+		require.Contains(t, text, "per-tenant limit of 3000 active series reached")
 		got := s.instant("count by (driver) (x)", now.Add(time.Duration(second)*time.Second))
 		require.Len(t, got, 2)
 		for _, p := range got {
