@@ -168,7 +168,7 @@ func (a *batchAppender) start(ctx context.Context, t *tenantDB, b *series.Batch,
 // maxPooledSymbols is the largest rejectedSymbols table that a pooled batchAppender keeps.
 const maxPooledSymbols = 4 << 10
 
-// recycle returns the appender to the pool. It must run even after a panic: an open appender would stall TSDB, and a held createMu
+// recycle returns a to the pool. It must run even after a panic: an open appender would stall TSDB, and a held createMu
 // would block other requests.
 func (a *batchAppender) recycle() {
 	ing := a.t.ing

@@ -2,15 +2,20 @@ package ingester
 
 import (
 	"context"
+	"fmt"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/prometheus/prometheus/model/exemplar"
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/pkg/series"
 )
 
-func TestBlocksOfThePastAreDays(t *testing.T) {
+func TestBlockWidth(t *testing.T) {
 	hour := time.Hour.Milliseconds()
 	now := 100*dayMillis + 5*hour
 	for name, c := range map[string]struct {
@@ -18,26 +23,26 @@ func TestBlocksOfThePastAreDays(t *testing.T) {
 		inHead uint64
 		want   int64
 	}{
-		"long past":                         {10 * dayMillis, 100, dayMillis},
-		"long past, in the middle of a day": {10*dayMillis + 13*hour, 100, dayMillis},
-		"the last day that is past":         {98*dayMillis + 23*hour, 100, dayMillis},
-		"yesterday":                         {99 * dayMillis, 100, 2 * hour},
-		"today":                             {100 * dayMillis, 100, 2 * hour},
-		"long past, many series":            {10 * dayMillis, maxDailyBlockSeries, 2 * hour},
+		"historical":                  {10 * dayMillis, 100, dayMillis},
+		"historical, middle of a day": {10*dayMillis + 13*hour, 100, dayMillis},
+		"newest historical day":       {98*dayMillis + 23*hour, 100, dayMillis},
+		"yesterday":                   {99 * dayMillis, 100, 2 * hour},
+		"today":                       {100 * dayMillis, 100, 2 * hour},
+		"historical, many series":     {10 * dayMillis, maxDailyBlockSeries, 2 * hour},
 	} {
 		require.Equal(t, c.want, blockWidth(c.from, now, 2*hour, c.inHead), name)
 	}
 }
 
-// TestHistoryIsCutAsFastAsItComes writes two months at once: after each hour of it little is in the head and few blocks
-// are here, and a query has all of it at any time.
-func TestHistoryIsCutAsFastAsItComes(t *testing.T) {
+// During a two-month backfill, the head and the number of local blocks stay bounded, and queries see every sample.
+func TestCompactionKeepsUpWithBackfill(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	const days = 60
-	w := newWorld(t, nil)
-	x := bytesOf("__name__", "x")
-	begin := w.clock.now().UnixMilli()/dayMillis*dayMillis - (days+3)*dayMillis
-	head := func() int64 { return w.tenants["a"].db.Head().MaxTime() - w.tenants["a"].db.Head().MinTime() }
+	ti := newTestIngester(t, nil)
+	x := metric("x")
+	begin := ti.clock.now().UnixMilli()/dayMillis*dayMillis - (days+3)*dayMillis
+	head := func() int64 { return ti.tenants["a"].db.Head().MaxTime() - ti.tenants["a"].db.Head().MinTime() }
 	sent := 0
 	for h := range int64(days * 24) {
 		b := new(batch)
@@ -46,67 +51,142 @@ func TestHistoryIsCutAsFastAsItComes(t *testing.T) {
 			samples = append(samples, series.Sample{T: begin + (h*60+m)*60_000, V: float64(m)})
 		}
 		b.floats(x, samples...)
-		w.resend("a", b)
+		ti.appendWithRetry("a", b)
 		sent += len(samples)
 		require.LessOrEqual(t, head(), maxHeadBlockRanges*dayMillis+time.Hour.Milliseconds(), "hour %d", h)
 		if h%200 == 0 {
-			require.Len(t, w.read("a", named("x"))[`{__name__="x"}`], sent, "hour %d", h)
+			require.Len(t, ti.readSeries("a", "x"), sent, "hour %d", h)
 		}
 	}
-	require.LessOrEqual(t, len(w.tenants["a"].db.Blocks()), days)
+	require.LessOrEqual(t, len(ti.tenants["a"].db.Blocks()), days)
 
-	// The present is taken at once, whatever is still to be cut.
-	w.append("a", new(batch).floats(x, series.Sample{T: w.clock.now().UnixMilli()}))
-	require.Len(t, w.read("a", named("x"))[`{__name__="x"}`], sent+1)
+	// Current samples are accepted regardless of pending compactions.
+	ti.append("a", new(batch).floats(x, series.Sample{T: ti.clock.now().UnixMilli()}))
+	require.Len(t, ti.readSeries("a", "x"), sent+1)
 
-	require.NoError(t, w.Flush(context.Background()))
-	require.Len(t, w.read("a", named("x"))[`{__name__="x"}`], sent+1)
-	written := w.written()
-	require.Len(t, written, days+1, "each day, and the present")
+	require.NoError(t, ti.Flush(t.Context()))
+	require.Len(t, ti.readSeries("a", "x"), sent+1)
+	written := ti.manifests()
+	require.Len(t, written, days+1, "one block per day, plus the current one")
 	for _, m := range written[:days] {
 		require.Equal(t, dayMillis, m.To-m.From)
 		require.Zero(t, m.From%dayMillis)
 	}
 }
 
-// TestThePastWaitsForBlocksAndThePresentDoesNot lets nobody cut for a while.
-func TestThePastWaitsForBlocksAndThePresentDoesNot(t *testing.T) {
+// While compaction is stalled, historical samples are throttled and current ones are not.
+func TestOnlyBackfillIsThrottled(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
-	w := newWorld(t, nil)
-	x := bytesOf("__name__", "x")
-	now := w.clock.now().UnixMilli()
+	ti := newTestIngester(t, nil)
+	x := metric("x")
+	now := ti.clock.now().UnixMilli()
 	begin := now/dayMillis*dayMillis - 10*dayMillis
-	w.append("a", new(batch).floats(x, series.Sample{T: begin}))
-	a := w.tenants["a"]
+	ti.append("a", new(batch).floats(x, series.Sample{T: begin}))
+	a := ti.tenants["a"]
 	a.compacting.Store(true)
-	w.append("a", new(batch).floats(x, series.Sample{T: begin + maxHeadBlockRanges*dayMillis + 1}))
+	ti.append("a", new(batch).floats(x, series.Sample{T: begin + maxHeadBlockRanges*dayMillis + 1}))
 
 	next := new(batch).floats(x, series.Sample{T: begin + maxHeadBlockRanges*dayMillis + 2})
-	err := w.Append(t.Context(), "a", &next.Batch, new(series.AppendResult))
+	err := ti.Append(t.Context(), "a", &next.Batch, new(series.AppendResult))
 	require.Equal(t, series.Unavailable, series.KindOf(err), "%v", err)
 	require.ErrorContains(t, err, "backfill is outpacing compaction")
 
 	a.compacting.Store(false)
-	w.resend("a", next)
+	ti.appendWithRetry("a", next)
 	a.compacting.Store(true)
-	w.append("a", new(batch).floats(x, series.Sample{T: now}))
-	w.append("a", new(batch).floats(x, series.Sample{T: now + 1}))
-	res := w.append("a", new(batch).floats(x, series.Sample{T: begin + 1}))
-	require.True(t, res.Rejected.Has(series.ReasonTooOld), "no resend mends that")
+	ti.append("a", new(batch).floats(x, series.Sample{T: now}))
+	ti.append("a", new(batch).floats(x, series.Sample{T: now + 1}))
+	res := ti.append("a", new(batch).floats(x, series.Sample{T: begin + 1}))
+	require.True(t, res.Rejected.Has(series.ReasonTooOld), "a retry would not help")
 	a.compacting.Store(false)
-	require.Len(t, w.read("a", named("x"))[`{__name__="x"}`], 5)
+	require.Len(t, ti.readSeries("a", "x"), 5)
 }
 
-// resend sends as a sender does that is asked to come back.
-func (w *world) resend(tenant string, b *batch) {
-	w.t.Helper()
+// appendWithRetry appends b, retrying on retryable errors.
+func (ti *testIngester) appendWithRetry(tenant string, b *batch) {
+	ti.t.Helper()
 	for {
 		var res series.AppendResult
-		err := w.Append(context.Background(), tenant, &b.Batch, &res)
+		err := ti.Append(context.Background(), tenant, &b.Batch, &res)
 		if err == nil {
-			require.Equal(w.t, len(b.Samples), res.Samples, res.Rejected.First)
+			require.Equal(ti.t, len(b.Samples), res.Samples, res.Rejected.First)
 			return
 		}
-		require.Equal(w.t, series.Unavailable, series.KindOf(err))
+		require.Equal(ti.t, series.Unavailable, series.KindOf(err))
 	}
+}
+
+// An append that started while a block range was writable may still add samples to it, so compaction must wait.
+func TestCompactionWaitsForInFlightAppends(t *testing.T) {
+	ti := newTestIngester(t, func(c *Config) { c.BlockDuration = time.Minute })
+	known, other := metric("known"), metric("other")
+	first := new(batch).floats(known, sampleAt(0, 1))
+	ti.append("a", first)
+	ti.append("a", new(batch).floats(other, sampleAt(10*time.Second, 1)))
+	tenant := ti.sortedTenants()[0]
+
+	slow := new(batch)
+	slow.Samples = []series.Sample{sampleAt(5*time.Second, 2), sampleAt(20*time.Second, 2)}
+	slow.Entries = []series.Entry{
+		{Ref: first.Entries[0].Ref, Samples: series.Range{From: 0, To: 1}},
+		{Samples: series.Range{From: 1, To: 2}},
+	}
+	started, resume := make(chan struct{}), make(chan struct{})
+	slow.LabelsOf = func(int) series.LabelBytes {
+		close(started)
+		<-resume
+		return metric("third")
+	}
+	var requests sync.WaitGroup
+	requests.Go(func() { ti.append("a", slow) })
+	<-started
+	ti.append("a", new(batch).floats(other, sampleAt(95*time.Second, 1))) // Makes the first minute due.
+	compacting := func() bool { return tenant.writingBlock.Load() || len(tenant.db.Blocks()) > 0 }
+	require.Eventually(t, compacting, time.Minute, time.Millisecond)
+	time.Sleep(100 * time.Millisecond) // Long enough to write the block, if it were not blocked.
+	blocks := len(tenant.db.Blocks())
+	close(resume)
+	requests.Wait()
+	require.Zero(t, blocks, "block written before the append finished")
+	compacted := func() bool { return len(tenant.db.Blocks()) > 0 && !tenant.writingBlock.Load() }
+	require.Eventually(t, compacted, time.Minute, time.Millisecond)
+	require.Equal(t, []string{"0:1", "5:2"}, ti.readSeries("a", "known"))
+}
+
+// TSDB rebuilds its symbol table on compaction, and the tenant must replace its own to release the strings of deleted
+// series. Exemplar queries must not run during the rebuild, which -race verifies.
+func TestSymbolTableReplacedOnCompaction(t *testing.T) {
+	if labels.ImplementationName != "dedupelabels" {
+		t.Skip("requires the dedupelabels build tag")
+	}
+	ti := newTestIngester(t, nil)
+	x := metric("x")
+	for i := range 100 {
+		b := new(batch).floats(x, sampleAt(time.Duration(i)*time.Second, 1))
+		b.exemplars(x, traceExemplar(fmt.Sprint(i), time.Duration(i)*time.Second))
+		ti.append("a", b)
+	}
+	tenant := ti.sortedTenants()[0]
+	before := tenant.symbols.Load()
+	var stop atomic.Bool
+	var readers sync.WaitGroup
+	readers.Go(func() {
+		q, err := ti.ExemplarQuerier(t.Context(), "a")
+		for !stop.Load() && err == nil {
+			var got []exemplar.QueryResult
+			got, err = q.Select(at(0), at(time.Hour), []*labels.Matcher{byName("x")})
+			if len(got) != 1 || len(got[0].Exemplars) != 100 {
+				t.Errorf("got exemplars %v, want one series with 100", got)
+			}
+		}
+		if err != nil {
+			t.Error(err)
+		}
+	})
+	ti.append("a", new(batch).floats(x, sampleAt(2*time.Hour, 1)))
+	require.NoError(t, tenant.compactHead(t.Context()))
+	stop.Store(true)
+	readers.Wait()
+	require.NotSame(t, before, tenant.symbols.Load())
 }

@@ -2,7 +2,6 @@ package ingester
 
 import (
 	"bytes"
-	"context"
 	"encoding/binary"
 	"fmt"
 	"math/rand/v2"
@@ -19,53 +18,53 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// killed stops the ingester and leaves its folder as kill -9 would.
-func (w *world) killed() {
-	w.t.Helper()
-	left := w.t.TempDir()
-	require.NoError(w.t, os.CopyFS(left, os.DirFS(w.cfg.Dir)))
-	require.NoError(w.t, w.Close())
-	w.put(left)
+// kill stops the ingester and leaves its directory as SIGKILL would.
+func (ti *testIngester) kill() {
+	ti.t.Helper()
+	image := ti.t.TempDir()
+	require.NoError(ti.t, os.CopyFS(image, os.DirFS(ti.cfg.Dir)))
+	require.NoError(ti.t, ti.Close())
+	ti.restoreDir(image)
 }
 
-// put replaces the ingester's folder by a copy of dir.
-func (w *world) put(dir string) {
-	w.t.Helper()
-	require.NoError(w.t, os.RemoveAll(w.cfg.Dir))
-	require.NoError(w.t, os.CopyFS(w.cfg.Dir, os.DirFS(dir)))
+// restoreDir replaces the ingester's directory with a copy of dir.
+func (ti *testIngester) restoreDir(dir string) {
+	ti.t.Helper()
+	require.NoError(ti.t, os.RemoveAll(ti.cfg.Dir))
+	require.NoError(ti.t, os.CopyFS(ti.cfg.Dir, os.DirFS(dir)))
 }
 
-// harm changes the bytes of a file of tenant a.
-func (w *world) harm(file string, change func([]byte)) {
-	w.t.Helper()
-	path := filepath.Join(w.cfg.Dir, "a", file)
+// corrupt modifies a file of tenant a.
+func (ti *testIngester) corrupt(file string, change func([]byte)) {
+	ti.t.Helper()
+	path := filepath.Join(ti.cfg.Dir, "a", file)
 	content, err := os.ReadFile(path)
-	require.NoError(w.t, err)
+	require.NoError(ti.t, err)
 	change(content)
-	require.NoError(w.t, os.WriteFile(path, content, 0o666))
+	require.NoError(ti.t, os.WriteFile(path, content, 0o666))
 }
 
-// warnings returns what was lost of tenant a between two offsets from base.
-func (w *world) warnings(from, to time.Duration) []error {
-	return w.DataLossWarnings("a", at(from), at(to)).AsErrors()
+// lossWarnings returns tenant a's data loss warnings between two offsets from base.
+func (ti *testIngester) lossWarnings(from, to time.Duration) []error {
+	return ti.DataLossWarnings("a", at(from), at(to)).AsErrors()
 }
 
-// An hour of ten series, one request a minute; five more series begin in its middle.
-func (w *world) writeHour() {
-	w.t.Helper()
+// writeHour writes ten series for an hour, one request per minute. Five more series start halfway through.
+func (ti *testIngester) writeHour() {
+	ti.t.Helper()
 	for m := range 60 {
 		b := new(batch)
 		for s := range 10 + m/30*5 {
-			b.floats(bytesOf("__name__", "x", "i", fmt.Sprint(s)), sampleAt(time.Duration(m)*time.Minute, float64(m)))
+			b.floats(metric("x", "i", fmt.Sprint(s)), sampleAt(time.Duration(m)*time.Minute, float64(m)))
 		}
-		w.append("a", b)
+		ti.append("a", b)
 	}
 }
 
 const firstSegment = "wal/00000000"
 
-// frames returns where the records of a log's segment begin, each in one frame.
-func frames(t *testing.T, path string) (at []int) {
+// recordOffsets returns the offsets of the records in a WAL segment. It assumes that none are fragmented.
+func recordOffsets(t *testing.T, path string) (at []int) {
 	t.Helper()
 	content, err := os.ReadFile(path)
 	require.NoError(t, err)
@@ -75,76 +74,80 @@ func frames(t *testing.T, path string) (at []int) {
 	return at
 }
 
-// Whatever is damaged in the record that names series, no sample is lost: the copy has it.
-func TestDamagedRecordOfSeries(t *testing.T) {
-	w := newWorld(t, nil)
-	w.alone = true
-	w.restart()
-	w.writeHour()
-	want := w.read("a", named("x"))
-	w.killed()
-	whole := t.TempDir()
-	require.NoError(t, os.CopyFS(whole, os.DirFS(w.cfg.Dir)))
-	at := frames(t, filepath.Join(w.cfg.Dir, "a", firstSegment))
+// No samples are lost to a corrupt series record, because the series backup has a copy.
+func TestCorruptSeriesRecord(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	ti.standalone = true
+	ti.restart()
+	ti.writeHour()
+	want := ti.read("a", byName("x"))
+	ti.kill()
+	intact := t.TempDir()
+	require.NoError(t, os.CopyFS(intact, os.DirFS(ti.cfg.Dir)))
+	at := recordOffsets(t, filepath.Join(ti.cfg.Dir, "a", firstSegment))
 	for name, c := range map[string]struct {
-		change func([]byte)
-		told   bool // what is lost is only known for sure where the frame tells which record it had
+		change   func([]byte)
+		reported bool // Loss can only be ruled out if the header still identifies the record.
 	}{
-		"one bit":              {func(b []byte) { b[at[0]+20] ^= 1 }, false},
-		"half of the record":   {func(b []byte) { clear(b[at[0]+7+(at[1]-at[0])/2 : at[1]]) }, false},
-		"its checksum":         {func(b []byte) { b[at[0]+3] ^= 1 }, true},
-		"how it is compressed": {func(b []byte) { b[at[0]] &= 7 }, true},
-		"all of it":            {func(b []byte) { clear(b[at[0]:at[1]]) }, true},
+		"one bit":            {func(b []byte) { b[at[0]+20] ^= 1 }, false},
+		"half of the record": {func(b []byte) { clear(b[at[0]+7+(at[1]-at[0])/2 : at[1]]) }, false},
+		"checksum":           {func(b []byte) { b[at[0]+3] ^= 1 }, true},
+		"compression flag":   {func(b []byte) { b[at[0]] &= 7 }, true},
+		"entire record":      {func(b []byte) { clear(b[at[0]:at[1]]) }, true},
 	} {
-		w.put(whole)
-		w.harm(firstSegment, c.change)
-		w.start()
-		require.Equal(t, want, w.read("a", named("x")), name)
-		require.Equal(t, c.told, len(w.warnings(0, time.Hour)) > 0, name)
-		w.restart()
-		require.Equal(t, want, w.read("a", named("x")), name)
-		require.NoError(t, w.Close())
+		ti.restoreDir(intact)
+		ti.corrupt(firstSegment, c.change)
+		ti.start()
+		require.Equal(t, want, ti.read("a", byName("x")), name)
+		require.Equal(t, c.reported, len(ti.lossWarnings(0, time.Hour)) > 0, name)
+		ti.restart()
+		require.Equal(t, want, ti.read("a", byName("x")), name)
+		require.NoError(t, ti.Close())
 	}
-	w.put(whole)
-	w.start()
+	ti.restoreDir(intact)
+	ti.start()
 }
 
-// Wherever a byte of the head's files flips, the samples of one request are lost at most, and answers say so.
+// A flipped byte anywhere in the head's files loses at most one request, and queries warn about it.
 func TestFlippedBytes(t *testing.T) {
-	w := newWorld(t, nil)
-	w.alone = true
-	w.restart()
+	ti := newTestIngester(t, nil)
+	ti.standalone = true
+	ti.restart()
 	write := func(from, to int, at time.Duration) {
 		b := new(batch)
 		for s := from; s < to; s++ {
-			b.floats(bytesOf("__name__", "x", "i", fmt.Sprint(s)), sampleAt(at, at.Seconds()))
+			b.floats(metric("x", "i", fmt.Sprint(s)), sampleAt(at, at.Seconds()))
 		}
-		w.append("a", b)
+		ti.append("a", b)
 	}
 	for i := range 300 {
 		at := time.Duration(i) * 10 * time.Second
 		write(0, 10+i/150*5, at)
 		if i >= 100 {
-			write(0, 3, at-15*time.Minute+time.Second) // late
+			write(0, 3, at-15*time.Minute+time.Second) // Out of order.
 		}
 	}
-	w.tenants["a"].db.ForceHeadMMap()
-	want := w.read("a", named("x"))
-	w.killed()
-	whole := t.TempDir()
-	require.NoError(t, os.CopyFS(whole, os.DirFS(w.cfg.Dir)))
+	ti.tenants["a"].db.ForceHeadMMap()
+	want := ti.read("a", byName("x"))
+	ti.kill()
+	intact := t.TempDir()
+	require.NoError(t, os.CopyFS(intact, os.DirFS(ti.cfg.Dir)))
 	rng := rand.New(rand.NewPCG(6, 15))
-	for n := range 40 {
-		w.put(whole)
+	rounds := 40
+	if testing.Short() {
+		rounds = 5
+	}
+	for n := range rounds {
+		ti.restoreDir(intact)
 		file := []string{firstSegment, firstSegment, "wbl/00000000", "chunks_head/000001", walrepair.SeriesBackupDir + "/00000001"}[n%5]
-		var place int
-		w.harm(file, func(b []byte) {
-			place = rng.IntN(len(bytes.TrimRight(b, "\x00")))
-			b[place] ^= byte(1 + rng.IntN(255))
+		var location int
+		ti.corrupt(file, func(b []byte) {
+			location = rng.IntN(len(bytes.TrimRight(b, "\x00")))
+			b[location] ^= byte(1 + rng.IntN(255))
 		})
-		w.start()
-		lost := map[string]bool{} // by time
-		got := w.read("a", named("x"))
+		ti.start()
+		lost := map[string]bool{} // Keyed by timestamp and value.
+		got := ti.read("a", byName("x"))
 		for name, samples := range want {
 			for _, s := range samples {
 				if !slices.Contains(got[name], s) {
@@ -152,56 +155,56 @@ func TestFlippedBytes(t *testing.T) {
 				}
 			}
 		}
-		require.LessOrEqual(t, len(lost), 1, "byte %d of %s: samples of one request", place, file)
-		torn := testutil.ToFloat64(w.metrics.walCorruptions.WithLabelValues(string(walrepair.TornTail))) > 0
+		require.LessOrEqual(t, len(lost), 1, "byte %d of %s: more than one request lost", location, file)
+		torn := testutil.ToFloat64(ti.metrics.walCorruptions.WithLabelValues(string(walrepair.TornTail))) > 0
 		if len(lost) > 0 && !torn {
-			require.NotEmpty(t, w.warnings(0, time.Hour), "byte %d of %s", place, file)
+			require.NotEmpty(t, ti.lossWarnings(0, time.Hour), "byte %d of %s", location, file)
 		}
-		require.Empty(t, w.warnings(-10*time.Hour, -9*time.Hour))
-		require.NoError(t, w.Close())
+		require.Empty(t, ti.lossWarnings(-10*time.Hour, -9*time.Hour))
+		require.NoError(t, ti.Close())
 	}
-	w.put(whole)
-	w.start()
+	ti.restoreDir(intact)
+	ti.start()
 }
 
-// The copy of the log's series is made where there is none, and keeps no series for ever.
-func TestSeriesCopyIsRenewed(t *testing.T) {
-	w := newWorld(t, nil)
-	w.writeHour()
-	require.NoError(t, w.Close())
-	dir := filepath.Join(w.cfg.Dir, "a", walrepair.SeriesBackupDir)
+// A missing series backup is recreated, and old segments are dropped by the periodic rewrite.
+func TestSeriesBackupRewrite(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	ti.writeHour()
+	require.NoError(t, ti.Close())
+	dir := filepath.Join(ti.cfg.Dir, "a", walrepair.SeriesBackupDir)
 	require.NoError(t, os.RemoveAll(dir))
-	w.start()
-	want := w.read("a", named("x"))
+	ti.start()
+	want := ti.read("a", byName("x"))
 	first, err := filepath.Glob(filepath.Join(dir, "*"))
 	require.NoError(t, err)
-	w.clock.advance(5 * time.Hour)
-	w.cfg.IdleTimeout = 0
-	w.tenants["a"].maybeRewriteSeriesBackup()
+	ti.clock.advance(5 * time.Hour)
+	ti.cfg.IdleTimeout = 0
+	ti.tenants["a"].maybeRewriteSeriesBackup()
 	second, err := filepath.Glob(filepath.Join(dir, "*"))
 	require.NoError(t, err)
 	require.NotContains(t, second, first[0])
-	w.killed()
-	w.harm(firstSegment, func(b []byte) { b[20] ^= 1 })
-	w.start()
-	require.Equal(t, want, w.read("a", named("x")))
+	ti.kill()
+	ti.corrupt(firstSegment, func(b []byte) { b[20] ^= 1 })
+	ti.start()
+	require.Equal(t, want, ti.read("a", byName("x")))
 }
 
-// A block that is set aside and is in no bucket is missing in answers about its time.
-func TestAnswersSayThatABlockIsLost(t *testing.T) {
-	w := newWorld(t, nil)
-	w.alone = true
-	w.restart()
-	w.append("a", new(batch).floats(bytesOf("__name__", "x"), sampleAt(0, 1), sampleAt(time.Hour, 1)))
-	require.NoError(t, w.tenants["a"].compactHead(context.Background()))
-	w.append("a", new(batch).floats(bytesOf("__name__", "x"), series.Sample{T: at(2*time.Hour + time.Minute), V: 1}))
-	require.NoError(t, w.Close())
-	blocks := blockDirs(filepath.Join(w.cfg.Dir, "a"))
+// Quarantining an unshipped block causes warnings for its time range.
+func TestQuarantinedBlockCausesWarning(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	ti.standalone = true
+	ti.restart()
+	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1), sampleAt(time.Hour, 1)))
+	require.NoError(t, ti.tenants["a"].compactHead(t.Context()))
+	ti.append("a", new(batch).floats(metric("x"), series.Sample{T: at(2*time.Hour + time.Minute), V: 1}))
+	require.NoError(t, ti.Close())
+	blocks := blockDirs(filepath.Join(ti.cfg.Dir, "a"))
 	require.Len(t, blocks, 1)
-	w.harm(blocks[0]+"/index", func(b []byte) { clear(b) })
-	w.start()
-	require.NotEmpty(t, w.warnings(0, time.Hour))
-	require.Empty(t, w.warnings(2*time.Hour+time.Second, 3*time.Hour))
-	require.NoError(t, os.Remove(filepath.Join(w.cfg.Dir, "a", dataLossFile)))
-	require.Empty(t, w.warnings(0, time.Hour))
+	ti.corrupt(blocks[0]+"/index", func(b []byte) { clear(b) })
+	ti.start()
+	require.NotEmpty(t, ti.lossWarnings(0, time.Hour))
+	require.Empty(t, ti.lossWarnings(2*time.Hour+time.Second, 3*time.Hour))
+	require.NoError(t, os.Remove(filepath.Join(ti.cfg.Dir, "a", dataLossFile)))
+	require.Empty(t, ti.lossWarnings(0, time.Hour))
 }

@@ -13,29 +13,30 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// A disk that is really full (not only below MinFreeDisk) tears the WAL: the tenant
-// takes no writes until it was opened anew, reads go on, and all that was ever
-// acknowledged is there in the end, also after a restart. Random values keep the WAL
-// from being compressed to nothing.
-func TestWALThatCannotBeWritten(t *testing.T) {
+// When the disk is really full, not just below MinFreeDisk, a WAL write is torn. The tenant must reject writes until it
+// is reopened, keep serving reads, and retain every acknowledged sample across a restart. The values vary so that the
+// WAL does not compress away.
+func TestWALWriteFailure(t *testing.T) {
+	skipIfShort(t)
 	dir := t.TempDir()
 	if err := unix.Mount("tmpfs", dir, "tmpfs", 0, "size=2m"); err != nil {
-		t.Skipf("a small file system cannot be mounted here (it takes root): %v", err)
+		t.Skipf("mounting a tmpfs requires root: %v", err)
 	}
 	t.Cleanup(func() { require.NoError(t, unix.Unmount(dir, unix.MNT_DETACH)) })
-	w := newWorld(t, func(c *Config) { c.Dir = filepath.Join(dir, "ingester") })
+	ti := newTestIngester(t, func(c *Config) { c.Dir = filepath.Join(dir, "ingester") })
 
 	acknowledged := map[string]int{}
 	write := func(round int) error {
-		b := new(batch)
+		b, epoch, offset := new(batch), fmt.Sprint(round/50), time.Duration(round)*time.Second
 		for s := range 2000 {
-			b.floats(bytesOf("__name__", "m", "s", fmt.Sprint(s), "epoch", fmt.Sprint(round/50)), sampleAt(time.Duration(round)*time.Second, float64(round*s)*1.1))
+			b.floats(metric("m", "s", fmt.Sprint(s), "epoch", epoch), sampleAt(offset, float64(round*s)*1.1))
 		}
-		for s := range 20 { // late ones, which have a log of their own
-			b.floats(bytesOf("__name__", "m", "s", fmt.Sprint(s), "late", fmt.Sprint(round/50)), sampleAt(-30*time.Minute-time.Duration(round)*time.Second, float64(round*s)*1.1))
+		for s := range 20 { // Out-of-order samples, which go to the WBL.
+			ls := metric("m", "s", fmt.Sprint(s), "ooo", epoch)
+			b.floats(ls, sampleAt(-30*time.Minute-offset, float64(round*s)*1.1))
 		}
 		var res series.AppendResult
-		if err := w.Append(context.Background(), "a", &b.Batch, &res); err != nil {
+		if err := ti.Append(context.Background(), "a", &b.Batch, &res); err != nil {
 			return err
 		}
 		require.Equal(t, 2020, res.Samples, res.Rejected.First)
@@ -51,10 +52,10 @@ func TestWALThatCannotBeWritten(t *testing.T) {
 		err = write(round)
 	}
 	require.Equal(t, series.Unavailable, series.KindOf(err))
-	require.Equal(t, series.Unavailable, series.KindOf(write(round)), "no write is taken while memory and WAL may differ")
+	require.Equal(t, series.Unavailable, series.KindOf(write(round)), "head and WAL may be inconsistent")
 	check := func() {
 		t.Helper()
-		got := w.read("a", named("m"))
+		got := ti.read("a", byName("m"))
 		require.GreaterOrEqual(t, len(got), len(acknowledged))
 		total := 0
 		for _, samples := range got {
@@ -65,17 +66,17 @@ func TestWALThatCannotBeWritten(t *testing.T) {
 			want += n
 		}
 		require.GreaterOrEqual(t, total, want)
-		require.LessOrEqual(t, total, want+2020, "only the request that failed may be there besides")
+		require.LessOrEqual(t, total, want+2020, "only the failed request may add unacknowledged samples")
 	}
 	check()
 
 	require.NoError(t, unix.Mount("tmpfs", dir, "tmpfs", unix.MS_REMOUNT, "size=200m"))
-	w.runMaintenance(context.Background())
+	ti.runMaintenance(context.Background())
 	for range 60 {
 		round++
 		require.NoError(t, write(round))
 	}
 	check()
-	w.restart()
+	ti.restart()
 	check()
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"math"
 	"math/rand/v2"
 	"path/filepath"
 	"sync"
@@ -14,7 +13,6 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/model/value"
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
@@ -29,8 +27,9 @@ func firstSlots(n int) (set slots.Set) {
 	return set
 }
 
-func TestEstimateAll(t *testing.T) {
+func TestEstimateSeries(t *testing.T) {
 	even := func(slots.Slot) int { return 10 }
+	alternating := func(slot slots.Slot) int { return 20 * int(slot%2) }
 	one := func(slot slots.Slot) int {
 		if slot == 3 {
 			return 10_000
@@ -42,13 +41,13 @@ func TestEstimateAll(t *testing.T) {
 		owned slots.Set
 		want  seriesEstimate
 	}{
-		"nothing is owned, nothing is known":               {even, slots.Set{}, seriesEstimate{}},
-		"all is owned, all is known":                       {one, slots.All(), seriesEstimate{expected: 10_000, lowerBound: 10_000}},
-		"even slots tell all":                              {even, firstSlots(16), seriesEstimate{expected: 10_240, lowerBound: 10_240}},
-		"one slot tells of itself":                         {even, slots.Of(3), seriesEstimate{expected: 10_240, lowerBound: 10}},
-		"series in one slot tell nothing of the others":    {one, firstSlots(256), seriesEstimate{expected: 40_000, lowerBound: 10_000}},
-		"that slot elsewhere":                              {one, slots.Of(1, 2, 900), seriesEstimate{}},
-		"half of the slots, and half of those have series": {func(s slots.Slot) int { return 20 * int(s%2) }, firstSlots(512), seriesEstimate{expected: 10_240, lowerBound: 8_948}},
+		"no slots owned":           {even, slots.Set{}, seriesEstimate{}},
+		"all slots owned":          {one, slots.All(), seriesEstimate{10_000, 10_000}},
+		"uniform counts":           {even, firstSlots(16), seriesEstimate{10_240, 10_240}},
+		"one slot owned":           {even, slots.Of(3), seriesEstimate{10_240, 10}},
+		"series in one owned slot": {one, firstSlots(256), seriesEstimate{40_000, 10_000}},
+		"series in another slot":   {one, slots.Of(1, 2, 900), seriesEstimate{}},
+		"every other slot empty":   {alternating, firstSlots(512), seriesEstimate{10_240, 8_948}},
 	} {
 		got := estimateSeries(c.count, c.owned)
 		require.InDelta(t, c.want.expected, got.expected, 1, name)
@@ -56,22 +55,21 @@ func TestEstimateAll(t *testing.T) {
 	}
 }
 
-// An ingester never infers more series than there are, however they lie, and on average not much less
-// where they lie in many slots.
-func TestEstimateHoldsForClusters(t *testing.T) {
-	spread := func(rng *rand.Rand, n, size int) (at [slots.Count]int) { // n nodes with size series each
+// The lower bound never exceeds the true count, and is close to it on average if the series span many slots.
+func TestEstimateSeriesBounds(t *testing.T) {
+	spread := func(rng *rand.Rand, n, size int) (at [slots.Count]int) { // n nodes with size series each.
 		for range n {
 			at[rng.IntN(slots.Count)] += size
 		}
 		return at
 	}
 	for name, c := range map[string]struct {
-		nodes, size int
-		short       float64 // how much of the whole is not seen on average, with at most 48 ingesters
+		nodes, size  int
+		maxShortfall float64 // Fraction by which the mean lower bound may miss the true count.
 	}{
-		"a large fleet":         {12_500, 2400, 0.35},
-		"series of no node":     {30_000, 1, 0.25},
-		"a hundred nodes":       {100, 2400, 1},
+		"large fleet":           {12_500, 2400, 0.35},
+		"series without a node": {30_000, 1, 0.25},
+		"100 nodes":             {100, 2400, 1},
 		"three nodes":           {3, 2400, 1},
 		"one exporter, one pod": {1, 5_000_000, 1},
 	} {
@@ -93,141 +91,143 @@ func TestEstimateHoldsForClusters(t *testing.T) {
 							require.Equal(t, truth, e.lowerBound, "%s, %d ingesters, rf %d", name, n, rf)
 						}
 					}
-					require.GreaterOrEqual(t, mean, truth*(1-c.short), "%s, %d ingesters, rf %d", name, n, rf)
+					require.GreaterOrEqual(t, mean, truth*(1-c.maxShortfall), "%s, %d ingesters, rf %d", name, n, rf)
 				}
 			}
 		}
 	}
 }
 
-// fleet is a cluster of ingesters of which each knows who owns what, as they do by gossip.
-type fleet struct {
-	t     *testing.T
-	rf    int
-	limit int
-	keys  slots.Keys
-	clock clock
-	mu    sync.Mutex // held to change at, and to read it in callbacks
-	at    map[string]*world
-	all   atomic.Pointer[ownership]
+// testCluster is a set of ingesters that share a view of slot ownership, as they would through gossip.
+type testCluster struct {
+	t         *testing.T
+	rf        int
+	limit     int
+	keys      slots.Keys
+	clock     fakeClock
+	mu        sync.Mutex // Guards writes to ingesters, and reads from callbacks.
+	ingesters map[string]*testIngester
+	owners    atomic.Pointer[ownership]
 }
 
-// ownership is who owns what.
+// ownership is a slot assignment, indexed by member name.
 type ownership struct {
 	*slots.Owners
-	of map[string]slots.Set
+	slotsOf map[string]slots.Set
 }
 
 func assign(members []slots.Member, rf int) *ownership {
 	o := &ownership{slots.Assign(members, rf), map[string]slots.Set{}}
 	for i, set := range o.Slots() {
-		o.of[o.Members()[i].Name] = set
+		o.slotsOf[o.Members()[i].Name] = set
 	}
 	return o
 }
 
-func newFleet(t *testing.T, rf, limit, n int) *fleet {
-	f := &fleet{t: t, rf: rf, limit: limit, keys: slots.DefaultKeys(), clock: clock{at: base.Add(4 * time.Hour)}, at: map[string]*world{}}
-	t.TempDir() // is removed after what is cleaned up below
+func newTestCluster(t *testing.T, rf, limit, n int) *testCluster {
+	f := &testCluster{t: t, rf: rf, limit: limit, keys: slots.DefaultKeys(), ingesters: map[string]*testIngester{}}
+	f.clock.t = base.Add(4 * time.Hour)
+	t.TempDir() // Registers its cleanup first, so that it runs after the ingesters are closed.
 	t.Cleanup(func() {
-		for _, w := range f.at {
-			require.NoError(t, w.Close())
+		for _, ti := range f.ingesters {
+			require.NoError(t, ti.Close())
 		}
 	})
 	f.resize(n)
 	return f
 }
 
-// settle lets time go by, so that all have had their slots for long.
-func (f *fleet) settle() {
+// expireGracePeriod advances the clock until no slot counts as recently gained.
+func (f *testCluster) expireGracePeriod() {
 	f.clock.advance(DefaultConfig().SeriesLimitGracePeriod)
-	for _, w := range f.at {
-		w.OwnershipChanged()
+	for _, ti := range f.ingesters {
+		ti.OwnershipChanged()
 	}
 }
 
-// resize has the slots owned by n ingesters, and starts those that are not there.
-func (f *fleet) resize(n int) {
+// resize assigns the slots to n ingesters, starting any that do not exist yet.
+func (f *testCluster) resize(n int) {
 	var members []slots.Member
 	for i := range n {
 		name := fmt.Sprintf("ingester-%d", i)
 		members = append(members, slots.Member{Name: name})
-		if f.at[name] == nil {
+		if f.ingesters[name] == nil {
 			f.start(name, filepath.Join(f.t.TempDir(), name))
 		}
 	}
-	f.all.Store(assign(members, f.rf))
-	for _, w := range f.at {
-		w.OwnershipChanged()
+	f.owners.Store(assign(members, f.rf))
+	for _, ti := range f.ingesters {
+		ti.OwnershipChanged()
 	}
 }
 
-func (f *fleet) start(name, dir string) {
+func (f *testCluster) start(name, dir string) {
 	cfg := DefaultConfig()
 	cfg.Dir, cfg.MaintenanceInterval, cfg.HeadStripes, cfg.MaxSeries = dir, time.Hour, 64, f.limit
 	i, err := New(cfg, Options{
 		Bucket: objstore.NewInMemBucket(), Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry(),
 		Now: f.clock.now, SlotKeys: &f.keys, OwnedSlots: func() slots.Set { return f.owned(name) },
-		PeerSlots: func() slots.Set { return f.heldByOthers(name) },
+		PeerSlots: func() slots.Set { return f.heldByPeers(name) },
 	})
 	require.NoError(f.t, err)
 	require.NoError(f.t, i.Start(context.Background()))
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.at[name] = &world{t: f.t, cfg: cfg, Ingester: i}
+	f.ingesters[name] = &testIngester{t: f.t, cfg: cfg, Ingester: i}
 }
 
-// heldByOthers returns the slots of which others than that one have samples.
-func (f *fleet) heldByOthers(name string) (held slots.Set) {
+// heldByPeers returns the slots held by all ingesters except the named one.
+func (f *testCluster) heldByPeers(name string) (held slots.Set) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	for other, w := range f.at {
+	for other, ti := range f.ingesters {
 		if other != name {
-			held = held.Union(w.HeldSlots())
+			held = held.Union(ti.HeldSlots())
 		}
 	}
 	return held
 }
 
-// owned returns the slots of an ingester by name.
-func (f *fleet) owned(name string) slots.Set {
-	if all := f.all.Load(); all != nil {
-		return all.of[name]
+// owned returns the slots owned by the named ingester.
+func (f *testCluster) owned(name string) slots.Set {
+	if all := f.owners.Load(); all != nil {
+		return all.slotsOf[name]
 	}
-	return slots.Set{} // they are starting
+	return slots.Set{} // The cluster is still starting.
 }
 
-// write sends one sample of each series to its owners, and returns how many series a majority
-// refused, and a message.
-func (f *fleet) write(second int, names ...string) (refused int, cause string) {
+// write sends one sample per series to the series' owners. It returns the number of series that a quorum rejected, and
+// one of the error messages.
+func (f *testCluster) write(second int, names ...string) (rejected int, msg string) {
 	f.t.Helper()
-	all := f.all.Load()
-	parts, src := map[string]*batch{}, map[string][]int{}
+	all := f.owners.Load()
+	parts, indexes := map[string]*batch{}, map[string][]int{}
 	for k, name := range names {
-		ls := bytesOf("__name__", "m", "pod", name)
+		ls := metric("m", "pod", name)
 		for _, m := range all.Of(f.keys.Slot("a", ls)) {
 			owner := all.Members()[m].Name
 			if parts[owner] == nil {
 				parts[owner] = new(batch)
 			}
 			parts[owner].floats(ls, sampleAt(time.Duration(second)*time.Second, float64(second)))
-			src[owner] = append(src[owner], k)
+			indexes[owner] = append(indexes[owner], k)
 		}
 	}
-	by := map[int]int{}
+	rejections := map[int]int{}
 	for owner, b := range parts {
 		res := series.AppendResult{OnRejected: func(entry, _ int, reason series.Reason) {
 			require.Equal(f.t, series.ReasonSeriesLimit, reason)
-			if by[src[owner][entry]]++; by[src[owner][entry]] == (f.rf+1)/2 {
-				refused++
+			k := indexes[owner][entry]
+			if rejections[k]++; rejections[k] == (f.rf+1)/2 {
+				rejected++
 			}
 		}}
-		require.NoError(f.t, f.at[owner].Append(context.Background(), "a", &b.Batch, &res))
+		require.NoError(f.t, f.ingesters[owner].Append(context.Background(), "a", &b.Batch, &res))
 		if res.Rejected.Total() > 0 {
-			cause = res.Rejected.First
+			msg = res.Rejected.First
 		}
 	}
-	return refused, cause
+	return rejected, msg
 }
 
 func pods(from, to int) (names []string) {
@@ -237,157 +237,158 @@ func pods(from, to int) (names []string) {
 	return names
 }
 
-// Case LM-01: ingesters that join take their part of the limit along. Known series are never
-// refused, nor new ones below the limit; above it new ones are.
-func TestLimitIsOfTheClusterWhateverItsSize(t *testing.T) {
+// The limit is independent of the cluster's size. Through scaling up and down, existing series are never rejected, and
+// new series are rejected only above the limit.
+func TestGlobalLimitAcrossResizes(t *testing.T) {
+	skipIfShort(t)
 	for _, rf := range []int{1, 3} {
 		t.Run(fmt.Sprintf("replication factor %d", rf), func(t *testing.T) {
-			if rf > 1 && testing.Short() {
-				t.Skip("a quarter of a million samples, three times")
-			}
-			const limit, live, churn, more = 30_000, 23_000, 1380, 5000
-			f := newFleet(t, rf, limit, 3)
-			require.Zero(t, first(f.write(0, pods(0, live)...)))
+			const limit, active, churn, more = 30_000, 23_000, 1380, 5000
+			f := newTestCluster(t, rf, limit, 3)
+			require.Zero(t, numRejected(f.write(0, pods(0, active)...)))
 			f.resize(6)
-			ended := 0
-			for second := 1; second <= 5; second++ { // of a head's life
-				ended += churn
-				refused, cause := f.write(second, pods(ended, ended+live)...)
-				require.Zero(t, refused, "second %d, %d series: %s", second, ended+live, cause)
+			inactive := 0
+			for second := 1; second <= 5; second++ { // All within one head block.
+				inactive += churn
+				rejected, msg := f.write(second, pods(inactive, inactive+active)...)
+				require.Zero(t, rejected, "second %d, %d series: %s", second, inactive+active, msg)
 			}
-			f.settle()
-			all := ended + live // 29,900
-			refused, cause := f.write(31, pods(all, all+more)...)
-			taken := more - refused
-			t.Logf("%d of %d series were taken: %.1f %% above the limit", all+taken, limit, 100*float64(all+taken-limit)/limit)
-			require.GreaterOrEqual(t, all+taken, limit)
-			// Six per cent for certainty, and series that had ended when their slots moved: nobody counts them.
-			require.Less(t, all+taken, limit*110/100)
-			require.Contains(t, cause, "limit of 30000 active series reached (about 3")
-			require.Contains(t, cause, `m{pod="pod-`)
+			f.expireGracePeriod()
+			all := inactive + active // 29,900
+			rejected, msg := f.write(31, pods(all, all+more)...)
+			accepted := more - rejected
+			t.Logf("accepted %d series, %.1f%% above the limit", all+accepted, 100*float64(all+accepted-limit)/limit)
+			require.GreaterOrEqual(t, all+accepted, limit)
+			// Allow 6% for the confidence margin, plus the series that had stopped before their slots moved, which no
+			// ingester counts.
+			require.Less(t, all+accepted, limit*110/100)
+			require.Contains(t, msg, "limit of 30000 active series reached (about 3")
+			require.Contains(t, msg, `m{pod="pod-`)
 
-			known := pods(ended, ended+live)
-			require.Zero(t, first(f.write(32, known...)))
-			f.resize(5) // one left, and its series are new to the others
-			require.Zero(t, first(f.write(33, known...)))
-			f.settle()
-			require.Zero(t, first(f.write(34, known...)))
-			require.Positive(t, first(f.write(35, pods(all+more, all+2*more)...)))
+			known := pods(inactive, inactive+active)
+			require.Zero(t, numRejected(f.write(32, known...)))
+			f.resize(5) // The removed ingester's series are new to the others.
+			require.Zero(t, numRejected(f.write(33, known...)))
+			f.expireGracePeriod()
+			require.Zero(t, numRejected(f.write(34, known...)))
+			require.Positive(t, numRejected(f.write(35, pods(all+more, all+2*more)...)))
 		})
 	}
 }
 
-// Slots that moved are no way around the limit: at twice as many series it holds for them, too.
-func TestSlotsThatMovedAreLimited(t *testing.T) {
+// Recently gained slots are still limited, at twice the limit.
+func TestGlobalLimitForGainedSlots(t *testing.T) {
 	const limit = 5000
-	f := newFleet(t, 1, limit, 3)
-	require.Zero(t, first(f.write(0, pods(0, limit)...)))
+	f := newTestCluster(t, 1, limit, 3)
+	require.Zero(t, numRejected(f.write(0, pods(0, limit)...)))
 	f.resize(1)
-	refused, _ := f.write(1, pods(0, 3*limit)...)
-	require.Equal(t, limit, refused)
-	f.settle()
-	require.Zero(t, first(f.write(2, pods(0, limit)...)))
-	require.Equal(t, limit, first(f.write(2, pods(3*limit, 4*limit)...)))
+	rejected, _ := f.write(1, pods(0, 3*limit)...)
+	require.Equal(t, limit, rejected)
+	f.expireGracePeriod()
+	require.Zero(t, numRejected(f.write(2, pods(0, limit)...)))
+	require.Equal(t, limit, numRejected(f.write(2, pods(3*limit, 4*limit)...)))
 }
 
-// Nothing has moved to the ingesters of a new cluster: its limit holds from the first series on.
-func TestLimitHoldsInANewCluster(t *testing.T) {
+// In a new cluster no slots have moved, so there is no grace period.
+func TestGlobalLimitInNewCluster(t *testing.T) {
 	const limit = 3000
-	f := newFleet(t, 3, limit, 3)
-	require.Zero(t, first(f.write(0, pods(0, limit)...)))
-	require.Equal(t, limit, first(f.write(1, pods(limit, 2*limit)...)))
+	f := newTestCluster(t, 3, limit, 3)
+	require.Zero(t, numRejected(f.write(0, pods(0, limit)...)))
+	require.Equal(t, limit, numRejected(f.write(1, pods(limit, 2*limit)...)))
 }
 
-func TestTenure(t *testing.T) {
+func TestOwnershipTracker(t *testing.T) {
 	var h ownershipTracker
 	h.init(slots.Of(1, 2))
-	elsewhere := slots.All()
-	note := func(at time.Duration, owned ...slots.Slot) slots.Set {
-		return h.update(slots.Of(owned...), func() slots.Set { return elsewhere }, base.Add(at), time.Hour)
+	peerSlots := slots.All()
+	update := func(at time.Duration, owned ...slots.Slot) slots.Set {
+		return h.update(slots.Of(owned...), func() slots.Set { return peerSlots }, base.Add(at), time.Hour)
 	}
-	require.Equal(t, slots.Set{}, note(0), "the process has not found the cluster yet")
-	require.Equal(t, slots.Set{}, note(0, 1, 2), "what a process had before")
-	require.Equal(t, slots.Of(3), note(time.Minute, 2, 3))
-	require.Equal(t, slots.Of(1, 3), note(10*time.Minute, 1, 2, 3), "a slot that comes back")
-	require.Equal(t, slots.Of(1), note(11*time.Minute, 1, 2), "one that went")
-	require.Equal(t, slots.Of(1), note(62*time.Minute, 1, 2), "an hour later")
-	require.Equal(t, slots.Set{}, note(71*time.Minute, 1, 2))
-	elsewhere = slots.Of(5)
-	require.Equal(t, slots.Of(5), note(71*time.Minute, 4, 5), "nobody had samples of the other")
-	elsewhere = slots.All()
-	require.Equal(t, slots.Of(5), note(71*time.Minute, 4, 5), "others have some since, which came there and here")
+	require.Equal(t, slots.Set{}, update(0), "cluster not joined yet")
+	require.Equal(t, slots.Set{}, update(0, 1, 2), "slots held at startup")
+	require.Equal(t, slots.Of(3), update(time.Minute, 2, 3))
+	require.Equal(t, slots.Of(1, 3), update(10*time.Minute, 1, 2, 3), "slot regained")
+	require.Equal(t, slots.Of(1), update(11*time.Minute, 1, 2), "slot lost")
+	require.Equal(t, slots.Of(1), update(62*time.Minute, 1, 2), "grace period of slot 3 expired")
+	require.Equal(t, slots.Set{}, update(71*time.Minute, 1, 2))
+	peerSlots = slots.Of(5)
+	require.Equal(t, slots.Of(5), update(71*time.Minute, 4, 5), "no peer held slot 4")
+	peerSlots = slots.All()
+	require.Equal(t, slots.Of(5), update(71*time.Minute, 4, 5), "peers received slot 4 after it was gained")
 	for i := range 200 {
-		note(72*time.Minute+time.Duration(i)*time.Second, slots.Slot(i))
+		update(72*time.Minute+time.Duration(i)*time.Second, slots.Slot(i))
 	}
 	require.LessOrEqual(t, len(h.gains), 4)
 }
 
-func first(refused int, _ string) int { return refused }
+func numRejected(rejected int, _ string) int { return rejected }
 
-// What is counted by slot is what is in the head, after all that may happen to one.
-func TestSeriesAreCountedBySlot(t *testing.T) {
-	f := newFleet(t, 1, 1_000_000, 1)
-	counted := func(w *world) (n int) {
+// The per-slot counts track the head through restarts, evictions and compactions.
+func TestSlotCounts(t *testing.T) {
+	f := newTestCluster(t, 1, 1_000_000, 1)
+	counted := func(ti *testIngester) (n int) {
 		for slot := range slots.Slot(slots.Count) {
-			n += w.sortedTenants()[0].bySlot.get(slot)
+			n += ti.sortedTenants()[0].bySlot.get(slot)
 		}
 		return n
 	}
-	check := func(w *world, series int) {
+	check := func(ti *testIngester, series int) {
 		t.Helper()
-		require.EqualValues(t, series, w.sortedTenants()[0].db.Head().NumSeries())
-		require.Equal(t, series, counted(w))
+		require.EqualValues(t, series, ti.sortedTenants()[0].db.Head().NumSeries())
+		require.Equal(t, series, counted(ti))
 	}
-	w := f.at["ingester-0"]
+	ti := f.ingesters["ingester-0"]
 	f.write(0, pods(0, 500)...)
 	f.write(1, pods(0, 600)...)
-	check(w, 600)
+	check(ti, 600)
 
-	t.Log("a restart")
-	require.NoError(t, w.Close())
-	f.start("ingester-0", w.cfg.Dir)
-	w = f.at["ingester-0"]
-	check(w, 600)
+	t.Log("restart")
+	require.NoError(t, ti.Close())
+	f.start("ingester-0", ti.cfg.Dir)
+	ti = f.ingesters["ingester-0"]
+	check(ti, 600)
 
-	t.Log("series that ended are evicted")
+	t.Log("eviction")
 	b := new(batch)
 	for _, pod := range pods(0, 200) {
-		b.floats(bytesOf("__name__", "m", "pod", pod), sampleAt(2*time.Second, math.Float64frombits(value.StaleNaN)))
+		b.floats(metric("m", "pod", pod), sampleAt(2*time.Second, staleNaN))
 	}
-	w.append("a", b)
-	require.NoError(t, w.sortedTenants()[0].evictInactive(context.Background()))
-	check(w, 400)
+	ti.append("a", b)
+	require.NoError(t, ti.sortedTenants()[0].evictInactive(t.Context()))
+	check(ti, 400)
 
-	t.Log("the head is cut")
-	require.NoError(t, w.Flush(context.Background()))
-	check(w, 0)
+	t.Log("head compaction")
+	require.NoError(t, ti.Flush(t.Context()))
+	check(ti, 0)
 	f.write(10, pods(0, 5)...)
-	check(w, 5)
+	check(ti, 5)
 }
 
-// An ingester whose view of the cluster is late refuses no series of slots that it does not own yet.
-func TestSeriesOfOthersAreNotRefused(t *testing.T) {
-	f := newFleet(t, 1, 10, 1)
-	require.Equal(t, 40, first(f.write(0, pods(0, 50)...)), "where it owns all, the limit is exact")
-	w := f.at["ingester-0"]
-	f.all.Store(assign([]slots.Member{{Name: "another"}}, 1))
-	b := new(batch).floats(bytesOf("__name__", "m", "pod", "new"), sampleAt(0, 1))
-	require.Equal(t, 1, w.append("a", b).Samples)
+// An ingester with a stale cluster view does not apply the limit to slots that it does not own yet.
+func TestGlobalLimitIgnoresUnownedSlots(t *testing.T) {
+	f := newTestCluster(t, 1, 10, 1)
+	require.Equal(t, 40, numRejected(f.write(0, pods(0, 50)...)), "the limit is exact if all slots are owned")
+	ti := f.ingesters["ingester-0"]
+	f.owners.Store(assign([]slots.Member{{Name: "another"}}, 1))
+	b := new(batch).floats(metric("m", "pod", "new"), sampleAt(0, 1))
+	require.Equal(t, 1, ti.append("a", b).Samples)
 }
 
-// An ingester that starts owns nothing and has no series: that is no tenant at its limit.
-func TestNoSeriesAreNotTooMany(t *testing.T) {
+// A starting ingester owns no slots and has no series, which must not count as reaching the limit.
+func TestGlobalLimitWithoutSlots(t *testing.T) {
 	keys := slots.DefaultKeys()
-	o := &Ingester{cfg: Config{MaxSeries: 100}, held: heldSlots{keys: &keys}, opts: Options{OwnedSlots: func() slots.Set { return slots.Set{} }}}
-	a := &tenantDB{ing: o, name: "a"}
+	ing := &Ingester{cfg: Config{MaxSeries: 100}, held: heldSlots{keys: &keys}}
+	ing.opts.OwnedSlots = func() slots.Set { return slots.Set{} }
+	a := &tenantDB{ing: ing, name: "a"}
 	a.resetSlotCounts()
 	require.Nil(t, a.checkGlobalLimit(0, 0))
 }
 
-func BenchmarkSeriesAtTheLimit(b *testing.B) {
+func BenchmarkCheckGlobalLimit(b *testing.B) {
 	keys, owned := slots.DefaultKeys(), firstSlots(341)
-	o := &Ingester{cfg: Config{MaxSeries: 30_000}, held: heldSlots{keys: &keys}, opts: Options{OwnedSlots: func() slots.Set { return owned }}}
-	t := &tenantDB{ing: o, name: "a"}
+	ing := &Ingester{cfg: Config{MaxSeries: 30_000}, held: heldSlots{keys: &keys}}
+	ing.opts.OwnedSlots = func() slots.Set { return owned }
+	t := &tenantDB{ing: ing, name: "a"}
 	t.resetSlotCounts()
 	for i := range 10_000 {
 		t.addSlotCount(labels.FromStrings("__name__", "m", "pod", fmt.Sprint(i)), 1)

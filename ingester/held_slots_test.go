@@ -1,9 +1,10 @@
 package ingester
 
 import (
-	"context"
 	"fmt"
-	"log/slog"
+	"math"
+	"os"
+	"path/filepath"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -16,76 +17,73 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// Slots that moved to other ingesters are held until what is here of them is in the bucket for all to see, and no longer: else, years after a cluster has
-// grown, queries could not do without two that are gone and once had the same slots.
-func TestSlotsThatMovedAreNotHeldForEver(t *testing.T) {
-	w := newWorld(t, func(c *Config) { c.IdleTimeout = 0 })
-	require.NoError(t, w.Close())
+// A slot that moved away is held only until its local samples are visible in the bucket. Otherwise, long after a
+// scale-up, queries would fail whenever two ingesters that once shared a slot were both down.
+func TestMovedSlotsAreReleased(t *testing.T) {
+	ti := newTestIngester(t, func(c *Config) { c.IdleTimeout = 0 })
+	require.NoError(t, ti.Close())
 	keys := slots.DefaultKeys()
 	owned := atomic.Pointer[slots.Set]{}
 	own := func(s slots.Set) { owned.Store(&s) }
 	own(slots.All())
-	bkt := &failing{Bucket: w.bkt, down: true}
-	i, err := New(w.cfg, Options{Bucket: bkt, Logger: slog.New(slog.DiscardHandler), Now: w.clock.now, SlotKeys: &keys, OwnedSlots: func() slots.Set { return *owned.Load() }})
-	require.NoError(t, err)
-	require.NoError(t, i.Start(context.Background()))
-	w.Ingester = i
-	moved, stays := bytesOf("__name__", "x", "node", "n1"), bytesOf("__name__", "x", "node", "n2")
+	bkt := &failingBucket{Bucket: ti.bkt, down: true}
+	ti.startWith(Options{Bucket: bkt, SlotKeys: &keys, OwnedSlots: func() slots.Set { return *owned.Load() }})
+	moved, stays := metric("x", "node", "n1"), metric("x", "node", "n2")
 	both, one := slots.Of(keys.Slot("t", moved), keys.Slot("t", stays)), slots.Of(keys.Slot("t", stays))
 	later := func(d time.Duration) slots.Set {
-		w.clock.advance(d)
-		w.runMaintenance(context.Background())
-		return w.HeldSlots()
+		ti.clock.advance(d)
+		ti.runMaintenance(t.Context())
+		return ti.HeldSlots()
 	}
 
-	w.append("t", new(batch).floats(moved, sampleAt(0, 1)).floats(stays, sampleAt(0, 1)))
+	ti.append("t", new(batch).floats(moved, sampleAt(0, 1)).floats(stays, sampleAt(0, 1)))
 	own(one)
-	require.Equal(t, both, later(heldSlotsRefreshInterval), "it is in the head")
-	require.Error(t, w.Flush(context.Background()))
-	w.append("t", new(batch).floats(stays, sampleAt(time.Hour, 1)))
-	require.Equal(t, both, later(heldSlotsRefreshInterval), "it is in a block, which the bucket does not take")
+	require.Equal(t, both, later(heldSlotsRefreshInterval), "samples are in the head")
+	require.Error(t, ti.Flush(t.Context()))
+	ti.append("t", new(batch).floats(stays, sampleAt(time.Hour, 1)))
+	require.Equal(t, both, later(heldSlotsRefreshInterval), "block is not uploaded")
 	bkt.down = false
-	require.Equal(t, both, later(heldSlotsRefreshInterval), "the bucket has it, and queriers may not know")
+	require.Equal(t, both, later(heldSlotsRefreshInterval), "upload is not visible yet")
 	require.Equal(t, one, later(heldSlotsRefreshInterval))
-	require.Equal(t, []string{"0:1"}, w.read("t", named("x"))[`{__name__="x", node="n1"}`], "it is here still")
+	require.Equal(t, []string{"0:1"}, ti.read("t", byName("x"))[`{__name__="x", node="n1"}`], "block is still on disk")
 
-	w.append("t", new(batch).floats(moved, sampleAt(time.Hour, 1)))
-	require.Equal(t, both, w.HeldSlots(), "a distributor had not heard that it moved")
+	ti.append("t", new(batch).floats(moved, sampleAt(time.Hour, 1)))
+	require.Equal(t, both, ti.HeldSlots(), "write from a distributor with a stale view")
 }
 
-// While it is found out anew what is held, samples come: of none of them the slot is missing at any time.
-func TestNoSlotIsMissingWhileTheyAreFoundOutAnew(t *testing.T) {
-	w := newWorld(t, nil)
-	require.NoError(t, w.Close())
-	w.startInCluster(nil)
-	w.append("t", new(batch).floats(bytesOf("__name__", "x"), sampleAt(0, 1))) // it is open from now on
+// HeldSlots never omits the slot of a sample that is appended during a refresh.
+func TestHeldSlotsRefreshDuringAppends(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	require.NoError(t, ti.Close())
+	ti.startInCluster(nil)
+	ti.append("t", new(batch).floats(metric("x"), sampleAt(0, 1))) // Opens the tenant.
 	keys := slots.DefaultKeys()
-	var writers, rest sync.WaitGroup
+	var writers, refresher sync.WaitGroup
 	stop := make(chan struct{})
-	rest.Go(func() {
+	refresher.Go(func() {
 		for {
 			select {
 			case <-stop:
 				return
 			default:
 			}
-			w.clock.advance(heldSlotsRefreshInterval)
-			if err := w.refreshHeldSlots(); err != nil {
+			ti.clock.advance(heldSlotsRefreshInterval)
+			if err := ti.refreshHeldSlots(); err != nil {
 				t.Error(err)
 			}
 		}
 	})
 	for n := range 4 {
 		writers.Go(func() {
-			var here slots.Set
+			var written slots.Set
 			for i := range 300 {
 				ls := labels.FromStrings("__name__", "x", "node", fmt.Sprint(n, i))
-				here.Add(keys.SlotForLabels("t", ls))
-				var res series.AppendResult
-				if err := w.Append(context.Background(), "t", &new(batch).floats(series.AppendLabels(nil, ls), sampleAt(0, 1)).Batch, &res); err != nil || res.Samples != 1 {
+				written.Add(keys.SlotForLabels("t", ls))
+				res, err := ti.tryAppend("t", new(batch).floats(series.AppendLabels(nil, ls), sampleAt(0, 1)))
+				if err != nil || res.Samples != 1 {
 					t.Error(err, res)
 				}
-				if missing := here.Without(w.HeldSlots()); !missing.Empty() {
+				if missing := written.Without(ti.HeldSlots()); !missing.Empty() {
 					t.Errorf("%d slots are missing", missing.Len())
 				}
 			}
@@ -93,5 +91,103 @@ func TestNoSlotIsMissingWhileTheyAreFoundOutAnew(t *testing.T) {
 	}
 	writers.Wait()
 	close(stop)
-	rest.Wait()
+	refresher.Wait()
+}
+
+// Slots are held for new series, replayed series, and blocks that are not yet visible in the bucket.
+func TestHeldSlots(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	require.Empty(t, ti.HeldSlots(), "slots are not tracked without a cluster")
+	keys := slots.DefaultKeys()
+	var added atomic.Int64
+	restart := func(without ...string) {
+		t.Helper()
+		require.NoError(t, ti.Close())
+		for _, name := range without {
+			require.NoError(t, os.RemoveAll(filepath.Join(ti.cfg.Dir, "t", name)))
+		}
+		ti.startInCluster(func() { added.Add(1) })
+	}
+	restart()
+	require.True(t, new(ti.HeldSlots()).Empty())
+	a := metric("x", "cluster", "c", "node", "n1")
+	b := metric("x", "cluster", "c", "node", "n2")
+	ti.append("t", new(batch).floats(a, sampleAt(0, 1)))
+	require.Equal(t, slots.Of(keys.Slot("t", a)), ti.HeldSlots())
+	ti.append("t", new(batch).floats(a, sampleAt(time.Second, 1)).floats(b, sampleAt(time.Second, 1)))
+	both := slots.Of(keys.Slot("t", a), keys.Slot("t", b))
+	require.Equal(t, both, ti.HeldSlots())
+	require.EqualValues(t, 2, added.Load())
+	restart()
+	require.Equal(t, both, ti.HeldSlots(), "from the WAL")
+
+	require.NoError(t, ti.Flush(t.Context()))
+	restart("wal", "wbl", headChunksDir)
+	require.Equal(t, both, ti.HeldSlots(), "from a block that is not visible yet")
+	ti.clock.advance(ti.cfg.VisibleAfter)
+	restart("wal", "wbl", headChunksDir)
+	require.True(t, new(ti.HeldSlots()).Empty(), "everything is visible in the bucket")
+}
+
+// A tenant that fails to open may have samples in any slot, so all queries must reach this ingester and get an error.
+func TestAllSlotsHeldWhileTenantIsUnreadable(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	keys := slots.DefaultKeys()
+	x := metric("x", "cluster", "c", "node", "n1")
+	ti.append("bad", new(batch).floats(x, sampleAt(0, 1)))
+	require.NoError(t, ti.Close())
+	repair := ti.breakTenant("bad")
+	added := 0
+	ti.startInCluster(func() { added++ })
+	require.Equal(t, slots.All(), ti.HeldSlots())
+	require.Equal(t, 1, added)
+	_, _, err := ti.Querier(t.Context(), "bad", 0, math.MaxInt64, nil)
+	require.Error(t, err)
+	ti.runMaintenance(t.Context())
+	require.Equal(t, slots.All(), ti.HeldSlots(), "still unreadable")
+
+	repair()
+	ti.runMaintenance(t.Context())
+	require.Equal(t, slots.Of(keys.Slot("bad", x)), ti.HeldSlots())
+
+	// Once the tenant has been opened, its slots stay known even if reopening fails.
+	bad := ti.tenants["bad"]
+	repairAgain := ti.breakTenant("bad")
+	require.Error(t, bad.reopen())
+	require.Equal(t, slots.Of(keys.Slot("bad", x)), ti.HeldSlots())
+	repairAgain()
+	ti.runMaintenance(t.Context())
+	require.Equal(t, slots.Of(keys.Slot("bad", x)), ti.HeldSlots())
+}
+
+// A quarantined block may contain any slot, which matters unless its upload is visible to all queriers.
+func TestHeldSlotsWithQuarantinedBlock(t *testing.T) {
+	for name, c := range map[string]struct {
+		uploaded time.Duration // How long before the restart.
+		want     slots.Set
+	}{
+		"upload not visible yet": {time.Minute, slots.All()},
+		"upload visible":         {time.Hour, slots.Set{}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			ti := newTestIngester(t, func(c *Config) { c.Dir += "[1]" })
+			ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
+			require.NoError(t, ti.Flush(t.Context()))
+			quarantined, err := ti.Quarantined()
+			require.NoError(t, err)
+			require.Empty(t, quarantined)
+			require.NoError(t, ti.Close())
+			dir := ti.tenants["a"].dir
+			for _, name := range []string{"wal", "wbl", headChunksDir} {
+				require.NoError(t, os.RemoveAll(filepath.Join(dir, name)))
+			}
+			require.NoError(t, os.Truncate(filepath.Join(dir, blockDirs(dir)[0], "index"), 10))
+			ti.clock.advance(c.uploaded)
+			ti.startInCluster(nil)
+			require.Equal(t, c.want, ti.HeldSlots())
+			quarantined, err = ti.Quarantined()
+			require.NoError(t, err)
+			require.Equal(t, []string{filepath.Join(dir, quarantineDir)}, quarantined)
+		})
+	}
 }

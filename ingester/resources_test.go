@@ -13,10 +13,10 @@ func TestHeapFull(t *testing.T) {
 		was, want bool
 	}{
 		{heapStats{live: 600, used: 720}, false, false},
-		{heapStats{live: 600, used: 801}, false, true}, // much came since the last collection
+		{heapStats{live: 600, used: 801}, false, true}, // Many allocations since the last GC.
 		{heapStats{live: 660, used: 700}, false, false},
-		{heapStats{live: 660, used: 700}, true, true}, // not yet
-		{heapStats{live: 650, used: 801}, true, true}, // it would be full again at once
+		{heapStats{live: 660, used: 700}, true, true}, // Still above the lower threshold.
+		{heapStats{live: 650, used: 801}, true, true}, // Would immediately be full again.
 		{heapStats{live: 650, used: 800}, true, false},
 	} {
 		require.Equal(t, test.want, test.full(test.was, limit), "%+v", test)

@@ -1,7 +1,6 @@
 package ingester
 
 import (
-	"context"
 	"fmt"
 	"log/slog"
 	"os"
@@ -18,73 +17,79 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Writes to deleted files succeed, and are gone with the process. So the ingester refuses writes when it notices
-// the deletion, and saves what it took before.
-func TestFoldersDeletedUnderARunningProcess(t *testing.T) {
-	for _, gone := range []string{".", "a", "a/wal", "a/wbl", "a/" + headChunksDir} {
-		for _, cuts := range []bool{false, true} {
-			for _, stops := range []bool{false, true} {
-				t.Run(fmt.Sprintf("%s, cuts %v, stops %v", gone, cuts, stops), func(t *testing.T) {
-					testFolderDeleted(t, gone, cuts, stops)
+// Writes to deleted files succeed but are lost on exit. The ingester must reject writes once it notices the deletion,
+// and salvage what it has already acknowledged.
+func TestDirectoryDeletedWhileRunning(t *testing.T) {
+	dirs := []string{".", "a", "a/wal", "a/wbl", "a/" + headChunksDir}
+	if testing.Short() {
+		dirs = dirs[:1]
+	}
+	for _, deleted := range dirs {
+		for _, compact := range []bool{false, true} {
+			for _, restart := range []bool{false, true} {
+				t.Run(fmt.Sprintf("%s/compact=%v/restart=%v", deleted, compact, restart), func(t *testing.T) {
+					testDirDeleted(t, deleted, compact, restart)
 				})
 			}
 		}
 	}
 }
 
-// cuts: the ingester cuts a block before it notices the deletion. stops: it stops before its next maintenance.
-func testFolderDeleted(t *testing.T, gone string, cuts, stops bool) {
-	w := newWorld(t, nil)
-	w.free = disk.Free
-	x := bytesOf("__name__", "x")
-	w.append("a", new(batch).floats(x, sampleAt(0, 0)))
-	a := w.tenants["a"]
-	a.compacting.Store(true) // or a block would be written in the background, into the folder that is being deleted
+// testDirDeleted deletes a directory. If compact is set, a compaction runs before the deletion is noticed. If restart
+// is set, the ingester restarts before its next maintenance run.
+func testDirDeleted(t *testing.T, deleted string, compact, restart bool) {
+	ti := newTestIngester(t, nil)
+	ti.freeDisk = disk.Free
+	x := metric("x")
+	ti.append("a", new(batch).floats(x, sampleAt(0, 0)))
+	a := ti.tenants["a"]
+	a.compacting.Store(true) // Keep background compaction from writing to the directory during its deletion.
 	b := new(batch)
-	for i := 1; i < 400; i++ { // several chunks, in several blocks
+	for i := 1; i < 400; i++ { // Spans several chunks and blocks.
 		b.floats(x, sampleAt(time.Duration(i)*time.Minute/2, float64(i)*1.1))
 	}
-	w.append("a", b)
-	w.append("a", new(batch).floats(x, sampleAt(150*time.Minute+time.Second, -1)))
+	ti.append("a", b)
+	ti.append("a", new(batch).floats(x, sampleAt(150*time.Minute+time.Second, -1)))
 	a.db.ForceHeadMMap()
-	require.NoError(t, os.RemoveAll(filepath.Join(w.cfg.Dir, gone)))
-	w.append("a", new(batch).floats(x, sampleAt(4*time.Hour, -2))) // not noticed yet
-	if cuts {
-		t.Log("the cut returned:", a.compactDue(t.Context())) // it may fail, but it must lose nothing
+	require.NoError(t, os.RemoveAll(filepath.Join(ti.cfg.Dir, deleted)))
+	ti.append("a", new(batch).floats(x, sampleAt(4*time.Hour, -2))) // The deletion has not been noticed yet.
+	if compact {
+		t.Log("compaction result:", a.compactDue(t.Context())) // It may fail, but must not lose samples.
 	}
-	before := w.read("a", named("x"))
+	before := ti.read("a", byName("x"))
 	require.Len(t, before[`{__name__="x"}`], 402)
 
-	w.checkDisk()
-	w.forEachOpen((*tenantDB).checkHeadDirs)
+	ti.checkDisk()
+	ti.forEachOpen((*tenantDB).checkHeadDirs)
 	a.compacting.Store(false)
 	more := new(batch).floats(x, sampleAt(5*time.Hour, -3))
-	var res series.AppendResult
-	require.Equal(t, series.Unavailable, series.KindOf(w.Append(t.Context(), "a", &more.Batch, &res)))
-	require.Equal(t, before, w.read("a", named("x")))
-	if stops {
-		w.restart()
+	_, err := ti.tryAppend("a", more)
+	require.Equal(t, series.Unavailable, series.KindOf(err))
+	require.Equal(t, before, ti.read("a", byName("x")))
+	if restart {
+		ti.restart()
 	} else {
-		w.runMaintenance(t.Context())
+		ti.runMaintenance(t.Context())
 	}
-	require.Equal(t, before, w.read("a", named("x")))
-	require.Positive(t, w.lost.Load(), "blocks may be gone, too")
-	require.Equal(t, 1, w.append("a", more).Samples)
-	w.lost.Store(0)
-	w.restart()
-	require.Zero(t, w.lost.Load())
-	require.Len(t, w.read("a", named("x"))[`{__name__="x"}`], 403)
+	require.Equal(t, before, ti.read("a", byName("x")))
+	require.Positive(t, ti.lossReports.Load(), "blocks may have been deleted too")
+	require.Equal(t, 1, ti.append("a", more).Samples)
+	ti.lossReports.Store(0)
+	ti.restart()
+	require.Zero(t, ti.lossReports.Load())
+	require.Len(t, ti.readSeries("a", "x"), 403)
 }
 
-// TSDB begins files for full chunks of the head now and then, and panics if it cannot: one tenant's folder would take the process with it.
-func TestFullChunksOfAHeadWhoseFolderWasDeleted(t *testing.T) {
-	for _, gone := range []string{".", "a", "a/" + headChunksDir} {
-		for _, files := range []bool{false, true} { // that it has written before
+// TSDB panics if it cannot create a head chunk file, so deleting one tenant's directory could crash the process.
+func TestMMapAfterHeadChunksDirDeleted(t *testing.T) {
+	skipIfShort(t)
+	for _, deleted := range []string{".", "a", "a/" + headChunksDir} {
+		for _, files := range []bool{false, true} { // Whether chunk files existed before the deletion.
 			for _, killed := range []bool{false, true} {
-				t.Run(fmt.Sprintf("%s, files %v, killed %v", gone, files, killed), func(t *testing.T) {
-					w := newWorld(t, nil)
-					w.free = disk.Free
-					x := bytesOf("__name__", "x")
+				t.Run(fmt.Sprintf("%s/files=%v/killed=%v", deleted, files, killed), func(t *testing.T) {
+					ti := newTestIngester(t, nil)
+					ti.freeDisk = disk.Free
+					x := metric("x")
 					next := 0
 					fill := func() {
 						b := new(batch)
@@ -92,38 +97,39 @@ func TestFullChunksOfAHeadWhoseFolderWasDeleted(t *testing.T) {
 							b.floats(x, sampleAt(time.Duration(next)*time.Second, float64(next)*1.1))
 							next++
 						}
-						w.append("a", b)
+						ti.append("a", b)
 					}
 					fill()
-					db := w.tenants["a"].db
+					db := ti.tenants["a"].db
 					if files {
 						db.ForceHeadMMap()
-						require.NoError(t, db.Head().Truncate(at(time.Second))) // the next chunk begins a file
+						require.NoError(t, db.Head().Truncate(at(time.Second))) // The next chunk starts a new file.
 						fill()
 					}
-					before := w.read("a", named("x"))
-					require.NoError(t, os.RemoveAll(filepath.Join(w.cfg.Dir, gone)))
-					w.forEachOpen((*tenantDB).checkHeadDirs)
+					before := ti.read("a", byName("x"))
+					require.NoError(t, os.RemoveAll(filepath.Join(ti.cfg.Dir, deleted)))
+					ti.forEachOpen((*tenantDB).checkHeadDirs)
 					db.ForceHeadMMap()
-					require.Equal(t, before, w.read("a", named("x")))
+					require.Equal(t, before, ti.read("a", byName("x")))
 					if !killed {
-						w.runMaintenance(context.Background())
-						require.Equal(t, before, w.read("a", named("x")))
-						require.Positive(t, w.lost.Load())
+						ti.runMaintenance(t.Context())
+						require.Equal(t, before, ti.read("a", byName("x")))
+						require.Positive(t, ti.lossReports.Load())
 						fill()
 						return
 					}
-					as := &world{t: t, cfg: w.cfg, clock: w.clock, bkt: w.bkt, free: disk.Free}
-					as.mem.Store(&heapStats{})
-					as.cfg.Dir = filepath.Join(t.TempDir(), "copy")
-					require.NoError(t, os.CopyFS(as.cfg.Dir, os.DirFS(w.cfg.Dir)))
-					as.start()
-					defer func() { require.NoError(t, as.Close()) }()
-					if strings.HasPrefix(gone, "a/") {
-						require.Subset(t, as.read("a", named("x"))[`{__name__="x"}`], before[`{__name__="x"}`], "the log has all")
-						require.Zero(t, as.lost.Load())
+					restarted := &testIngester{t: t, cfg: ti.cfg, clock: ti.clock, bkt: ti.bkt, freeDisk: disk.Free}
+					restarted.heap.Store(&heapStats{})
+					restarted.cfg.Dir = filepath.Join(t.TempDir(), "copy")
+					require.NoError(t, os.CopyFS(restarted.cfg.Dir, os.DirFS(ti.cfg.Dir)))
+					restarted.start()
+					defer func() { require.NoError(t, restarted.Close()) }()
+					if strings.HasPrefix(deleted, "a/") {
+						got := restarted.readSeries("a", "x")
+						require.Subset(t, got, before[`{__name__="x"}`], "the WAL has every sample")
+						require.Zero(t, restarted.lossReports.Load())
 					} else {
-						require.Positive(t, as.lost.Load())
+						require.Positive(t, restarted.lossReports.Load())
 					}
 				})
 			}
@@ -131,81 +137,82 @@ func TestFullChunksOfAHeadWhoseFolderWasDeleted(t *testing.T) {
 	}
 }
 
-// What a tenant has beside its samples is there again, too, and nobody else can take the folder.
-func TestFolderIsWholeAgainAfterItWasDeleted(t *testing.T) {
-	for _, stops := range []bool{false, true} {
-		t.Run(fmt.Sprintf("it stops then: %v", stops), func(t *testing.T) {
-			w := newWorld(t, nil)
-			w.free = disk.Free
-			x := bytesOf("__name__", "x")
+// After the directory is deleted, the metadata, the exemplar capacity and the lock are restored too.
+func TestDeletedDirectoryIsRestored(t *testing.T) {
+	for _, restart := range []bool{false, true} {
+		t.Run(fmt.Sprintf("restart=%v", restart), func(t *testing.T) {
+			ti := newTestIngester(t, nil)
+			ti.freeDisk = disk.Free
+			x := metric("x")
 			b := new(batch).floats(x, sampleAt(0, 1)).exemplars(x, series.Exemplar{T: at(0), V: 1})
 			b.Metadata = []series.Metadata{{Family: "x", Metadata: metadata.Metadata{Help: "kept"}}}
-			w.append("a", b)
-			require.NoError(t, os.RemoveAll(w.cfg.Dir))
-			w.checkDisk()
-			w.forEachOpen((*tenantDB).checkHeadDirs)
-			if !stops {
-				w.runMaintenance(context.Background())
-				second, err := New(w.cfg, Options{Bucket: w.bkt, Logger: slog.New(slog.DiscardHandler)})
+			ti.append("a", b)
+			require.NoError(t, os.RemoveAll(ti.cfg.Dir))
+			ti.checkDisk()
+			ti.forEachOpen((*tenantDB).checkHeadDirs)
+			if !restart {
+				ti.runMaintenance(t.Context())
+				second, err := New(ti.cfg, Options{Bucket: ti.bkt, Logger: slog.New(slog.DiscardHandler)})
 				require.NoError(t, err)
-				require.ErrorContains(t, second.Start(context.Background()), "another process")
+				require.ErrorContains(t, second.Start(t.Context()), "another process")
 				require.NoError(t, second.Close())
 				more := new(batch)
 				for i := range 3 {
-					more.floats(x, sampleAt(time.Duration(i+1)*time.Second, 1)).exemplars(x, series.Exemplar{T: at(time.Duration(i+1) * time.Second), V: 1})
+					offset := time.Duration(i+1) * time.Second
+					more.floats(x, sampleAt(offset, 1)).exemplars(x, series.Exemplar{T: at(offset), V: 1})
 				}
-				require.Equal(t, 3, w.append("a", more).Exemplars)
-				q, err := w.ExemplarQuerier(context.Background(), "a")
+				require.Equal(t, 3, ti.append("a", more).Exemplars)
+				q, err := ti.ExemplarQuerier(t.Context(), "a")
 				require.NoError(t, err)
-				found, err := q.Select(at(0), at(time.Hour), []*labels.Matcher{named("x")})
+				found, err := q.Select(at(0), at(time.Hour), []*labels.Matcher{byName("x")})
 				require.NoError(t, err)
-				require.Len(t, found[0].Exemplars, 3, "there is room for more than one again")
+				require.Len(t, found[0].Exemplars, 3, "exemplar buffer has its full capacity")
 			}
-			w.restart()
-			facts, err := w.Metadata(context.Background(), "a", "x")
+			ti.restart()
+			families, err := ti.Metadata(t.Context(), "a", "x")
 			require.NoError(t, err)
-			require.Equal(t, "kept", facts["x"][0].Help)
+			require.Equal(t, "kept", families["x"][0].Help)
 		})
 	}
 }
 
-// Who deletes the folder may have started another process on it: that one has it now.
-func TestAnotherProcessHasTheDeletedFolder(t *testing.T) {
-	w := newWorld(t, nil)
-	w.free = disk.Free
-	w.append("a", new(batch).floats(bytesOf("__name__", "x"), sampleAt(0, 1)))
-	require.NoError(t, os.RemoveAll(w.cfg.Dir))
-	second, err := New(w.cfg, Options{Bucket: w.bkt, Logger: slog.New(slog.DiscardHandler)})
+// If another process locks the directory after its deletion, writes fail until that process exits.
+func TestDeletedDirectoryLockedByAnotherProcess(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	ti.freeDisk = disk.Free
+	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
+	require.NoError(t, os.RemoveAll(ti.cfg.Dir))
+	second, err := New(ti.cfg, Options{Bucket: ti.bkt, Logger: slog.New(slog.DiscardHandler)})
 	require.NoError(t, err)
-	require.NoError(t, second.Start(context.Background()))
-	w.checkDisk()
-	var res series.AppendResult
-	err = w.Append(context.Background(), "b", &new(batch).floats(bytesOf("__name__", "x"), sampleAt(0, 1)).Batch, &res)
+	require.NoError(t, second.Start(t.Context()))
+	ti.checkDisk()
+	_, err = ti.tryAppend("b", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	require.ErrorContains(t, err, "another process")
 	require.NoError(t, second.Close())
-	w.checkDisk()
-	require.Equal(t, 1, w.append("b", new(batch).floats(bytesOf("__name__", "x"), sampleAt(0, 1))).Samples)
+	ti.checkDisk()
+	require.Equal(t, 1, ti.append("b", new(batch).floats(metric("x"), sampleAt(0, 1))).Samples)
 }
 
-// Nothing that another process has put into the folder since is taken for a rest of what was deleted.
-func TestWhatAnotherProcessHasInTheDeletedFolderStays(t *testing.T) {
-	w := newWorld(t, nil)
-	w.free = disk.Free
-	x := bytesOf("__name__", "x")
-	w.append("a", new(batch).floats(x, sampleAt(0, 1)))
-	require.NoError(t, os.RemoveAll(w.cfg.Dir))
-	w.forEachOpen((*tenantDB).checkHeadDirs)
-	second, err := New(w.cfg, Options{Bucket: w.bkt, Logger: slog.New(slog.DiscardHandler), Now: w.clock.now})
+// Cleanup after a salvage must not delete files that another process has since created in the directory.
+func TestSalvageKeepsFilesOfAnotherProcess(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	ti.freeDisk = disk.Free
+	x := metric("x")
+	ti.append("a", new(batch).floats(x, sampleAt(0, 1)))
+	require.NoError(t, os.RemoveAll(ti.cfg.Dir))
+	ti.forEachOpen((*tenantDB).checkHeadDirs)
+	second, err := New(ti.cfg, Options{Bucket: ti.bkt, Logger: slog.New(slog.DiscardHandler), Now: ti.clock.now})
 	require.NoError(t, err)
-	require.NoError(t, second.Start(context.Background()))
+	require.NoError(t, second.Start(t.Context()))
 	var res series.AppendResult
-	require.NoError(t, second.Append(context.Background(), "a", &new(batch).floats(x, sampleAt(time.Second, 2)).Batch, &res))
-	require.ErrorContains(t, w.Close(), "another process")
-	w.Ingester = nil
+	b := new(batch).floats(x, sampleAt(time.Second, 2))
+	require.NoError(t, second.Append(t.Context(), "a", &b.Batch, &res))
+	require.ErrorContains(t, ti.Close(), "another process")
+	ti.Ingester = nil
 	logs, err := filepath.Glob(filepath.Join(second.cfg.Dir, "a", "wal", "0*"))
 	require.NoError(t, err)
-	require.NotEmpty(t, logs, "it is in use")
+	require.NotEmpty(t, logs, "the other process's WAL was deleted")
 	require.NoError(t, second.Close())
-	w.start()
-	require.Len(t, w.read("a", named("x"))[`{__name__="x"}`], 2)
+	ti.start()
+	require.Len(t, ti.readSeries("a", "x"), 2)
 }

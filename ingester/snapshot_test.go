@@ -3,7 +3,6 @@ package ingester
 import (
 	"context"
 	"io"
-	"math"
 	"path"
 	"path/filepath"
 	"sync"
@@ -16,19 +15,18 @@ import (
 	"github.com/thanos-io/objstore"
 )
 
-// A copy of all that is here comes into the bucket, whether it was in a block, in the head, or late, while writes go
-// on.
-func TestCopy(t *testing.T) {
-	w := newWorld(t, nil)
-	x := bytesOf("__name__", "x")
+// A snapshot uploads blocks, in-order head samples and out-of-order samples, while writes continue.
+func TestUploadSnapshot(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	x := metric("x")
 	for m := range 5 * 60 {
-		w.append("a", new(batch).floats(x, sampleAt(time.Duration(m)*time.Minute-3*time.Hour, float64(m))))
+		ti.append("a", new(batch).floats(x, sampleAt(time.Duration(m)*time.Minute-3*time.Hour, float64(m))))
 	}
-	w.append("a", new(batch).floats(bytesOf("__name__", "x", "late", "yes"), sampleAt(time.Minute, 7)))
-	require.NoError(t, w.tenants["a"].db.Compact(t.Context()))
-	require.NotEmpty(t, w.tenants["a"].db.Blocks())
-	series := w.headSeries()
-	before := w.read("a", named("x"))
+	ti.append("a", new(batch).floats(metric("x", "ooo", "yes"), sampleAt(time.Minute, 7)))
+	require.NoError(t, ti.tenants["a"].db.Compact(t.Context()))
+	require.NotEmpty(t, ti.tenants["a"].db.Blocks())
+	series := ti.headSeries()
+	before := ti.read("a", byName("x"))
 
 	stop := make(chan struct{})
 	var writing sync.WaitGroup
@@ -38,95 +36,97 @@ func TestCopy(t *testing.T) {
 			case <-stop:
 				return
 			default:
-				w.append("a", new(batch).floats(bytesOf("__name__", "y"), sampleAt(2*time.Hour+time.Duration(i)*time.Millisecond, 1)))
+				offset := 2*time.Hour + time.Duration(i)*time.Millisecond
+				ti.append("a", new(batch).floats(metric("y"), sampleAt(offset, 1)))
 			}
 		}
 	})
-	require.NoError(t, w.UploadSnapshot(t.Context()))
+	require.NoError(t, ti.UploadSnapshot(t.Context()))
 	close(stop)
 	writing.Wait()
-	require.Equal(t, before, w.read("a", named("x")))
-	require.GreaterOrEqual(t, w.headSeries(), series, "the head is as it was")
-	require.NoDirExists(t, filepath.Join(w.tenants["a"].dir, snapshotDir))
+	require.Equal(t, before, ti.read("a", byName("x")))
+	require.GreaterOrEqual(t, ti.headSeries(), series, "head is not truncated")
+	require.NoDirExists(t, filepath.Join(ti.tenants["a"].dir, snapshotDir))
 
-	copied := w.inBucket()
+	copied := ti.readBucket()
 	delete(copied, `{__name__="y"}`)
 	require.Equal(t, before, copied)
 }
 
-// A copy needs room on the disk for one block, not for the whole head, and leaves writes what they need.
-func TestCopiesAreSparingWithTheDisk(t *testing.T) {
-	w := newWorld(t, nil)
+// A snapshot needs disk space for only one block at a time, and leaves enough for writes.
+func TestSnapshotDiskUsage(t *testing.T) {
+	ti := newTestIngester(t, nil)
 	for m := range 5 * 60 {
-		w.append("a", new(batch).floats(bytesOf("__name__", "x"), sampleAt(time.Duration(m)*time.Minute-3*time.Hour, 1)))
+		ti.append("a", new(batch).floats(metric("x"), sampleAt(time.Duration(m)*time.Minute-3*time.Hour, 1)))
 	}
-	a := w.tenants["a"]
+	a := ti.tenants["a"]
 	require.Greater(t, len(a.headRanges()), 1)
-	limit := 0
-	w.bucket = &watching{w.bkt, func() { limit = max(limit, len(blockDirs(filepath.Join(a.dir, snapshotDir)))) }}
+	maxBlocks := 0
+	ti.bucket = &hookBucket{ti.bkt, func() {
+		maxBlocks = max(maxBlocks, len(blockDirs(filepath.Join(a.dir, snapshotDir))))
+	}}
 
-	w.free = func(string) (int64, error) { return w.cfg.MinFreeDisk * 3 / 2, nil }
-	w.checkDisk()
-	require.ErrorContains(t, w.UploadSnapshot(t.Context()), "insufficient disk space")
-	require.NoError(t, w.Admit())
-	require.Zero(t, limit)
+	ti.freeDisk = func(string) (int64, error) { return ti.cfg.MinFreeDisk * 3 / 2, nil }
+	ti.checkDisk()
+	require.ErrorContains(t, ti.UploadSnapshot(t.Context()), "insufficient disk space")
+	require.NoError(t, ti.Admit())
+	require.Zero(t, maxBlocks)
 	require.NoDirExists(t, filepath.Join(a.dir, snapshotDir))
 
-	w.free = func(string) (int64, error) { return w.cfg.MinFreeDisk * 2, nil }
-	w.checkDisk()
-	require.NoError(t, w.UploadSnapshot(t.Context()))
-	require.Equal(t, 1, limit)
-	require.Equal(t, w.read("a", named("x")), w.inBucket())
+	ti.freeDisk = func(string) (int64, error) { return ti.cfg.MinFreeDisk * 2, nil }
+	ti.checkDisk()
+	require.NoError(t, ti.UploadSnapshot(t.Context()))
+	require.Equal(t, 1, maxBlocks)
+	require.Equal(t, ti.read("a", byName("x")), ti.readBucket())
 }
 
-// watching calls seen at each upload.
-type watching struct {
+// hookBucket calls onUpload before each upload.
+type hookBucket struct {
 	objstore.Bucket
-	seen func()
+	onUpload func()
 }
 
-func (b *watching) Upload(ctx context.Context, name string, r io.Reader, o ...objstore.ObjectUploadOption) error {
-	b.seen()
+func (b *hookBucket) Upload(ctx context.Context, name string, r io.Reader, o ...objstore.ObjectUploadOption) error {
+	b.onUpload()
 	return b.Bucket.Upload(ctx, name, r, o...)
 }
 
-// History may come for hours, and its blocks are cut one after the other meanwhile. Copies do not wait for the last
-// one.
-func TestCopyWhileBlocksAreCut(t *testing.T) {
-	w := newWorld(t, nil)
-	w.append("a", new(batch).floats(bytesOf("__name__", "x"), sampleAt(0, 1)))
-	a := w.tenants["a"]
+// A backfill can keep compaction running for hours. A snapshot must not wait for it to finish.
+func TestSnapshotDuringCompaction(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
+	a := ti.tenants["a"]
 	a.compacting.Store(true)
 	defer a.compacting.Store(false)
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute) // for code that waits without end
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute) // Fail instead of hanging.
 	defer cancel()
-	require.NoError(t, w.UploadSnapshot(ctx))
+	require.NoError(t, ti.UploadSnapshot(ctx))
 }
 
-// A block is uploaded once, though several want to have it in the bucket.
-func TestShippingTwiceAtOnce(t *testing.T) {
-	w := newWorld(t, nil)
-	bkt := &counting{Bucket: w.bkt}
-	w.bucket = bkt
-	w.append("a", new(batch).floats(bytesOf("__name__", "x"), sampleAt(0, 1)))
-	a := w.tenants["a"]
+// Concurrent calls to ship upload a block only once.
+func TestConcurrentShipping(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	bkt := &countingBucket{Bucket: ti.bkt}
+	ti.bucket = bkt
+	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
+	a := ti.tenants["a"]
 	require.NoError(t, a.compactHead(t.Context()))
 	var all sync.WaitGroup
 	for range 4 {
 		all.Go(func() { assert.NoError(t, a.ship(t.Context(), false)) })
 	}
 	all.Wait()
-	require.Len(t, w.written(), 1)
+	require.Len(t, ti.manifests(), 1)
 	require.EqualValues(t, 1, bkt.manifests.Load())
 }
 
-// counting counts how often a manifest is uploaded. It takes its time, so that whoever uploads meets the others.
-type counting struct {
+// countingBucket counts manifest uploads. It delays each upload so that concurrent ones overlap.
+type countingBucket struct {
 	objstore.Bucket
 	manifests atomic.Int64
 }
 
-func (c *counting) Upload(ctx context.Context, name string, r io.Reader, o ...objstore.ObjectUploadOption) error {
+func (c *countingBucket) Upload(ctx context.Context, name string, r io.Reader, o ...objstore.ObjectUploadOption) error {
 	time.Sleep(10 * time.Millisecond)
 	if path.Ext(name) == ".json" {
 		c.manifests.Add(1)
@@ -134,25 +134,14 @@ func (c *counting) Upload(ctx context.Context, name string, r io.Reader, o ...ob
 	return c.Bucket.Upload(ctx, name, r, o...)
 }
 
-// An error says that some of it may be here only.
-func TestCopyWithoutTheBucket(t *testing.T) {
-	w := newWorld(t, nil)
-	bkt := &failing{Bucket: w.bkt, down: true}
-	w.bucket = bkt
-	w.append("a", new(batch).floats(bytesOf("__name__", "x"), sampleAt(0, 1)))
-	require.ErrorContains(t, w.UploadSnapshot(t.Context()), "tenant a")
-	require.Empty(t, w.written())
+func TestSnapshotFailsDuringBucketOutage(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	bkt := &failingBucket{Bucket: ti.bkt, down: true}
+	ti.bucket = bkt
+	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
+	require.ErrorContains(t, ti.UploadSnapshot(t.Context()), "tenant a")
+	require.Empty(t, ti.manifests())
 	bkt.down = false
-	require.NoError(t, w.UploadSnapshot(t.Context()))
-	require.Len(t, w.written(), 1)
-}
-
-// Unshipped returns the time (Unix ms) of the oldest sample that is not in the bucket for every querier to see: see
-// tenantDB.
-func (w *world) Unshipped() int64 {
-	oldest := int64(math.MaxInt64)
-	for _, t := range w.sortedTenants() {
-		oldest = min(oldest, t.minUnshippedTime())
-	}
-	return oldest
+	require.NoError(t, ti.UploadSnapshot(t.Context()))
+	require.Len(t, ti.manifests(), 1)
 }

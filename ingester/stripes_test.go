@@ -2,12 +2,12 @@ package ingester
 
 import "testing"
 
-func TestStripesFollowSeriesAndWhatIsLeft(t *testing.T) {
+func TestStripesFor(t *testing.T) {
 	inUse := 0
 	for i, want := range []int{131072, 65536, 32768, 16384, 8192, 4096, 2048, 2048, 2048, 2048} {
 		got := stripesFor(0, inUse)
 		if got != want {
-			t.Errorf("new tenant %d gets %d stripes, want %d", i, got, want)
+			t.Errorf("new tenant %d: got %d stripes, want %d", i, got, want)
 		}
 		inUse += got
 	}
@@ -25,7 +25,7 @@ func TestStripesFollowSeriesAndWhatIsLeft(t *testing.T) {
 		{1 << 40, initialStripeBudget, 1 << 20},
 	} {
 		if got := stripesFor(c.series, c.inUse); got != c.want {
-			t.Errorf("%d series with %d stripes in use: %d stripes, want %d", c.series, c.inUse, got, c.want)
+			t.Errorf("stripesFor(%d, %d) = %d, want %d", c.series, c.inUse, got, c.want)
 		}
 	}
 }

@@ -1,0 +1,393 @@
+package ingester
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// A second sample for a timestamp is a resend if its bits are identical, and otherwise a conflict that keeps the first
+// value. This holds wherever the first sample is stored.
+func TestDuplicateTimestamp(t *testing.T) {
+	x := metric("x", "UUID", "GPU-0001")
+	nan, stale := math.NaN(), staleNaN
+	cases := []struct {
+		name          string
+		first, second float64
+		conflict      bool
+	}{
+		{"equal values", 5, 5, false},
+		{"different values", 5, 6, true},
+		{"zero and negative zero", 0, math.Copysign(0, -1), true},
+		{"NaN", nan, nan, false},
+		{"staleness marker", stale, stale, false},
+		{"value after staleness marker", stale, 7, true},
+		{"+Inf", math.Inf(1), math.Inf(1), false},
+	}
+	locations := []struct {
+		name    string
+		prepare func(ti *testIngester)
+	}{
+		{"newest sample", func(*testIngester) {}},
+		{"newest sample after a restart", func(ti *testIngester) { ti.restart() }},
+		{"older than the newest", func(ti *testIngester) {
+			ti.append("a", new(batch).floats(x, sampleAt(10*time.Minute, 1)))
+		}},
+		{"older than the newest after a restart", func(ti *testIngester) {
+			ti.append("a", new(batch).floats(x, sampleAt(10*time.Minute, 1)))
+			ti.restart()
+		}},
+		{"stored out of order", func(ti *testIngester) {}},
+		{"in a block", func(ti *testIngester) {
+			require.NoError(ti.t, ti.Flush(t.Context()))
+			ti.append("a", new(batch).floats(metric("other"), sampleAt(30*time.Minute, 1)))
+		}},
+		{"in a block, head empty", func(ti *testIngester) { require.NoError(ti.t, ti.Flush(t.Context())) }},
+	}
+	for _, location := range locations {
+		for _, c := range cases {
+			t.Run(location.name+"/"+c.name, func(t *testing.T) {
+				ti := newTestIngester(t, nil)
+				if location.name == "stored out of order" {
+					ti.append("a", new(batch).floats(x, sampleAt(10*time.Minute, 1)))
+				}
+				first := ti.append("a", new(batch).floats(x, sampleAt(0, c.first)))
+				require.Equal(t, 1, first.Samples)
+				location.prepare(ti)
+				before := ti.read("a", byName("x"))
+
+				second := ti.append("a", new(batch).floats(x, sampleAt(0, c.second)))
+				if c.conflict {
+					require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, countByReason(&second.Rejected))
+					require.Contains(t, second.Rejected.Error(), `x{UUID="GPU-0001"}`)
+				} else {
+					require.Zero(t, second.Rejected.Total(), second.Rejected.First)
+					require.Equal(t, 1, second.Samples)
+				}
+				require.Equal(t, before, ti.read("a", byName("x")), "stored samples changed")
+				ti.restart()
+				require.Equal(t, before, ti.read("a", byName("x")), "stored samples changed after restart")
+			})
+		}
+	}
+}
+
+// Several entries for one series behave like a single entry.
+func TestSeriesTwiceInOneRequest(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	x := metric("x", "a", "1")
+	ti.append("a", new(batch).floats(metric("y"), sampleAt(time.Minute, 0)))
+	res := ti.append("a", new(batch).
+		floats(x, sampleAt(30*time.Second, 1), sampleAt(45*time.Second, 2)).
+		floats(x, sampleAt(30*time.Second, 1), sampleAt(45*time.Second, 3)).
+		floats(x, sampleAt(15*time.Second, 0)))
+	require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, countByReason(&res.Rejected))
+	require.Contains(t, res.Rejected.First, "3", "error includes the rejected value")
+	require.Equal(t, 4, res.Samples)
+	require.Equal(t, map[string][]string{`{__name__="x", a="1"}`: {"15:0", "30:1", "45:2"}}, ti.read("a", byName("x")))
+}
+
+func TestManySamplesAtOneTimestampInOneEntry(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	x := metric("x")
+	samples := make([]series.Sample, 80_000)
+	for i := range samples {
+		samples[i] = sampleAt(0, float64(i/2)) // Each value appears twice.
+	}
+	res := ti.append("a", new(batch).floats(x, samples...))
+	require.Equal(t, 80_000, res.Samples+res.Rejected.Total())
+	require.Equal(t, map[string][]string{`{__name__="x"}`: {"0:0"}}, ti.read("a", byName("x")))
+	require.Equal(t, 79_998, countByReason(&res.Rejected)[series.ReasonConflict], "all values but the first conflict")
+}
+
+// An invalid sample does not affect the rest of the request, wherever it appears.
+func TestPartialRejection(t *testing.T) {
+	for _, position := range []int{0, 250, 499} {
+		for name, bad := range map[string]series.Sample{
+			"too old":  sampleAt(-5*time.Hour, 1),
+			"conflict": sampleAt(0, 99),
+		} {
+			t.Run(fmt.Sprint(name, " at ", position), func(t *testing.T) {
+				ti := newTestIngester(t, nil)
+				ti.append("a", new(batch).floats(metric("m", "i", fmt.Sprint(position)), sampleAt(0, 1)))
+				b := new(batch)
+				for i := range 500 {
+					s := sampleAt(time.Minute, float64(i))
+					if i == position {
+						s = bad
+					}
+					b.floats(metric("m", "i", fmt.Sprint(i)), s)
+				}
+				for range 2 { // A resend has the same outcome.
+					res := ti.append("a", b)
+					require.Equal(t, 499, res.Samples)
+					require.Equal(t, 1, res.Rejected.Total())
+					require.Contains(t, res.Rejected.First, fmt.Sprintf(`i="%d"`, position))
+					require.Len(t, ti.read("a", byName("m")), 500)
+				}
+			})
+		}
+	}
+}
+
+// A client can deliver its backlog after an outage. Resends are no-ops, and the error for a sample outside the
+// out-of-order window says how far behind it is.
+func TestBacklogAfterOutage(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	a, b := metric("a"), metric("b")
+	var want []string
+	for m := range 10 {
+		ti.append("x", new(batch).floats(a, sampleAt(time.Duration(m)*time.Minute, float64(m))))
+	}
+	for m := range 100 {
+		ti.append("x", new(batch).floats(b, sampleAt(time.Duration(m)*time.Minute, 1)))
+	}
+	for m := range 100 {
+		if m == 50 {
+			ti.restart()
+		}
+		res := ti.append("x", new(batch).floats(a, sampleAt(time.Duration(m)*time.Minute, float64(m))))
+		require.Equal(t, 1, res.Samples, "minute %d: %s", m, res.Rejected.First)
+		want = append(want, fmt.Sprintf("%d:%d", m*60, m))
+	}
+	require.Equal(t, want, ti.readSeries("x", "a"))
+
+	res := ti.append("x", new(batch).floats(a, sampleAt(-23*time.Hour, 1)))
+	require.Equal(t, map[series.Reason]int{series.ReasonTooOld: 1}, countByReason(&res.Rejected))
+	require.Contains(t, res.Rejected.First, "24h39m0s behind")
+	require.Contains(t, res.Rejected.First, "2h0m0s")
+}
+
+// Concurrent clients send samples of the same series in any order. None are lost or rejected.
+func TestConcurrentAppends(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	const rounds, nSeries, senders = 40, 100, 8
+	var wg sync.WaitGroup
+	for sender := range senders {
+		wg.Go(func() {
+			for round := sender; round < rounds; round += senders {
+				sample := sampleAt(time.Duration(round)*time.Second, float64(round))
+				b := new(batch)
+				for s := range nSeries {
+					b.floats(metric("m", "s", fmt.Sprint(s)), sample)
+				}
+				if res, err := ti.tryAppend("a", b); err != nil || res.Samples != nSeries {
+					t.Errorf("round %d: %v, stored %d, rejected %s", round, err, res.Samples, res.Rejected.First)
+				}
+			}
+		})
+	}
+	wg.Wait()
+	got := ti.read("a", byName("m"))
+	require.Len(t, got, nSeries)
+	for name, samples := range got {
+		require.Len(t, samples, rounds, name)
+	}
+}
+
+func TestCachedReferences(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	x := metric("x")
+	b := new(batch).floats(x, sampleAt(0, 1))
+	ti.append("a", b)
+	ref := b.Entries[0].Ref
+	require.NotZero(t, ref.ID)
+
+	next := new(batch).floats(x, sampleAt(time.Second, 2))
+	next.Entries[0].Ref = ref
+	ti.append("a", next)
+	require.Equal(t, ref, next.Entries[0].Ref)
+
+	t.Run("reference from another epoch is ignored", func(t *testing.T) {
+		ti.restart()
+		other := new(batch).floats(metric("other"), sampleAt(2*time.Second, 3))
+		other.Entries[0].Ref = ref
+		ti.append("a", other)
+		require.Equal(t, map[string][]string{`{__name__="other"}`: {"2:3"}}, ti.read("a", byName("other")))
+		require.Len(t, ti.readSeries("a", "x"), 2)
+	})
+	t.Run("reference to a deleted series recreates it", func(t *testing.T) {
+		b := new(batch).floats(x, sampleAt(3*time.Second, 3))
+		ti.append("a", b)
+		require.NoError(t, ti.Flush(t.Context()))
+		after := new(batch).floats(x, sampleAt(4*time.Second, 4))
+		after.Entries[0].Ref = b.Entries[0].Ref
+		res := ti.append("a", after)
+		require.Equal(t, 1, res.Samples, res.Rejected.First)
+		require.Equal(t, []string{"0:1", "1:2", "3:3", "4:4"}, ti.readSeries("a", "x"))
+	})
+}
+
+func TestStaleReferenceTwiceInOneRequest(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	x := metric("x")
+	b := new(batch).floats(x, sampleAt(0, 1))
+	ti.append("a", b)
+	require.NoError(t, ti.Flush(t.Context())) // Removes the series from the head.
+	twice := new(batch).floats(x, sampleAt(time.Second, 2)).floats(x, sampleAt(time.Second, 3))
+	for i := range twice.Entries {
+		twice.Entries[i].Ref = b.Entries[0].Ref
+	}
+	res := ti.append("a", twice)
+	require.Equal(t, 1, res.Samples)
+	require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, countByReason(&res.Rejected))
+	require.Equal(t, []string{"0:1", "1:2"}, ti.readSeries("a", "x"))
+}
+
+func TestDescendingTimestampsInOneEntry(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	samples := make([]series.Sample, 20_000)
+	for i := range samples {
+		samples[i] = series.Sample{T: at(0) - int64(i)*100, V: float64(i)}
+	}
+	res := ti.append("a", new(batch).floats(metric("x"), samples...))
+	require.Equal(t, len(samples), res.Samples)
+	require.Len(t, ti.readSeries("a", "x"), len(samples))
+}
+
+// The staleness marker of a native histogram series is sent as a float.
+func TestHistogramStalenessMarkerResend(t *testing.T) {
+	for _, floats := range []bool{false, true} {
+		ti := newTestIngester(t, nil)
+		h := testHistogram(3)
+		first := series.Histogram{T: at(0), H: h}
+		if floats {
+			first = series.Histogram{T: at(0), FH: h.ToFloat(nil)}
+		}
+		x := metric("h")
+		ti.append("a", new(batch).histogram(x, first))
+		marker := series.Sample{T: at(time.Second), V: staleNaN}
+		for range 2 {
+			res := ti.append("a", new(batch).floats(x, marker))
+			require.Equal(t, 1, res.Samples, res.Rejected.First)
+		}
+		later := first
+		later.T = at(time.Minute)
+		ti.append("a", new(batch).histogram(x, later))
+		res := ti.append("a", new(batch).floats(x, marker))
+		require.Equal(t, 1, res.Samples, "out of order: %s", res.Rejected.First)
+		require.Len(t, ti.readSeries("a", "h"), 3)
+	}
+}
+
+// When concurrent requests create the same series, none may be acknowledged before the series record is in the WAL.
+func TestConcurrentSeriesCreation(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	var wg sync.WaitGroup
+	for sender := range 8 {
+		wg.Go(func() {
+			for round := range 20 {
+				sample := sampleAt(time.Duration(sender)*time.Second, float64(sender))
+				b := new(batch)
+				for s := range 50 {
+					b.floats(metric("m", "s", fmt.Sprint(s), "round", fmt.Sprint(round)), sample)
+				}
+				if res, err := ti.tryAppend("a", b); err != nil || res.Samples != 50 {
+					t.Errorf("%v, stored %d, rejected %s", err, res.Samples, res.Rejected.First)
+				}
+			}
+		})
+	}
+	wg.Wait()
+	ti.restart()
+	got := ti.read("a", byName("m"))
+	require.Len(t, got, 1000)
+	for name, samples := range got {
+		require.Len(t, samples, 8, name)
+	}
+}
+
+func TestCancelWhileWaitingForCreateLock(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	ti.append("a", new(batch).floats(metric("old"), sampleAt(0, 1)))
+	other := ti.sortedTenants()[0].createMu
+	require.NoError(t, other.lock(t.Context()))
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	var res series.AppendResult
+	err := ti.Append(ctx, "a", &new(batch).floats(metric("new"), sampleAt(0, 1)).Batch, &res)
+	require.Equal(t, series.Unavailable, series.KindOf(err))
+	require.ErrorIs(t, err, context.Canceled)
+	other.unlock()
+	require.Equal(t, 1, ti.append("a", new(batch).floats(metric("new"), sampleAt(0, 1))).Samples)
+}
+
+func TestHistograms(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	good := testHistogram
+	bad := good(3)
+	bad.PositiveBuckets = []int64{-5}
+	custom := &histogram.FloatHistogram{
+		Count: 4, Sum: 2, Schema: histogram.CustomBucketsSchema, CustomValues: []float64{1, 2},
+		PositiveSpans: []histogram.Span{{Length: 2}}, PositiveBuckets: []float64{1, 3},
+	}
+	res := ti.append("a", new(batch).
+		histogram(metric("h"), series.Histogram{T: at(0), H: good(3)}, series.Histogram{T: at(time.Second), H: good(5)}).
+		histogram(metric("bad"), series.Histogram{T: at(0), H: bad}).
+		histogram(metric("fh"), series.Histogram{T: at(0), FH: custom}).
+		floats(metric("x"), sampleAt(0, 1)))
+	require.Equal(t, 3, res.Histograms)
+	require.Equal(t, 1, res.Samples)
+	require.Equal(t, map[series.Reason]int{series.ReasonInvalidHistogram: 1}, countByReason(&res.Rejected))
+	require.Contains(t, res.Rejected.First, "bad{}")
+
+	res = ti.append("a", new(batch).histogram(metric("h"), series.Histogram{T: at(0), H: good(3)}))
+	require.Equal(t, 1, res.Histograms, "an identical out-of-order histogram is a resend")
+	res = ti.append("a", new(batch).histogram(metric("h"), series.Histogram{T: at(0), H: good(4)}))
+	require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, countByReason(&res.Rejected))
+	res = ti.append("a", new(batch).floats(metric("h"), sampleAt(0, 4)))
+	require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, countByReason(&res.Rejected), "type differs")
+
+	want := map[string][]string{`{__name__="h"}`: {"0:h3", "1:h5"}}
+	require.Equal(t, want, ti.read("a", byName("h")))
+	require.NoError(t, ti.Flush(context.Background()))
+	require.Equal(t, want, ti.read("a", byName("h")))
+	require.Equal(t, map[string][]string{`{__name__="fh"}`: {"0:fh4"}}, ti.read("a", byName("fh")))
+}
+
+// A NaN zero threshold would make the PromQL engine loop forever.
+func TestHistogramsWithInvalidZeroThreshold(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	for _, threshold := range []float64{math.NaN(), -1, math.Inf(1)} {
+		h := testHistogram(3)
+		h.ZeroThreshold = threshold
+		res := ti.append("a", new(batch).
+			histogram(metric("h"), series.Histogram{T: at(0), H: h}).
+			histogram(metric("fh"), series.Histogram{T: at(0), FH: h.ToFloat(nil)}))
+		require.Equal(t, map[series.Reason]int{series.ReasonInvalidHistogram: 2}, countByReason(&res.Rejected), threshold)
+	}
+}
+
+func TestStartTimestampsAreKept(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	x := metric("x_total")
+	ti.append("a", new(batch).floats(x,
+		series.Sample{ST: at(-time.Minute), T: at(0), V: 1},
+		series.Sample{ST: at(-time.Minute), T: at(time.Second), V: 2}))
+	check := func() {
+		q, _, err := ti.Querier(t.Context(), "a", 0, math.MaxInt64, nil)
+		require.NoError(t, err)
+		defer q.Close()
+		set := q.Select(t.Context(), true, nil, byName("x_total"))
+		require.True(t, set.Next())
+		it := set.At().Iterator(nil)
+		for range 2 {
+			require.Equal(t, chunkenc.ValFloat, it.Next())
+			require.Equal(t, at(-time.Minute), it.AtST())
+		}
+	}
+	check()
+	ti.restart()
+	check()
+	require.NoError(t, ti.Flush(t.Context()))
+	check()
+}

@@ -1,0 +1,135 @@
+package ingester
+
+import (
+	"errors"
+	"fmt"
+	"math"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/pkg/rangecache"
+)
+
+// If a block is corrupted before its upload, the readable part is uploaded and shipping continues.
+func TestCorruptUnshippedBlockIsRescued(t *testing.T) {
+	for name, c := range map[string]struct {
+		file string
+		harm func([]byte)
+		rest bool
+	}{
+		"chunk": {"chunks/000001", func(b []byte) { b[len(b)-6] ^= 1 }, true},
+		"index": {"index", func(b []byte) { clear(b[:len(b)/2]) }, false},
+	} {
+		for _, standalone := range []bool{true, false} {
+			t.Run(fmt.Sprint(name, "/standalone=", standalone), func(t *testing.T) {
+				ti := newTestIngester(t, nil)
+				ti.standalone = standalone
+				ti.restart()
+				bkt := &failingBucket{Bucket: ti.bkt, down: true}
+				ti.bucket = bkt
+				ti.append("a", new(batch).
+					floats(metric("x"), sampleAt(0, 1)).
+					floats(metric("y"), sampleAt(0, 1)))
+				require.Error(t, ti.Flush(t.Context()))
+				ti.append("a", new(batch).floats(metric("z"), sampleAt(time.Hour, 1)))
+				tenant := ti.tenants["a"]
+				corrupt := blockDirs(tenant.dir)[0]
+				ti.corruptInPlace(filepath.Join(corrupt, c.file), c.harm)
+
+				require.Error(t, ti.UploadSnapshot(t.Context()), "the bucket is down")
+				bkt.down = false
+				for range 2 { // TSDB may not have reloaded its blocks in between.
+					require.NoError(t, ti.UploadSnapshot(t.Context()))
+				}
+				want := map[string][]string{`{__name__="z"}`: {"3600:1"}}
+				if c.rest {
+					want[`{__name__="x"}`] = []string{"0:1"}
+				}
+				require.Equal(t, want, ti.readBucket())
+				ti.reloadBlocks()
+				anyName := labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, ".+")
+				require.Equal(t, want, ti.read("a", anyName))
+				require.DirExists(t, filepath.Join(tenant.dir, quarantineDir, corrupt))
+				ti.runMaintenance(t.Context())
+				require.Zero(t, tenant.pendingUploads())
+				if standalone {
+					require.NotEmpty(t, ti.lossWarnings(0, time.Minute))
+					require.Empty(t, ti.lossWarnings(time.Hour, 2*time.Hour))
+				} else {
+					require.EqualValues(t, 1, ti.lossReports.Load())
+				}
+			})
+		}
+	}
+}
+
+// corruptInPlace modifies a memory-mapped file of tenant a without truncating it.
+func (ti *testIngester) corruptInPlace(file string, change func([]byte)) {
+	ti.t.Helper()
+	path := filepath.Join(ti.cfg.Dir, "a", file)
+	content, err := os.ReadFile(path)
+	require.NoError(ti.t, err)
+	change(content)
+	f, err := os.OpenFile(path, os.O_WRONLY, 0)
+	require.NoError(ti.t, err)
+	_, err = f.WriteAt(content, 0)
+	require.NoError(ti.t, errors.Join(err, f.Close()))
+}
+
+// readBucket is like read, but returns all of tenant a's samples in the bucket.
+func (ti *testIngester) readBucket() map[string][]string {
+	ti.t.Helper()
+	cache, err := rangecache.New(rangecache.Config{}, ti.bkt, nil, nil)
+	require.NoError(ti.t, err)
+	defer cache.Close()
+	q := scan.NewReader(cache, 1<<20, nil).Querier("a", ti.manifests(), math.MinInt64, math.MaxInt64)
+	defer q.Close()
+	return ti.selectAll(q, labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, ".+"))
+}
+
+// If a block is corrupted after its upload, queries that need it fail until it is served from the bucket.
+func TestCorruptShippedBlockIsDeleted(t *testing.T) {
+	skipIfShort(t)
+	ti := newTestIngester(t, func(c *Config) { c.MaintenanceInterval = time.Second })
+	for i := range 10 {
+		ti.append("a", new(batch).floats(metric("x"), sampleAt(time.Duration(i)*time.Second, float64(i*i))))
+	}
+	require.NoError(t, ti.Flush(t.Context()))
+	tenant := ti.tenants["a"]
+	name := blockDirs(tenant.dir)[0]
+	ti.corruptInPlace(filepath.Join(name, "chunks", "000001"), func(b []byte) { b[len(b)-6] ^= 1 })
+
+	query := func() error {
+		q, _, err := ti.Querier(t.Context(), "a", math.MinInt64, math.MaxInt64, nil)
+		require.NoError(t, err)
+		defer q.Close()
+		set := q.Select(t.Context(), false, nil, byName("x"))
+		for set.Next() {
+			it := set.At().Iterator(nil)
+			for it.Next() != chunkenc.ValNone {
+			}
+			if it.Err() != nil {
+				return it.Err()
+			}
+		}
+		return set.Err()
+	}
+	require.Error(t, query())
+	time.Sleep(2500 * time.Millisecond) // Wait for maintenance and a block reload.
+	require.Len(t, blockDirs(tenant.dir), 1, "upload is not visible yet")
+	ti.clock.advance(ti.cfg.VisibleAfter)
+	require.Eventually(t, func() bool { return len(tenant.db.Blocks()) == 0 }, time.Minute, 50*time.Millisecond)
+	require.NoError(t, query())
+	q, covered, err := ti.Querier(t.Context(), "a", math.MinInt64, math.MaxInt64, nil)
+	require.NoError(t, err)
+	require.NoError(t, q.Close())
+	require.Empty(t, covered, "block is served from the bucket")
+}

@@ -1,0 +1,298 @@
+package ingester
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"math"
+	"os"
+	"path/filepath"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/value"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
+)
+
+// fakeClock is a manually advanced clock.
+type fakeClock struct {
+	mu sync.Mutex
+	t  time.Time
+}
+
+func (c *fakeClock) now() time.Time {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.t
+}
+
+func (c *fakeClock) advance(d time.Duration) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.t = c.t.Add(d)
+}
+
+// testIngester is an Ingester with a fake clock, bucket, disk and heap.
+type testIngester struct {
+	t              *testing.T
+	cfg            Config
+	clock          *fakeClock
+	bkt            objstore.Bucket
+	freeDisk       func(string) (int64, error)
+	heap           atomic.Pointer[heapStats]
+	lossReports    atomic.Int64 // Number of calls to OnDataLoss.
+	lossErr        error        // Returned by OnDataLoss.
+	standalone     bool         // Leave OnDataLoss nil.
+	lowerWatermark func(context.Context, int64) error
+	*Ingester
+}
+
+// base is the origin of most sample timestamps. It is recent and aligned to a block boundary.
+var base = time.Now().Truncate(2 * time.Hour).Add(-2 * time.Hour)
+
+func at(offset time.Duration) int64 { return base.Add(offset).UnixMilli() }
+
+var staleNaN = math.Float64frombits(value.StaleNaN)
+
+func skipIfShort(t *testing.T) {
+	t.Helper()
+	if testing.Short() {
+		t.Skip("skipping slow test in short mode")
+	}
+}
+
+func newTestIngester(t *testing.T, change func(*Config)) *testIngester {
+	t.Helper()
+	cfg := DefaultConfig()
+	cfg.Dir = filepath.Join(t.TempDir(), "ingester")
+	cfg.MaintenanceInterval = time.Hour // Tests call runMaintenance directly.
+	cfg.HeadStripes = 64
+	if change != nil {
+		change(&cfg)
+	}
+	ti := &testIngester{t: t, cfg: cfg, clock: &fakeClock{t: base.Add(3 * time.Hour)}, bkt: objstore.NewInMemBucket()}
+	ti.freeDisk = func(string) (int64, error) { return 1 << 40, nil }
+	ti.heap.Store(&heapStats{})
+	ti.start()
+	t.Cleanup(func() {
+		if ti.Ingester != nil {
+			require.NoError(t, ti.Close())
+		}
+	})
+	return ti
+}
+
+func (ti *testIngester) start() {
+	ti.t.Helper()
+	opts := Options{
+		Bucket:         ti.bkt,
+		Registerer:     prometheus.NewRegistry(),
+		LowerWatermark: ti.lowerWatermark,
+		freeDisk:       func(dir string) (int64, error) { return ti.freeDisk(dir) },
+		readHeap:       func() heapStats { return *ti.heap.Load() },
+		diskInterval:   time.Hour, // Tests call checkDisk and checkHeadDirs directly.
+	}
+	if !ti.standalone {
+		opts.OnDataLoss = func() error { ti.lossReports.Add(1); return ti.lossErr }
+	}
+	ti.startWith(opts)
+}
+
+// startWith starts a new Ingester with opts, the fake clock and no logging.
+func (ti *testIngester) startWith(opts Options) {
+	ti.t.Helper()
+	opts.Logger, opts.Now = slog.New(slog.DiscardHandler), ti.clock.now
+	i, err := New(ti.cfg, opts)
+	require.NoError(ti.t, err)
+	require.NoError(ti.t, i.Start(context.Background()))
+	ti.Ingester = i
+}
+
+func (ti *testIngester) restart() {
+	ti.t.Helper()
+	require.NoError(ti.t, ti.Close())
+	ti.start()
+}
+
+// batch is a builder for write requests.
+type batch struct{ series.Batch }
+
+func lbls(pairs ...string) series.LabelBytes {
+	return series.FromStrings(pairs...)
+}
+
+// metric returns the labels of a series with the given metric name and additional label pairs.
+func metric(name string, pairs ...string) series.LabelBytes {
+	return series.FromStrings(append([]string{model.MetricNameLabel, name}, pairs...)...)
+}
+
+func (b *batch) floats(lb series.LabelBytes, samples ...series.Sample) *batch {
+	from := uint32(len(b.Samples))
+	b.Samples = append(b.Samples, samples...)
+	r := series.Range{From: from, To: uint32(len(b.Samples))}
+	b.Entries = append(b.Entries, series.Entry{Labels: lb, Samples: r})
+	return b
+}
+
+func (b *batch) exemplars(lb series.LabelBytes, xs ...series.Exemplar) *batch {
+	from := uint32(len(b.Exemplars))
+	b.Exemplars = append(b.Exemplars, xs...)
+	e := &b.Entries[len(b.Entries)-1]
+	if string(e.Labels) != string(lb) {
+		b.floats(lb)
+		e = &b.Entries[len(b.Entries)-1]
+	}
+	e.Exemplars = series.Range{From: from, To: uint32(len(b.Exemplars))}
+	return b
+}
+
+func (b *batch) histogram(lb series.LabelBytes, hs ...series.Histogram) *batch {
+	from := uint32(len(b.Histograms))
+	b.Histograms = append(b.Histograms, hs...)
+	r := series.Range{From: from, To: uint32(len(b.Histograms))}
+	b.Entries = append(b.Entries, series.Entry{Labels: lb, Histograms: r})
+	return b
+}
+
+// testHistogram returns a native histogram with count observations in one bucket.
+func testHistogram(count uint64) *histogram.Histogram {
+	return &histogram.Histogram{
+		Count: count, Sum: 1, Schema: 3,
+		PositiveSpans: []histogram.Span{{Length: 1}}, PositiveBuckets: []int64{int64(count)},
+	}
+}
+
+func traceExemplar(traceID string, offset time.Duration) series.Exemplar {
+	return series.Exemplar{Labels: lbls("trace_id", traceID), T: at(offset), V: 1}
+}
+
+func (ti *testIngester) tryAppend(tenant string, b *batch) (res series.AppendResult, err error) {
+	err = ti.Append(context.Background(), tenant, &b.Batch, &res)
+	return res, err
+}
+
+func (ti *testIngester) append(tenant string, b *batch) series.AppendResult {
+	ti.t.Helper()
+	res, err := ti.tryAppend(tenant, b)
+	require.NoError(ti.t, err)
+	return res
+}
+
+func sampleAt(offset time.Duration, v float64) series.Sample {
+	return series.Sample{T: at(offset), V: v}
+}
+
+func (ti *testIngester) setHeap(active, used int64) {
+	ti.heap.Store(&heapStats{live: active, used: used})
+	ti.checkMemory()
+}
+
+// read returns the matching samples by series, formatted as "t:value" with t in seconds since base.
+func (ti *testIngester) read(tenant string, matchers ...*labels.Matcher) map[string][]string {
+	ti.t.Helper()
+	q, _, err := ti.Querier(context.Background(), tenant, math.MinInt64, math.MaxInt64, nil)
+	require.NoError(ti.t, err)
+	defer q.Close()
+	return ti.selectAll(q, matchers...)
+}
+
+// readSeries returns the samples of the series that has the given metric name and no other labels.
+func (ti *testIngester) readSeries(tenant, name string) []string {
+	ti.t.Helper()
+	return ti.read(tenant, byName(name))[labels.FromStrings(model.MetricNameLabel, name).String()]
+}
+
+// selectAll is like read, but uses the given querier.
+func (ti *testIngester) selectAll(q storage.Querier, matchers ...*labels.Matcher) map[string][]string {
+	ti.t.Helper()
+	got := map[string][]string{}
+	set := q.Select(context.Background(), true, nil, matchers...)
+	for set.Next() {
+		s := set.At()
+		it := s.Iterator(nil)
+		for typ := it.Next(); typ != chunkenc.ValNone; typ = it.Next() {
+			var text string
+			var ts int64
+			switch typ {
+			case chunkenc.ValFloat:
+				var v float64
+				ts, v = it.At()
+				text = fmt.Sprint(v)
+				if value.IsStaleNaN(v) {
+					text = "stale"
+				}
+			case chunkenc.ValHistogram:
+				var h *histogram.Histogram
+				ts, h = it.AtHistogram(nil)
+				text = fmt.Sprintf("h%d", h.Count)
+			case chunkenc.ValFloatHistogram:
+				var fh *histogram.FloatHistogram
+				ts, fh = it.AtFloatHistogram(nil)
+				text = fmt.Sprintf("fh%v", fh.Count)
+			}
+			key := s.Labels().String()
+			got[key] = append(got[key], fmt.Sprintf("%d:%s", (ts-base.UnixMilli())/1000, text))
+		}
+		require.NoError(ti.t, it.Err())
+	}
+	require.NoError(ti.t, set.Err())
+	return got
+}
+
+func byName(name string) *labels.Matcher {
+	return labels.MustNewMatcher(labels.MatchEqual, model.MetricNameLabel, name)
+}
+
+func countByReason(r *series.Rejections) map[series.Reason]int {
+	m := map[series.Reason]int{}
+	r.Each(func(reason series.Reason, n int) { m[reason] = n })
+	return m
+}
+
+func (ti *testIngester) samplesInBucket() (n int64) {
+	for _, m := range ti.manifests() {
+		n += m.Samples
+	}
+	return n
+}
+
+// breakTenant makes the tenant's next open fail, and returns a function that undoes this.
+func (ti *testIngester) breakTenant(name string) (repair func()) {
+	ti.t.Helper()
+	wal := filepath.Join(ti.cfg.Dir, name, "wal")
+	require.NoError(ti.t, os.Rename(wal, wal+".away"))
+	require.NoError(ti.t, os.WriteFile(wal, []byte("not a directory"), 0o666))
+	return func() {
+		ti.t.Helper()
+		require.NoError(ti.t, os.Remove(wal))
+		require.NoError(ti.t, os.Rename(wal+".away", wal))
+	}
+}
+
+// startInCluster starts the closed ingester with slot tracking enabled.
+func (ti *testIngester) startInCluster(onSlotAdded func()) {
+	ti.t.Helper()
+	keys := slots.DefaultKeys()
+	ti.startWith(Options{Bucket: ti.bkt, SlotKeys: &keys, OnSlotAdded: onSlotAdded})
+}
+
+// minUnshippedTime returns the minimum of tenantDB.minUnshippedTime over all tenants.
+func (ti *testIngester) minUnshippedTime() int64 {
+	oldest := int64(math.MaxInt64)
+	for _, t := range ti.sortedTenants() {
+		oldest = min(oldest, t.minUnshippedTime())
+	}
+	return oldest
+}

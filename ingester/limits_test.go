@@ -1,0 +1,122 @@
+package ingester
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+func TestSeriesLimitRejectsOnlyNewSeries(t *testing.T) {
+	ti := newTestIngester(t, func(c *Config) { c.MaxSeries = 3 })
+	b := new(batch)
+	for i := range 5 {
+		b.floats(metric("m", "i", fmt.Sprint(i)), sampleAt(0, 1))
+	}
+	res := ti.append("a", b)
+	require.Equal(t, 3, res.Samples)
+	require.Equal(t, map[series.Reason]int{series.ReasonSeriesLimit: 2}, countByReason(&res.Rejected))
+	res = ti.append("a", new(batch).floats(metric("m", "i", "0"), sampleAt(time.Second, 2)))
+	require.Equal(t, 1, res.Samples)
+	res = ti.append("other", new(batch).floats(metric("m"), sampleAt(0, 1)))
+	require.Equal(t, 1, res.Samples, "other tenants are unaffected")
+}
+
+func TestFullDiskRejectsWritesButServesReads(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	x := metric("x")
+	ti.append("a", new(batch).floats(x, sampleAt(0, 1)))
+	ti.freeDisk = func(string) (int64, error) { return 1000, nil }
+	ti.checkDisk()
+	_, err := ti.tryAppend("a", new(batch).floats(x, sampleAt(time.Second, 2)))
+	require.Equal(t, series.Unavailable, series.KindOf(err))
+	require.ErrorContains(t, err, "disk is full")
+	require.ErrorContains(t, ti.Admit(), "disk is full")
+	require.Equal(t, []string{"0:1"}, ti.readSeries("a", "x"))
+	ti.freeDisk = func(string) (int64, error) { return 1 << 40, nil }
+	ti.checkDisk()
+	require.Equal(t, 1, ti.append("a", new(batch).floats(x, sampleAt(time.Second, 2))).Samples)
+}
+
+// While memory is full, new series are shed and existing series in the same request are stored.
+func TestFullMemoryRejectsOnlyNewSeries(t *testing.T) {
+	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit, c.memoryFullTimeout = 1000, time.Minute })
+	known, fresh := metric("known"), metric("new")
+	ti.append("a", new(batch).floats(known, sampleAt(0, 1)))
+	ti.setHeap(790, 801)
+	sample := sampleAt(time.Second, 2)
+	b := new(batch).floats(fresh, sample).floats(known, sample).floats(metric("new too"), sample)
+	shed := func() series.AppendResult { return ti.append("a", b) }
+	res := shed()
+	require.Equal(t, series.Unavailable, series.KindOf(res.ShedErr))
+	require.ErrorContains(t, res.ShedErr, "memory is full")
+	require.ErrorContains(t, res.ShedErr, "create series new{}", "error names the first shed series")
+	require.Equal(t, []int{1, 2}, []int{res.Samples, res.Shed}, "each sample is accounted for")
+	require.Equal(t, []string{"0:1", "1:2"}, ti.readSeries("a", "known"))
+	require.Empty(t, ti.read("a", byName("new")))
+	require.Equal(t, 1, ti.append("a", new(batch).floats(known, sampleAt(2*time.Second, 3))).Samples)
+	ti.restart() // WAL replay ignores the limit.
+	require.Len(t, ti.readSeries("a", "known"), 3)
+	ti.checkMemory()
+	require.Equal(t, 2, shed().Shed)
+
+	// After the timeout the error becomes permanent, so that retries do not delay existing series.
+	ti.clock.advance(59 * time.Second)
+	require.Equal(t, 2, shed().Shed)
+	ti.clock.advance(time.Second)
+	res = shed()
+	require.NoError(t, res.ShedErr)
+	require.Equal(t, map[series.Reason]int{series.ReasonMemoryFull: 2}, countByReason(&res.Rejected))
+
+	ti.setHeap(650, 700)
+	require.Equal(t, 3, ti.append("a", b).Samples, "the resend includes the stored sample")
+	require.Equal(t, []string{"1:2"}, ti.readSeries("a", "new"))
+	ti.setHeap(790, 801)
+	b = new(batch).floats(metric("new again"), sampleAt(time.Second, 2))
+	require.Equal(t, 1, shed().Shed, "the timeout restarts")
+}
+
+// The label strings of rejected series and of exemplars are unbounded, so they must not accumulate in memory.
+func TestRejectedSeriesDoNotLeakSymbols(t *testing.T) {
+	for name, limit := range map[string]func(*Config){
+		"series limit": func(c *Config) { c.MaxSeries = 1 },
+		"memory":       func(c *Config) { c.MemoryLimit = 1000 },
+	} {
+		t.Run(name, func(t *testing.T) {
+			ti := newTestIngester(t, limit)
+			known := metric("known")
+			ti.append("a", new(batch).floats(known, sampleAt(0, 1)))
+			ti.setHeap(1000, 1000)
+			tenant := ti.sortedTenants()[0]
+			numSymbols := tenant.symbols.Load().Len()
+			for i := range 20 {
+				b := new(batch).floats(known, sampleAt(time.Duration(i)*time.Second, 1))
+				b.exemplars(known, traceExemplar(fmt.Sprint(i), time.Duration(i)*time.Second))
+				for j := range 500 {
+					b.floats(metric("new", "pod", fmt.Sprintf("pod-%d-%d", i, j)), sampleAt(0, 1))
+				}
+				res := ti.append("a", b)
+				require.Equal(t, 500, res.Shed+res.Rejected.Total())
+				require.Equal(t, 1, res.Exemplars)
+			}
+			require.Equal(t, numSymbols, tenant.symbols.Load().Len())
+			app := ti.appenders.Get().(*batchAppender)
+			if app.rejectedSymbols != nil {
+				require.LessOrEqual(t, app.rejectedSymbols.Len(), maxPooledSymbols)
+			}
+		})
+	}
+}
+
+func TestTenantLimitRejectsOnlyNewTenants(t *testing.T) {
+	ti := newTestIngester(t, func(c *Config) { c.MaxTenants = 1 })
+	b := new(batch).floats(metric("x"), sampleAt(0, 1))
+	ti.append("a", b)
+	_, err := ti.tryAppend("b", b)
+	require.Equal(t, series.Invalid, series.KindOf(err))
+	require.ErrorContains(t, err, "limit")
+	require.Equal(t, 1, ti.append("a", b).Samples)
+}

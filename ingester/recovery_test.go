@@ -1,0 +1,193 @@
+package ingester
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus/testutil"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/ingester/walrepair"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+func TestCorruptBlockIsQuarantined(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
+	require.NoError(t, ti.Flush(t.Context()))
+	ti.append("a", new(batch).floats(metric("x"), sampleAt(time.Hour, 2)))
+	require.NoError(t, ti.Close())
+	dir := ti.tenants["a"].dir
+	name := blockDirs(dir)[0]
+	require.NoError(t, os.Truncate(filepath.Join(dir, name, "index"), 10))
+	ti.start()
+	require.Empty(t, blockDirs(dir))
+	require.DirExists(t, filepath.Join(dir, quarantineDir, name))
+	require.Equal(t, []string{"3600:2"}, ti.readSeries("a", "x"))
+}
+
+// Losing acknowledged samples that are not in the bucket must be reported, so that queries use the other replicas. A
+// torn record was never acknowledged.
+func TestDataLossIsReported(t *testing.T) {
+	segment := func(dir string) string { return filepath.Join(dir, "wal", "00000000") }
+	for name, c := range map[string]struct {
+		harm     func(t *testing.T, dir string)
+		reported bool
+	}{
+		"no corruption": {func(*testing.T, string) {}, false},
+		"torn record": {func(t *testing.T, dir string) {
+			info, err := os.Stat(segment(dir))
+			require.NoError(t, err)
+			require.NoError(t, os.Truncate(segment(dir), info.Size()-3))
+		}, false},
+		"corrupt record": {func(t *testing.T, dir string) {
+			content, err := os.ReadFile(segment(dir))
+			require.NoError(t, err)
+			content[recordOffsets(t, segment(dir))[1]+10] ^= 0xff // Skip the series record, which has a backup.
+			require.NoError(t, os.WriteFile(segment(dir), content, 0o666))
+		}, true},
+		"missing WAL": {func(t *testing.T, dir string) { require.NoError(t, os.RemoveAll(filepath.Join(dir, "wal"))) }, true},
+		"unshipped block": {func(t *testing.T, dir string) {
+			require.NoError(t, os.Mkdir(filepath.Join(dir, "01HZZZZZZZZZZZZZZZZZZZZZZZ"), 0o777))
+		}, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			ti := newTestIngester(t, nil)
+			for i := range 3 {
+				ti.append("a", new(batch).floats(metric(fmt.Sprint("x", i)), sampleAt(0, 1)))
+			}
+			require.NoError(t, ti.Close())
+			c.harm(t, ti.tenants["a"].dir)
+			ti.start()
+			require.Equal(t, c.reported, ti.lossReports.Load() > 0)
+			ti.lossReports.Store(0)
+			ti.restart()
+			require.Zero(t, ti.lossReports.Load(), "a repaired loss is reported only once")
+		})
+	}
+}
+
+// Enabling out-of-order ingestion must not report the WBL as missing, but losing it afterward must.
+func TestEnablingOOOIsNotDataLoss(t *testing.T) {
+	ti := newTestIngester(t, func(c *Config) { c.OutOfOrderTimeWindow = 0 })
+	x := metric("x")
+	ti.append("a", new(batch).floats(x, sampleAt(time.Hour, 1)))
+	ti.restart()
+	ti.cfg.OutOfOrderTimeWindow = time.Hour
+	ti.restart()
+	require.Zero(t, ti.lossReports.Load(), "the WBL never existed")
+	require.Equal(t, 1, ti.append("a", new(batch).floats(x, sampleAt(30*time.Minute, 1))).Samples)
+	ti.restart()
+	require.Len(t, ti.readSeries("a", "x"), 2)
+	require.Zero(t, ti.lossReports.Load())
+
+	require.NoError(t, ti.Close())
+	require.NoError(t, os.RemoveAll(filepath.Join(ti.cfg.Dir, "a", "wbl")))
+	ti.start()
+	require.Positive(t, ti.lossReports.Load(), "the WBL was deleted")
+}
+
+// Data loss is reported even if the repair fails, and nothing is repaired until the report has succeeded.
+func TestDataLossIsReportedBeforeRepair(t *testing.T) {
+	for name, c := range map[string]struct {
+		hinder   func(ti *testIngester, dir string) (undo func())
+		reported bool // During the first start.
+	}{
+		"WAL unreadable": {func(ti *testIngester, dir string) func() {
+			deleted := filepath.Join(dir, "wal", "00000001")
+			require.NoError(ti.t, os.Symlink("nowhere", deleted))
+			return func() { require.NoError(ti.t, os.Remove(deleted)) }
+		}, false},
+		"repair fails": {func(ti *testIngester, dir string) func() {
+			file := filepath.Join(dir, "corrupt-segments") // Where walrepair keeps the originals.
+			require.NoError(ti.t, os.WriteFile(file, nil, 0o666))
+			return func() { require.NoError(ti.t, os.Remove(file)) }
+		}, true},
+		"report fails": {func(ti *testIngester, _ string) func() {
+			ti.lossErr = errors.New("the disk is full")
+			return func() { ti.lossErr = nil }
+		}, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			ti := newTestIngester(t, nil)
+			for i := range 3 {
+				ti.append("a", new(batch).floats(metric(fmt.Sprint("x", i)), sampleAt(0, 1)))
+			}
+			require.NoError(t, ti.Close())
+			dir := ti.tenants["a"].dir
+			segment := filepath.Join(dir, "wal", "00000000")
+			content, err := os.ReadFile(segment)
+			require.NoError(t, err)
+			content[recordOffsets(t, segment)[1]+10] ^= 0xff // Skip the series record, which has a backup.
+			require.NoError(t, os.WriteFile(segment, content, 0o666))
+			undo := c.hinder(ti, dir)
+
+			ti.start()
+			require.Equal(t, c.reported, ti.lossReports.Load() > 0)
+			_, err = ti.acquire("a", true)
+			require.Equal(t, series.Unavailable, series.KindOf(err))
+			now, err := os.ReadFile(segment)
+			require.NoError(t, err)
+			require.Equal(t, content, now)
+
+			undo()
+			ti.runMaintenance(t.Context())
+			require.Positive(t, ti.lossReports.Load())
+			require.Len(t, ti.read("a", byName("x1")), 1)
+			ti.lossReports.Store(0)
+			ti.restart()
+			require.Zero(t, ti.lossReports.Load())
+		})
+	}
+}
+
+// Directories in place of files, and a missing WAL, are reported but do not prevent startup.
+func TestStartWithInvalidFilesAndMissingWAL(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
+	ti.append("*", new(batch).floats(metric("x"), sampleAt(0, 1)))
+	require.NoError(t, ti.Close())
+	dir := filepath.Join(ti.cfg.Dir, "a")
+	for _, name := range []string{metadataFile, shippedFile} {
+		require.NoError(t, os.RemoveAll(filepath.Join(dir, name)))
+		require.NoError(t, os.MkdirAll(filepath.Join(dir, name), 0o777))
+	}
+	require.NoError(t, os.RemoveAll(filepath.Join(ti.cfg.Dir, "*", "wal")))
+	ti.start()
+	require.Len(t, ti.read("a", byName("x")), 1)
+	require.DirExists(t, filepath.Join(dir, quarantineDir, metadataFile))
+	missingSegments := func() float64 {
+		return testutil.ToFloat64(ti.metrics.walCorruptions.WithLabelValues(string(walrepair.MissingSegment)))
+	}
+	require.EqualValues(t, 1, missingSegments())
+	require.Empty(t, ti.read("*", byName("x")))
+	require.Equal(t, 1, ti.append("*", new(batch).floats(metric("x"), sampleAt(0, 1))).Samples)
+	ti.restart()
+	require.Zero(t, missingSegments())
+}
+
+// Corrupt head chunk files are rebuilt from the WAL.
+func TestCorruptHeadChunks(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	b := new(batch)
+	for i := range 400 {
+		b.floats(metric("x"), sampleAt(time.Duration(i)*time.Second, float64(i)))
+	}
+	ti.append("a", b)
+	ti.tenants["a"].db.ForceHeadMMap()
+	before := ti.read("a", byName("x"))
+	require.NoError(t, ti.Close())
+	files, err := filepath.Glob(filepath.Join(ti.cfg.Dir, "a", "chunks_head", "*"))
+	require.NoError(t, err)
+	require.NotEmpty(t, files)
+	content, err := os.ReadFile(files[0])
+	require.NoError(t, err)
+	content[0] ^= 1 // The magic number.
+	require.NoError(t, os.WriteFile(files[0], content, 0o666))
+	ti.start()
+	require.Equal(t, before, ti.read("a", byName("x")))
+}
