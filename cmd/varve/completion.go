@@ -25,7 +25,7 @@ func (c *completionCmd) Run(e env) error {
 	script := map[string]string{
 		"bash": bash,
 		"zsh":  "autoload -U +X bashcompinit && bashcompinit\n" + bash,
-		"fish": `complete -c varve -f -a '(COMP_LINE=(commandline -cp) varve)'`,
+		"fish": `complete -c varve -a '(COMP_LINE=(commandline -cp) varve)'`,
 	}
 	_, err := fmt.Fprintln(e.stdout, script[c.Shell])
 	return err
