@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
@@ -92,7 +93,7 @@ func (s *scrapeAppender) Sample(ls series.LabelBytes, _, t int64, v float64) {
 	}
 	b := labels.NewScratchBuilder(30)
 	set := labels.NewBuilder(ls.Labels(&b)).Del("prometheus", "prometheus_replica").Labels()
-	if strings.Contains(s.queries, set.Get(labels.MetricName)) {
+	if strings.Contains(s.queries, set.Get(model.MetricNameLabel)) {
 		ref = appendTo(s.t, s.app, ref, set, 0, t, v)
 	}
 	s.refs[string(ls)] = ref
@@ -131,7 +132,7 @@ func (c *curve) appendDay(t *testing.T, app storage.AppenderV2, from int64) {
 // GPUs.
 func auxiliarySeries() (all []*curve) {
 	add := func(value func(days float64) float64, name string, pairs ...string) {
-		ls := labels.FromStrings(append([]string{labels.MetricName, name, "cluster", "gpu-eu-01"}, pairs...)...)
+		ls := labels.FromStrings(append([]string{model.MetricNameLabel, name, "cluster", "gpu-eu-01"}, pairs...)...)
 		all = append(all, &curve{labels: ls, value: value})
 	}
 	noon := func(days float64) float64 { return (1 - math.Cos(2*math.Pi*days)) / 2 } // 0 at midnight, 1 at noon
@@ -185,7 +186,7 @@ func auxiliarySeries() (all []*curve) {
 
 // appendHistograms appends one day of a native histogram, sampled every five minutes.
 func appendHistograms(t *testing.T, app storage.AppenderV2, from int64) {
-	ls := labels.FromStrings(labels.MetricName, "latency_seconds")
+	ls := labels.FromStrings(model.MetricNameLabel, "latency_seconds")
 	for at := from; at < from+24*hour; at += 5 * minute {
 		h := tsdbutil.GenerateTestHistogram((at - monthStart) / (5 * minute))
 		if _, err := app.Append(0, ls, 0, at, 0, h, nil, storage.AppendV2Options{}); err != nil {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/storage"
@@ -23,7 +24,7 @@ func (f *fanout) lookupAliases(ctx context.Context, matchers []*labels.Matcher) 
 		return "", nil
 	}
 	for _, m := range matchers {
-		if m.Name == labels.MetricName {
+		if m.Name == model.MetricNameLabel {
 			if m.Type != labels.MatchEqual || metric != "" {
 				return "", nil
 			}
@@ -43,7 +44,7 @@ func (f *fanout) hasAliasData(ctx context.Context, mint, maxt int64, matchers []
 	stores := f.samples(mint, maxt)
 	defer stores.Close()
 	names := alias.Matchers(nil, aliasNames(aliases))
-	values, _, err := stores.lazyQuerier.LabelValues(ctx, labels.MetricName, nil, names...)
+	values, _, err := stores.lazyQuerier.LabelValues(ctx, model.MetricNameLabel, nil, names...)
 	return err != nil || len(values) > 0 // the subsequent read will report the error
 }
 
@@ -121,14 +122,14 @@ type aliasSet struct {
 func (s *aliasSet) Next() bool {
 	if !s.loaded {
 		s.loaded = true
-		if s.load(); s.SeriesSet.Err() == nil && slices.ContainsFunc(s.series, s.isAlias) {
+		if s.load(); s.Err() == nil && slices.ContainsFunc(s.series, s.isAlias) {
 			s.SeriesSet = s.selectPadded()
 			s.load()
 			s.merge()
 		}
 	}
 	s.pos++
-	return s.pos < len(s.series) && s.SeriesSet.Err() == nil
+	return s.pos < len(s.series) && s.Err() == nil
 }
 
 func (s *aliasSet) At() storage.Series { return s.series[s.pos] }
@@ -147,7 +148,7 @@ func (s *aliasSet) load() {
 }
 
 func (s *aliasSet) isAlias(stored storage.Series) bool {
-	return stored.Labels().Get(labels.MetricName) != s.names[0].Name
+	return stored.Labels().Get(model.MetricNameLabel) != s.names[0].Name
 }
 
 // merge combines the aliases of each series, in order of precedence.
@@ -157,13 +158,13 @@ func (s *aliasSet) merge() {
 	for i, name := range s.names {
 		for _, stored := range s.series {
 			ls := stored.Labels()
-			if ls.Get(labels.MetricName) != name.Name {
+			if ls.Get(model.MetricNameLabel) != name.Name {
 				continue
 			}
 			key := alias.SeriesKey(ls)
 			if byKey[key] == nil {
 				if i > 0 {
-					ls = labels.NewBuilder(ls).Set(labels.MetricName, s.names[0].Name).Labels()
+					ls = labels.NewBuilder(ls).Set(model.MetricNameLabel, s.names[0].Name).Labels()
 				}
 				byKey[key] = &aliasSeries{labels: ls, now: s.q.now}
 				merged = append(merged, byKey[key])

@@ -137,7 +137,7 @@ func TestAliasesAcrossRename(t *testing.T) {
 			return strings.Contains(info, "might not be a counter")
 		})
 		require.Len(t, infos, 1, q.query)
-		require.Contains(t, infos[0], "samples of "+q.other+" are shown, too", q.query)
+		require.Contains(t, infos[0], "samples of its alias "+q.other+",", q.query)
 	}
 	require.Equal(t, map[string]string{
 		`{DCGM_FI_SYSTEM_DRIVER_VERSION="580", __name__="DCGM_FI_DEV_GPU_UTIL", cluster="a", gpu="0"}`: "50",
@@ -167,9 +167,9 @@ func TestAliasesNotApplied(t *testing.T) {
 	require.Empty(t, s.Vector(util, at, "aliases", "false"))
 	named := s.Vector(`count by (__name__) ({__name__=~"`+util+`.*"})`, at)
 	require.Equal(t, map[string]string{`{__name__="` + utilRatio + `"}`: "2"}, named)
-	span := queriertest.RangeParams(at, at+minute, "match[]", util)
-	require.JSONEq(t, "[]", string(s.Get("/api/v1/series", span).Data))
-	require.Empty(t, s.Get("/api/v1/label/gpu/values", span).Strings(t))
+	form := queriertest.RangeParams(at, at+minute, "match[]", util)
+	require.JSONEq(t, "[]", string(s.Get("/api/v1/series", form).Data))
+	require.Empty(t, s.Get("/api/v1/label/gpu/values", form).Strings(t))
 	_, body := s.RemoteRead(at, at+minute, prompb.ReadRequest_STREAMED_XOR_CHUNKS)
 	require.Contains(t, string(body), utilRatio)
 	require.NotContains(t, string(body), energy)

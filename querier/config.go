@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/grafana/regexp"
-	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/common/model"
 
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/series"
@@ -174,7 +174,7 @@ func (c Config) CORSRegexp() (*regexp.Regexp, error) {
 func checkReplicaLabels(names []string) error {
 	for i, name := range names {
 		switch {
-		case name == "" || name == labels.MetricName:
+		case name == "" || name == model.MetricNameLabel:
 			return series.Errorf(series.Invalid, "invalid replica label %q: must not be empty or __name__", name)
 		case strings.Contains(name, "="):
 			return series.Errorf(series.Invalid,

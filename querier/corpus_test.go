@@ -151,6 +151,7 @@ var evaluations = []evaluation{
 }
 
 func TestCorpusMatchesReference(t *testing.T) {
+	skipIfShort(t)
 	data := fleetData()
 	s := newServer(t, nil)
 	splitFleet(t, s, data)

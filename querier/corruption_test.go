@@ -19,6 +19,7 @@ import (
 
 // A flipped bit anywhere in a block's files must either cause an error or leave the result unchanged.
 func TestPushdownDetectsBitFlips(t *testing.T) {
+	skipIfShort(t)
 	s := newServer(t, nil)
 	s.writeBlock(base, base+2*hour, s.Upload(func(app storage.AppenderV2) {
 		for i := range int64(60) {

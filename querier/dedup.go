@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
@@ -113,7 +114,7 @@ func (s *dedupSet) Next() bool {
 		}
 	}
 	s.pos++
-	return s.pos < len(s.series) && s.SeriesSet.Err() == nil
+	return s.pos < len(s.series) && s.Err() == nil
 }
 
 func (s *dedupSet) reload() {
@@ -154,7 +155,7 @@ func (s *dedupSet) load() {
 	if s.limit > 0 && len(s.series) > s.limit {
 		s.series = s.series[:s.limit]
 	}
-	s.truncated = limit > 0 && n == limit && len(s.series) < s.limit && s.SeriesSet.Err() == nil
+	s.truncated = limit > 0 && n == limit && len(s.series) < s.limit && s.Err() == nil
 }
 
 // groupReplicas merges series with equal labels, preserving the order of first occurrence.
@@ -223,7 +224,7 @@ func (s *dedupSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
 	}
 	return dedup.Iterate(it, dedup.Series{
 		Replicas: s.replicas, From: s.set.q.mint, To: s.set.q.maxt, Now: s.set.q.now,
-		Up: s.labels.Get(labels.MetricName) == "up",
+		Up: s.labels.Get(model.MetricNameLabel) == "up",
 	})
 }
 

@@ -205,21 +205,21 @@ func TestDedupKeepsRequestedReplicaLabels(t *testing.T) {
 
 func TestDedupLabelsAndSeries(t *testing.T) {
 	s := newHAServer(t, nil)
-	span := func(params ...string) url.Values {
+	form := func(params ...string) url.Values {
 		return queriertest.RangeParams(base, base+60*minute, params...)
 	}
-	require.Equal(t, []string{"__name__", "gpu", "uuid"}, s.Get("/api/v1/labels", span()).Strings(t))
-	require.Equal(t, []string{"__name__", "gpu", "uuid"}, s.Get("/api/v1/labels", span("limit", "3")).Strings(t))
+	require.Equal(t, []string{"__name__", "gpu", "uuid"}, s.Get("/api/v1/labels", form()).Strings(t))
+	require.Equal(t, []string{"__name__", "gpu", "uuid"}, s.Get("/api/v1/labels", form("limit", "3")).Strings(t))
 	require.Equal(t, []string{"__name__", "gpu"},
-		s.Get("/api/v1/labels", span("limit", "2", "match[]", "energy")).Strings(t))
-	require.Contains(t, s.Get("/api/v1/labels", span("dedup", "false")).Strings(t), "prometheus_replica")
-	require.Contains(t, s.Get("/api/v1/labels", span("match[]", `{prometheus_replica="a"}`)).Strings(t),
+		s.Get("/api/v1/labels", form("limit", "2", "match[]", "energy")).Strings(t))
+	require.Contains(t, s.Get("/api/v1/labels", form("dedup", "false")).Strings(t), "prometheus_replica")
+	require.Contains(t, s.Get("/api/v1/labels", form("match[]", `{prometheus_replica="a"}`)).Strings(t),
 		"prometheus_replica")
-	require.Equal(t, []string{"a", "b"}, s.Get("/api/v1/label/prometheus_replica/values", span()).Strings(t))
+	require.Equal(t, []string{"a", "b"}, s.Get("/api/v1/label/prometheus_replica/values", form()).Strings(t))
 	require.Equal(t, []string{"a", "b"},
-		s.Get("/api/v1/label/prometheus_replica/values", span("match[]", "energy")).Strings(t))
+		s.Get("/api/v1/label/prometheus_replica/values", form("match[]", "energy")).Strings(t))
 	require.Equal(t, []string{"0", "1", "2"},
-		s.Get("/api/v1/label/gpu/values", span("match[]", "energy")).Strings(t))
+		s.Get("/api/v1/label/gpu/values", form("match[]", "energy")).Strings(t))
 
 	series := func(v url.Values) (all []map[string]string) {
 		resp := s.Get("/api/v1/series", v)
@@ -227,19 +227,19 @@ func TestDedupLabelsAndSeries(t *testing.T) {
 		require.NoError(t, json.Unmarshal(resp.Data, &all))
 		return all
 	}
-	all := series(span("match[]", "energy"))
+	all := series(form("match[]", "energy"))
 	require.Len(t, all, 3)
 	require.Equal(t, map[string]string{"__name__": "energy", "gpu": "0", "uuid": "u"}, all[0])
-	require.Equal(t, all[:2], series(span("match[]", "energy", "limit", "2")))
-	require.Len(t, series(span("match[]", "energy", "match[]", `{gpu="1"}`)), 3)
-	require.Len(t, series(span("match[]", "energy", "dedup", "false")), 6)
-	require.Len(t, series(span("match[]", `{prometheus_replica="b"}`)), 3)
+	require.Equal(t, all[:2], series(form("match[]", "energy", "limit", "2")))
+	require.Len(t, series(form("match[]", "energy", "match[]", `{gpu="1"}`)), 3)
+	require.Len(t, series(form("match[]", "energy", "dedup", "false")), 6)
+	require.Len(t, series(form("match[]", `{prometheus_replica="b"}`)), 3)
 
 	var found []struct {
 		SeriesLabels map[string]string
 		Exemplars    []struct{ Labels map[string]string }
 	}
-	resp := s.Get("/api/v1/query_exemplars", span("query", `energy{gpu="2"}`))
+	resp := s.Get("/api/v1/query_exemplars", form("query", `energy{gpu="2"}`))
 	require.NoError(t, json.Unmarshal(resp.Data, &found))
 	require.Len(t, found, 1)
 	require.Equal(t, map[string]string{"__name__": "energy", "gpu": "2", "uuid": "u"}, found[0].SeriesLabels)
@@ -248,10 +248,10 @@ func TestDedupLabelsAndSeries(t *testing.T) {
 
 func TestDedupSeriesLimit(t *testing.T) {
 	s := newHAServer(t, func(c *querier.Config, _ *querier.Options) { c.MaxSeries = 3 })
-	span := queriertest.RangeParams(base, base+60*minute, "match[]", "energy")
-	require.Equal(t, 200, s.Get("/api/v1/series", span).Code)
-	span.Set("dedup", "false")
-	require.Equal(t, 422, s.Get("/api/v1/series", span).Code)
+	form := queriertest.RangeParams(base, base+60*minute, "match[]", "energy")
+	require.Equal(t, 200, s.Get("/api/v1/series", form).Code)
+	form.Set("dedup", "false")
+	require.Equal(t, 422, s.Get("/api/v1/series", form).Code)
 }
 
 func TestTenantReplicaLabels(t *testing.T) {

@@ -207,6 +207,7 @@ func TestDownsampledPartialResponse(t *testing.T) {
 // A replica label is configured only after the raw samples have expired, so the aggregates were never deduplicated.
 // Each HA replica has its own gaps.
 func TestDownsampledOnlyNewReplicaLabel(t *testing.T) {
+	skipIfShort(t)
 	s := newServer(t, nil)
 	for from := int64(0); from < threeDays; from += 24 * hour {
 		s.writeBlock(midnight+from, midnight+from+24*hour, s.Upload(func(app storage.AppenderV2) {

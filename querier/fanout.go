@@ -420,11 +420,9 @@ type apiSeriesSet struct {
 // Next checks for cancellation because not every store or caller does.
 func (a *apiSeriesSet) Next() bool { return a.ctx.Err() == nil && a.SeriesSet.Next() }
 
-func (a *apiSeriesSet) Err() error {
-	return iterationError(a.ctx, a.SeriesSet.Err())
-}
+func (a *apiSeriesSet) Err() error { return iterationError(a.ctx, a.SeriesSet.Err()) }
 
-// iterationError reports and classifies the error, if any, that ended a series set: err or else that of ctx.
+// iterationError reports and classifies the error that ended a series set. It falls back to ctx.Err() if err is nil.
 func iterationError(ctx context.Context, err error) error {
 	if err = cmp.Or(err, ctx.Err()); err != nil {
 		reportError(ctx, err)

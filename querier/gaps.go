@@ -95,7 +95,7 @@ func (g *gapIterator) Next() chunkenc.ValueType {
 	if g.kind == chunkenc.ValNone {
 		return g.sync(next) // first sample, or exhausted
 	}
-	ended := next == chunkenc.ValNone && g.Iterator.Err() == nil
+	ended := next == chunkenc.ValNone && g.Err() == nil
 	if ended || next != chunkenc.ValNone && g.Iterator.AtT()-g.t > g.maxGap {
 		g.marker, g.next = true, next
 		g.t += g.delay

@@ -89,9 +89,8 @@ func TestGapMarkersMatchReference(t *testing.T) {
 		window := fmt.Sprintf("%s[%s]%s", selector, length, modifier)
 		text := fmt.Sprintf(pick(
 			"rate(%s)", "irate(%s)", "increase(%s)", "delta(%s)", "count_over_time(%s)", "last_over_time(%s)",
-			"first_over_time(%s)", "sum_over_time(%s)",
-			"max_over_time(%s)", "absent_over_time(%s)", "changes(%s)", "resets(%s)", "deriv(%s)",
-			"ts_of_last_over_time(%s)", "timestamp(last_over_time(%s))",
+			"first_over_time(%s)", "sum_over_time(%s)", "max_over_time(%s)", "absent_over_time(%s)", "changes(%s)",
+			"resets(%s)", "deriv(%s)", "ts_of_last_over_time(%s)", "timestamp(last_over_time(%s))",
 			"histogram_count(sum_over_time(%s))", "histogram_sum(rate(%s))", "histogram_count(last_over_time(%s))",
 			"max_over_time(rate(%s)[2h:7m])", "count_over_time(last_over_time(%s)[1h:])",
 		), window)

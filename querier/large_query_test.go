@@ -51,7 +51,7 @@ func TestLargeMatcher(t *testing.T) {
 				require.NoError(t, err)
 			}
 		})
-		span := queriertest.RangeParams(base, base,
+		form := queriertest.RangeParams(base, base,
 			"time", queriertest.Seconds(base), "step", "60", "query", temp, "match[]", temp)
 		for path, wantFormat := range map[string]string{
 			"query": `"UUID":"%s"`, "query_range": `"UUID":"%s"`, "series": `"UUID":"%s"`, "labels": `"UUID"`,
@@ -61,7 +61,7 @@ func TestLargeMatcher(t *testing.T) {
 				if path == "label/UUID/values" && method == http.MethodPost {
 					continue // this endpoint supports only GET
 				}
-				resp := s.Do(method, "/api/v1/"+path, span)
+				resp := s.Do(method, "/api/v1/"+path, form)
 				require.Equal(t, http.StatusOK, resp.Code, "%s: %s %s: %.300s", kind, method, path, resp.Body)
 				for i, name := range names[:3] {
 					if strings.Contains(wantFormat, "%s") {
@@ -72,7 +72,7 @@ func TestLargeMatcher(t *testing.T) {
 			}
 		}
 		for _, path := range []string{"format_query", "parse_query"} {
-			resp := s.Do(http.MethodPost, "/api/v1/"+path, span)
+			resp := s.Do(http.MethodPost, "/api/v1/"+path, form)
 			require.Equal(t, http.StatusOK, resp.Code, "%s: %s: %.300s", kind, path, resp.Body)
 			require.Contains(t, string(resp.Data), all, "%s: %s must echo the expression unchanged", kind, path)
 		}

@@ -330,6 +330,7 @@ func diffJSON(path string, want, got any) string {
 
 // Under histogram_avg, the engine seeks a selector with an @ modifier beyond the time range in its hints.
 func TestHistogramSeekBeyondHints(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	s := newBucketServer(t, oracleData(rand.New(rand.NewPCG(392791469, 0))), nil)
 	q := oracleQuery{

@@ -10,6 +10,7 @@ import (
 	"sort"
 	"time"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
@@ -292,7 +293,7 @@ func (pr *pushdownReader) labelValues(
 		return nil, nil, false
 	}
 	sc := plan.Select(matchers, replicaLabels)
-	if sc == nil || sc.Metric == "" || name == labels.MetricName || slices.Contains(replicaLabels, name) {
+	if sc == nil || sc.Metric == "" || name == model.MetricNameLabel || slices.Contains(replicaLabels, name) {
 		return nil, nil, false
 	}
 	blocks, err := pr.compactedBlocks(ctx, tenantID, replicaLabels)

@@ -148,9 +148,9 @@ func TestLabelValuesHighCardinality(t *testing.T) {
 		}
 	})
 	ranges := map[string]url.Values{"no range": {}, "range": queriertest.RangeParams(base, base+hour)}
-	for name, span := range ranges {
+	for name, rangeForm := range ranges {
 		for _, match := range []string{"", "power", `power{gpu=~".*"}`} {
-			form := maps.Clone(span)
+			form := maps.Clone(rangeForm)
 			if match != "" {
 				form.Set("match[]", match)
 			}
@@ -175,7 +175,7 @@ func TestUnreadableBlock(t *testing.T) {
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("x", base+2*hour, base+3*hour, "part", "head"))
 	missing := s.DeleteObject(dir)
 
-	span := func(extra ...string) url.Values {
+	newForm := func(extra ...string) url.Values {
 		form := queriertest.RangeParams(base, base+3*hour,
 			"query", "count_over_time(x[3h])", "time", queriertest.Seconds(base+3*hour), "match[]", "x", "step", "600")
 		for i := 0; i < len(extra); i += 2 {
@@ -185,7 +185,7 @@ func TestUnreadableBlock(t *testing.T) {
 	}
 	for _, path := range []string{"/query", "/query_range", "/series", "/labels", "/label/part/values"} {
 		for _, no := range []string{"", "false", "0"} {
-			resp := s.Get("/api/v1"+path, span("partial_response", no))
+			resp := s.Get("/api/v1"+path, newForm("partial_response", no))
 			if resp.Code != 500 || !strings.Contains(resp.Error, missing) {
 				t.Errorf("%s with partial_response=%s: got %d %s, want 500 naming %s",
 					path, no, resp.Code, resp.Body, missing)
@@ -195,7 +195,7 @@ func TestUnreadableBlock(t *testing.T) {
 			if path == "/label/part/values" && method == "POST" {
 				continue
 			}
-			resp := s.Do(method, "/api/v1"+path, span("partial_response", "true"))
+			resp := s.Do(method, "/api/v1"+path, newForm("partial_response", "true"))
 			if resp.Code != 200 || len(resp.Warnings) == 0 || !strings.Contains(resp.Warnings[0], missing) {
 				t.Errorf("%s %s with partial_response=true: got %d %s, want 200 with a warning naming %s",
 					method, path, resp.Code, resp.Body, missing)
@@ -205,7 +205,7 @@ func TestUnreadableBlock(t *testing.T) {
 			}
 		}
 	}
-	invalid := s.Get("/api/v1/query", span("partial_response", "perhaps"))
+	invalid := s.Get("/api/v1/query", newForm("partial_response", "perhaps"))
 	if invalid.Code != 400 || invalid.ErrorType != "bad_data" {
 		t.Errorf("partial_response=perhaps: got %d %s, want 400 bad_data", invalid.Code, invalid.Body)
 	}
@@ -381,6 +381,7 @@ func (hangingQuerier) LabelNames(
 
 // If partial responses are allowed, a hanging bucket is abandoned in time to return the ingesters' data.
 func TestBucketTimeout(t *testing.T) {
+	t.Parallel()
 	for name, bucket := range map[string]hangingStore{"on open": {}, "on read": {opened: true}} {
 		t.Run(name, func(t *testing.T) {
 			s := newServer(t, func(c *querier.Config, o *querier.Options) {

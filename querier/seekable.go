@@ -28,7 +28,7 @@ func (s seekable) Querier(
 	if _, ok := s.Store.(chunkSeeker); ok {
 		return s.Store.Querier(ctx, tenant, mint, maxt, skip)
 	}
-	q, covered, err := s.Store.ChunkQuerier(ctx, tenant, mint, maxt, skip)
+	q, covered, err := s.ChunkQuerier(ctx, tenant, mint, maxt, skip)
 	if err != nil {
 		return nil, nil, err
 	}

@@ -9,7 +9,7 @@ import (
 	"slices"
 	"strconv"
 
-	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/metadata"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/index"
@@ -100,7 +100,7 @@ func (a *API) serveTSDBStatus(w http.ResponseWriter, r *http.Request) {
 		a.respondError(w, r, err)
 		return
 	}
-	stats, chunks, err := a.deps.Ingesters.HeadStats(r.Context(), name, labels.MetricName, limit)
+	stats, chunks, err := a.deps.Ingesters.HeadStats(r.Context(), name, model.MetricNameLabel, limit)
 	if err != nil {
 		a.respondError(w, r, err)
 		return

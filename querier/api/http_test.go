@@ -34,8 +34,8 @@ func TestEndpointsAndMethods(t *testing.T) {
 	s := queriertest.NewServer(t, nil)
 	s.Ingester.Families = map[string][]metadata.Metadata{"x": {{Type: "gauge", Help: "An x."}}}
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("x", base, base+hour, "job", "a"))
-	at := url.Values{"query": {"x"}, "time": {queriertest.Seconds(base + hour/2)}}
-	span := queriertest.RangeParams(base, base+hour, "query", "x", "step", "60")
+	instantForm := url.Values{"query": {"x"}, "time": {queriertest.Seconds(base + hour/2)}}
+	rangeForm := queriertest.RangeParams(base, base+hour, "query", "x", "step", "60")
 	match := url.Values{"match[]": {"x"}}
 	get, both, post := []string{"GET"}, []string{"GET", "POST"}, []string{"POST", "PUT"}
 	cases := []struct {
@@ -45,9 +45,9 @@ func TestEndpointsAndMethods(t *testing.T) {
 		code    int
 		data    string // substring of the data, or all of it if prefixed with '='
 	}{
-		{"/query", both, at, 200, `"resultType":"vector"`},
-		{"/query_range", both, span, 200, `"resultType":"matrix"`},
-		{"/query_exemplars", both, span, 200, `=[]`},
+		{"/query", both, instantForm, 200, `"resultType":"vector"`},
+		{"/query_range", both, rangeForm, 200, `"resultType":"matrix"`},
+		{"/query_exemplars", both, rangeForm, 200, `=[]`},
 		{"/series", both, match, 200, `=[{"__name__":"x","job":"a"}]`},
 		{"/labels", both, match, 200, `=["__name__","job"]`},
 		{"/labels", both, nil, 200, `=["__name__","job"]`},
@@ -254,7 +254,7 @@ func TestTenantIsolation(t *testing.T) {
 
 func TestErrorStatusCodes(t *testing.T) {
 	s := queriertest.NewServer(t, nil)
-	now := url.Values{"query": {"x"}, "match[]": {"x"}, "start": {"1"}, "end": {"2"}, "step": {"1"}}
+	form := url.Values{"query": {"x"}, "match[]": {"x"}, "start": {"1"}, "end": {"2"}, "step": {"1"}}
 	for _, c := range []struct {
 		name      string
 		err       error
@@ -273,7 +273,7 @@ func TestErrorStatusCodes(t *testing.T) {
 			"/query", "/query_range", "/series", "/labels", "/label/job/values", "/query_exemplars",
 			"/metadata", "/status/tsdb",
 		} {
-			resp := s.Get("/api/v1"+path, now)
+			resp := s.Get("/api/v1"+path, form)
 			hasMessage := strings.Contains(resp.Error, c.err.Error())
 			if resp.Code != c.code || resp.Status != "error" || !hasMessage && c.errorType != "timeout" {
 				t.Errorf("%s, %s: got %d %s, want %d with %q", path, c.name, resp.Code, resp.Body, c.code, c.err)

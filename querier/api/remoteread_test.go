@@ -217,27 +217,27 @@ func TestRemoteReadSlowClient(t *testing.T) {
 		c.Timeout, c.WriteTimeout = 100*time.Millisecond, time.Hour
 	})
 	queriertest.Fill(t, s.Ingester.DB, manySeries)
-	hangs := &slowClient{read: func(c *slowClient) error {
+	stalled := &slowClient{read: func(c *slowClient) error {
 		timer := time.NewTimer(time.Until(c.deadline))
 		defer timer.Stop()
 		<-timer.C
 		return os.ErrDeadlineExceeded
 	}}
-	if !serveRead(t.Context(), s, hangs) && hangs.code != http.StatusServiceUnavailable {
-		t.Errorf("stalled client: got status %d, want an aborted stream or 503", hangs.code)
+	if !serveRead(t.Context(), s, stalled) && stalled.code != http.StatusServiceUnavailable {
+		t.Errorf("stalled client: got status %d, want an aborted stream or 503", stalled.code)
 	}
-	if hangs.writes > 2 {
-		t.Errorf("stalled client: got %d writes, want at most 2", hangs.writes)
+	if stalled.writes > 2 {
+		t.Errorf("stalled client: got %d writes, want at most 2", stalled.writes)
 	}
-	trickles := &slowClient{read: func(*slowClient) error {
+	slow := &slowClient{read: func(*slowClient) error {
 		timer := time.NewTimer(20 * time.Millisecond) // 100 frames take longer than the request timeout
 		defer timer.Stop()
 		<-timer.C
 		return nil
 	}}
-	if !serveRead(t.Context(), s, trickles) && trickles.code != http.StatusServiceUnavailable {
+	if !serveRead(t.Context(), s, slow) && slow.code != http.StatusServiceUnavailable {
 		t.Errorf("slow client: got %d writes and status %d, want an aborted stream or 503",
-			trickles.writes, trickles.code)
+			slow.writes, slow.code)
 	}
 }
 
@@ -254,8 +254,9 @@ func TestRemoteReadCancellation(t *testing.T) {
 	if aborted := serveRead(ctx, s, c); !aborted || c.writes > 3+2 {
 		t.Errorf("got aborted=%t after %d writes, want an abort after about 3", aborted, c.writes)
 	}
-	whole := &slowClient{read: func(*slowClient) error { return nil }}
-	if aborted := serveRead(t.Context(), s, whole); aborted || whole.writes < 100 {
-		t.Errorf("without cancellation: got aborted=%t after %d writes, want a complete stream", aborted, whole.writes)
+	uncanceled := &slowClient{read: func(*slowClient) error { return nil }}
+	if aborted := serveRead(t.Context(), s, uncanceled); aborted || uncanceled.writes < 100 {
+		t.Errorf("without cancellation: got aborted=%t after %d writes, want a complete stream",
+			aborted, uncanceled.writes)
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql/parser"
 )
@@ -132,7 +133,7 @@ func (o Options) call(n *parser.Call) (sc *Scan, nested []*Scan) {
 	if sc = o.absent(n); sc != nil {
 		return sc, nil
 	}
-	supported := n.Func.Name != "absent_over_time" && !(o.StartTimestamps && usesStartTimestamps[n.Func.Name])
+	supported := n.Func.Name != "absent_over_time" && (!o.StartTimestamps || !usesStartTimestamps[n.Func.Name])
 	for _, arg := range n.Args {
 		switch arg.(type) {
 		case *parser.MatrixSelector, *parser.SubqueryExpr, *parser.NumberLiteral:
@@ -242,7 +243,7 @@ func Select(matchers []*labels.Matcher, replicaLabels []string) *Scan {
 		if slices.Contains(replicaLabels, m.Name) {
 			return nil
 		}
-		if m.Name == labels.MetricName && m.Type == labels.MatchEqual {
+		if m.Name == model.MetricNameLabel && m.Type == labels.MatchEqual {
 			sc.Metric = m.Value
 		}
 	}

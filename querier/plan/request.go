@@ -3,6 +3,7 @@ package plan
 import (
 	"slices"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/util/annotations"
@@ -99,9 +100,9 @@ func (req *Request) selectors() [][]*labels.Matcher {
 
 // selectorFor returns the matchers with the metric name replaced.
 func (req *Request) selectorFor(name string) []*labels.Matcher {
-	isName := func(m *labels.Matcher) bool { return m.Name == labels.MetricName }
+	isName := func(m *labels.Matcher) bool { return m.Name == model.MetricNameLabel }
 	return append(slices.DeleteFunc(slices.Clone(req.Scans[0].Matchers), isName),
-		labels.MustNewMatcher(labels.MatchEqual, labels.MetricName, name))
+		labels.MustNewMatcher(labels.MatchEqual, model.MetricNameLabel, name))
 }
 
 // RetentionAnnotations returns annotations for matching series that have expired from the planned ranges. Most aliases

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
@@ -42,7 +43,7 @@ func newCall(sc *plan.Scan) *call {
 			c.name = ""
 		}
 	}
-	c.matrix = promql.Matrix{{Metric: labels.FromStrings(labels.MetricName, c.name)}}
+	c.matrix = promql.Matrix{{Metric: labels.FromStrings(model.MetricNameLabel, c.name)}}
 	if sc.Call != nil {
 		for _, arg := range sc.Call.Args {
 			if n, ok := arg.(*parser.NumberLiteral); ok {

@@ -99,7 +99,7 @@ func (e *evaluation) metric(s rowRange) string {
 		return e.Scans[0].Metric
 	}
 	if s.Source < 0 {
-		return e.StoreSeries[^s.Source].Labels.Get(labels.MetricName)
+		return e.StoreSeries[^s.Source].Labels.Get(model.MetricNameLabel)
 	}
 	return e.sources[s.Source].Metric
 }

@@ -4,6 +4,7 @@ import (
 	"math"
 	"slices"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql"
@@ -225,7 +226,7 @@ func newProjection(sc *plan.Scan, replicaLabels []string) projection {
 	case a.Without:
 		n.keepName, n.labels, n.dropMetadata = false, slices.Concat(replicaLabels, a.Grouping), true
 	default:
-		n.keepName, n.by = n.keepName && slices.Contains(a.Grouping, labels.MetricName), true
+		n.keepName, n.by = n.keepName && slices.Contains(a.Grouping, model.MetricNameLabel), true
 		isReplicaLabel := func(name string) bool { return slices.Contains(replicaLabels, name) }
 		n.labels = slices.DeleteFunc(slices.Clone(a.Grouping), isReplicaLabel)
 	}
@@ -234,7 +235,7 @@ func newProjection(sc *plan.Scan, replicaLabels []string) projection {
 
 // keeps reports whether results retain a label other than the metric name.
 func (n *projection) keeps(name string) bool {
-	if name == labels.MetricName || n.dropMetadata && schema.IsMetadataLabel(name) {
+	if name == model.MetricNameLabel || n.dropMetadata && schema.IsMetadataLabel(name) {
 		return false
 	}
 	return slices.Contains(n.labels, name) == n.by

@@ -6,6 +6,7 @@ import (
 	"math"
 	"slices"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
@@ -442,7 +443,7 @@ type column struct {
 func (w *worker) project(r *result, s rowRange) error {
 	w.names, w.values = w.names[:0], w.values[:0]
 	if metric := w.e.metric(s); r.projection.keepName && metric != "" {
-		w.names, w.values = append(w.names, labels.MetricName), append(w.values, metric)
+		w.names, w.values = append(w.names, model.MetricNameLabel), append(w.values, metric)
 	}
 	if s.Source < 0 {
 		w.e.StoreSeries[^s.Source].Labels.Range(func(l labels.Label) {
