@@ -46,7 +46,7 @@ func TestDuplicateTimestamp(t *testing.T) {
 			ti.append("a", new(batch).floats(x, sampleAt(10*time.Minute, 1)))
 			ti.restart()
 		}},
-		{"stored out of order", func(ti *testIngester) {}},
+		{"stored out of order", func(*testIngester) {}},
 		{"in a block", func(ti *testIngester) {
 			require.NoError(ti.t, ti.Flush(t.Context()))
 			ti.append("a", new(batch).floats(metric("other"), sampleAt(30*time.Minute, 1)))

@@ -231,7 +231,7 @@ const maxChunkSegmentSize = 128 << 20
 // newCompactor returns a barrierCompactor that wraps the equivalent of TSDB's default compactor. It forwards only the
 // options that tsdbOptions sets.
 func (t *tenantDB) newCompactor(
-	ctx context.Context, r prometheus.Registerer, l *slog.Logger,
+	_ context.Context, r prometheus.Registerer, l *slog.Logger,
 	ranges []int64, pool chunkenc.Pool, opts *tsdb.Options,
 ) (tsdb.Compactor, error) {
 	c, err := tsdb.NewLeveledCompactorWithOptions(t.ing.ctx, r, l, ranges, pool, tsdb.LeveledCompactorOptions{

@@ -115,6 +115,7 @@ func TestCorruptShippedBlockIsDeleted(t *testing.T) {
 		for set.Next() {
 			it := set.At().Iterator(nil)
 			for it.Next() != chunkenc.ValNone {
+				it.At()
 			}
 			if it.Err() != nil {
 				return it.Err()

@@ -133,13 +133,16 @@ func TestFlippedBytes(t *testing.T) {
 	intact := t.TempDir()
 	require.NoError(t, os.CopyFS(intact, os.DirFS(ti.cfg.Dir)))
 	rng := rand.New(rand.NewPCG(6, 15))
+	files := []string{
+		firstSegment, firstSegment, "wbl/00000000", "chunks_head/000001", walrepair.SeriesBackupDir + "/00000001",
+	}
 	rounds := 40
 	if testing.Short() {
 		rounds = 5
 	}
 	for n := range rounds {
 		ti.restoreDir(intact)
-		file := []string{firstSegment, firstSegment, "wbl/00000000", "chunks_head/000001", walrepair.SeriesBackupDir + "/00000001"}[n%5]
+		file := files[n%len(files)]
 		var location int
 		ti.corrupt(file, func(b []byte) {
 			location = rng.IntN(len(bytes.TrimRight(b, "\x00")))

@@ -394,6 +394,6 @@ func BenchmarkCheckGlobalLimit(b *testing.B) {
 		t.addSlotCount(labels.FromStrings("__name__", "m", "pod", fmt.Sprint(i)), 1)
 	}
 	for b.Loop() {
-		t.checkGlobalLimit(10_000, 10_000)
+		_ = t.checkGlobalLimit(10_000, 10_000)
 	}
 }
