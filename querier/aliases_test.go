@@ -162,6 +162,7 @@ func TestAliasesWithHAReplicas(t *testing.T) {
 
 // Aliases apply only to PromQL selectors that match a name exactly, and can be disabled or replaced.
 func TestAliasesNotApplied(t *testing.T) {
+	skipIfShort(t)
 	s, _ := newUpgradeServer(t)
 	at := base + 3*hour
 	require.Empty(t, s.Vector(util, at, "aliases", "false"))
@@ -199,6 +200,7 @@ func TestAliasesOverlap(t *testing.T) {
 
 // Pushdown applies regardless of the alias under which the samples are stored.
 func TestAliasesPushdown(t *testing.T) {
+	skipIfShort(t)
 	s := newServer(t, nil)
 	reg := prometheus.NewRegistry()
 	s.Listen(func(_ *querier.Config, o *querier.Options) { o.Registerer = reg })

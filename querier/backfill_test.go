@@ -83,6 +83,7 @@ func TestBackfillPartialOverlap(t *testing.T) {
 }
 
 func TestBackfillDuplicates(t *testing.T) {
+	skipIfShort(t)
 	l := newLifecycle(t, hoursForever)
 	l.upload(0, 10*hour, minute, 0, "x")
 	l.upload(10*hour, 24*hour, minute, 100, "x")
@@ -96,6 +97,7 @@ func TestBackfillDuplicates(t *testing.T) {
 }
 
 func TestBackfillCountedOnceAcrossRewrites(t *testing.T) {
+	skipIfShort(t)
 	l := newLifecycle(t, hoursForever)
 	l.upload(12*hour, 24*hour, minute, 100, "x")
 	l.compactAll()
@@ -110,6 +112,7 @@ func TestBackfillCountedOnceAcrossRewrites(t *testing.T) {
 }
 
 func TestBackfillDifferentScrapeInterval(t *testing.T) {
+	skipIfShort(t)
 	for _, to := range []int64{24 * hour, 23*hour + minute} {
 		l := newLifecycle(t, hoursForever)
 		l.upload(0, 23*hour, 15000, 0, "x")
@@ -121,6 +124,7 @@ func TestBackfillDifferentScrapeInterval(t *testing.T) {
 }
 
 func TestBackfillHigherPrecision(t *testing.T) {
+	skipIfShort(t)
 	l := newLifecycle(t, hoursForever)
 	l.upload(0, 12*hour, minute, 1, "x")
 	l.compactAll()
@@ -136,6 +140,7 @@ func TestBackfillHigherPrecision(t *testing.T) {
 
 // Monthly blocks have no replica labels, so a tombstone on such a label cannot be matched against their series.
 func TestDeleteByReplicaLabel(t *testing.T) {
+	skipIfShort(t)
 	l := newLifecycle(t)
 	l.upload(0, 48*hour, minute, 1, "x", "prometheus_replica", "a")
 	l.compactAll()
@@ -147,6 +152,7 @@ func TestDeleteByReplicaLabel(t *testing.T) {
 }
 
 func TestBackfillWrongReplicaLabel(t *testing.T) {
+	skipIfShort(t)
 	l := newLifecycle(t, hoursForever)
 	for _, n := range []string{"a", "b", "c"} {
 		l.upload(0, 24*hour, minute, 1, "x", "node", n)
@@ -161,6 +167,7 @@ func TestBackfillWrongReplicaLabel(t *testing.T) {
 }
 
 func TestBackfillHistogramStaleMarker(t *testing.T) {
+	skipIfShort(t)
 	l := newLifecycle(t, hoursForever)
 	l.upload(0, 12*hour, minute, nativeHistograms, "h")
 	l.upload(0, 12*hour, minute, 1, "secret")
@@ -172,6 +179,7 @@ func TestBackfillHistogramStaleMarker(t *testing.T) {
 }
 
 func TestPurgeAfterHistogramsExpire(t *testing.T) {
+	skipIfShort(t)
 	l := newLifecycle(t, `{team="a"} raw 1d, 1h forever`)
 	l.upload(0, 24*hour, minute, nativeHistograms, "h", "team", "a")
 	l.upload(0, 24*hour, minute, 1, "h", "team", "b")
@@ -183,6 +191,7 @@ func TestPurgeAfterHistogramsExpire(t *testing.T) {
 }
 
 func TestPurgeWithOnlyMonotonicRawSeries(t *testing.T) {
+	skipIfShort(t)
 	l := newLifecycle(t, `{team="a"} raw 1d, 1h forever`)
 	l.upload(0, 24*hour, 15000, zeroOneTwo, "x", "team", "a")
 	l.upload(0, 24*hour, 15000, monotonic, "x", "team", "b")
@@ -195,6 +204,7 @@ func TestPurgeWithOnlyMonotonicRawSeries(t *testing.T) {
 }
 
 func TestBackfillCorruptDownsampledBlock(t *testing.T) {
+	skipIfShort(t)
 	l := newLifecycle(t, hoursForever)
 	l.upload(0, 24*hour, minute, 1, "x")
 	l.compactAll()
@@ -222,6 +232,7 @@ func TestBackfillCorruptDownsampledBlock(t *testing.T) {
 // After the replica labels change, one day keeps aggregates that are not deduplicated. The other days must still be
 // compacted into a monthly block.
 func TestMonthlyBlockMixedDeduplication(t *testing.T) {
+	skipIfShort(t)
 	l := newLifecycle(t, `{__name__="x"} raw 1d, 1h forever`)
 	l.upload(0, 24*hour, minute, 1, "x", "node", "a")
 	l.upload(0, 24*hour, minute, 1, "x", "node", "b")
@@ -242,6 +253,7 @@ func TestMonthlyBlockMixedDeduplication(t *testing.T) {
 // Once the replica labels are corrected, neither day counts as deduplicated, and the monthly block must keep the node
 // label.
 func TestMonthlyBlockWrongReplicaLabel(t *testing.T) {
+	skipIfShort(t)
 	l := newLifecycle(t, hoursForever)
 	l.upload(0, 24*hour, minute, 1, "x", "node", "a", "replica", "1")
 	l.upload(0, 24*hour, minute, 1, "x", "node", "b", "replica", "1")

@@ -255,6 +255,7 @@ func TestDedupSeriesLimit(t *testing.T) {
 }
 
 func TestTenantReplicaLabels(t *testing.T) {
+	skipIfShort(t)
 	end := base + 59*minute
 	s := newHAServer(t, func(c *querier.Config, _ *querier.Options) {
 		c.TenantReplicaLabels = map[string][]string{testTenant: nil}

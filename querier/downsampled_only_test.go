@@ -108,6 +108,7 @@ func TestDownsampledOnly(t *testing.T) {
 // An instant selector finds a value anywhere in a downsampling interval, and a series that has ended is not counted
 // alongside its successor.
 func TestDownsampledOnlyInstantSelector(t *testing.T) {
+	skipIfShort(t)
 	handover := 34*hour + 3*minute
 	s, _ := newMonthServer(t, constantSeries{"x", "a", 1, 0, handover}, constantSeries{"x", "b", 2, handover, threeDays})
 	s.setRetention(10, hourlyOnly)
@@ -123,6 +124,7 @@ func TestDownsampledOnlyInstantSelector(t *testing.T) {
 
 // A backfill or tombstone that the compactor has yet to apply must not hide a downsampled-only day.
 func TestDownsampledOnlyPendingCompaction(t *testing.T) {
+	skipIfShort(t)
 	s, _ := newMonthServer(t, twoTeams...)
 	s.Upload(func(app storage.AppenderV2) {
 		mustAppend(t, app, labels.FromStrings("__name__", "y"), midnight+30*hour, 1)
@@ -139,6 +141,7 @@ func TestDownsampledOnlyPendingCompaction(t *testing.T) {
 
 // Corruption of a day's only remaining block must cause an error, not an incomplete result.
 func TestDownsampledOnlyCorruption(t *testing.T) {
+	skipIfShort(t)
 	for _, manifest := range []bool{false, true} {
 		s, month := newMonthServer(t, twoTeams...)
 		written, err := catalog.List(t.Context(), s.Bucket, testTenant, nil)
@@ -171,6 +174,7 @@ func TestDownsampledOnlyCorruption(t *testing.T) {
 
 // Aggregates stored under several aliases count each GPU once and are converted to the queried unit.
 func TestDownsampledOnlyAliases(t *testing.T) {
+	skipIfShort(t)
 	const percent, ratio = "DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_GPU_UTIL_RATIO"
 	upgrade := 30*hour + 20*minute
 	s, _ := newMonthServer(t,
@@ -194,6 +198,7 @@ func TestDownsampledOnlyAliases(t *testing.T) {
 
 // Many Thanos users set partial_response=true on every request, so it must not disable pushdown.
 func TestDownsampledPartialResponse(t *testing.T) {
+	skipIfShort(t)
 	s, _ := newMonthServer(t, twoTeams...)
 	s.setRetention(10)
 	s.queryAt(threeDays, sumOfX, "partial_response", "true").requireValue(t, "12960", "")
@@ -293,6 +298,7 @@ func TestIdleTimeInNonUTCDays(t *testing.T) {
 
 // Tombstones are kept for a week. Meanwhile, blocks without matching series must remain eligible for pushdown.
 func TestUnrelatedTombstoneKeepsPushdown(t *testing.T) {
+	skipIfShort(t)
 	s, _ := newMonthServer(t, twoTeams...)
 	for _, team := range []string{"junk", "b"} {
 		matchers := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "team", team)}

@@ -380,6 +380,7 @@ func TestValueDistributions(t *testing.T) {
 
 // After raw samples expire, ranges that are not aligned to downsampling intervals get an approximate, annotated result.
 func TestUnalignedRangesAfterExpiry(t *testing.T) {
+	skipIfShort(t)
 	const end = midnight + 2*24*hour
 	s := newServer(t, nil)
 	for from := int64(midnight); from < end; from += 24 * hour {

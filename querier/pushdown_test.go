@@ -144,6 +144,7 @@ func TestPushdownGroupsCountAsSamples(t *testing.T) {
 // Pushdown must not fail a query that the engine can run within the sample limit by releasing one operand before it
 // reads the next. Scans that hold one series at a time are unaffected by the limit.
 func TestPushdownSampleLimit(t *testing.T) {
+	skipIfShort(t)
 	const series = 100
 	s := newServer(t, nil)
 	reg := prometheus.NewRegistry()
@@ -181,6 +182,7 @@ func TestPushdownSampleLimit(t *testing.T) {
 
 // Label values read from the series tables of fully compacted blocks equal those from the stores.
 func TestPushdownLabelValues(t *testing.T) {
+	skipIfShort(t)
 	data := fleetData()
 	s := newServer(t, nil)
 	var dirs []string

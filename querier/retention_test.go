@@ -40,6 +40,7 @@ func (s *server) setRetention(days int64, texts ...string) {
 // Expired samples are hidden immediately, even though their blocks still exist. Affected queries are annotated, and
 // queries that a coarser resolution answers exactly are unchanged.
 func TestRetentionHidesExpiredSamples(t *testing.T) {
+	skipIfShort(t)
 	s := newServer(t, nil)
 	s.writeBlock(midnight, midnight+24*hour, s.Upload(func(app storage.AppenderV2) {
 		for _, name := range []string{"x", "y"} {
