@@ -9,8 +9,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// labelCache maps the raw labels of a series, meaning its protobuf label fields exactly as the sender encoded them, to
-// the result of validating them and to the appender's series reference. It is bounded and safe for concurrent use.
+// labelCache maps the raw labels of a series (its protobuf label fields, exactly as the sender encoded them) to the
+// result of validating them and to the Appender's series reference. It is bounded and safe for concurrent use.
 //
 // Senders write their series in a stable order, so each entry points to the entry that followed it last time, and a
 // lookup tries that prediction first. Comparing bytes costs a third as much as hashing them and taking CPU cache misses
@@ -27,9 +27,9 @@ type labelCache struct {
 	unused    unusedRefs
 }
 
-// unusedRefs collects the references that have left the cache, to be passed to a Forgetter.
+// unusedRefs collects the series references of evicted entries, so that a Forgetter can be told to release them.
 type unusedRefs struct {
-	enabled bool // Immutable.
+	enabled bool // Whether the Appender is a Forgetter. Immutable.
 
 	mu     sync.Mutex // May be acquired while holding a shard's lock.
 	refs   []series.Ref
@@ -107,7 +107,7 @@ type cacheShard struct {
 }
 
 // cacheBudget limits the size of one cache in bytes. Its parent limits the caches of all tenants together. When either
-// is exceeded, an inserting shard evicts its own entries, and does not store the new entry if it runs out of them.
+// is exceeded, an insert evicts entries from its own shard. If that is not enough, the new entry is not cached.
 type cacheBudget struct {
 	used   atomic.Int64
 	max    int64
@@ -136,7 +136,7 @@ const (
 	minShardedEntries = 64 << 10
 	// entryOverhead is the size of an entry and its share of the hash table, in bytes.
 	entryOverhead = 80
-	// maxCachedLabelBytes is the size of the largest cached label set. Larger ones are probably invalid.
+	// maxCachedLabelBytes is the size above which label sets are not cached, because they are probably invalid.
 	maxCachedLabelBytes = 64 << 10
 )
 
@@ -205,7 +205,6 @@ func (e *cacheEntry) prediction() remotewrite.Prediction {
 	return remotewrite.Prediction{Before: e.rest.raw[:at], Name: e.name.raw, After: e.rest.raw[at:]}
 }
 
-// matches reports whether the entry's raw labels equal raw.
 func (e *cacheEntry) matches(raw []byte) bool {
 	i := e.rest.nameOffset
 	j := i + len(e.name.raw)
@@ -213,7 +212,6 @@ func (e *cacheEntry) matches(raw []byte) bool {
 		bytes.Equal(raw[:i], e.rest.raw[:i]) && bytes.Equal(raw[j:], e.rest.raw[i:])
 }
 
-// appendRaw appends the entry's raw labels to dst.
 func (e *cacheEntry) appendRaw(dst []byte) []byte {
 	dst = append(dst, e.rest.raw[:e.rest.nameOffset]...)
 	dst = append(dst, e.name.raw...)
@@ -320,7 +318,6 @@ func (s *cacheShard) find(h uint64, raw []byte) *cacheEntry {
 func (s *cacheShard) home(h uint64) int  { return int(h) & (len(s.slots) - 1) }
 func (s *cacheShard) nextSlot(i int) int { return (i + 1) & (len(s.slots) - 1) }
 
-// put adds an entry that is not yet in the shard.
 func (s *cacheShard) put(e *cacheEntry) {
 	if s.n*4 >= len(s.slots)*3 {
 		s.grow()
@@ -392,7 +389,7 @@ func (c *labelCache) evict(s *cacheShard) {
 		}
 		s.remove(s.hand)
 		c.budget.add(-e.size() - c.fragments.release(e.name, e.rest))
-		// Predecessors may still point to e. Unlink it so that it does not keep a chain of entries alive.
+		// Other entries may still point to e. Clear e.next so that they do not keep a chain of evicted entries alive.
 		e.markEvicted()
 		e.next.Store(nil)
 		c.unused.add(e.ref())

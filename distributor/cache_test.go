@@ -265,13 +265,13 @@ func BenchmarkCacheInsert(b *testing.B) {
 }
 
 func BenchmarkValidateLabels(b *testing.B) {
-	k := &labelValidator{maxLabels: 256, maxName: 1024, maxValue: 8192}
+	lv := &labelValidator{maxLabels: 256, maxName: 1024, maxValue: 8192}
 	labels := rawLabels("Hostname", "gpu-node-0001", "UUID", "GPU-00000001-1f3a-4c5d-9e7b-000000000001",
 		"__name__", "DCGM_FI_DEV_GPU_UTIL", "cluster", "eu-1", "device", "nvidia0", "gpu", "0",
 		"instance", "10.1.2.3:9400", "job", "dcgm-exporter", "modelName", "NVIDIA H100 80GB HBM3")
 	b.ReportAllocs()
 	for b.Loop() {
-		if _, v, err := k.validate(labels); v != nil || err != nil {
+		if _, v, err := lv.validate(labels); v != nil || err != nil {
 			b.Fatal(v, err)
 		}
 	}

@@ -18,8 +18,8 @@ import (
 func TestRemoteWriteWithClientGolang(t *testing.T) {
 	ctx := context.Background()
 	now := ms(testNow)
-	client := func(r *testServer) *remote.API {
-		api, err := remote.NewAPI(r.server.URL, remote.WithAPIHTTPClient(r.server.Client()),
+	client := func(srv *testServer) *remote.API {
+		api, err := remote.NewAPI(srv.server.URL, remote.WithAPIHTTPClient(srv.server.Client()),
 			remote.WithAPIBackoff(remote.BackoffConfig{Min: time.Millisecond, Max: time.Millisecond, MaxRetries: 3}))
 		if err != nil {
 			t.Fatal(err)
@@ -50,83 +50,83 @@ func TestRemoteWriteWithClientGolang(t *testing.T) {
 		}
 	}
 	t.Run("2.0", func(t *testing.T) {
-		r := newTestServer(t, nil)
-		stats, err := client(r).Write(ctx, remote.WriteV2MessageType, good())
+		srv := newTestServer(t, nil)
+		stats, err := client(srv).Write(ctx, remote.WriteV2MessageType, good())
 		if err != nil || stats.Samples != 2 || stats.Histograms != 1 || stats.Exemplars != 1 {
 			t.Errorf("got stats %+v, error %v", stats, err)
 		}
-		if got := r.store.values(`{__name__="ok_total", gpu="0"}`); got[now] != 5 || got[now+1] != 6 {
+		if got := srv.store.values(`{__name__="ok_total", gpu="0"}`); got[now] != 5 || got[now+1] != 6 {
 			t.Errorf("stored %v", got)
 		}
-		if len(r.store.metadata) != 1 || len(r.store.hists[`anonymous/{__name__="hist"}`]) != 1 {
-			t.Errorf("metadata %v, histograms %v", r.store.metadata, r.store.hists)
+		if len(srv.store.metadata) != 1 || len(srv.store.hists[`anonymous/{__name__="hist"}`]) != 1 {
+			t.Errorf("metadata %v, histograms %v", srv.store.metadata, srv.store.hists)
 		}
 	})
 	t.Run("2.0 partially rejected", func(t *testing.T) {
-		r := newTestServer(t, nil)
+		srv := newTestServer(t, nil)
 		req := good()
 		req.Timeseries = append(req.Timeseries, writev2.TimeSeries{
 			LabelsRefs: []uint32{3, 4}, Samples: []writev2.Sample{{Value: 1, Timestamp: now}},
 		})
-		stats, err := client(r).Write(ctx, remote.WriteV2MessageType, req)
+		stats, err := client(srv).Write(ctx, remote.WriteV2MessageType, req)
 		if err == nil || !strings.Contains(err.Error(), "missing_metric_name: 1") {
 			t.Errorf("got error %v, want one missing metric name", err)
 		}
 		if stats.Samples != 2 || stats.Histograms != 1 {
 			t.Errorf("got stats %+v, want 2 samples and 1 histogram", stats)
 		}
-		if r.store.batches != 1 {
-			t.Errorf("got %d attempts, want 1: a 400 must not be retried", r.store.batches)
+		if srv.store.batches != 1 {
+			t.Errorf("got %d attempts, want 1: a 400 must not be retried", srv.store.batches)
 		}
 	})
 	t.Run("2.0 with vtprotobuf types", func(t *testing.T) {
-		r := newTestServer(t, nil)
-		stats, err := client(r).Write(ctx, remote.WriteV2MessageType, &clientv2.Request{
+		srv := newTestServer(t, nil)
+		stats, err := client(srv).Write(ctx, remote.WriteV2MessageType, &clientv2.Request{
 			Symbols: []string{"", "__name__", "x"},
 			Timeseries: []*clientv2.TimeSeries{
 				{LabelsRefs: []uint32{1, 2}, Samples: []*clientv2.Sample{{Value: 5, Timestamp: now}}},
 			},
 		})
-		if err != nil || stats.Samples != 1 || r.store.values(`{__name__="x"}`)[now] != 5 {
-			t.Errorf("got stats %+v, error %v, stored %v", stats, err, r.store.floats)
+		if err != nil || stats.Samples != 1 || srv.store.values(`{__name__="x"}`)[now] != 5 {
+			t.Errorf("got stats %+v, error %v, stored %v", stats, err, srv.store.floats)
 		}
 	})
 	t.Run("2.0 metadata only", func(t *testing.T) {
-		r := newTestServer(t, nil)
+		srv := newTestServer(t, nil)
 		req := good()
 		req.Timeseries[0].Samples, req.Timeseries[0].Exemplars = nil, nil
 		req.Timeseries = req.Timeseries[:1]
-		stats, err := client(r).Write(ctx, remote.WriteV2MessageType, req)
-		if err != nil || stats.Samples != 0 || len(r.store.metadata) != 1 {
-			t.Errorf("got stats %+v, error %v, stored %v", stats, err, r.store.metadata)
+		stats, err := client(srv).Write(ctx, remote.WriteV2MessageType, req)
+		if err != nil || stats.Samples != 0 || len(srv.store.metadata) != 1 {
+			t.Errorf("got stats %+v, error %v, stored %v", stats, err, srv.store.metadata)
 		}
 	})
 	t.Run("1.0", func(t *testing.T) {
-		r := newTestServer(t, nil)
+		srv := newTestServer(t, nil)
 		req := &prompb.WriteRequest{Timeseries: []prompb.TimeSeries{{
 			Labels:  []prompb.Label{{Name: "__name__", Value: "x"}, {Name: "pod", Value: ""}},
 			Samples: []prompb.Sample{{Value: 5, Timestamp: now}},
 		}}}
-		_, err := client(r).Write(ctx, remote.WriteV1MessageType, req)
-		if err != nil || r.store.values(`{__name__="x"}`)[now] != 5 {
-			t.Errorf("got error %v, stored %v", err, r.store.floats)
+		_, err := client(srv).Write(ctx, remote.WriteV1MessageType, req)
+		if err != nil || srv.store.values(`{__name__="x"}`)[now] != 5 {
+			t.Errorf("got error %v, stored %v", err, srv.store.floats)
 		}
 	})
 	t.Run("2.0 retried after 503", func(t *testing.T) {
 		if testing.Short() {
 			t.Skip("waits for Retry-After")
 		}
-		r := newTestServer(t, func(c *Config) { c.retryAfter = time.Nanosecond })
-		r.store.err = series.Errorf(series.Unavailable, "starting")
+		srv := newTestServer(t, func(c *Config) { c.retryAfter = time.Nanosecond })
+		srv.store.err = series.Errorf(series.Unavailable, "starting")
 		retries := 0
-		// Retry-After is rounded up to 1 s, so fail only once.
+		// Each retry takes at least 1 s, because Retry-After is in whole seconds, so fail only once.
 		onRetry := remote.WithWriteRetryCallback(func(error) {
 			retries++
-			r.store.mu.Lock()
-			r.store.err = nil
-			r.store.mu.Unlock()
+			srv.store.mu.Lock()
+			srv.store.err = nil
+			srv.store.mu.Unlock()
 		})
-		stats, err := client(r).Write(ctx, remote.WriteV2MessageType, good(), onRetry)
+		stats, err := client(srv).Write(ctx, remote.WriteV2MessageType, good(), onRetry)
 		if err != nil || retries != 1 || stats.Samples != 2 {
 			t.Errorf("got stats %+v, error %v after %d retries", stats, err, retries)
 		}

@@ -9,7 +9,7 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// Config configures a Distributor. Start from DefaultConfig. All limits are hard limits.
+// Config configures a Distributor. Start from DefaultConfig.
 type Config struct {
 	// DefaultTenant is the tenant of requests without an X-Scope-OrgID header. If empty, the header is required.
 	DefaultTenant string
@@ -51,7 +51,7 @@ type Config struct {
 
 	// CacheBytes limits the total size of all tenants' label caches.
 	CacheBytes int64
-	// MaxTenants limits the number of tenants with in-memory state. The least recently active one is evicted first.
+	// MaxTenants limits how many tenants have in-memory state. The least recently active one is evicted first.
 	MaxTenants int
 
 	// PromoteResourceAttributes lists the OTLP resource attributes to add as labels to every series of the resource.
@@ -61,8 +61,8 @@ type Config struct {
 	// The remaining settings are only changed by tests.
 	bodyStallTimeout    time.Duration // See stallDeadline.
 	retryAfter          time.Duration // Default for the Retry-After header.
-	maxMetadataFamilies int           // Per-tenant capacity of the metadata cache.
-	cacheSeries         int           // Per-tenant capacity of the label cache. A miss costs a few microseconds.
+	maxMetadataFamilies int           // Maximum metric families in one tenant's metadata cache.
+	cacheSeries         int           // Maximum series in one tenant's label cache. A miss costs a few microseconds.
 }
 
 // DefaultConfig returns the default configuration.
@@ -133,7 +133,7 @@ func (c Config) Validate() error {
 	case c.IngestionRate > 0 && c.IngestionBurstSize < 1:
 		return configError("ingestion burst size must be positive when a rate is set, got %d", c.IngestionBurstSize)
 	case slices.Contains(c.PromoteResourceAttributes, ""):
-		return configError("promoted resource attributes must not be empty")
+		return configError("promoted resource attribute names must not be empty")
 	}
 	return nil
 }

@@ -13,8 +13,8 @@ import (
 const (
 	// bodyReadTimeout limits the total time spent reading a request body.
 	bodyReadTimeout = 2 * time.Minute
-	// minGrowthDivisor defines progress: a body must grow by 1/32 of its size so far within each stall timeout. A
-	// sender with a constant rate, however slow, satisfies this for 32 timeouts, which exceeds bodyReadTimeout.
+	// A body is stalled unless it grows by 1/minGrowthDivisor of its current size within each stall timeout. At any
+	// constant rate, it does so for 32 stall timeouts, which is longer than bodyReadTimeout.
 	minGrowthDivisor = 32
 )
 
@@ -72,14 +72,14 @@ func (r *deadlineReader) Read(p []byte) (int, error) {
 	var netErr net.Error
 	switch {
 	case err == io.EOF:
-		// The server keeps reading to detect a client disconnect, and would mistake an expired deadline for one.
+		// Clear the deadline: net/http keeps reading to detect a disconnect, and would mistake a timeout for one.
 		r.setDeadline(time.Time{})
 	case errors.As(err, &netErr) && netErr.Timeout():
 		return n, series.Errorf(series.Unavailable,
 			"read body: timed out after %d bytes (stall timeout %s, total timeout %s): %w",
 			r.stall.received+n, r.stall.timeout, bodyReadTimeout, err)
 	case err == nil:
-		// Skip small extensions, so that most requests never update the deadline.
+		// Only extend the deadline by significant amounts, so that most requests never have to update it.
 		if deadline := r.stall.advance(n, time.Now()); deadline.Sub(r.deadline) > r.stall.timeout/8 {
 			r.setDeadline(deadline)
 		}

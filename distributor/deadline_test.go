@@ -15,8 +15,8 @@ import (
 )
 
 func TestStallDeadline(t *testing.T) {
-	// survives returns the number of seconds deadline a body times out if bytes(s) bytes arrive in second s.
-	survives := func(bytes func(second int) int) int {
+	// secondsUntilTimeout returns when a body times out if bytes(s) bytes arrive in second s.
+	secondsUntilTimeout := func(bytes func(second int) int) int {
 		stall := stallDeadline{timeout: 10 * time.Second, end: testNow.Add(2 * time.Minute), progressAt: testNow}
 		deadline := stall.advance(0, testNow)
 		for s := 1; ; s++ {
@@ -40,15 +40,15 @@ func TestStallDeadline(t *testing.T) {
 		"16 MB then stall": {func(s int) int { return 16_000_000 * (1 / s) }, 11},
 		"16 MB then 1 B/s": {func(s int) int { return 1 + 16_000_000*(1/s) }, 11},
 	} {
-		require.Equal(t, c.want, survives(c.bytes), name)
+		require.Equal(t, c.want, secondsUntilTimeout(c.bytes), name)
 	}
 }
 
 // A sender that withholds the end of its body must not keep its share of the in-flight memory.
 func TestStalledBodyReleasesMemory(t *testing.T) {
 	for _, path := range []string{"/api/v1/write", "/api/v1/otlp/v1/metrics"} {
-		r := newTestServer(t, func(c *Config) { c.bodyStallTimeout = 200 * time.Millisecond })
-		conn, err := net.Dial("tcp", r.server.Listener.Addr().String())
+		srv := newTestServer(t, func(c *Config) { c.bodyStallTimeout = 200 * time.Millisecond })
+		conn, err := net.Dial("tcp", srv.server.Listener.Addr().String())
 		require.NoError(t, err)
 		defer conn.Close()
 		const header = "POST %s HTTP/1.1\r\nHost: x\r\nContent-Type: %s\r\nContent-Length: 1000\r\n\r\n"
@@ -60,7 +60,7 @@ func TestStalledBodyReleasesMemory(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, 503, resp.StatusCode)
 		require.Contains(t, string(text), "timed out after 999 bytes (stall timeout 200ms")
-		require.Eventually(t, func() bool { return r.inflight.used.Load() == 0 }, time.Minute, time.Millisecond)
+		require.Eventually(t, func() bool { return srv.inflight.used.Load() == 0 }, time.Minute, time.Millisecond)
 	}
 }
 
@@ -75,7 +75,7 @@ func (d *deadlineRecorder) SetReadDeadline(deadline time.Time) error {
 	return nil
 }
 
-// The server keeps reading while a request is processed, and would mistake an expired deadline for a disconnect.
+// net/http keeps reading while a request is processed, and would mistake an expired deadline for a disconnect.
 func TestDeadlineClearedAfterBodyIsRead(t *testing.T) {
 	conn := &deadlineRecorder{}
 	b := newDeadlineReader(conn, httptest.NewRequest(http.MethodPost, "/", strings.NewReader("body")), time.Minute)

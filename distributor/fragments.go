@@ -13,11 +13,11 @@ import (
 // fragment is a piece of raw labels that many series share: either the __name__ field or all other label fields.
 type fragment struct {
 	raw        []byte
-	nameOffset int    // For the other labels: the offset in raw at which the __name__ field belongs.
+	nameOffset int    // Offset in raw from which the __name__ field was cut. Unused in name fragments.
 	id         uint32 // Key in symbolCache. Zero until the fragment is interned.
 
-	// For a name: the two most recent metadata entries. During an exporter rollout, series of the same name arrive with
-	// two different help texts.
+	// Only in name fragments: the two metadata values most recently seen with this metric name. Two are needed because
+	// during an exporter rollout, the same metric arrives with the old and the new help text.
 	families [2]atomic.Pointer[family]
 
 	// Guarded by fragmentTable.mu.
@@ -29,11 +29,10 @@ type fragment struct {
 // fragmentOverhead is the size of a fragment's struct and map entry, in bytes.
 const fragmentOverhead = 128
 
-func (p *fragment) size() int64 { return int64(len(p.raw)) + fragmentOverhead }
+func (f *fragment) size() int64 { return int64(len(f.raw)) + fragmentOverhead }
 
-// cacheFamily records f as the most recent metadata of the name p.
-func (p *fragment) cacheFamily(f *family) {
-	p.families[1].Store(p.families[0].Swap(f))
+func (f *fragment) cacheFamily(fam *family) {
+	f.families[1].Store(f.families[0].Swap(fam))
 }
 
 // splitLabels copies well-formed raw labels into two fragments: the first __name__ field and the rest.
@@ -73,10 +72,10 @@ func (t *fragmentTable) intern(hash func([]byte) uint64, name, rest *fragment) (
 	return name, rest, n + r
 }
 
-func (t *fragmentTable) internOne(p *fragment) (*fragment, int64) {
-	first := t.byHash[p.hash]
+func (t *fragmentTable) internOne(f *fragment) (*fragment, int64) {
+	first := t.byHash[f.hash]
 	for other := first; other != nil; other = other.next {
-		if other.nameOffset == p.nameOffset && bytes.Equal(other.raw, p.raw) {
+		if other.nameOffset == f.nameOffset && bytes.Equal(other.raw, f.raw) {
 			other.refCount++
 			return other, 0
 		}
@@ -85,9 +84,9 @@ func (t *fragmentTable) internOne(p *fragment) (*fragment, int64) {
 		t.byHash = make(map[uint64]*fragment)
 	}
 	t.lastID++
-	p.id, p.refCount, p.next = t.lastID, 1, first
-	t.byHash[p.hash] = p
-	return p, p.size()
+	f.id, f.refCount, f.next = t.lastID, 1, first
+	t.byHash[f.hash] = f
+	return f, f.size()
 }
 
 // release decrements the reference counts of name and rest, and returns the number of bytes by which the table shrank.
@@ -98,23 +97,23 @@ func (t *fragmentTable) release(name, rest *fragment) int64 {
 	return t.releaseOne(name) + t.releaseOne(rest)
 }
 
-func (t *fragmentTable) releaseOne(p *fragment) int64 {
-	if p.refCount--; p.refCount > 0 {
+func (t *fragmentTable) releaseOne(f *fragment) int64 {
+	if f.refCount--; f.refCount > 0 {
 		return 0
 	}
-	first := t.byHash[p.hash]
+	first := t.byHash[f.hash]
 	switch {
-	case first == p && p.next == nil:
-		delete(t.byHash, p.hash)
-	case first == p:
-		t.byHash[p.hash] = p.next
+	case first == f && f.next == nil:
+		delete(t.byHash, f.hash)
+	case first == f:
+		t.byHash[f.hash] = f.next
 	default:
 		for prev := first; prev != nil; prev = prev.next {
-			if prev.next == p {
-				prev.next = p.next
+			if prev.next == f {
+				prev.next = f.next
 				break
 			}
 		}
 	}
-	return p.size()
+	return f.size()
 }

@@ -30,20 +30,20 @@ func ms(t time.Time) int64 { return t.UnixMilli() }
 // memAppender is a minimal in-memory ingester. It rejects conflicting values, and verifies that the references it
 // returned come back with the right series.
 type memAppender struct {
-	mu        sync.Mutex
-	epoch     uint64
-	ids       map[string]uint64 // By canonical labels.
-	floats    map[string]map[int64]uint64
-	hists     map[string][]series.Histogram
-	exemplars map[string][]float64
-	metadata  map[series.Metadata]int
-	order     []string // Label sets in the order in which they were appended.
-	starts    map[string]int64
-	batches   int
-	err       error
-	limit     int // Reject this many entries per batch with ReasonSeriesLimit.
-	shed      int // Shed this many entries per batch.
-	t         testing.TB
+	mu            sync.Mutex
+	epoch         uint64
+	ids           map[string]uint64 // By canonical labels.
+	floats        map[string]map[int64]uint64
+	hists         map[string][]series.Histogram
+	exemplars     map[string][]float64
+	metadata      map[series.Metadata]int
+	order         []string         // Label sets in the order in which they were appended.
+	starts        map[string]int64 // Latest start timestamp of each series.
+	batches       int
+	err           error
+	rejectEntries int // Reject this many entries per batch with ReasonSeriesLimit.
+	shedEntries   int // Reject this many entries per batch with a retryable error.
+	t             testing.TB
 }
 
 func newMemAppender(t testing.TB) *memAppender {
@@ -68,12 +68,12 @@ func (m *memAppender) Append(_ context.Context, tenant string, b *series.Batch, 
 	m.batches++
 	lb := labels.NewScratchBuilder(0)
 	for i := range b.Entries {
-		if i < m.limit {
+		if i < m.rejectEntries {
 			msg := func() string { return "too many series" }
 			res.Rejected.Add(series.ReasonSeriesLimit, b.Entries[i].Samples.Len(), msg)
 			continue
 		}
-		if i < m.shed {
+		if i < m.shedEntries {
 			res.Shed += b.Entries[i].Samples.Len()
 			res.ShedErr = series.Errorf(series.Unavailable, "memory is full")
 			continue
@@ -158,35 +158,35 @@ func newTestServer(t testing.TB, configure func(*Config)) *testServer {
 	if configure != nil {
 		configure(&cfg)
 	}
-	r := &testServer{t: t, store: newMemAppender(t), reg: prometheus.NewRegistry(), clock: testNow}
+	s := &testServer{t: t, store: newMemAppender(t), reg: prometheus.NewRegistry(), clock: testNow}
 	now := func() time.Time {
-		r.mu.Lock()
-		defer r.mu.Unlock()
-		return r.clock
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		return s.clock
 	}
 	var err error
-	if r.Distributor, err = New(cfg, r.store, r.reg, slog.New(slog.DiscardHandler), now); err != nil {
+	if s.Distributor, err = New(cfg, s.store, s.reg, slog.New(slog.DiscardHandler), now); err != nil {
 		t.Fatal(err)
 	}
 	mux := http.NewServeMux()
-	r.Register(mux)
-	r.server = httptest.NewServer(mux)
+	s.Register(mux)
+	s.server = httptest.NewServer(mux)
 	t.Cleanup(func() {
-		r.server.Close()
-		if used := r.inflight.used.Load(); used != 0 {
+		s.server.Close()
+		if used := s.inflight.used.Load(); used != 0 {
 			t.Errorf("got %d in-flight bytes after the test, want 0", used)
 		}
-		if n := testutil.ToFloat64(r.metrics.unaccounted); n != 0 {
+		if n := testutil.ToFloat64(s.metrics.unaccounted); n != 0 {
 			t.Errorf("got %v unaccounted samples, want 0", n)
 		}
 	})
-	return r
+	return s
 }
 
-func (r *testServer) advance(d time.Duration) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.clock = r.clock.Add(d)
+func (s *testServer) advance(d time.Duration) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.clock = s.clock.Add(d)
 }
 
 // newTestDistributor returns a Distributor without an HTTP server.
@@ -228,16 +228,16 @@ type response struct {
 }
 
 // post sends body with the headers of protocol p. Name-value pairs in header override them; an empty value deletes one.
-func (r *testServer) post(p remotewrite.Protocol, body []byte, header ...string) response {
-	r.t.Helper()
-	return r.send(http.MethodPost, "/api/v1/write", p, bytes.NewReader(body), header...)
+func (s *testServer) post(p remotewrite.Protocol, body []byte, header ...string) response {
+	s.t.Helper()
+	return s.send(http.MethodPost, "/api/v1/write", p, bytes.NewReader(body), header...)
 }
 
-func (r *testServer) send(method, path string, p remotewrite.Protocol, body io.Reader, header ...string) response {
-	r.t.Helper()
-	req, err := http.NewRequest(method, r.server.URL+path, body)
+func (s *testServer) send(method, path string, p remotewrite.Protocol, body io.Reader, header ...string) response {
+	s.t.Helper()
+	req, err := http.NewRequest(method, s.server.URL+path, body)
 	if err != nil {
-		r.t.Fatal(err)
+		s.t.Fatal(err)
 	}
 	if p != 0 {
 		remotewrite.SetRequestHeaders(req.Header, p)
@@ -248,20 +248,20 @@ func (r *testServer) send(method, path string, p remotewrite.Protocol, body io.R
 			req.Header.Set(header[i], header[i+1])
 		}
 	}
-	resp, err := r.server.Client().Do(req)
+	resp, err := s.server.Client().Do(req)
 	for tries := 1; isConnClosed(err) && req.GetBody != nil && tries < 20; tries++ {
 		if req.Body, err = req.GetBody(); err != nil {
-			r.t.Fatal(err)
+			s.t.Fatal(err)
 		}
-		resp, err = r.server.Client().Do(req)
+		resp, err = s.server.Client().Do(req)
 	}
 	if err != nil {
-		r.t.Fatal(err)
+		s.t.Fatal(err)
 	}
 	defer resp.Body.Close()
 	text, err := io.ReadAll(resp.Body)
 	if err != nil {
-		r.t.Fatal(err)
+		s.t.Fatal(err)
 	}
 	return response{resp.StatusCode, string(text), resp.Header, resp.Close}
 }
@@ -287,14 +287,14 @@ func addSample(e remotewrite.Encoder, v float64, pairs ...string) {
 	e.Sample(0, ms(testNow), v)
 }
 
-func (r *testServer) discarded(reason series.Reason) float64 {
-	return testutil.ToFloat64(r.metrics.discardedSamples.WithLabelValues(string(reason)))
+func (s *testServer) discarded(reason series.Reason) float64 {
+	return testutil.ToFloat64(s.metrics.discardedSamples.WithLabelValues(string(reason)))
 }
 
-func (r *testServer) totalDiscarded() float64 {
-	families, err := r.reg.Gather()
+func (s *testServer) totalDiscarded() float64 {
+	families, err := s.reg.Gather()
 	if err != nil {
-		r.t.Fatal(err)
+		s.t.Fatal(err)
 	}
 	n := 0.0
 	for _, f := range families {
@@ -307,10 +307,10 @@ func (r *testServer) totalDiscarded() float64 {
 	return n
 }
 
-func (r *testServer) discardedExemplars(reason series.Reason) float64 {
-	return testutil.ToFloat64(r.metrics.discardedExemplars.WithLabelValues(string(reason)))
+func (s *testServer) discardedExemplars(reason series.Reason) float64 {
+	return testutil.ToFloat64(s.metrics.discardedExemplars.WithLabelValues(string(reason)))
 }
 
-func (r *testServer) discardedMetadata(reason series.Reason) float64 {
-	return testutil.ToFloat64(r.metrics.discardedMetadata.WithLabelValues(string(reason)))
+func (s *testServer) discardedMetadata(reason series.Reason) float64 {
+	return testutil.ToFloat64(s.metrics.discardedMetadata.WithLabelValues(string(reason)))
 }

@@ -36,7 +36,6 @@ type rateLimitError struct {
 func (e *rateLimitError) Error() string { return e.err.Error() }
 func (e *rateLimitError) Unwrap() error { return e.err }
 
-// serveRemoteWrite handles a remote write 1.0 or 2.0 request.
 func (d *Distributor) serveRemoteWrite(w http.ResponseWriter, r *http.Request) {
 	start := d.now()
 	if r.Method != http.MethodPost {
@@ -228,8 +227,8 @@ func (d *Distributor) decompress(req *request) error {
 	return nil
 }
 
-// setWrittenHeaders reports how much was written. Exemplars dropped by policy count as written, because Prometheus logs
-// an error for every response that reports fewer than it sent, and the operator could not act on it.
+// setWrittenHeaders reports how much was written. Deliberately dropped exemplars count as written. Otherwise Prometheus
+// would log an error that its operator cannot act on for every such request.
 func setWrittenHeaders(h http.Header, res *series.AppendResult) {
 	exemplars := res.Exemplars
 	res.Dropped.Each(func(reason series.Reason, n int) {
@@ -253,7 +252,7 @@ func droppedByPolicy(reason series.Reason) bool {
 	return false
 }
 
-// rejectionStatus returns the HTTP status of a partially rejected request and sets the accompanying headers.
+// rejectionStatus returns the HTTP status of a partially rejected request and sets Retry-After if needed.
 func (d *Distributor) rejectionStatus(h http.Header, res *series.AppendResult) int {
 	if d.cfg.RetrySeriesLimit && res.Rejected.Has(series.ReasonSeriesLimit) {
 		h.Set("Retry-After", strconv.Itoa(int(math.Ceil(d.cfg.retryAfter.Seconds()))))
@@ -286,7 +285,7 @@ func (d *Distributor) errorStatus(h http.Header, err error) int {
 	return code
 }
 
-// logInternalError logs server-side failures. Other errors are logged by the sender.
+// logInternalError logs err if the status is 500. Other errors are left for the sender to log.
 func (d *Distributor) logInternalError(r *http.Request, code int, err error) {
 	if code == http.StatusInternalServerError {
 		d.logger.Error("write request failed", "path", r.URL.Path, "remote", r.RemoteAddr, "err", err)

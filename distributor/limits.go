@@ -26,8 +26,9 @@ type reservation struct {
 func (r *reservation) grow(n int) error {
 	if used := r.inflight.used.Add(int64(n)); used > r.inflight.max {
 		r.inflight.used.Add(-int64(n))
-		return series.Errorf(series.Unavailable, "too many in-flight write bytes: need %d, %d of %d in use",
-			n, used-int64(n), r.inflight.max)
+		return series.Errorf(series.Unavailable,
+			"distributor overloaded: %d bytes of writes in flight, need %d more (limit %d)",
+			used-int64(n), n, r.inflight.max)
 	}
 	r.bytes += int64(n)
 	return nil
@@ -38,8 +39,8 @@ func (r *reservation) release() {
 	r.bytes = 0
 }
 
-// rateLimiter is a token bucket for a tenant's samples whose balance may go negative. Requests are charged after they
-// are admitted, so a rejection needs no decoding and no request is too large to succeed.
+// rateLimiter is a token bucket for a tenant's samples. Requests are admitted while the balance is positive and charged
+// afterward, even into the negative. Thus they can be rejected without decoding, and none is too large to succeed.
 type rateLimiter struct {
 	rate      float64 // Cluster-wide samples per second, or 0 for no limit.
 	burst     float64
@@ -62,7 +63,6 @@ func (l *rateLimiter) localLimits() (rate, burst float64) {
 	return perInstance(l.rate, n), max(1, perInstance(l.burst, n))
 }
 
-// String describes the rate limit for error messages.
 func (l *rateLimiter) String() string {
 	s := fmt.Sprintf("%g samples/s", l.rate)
 	if local, _ := l.localLimits(); local != l.rate {
@@ -71,8 +71,8 @@ func (l *rateLimiter) String() string {
 	return s
 }
 
-// perInstance divides a cluster-wide limit between distributors, assuming that senders are spread evenly. The count is
-// at least 1, because the caller is a distributor even if the cluster view does not list it.
+// perInstance divides a cluster-wide limit between distributors, assuming that senders are spread evenly. A count of 0
+// is treated as 1, because this distributor may not be in the membership list yet.
 func perInstance(limit float64, distributors int) float64 {
 	return limit / float64(max(1, distributors))
 }

@@ -30,30 +30,30 @@ func TestPerInstance(t *testing.T) {
 
 // The rate limit is divided between the current number of distributors.
 func TestRateLimitSharedBetweenDistributors(t *testing.T) {
-	r := newTestServer(t, func(c *Config) { c.IngestionRate, c.IngestionBurstSize = 10, 20 })
+	srv := newTestServer(t, func(c *Config) { c.IngestionRate, c.IngestionBurstSize = 10, 20 })
 	n := 2
-	r.SetInstanceCount(func() int { return n })
+	srv.SetInstanceCount(func() int { return n })
 	e := remotewrite.NewEncoder(v2)
 	for range 20 {
 		addSample(e, 1, "__name__", "x")
 	}
-	want204(t, r.post(v2, e.Snappy())) // The local burst is 10, so the balance is now -10.
-	a := r.post(v2, e.Snappy())
-	require.Equal(t, 429, a.code, a.body)
-	require.Equal(t, "3", a.header.Get("Retry-After")) // At the local rate of 5/s.
-	require.Contains(t, a.body, "ingestion rate limit of 10 samples/s (5 on this distributor), retry in 3s")
+	want204(t, srv.post(v2, e.Snappy())) // The local burst is 10, so the balance is now -10.
+	resp := srv.post(v2, e.Snappy())
+	require.Equal(t, 429, resp.code, resp.body)
+	require.Equal(t, "3", resp.header.Get("Retry-After")) // At the local rate of 5/s.
+	require.Contains(t, resp.body, "ingestion rate limit of 10 samples/s (5 on this distributor), retry in 3s")
 
 	n = 1 // The other distributor has left.
-	a = r.post(v2, e.Snappy())
-	require.Equal(t, 429, a.code, a.body)
-	require.Equal(t, "2", a.header.Get("Retry-After"))
-	require.Contains(t, a.body, "ingestion rate limit of 10 samples/s, retry in 2s")
-	r.advance(2 * time.Second)
-	want204(t, r.post(v2, e.Snappy()))
+	resp = srv.post(v2, e.Snappy())
+	require.Equal(t, 429, resp.code, resp.body)
+	require.Equal(t, "2", resp.header.Get("Retry-After"))
+	require.Contains(t, resp.body, "ingestion rate limit of 10 samples/s, retry in 2s")
+	srv.advance(2 * time.Second)
+	want204(t, srv.post(v2, e.Snappy()))
 
 	n = 1000 // The local burst is at least 1, so requests still succeed.
-	r.advance(time.Hour)
-	want204(t, r.post(v2, e.Snappy()))
+	srv.advance(time.Hour)
+	want204(t, srv.post(v2, e.Snappy()))
 }
 
 // fullAppender is an Admitter that rejects all requests.

@@ -25,7 +25,7 @@ const (
 	maxHelpBytes     = 1024      // Longer help texts are truncated, and metadata with longer units is dropped.
 )
 
-// due reports whether f should be forwarded now. It returns true for only one caller per interval.
+// due reports whether f should be forwarded now and, if so, marks it as forwarded, so that only one caller does it.
 func (f *family) due(now int64) bool {
 	last := f.lastForwarded.Load()
 	return now-last >= metadataInterval && f.lastForwarded.CompareAndSwap(last, now)
@@ -41,12 +41,12 @@ type metadataCache struct {
 	lastSweep int64 // Unix milliseconds.
 }
 
-// cachedFamily returns the family that matches m if the name p was recently seen with it, or nil.
-func (p *fragment) cachedFamily(m *remotewrite.Metadata) *family {
-	for i := range p.families {
-		f := p.families[i].Load()
-		if f != nil && f.Type == m.Type && f.Unit == string(m.Unit) && f.Help == string(truncateHelp(m.Help)) {
-			return f
+// cachedFamily returns the family that matches m if it was recently seen with this metric name, or nil.
+func (f *fragment) cachedFamily(m *remotewrite.Metadata) *family {
+	for i := range f.families {
+		fam := f.families[i].Load()
+		if fam != nil && fam.Type == m.Type && fam.Unit == string(m.Unit) && fam.Help == string(truncateHelp(m.Help)) {
+			return fam
 		}
 	}
 	return nil

@@ -86,7 +86,6 @@ func newMetrics(reg prometheus.Registerer, d *Distributor) (*metrics, error) {
 	return m, nil
 }
 
-// countRequest records the statistics gathered while parsing req.
 func (m *metrics) countRequest(req *request) {
 	m.samplesIn.Add(float64(req.received))
 	m.predictedHits.Add(float64(req.predictedHits))
@@ -101,7 +100,7 @@ func (m *metrics) countAppended(res *series.AppendResult) {
 	m.histograms.Add(float64(res.Histograms))
 	m.exemplars.Add(float64(res.Exemplars))
 	if res.ShedErr != nil {
-		return // The sender will retry the request, and its rejections are counted then.
+		return // The sender will retry the whole request, so counting its rejections now would count them twice.
 	}
 	res.Rejected.Each(func(reason series.Reason, n int) {
 		m.discardedSamples.WithLabelValues(string(reason)).Add(float64(n))

@@ -22,7 +22,6 @@ const (
 	typeJSON     = "application/json"
 )
 
-// serveOTLP handles an OTLP/HTTP metrics export.
 func (d *Distributor) serveOTLP(w http.ResponseWriter, r *http.Request) {
 	start := d.now()
 	resp := otlpResponder{w: w, media: otlpMedia(r.Header)}

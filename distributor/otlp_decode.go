@@ -14,7 +14,6 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// otlpDecoder pools decompressors.
 type otlpDecoder struct {
 	gzip sync.Pool // Of *gzip.Reader.
 	zstd sync.Pool // Of *zstd.Decoder.
@@ -134,7 +133,8 @@ const (
 	otlpString // A string, bytes or packed field.
 )
 
-// fieldKind returns the type of the length-delimited field n in a message of type k.
+// fieldKind returns the type of the length-delimited field n in a message of type k. Field numbers are those of OTLP's
+// metrics.proto, resource.proto and common.proto.
 //
 // The four data point types share otlpPoint. Some of their field numbers denote a message in one type and a packed
 // field in another. Misreading a packed field as a message merely ends the walk of that field early.
@@ -175,7 +175,7 @@ func (k otlpKind) fieldKind(n protowire.Number) otlpKind {
 	return otlpString
 }
 
-// estimateProtoSize returns the approximate memory needed to unmarshal body, in bytes.
+// estimateProtoSize returns the approximate number of bytes needed to unmarshal body.
 func estimateProtoSize(body []byte) (int, error) {
 	e := sizeEstimator{total: len(body)}
 	if !e.walk(otlpExport, body, 0) {
@@ -251,7 +251,7 @@ func estimateJSONSize(body []byte) (int, error) {
 			total += stringCost
 		}
 	}
-	// A repeated message takes two levels in JSON, and attributes start at level 10.
+	// Allow twice the protobuf depth, because a repeated message takes two levels in JSON: an array and an object.
 	if maxDepth > 2*maxOTLPDepth {
 		return 0, fmt.Errorf("nesting depth %d exceeds the limit of %d", maxDepth, 2*maxOTLPDepth)
 	}

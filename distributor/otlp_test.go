@@ -87,24 +87,24 @@ func (o otlpBuilder) json(t testing.TB) []byte {
 	return b
 }
 
-func (r *testServer) export(body []byte, header ...string) response {
-	r.t.Helper()
+func (srv *testServer) export(body []byte, header ...string) response {
+	srv.t.Helper()
 	header = append([]string{"Content-Type", typeProtobuf}, header...)
-	return r.send("POST", otlpPath, 0, bytes.NewReader(body), header...)
+	return srv.send("POST", otlpPath, 0, bytes.NewReader(body), header...)
 }
 
 // partialSuccess returns the number of rejected data points and the error message of a 200 response.
-func partialSuccess(t *testing.T, a response) (int64, string) {
+func partialSuccess(t *testing.T, resp response) (int64, string) {
 	t.Helper()
-	resp := pmetricotlp.NewExportResponse()
-	unmarshal := resp.UnmarshalProto
-	if a.header.Get("Content-Type") == typeJSON {
-		unmarshal = resp.UnmarshalJSON
+	export := pmetricotlp.NewExportResponse()
+	unmarshal := export.UnmarshalProto
+	if resp.header.Get("Content-Type") == typeJSON {
+		unmarshal = export.UnmarshalJSON
 	}
-	if err := unmarshal([]byte(a.body)); a.code != 200 || err != nil {
-		t.Fatalf("got status %d, %v: %q", a.code, err, a.body)
+	if err := unmarshal([]byte(resp.body)); resp.code != 200 || err != nil {
+		t.Fatalf("got status %d, %v: %q", resp.code, err, resp.body)
 	}
-	return resp.PartialSuccess().RejectedDataPoints(), resp.PartialSuccess().ErrorMessage()
+	return export.PartialSuccess().RejectedDataPoints(), export.PartialSuccess().ErrorMessage()
 }
 
 func gzipped(t *testing.T, b []byte) []byte {
@@ -163,33 +163,33 @@ func TestOTLPEncodings(t *testing.T) {
 		"deep nesting, JSON":     {[]byte(`{"a":` + strings.Repeat("[", 100_000)), asJSON, 400},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := newTestServer(t, nil)
-			a := r.export(c.body, c.header...)
-			if a.code != c.want {
-				t.Fatalf("got status %d, want %d: %q", a.code, c.want, a.body)
+			srv := newTestServer(t, nil)
+			resp := srv.export(c.body, c.header...)
+			if resp.code != c.want {
+				t.Fatalf("got status %d, want %d: %q", resp.code, c.want, resp.body)
 			}
 			if c.want == 200 {
-				if n, text := partialSuccess(t, a); n != 0 || text != "" {
+				if n, text := partialSuccess(t, resp); n != 0 || text != "" {
 					t.Errorf("got %d rejected, want 0: %s", n, text)
 				}
-				if c.body != nil && len(r.store.values(`{__name__="gpu_util", `+resourceLabels+`}`)) != 1 {
-					t.Errorf("stored %v", r.store.floats)
+				if c.body != nil && len(srv.store.values(`{__name__="gpu_util", `+resourceLabels+`}`)) != 1 {
+					t.Errorf("stored %v", srv.store.floats)
 				}
 				return
 			}
 			var st status.Status
 			var err error
-			if a.header.Get("Content-Type") == typeProtobuf {
-				err = proto.Unmarshal([]byte(a.body), &st)
+			if resp.header.Get("Content-Type") == typeProtobuf {
+				err = proto.Unmarshal([]byte(resp.body), &st)
 			} else {
-				err = protojson.Unmarshal([]byte(a.body), &st)
+				err = protojson.Unmarshal([]byte(resp.body), &st)
 			}
 			if err != nil || st.Code != int32(code.Code_INVALID_ARGUMENT) || st.Message == "" {
-				t.Errorf("got invalid status %q of type %s: %v", a.body, a.header.Get("Content-Type"), err)
+				t.Errorf("got invalid status %q of type %s: %v", resp.body, resp.header.Get("Content-Type"), err)
 			}
 			sentJSON := slices.Contains(c.header, "application/json")
-			if sentJSON != (a.header.Get("Content-Type") == typeJSON) && c.want != 415 {
-				t.Errorf("got Content-Type %s, want that of the request", a.header.Get("Content-Type"))
+			if sentJSON != (resp.header.Get("Content-Type") == typeJSON) && c.want != 415 {
+				t.Errorf("got Content-Type %s, want that of the request", resp.header.Get("Content-Type"))
 			}
 		})
 	}
@@ -215,7 +215,7 @@ func protoField(field byte, content []byte) []byte {
 }
 
 func TestOTLPTranslation(t *testing.T) {
-	r := newTestServer(t, nil)
+	srv := newTestServer(t, nil)
 	o := newOTLPBuilder()
 	start := testNow.Add(-time.Hour)
 	o.gauge("gpu.temp", 61, testNow).Attributes().PutStr("gpu.id", "0")
@@ -256,11 +256,11 @@ func TestOTLPTranslation(t *testing.T) {
 	stale := o.gauge("stale", 0, testNow)
 	stale.SetFlags(pmetric.DefaultDataPointFlags.WithNoRecordedValue(true))
 
-	if n, text := partialSuccess(t, r.export(o.proto(t))); n != 0 {
+	if n, text := partialSuccess(t, srv.export(o.proto(t))); n != 0 {
 		t.Fatalf("got %d rejected, want 0: %s", n, text)
 	}
 	now := ms(testNow)
-	with := func(name, extra string) string {
+	seriesKey := func(name, extra string) string {
 		pairs := append(strings.Split(resourceLabels, ", "), `__name__="`+name+`"`)
 		if extra != "" {
 			pairs = append(pairs, extra)
@@ -269,49 +269,49 @@ func TestOTLPTranslation(t *testing.T) {
 		return "{" + strings.Join(pairs, ", ") + "}"
 	}
 	for key, want := range map[string]float64{
-		with("gpu_temp", `gpu_id="0"`):              61,
-		with("requests_total", ""):                  7,
-		with("latency_seconds_bucket", `le="0.5"`):  3,
-		with("latency_seconds_bucket", `le="1"`):    5,
-		with("latency_seconds_bucket", `le="+Inf"`): 6,
-		with("latency_seconds_sum", ""):             4,
-		with("latency_seconds_count", ""):           6,
-		with("target_info", `cloud_region="eu"`):    1,
+		seriesKey("gpu_temp", `gpu_id="0"`):              61,
+		seriesKey("requests_total", ""):                  7,
+		seriesKey("latency_seconds_bucket", `le="0.5"`):  3,
+		seriesKey("latency_seconds_bucket", `le="1"`):    5,
+		seriesKey("latency_seconds_bucket", `le="+Inf"`): 6,
+		seriesKey("latency_seconds_sum", ""):             4,
+		seriesKey("latency_seconds_count", ""):           6,
+		seriesKey("target_info", `cloud_region="eu"`):    1,
 	} {
-		if got, ok := r.store.values(key)[now]; !ok || got != want {
+		if got, ok := srv.store.values(key)[now]; !ok || got != want {
 			t.Errorf("%s is %v, want %v", key, got, want)
 		}
 	}
-	if got := r.store.hists["anonymous/"+with("size", "")]; len(got) != 1 || got[0].H.Count != 3 {
+	if got := srv.store.hists["anonymous/"+seriesKey("size", "")]; len(got) != 1 || got[0].H.Count != 3 {
 		t.Errorf("native histograms %+v", got)
 	}
-	if got := r.store.starts["anonymous/"+with("requests_total", "")]; got != ms(start) {
+	if got := srv.store.starts["anonymous/"+seriesKey("requests_total", "")]; got != ms(start) {
 		t.Errorf("start timestamp %d, want %d", got, ms(start))
 	}
-	if got := r.store.exemplars["anonymous/"+with("requests_total", "")]; fmt.Sprint(got) != "[3]" {
+	if got := srv.store.exemplars["anonymous/"+seriesKey("requests_total", "")]; fmt.Sprint(got) != "[3]" {
 		t.Errorf("exemplars %v", got)
 	}
-	if got := r.store.floats["anonymous/"+with("stale", "")][now]; got != 0x7ff0000000000002 {
+	if got := srv.store.floats["anonymous/"+seriesKey("stale", "")][now]; got != 0x7ff0000000000002 {
 		t.Errorf("got %x for a point without a value, want the stale marker", got)
 	}
-	if n := r.discardedExemplars(series.ReasonExemplarInvalid); n != 1 {
+	if n := srv.discardedExemplars(series.ReasonExemplarInvalid); n != 1 {
 		t.Errorf("got %v dropped exemplars, want 1", n)
 	}
 	found := false
-	for m := range r.store.metadata {
+	for m := range srv.store.metadata {
 		found = found || m.Family == "requests_total" && m.Help == "Requests served." && m.Type == "counter"
 	}
 	if !found {
-		t.Errorf("metadata %+v", r.store.metadata)
+		t.Errorf("metadata %+v", srv.store.metadata)
 	}
-	if len(r.store.floats) != 9 || r.totalDiscarded() != 0 {
-		t.Errorf("got %d series and %v discarded, want 9 and 0", len(r.store.floats), r.totalDiscarded())
+	if len(srv.store.floats) != 9 || srv.totalDiscarded() != 0 {
+		t.Errorf("got %d series and %v discarded, want 9 and 0", len(srv.store.floats), srv.totalDiscarded())
 	}
 }
 
 // A data point flagged NoRecordedValue must mark all of its series as stale, although senders omit its values.
 func TestOTLPStaleMarkers(t *testing.T) {
-	r := newTestServer(t, nil)
+	srv := newTestServer(t, nil)
 	// send exports one data point of each type, which are either regular or stale.
 	send := func(at time.Time, stale bool) {
 		o := newOTLPBuilder()
@@ -354,14 +354,14 @@ func TestOTLPStaleMarkers(t *testing.T) {
 			s.SetSum(2)
 			s.SetCount(2)
 		}
-		if n, text := partialSuccess(t, r.export(o.proto(t))); n != 0 {
+		if n, text := partialSuccess(t, srv.export(o.proto(t))); n != 0 {
 			t.Fatalf("got %d rejected, want 0: %s", n, text)
 		}
 	}
 	send(testNow.Add(-time.Minute), false)
 	send(testNow, true)
 	now, staleSeries := ms(testNow), 0
-	for key, samples := range r.store.floats {
+	for key, samples := range srv.store.floats {
 		if strings.Contains(key, "target_info") {
 			continue // Belongs to the resource, not to a data point.
 		}
@@ -373,7 +373,7 @@ func TestOTLPStaleMarkers(t *testing.T) {
 	if staleSeries != 10 { // One gauge, one counter, five histogram series and three summary series.
 		t.Errorf("got %d stale float series, want 10", staleSeries)
 	}
-	native := r.store.hists[`anonymous/{__name__="exponential", `+resourceLabels+`}`]
+	native := srv.store.hists[`anonymous/{__name__="exponential", `+resourceLabels+`}`]
 	if len(native) != 2 || !value.IsStaleNaN(native[1].H.Sum) {
 		t.Errorf("native histogram has no stale marker: %+v", native)
 	}
@@ -450,31 +450,31 @@ func TestOTLPDataPointsRejectedIndividually(t *testing.T) {
 		}, 1, series.ReasonInvalidHistogram, "bad"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := newTestServer(t, nil)
+			srv := newTestServer(t, nil)
 			o := newOTLPBuilder()
 			o.gauge("before", 1, testNow)
 			c.bad(o)
 			o.gauge("after", 2, testNow)
 			total := int64(o.md.DataPointCount())
-			n, text := partialSuccess(t, r.export(o.proto(t)))
+			n, text := partialSuccess(t, srv.export(o.proto(t)))
 			if n != c.n || !strings.Contains(text, c.msg) ||
 				!strings.Contains(text, fmt.Sprintf("%s: %d", c.reason, c.n)) {
 				t.Errorf("got %d rejected, want %d: %s", n, c.n, text)
 			}
-			if got := r.discarded(c.reason); got != float64(c.n) || r.totalDiscarded() != got {
-				t.Errorf("got %v discarded for %s and %v in total, want %d", got, c.reason, r.totalDiscarded(), c.n)
+			if got := srv.discarded(c.reason); got != float64(c.n) || srv.totalDiscarded() != got {
+				t.Errorf("got %v discarded for %s and %v in total, want %d", got, c.reason, srv.totalDiscarded(), c.n)
 			}
 			stored := int64(-1) // Exclude target_info.
-			for _, s := range r.store.floats {
+			for _, s := range srv.store.floats {
 				stored += int64(len(s))
 			}
-			for _, h := range r.store.hists {
+			for _, h := range srv.store.hists {
 				stored += int64(len(h))
 			}
 			if stored != total-c.n {
-				t.Errorf("%d data points stored, want %d: %v", stored, total-c.n, r.store.floats)
+				t.Errorf("%d data points stored, want %d: %v", stored, total-c.n, srv.store.floats)
 			}
-			if received := testutil.ToFloat64(r.metrics.samplesIn); received != float64(total+1) {
+			if received := testutil.ToFloat64(srv.metrics.samplesIn); received != float64(total+1) {
 				t.Errorf("%v samples received, want %d", received, total+1)
 			}
 		})
@@ -482,19 +482,19 @@ func TestOTLPDataPointsRejectedIndividually(t *testing.T) {
 }
 
 func TestOTLPTargetInfoIsBounded(t *testing.T) {
-	r := newTestServer(t, nil)
+	srv := newTestServer(t, nil)
 	o := newOTLPBuilder()
-	o.gauge("old", 1, time.Date(2001, 1, 1, 0, 0, 0, 0, time.UTC)) // Implies five million target_info samples.
+	o.gauge("old", 1, time.Date(2001, 1, 1, 0, 0, 0, 0, time.UTC)) // Would need 5 million target_info samples.
 	o.gauge("new", 2, testNow)
-	if n, text := partialSuccess(t, r.export(o.proto(t))); n != 0 {
+	if n, text := partialSuccess(t, srv.export(o.proto(t))); n != 0 {
 		t.Errorf("got %d rejected, want 0: %s", n, text)
 	}
 	for _, name := range []string{"old", "new"} {
-		if len(r.store.values(`{__name__="`+name+`", `+resourceLabels+`}`)) != 1 {
+		if len(srv.store.values(`{__name__="`+name+`", `+resourceLabels+`}`)) != 1 {
 			t.Errorf("%s is not stored", name)
 		}
 	}
-	if n := testutil.ToFloat64(r.metrics.otlpWarnings.WithLabelValues("target_info")); n != 1 {
+	if n := testutil.ToFloat64(srv.metrics.otlpWarnings.WithLabelValues("target_info")); n != 1 {
 		t.Errorf("%v warnings about target_info, want 1", n)
 	}
 }
@@ -503,44 +503,44 @@ func TestOTLPErrors(t *testing.T) {
 	o := newOTLPBuilder()
 	o.gauge("x", 1, testNow)
 	t.Run("appender unavailable", func(t *testing.T) {
-		r := newTestServer(t, nil)
-		r.store.err = series.Errorf(series.Unavailable, "starting")
-		a := r.export(o.json(t), "Content-Type", "application/json")
+		srv := newTestServer(t, nil)
+		srv.store.err = series.Errorf(series.Unavailable, "starting")
+		resp := srv.export(o.json(t), "Content-Type", "application/json")
 		var st struct {
 			Code    int
 			Message string
 		}
-		err := json.Unmarshal([]byte(a.body), &st)
+		err := json.Unmarshal([]byte(resp.body), &st)
 		if err != nil || st.Code != int(code.Code_UNAVAILABLE) || st.Message != "starting" {
-			t.Errorf("got body %s, want status UNAVAILABLE: %v", a.body, err)
+			t.Errorf("got body %s, want status UNAVAILABLE: %v", resp.body, err)
 		}
-		if a.code != 503 || a.header.Get("Retry-After") == "" {
-			t.Errorf("got status %d, Retry-After %q, want a retryable 503", a.code, a.header.Get("Retry-After"))
+		if resp.code != 503 || resp.header.Get("Retry-After") == "" {
+			t.Errorf("got status %d, Retry-After %q, want a retryable 503", resp.code, resp.header.Get("Retry-After"))
 		}
 	})
 	t.Run("rate limited", func(t *testing.T) {
-		r := newTestServer(t, func(c *Config) { c.IngestionRate, c.IngestionBurstSize = 1, 1 })
-		if a := r.export(o.proto(t)); a.code != 200 {
-			t.Errorf("got status %d", a.code)
+		srv := newTestServer(t, func(c *Config) { c.IngestionRate, c.IngestionBurstSize = 1, 1 })
+		if resp := srv.export(o.proto(t)); resp.code != 200 {
+			t.Errorf("got status %d", resp.code)
 		}
-		if a := r.export(o.proto(t)); a.code != 429 || a.header.Get("Retry-After") != "2" {
-			t.Errorf("got status %d, Retry-After %q", a.code, a.header.Get("Retry-After"))
+		if resp := srv.export(o.proto(t)); resp.code != 429 || resp.header.Get("Retry-After") != "2" {
+			t.Errorf("got status %d, Retry-After %q", resp.code, resp.header.Get("Retry-After"))
 		}
 	})
 	t.Run("wrong method", func(t *testing.T) {
-		r := newTestServer(t, nil)
-		if a := r.send("GET", "/otlp/v1/metrics", 0, nil); a.code != 405 || a.header.Get("Allow") != "POST" {
-			t.Errorf("got status %d", a.code)
+		srv := newTestServer(t, nil)
+		if resp := srv.send("GET", "/otlp/v1/metrics", 0, nil); resp.code != 405 || resp.header.Get("Allow") != "POST" {
+			t.Errorf("got status %d", resp.code)
 		}
 	})
 	t.Run("custom promoted attributes", func(t *testing.T) {
-		r := newTestServer(t, func(c *Config) { c.PromoteResourceAttributes = []string{"cloud.region"} })
-		a := r.send("POST", "/otlp/v1/metrics", 0, bytes.NewReader(o.proto(t)), "Content-Type", typeProtobuf)
-		if a.code != 200 {
-			t.Errorf("got status %d", a.code)
+		srv := newTestServer(t, func(c *Config) { c.PromoteResourceAttributes = []string{"cloud.region"} })
+		resp := srv.send("POST", "/otlp/v1/metrics", 0, bytes.NewReader(o.proto(t)), "Content-Type", typeProtobuf)
+		if resp.code != 200 {
+			t.Errorf("got status %d", resp.code)
 		}
-		if len(r.store.values(`{__name__="x", cloud_region="eu", instance="i-1", job="trainer"}`)) != 1 {
-			t.Errorf("stored %v", r.store.floats)
+		if len(srv.store.values(`{__name__="x", cloud_region="eu", instance="i-1", job="trainer"}`)) != 1 {
+			t.Errorf("stored %v", srv.store.floats)
 		}
 	})
 }
@@ -549,13 +549,13 @@ func TestOTLPErrors(t *testing.T) {
 func TestOTLPWithSDKExporter(t *testing.T) {
 	compressions := []otlpmetrichttp.Compression{otlpmetrichttp.NoCompression, otlpmetrichttp.GzipCompression}
 	for _, compression := range compressions {
-		r := newTestServer(t, nil)
-		r.mu.Lock()
-		r.clock = time.Now() // The SDK uses the system clock.
-		r.mu.Unlock()
+		srv := newTestServer(t, nil)
+		srv.mu.Lock()
+		srv.clock = time.Now() // The SDK uses the system clock.
+		srv.mu.Unlock()
 		ctx := context.Background()
 		exporter, err := otlpmetrichttp.New(ctx,
-			otlpmetrichttp.WithEndpointURL(r.server.URL+otlpPath),
+			otlpmetrichttp.WithEndpointURL(srv.server.URL+otlpPath),
 			otlpmetrichttp.WithCompression(compression),
 			otlpmetrichttp.WithRetry(otlpmetrichttp.RetryConfig{Enabled: false}))
 		if err != nil {
@@ -582,15 +582,15 @@ func TestOTLPWithSDKExporter(t *testing.T) {
 		if err := provider.ForceFlush(ctx); err != nil {
 			t.Fatalf("%v: %v", compression, err)
 		}
-		if n := len(r.store.hists[`anonymous/{__name__="native", host_name="node-b", job="trainer"}`]); n != 1 {
-			t.Errorf("%d native histograms: %v", n, r.store.hists)
+		if n := len(srv.store.hists[`anonymous/{__name__="native", host_name="node-b", job="trainer"}`]); n != 1 {
+			t.Errorf("%d native histograms: %v", n, srv.store.hists)
 		}
 		for key, want := range map[string]float64{
 			`{__name__="steps_total", host_name="node-b", job="trainer", job_kind="train"}`: 45,
 			`{__name__="temperature_celsius", host_name="node-b", job="trainer"}`:           71.5,
 			`{__name__="wait_seconds_count", host_name="node-b", job="trainer"}`:            10,
 		} {
-			got := r.store.values(key)
+			got := srv.store.values(key)
 			if len(got) != 1 {
 				t.Errorf("%s has %v, want one sample of %v", key, got, want)
 			}
@@ -600,7 +600,7 @@ func TestOTLPWithSDKExporter(t *testing.T) {
 				}
 			}
 		}
-		r.advance(-2 * time.Hour) // The exporter's timestamps are now in the future.
+		srv.advance(-2 * time.Hour) // The exporter's timestamps are now in the future.
 		temp.Record(ctx, 72)
 		if err := provider.ForceFlush(ctx); err == nil || !strings.Contains(err.Error(), "too far in the future") {
 			t.Errorf("got error %v, want rejected data points", err)

@@ -28,7 +28,8 @@ func (d *Distributor) translate(ctx context.Context, t *tenantState, req *reques
 		return func(p point) (series.Reason, string) { return req.validatePoint(m, p) }
 	})
 	normalizeStalePoints(md)
-	early, rejected := req.local, req.received // Saved in case the conversion has to be repeated.
+	// Keep the rejections so far separate from those of the conversion, which may have to be undone.
+	prechecks, rejected := req.local, req.received
 	req.local = series.AppendResult{}
 
 	conv, err := d.convert(ctx, t, req, md)
@@ -39,20 +40,20 @@ func (d *Distributor) translate(ctx context.Context, t *tenantState, req *reques
 		// An untranslatable data point makes the converter skip the rest of its metric. Find and remove such points,
 		// then convert the remainder again.
 		req.rewind()
-		req.local, req.received = early, rejected
+		req.local, req.received = prechecks, rejected
 		req.rejectPoints(md, d.newIsolator(ctx).checkFor)
-		early, req.local = req.local, series.AppendResult{}
+		prechecks, req.local = req.local, series.AppendResult{}
 		if conv, err = d.convert(ctx, t, req, md); err != nil {
 			return err
 		}
 	}
-	early.Rejected.Merge(&req.local.Rejected)
-	early.Dropped.Merge(&req.local.Dropped)
-	req.local = early
+	prechecks.Rejected.Merge(&req.local.Rejected)
+	prechecks.Dropped.Merge(&req.local.Dropped)
+	req.local = prechecks
 	for category, n := range otlptranslator.CountWarningsByCategory(conv.warnings) {
 		d.warnOTLP(ctx, t, string(category), n, conv.text())
 	}
-	if conv.errs != nil { // Only target_info can have failed here. The data points are in the batch.
+	if conv.errs != nil { // All data points were translated, so the error must be about target_info.
 		d.warnOTLP(ctx, t, "target_info", 1, conv.errs.Error())
 	}
 	return nil
@@ -137,14 +138,14 @@ type otlpAppender struct {
 	usedBytes     int
 	reservedBytes int
 	targetInfos   int
-	err           error // Sticky. Fails the whole request.
+	err           error // Once set, fails all later appends and the whole request.
 }
 
 // maxTargetInfos limits the number of target_info samples per request. The converter emits one every 2.5 minutes
 // between a resource's first and last data point, and the client controls that range.
 const maxTargetInfos = 10_000
 
-var errTargetInfos = errors.New("too many target_info samples: the data points of a resource span too long a time")
+var errTargetInfos = errors.New("too many target_info samples: time range of a resource's data points is too long")
 
 // Append implements storage.AppenderV2.
 func (a *otlpAppender) Append(
@@ -184,7 +185,7 @@ func (a *otlpAppender) Append(
 
 // addSeries validates s, whose labels are in a.rawLabels, and adds it to the batch.
 func (a *otlpAppender) addSeries(s *remotewrite.Series, exemplars int) error {
-	if err := a.reserve(sampleCost + exemplars*256); err != nil {
+	if err := a.reserve(sampleCost + exemplars*exemplarCost); err != nil {
 		return err
 	}
 	a.req.prediction = predict(a.req.prev)
@@ -195,8 +196,8 @@ func (a *otlpAppender) addSeries(s *remotewrite.Series, exemplars int) error {
 	return a.d.processSeries(a.t, a.req, s, e)
 }
 
-// sampleCost is the approximate size of a sample and its batch entry, in bytes.
-const sampleCost = 128
+// sampleCost and exemplarCost approximate the bytes used by a sample with its batch entry, and by an exemplar.
+const sampleCost, exemplarCost = 128, 256
 
 func (a *otlpAppender) reserve(n int) error {
 	if a.usedBytes += n; a.usedBytes <= a.reservedBytes {
@@ -233,7 +234,7 @@ func rangeAt(n int) series.Range { return series.Range{From: uint32(n), To: uint
 // bytesOf returns the bytes of s without copying. They must not be modified.
 func bytesOf(s string) []byte { return unsafe.Slice(unsafe.StringData(s), len(s)) }
 
-// rewind undoes a conversion.
+// rewind removes everything that a conversion added to req.
 func (req *request) rewind() {
 	req.unmarkForwarded()
 	req.resetBatch()
@@ -299,7 +300,6 @@ func pointCount(m pmetric.Metric) int {
 	return 0
 }
 
-// removePoints removes the data points of m for which remove returns true.
 func removePoints(m pmetric.Metric, remove func(point) bool) {
 	switch m.Type() {
 	case pmetric.MetricTypeGauge:
@@ -386,7 +386,7 @@ func temporality(m pmetric.Metric) pmetric.AggregationTemporality {
 	return pmetric.AggregationTemporalityCumulative
 }
 
-// isolator identifies untranslatable data points by translating each one separately.
+// isolator finds the data points that make the converter fail, by translating each one on its own.
 type isolator struct {
 	ctx      context.Context
 	settings otlptranslator.Settings

@@ -25,15 +25,15 @@ type request struct {
 	batch      series.Batch
 	labelsFunc func(i int) series.LabelBytes // The labelsOf method value, allocated once.
 	entries    []*cacheEntry                 // INVARIANT: Parallel to batch.Entries.
-	prev       *cacheEntry                   // Entry of the previous series.
-	prediction *cacheEntry                   // Predicted entry of the current series.
+	prev       *cacheEntry                   // Label cache entry of the previous series.
+	prediction *cacheEntry                   // Predicted label cache entry of the current series.
 	symbols    *symbolCache                  // Only used for remote write 2.0.
 	forwarded  []*family                     // Families whose metadata is in batch.
 	arena      []byte                        // Backs the labels of exemplars.
 	scratch    []byte                        // Backs the result of labelsOf.
 
 	now      int64 // Start of the request, in Unix milliseconds.
-	maxTime  int64 // Highest valid timestamp.
+	maxTime  int64 // Highest valid sample timestamp.
 	protocol remotewrite.Protocol
 
 	local         series.AppendResult // Data rejected or dropped by the distributor, as opposed to the appender.
@@ -85,7 +85,6 @@ func (d *Distributor) putRequest(req *request) {
 	d.requests.Put(req)
 }
 
-// resetBatch empties the batch and the state that was collected with it.
 func (req *request) resetBatch() {
 	req.batch.Reset()
 	clear(req.entries)
@@ -94,7 +93,7 @@ func (req *request) resetBatch() {
 	req.received, req.droppedStarts = 0, 0
 }
 
-// unmarkForwarded makes the batch's metadata due again, for when the batch is not stored.
+// unmarkForwarded undoes family.due for a batch that was not stored, so that the next request forwards its metadata.
 func (req *request) unmarkForwarded() {
 	for _, f := range req.forwarded {
 		f.lastForwarded.Store(0)
@@ -112,10 +111,10 @@ func resetBuffer(b []byte) []byte {
 func (d *Distributor) scan(t *tenantState, req *request, p remotewrite.Protocol, body []byte) error {
 	req.protocol = p
 	req.cursor.Reset(p, body, &req.batch, remotewrite.Limits{
-		Run:      d.cfg.maxRawLabelBytes(),
-		Memory:   d.cfg.MaxRequestBytes,
-		Resolved: resolvedPerByte * d.cfg.MaxDecodedBytes,
-		Grow:     req.memory.grow,
+		SeriesLabels: d.cfg.maxRawLabelBytes(),
+		Memory:       d.cfg.MaxRequestBytes,
+		Resolved:     resolvedPerByte * d.cfg.MaxDecodedBytes,
+		Grow:         req.memory.grow,
 	})
 	if p == remotewrite.Protocol2 {
 		if req.symbols == nil {
@@ -142,8 +141,8 @@ func (d *Distributor) scan(t *tenantState, req *request, p remotewrite.Protocol,
 	return nil
 }
 
-// resolvedPerByte limits how much symbol references can amplify a 2.0 request: its resolved labels may total this
-// multiple of MaxDecodedBytes.
+// resolvedPerByte limits the labels of a 2.0 request, after resolving their symbol references, to this multiple of
+// MaxDecodedBytes. Otherwise a small request could expand to gigabytes.
 const resolvedPerByte = 16
 
 // next predicts the next series from the previous one and advances the cursor.
@@ -177,7 +176,7 @@ func (d *Distributor) processSeries(t *tenantState, req *request, s *remotewrite
 	return d.appendSeries(t, req, s, e)
 }
 
-// appendSeries filters the samples, histograms and exemplars of a valid series and appends a batch entry for the rest.
+// appendSeries removes the invalid samples, histograms and exemplars of s and adds a batch entry for the rest.
 func (d *Distributor) appendSeries(t *tenantState, req *request, s *remotewrite.Series, e *cacheEntry) error {
 	req.filterSamples(s, e)
 	if s.Histograms.Len() > 0 {
@@ -196,7 +195,7 @@ func (d *Distributor) appendSeries(t *tenantState, req *request, s *remotewrite.
 	}
 	entry := series.Entry{Ref: e.ref(), Samples: s.Samples, Histograms: s.Histograms, Exemplars: s.Exemplars}
 	if e.nonCanonical == nil {
-		entry.Labels = s.Run // Points into the body. Nil for 2.0, where labelsOf builds the labels on demand.
+		entry.Labels = s.RawLabels // Points into the body. Nil for 2.0, where labelsOf builds them on demand.
 	}
 	req.batch.Entries = append(req.batch.Entries, entry)
 	req.entries = append(req.entries, e)
@@ -259,7 +258,6 @@ func (d *Distributor) lookupRaw(t *tenantState, req *request, raw []byte) (*cach
 	return e, nil
 }
 
-// rejectSeries rejects all data of a series with invalid labels.
 func (req *request) rejectSeries(s *remotewrite.Series, v *validationError) {
 	msg := func() string { return v.message }
 	req.local.Rejected.Add(v.reason, s.Samples.Len()+s.Histograms.Len()+s.BadHistograms, msg)
@@ -291,7 +289,6 @@ func (req *request) removeFromBatch(s *remotewrite.Series) {
 // wrong unit.
 const minTimestamp = 946_684_800_000
 
-// filterSamples removes the samples of s that have invalid timestamps.
 func (req *request) filterSamples(s *remotewrite.Series, e *cacheEntry) {
 	samples := req.batch.Samples[s.Samples.From:s.Samples.To]
 	kept := 0
@@ -318,7 +315,7 @@ func (req *request) filterHistograms(s *remotewrite.Series, e *cacheEntry) {
 		if !req.checkTimestamp(h.T, e) {
 			continue
 		}
-		if err := normalize(&h); err != nil {
+		if err := normalizeHistogram(&h); err != nil {
 			req.local.Rejected.Add(series.ReasonInvalidHistogram, 1, func() string {
 				return fmt.Sprintf("series %s: native histogram at timestamp %d: %s", e, h.T, err)
 			})
@@ -367,8 +364,8 @@ func describeBadTimestamp(t, now, maxTime int64) string {
 			time.Duration(maxTime-now)*time.Millisecond, time.UnixMilli(now).UTC().Format(time.RFC3339))
 	}
 	// A unit is plausible if it puts the timestamp within the last 20 years.
-	const near = 20 * 365 * 86_400_000
-	plausible := func(ms int64) bool { return ms > now-near && ms <= maxTime }
+	const twentyYears = 20 * 365 * 86_400_000
+	plausible := func(ms int64) bool { return ms > now-twentyYears && ms <= maxTime }
 	unit := ""
 	switch {
 	case t > 0 && t < minTimestamp && plausible(t*1000):
@@ -383,8 +380,8 @@ func describeBadTimestamp(t, now, maxTime int64) string {
 	return msg + "; it appears to be in " + unit + " instead of milliseconds"
 }
 
-// normalize validates h, after reducing a reserved schema to the highest resolution that Prometheus supports.
-func normalize(h *series.Histogram) error {
+// normalizeHistogram validates h. If its resolution is higher than Prometheus supports, it is reduced first.
+func normalizeHistogram(h *series.Histogram) error {
 	if fh := h.FH; fh != nil {
 		if fh.Schema > histogram.ExponentialSchemaMax && histogram.IsExponentialSchemaReserved(fh.Schema) {
 			if err := fh.ReduceResolution(histogram.ExponentialSchemaMax); err != nil {
@@ -459,7 +456,8 @@ func (d *Distributor) addMetadata(t *tenantState, req *request, e *cacheEntry, m
 	}
 }
 
-// commit passes the batch to the appender and accounts in res for every sample received.
+// commit passes the batch to the appender. It fills res with the outcome of every sample received, including those that
+// the distributor rejected.
 func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, res *series.AppendResult) error {
 	t.limiter.charge(d.now(), req.received)
 	d.metrics.countRequest(req)
@@ -480,11 +478,11 @@ func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, 
 			}
 		}
 	}
-	// Shed samples are charged when they are retried.
+	// Refund the samples that the sender must retry, so that they are not charged twice.
 	t.limiter.charge(d.now(), -res.Shed)
 	if got := res.Samples + res.Histograms + res.Rejected.Total() + res.Shed; got != sent {
 		d.metrics.unaccounted.Add(float64(max(got-sent, sent-got)))
-		d.logger.Error("BUG: append result does not match batch", "tenant", t.name, "sent", sent, "accounted", got)
+		d.logger.Error("BUG: appender miscounted samples", "tenant", t.name, "sent", sent, "accounted", got)
 	}
 	// Merge so that the error message describes the distributor's own first rejection, if there is one.
 	req.local.Rejected.Merge(&res.Rejected)

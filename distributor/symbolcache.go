@@ -6,16 +6,16 @@ import (
 	"github.com/prometheus/common/model"
 )
 
-// symbolCache maps fragments to the symbol references that encode them in the current remote write 2.0 request.
+// symbolCache maps label fragments to the symbol references that encode them in the current remote write 2.0 request.
 //
 // Every request has its own symbol table, but within a request equal labels have equal references. After a fragment has
-// been compared byte by byte once, a prediction can be verified by comparing about two dozen integers, without
-// resolving the series' labels.
+// been compared byte by byte once, a predicted labelCache entry can be verified by comparing about two dozen
+// integers, without resolving the series' labels.
 type symbolCache struct {
-	generation uint32 // Incremented for each request. Slots of other generations are empty.
-	names      [symbolCacheSlots]nameRefs
-	rests      [symbolCacheSlots]restRefs
-	refs       []uint32
+	generation  uint32 // Incremented for each request. Table elements of other generations count as empty.
+	names       [symbolCacheSlots]nameRefs
+	otherLabels [symbolCacheSlots]restRefs
+	refs        []uint32
 }
 
 // symbolCacheSlots is the size of the direct-mapped tables. Fragment IDs are assigned in order of arrival, so the
@@ -33,19 +33,18 @@ type restRefs struct {
 	nameIndex              uint32 // Index in that range at which the __name__ pair belongs.
 }
 
-// reset prepares the cache for a new request.
 func (c *symbolCache) reset() {
 	c.refs = c.refs[:0]
 	if c.generation++; c.generation == 0 { // Wrapped around.
 		clear(c.names[:])
-		clear(c.rests[:])
+		clear(c.otherLabels[:])
 		c.generation = 1
 	}
 }
 
 // matches reports whether refs are known to encode the labels of e.
 func (c *symbolCache) matches(e *cacheEntry, refs []uint32) bool {
-	name, rest := &c.names[e.name.id%symbolCacheSlots], &c.rests[e.rest.id%symbolCacheSlots]
+	name, rest := &c.names[e.name.id%symbolCacheSlots], &c.otherLabels[e.rest.id%symbolCacheSlots]
 	if name.generation != c.generation || name.fragmentID != e.name.id ||
 		rest.generation != c.generation || rest.fragmentID != e.rest.id {
 		return false
@@ -68,7 +67,7 @@ func (c *symbolCache) add(e *cacheEntry, refs []uint32, symbol func(uint32) []by
 		from := len(c.refs)
 		c.refs = append(append(c.refs, refs[:at]...), refs[at+2:]...)
 		to := len(c.refs)
-		c.rests[e.rest.id%symbolCacheSlots] = restRefs{c.generation, e.rest.id, uint32(from), uint32(to), uint32(at)}
+		c.otherLabels[e.rest.id%symbolCacheSlots] = restRefs{c.generation, e.rest.id, uint32(from), uint32(to), uint32(at)}
 		return
 	}
 }

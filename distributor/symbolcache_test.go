@@ -24,22 +24,22 @@ func TestSymbolCache(t *testing.T) {
 	e0, e1 := entry(c, power0...), entry(c, temperature1...)
 	mixed := entry(c, temperature0...)
 
-	var m symbolCache
-	m.reset()
-	if m.matches(e0, power0) {
+	var sc symbolCache
+	sc.reset()
+	if sc.matches(e0, power0) {
 		t.Error("entry matches before it was added")
 	}
-	m.add(e0, power0, symbol)
-	m.add(e1, temperature1, symbol)
-	// The two fragments of mixed were added separately.
-	if !m.matches(e0, power0) || !m.matches(e1, temperature1) || !m.matches(mixed, temperature0) {
+	sc.add(e0, power0, symbol)
+	sc.add(e1, temperature1, symbol)
+	// mixed was never added, but it shares its name fragment with e1 and its other labels with e0.
+	if !sc.matches(e0, power0) || !sc.matches(e1, temperature1) || !sc.matches(mixed, temperature0) {
 		t.Error("added entry does not match")
 	}
 	for _, refs := range [][]uint32{
 		power1, temperature0, power0[:4], append(slices.Clone(power0), 4, 5),
 		nil, {7, 8}, {1, 2, 7, 8, 4, 5}, {7, 8, 4, 5, 1, 2},
 	} {
-		if m.matches(e0, refs) {
+		if sc.matches(e0, refs) {
 			t.Errorf("references %v wrongly match %s", refs, e0)
 		}
 	}
@@ -47,20 +47,20 @@ func TestSymbolCache(t *testing.T) {
 	// If two fragments collide, the later one wins.
 	colliding := entry(c, 7, 6, 1, 2, 4, 5)
 	colliding.rest.id = e0.rest.id + symbolCacheSlots
-	m.add(colliding, []uint32{7, 6, 1, 2, 4, 5}, symbol)
-	if m.matches(e0, power0) || !m.matches(colliding, []uint32{7, 6, 1, 2, 4, 5}) {
+	sc.add(colliding, []uint32{7, 6, 1, 2, 4, 5}, symbol)
+	if sc.matches(e0, power0) || !sc.matches(colliding, []uint32{7, 6, 1, 2, 4, 5}) {
 		t.Error("colliding fragment did not replace the earlier one")
 	}
 
 	// A reset invalidates all slots, even when the generation wraps around.
-	for _, generation := range []uint32{m.generation, math.MaxUint32} {
-		m.generation = generation
-		m.add(e0, power0, symbol)
-		if !m.matches(e0, power0) {
+	for _, generation := range []uint32{sc.generation, math.MaxUint32} {
+		sc.generation = generation
+		sc.add(e0, power0, symbol)
+		if !sc.matches(e0, power0) {
 			t.Error("added entry does not match")
 		}
-		m.reset()
-		if m.matches(e0, power0) || m.generation == 0 {
+		sc.reset()
+		if sc.matches(e0, power0) || sc.generation == 0 {
 			t.Error("references of the previous request still match")
 		}
 	}
@@ -68,14 +68,14 @@ func TestSymbolCache(t *testing.T) {
 	// Fragments of uncached entries have no ID and are not added.
 	c.close()
 	uncached := entry(c, power1...)
-	m.add(uncached, power1, symbol)
-	if m.matches(uncached, power1) {
+	sc.add(uncached, power1, symbol)
+	if sc.matches(uncached, power1) {
 		t.Error("fragments without an ID match")
 	}
-	// Neither are label sets without a metric name, or those that exceed the capacity.
-	m.add(e0, []uint32{4, 5}, symbol)
-	m.add(e0, make([]uint32, maxPooledElements+2), symbol)
-	if len(m.refs) != 0 {
-		t.Errorf("got %d stored references, want 0", len(m.refs))
+	// Label sets without a metric name and those that exceed the capacity are not added either.
+	sc.add(e0, []uint32{4, 5}, symbol)
+	sc.add(e0, make([]uint32, maxPooledElements+2), symbol)
+	if len(sc.refs) != 0 {
+		t.Errorf("got %d stored references, want 0", len(sc.refs))
 	}
 }

@@ -75,7 +75,7 @@ func (lv *labelValidator) parse(raw []byte) (*validationError, error) {
 				lv.pairs = append(lv.pairs, labelPair{name, value})
 			}
 		} else if string(name) == model.MetricNameLabel {
-			// The error message needs the metric name, which sorts after upper-case labels.
+			// Still collect the metric name for the error message. It may come after the invalid label.
 			lv.pairs = append(lv.pairs[:min(len(lv.pairs), lv.maxLabels)], labelPair{name, value})
 		}
 	}

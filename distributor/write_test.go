@@ -40,26 +40,26 @@ func forEachProtocol(t *testing.T, f func(*testing.T, remotewrite.Protocol)) {
 	}
 }
 
-// want400 checks that a is a 400 response with a short, valid UTF-8 body that contains all substrings.
-func want400(t *testing.T, a response, substrings ...string) {
+// want400 checks that resp is a 400 response with a short, valid UTF-8 body that contains all substrings.
+func want400(t *testing.T, resp response, substrings ...string) {
 	t.Helper()
-	if a.code != http.StatusBadRequest {
-		t.Errorf("got status %d, want 400: %s", a.code, a.body)
+	if resp.code != http.StatusBadRequest {
+		t.Errorf("got status %d, want 400: %s", resp.code, resp.body)
 	}
 	for _, p := range substrings {
-		if !strings.Contains(a.body, p) {
-			t.Errorf("got body %q, want it to contain %q", a.body, p)
+		if !strings.Contains(resp.body, p) {
+			t.Errorf("got body %q, want it to contain %q", resp.body, p)
 		}
 	}
-	if !utf8.ValidString(a.body) || len(a.body) > 2048 {
-		t.Errorf("got body of %d bytes, valid UTF-8: %v", len(a.body), utf8.ValidString(a.body))
+	if !utf8.ValidString(resp.body) || len(resp.body) > 2048 {
+		t.Errorf("got body of %d bytes, valid UTF-8: %v", len(resp.body), utf8.ValidString(resp.body))
 	}
 }
 
-func want204(t *testing.T, a response) {
+func want204(t *testing.T, resp response) {
 	t.Helper()
-	if a.code != http.StatusNoContent {
-		t.Errorf("got status %d, want 204: %s", a.code, a.body)
+	if resp.code != http.StatusNoContent {
+		t.Errorf("got status %d, want 204: %s", resp.code, resp.body)
 	}
 }
 
@@ -168,7 +168,7 @@ func TestInvalidSeriesRejectedIndividually(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			forEachProtocol(t, func(t *testing.T, p remotewrite.Protocol) {
 				for _, pos := range []int{0, 25, 49} {
-					r := newTestServer(t, nil)
+					srv := newTestServer(t, nil)
 					e := remotewrite.NewEncoder(p)
 					for i := range 50 {
 						if i == pos {
@@ -178,13 +178,13 @@ func TestInvalidSeriesRejectedIndividually(t *testing.T) {
 						}
 					}
 					for range 2 { // A retry has the same outcome.
-						want400(t, r.post(p, e.Snappy()), c.msg, "rejected 1 in total", string(c.reason)+": 1")
+						want400(t, srv.post(p, e.Snappy()), c.msg, "rejected 1 in total", string(c.reason)+": 1")
 					}
-					if got := r.discarded(c.reason); got != 2 || r.totalDiscarded() != 2 {
-						t.Errorf("got %v discarded for %s and %v in total, want 2", got, c.reason, r.totalDiscarded())
+					if got := srv.discarded(c.reason); got != 2 || srv.totalDiscarded() != 2 {
+						t.Errorf("got %v discarded for %s and %v in total, want 2", got, c.reason, srv.totalDiscarded())
 					}
 					for i := range 50 {
-						if i != pos && r.store.values(fmt.Sprintf(`{__name__="ok", i="%d"}`, i))[now] != float64(i) {
+						if i != pos && srv.store.values(fmt.Sprintf(`{__name__="ok", i="%d"}`, i))[now] != float64(i) {
 							t.Errorf("series %d is not stored", i)
 						}
 					}
@@ -204,21 +204,21 @@ func sampleAt(t int64) func(remotewrite.Encoder) {
 // An invalid sample must not affect the other samples of its series.
 func TestInvalidSampleRejectedIndividually(t *testing.T) {
 	forEachProtocol(t, func(t *testing.T, p remotewrite.Protocol) {
-		r := newTestServer(t, nil)
+		srv := newTestServer(t, nil)
 		now := ms(testNow)
 		e := remotewrite.NewEncoder(p)
 		e.Series(rawLabels("__name__", "x"))
 		for i, at := range []int64{now - 2, now + 700_000, now - 1, 5, now, now + 600_000, now + 600_001} {
 			e.Sample(0, at, float64(i))
 		}
-		want400(t, r.post(p, e.Snappy()), "too_far_in_future: 2", "timestamp_invalid: 1", "rejected 3 in total")
+		want400(t, srv.post(p, e.Snappy()), "too_far_in_future: 2", "timestamp_invalid: 1", "rejected 3 in total")
 		want := map[int64]float64{now - 2: 0, now - 1: 2, now: 4, now + 600_000: 5}
-		if got := r.store.values(`{__name__="x"}`); fmt.Sprint(got) != fmt.Sprint(want) {
+		if got := srv.store.values(`{__name__="x"}`); fmt.Sprint(got) != fmt.Sprint(want) {
 			t.Errorf("stored %v, want %v", got, want)
 		}
 		if p == v2 {
-			a := r.post(p, e.Snappy())
-			if got := a.header.Get(samplesWrittenHeader); got != "4" {
+			resp := srv.post(p, e.Snappy())
+			if got := resp.header.Get(samplesWrittenHeader); got != "4" {
 				t.Errorf("got %s samples written, want 4", got)
 			}
 		}
@@ -228,7 +228,7 @@ func TestInvalidSampleRejectedIndividually(t *testing.T) {
 // Label order and empty values do not affect the identity of a series.
 func TestLabelsAreCanonicalized(t *testing.T) {
 	forEachProtocol(t, func(t *testing.T, p remotewrite.Protocol) {
-		r := newTestServer(t, nil)
+		srv := newTestServer(t, nil)
 		now := ms(testNow)
 		forms := [][]string{
 			{"UUID", "GPU-1", "__name__", "m", "b", "1"},
@@ -242,41 +242,41 @@ func TestLabelsAreCanonicalized(t *testing.T) {
 			e.Series(rawLabels(f...))
 			e.Sample(0, now+int64(i), float64(i))
 		}
-		want204(t, r.post(p, e.Snappy()))
-		want204(t, r.post(p, e.Snappy()))
-		if n := len(r.store.ids); n != 1 {
-			t.Errorf("got %d series, want 1: %v", n, r.store.ids)
+		want204(t, srv.post(p, e.Snappy()))
+		want204(t, srv.post(p, e.Snappy()))
+		if n := len(srv.store.ids); n != 1 {
+			t.Errorf("got %d series, want 1: %v", n, srv.store.ids)
 		}
-		if got := r.store.values(`{UUID="GPU-1", __name__="m", b="1"}`); len(got) != len(forms) {
+		if got := srv.store.values(`{UUID="GPU-1", __name__="m", b="1"}`); len(got) != len(forms) {
 			t.Errorf("stored %v", got)
 		}
 	})
 }
 
 func TestLabelWithoutValueField(t *testing.T) {
-	r := newTestServer(t, nil)
+	srv := newTestServer(t, nil)
 	var ts []byte
 	ts = append(ts, rawLabels("__name__", "u")...)
 	ts = append(ts, 0x0a, 5, 0x0a, 3, 'p', 'o', 'd') // This is how gogo encodes pod="".
 	ts = append(ts, 0x12, 7, 0x10)
 	ts = binary.AppendUvarint(ts, uint64(ms(testNow)))
 	body := append([]byte{0x0a, byte(len(ts))}, ts...)
-	want204(t, r.post(v1, snappy.Encode(nil, body)))
-	if got := r.store.values(`{__name__="u"}`); len(got) != 1 {
-		t.Errorf("stored %v", r.store.floats)
+	want204(t, srv.post(v1, snappy.Encode(nil, body)))
+	if got := srv.store.values(`{__name__="u"}`); len(got) != 1 {
+		t.Errorf("stored %v", srv.store.floats)
 	}
 }
 
 func TestUTF8Names(t *testing.T) {
 	forEachProtocol(t, func(t *testing.T, p remotewrite.Protocol) {
-		r := newTestServer(t, nil)
+		srv := newTestServer(t, nil)
 		e := remotewrite.NewEncoder(p)
 		for _, n := range []string{"http.server.duration", "🌡", "a b", "nul\x00nul", "{}"} {
 			addSample(e, 1, "__name__", n, "l.with.dots", "v\x00v", "ключ", "значение")
 		}
-		want204(t, r.post(p, e.Snappy()))
-		if len(r.store.ids) != 5 {
-			t.Errorf("got %d series, want 5: %v", len(r.store.ids), r.store.ids)
+		want204(t, srv.post(p, e.Snappy()))
+		if len(srv.store.ids) != 5 {
+			t.Errorf("got %d series, want 5: %v", len(srv.store.ids), srv.store.ids)
 		}
 	})
 }
@@ -322,60 +322,60 @@ func TestNegotiation(t *testing.T) {
 		"no encoding":         {v1, short, "", 204},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := newTestServer(t, nil)
-			a := r.post(c.p, bodies[c.p], "Content-Type", c.typ, "Content-Encoding", c.enc)
-			if a.code != c.want {
-				t.Errorf("got status %d, want %d: %s", a.code, c.want, a.body)
+			srv := newTestServer(t, nil)
+			resp := srv.post(c.p, bodies[c.p], "Content-Type", c.typ, "Content-Encoding", c.enc)
+			if resp.code != c.want {
+				t.Errorf("got status %d, want %d: %s", resp.code, c.want, resp.body)
 			}
-			if stored := len(r.store.floats); (stored == 1) != (c.want == 204) {
-				t.Errorf("%d series stored with status %d", stored, a.code)
+			if stored := len(srv.store.floats); (stored == 1) != (c.want == 204) {
+				t.Errorf("%d series stored with status %d", stored, resp.code)
 			}
 		})
 	}
 }
 
 func TestMethodsAndPaths(t *testing.T) {
-	r := newTestServer(t, nil)
+	srv := newTestServer(t, nil)
 	e := remotewrite.NewEncoder(v1)
 	addSample(e, 1, "__name__", "x")
 	for _, path := range []string{"/api/v1/write", "/api/v1/push"} {
-		if a := r.send("POST", path, v1, bytes.NewReader(e.Snappy())); a.code != 204 {
-			t.Errorf("POST %s: %d %s", path, a.code, a.body)
+		if resp := srv.send("POST", path, v1, bytes.NewReader(e.Snappy())); resp.code != 204 {
+			t.Errorf("POST %s: %d %s", path, resp.code, resp.body)
 		}
 		for _, method := range []string{"GET", "PUT", "DELETE"} {
-			if a := r.send(method, path, v1, nil); a.code != 405 || a.header.Get("Allow") != "POST" {
-				t.Errorf("%s %s: %d, Allow %q", method, path, a.code, a.header.Get("Allow"))
+			if resp := srv.send(method, path, v1, nil); resp.code != 405 || resp.header.Get("Allow") != "POST" {
+				t.Errorf("%s %s: %d, Allow %q", method, path, resp.code, resp.header.Get("Allow"))
 			}
 		}
 	}
 }
 
 func TestTenants(t *testing.T) {
-	r := newTestServer(t, nil)
+	srv := newTestServer(t, nil)
 	e := remotewrite.NewEncoder(v1)
 	addSample(e, 1, "__name__", "x")
-	want204(t, r.post(v1, e.Snappy()))
-	want204(t, r.post(v1, e.Snappy(), "X-Scope-OrgID", "team-a"))
-	want400(t, r.post(v1, e.Snappy(), "X-Scope-OrgID", "../../etc"), "X-Scope-OrgID")
-	if len(r.store.floats) != 2 {
-		t.Errorf("stored %v", r.store.floats)
+	want204(t, srv.post(v1, e.Snappy()))
+	want204(t, srv.post(v1, e.Snappy(), "X-Scope-OrgID", "team-a"))
+	want400(t, srv.post(v1, e.Snappy(), "X-Scope-OrgID", "../../etc"), "X-Scope-OrgID")
+	if len(srv.store.floats) != 2 {
+		t.Errorf("stored %v", srv.store.floats)
 	}
 	strict := newTestServer(t, func(c *Config) { c.DefaultTenant = "" })
 	want400(t, strict.post(v1, e.Snappy()), "header X-Scope-OrgID is required")
 }
 
 func TestMalformedAndOversizedBodies(t *testing.T) {
-	label40M := func() []byte {
+	decoded40MiB := func() []byte {
 		v := bytes.Repeat([]byte("v"), 40<<20)
 		return snappy.Encode(nil, v)
 	}
-	one20M := func() []byte {
+	label20MiB := func() []byte {
 		e := remotewrite.NewEncoder(v1)
 		addSample(e, 1, "__name__", "x", "a", strings.Repeat("v", 20<<20))
 		addSample(e, 1, "__name__", "ok")
 		return e.Snappy()
 	}
-	garbage := snappy.Encode(nil, []byte("this is no protobuf at all"))
+	garbage := snappy.Encode(nil, []byte("this is not protobuf at all"))
 	good := remotewrite.NewEncoder(v1)
 	addSample(good, 1, "__name__", "ok")
 	for name, c := range map[string]struct {
@@ -383,48 +383,48 @@ func TestMalformedAndOversizedBodies(t *testing.T) {
 		want int
 	}{
 		"declares 4 GiB":     {func() []byte { return []byte{0xff, 0xff, 0xff, 0xff, 0x0f, 0x00} }, 400},
-		"40 MiB decoded":     {label40M, 413},
+		"40 MiB decoded":     {decoded40MiB, 413},
 		"17 MiB body":        {func() []byte { return make([]byte, 17<<20) }, 413},
 		"truncated snappy":   {func() []byte { return good.Snappy()[:8] }, 400},
 		"empty body":         {func() []byte { return nil }, 400},
 		"empty request":      {func() []byte { return []byte{0} }, 204},
 		"malformed protobuf": {func() []byte { return garbage }, 400},
-		"20 MiB label value": {one20M, 400},
+		"20 MiB label value": {label20MiB, 400},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := newTestServer(t, nil)
-			if a := r.post(v1, c.body()); a.code != c.want || len(a.body) > 2048 {
-				t.Errorf("got status %d, want %d: %s", a.code, c.want, a.body)
+			srv := newTestServer(t, nil)
+			if resp := srv.post(v1, c.body()); resp.code != c.want || len(resp.body) > 2048 {
+				t.Errorf("got status %d, want %d: %s", resp.code, c.want, resp.body)
 			}
-			want204(t, r.post(v1, good.Snappy())) // The pooled buffers are still usable.
-			if got := r.store.values(`{__name__="ok"}`); len(got) != 1 {
+			want204(t, srv.post(v1, good.Snappy())) // The pooled buffers are still usable.
+			if got := srv.store.values(`{__name__="ok"}`); len(got) != 1 {
 				t.Errorf("stored %v", got)
 			}
 		})
 	}
 	t.Run("200 MiB without a Content-Length", func(t *testing.T) {
-		r := newTestServer(t, nil)
-		req, _ := http.NewRequest("POST", r.server.URL+"/api/v1/write", io.LimitReader(zeroReader{}, 200<<20))
+		srv := newTestServer(t, nil)
+		req, _ := http.NewRequest("POST", srv.server.URL+"/api/v1/write", io.LimitReader(zeroReader{}, 200<<20))
 		remotewrite.SetRequestHeaders(req.Header, v1)
-		resp, err := r.server.Client().Do(req)
+		resp, err := srv.server.Client().Do(req)
 		if err == nil { // The server may close the connection before the client reads the response.
 			resp.Body.Close()
 			if resp.StatusCode != 413 {
 				t.Errorf("got status %d, want 413", resp.StatusCode)
 			}
 		}
-		want204(t, r.post(v1, good.Snappy()))
+		want204(t, srv.post(v1, good.Snappy()))
 	})
 	t.Run("client disconnects", func(t *testing.T) {
-		r := newTestServer(t, nil)
+		srv := newTestServer(t, nil)
 		body := io.MultiReader(bytes.NewReader(good.Snappy()), iotest.ErrReader(io.ErrClosedPipe))
-		req, _ := http.NewRequest("POST", r.server.URL+"/api/v1/write", body)
+		req, _ := http.NewRequest("POST", srv.server.URL+"/api/v1/write", body)
 		req.ContentLength = 1000
 		remotewrite.SetRequestHeaders(req.Header, v1)
-		if resp, err := r.server.Client().Do(req); err == nil {
+		if resp, err := srv.server.Client().Do(req); err == nil {
 			resp.Body.Close()
 		}
-		want204(t, r.post(v1, good.Snappy()))
+		want204(t, srv.post(v1, good.Snappy()))
 	})
 }
 
@@ -438,7 +438,7 @@ func TestInflightBytesLimit(t *testing.T) {
 		t.Skip("sends 64 large requests")
 	}
 	const limit = 64 << 20
-	r := newTestServer(t, func(c *Config) {
+	srv := newTestServer(t, func(c *Config) {
 		c.MaxBodyBytes, c.MaxDecodedBytes, c.MaxRequestBytes = 4<<20, 8<<20, 20<<20
 		c.MaxInflightBytes = limit
 	})
@@ -454,13 +454,13 @@ func TestInflightBytesLimit(t *testing.T) {
 	codes := make([]int, 64)
 	for i := range codes {
 		wg.Go(func() {
-			a := r.post(v1, body)
-			codes[i] = a.code
-			if a.code == 503 && a.header.Get("Retry-After") != "5" {
-				t.Errorf("503 with Retry-After %q", a.header.Get("Retry-After"))
+			resp := srv.post(v1, body)
+			codes[i] = resp.code
+			if resp.code == 503 && resp.header.Get("Retry-After") != "5" {
+				t.Errorf("503 with Retry-After %q", resp.header.Get("Retry-After"))
 			}
-			if a.closed != (a.code == 503) {
-				t.Errorf("got status %d with connection closed: %t, want it closed only on 503", a.code, a.closed)
+			if resp.closed != (resp.code == 503) {
+				t.Errorf("got status %d with connection closed: %t, want it closed only on 503", resp.code, resp.closed)
 			}
 		})
 	}
@@ -484,30 +484,30 @@ func TestInflightBytesLimit(t *testing.T) {
 		t.Errorf("heap grew by %d MiB with an in-flight limit of %d MiB", grown>>20, limit>>20)
 	}
 	t.Logf("%d of 64 accepted, heap grew by %d MiB", ok, (int64(peak.HeapSys)-int64(before.HeapSys))>>20)
-	want204(t, r.post(v1, body))
+	want204(t, srv.post(v1, body))
 }
 
 // A rate-limited request gets a Retry-After header and is rejected without being decoded.
 func TestRateLimit(t *testing.T) {
 	forEachProtocol(t, func(t *testing.T, p remotewrite.Protocol) {
-		r := newTestServer(t, func(c *Config) { c.IngestionRate, c.IngestionBurstSize = 10, 20 })
+		srv := newTestServer(t, func(c *Config) { c.IngestionRate, c.IngestionBurstSize = 10, 20 })
 		e := remotewrite.NewEncoder(p)
 		for i := range 100 { // A request larger than the burst size must still succeed.
 			addSample(e, 1, "__name__", "x", "i", fmt.Sprint(i))
 		}
-		want204(t, r.post(p, e.Snappy()))
-		a := r.post(p, []byte("not even decoded"))
-		if a.code != 429 || a.header.Get("Retry-After") != "9" {
-			t.Errorf("got status %d, Retry-After %q: %s", a.code, a.header.Get("Retry-After"), a.body)
+		want204(t, srv.post(p, e.Snappy()))
+		resp := srv.post(p, []byte("not even decoded"))
+		if resp.code != 429 || resp.header.Get("Retry-After") != "9" {
+			t.Errorf("got status %d, Retry-After %q: %s", resp.code, resp.header.Get("Retry-After"), resp.body)
 		}
-		want204(t, r.post(p, e.Snappy(), "X-Scope-OrgID", "other")) // Other tenants are unaffected.
-		r.advance(8 * time.Second)
-		if a := r.post(p, e.Snappy()); a.code != 429 {
-			t.Errorf("got status %d after 8 s, want 429", a.code)
+		want204(t, srv.post(p, e.Snappy(), "X-Scope-OrgID", "other")) // Other tenants are unaffected.
+		srv.advance(8 * time.Second)
+		if resp := srv.post(p, e.Snappy()); resp.code != 429 {
+			t.Errorf("got status %d after 8 s, want 429", resp.code)
 		}
-		r.advance(time.Second)
-		want204(t, r.post(p, e.Snappy()))
-		if n := r.totalDiscarded(); n != 0 {
+		srv.advance(time.Second)
+		want204(t, srv.post(p, e.Snappy()))
+		if n := srv.totalDiscarded(); n != 0 {
 			t.Errorf("got %v discarded samples, want 0", n)
 		}
 	})
@@ -519,26 +519,26 @@ func TestAppenderErrors(t *testing.T) {
 		series.Unavailable: 503, series.Limited: 429, series.Internal: 500, series.Invalid: 400, series.Corrupt: 500,
 	} {
 		t.Run(kind.String(), func(t *testing.T) {
-			r := newTestServer(t, nil)
-			r.store.err = series.Errorf(kind, "append: the disk is full")
+			srv := newTestServer(t, nil)
+			srv.store.err = series.Errorf(kind, "append: the disk is full")
 			e := remotewrite.NewEncoder(v2)
 			addSample(e, 1, "__name__", "x")
 			addSample(e, 1, "a", "no name")
-			a := r.post(v2, e.Snappy())
-			written := a.header.Get(samplesWrittenHeader)
-			if a.code != want || !strings.Contains(a.body, "disk is full") || written != "0" {
-				t.Errorf("got status %d, want %d; %s samples written: %s", a.code, want, written, a.body)
+			resp := srv.post(v2, e.Snappy())
+			written := resp.header.Get(samplesWrittenHeader)
+			if resp.code != want || !strings.Contains(resp.body, "disk is full") || written != "0" {
+				t.Errorf("got status %d, want %d; %s samples written: %s", resp.code, want, written, resp.body)
 			}
-			if retryAfter := a.header.Get("Retry-After"); (retryAfter != "") != (want == 503 || want == 429) {
-				t.Errorf("got status %d with Retry-After %q", a.code, retryAfter)
+			if retryAfter := resp.header.Get("Retry-After"); (retryAfter != "") != (want == 503 || want == 429) {
+				t.Errorf("got status %d with Retry-After %q", resp.code, retryAfter)
 			}
-			if n := r.totalDiscarded(); n != 0 {
+			if n := srv.totalDiscarded(); n != 0 {
 				t.Errorf("got %v discarded samples, want 0", n)
 			}
-			r.store.err = nil
-			want400(t, r.post(v2, e.Snappy()), "missing_metric_name: 1")
-			if len(r.store.floats) != 1 || r.totalDiscarded() != 1 {
-				t.Errorf("retry stored %v and discarded %v, want 1 each", r.store.floats, r.totalDiscarded())
+			srv.store.err = nil
+			want400(t, srv.post(v2, e.Snappy()), "missing_metric_name: 1")
+			if len(srv.store.floats) != 1 || srv.totalDiscarded() != 1 {
+				t.Errorf("retry stored %v and discarded %v, want 1 each", srv.store.floats, srv.totalDiscarded())
 			}
 		})
 	}
@@ -547,53 +547,56 @@ func TestAppenderErrors(t *testing.T) {
 // The series limit results in 400, or 429 if configured. The other series are stored.
 func TestSeriesLimitStatus(t *testing.T) {
 	for _, retry := range []bool{false, true} {
-		r := newTestServer(t, func(c *Config) { c.RetrySeriesLimit = retry })
-		r.store.limit = 1
+		srv := newTestServer(t, func(c *Config) { c.RetrySeriesLimit = retry })
+		srv.store.rejectEntries = 1
 		e := remotewrite.NewEncoder(v2)
 		addSample(e, 1, "__name__", "x", "i", "1")
 		addSample(e, 1, "__name__", "x", "i", "2")
-		a := r.post(v2, e.Snappy())
+		resp := srv.post(v2, e.Snappy())
 		want := map[bool]int{false: 400, true: 429}[retry]
-		if a.code != want || (a.header.Get("Retry-After") != "") != retry {
-			t.Errorf("got status %d, Retry-After %q, want %d: %s", a.code, a.header.Get("Retry-After"), want, a.body)
+		if resp.code != want || (resp.header.Get("Retry-After") != "") != retry {
+			t.Errorf("got status %d, Retry-After %q, want %d: %s",
+				resp.code, resp.header.Get("Retry-After"), want, resp.body)
 		}
-		if got := a.header.Get(samplesWrittenHeader); got != "1" || r.discarded(series.ReasonSeriesLimit) != 1 {
-			t.Errorf("got %s samples written and %v discarded, want 1 each", got, r.totalDiscarded())
+		if got := resp.header.Get(samplesWrittenHeader); got != "1" || srv.discarded(series.ReasonSeriesLimit) != 1 {
+			t.Errorf("got %s samples written and %v discarded, want 1 each", got, srv.totalDiscarded())
 		}
 	}
 }
 
-// Shed series make the sender retry. The rest of the request is stored, counted and charged to the rate limit, because
-// otherwise a sender that always has shed series would never be limited.
+// If the appender sheds series (rejects them temporarily), the sender must retry. The rest of the request is stored and
+// charged to the rate limit. Otherwise a sender whose requests are always partly shed would never be limited.
 func TestShedSeries(t *testing.T) {
-	r := newTestServer(t, func(c *Config) { c.IngestionRate, c.IngestionBurstSize = 1, 3 })
-	r.store.shed = 2
+	srv := newTestServer(t, func(c *Config) { c.IngestionRate, c.IngestionBurstSize = 1, 3 })
+	srv.store.shedEntries = 2
 	e := remotewrite.NewEncoder(v2)
 	for i := range 5 {
 		addSample(e, 1, "__name__", "x", "i", fmt.Sprint(i))
 	}
 	addSample(e, 1, "a", "no name")
-	a := r.post(v2, e.Snappy())
-	if a.code != 503 || a.body != "memory is full\n" || a.header.Get("Retry-After") == "" {
-		t.Errorf("got status %d, Retry-After %q, want a retryable 503: %s", a.code, a.header.Get("Retry-After"), a.body)
+	resp := srv.post(v2, e.Snappy())
+	if resp.code != 503 || resp.body != "memory is full\n" || resp.header.Get("Retry-After") == "" {
+		t.Errorf("got status %d, Retry-After %q, want a retryable 503: %s",
+			resp.code, resp.header.Get("Retry-After"), resp.body)
 	}
-	if got := a.header.Get(samplesWrittenHeader); got != "3" {
+	if got := resp.header.Get(samplesWrittenHeader); got != "3" {
 		t.Errorf("got %s samples written, want 3", got)
 	}
-	if n := r.totalDiscarded(); n != 0 {
+	if n := srv.totalDiscarded(); n != 0 {
 		t.Errorf("got %v discarded samples, want 0", n)
 	}
-	if n := testutil.ToFloat64(r.metrics.samples); n != 3 {
+	if n := testutil.ToFloat64(srv.metrics.samples); n != 3 {
 		t.Errorf("got %v written samples, want 3", n)
 	}
-	r.store.shed = 0
+	srv.store.shedEntries = 0
 	// Four samples were charged against a burst size of three.
-	if a := r.post(v2, e.Snappy()); a.code != 429 || a.header.Get("Retry-After") != "2" {
-		t.Errorf("got status %d, Retry-After %q, want 429 and 2: %s", a.code, a.header.Get("Retry-After"), a.body)
+	if resp := srv.post(v2, e.Snappy()); resp.code != 429 || resp.header.Get("Retry-After") != "2" {
+		t.Errorf("got status %d, Retry-After %q, want 429 and 2: %s",
+			resp.code, resp.header.Get("Retry-After"), resp.body)
 	}
-	r.advance(2 * time.Second)
-	want400(t, r.post(v2, e.Snappy()), "missing_metric_name: 1")
-	if n := r.totalDiscarded(); n != 1 {
+	srv.advance(2 * time.Second)
+	want400(t, srv.post(v2, e.Snappy()), "missing_metric_name: 1")
+	if n := srv.totalDiscarded(); n != 1 {
 		t.Errorf("got %v discarded samples, want 1", n)
 	}
 }
@@ -602,46 +605,46 @@ func TestShedSeries(t *testing.T) {
 func TestInvalidExemplarsDropped(t *testing.T) {
 	forEachProtocol(t, func(t *testing.T, p remotewrite.Protocol) {
 		now := ms(testNow)
-		r := newTestServer(t, nil)
+		srv := newTestServer(t, nil)
 		e := remotewrite.NewEncoder(p)
 		e.Series(rawLabels("__name__", "x"))
 		for i := range 3 {
 			e.Sample(0, now+int64(i), float64(i))
 		}
-		x := func(v float64, at int64, pairs ...string) {
+		addExemplar := func(v float64, at int64, pairs ...string) {
 			e.Exemplar(series.Exemplar{Labels: rawLabels(pairs...), T: at, V: v})
 		}
-		x(3, now+3, "trace_id", "abc")
-		x(1, now+1, "trace_id", "") // The empty label is removed.
-		x(2, 0, "z", "1", "a", "2") // No timestamp, unsorted labels.
-		x(101, now, "trace_id", strings.Repeat("x", 129))
-		x(102, now, "a", "1", "a", "2")
-		x(103, now, "", "1")
-		x(104, now, "a", "\xff")
-		x(105, now+3_600_000)
-		x(106, 1234)
-		a := r.post(p, e.Snappy())
-		want204(t, a)
-		if got := r.store.exemplars[`anonymous/{__name__="x"}`]; fmt.Sprint(got) != "[2 1 3]" {
+		addExemplar(3, now+3, "trace_id", "abc")
+		addExemplar(1, now+1, "trace_id", "") // The empty label is removed.
+		addExemplar(2, 0, "z", "1", "a", "2") // No timestamp, unsorted labels.
+		addExemplar(101, now, "trace_id", strings.Repeat("x", 129))
+		addExemplar(102, now, "a", "1", "a", "2")
+		addExemplar(103, now, "", "1")
+		addExemplar(104, now, "a", "\xff")
+		addExemplar(105, now+3_600_000)
+		addExemplar(106, 1234)
+		resp := srv.post(p, e.Snappy())
+		want204(t, resp)
+		if got := srv.store.exemplars[`anonymous/{__name__="x"}`]; fmt.Sprint(got) != "[2 1 3]" {
 			t.Errorf("got exemplars %v, want [2 1 3]", got)
 		}
-		if got := len(r.store.values(`{__name__="x"}`)); got != 3 {
+		if got := len(srv.store.values(`{__name__="x"}`)); got != 3 {
 			t.Errorf("got %d samples, want 3", got)
 		}
 		want := map[series.Reason]float64{series.ReasonExemplarTooLong: 1, series.ReasonExemplarInvalid: 5}
 		for reason, n := range want {
-			if got := r.discardedExemplars(reason); got != n {
+			if got := srv.discardedExemplars(reason); got != n {
 				t.Errorf("got %v exemplars dropped for %s, want %v", got, reason, n)
 			}
 		}
-		if p == v2 && a.header.Get(exemplarsWrittenHeader) != "9" { // Includes those dropped by policy.
-			t.Errorf("got %s exemplars written, want 9", a.header.Get(exemplarsWrittenHeader))
+		if p == v2 && resp.header.Get(exemplarsWrittenHeader) != "9" { // Dropped ones count as written.
+			t.Errorf("got %s exemplars written, want 9", resp.header.Get(exemplarsWrittenHeader))
 		}
 		e.Reset()
 		e.Series(rawLabels("__name__", "only_exemplars"))
-		x(7, now, "trace_id", "abc")
-		want204(t, r.post(p, e.Snappy()))
-		if got := r.store.exemplars[`anonymous/{__name__="only_exemplars"}`]; len(got) != 1 {
+		addExemplar(7, now, "trace_id", "abc")
+		want204(t, srv.post(p, e.Snappy()))
+		if got := srv.store.exemplars[`anonymous/{__name__="only_exemplars"}`]; len(got) != 1 {
 			t.Errorf("got exemplars %v for a series without samples, want 1", got)
 		}
 
@@ -661,7 +664,7 @@ func TestMetadata(t *testing.T) {
 		return m
 	}
 	t.Run("1.0 without series", func(t *testing.T) {
-		r := newTestServer(t, nil)
+		srv := newTestServer(t, nil)
 		e := remotewrite.NewEncoder(v1)
 		for i := range 500 {
 			e.Metadata(meta(fmt.Sprintf("m%d", i), model.MetricTypeGauge, "Help.", "bytes"))
@@ -670,17 +673,17 @@ func TestMetadata(t *testing.T) {
 		e.Metadata(meta("long", model.MetricTypeUnknown, strings.Repeat("é", 32<<10), ""))
 		e.Metadata(meta("", model.MetricTypeGauge, "no family", ""))
 		e.Metadata(meta("bad", model.MetricTypeGauge, "\xff", ""))
-		want204(t, r.post(v1, e.Snappy()))
+		want204(t, srv.post(v1, e.Snappy()))
 		truncated := meta("long", model.MetricTypeUnknown, strings.Repeat("é", 512), "")
-		if len(r.store.metadata) != 502 || r.store.metadata[truncated] != 1 {
-			t.Errorf("got %d entries, want 502 including the truncated one", len(r.store.metadata))
+		if len(srv.store.metadata) != 502 || srv.store.metadata[truncated] != 1 {
+			t.Errorf("got %d entries, want 502 including the truncated one", len(srv.store.metadata))
 		}
-		if n := r.discardedMetadata(series.ReasonMetadataInvalid); n != 2 {
+		if n := srv.discardedMetadata(series.ReasonMetadataInvalid); n != 2 {
 			t.Errorf("got %v dropped entries, want 2", n)
 		}
 	})
 	t.Run("2.0 forwarded once per family and interval", func(t *testing.T) {
-		r := newTestServer(t, nil)
+		srv := newTestServer(t, nil)
 		e := remotewrite.NewEncoder(v2)
 		add := func(name string, typ model.MetricType, help string) {
 			addSample(e, 1, "__name__", name, "a", "1")
@@ -698,7 +701,7 @@ func TestMetadata(t *testing.T) {
 		e.Series(rawLabels("__name__", "never_sampled"))
 		e.Metadata(meta("", model.MetricTypeGauge, "Never sampled.", ""))
 		for range 3 {
-			want204(t, r.post(v2, e.Snappy()))
+			want204(t, srv.post(v2, e.Snappy()))
 		}
 		want := []series.Metadata{
 			meta("lat", model.MetricTypeHistogram, "Latency.", ""),
@@ -710,47 +713,47 @@ func TestMetadata(t *testing.T) {
 			meta("never_sampled", model.MetricTypeGauge, "Never sampled.", ""),
 		}
 		for _, m := range want {
-			if r.store.metadata[m] != 1 {
-				t.Errorf("%+v forwarded %d times, want once", m, r.store.metadata[m])
+			if srv.store.metadata[m] != 1 {
+				t.Errorf("%+v forwarded %d times, want once", m, srv.store.metadata[m])
 			}
 		}
-		if len(r.store.metadata) != len(want) {
-			t.Errorf("stored %+v", r.store.metadata)
+		if len(srv.store.metadata) != len(want) {
+			t.Errorf("stored %+v", srv.store.metadata)
 		}
-		r.advance(time.Minute)
-		want204(t, r.post(v2, e.Snappy()))
-		if n := r.store.metadata[want[0]]; n != 2 {
+		srv.advance(time.Minute)
+		want204(t, srv.post(v2, e.Snappy()))
+		if n := srv.store.metadata[want[0]]; n != 2 {
 			t.Errorf("after a minute metadata was forwarded %d times, want 2", n)
 		}
-		r.advance(time.Minute)
-		r.store.err = series.Errorf(series.Unavailable, "restarting")
-		r.post(v2, e.Snappy())
-		r.store.err = nil
-		want204(t, r.post(v2, e.Snappy()))
-		if n := r.store.metadata[want[0]]; n != 3 {
+		srv.advance(time.Minute)
+		srv.store.err = series.Errorf(series.Unavailable, "restarting")
+		srv.post(v2, e.Snappy())
+		srv.store.err = nil
+		want204(t, srv.post(v2, e.Snappy()))
+		if n := srv.store.metadata[want[0]]; n != 3 {
 			t.Errorf("after a failed write metadata was forwarded %d times, want 3", n)
 		}
 	})
 	t.Run("family limit", func(t *testing.T) {
-		r := newTestServer(t, func(c *Config) { c.maxMetadataFamilies = 10 })
+		srv := newTestServer(t, func(c *Config) { c.maxMetadataFamilies = 10 })
 		e := remotewrite.NewEncoder(v2)
 		for i := range 30 {
 			addSample(e, 1, "__name__", fmt.Sprintf("m%d", i))
 			e.Metadata(meta("", model.MetricTypeGauge, "Help.", ""))
 		}
-		want204(t, r.post(v2, e.Snappy()))
-		if n := r.discardedMetadata(series.ReasonMetadataLimit); n != 20 || len(r.store.floats) != 30 {
-			t.Errorf("got %v dropped entries and %d series, want 20 and 30", n, len(r.store.floats))
+		want204(t, srv.post(v2, e.Snappy()))
+		if n := srv.discardedMetadata(series.ReasonMetadataLimit); n != 20 || len(srv.store.floats) != 30 {
+			t.Errorf("got %v dropped entries and %d series, want 20 and 30", n, len(srv.store.floats))
 		}
 		e.Reset()
 		for i := 10; i < 20; i++ {
 			addSample(e, 1, "__name__", fmt.Sprintf("m%d", i))
 			e.Metadata(meta("", model.MetricTypeGauge, "Help.", ""))
 		}
-		r.advance(2 * time.Hour) // The first ten families expire.
-		want204(t, r.post(v2, e.Snappy()))
-		if len(r.store.metadata) != 20 {
-			t.Errorf("got %d families after two hours, want 20", len(r.store.metadata))
+		srv.advance(2 * time.Hour) // The first ten families expire.
+		want204(t, srv.post(v2, e.Snappy()))
+		if len(srv.store.metadata) != 20 {
+			t.Errorf("got %d families after two hours, want 20", len(srv.store.metadata))
 		}
 	})
 }
@@ -779,12 +782,13 @@ func TestAlternatingHelpTextsDoNotAllocate(t *testing.T) {
 	}
 }
 
-// The entries of a series reach the appender in request order.
+// A series that appears several times in a request reaches the appender in request order.
 func TestRepeatedSeriesInRequest(t *testing.T) {
 	forEachProtocol(t, func(t *testing.T, p remotewrite.Protocol) {
-		r := newTestServer(t, nil)
+		srv := newTestServer(t, nil)
 		now := ms(testNow)
 		e := remotewrite.NewEncoder(p)
+		// put adds a series with samples given as pairs of a time offset and a value.
 		put := func(labels series.LabelBytes, samples ...float64) {
 			e.Series(labels)
 			for i := 0; i < len(samples); i += 2 {
@@ -794,11 +798,11 @@ func TestRepeatedSeriesInRequest(t *testing.T) {
 		put(rawLabels("__name__", "x", "a", "1"), 0, 1, 15, 2)
 		put(rawLabels("a", "1", "__name__", "x"), 0, 1, 15, 3)
 		put(rawLabels("__name__", "x", "a", "1"), -15, 0)
-		want400(t, r.post(p, e.Snappy()), "conflicting_value: 1", "rejected 1 in total")
+		want400(t, srv.post(p, e.Snappy()), "conflicting_value: 1", "rejected 1 in total")
 		want := map[int64]float64{now - 15: 0, now: 1, now + 15: 2}
-		got := r.store.values(`{__name__="x", a="1"}`)
-		if fmt.Sprint(got) != fmt.Sprint(want) || len(r.store.order) != 3 {
-			t.Errorf("stored %v, want %v; entries %v", got, want, r.store.order)
+		got := srv.store.values(`{__name__="x", a="1"}`)
+		if fmt.Sprint(got) != fmt.Sprint(want) || len(srv.store.order) != 3 {
+			t.Errorf("stored %v, want %v; entries %v", got, want, srv.store.order)
 		}
 	})
 }
@@ -813,47 +817,47 @@ func TestFloatsAndHistogramsInOneSeries(t *testing.T) {
 		addSample(e, 2, "__name__", "ok")
 		return e.Snappy()
 	}
-	r := newTestServer(t, nil)
-	a := r.post(v2, body(v2))
-	want400(t, a, "mixed{}: has 1 floats and 1 histograms", "floats_and_histograms: 2")
-	if a.header.Get(samplesWrittenHeader) != "1" || a.header.Get(histogramsWrittenHeader) != "0" ||
-		len(r.store.floats) != 1 {
-		t.Errorf("stored %v, headers %v", r.store.floats, a.header)
+	srv := newTestServer(t, nil)
+	resp := srv.post(v2, body(v2))
+	want400(t, resp, "mixed{}: has 1 floats and 1 histograms", "floats_and_histograms: 2")
+	if resp.header.Get(samplesWrittenHeader) != "1" || resp.header.Get(histogramsWrittenHeader) != "0" ||
+		len(srv.store.floats) != 1 {
+		t.Errorf("stored %v, headers %v", srv.store.floats, resp.header)
 	}
-	r = newTestServer(t, nil)
-	want204(t, r.post(v1, body(v1))) // Remote write 1.0 allows mixed series.
-	if len(r.store.floats) != 2 || len(r.store.hists[`anonymous/{__name__="mixed"}`]) != 1 {
-		t.Errorf("stored %v and %v", r.store.floats, r.store.hists)
+	srv = newTestServer(t, nil)
+	want204(t, srv.post(v1, body(v1))) // Remote write 1.0 allows mixed series.
+	if len(srv.store.floats) != 2 || len(srv.store.hists[`anonymous/{__name__="mixed"}`]) != 1 {
+		t.Errorf("stored %v and %v", srv.store.floats, srv.store.hists)
 	}
 }
 
 func TestStartTimestamps(t *testing.T) {
 	now := ms(testNow)
-	r := newTestServer(t, nil)
+	srv := newTestServer(t, nil)
 	e := remotewrite.NewEncoder(v2)
 	for i, st := range []int64{0, now - 1000, now, now + 1, -1, 1_700_000_000, math.MaxInt64} {
 		e.Series(rawLabels("__name__", "x", "i", fmt.Sprint(i)))
 		e.Sample(st, now, 1)
 	}
-	want204(t, r.post(v2, e.Snappy())) // An invalid start timestamp does not reject its sample.
+	want204(t, srv.post(v2, e.Snappy())) // An invalid start timestamp does not reject its sample.
 	for i, want := range []int64{0, now - 1000, now, 0, 0, 0, 0} {
-		if got := r.store.starts[fmt.Sprintf(`anonymous/{__name__="x", i="%d"}`, i)]; got != want {
+		if got := srv.store.starts[fmt.Sprintf(`anonymous/{__name__="x", i="%d"}`, i)]; got != want {
 			t.Errorf("series %d has start %d, want %d", i, got, want)
 		}
 	}
-	if n := testutil.ToFloat64(r.metrics.droppedStarts); n != 4 {
+	if n := testutil.ToFloat64(srv.metrics.droppedStarts); n != 4 {
 		t.Errorf("got %v dropped start timestamps, want 4", n)
 	}
 }
 
 func TestReservedHistogramSchemaReduced(t *testing.T) {
-	r := newTestServer(t, nil)
+	srv := newTestServer(t, nil)
 	e := remotewrite.NewEncoder(v2)
 	e.Series(rawLabels("__name__", "x"))
 	e.Histogram(series.Histogram{T: ms(testNow), H: &histogram.Histogram{Schema: 10, Count: 3, Sum: 3,
 		PositiveSpans: []histogram.Span{{Offset: 0, Length: 3}}, PositiveBuckets: []int64{1, 0, 0}}})
-	want204(t, r.post(v2, e.Snappy()))
-	hs := r.store.hists[`anonymous/{__name__="x"}`]
+	want204(t, srv.post(v2, e.Snappy()))
+	hs := srv.store.hists[`anonymous/{__name__="x"}`]
 	if len(hs) != 1 || hs[0].H.Schema != histogram.ExponentialSchemaMax || hs[0].H.Validate() != nil {
 		t.Errorf("stored %+v", hs)
 	}
@@ -862,8 +866,8 @@ func TestReservedHistogramSchemaReduced(t *testing.T) {
 // Series with equal hashes must remain distinct.
 func TestHashCollisions(t *testing.T) {
 	forEachProtocol(t, func(t *testing.T, p remotewrite.Protocol) {
-		r := newTestServer(t, nil)
-		r.hash = func([]byte) uint64 { return 1 }
+		srv := newTestServer(t, nil)
+		srv.hash = func([]byte) uint64 { return 1 }
 		e := remotewrite.NewEncoder(p)
 		addSample(e, 1, "__name__", "m", "a", "bc")
 		addSample(e, 2, "__name__", "m", "ab", "c")
@@ -873,13 +877,13 @@ func TestHashCollisions(t *testing.T) {
 			addSample(e, float64(i), "__name__", "n", "i", fmt.Sprint(i))
 		}
 		for range 3 {
-			want400(t, r.post(p, e.Snappy()), "missing_metric_name: 1")
+			want400(t, srv.post(p, e.Snappy()), "missing_metric_name: 1")
 		}
 		e.Reset()
 		for i := 99; i >= 0; i-- { // Reverse the order, so that predictions fail.
 			addSample(e, float64(i), "__name__", "n", "i", fmt.Sprint(i))
 		}
-		want204(t, r.post(p, e.Snappy()))
+		want204(t, srv.post(p, e.Snappy()))
 		now := ms(testNow)
 		for key, want := range map[string]float64{
 			`{__name__="m", a="bc"}`: 1,
@@ -887,66 +891,67 @@ func TestHashCollisions(t *testing.T) {
 			`{__name__="ma", b="c"}`: 3,
 			`{__name__="n", i="42"}`: 42,
 		} {
-			if got := r.store.values(key); len(got) != 1 || got[now] != want {
+			if got := srv.store.values(key); len(got) != 1 || got[now] != want {
 				t.Errorf("%s has %v, want %v", key, got, want)
 			}
 		}
-		if len(r.store.ids) != 103 {
-			t.Errorf("got %d series, want 103", len(r.store.ids))
+		if len(srv.store.ids) != 103 {
+			t.Errorf("got %d series, want 103", len(srv.store.ids))
 		}
-		if n := testutil.ToFloat64(r.metrics.hashHits); n < 99 {
+		if n := testutil.ToFloat64(srv.metrics.hashHits); n < 99 {
 			t.Errorf("got %v hash hits, want at least 99", n)
 		}
 	})
 }
 
-func TestReferencesAndLookups(t *testing.T) {
-	r := newTestServer(t, nil)
+func TestLabelCacheLookupCounts(t *testing.T) {
+	srv := newTestServer(t, nil)
 	e := remotewrite.NewEncoder(v1)
 	for i := range 100 {
 		addSample(e, 1, "__name__", "n", "i", fmt.Sprint(i))
 	}
-	want204(t, r.post(v1, e.Snappy()))
-	want204(t, r.post(v1, e.Snappy())) // memAppender verifies the references.
-	r.store.epoch = 8
-	want204(t, r.post(v1, e.Snappy()))
-	want204(t, r.post(v1, e.Snappy()))
+	want204(t, srv.post(v1, e.Snappy()))
+	want204(t, srv.post(v1, e.Snappy())) // memAppender verifies the references.
+	srv.store.epoch = 8
+	want204(t, srv.post(v1, e.Snappy()))
+	want204(t, srv.post(v1, e.Snappy()))
 	got := [3]float64{
-		testutil.ToFloat64(r.metrics.predictedHits),
-		testutil.ToFloat64(r.metrics.hashHits),
-		testutil.ToFloat64(r.metrics.misses),
+		testutil.ToFloat64(srv.metrics.predictedHits),
+		testutil.ToFloat64(srv.metrics.hashHits),
+		testutil.ToFloat64(srv.metrics.misses),
 	}
+	// The first request misses. In the other three, only the first series has no predecessor to predict it.
 	if want := [3]float64{3 * 99, 3, 100}; got != want {
 		t.Errorf("got predicted, hashed and missed lookups %v, want %v", got, want)
 	}
-	if n := testutil.ToFloat64(r.metrics.samplesIn); n != 400 {
+	if n := testutil.ToFloat64(srv.metrics.samplesIn); n != 400 {
 		t.Errorf("got %v received samples, want 400", n)
 	}
-	r.advance(2 * time.Hour)
-	if n := r.tenants.dropIdle(r.now()); n != 1 {
+	srv.advance(2 * time.Hour)
+	if n := srv.tenants.dropIdle(srv.now()); n != 1 {
 		t.Errorf("got %d dropped tenants, want 1", n)
 	}
-	want204(t, r.post(v1, e.Snappy()))
-	if n := testutil.ToFloat64(r.metrics.misses); n != 200 {
+	want204(t, srv.post(v1, e.Snappy()))
+	if n := testutil.ToFloat64(srv.metrics.misses); n != 200 {
 		t.Errorf("got %v misses after the tenant was idle, want 200", n)
 	}
 }
 
 func TestMaxTenants(t *testing.T) {
-	r := newTestServer(t, func(c *Config) { c.MaxTenants = 3 })
+	srv := newTestServer(t, func(c *Config) { c.MaxTenants = 3 })
 	e := remotewrite.NewEncoder(v1)
 	addSample(e, 1, "__name__", "x")
 	for i := range 20 {
-		r.advance(time.Second)
-		want204(t, r.post(v1, e.Snappy(), "X-Scope-OrgID", fmt.Sprint("t", i)))
+		srv.advance(time.Second)
+		want204(t, srv.post(v1, e.Snappy(), "X-Scope-OrgID", fmt.Sprint("t", i)))
 	}
-	if n, _, _ := r.tenants.size(); n != 3 || len(r.store.floats) != 20 {
-		t.Errorf("got %d tenants and %d series, want 3 and 20", n, len(r.store.floats))
+	if n, _, _ := srv.tenants.size(); n != 3 || len(srv.store.floats) != 20 {
+		t.Errorf("got %d tenants and %d series, want 3 and 20", n, len(srv.store.floats))
 	}
 }
 
 func TestConcurrentWrites(t *testing.T) {
-	r := newTestServer(t, func(c *Config) { c.cacheSeries = 150 }) // Small enough to evict constantly.
+	srv := newTestServer(t, func(c *Config) { c.cacheSeries = 150 }) // Small enough to evict constantly.
 	var wg sync.WaitGroup
 	for w := range 8 {
 		wg.Go(func() {
@@ -959,17 +964,17 @@ func TestConcurrentWrites(t *testing.T) {
 					e.Series(rawLabels("i", fmt.Sprint(i), "__name__", "own", "w", fmt.Sprint(w)))
 					e.Sample(0, ms(testNow)+int64(round), float64(i))
 				}
-				if a := r.post(p, e.Snappy()); a.code != 204 && !strings.Contains(a.body, "conflicting_value") {
-					t.Errorf("got status %d: %s", a.code, a.body)
+				if resp := srv.post(p, e.Snappy()); resp.code != 204 && !strings.Contains(resp.body, "conflicting_value") {
+					t.Errorf("got status %d: %s", resp.code, resp.body)
 				}
 			}
 		})
 	}
 	wg.Wait()
-	if n := len(r.store.ids); n != 300+8*100 {
+	if n := len(srv.store.ids); n != 300+8*100 {
 		t.Errorf("got %d series, want 1100", n)
 	}
-	_, entries, _ := r.tenants.size()
+	_, entries, _ := srv.tenants.size()
 	if entries > 150 {
 		t.Errorf("got %d cached series, want at most 150", entries)
 	}

@@ -19,8 +19,8 @@ import (
 )
 
 // Senders drop data on a 4xx response. If one ingester accepts a sample, one rejects it and the third is unreachable,
-// the response must be 503, because the third may still accept it. After the restart timeout it becomes 400, because a
-// retrying sender holds back all of its other data.
+// the response must be 503, because the third may still accept it. After the restart timeout it must be 400, because
+// Prometheus sends no newer samples while it is retrying.
 func TestConflictWithUnreachableIngester(t *testing.T) {
 	for _, c := range []struct {
 		name    string
@@ -98,7 +98,7 @@ func TestConflictWithUnreachableIngester(t *testing.T) {
 			tc.ingesters[0].store(nodeLabels(0), now.UnixMilli(), 5)
 			requireResponse(400, "1", 6)
 
-			// After a long gap in the tenant's writes, the ingester may have recovered in between.
+			// After a long gap in the tenant's writes, the ingester may have recovered, so the timeout starts over.
 			tc.Close()
 			now = now.Add(tc.cfg.RestartTimeout + time.Second)
 			tc.ingesters[0].store(nodeLabels(0), now.UnixMilli(), 5)

@@ -2,29 +2,23 @@ package replicate
 
 import "github.com/varvedb/varve/pkg/series"
 
-// decision is the outcome of replicating a sample, based on the votes of its series' owners. With replication factor
-// rf, a quorum is rf/2+1 owners.
+// decision is the outcome of replicating a sample. Each owner (an ingester that the series is assigned to) casts one
+// vote. With replication factor rf, a quorum is rf/2+1 owners, so with rf 3, two owners outvote the third.
 //
-//	stored       A quorum accepted the sample.
-//	rejected     No retry could reach a quorum: too many owners rejected the sample, or a quorum has responded and
-//	             too few of the remaining owners are expected to accept it later.
-//	undecided    Outstanding responses can still change the outcome.
-//	shed         There is no quorum yet, but a retry could reach one. The rest of the batch is stored, and the
-//	             sender is asked to retry.
-//	unavailable  Too few owners responded to decide. The whole request fails.
+// A sample is only rejected if a retry would not help: too many owners rejected it, or a quorum accepted or rejected it
+// and too few of the others may accept it later.
 //
-// Thus a conflict on one replica, which may have missed a write that the other two have, does not fail the request.
-//
-// A sender that retries because of one sample holds back all of its data. An unreachable owner therefore only counts as
-// a possible vote for Config.RestartTimeout. After that, the votes of the other owners are final.
+// An unreachable owner is assumed to accept later only for Config.RestartTimeout. Waiting forever would stall the
+// sender, because Prometheus sends no newer samples from a shard while it is retrying a request.
 type decision uint8
 
 const (
-	undecided decision = iota
-	stored
-	rejected
-	shed
-	unavailable
+	undecided   decision = iota // Outstanding votes can still change the outcome.
+	stored                      // A quorum accepted the sample.
+	rejected                    // No retry could reach a quorum.
+	retryLater                  // A retry could reach a quorum. The rest of the batch is still stored.
+	unavailable                 // Too few owners responded to decide. The whole request fails.
+	allDecided                  // Only from decideAll: each sample is stored, rejected or to be retried.
 )
 
 // vote is an owner's response for a sample.
@@ -33,19 +27,19 @@ type vote uint8
 const (
 	voteAccept      vote = iota
 	voteReject           // Permanently rejected.
-	voteRetry            // Temporarily rejected.
+	voteRetry            // Temporarily rejected, for example for lack of memory.
 	voteUnreachable      // No response, but the owner is expected back.
 	voteExpired          // No response for longer than the restart timeout.
 )
 
-// tally counts the votes for a sample. All samples of an entry share one tally until an owner treats them differently.
+// tally counts the votes for a sample. The samples of a batch entry share one until an owner treats them differently.
 type tally struct {
-	owners    uint8 // Owners that the sample was sent to.
-	accepted  uint8
-	rejected  uint8
-	failed    uint8 // Votes other than voteAccept and voteReject.
-	retry     uint8 // voteRetry votes. INVARIANT: retry <= failed.
-	mayAccept uint8 // voteRetry and voteUnreachable votes, plus owners skipped because they are temporarily down.
+	owners       uint8 // Owners that the sample was sent to.
+	accepted     uint8
+	rejected     uint8
+	inconclusive uint8 // voteRetry, voteUnreachable and voteExpired votes.
+	retry        uint8 // voteRetry votes. INVARIANT: retry <= inconclusive.
+	mayAccept    uint8 // voteRetry and voteUnreachable votes, plus owners skipped because they are temporarily down.
 }
 
 func (t *tally) add(v vote) {
@@ -55,32 +49,31 @@ func (t *tally) add(v vote) {
 	case voteReject:
 		t.rejected++
 	case voteRetry:
-		t.failed++
+		t.inconclusive++
 		t.retry++
 		t.mayAccept++
 	case voteUnreachable:
-		t.failed++
+		t.inconclusive++
 		t.mayAccept++
 	case voteExpired:
-		t.failed++
+		t.inconclusive++
 	}
 }
 
-// decide applies the rules documented on decision.
 func (t tally) decide(rf int) decision {
 	quorum := uint8(rf/2 + 1)
-	responded := t.accepted + t.rejected
+	conclusive := t.accepted + t.rejected
 	switch {
 	case t.accepted >= quorum:
 		return stored
 	case t.rejected > uint8(rf)-quorum:
 		return rejected
-	case responded+t.failed < t.owners && t.owners-t.failed >= quorum:
+	case conclusive+t.inconclusive < t.owners && t.owners-t.inconclusive >= quorum:
 		return undecided
-	case responded >= quorum && t.accepted+t.mayAccept < quorum:
+	case conclusive >= quorum && t.accepted+t.mayAccept < quorum:
 		return rejected
-	case responded >= quorum || t.retry > 0:
-		return shed
+	case conclusive >= quorum || t.retry > 0:
+		return retryLater
 	}
 	return unavailable
 }
@@ -93,25 +86,25 @@ type sampleTally struct {
 	msg    string        // That owner's error message, if it described this sample.
 }
 
-// exception is a sample or exemplar that a responding owner did not accept.
-type exception struct {
-	entry  int // Index in the request's batch.
-	pos    int // Position within the entry, as defined by series.AppendResult.
+// sampleVote is an owner's vote on one sample or exemplar that it did not accept.
+type sampleVote struct {
+	entry  int // Index of the entry in the request's batch.
+	pos    int // Index of the sample or exemplar within the entry; see series.AppendResult.
 	vote   vote
 	reason series.Reason
 	msg    string
 }
 
-// addAll adds vote v to each of an entry's tallies, except where exceptions, sorted by position, give another vote.
-func addAll(tallies []sampleTally, v vote, exceptions []exception) {
+// addAll adds vote v to each of an entry's tallies. Votes in overrides, which is sorted by pos, take precedence.
+func addAll(tallies []sampleTally, v vote, overrides []sampleVote) {
 	for k := range tallies {
 		s := &tallies[k]
-		if len(exceptions) == 0 || exceptions[0].pos != k {
+		if len(overrides) == 0 || overrides[0].pos != k {
 			s.add(v)
 			continue
 		}
-		x := exceptions[0]
-		exceptions = exceptions[1:]
+		x := overrides[0]
+		overrides = overrides[1:]
 		s.add(x.vote)
 		if x.vote == voteReject && (s.reason == "" || s.msg == "" && x.msg != "") {
 			s.reason, s.msg = x.reason, x.msg
@@ -119,10 +112,9 @@ func addAll(tallies []sampleTally, v vote, exceptions []exception) {
 	}
 }
 
-// decideAll combines the decisions for an entry's samples. It returns stored once every sample is stored, rejected or
-// shed.
+// decideAll combines the decisions for an entry's samples into unavailable, undecided or allDecided.
 func decideAll(samples []sampleTally, rf int) decision {
-	result := stored
+	result := allDecided
 	for i := range samples {
 		switch samples[i].decide(rf) {
 		case unavailable:

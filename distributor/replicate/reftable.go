@@ -10,15 +10,15 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// refTable stores the slot of each of a tenant's series and the references that its owners assigned to it. The table's
-// own references are kept in the distributor's label cache, so a known series is routed without reading its labels.
+// refTable holds a record for each of a tenant's series: its slot and the series references that its owners assigned.
+// The distributor caches a reference to the record, so a known series is routed without reading its labels.
 type refTable struct {
 	mu    sync.Mutex // Guards all fields. Only forget, finishSubBatch and updateRefs acquire it themselves.
 	epoch uint64     // Epoch of the table's references. Changes whenever the table is reset.
 	pages []*page
 	n     int    // Number of records in pages. INVARIANT: n <= max.
-	free  uint32 // Position of the first free record, or 0. Free records are linked through ids[0].
-	max   int
+	free  uint32 // 1-based index of the first free record, or 0. Free records are linked through ids[0].
+	max   int    // Config.MaxSeries.
 	// ownerEpochs interns the epochs of owners' references, so that records can store a 16-bit index.
 	ownerEpochs []ownerEpoch
 
@@ -39,7 +39,6 @@ type inflightRequest struct {
 	pending    int // Number of unfinished sub-batches.
 }
 
-// nextRequestID returns a new, non-zero request ID.
 func (t *refTable) nextRequestID() uint32 {
 	if t.lastRequestID++; t.lastRequestID == 0 {
 		t.lastRequestID++
@@ -60,7 +59,6 @@ func (t *refTable) doneChannels(owner *Owner, predecessors []uint32) (done []<-c
 	return done
 }
 
-// finishSubBatch records that a sub-batch of request id has finished.
 func (t *refTable) finishSubBatch(id uint32) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -70,16 +68,16 @@ func (t *refTable) finishSubBatch(id uint32) {
 	}
 }
 
-// recordFailure records that owner missed a write, and reports whether it is still expected back. If the tenant has not
-// written for longer than timeout, the owner may have recovered in between, so a new outage begins.
+// recordFailure records that owner missed a write, and reports whether its outage is still shorter than timeout. If its
+// previous failure was more than timeout ago, it may have recovered in between, so a new outage begins.
 func (t *refTable) recordFailure(owner string, now time.Time, timeout time.Duration) bool {
-	a, ok := t.outages[owner]
-	if !ok || now.Sub(a.last) > timeout {
-		a.since = now
+	o, ok := t.outages[owner]
+	if !ok || now.Sub(o.last) > timeout {
+		o.since = now
 	}
-	a.last = now
-	t.outages[owner] = a
-	return now.Sub(a.since) < timeout
+	o.last = now
+	t.outages[owner] = o
+	return now.Sub(o.since) < timeout
 }
 
 // ownerEpoch identifies the scope of an ingester's references: one lifetime of its in-memory state for the tenant.
@@ -88,7 +86,7 @@ type ownerEpoch struct {
 	epoch uint64
 }
 
-const pageSize = 1 << 8 // Only 10 kB per page, because a tenant may have very few series.
+const pageSize = 1 << 8 // Pages are small (10 kB), because a tenant may have very few series.
 
 // page holds the records of pageSize series.
 type page [pageSize]record
@@ -102,7 +100,7 @@ type record struct {
 	ids           [maxOwnerRefs]uint64 // The owners' series IDs. Zero marks an unused element.
 }
 
-// maxOwnerRefs is the number of owner references stored per series. Additional owners are sent labels instead.
+// maxOwnerRefs is the number of owner references stored per series. Owners without one are sent labels instead.
 const maxOwnerRefs = 3
 
 func newRefTable(maxSeries int) *refTable {
@@ -132,7 +130,7 @@ func (t *refTable) add(slot slots.Slot) series.Ref {
 	return series.Ref{Epoch: t.epoch, ID: uint64(r.generation)<<32 | uint64(pos)}
 }
 
-// record returns the record at the 1-based position pos.
+// record returns the record at the 1-based index pos.
 func (t *refTable) record(pos uint32) *record {
 	i := pos - 1
 	return &t.pages[i/pageSize][i%pageSize]

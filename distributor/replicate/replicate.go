@@ -1,5 +1,6 @@
-// Package replicate implements quorum writes. A Replicator splits a batch into one sub-batch per ingester, according to
-// the owners of each series' slot, and returns as soon as every sample has a quorum decision.
+// Package replicate implements quorum writes. Each series hashes to a slot (a shard), and each slot is assigned to
+// several ingesters, its owners. A Replicator splits a batch into one sub-batch per owner, and returns as soon as
+// enough owners have responded to decide the outcome of every sample.
 //
 // It maintains these invariants:
 //
@@ -28,7 +29,7 @@ import (
 type Ingester interface {
 	// NewCall prepares a call that appends b. The call must not retain b.
 	NewCall(tenant string, b *series.Batch) Call
-	// NewRetryCall is like NewCall, but includes only the given entries and always sends their labels.
+	// NewRetryCall is like NewCall, but resends only the given entries, with labels instead of series references.
 	NewRetryCall(tenant string, b *series.Batch, entries []int) Call
 }
 
@@ -40,7 +41,7 @@ type Call interface {
 	Do(ctx context.Context) error
 	// AddTo adds the outcome to res and invokes its OnRejected, OnShed and OnDropped callbacks.
 	AddTo(res *series.AppendResult)
-	// EachRef calls f for each entry whose reference changed. A zero Ref means that the entry no longer has one.
+	// EachRef calls f for each entry whose series reference changed. A zero Ref means that it no longer has one.
 	EachRef(f func(entry int, ref series.Ref))
 	// Unknown returns the entries whose references the ingester did not recognize.
 	Unknown() []int
@@ -61,11 +62,11 @@ type Config struct {
 	RestartTimeout time.Duration
 	// Now returns the current time.
 	Now func() time.Time
-	// QueueBytes limits an owner's backlog: the size of in-flight sub-batches whose requests have already returned.
-	// While it is exceeded, the owner is skipped. Other sub-batches are bounded by the distributor's in-flight limit.
+	// QueueBytes limits an owner's backlog: the sub-batches still being sent to it after their requests returned. While
+	// the backlog is at this limit, the owner is not sent new writes.
 	QueueBytes int64
-	// MaxSeries limits the number of series references per tenant, at 40 bytes each. Exceeding it discards all of them,
-	// so it should be larger than the caller's label cache.
+	// MaxSeries limits the number of series tracked per tenant, at 40 bytes each. Exceeding it discards the references
+	// of all of them, so it should be larger than the distributor's label cache.
 	MaxSeries int
 
 	// queueLength limits the in-flight sub-batches per owner. Further ones are not sent and count as failed.

@@ -35,7 +35,7 @@ type fakeIngester struct {
 	err             error                    // Returned by all calls.
 	reject          func(series string) bool // Selects series to reject permanently.
 	minTime         int64                    // Older samples are rejected.
-	full            func(series string) bool // Selects series to shed if they are new.
+	full            func(series string) bool // Selects new series to shed: reject with a retryable error.
 	minExemplarTime int64                    // Older exemplars are dropped.
 	hang            chan struct{}            // Calls block until it is closed.
 	hangLabeled     chan struct{}            // Like hang, for calls that contain labels.
@@ -216,7 +216,7 @@ func (c *fakeCall) Release() {
 	}
 }
 
-// testCluster is a Replicator with fake ingesters.
+// testCluster is a Replicator with fake ingesters. Tests call Close to wait for in-flight writes; it remains usable.
 type testCluster struct {
 	t         testing.TB
 	ingesters []*fakeIngester
@@ -317,23 +317,23 @@ func TestDecideEveryCombination(t *testing.T) {
 		}
 		for number := range combinations {
 			cast, count, early := []vote{}, map[vote]int{}, undecided
-			owners := tally{owners: uint8(rf)}
+			total := tally{owners: uint8(rf)}
 			for n := number; len(cast) < rf; n /= len(votes) {
 				v := votes[n%len(votes)]
 				cast = append(cast, v)
 				count[v]++
-				owners.add(v)
+				total.add(v)
 				if early == undecided {
-					early = owners.decide(rf)
+					early = total.decide(rf)
 				}
 			}
-			majority := rf/2 + 1
-			got := owners.decide(rf)
+			quorum := rf/2 + 1
+			got := total.decide(rf)
 			switch {
-			case count[voteAccept] >= majority:
+			case count[voteAccept] >= quorum:
 				require.Equal(t, stored, got, "%v", cast)
-			case count[voteAccept]+count[voteUnreachable] >= majority:
-				require.Contains(t, []decision{shed, unavailable}, got, "%v: a retry can succeed", cast)
+			case count[voteAccept]+count[voteUnreachable] >= quorum:
+				require.Contains(t, []decision{retryLater, unavailable}, got, "%v: a retry can succeed", cast)
 			default:
 				require.Equal(t, rejected, got, "%v: no retry can succeed", cast)
 			}
@@ -346,37 +346,37 @@ func TestDecideEveryCombination(t *testing.T) {
 
 func TestDecide(t *testing.T) {
 	for _, c := range []struct {
-		t    tally
-		rf   int
-		want decision
+		votes tally
+		rf    int
+		want  decision
 	}{
 		{tally{owners: 3}, 3, undecided},
 		{tally{owners: 3, accepted: 1}, 3, undecided},
 		{tally{owners: 3, accepted: 2}, 3, stored},
 		{tally{owners: 3, accepted: 1, rejected: 1}, 3, undecided},
 		{tally{owners: 3, rejected: 2}, 3, rejected},
-		{tally{owners: 3, rejected: 1, failed: 1, mayAccept: 1}, 3, undecided},
-		{tally{owners: 3, failed: 1, mayAccept: 1}, 3, undecided},
-		{tally{owners: 3, failed: 2, mayAccept: 2}, 3, unavailable},
-		{tally{owners: 3, accepted: 1, rejected: 1, failed: 1, mayAccept: 1}, 3, shed},
-		{tally{owners: 3, accepted: 1, rejected: 1, failed: 1, retry: 1, mayAccept: 1}, 3, shed},
-		{tally{owners: 3, accepted: 1, failed: 2, retry: 1, mayAccept: 2}, 3, shed},
+		{tally{owners: 3, rejected: 1, inconclusive: 1, mayAccept: 1}, 3, undecided},
+		{tally{owners: 3, inconclusive: 1, mayAccept: 1}, 3, undecided},
+		{tally{owners: 3, inconclusive: 2, mayAccept: 2}, 3, unavailable},
+		{tally{owners: 3, accepted: 1, rejected: 1, inconclusive: 1, mayAccept: 1}, 3, retryLater},
+		{tally{owners: 3, accepted: 1, rejected: 1, inconclusive: 1, retry: 1, mayAccept: 1}, 3, retryLater},
+		{tally{owners: 3, accepted: 1, inconclusive: 2, retry: 1, mayAccept: 2}, 3, retryLater},
 
 		// An owner has been unreachable for longer than the restart timeout.
-		{tally{owners: 3, accepted: 1, rejected: 1, failed: 1}, 3, rejected},
-		{tally{owners: 3, rejected: 1, failed: 2}, 3, unavailable},
-		{tally{owners: 5, accepted: 2, rejected: 2, failed: 1}, 5, rejected},
-		{tally{owners: 5, accepted: 2, rejected: 1, failed: 2, mayAccept: 1}, 5, shed},
-		{tally{owners: 5, accepted: 1, rejected: 1, failed: 3}, 5, unavailable},
+		{tally{owners: 3, accepted: 1, rejected: 1, inconclusive: 1}, 3, rejected},
+		{tally{owners: 3, rejected: 1, inconclusive: 2}, 3, unavailable},
+		{tally{owners: 5, accepted: 2, rejected: 2, inconclusive: 1}, 5, rejected},
+		{tally{owners: 5, accepted: 2, rejected: 1, inconclusive: 2, mayAccept: 1}, 5, retryLater},
+		{tally{owners: 5, accepted: 1, rejected: 1, inconclusive: 3}, 5, unavailable},
 
 		// The third owner was skipped because it is temporarily down, or does not exist.
 		{tally{owners: 2, mayAccept: 1, accepted: 1}, 3, undecided},
 		{tally{owners: 2, mayAccept: 1, accepted: 2}, 3, stored},
-		{tally{owners: 2, mayAccept: 1, accepted: 1, rejected: 1}, 3, shed},
-		{tally{owners: 2, mayAccept: 2, accepted: 1, failed: 1}, 3, unavailable},
+		{tally{owners: 2, mayAccept: 1, accepted: 1, rejected: 1}, 3, retryLater},
+		{tally{owners: 2, mayAccept: 2, accepted: 1, inconclusive: 1}, 3, unavailable},
 		{tally{owners: 2, accepted: 1, rejected: 1}, 3, rejected},
 	} {
-		require.Equal(t, c.want, c.t.decide(c.rf), "%+v of %d", c.t, c.rf)
+		require.Equal(t, c.want, c.votes.decide(c.rf), "%+v, replication factor %d", c.votes, c.rf)
 	}
 }
 
@@ -389,15 +389,15 @@ func TestDecideAll(t *testing.T) {
 		want   []decision // Per sample.
 		all    decision
 	}{
-		{[]string{"+++", "+++"}, []decision{stored, stored, stored}, stored},
-		{[]string{"-++", "+-+", ""}, []decision{shed, shed, stored}, stored},
+		{[]string{"+++", "+++"}, []decision{stored, stored, stored}, allDecided},
+		{[]string{"-++", "+-+", ""}, []decision{retryLater, retryLater, stored}, allDecided},
 		{[]string{"-++", "+-+"}, []decision{undecided, undecided, stored}, undecided},
-		{[]string{"-++", "+-+", "++-"}, []decision{stored, stored, stored}, stored},
+		{[]string{"-++", "+-+", "++-"}, []decision{stored, stored, stored}, allDecided},
 		{[]string{"--+", "+-+"}, []decision{undecided, rejected, stored}, undecided},
-		{[]string{"?++", "+-+", ""}, []decision{shed, shed, stored}, stored},
-		{[]string{"?-+", "?-+"}, []decision{shed, rejected, stored}, stored},
+		{[]string{"?++", "+-+", ""}, []decision{retryLater, retryLater, stored}, allDecided},
+		{[]string{"?-+", "?-+"}, []decision{retryLater, rejected, stored}, allDecided},
 		{[]string{"-++", "", ""}, []decision{unavailable, unavailable, unavailable}, unavailable},
-		{[]string{"?++", "", ""}, []decision{shed, unavailable, unavailable}, unavailable},
+		{[]string{"?++", "", ""}, []decision{retryLater, unavailable, unavailable}, unavailable},
 	} {
 		const samples = 3
 		tallies := make([]sampleTally, samples)
@@ -405,16 +405,16 @@ func TestDecideAll(t *testing.T) {
 			tallies[k].owners = 3
 		}
 		for _, owner := range c.owners {
-			var exceptions []exception
+			var overrides []sampleVote
 			for k, v := range owner {
 				if v != '+' {
-					exceptions = append(exceptions, exception{pos: k, vote: votes[v], reason: series.ReasonConflict})
+					overrides = append(overrides, sampleVote{pos: k, vote: votes[v], reason: series.ReasonConflict})
 				}
 			}
 			if owner == "" {
 				addAll(tallies, voteUnreachable, nil)
 			} else {
-				addAll(tallies, voteAccept, exceptions)
+				addAll(tallies, voteAccept, overrides)
 			}
 		}
 		for k, s := range tallies {
@@ -433,20 +433,20 @@ func TestSeriesRoutedToOwners(t *testing.T) {
 		require.Equal(t, 200, res.Samples)
 	}
 	tc.Close() // Wait for the third replicas.
-	labels := 0
+	sentWithLabels := 0
 	for node := range 200 {
 		for round := range int64(3) {
 			require.Equal(t, 3, tc.replicas(node, round))
 		}
 	}
 	for _, f := range tc.ingesters {
-		labels += f.labeledEntries
+		sentWithLabels += f.labeledEntries
 	}
-	require.GreaterOrEqual(t, labels, 600)
-	require.LessOrEqual(t, labels, 1200, "labels are only sent until references are known")
+	require.GreaterOrEqual(t, sentWithLabels, 3*200)
+	require.LessOrEqual(t, sentWithLabels, 2*3*200, "labels are only sent until references are known")
 }
 
-// One of three owners may hang or fail without delaying the request. Two may not.
+// A request succeeds without delay if one of three owners hangs or fails, but fails if two do.
 func TestQuorumSuffices(t *testing.T) {
 	tc := newTestCluster(t, 3, nil)
 	tc.ingesters[1].hang = make(chan struct{})
@@ -472,7 +472,7 @@ func TestQuorumSuffices(t *testing.T) {
 
 	tc.ingesters[1].err = nil
 	_, err = tc.send(context.Background(), 3, 1, nodes(10)...)
-	require.NoError(t, err, "retry")
+	require.NoError(t, err, "the retry should succeed once two owners are up")
 }
 
 // An owner without a connection counts as failed.
@@ -494,14 +494,14 @@ func TestUnreachableOwner(t *testing.T) {
 // is down, that sample must be retried while the rest of the batch is stored.
 func TestRejectionQuorum(t *testing.T) {
 	tc := newTestCluster(t, 3, nil)
-	odd := func(s string) bool { return s == nodeLabels(1) }
-	tc.ingesters[0].reject = odd
+	isNode1 := func(s string) bool { return s == nodeLabels(1) }
+	tc.ingesters[0].reject = isNode1
 	res, err := tc.send(context.Background(), 1, 1, nodes(4)...)
 	require.NoError(t, err)
 	require.Equal(t, 4, res.Samples)
 	tc.Close()
 
-	tc.ingesters[1].reject = odd
+	tc.ingesters[1].reject = isNode1
 	res, err = tc.send(context.Background(), 2, 1, nodes(4)...)
 	require.NoError(t, err)
 	require.Equal(t, 3, res.Samples)
@@ -668,7 +668,7 @@ func TestResultMatchesQuorum(t *testing.T) {
 			}
 		}
 	}
-	require.Positive(t, partial)
+	require.Positive(t, partial, "no request was partially rejected")
 }
 
 // A metadata-only batch goes to a rotating set of ReplicationFactor ingesters and needs a quorum of them.
@@ -760,12 +760,12 @@ func TestWholeRequestRejected(t *testing.T) {
 	require.Contains(t, res.Rejected.First, "1000 tenants")
 }
 
-// A new series is stored if one replica sheds it. If two do, the sender must retry, but the other series are stored and
-// their references are kept.
+// A new series is stored if only one ingester is out of memory. If two are, the sender must retry, but the other series
+// are stored and their references are kept.
 func TestIngesterMemoryFull(t *testing.T) {
 	tc := newTestCluster(t, 3, nil)
-	first := func(s string) bool { return s == nodeLabels(0) }
-	tc.ingesters[2].full = first
+	isNode0 := func(s string) bool { return s == nodeLabels(0) }
+	tc.ingesters[2].full = isNode0
 	res, err := tc.send(context.Background(), 1, 1, nodes(4)...)
 	require.NoError(t, err)
 	require.NoError(t, res.ShedErr)
@@ -773,7 +773,7 @@ func TestIngesterMemoryFull(t *testing.T) {
 	tc.Close()
 
 	tc = newTestCluster(t, 3, nil)
-	tc.ingesters[1].full, tc.ingesters[2].full = first, first
+	tc.ingesters[1].full, tc.ingesters[2].full = isNode0, isNode0
 	res, err = tc.send(context.Background(), 1, 1, nodes(4)...)
 	require.NoError(t, err)
 	require.Equal(t, series.Unavailable, series.KindOf(res.ShedErr))
@@ -860,8 +860,8 @@ func TestSlowOwnerGetsSamplesInOrder(t *testing.T) {
 	close(hang)
 	tc.Close()
 	require.Equal(t, 3, calls()-before)
-	known, _ := tc.tables.Load("a")
-	require.Empty(t, known.(*refTable).inflight)
+	table, _ := tc.tables.Load("a")
+	require.Empty(t, table.(*refTable).inflight)
 	require.Equal(t, 3, tc.replicas(0, 3))
 }
 
@@ -910,8 +910,8 @@ func TestFullQueuePreservesOrder(t *testing.T) {
 	close(first)
 	tc.Close()
 	require.Equal(t, []int{3, 2, 3}, []int{tc.replicas(0, 1), tc.replicas(0, 2), tc.replicas(0, 3)})
-	known, _ := tc.tables.Load("a")
-	require.Empty(t, known.(*refTable).inflight)
+	table, _ := tc.tables.Load("a")
+	require.Empty(t, table.(*refTable).inflight)
 }
 
 // Later samples must not overtake entries that are being resent with labels.
@@ -943,8 +943,8 @@ func TestResendPreservesOrder(t *testing.T) {
 	close(labeled)
 	tc.Close()
 	require.Equal(t, []int{3, 3}, []int{tc.replicas(0, 2), tc.replicas(0, 3)})
-	known, _ := tc.tables.Load("a")
-	require.Empty(t, known.(*refTable).inflight)
+	table, _ := tc.tables.Load("a")
+	require.Empty(t, table.(*refTable).inflight)
 }
 
 func TestQueueLengthLimit(t *testing.T) {
@@ -1007,7 +1007,7 @@ func TestTooFewIngesters(t *testing.T) {
 	tc := newTestCluster(t, 1, nil)
 	_, err := tc.send(context.Background(), 1, 1, 1)
 	require.Equal(t, series.Unavailable, series.KindOf(err))
-	require.ErrorContains(t, err, "has 1, need 2 of 3")
+	require.Regexp(t, `1 of 3 up for slot \d+, need 2`, err.Error())
 	tc = newTestCluster(t, 2, nil)
 	_, err = tc.send(context.Background(), 1, 1, 1)
 	require.NoError(t, err)
@@ -1016,7 +1016,7 @@ func TestTooFewIngesters(t *testing.T) {
 	require.NoError(t, err)
 }
 
-// Resetting a full table must not mix up series.
+// A full refTable is reset. References from before the reset must not resolve to other series.
 func TestFullRefTable(t *testing.T) {
 	tc := newTestCluster(t, 3, func(c *Config) { c.MaxSeries = 10 })
 	for round := range int64(10) {
@@ -1035,10 +1035,10 @@ func TestFullRefTable(t *testing.T) {
 func TestForgetReusesRecords(t *testing.T) {
 	tc := newTestCluster(t, 3, nil)
 	records := func() int {
-		known, _ := tc.tables.Load("a")
-		known.(*refTable).mu.Lock()
-		defer known.(*refTable).mu.Unlock()
-		return known.(*refTable).n
+		table, _ := tc.tables.Load("a")
+		table.(*refTable).mu.Lock()
+		defer table.(*refTable).mu.Unlock()
+		return table.(*refTable).n
 	}
 	for round := range int64(20) {
 		_, err := tc.send(t.Context(), round, 1, int(2*round), int(2*round+1), 1000)

@@ -18,21 +18,21 @@ type request struct {
 	start  time.Time
 	id     uint32 // Key in table.inflight.
 
-	refs            []series.Ref          // Table reference of each entry.
+	refs            []series.Ref          // The refTable reference of each batch entry.
 	added           []series.Ref          // The references that this request added to the table.
-	tallies         []tally               // Votes for each entry.
+	tallies         []tally               // Votes for each batch entry.
 	sampleTallies   map[int][]sampleTally // By entry. Only for entries that some owner did not fully accept.
 	subBatches      []*subBatch
 	metadataTally   tally         // Votes for a metadata-only batch.
 	undecided       int           // Number of undecided entries, or 1 for an undecided metadata-only batch.
-	responses       chan response // INVARIANT: Has capacity for all responses, so senders never block.
+	responses       chan response // INVARIANT: Has capacity for all responses, so sends never block.
 	errs            []error       // Errors of failed owners.
-	shedErr         error         // First error of an owner that asked for a retry.
+	shedErr         error         // Error of the first owner that asked for a retry.
 	droppedMetadata int           // Number of metadata entries that every responding owner dropped.
 
 	// Scratch space for the response being processed.
 	ownerResult series.AppendResult
-	exceptions  []exception
+	notAccepted []sampleVote
 }
 
 func (r *Replicator) getRequest(tenant string, b *series.Batch) *request {
@@ -40,9 +40,9 @@ func (r *Replicator) getRequest(tenant string, b *series.Batch) *request {
 	if req == nil {
 		req = &request{r: r}
 		req.ownerResult.OnRejected = func(entry, pos int, reason series.Reason) {
-			req.addException(entry, pos, voteReject, reason)
+			req.addNotAccepted(entry, pos, voteReject, reason)
 		}
-		req.ownerResult.OnShed = func(entry, pos int) { req.addException(entry, pos, voteRetry, "") }
+		req.ownerResult.OnShed = func(entry, pos int) { req.addNotAccepted(entry, pos, voteRetry, "") }
 		req.ownerResult.OnDropped = req.ownerResult.OnRejected
 	}
 	t, ok := r.tables.Load(tenant)
@@ -59,8 +59,8 @@ func (r *Replicator) putRequest(req *request) {
 		sb.detach(req.table, req.id)
 	}
 	clear(req.subBatches)
-	clear(req.exceptions)
-	req.subBatches, req.exceptions = req.subBatches[:0], req.exceptions[:0]
+	clear(req.notAccepted)
+	req.subBatches, req.notAccepted = req.subBatches[:0], req.notAccepted[:0]
 	req.refs, req.added, req.tallies = req.refs[:0], req.added[:0], req.tallies[:0]
 	req.table, req.batch, req.responses, req.errs, req.shedErr = nil, nil, nil, nil, nil
 	req.undecided, req.sampleTallies, req.metadataTally = 0, nil, tally{}
@@ -98,8 +98,8 @@ func (req *request) route(v *View) error {
 		}
 		owners := v.Owners.Of(rec.slot)
 		if len(owners) <= rf/2 {
-			return series.Errorf(series.Unavailable, "too few ingesters for a quorum: slot %d has %d, need %d of %d",
-				rec.slot, len(owners), rf/2+1, rf)
+			return series.Errorf(series.Unavailable, "too few ingesters for a quorum: %d of %d up for slot %d, need %d",
+				len(owners), rf, rec.slot, rf/2+1)
 		}
 		if n := rec.lastRequestID; n != req.id {
 			rec.lastRequestID = req.id
@@ -131,7 +131,8 @@ func (req *request) route(v *View) error {
 	return nil
 }
 
-// expectedBack returns the number of the slot's usual owners that are down but still within the restart timeout.
+// expectedBack returns how many of the slot's usual owners are down, but for less than the restart timeout. It also
+// records that they missed this write.
 func (req *request) expectedBack(v *View, slot slots.Slot) (n uint8) {
 	for _, m := range v.Owners.Absent(slot) {
 		if req.table.recordFailure(v.Ingesters[m].name, req.start, req.r.cfg.RestartTimeout) {

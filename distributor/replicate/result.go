@@ -9,14 +9,14 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// fillResult reports the quorum decisions in res. It starts from all data stored and subtracts the exceptions.
+// fillResult reports the quorum decisions in res. It counts everything as stored, then subtracts what was not.
 func (req *request) fillResult(res *series.AppendResult) {
 	b := req.batch
 	res.Samples, res.Histograms, res.Exemplars = len(b.Samples), len(b.Histograms), len(b.Exemplars)
 	entries := slices.Sorted(maps.Keys(req.sampleTallies))
 	for _, i := range entries {
-		req.discountSamples(i, res)
-		req.discountExemplars(i, res)
+		req.subtractSamples(i, res)
+		req.subtractExemplars(i, res)
 	}
 	if res.Rejected.Total() > 0 {
 		res.Rejected.First = req.firstRejectionMessage(entries)
@@ -24,15 +24,15 @@ func (req *request) fillResult(res *series.AppendResult) {
 	res.Dropped.Add(series.ReasonMetadataLimit, req.droppedMetadata, nil)
 }
 
-// discountSamples moves the rejected and shed samples of entry i out of res's stored counts.
-func (req *request) discountSamples(i int, res *series.AppendResult) {
+// subtractSamples recounts the samples of batch entry i that have no quorum as rejected or shed (to be retried).
+func (req *request) subtractSamples(i int, res *series.AppendResult) {
 	samples, _ := req.sizes(i)
 	for k := range req.sampleTallies[i][:samples] {
 		s := &req.sampleTallies[i][k]
 		switch s.decide(req.r.cfg.ReplicationFactor) {
 		case rejected:
 			res.Rejected.Add(s.reason, 1, nil)
-		case shed:
+		case retryLater:
 			res.Shed++
 			if res.ShedErr == nil {
 				res.ShedErr = req.retryError(i, s)
@@ -62,23 +62,23 @@ func (req *request) retryError(i int, s *sampleTally) error {
 		req.batch.Labels(i), s.accepted, s.rejected, s.reason, cause)
 }
 
-// discountExemplars subtracts the exemplars of entry i that have no quorum. Requests do not wait for exemplars, so this
-// includes undecided ones.
-func (req *request) discountExemplars(i int, res *series.AppendResult) {
+// subtractExemplars subtracts the exemplars of entry i that no quorum has accepted. Requests do not wait for a quorum
+// on exemplars, so this includes undecided ones.
+func (req *request) subtractExemplars(i int, res *series.AppendResult) {
 	samples, _ := req.sizes(i)
 	for k := range req.sampleTallies[i][samples:] {
 		s := &req.sampleTallies[i][samples+k]
 		if s.decide(req.r.cfg.ReplicationFactor) != stored {
 			res.Exemplars--
-			if s.reason != "" { // Otherwise it is retried along with its series.
+			if s.reason != "" { // Only count it as dropped if an owner rejected it.
 				res.Dropped.Add(s.reason, 1, nil)
 			}
 		}
 	}
 }
 
-// firstRejectionMessage describes a rejected sample. Each owner only describes the first sample that it rejects, which
-// a quorum may have accepted, so this falls back to a generic message.
+// firstRejectionMessage describes a rejected sample. An owner only sends a message for the first sample that it
+// rejects, and the other owners may have outvoted it on that one, so a generic message is the fallback.
 func (req *request) firstRejectionMessage(entries []int) string {
 	msg := ""
 	for _, i := range entries {

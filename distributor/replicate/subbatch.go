@@ -14,7 +14,7 @@ type subBatch struct {
 	owner   *Owner
 	batch   series.Batch
 	entries []int        // Index of each entry in the request's batch.
-	refs    []series.Ref // Table reference of each entry.
+	refs    []series.Ref // The refTable reference of each entry.
 	resent  []int        // The elements of entries that were resent with labels.
 
 	predecessors []<-chan struct{} // Done channels of earlier sub-batches that must be delivered first.
@@ -30,7 +30,7 @@ const (
 	stateDone      int32 = iota // Not in flight.
 	stateInFlight               // In flight, and its request is waiting.
 	stateDetached               // In flight after its request returned. Counts toward the owner's backlog.
-	stateResending              // Back with its request, which must resend some entries with labels.
+	stateResending              // Waiting for its request to resend some entries with labels.
 )
 
 // response is the outcome of sending a sub-batch.
@@ -60,8 +60,8 @@ func (sb *subBatch) add(req *request, i int, rec *record) {
 	sb.refs = append(sb.refs, req.refs[i])
 }
 
-// send delivers sb asynchronously, after its predecessors, and posts the outcome to req.responses. It calls newCall
-// synchronously, unless the owner is skipped.
+// send delivers sb asynchronously, after its predecessors, and posts the outcome to req.responses. newCall is called
+// before send returns, or not at all if the owner has no address or a full queue.
 func (req *request) send(sb *subBatch, newCall func() Call) {
 	if sb.owner.ingester == nil {
 		req.skip(sb, series.Errorf(series.Unavailable, "ingester %s: no usable address", sb.owner.name))
@@ -71,8 +71,8 @@ func (req *request) send(sb *subBatch, newCall func() Call) {
 	if n := sb.owner.pending.Add(1); n > int64(req.r.cfg.queueLength) || backlog >= req.r.cfg.QueueBytes {
 		sb.owner.pending.Add(-1)
 		req.r.metrics.queueFull.WithLabelValues(sb.owner.name).Inc()
-		req.skip(sb, series.Errorf(series.Unavailable, "ingester %s: queue is full (%d batches, backlog of %d bytes)",
-			sb.owner.name, n-1, backlog))
+		req.skip(sb, series.Errorf(series.Unavailable,
+			"ingester %s is too slow: send queue is full (%d batches, %d bytes)", sb.owner.name, n-1, backlog))
 		return
 	}
 	call := newCall()
@@ -149,7 +149,7 @@ func (sb *subBatch) detach(t *refTable, id uint32) {
 }
 
 // complete is called when sb's call returns. resend indicates that the owner needs some entries again, with labels. It
-// reports whether sb is done, which is the case unless the request is still there to resend them.
+// reports whether sb is done: either no resend is needed, or the request has returned and can no longer do it.
 func (sb *subBatch) complete(resend bool) (done bool) {
 	state := stateDone
 	if resend {
@@ -162,7 +162,6 @@ func (sb *subBatch) complete(resend bool) (done bool) {
 	return !resend
 }
 
-// wait blocks until sb's predecessors have finished or ctx is done.
 func (sb *subBatch) wait(ctx context.Context) {
 	for _, done := range sb.predecessors {
 		select {

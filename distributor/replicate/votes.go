@@ -9,7 +9,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// wait processes responses until every entry is decided. It fails if any entry cannot reach a decision.
+// wait processes owners' responses until every batch entry is decided. It fails if too few owners respond for any.
 func (req *request) wait(ctx context.Context) error {
 	for req.undecided > 0 {
 		select {
@@ -53,18 +53,17 @@ func (req *request) handleResponse(resp response) error {
 	if len(unknown) > 0 {
 		entries = req.resendWithLabels(sb, unknown)
 	}
-	if len(req.exceptions) == 0 {
+	if len(req.notAccepted) == 0 {
 		return req.countAll(entries, voteAccept)
 	}
 	for _, i := range entries {
-		if err := req.count(i, voteAccept, req.exceptionsOf(i)); err != nil {
+		if err := req.count(i, voteAccept, req.notAcceptedIn(i)); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// failureVote returns the vote of an owner whose call failed.
 func (req *request) failureVote(owner *Owner) vote {
 	req.table.mu.Lock()
 	defer req.table.mu.Unlock()
@@ -91,43 +90,44 @@ func (req *request) countMetadataVote(err error) error {
 		return nil
 	case unavailable:
 		return series.Errorf(series.Unavailable, "write metadata: no quorum: %d of %d ingesters accepted, %d failed: %w",
-			t.accepted, t.owners, t.failed, errors.Join(req.errs...))
+			t.accepted, t.owners, t.inconclusive, errors.Join(req.errs...))
 	}
 	req.undecided = 0
 	return nil
 }
 
-// readResponse fills req.exceptions, sorted by entry and position, with the samples that the owner did not accept. It
-// returns the sub-batch indexes of the entries whose references the owner did not recognize.
+// readResponse fills req.notAccepted from an owner's response, sorted by entry and position. It returns the sub-batch
+// indexes of the entries whose series references the owner did not recognize.
 func (req *request) readResponse(sb *subBatch, call Call) (unknown []int, err error) {
 	req.ownerResult.Reset()
-	req.exceptions = req.exceptions[:0]
+	req.notAccepted = req.notAccepted[:0]
 	call.AddTo(&req.ownerResult)
 	unknown = call.Unknown()
 	if sb.resent != nil && len(unknown) > 0 {
-		return nil, series.Errorf(series.Internal, "ingester %s: unknown reference for a series sent with labels",
-			sb.owner.name)
+		return nil, series.Errorf(series.Internal,
+			"invalid response from ingester %s: unknown reference for a series sent with labels", sb.owner.name)
 	}
 	if req.shedErr == nil {
 		req.shedErr = req.ownerResult.ShedErr
 	}
 	described := false
-	for k := range req.exceptions {
-		x := &req.exceptions[k]
+	for k := range req.notAccepted {
+		x := &req.notAccepted[k]
 		x.entry = sb.entries[x.entry]
 		samples, total := req.sizes(x.entry)
 		if x.pos >= total {
-			return nil, series.Errorf(series.Internal, "ingester %s: series %s: response refers to sample %d of %d",
+			return nil, series.Errorf(series.Internal,
+				"invalid response from ingester %s: series %s: sample index %d out of range (%d sent)",
 				sb.owner.name, req.batch.Labels(x.entry), x.pos, total)
 		}
 		if x.vote == voteReject && x.pos < samples && !described {
 			x.msg, described = req.ownerResult.Rejected.First, true
 		}
 	}
-	slices.SortFunc(req.exceptions, func(a, b exception) int {
+	slices.SortFunc(req.notAccepted, func(a, b sampleVote) int {
 		return cmp.Or(cmp.Compare(a.entry, b.entry), cmp.Compare(a.pos, b.pos))
 	})
-	req.exceptions = slices.CompactFunc(req.exceptions, func(a, b exception) bool {
+	req.notAccepted = slices.CompactFunc(req.notAccepted, func(a, b sampleVote) bool {
 		return a.entry == b.entry && a.pos == b.pos
 	})
 	if sb.resent == nil {
@@ -136,7 +136,7 @@ func (req *request) readResponse(sb *subBatch, call Call) (unknown []int, err er
 	return unknown, nil
 }
 
-// countDroppedMetadata updates req.droppedMetadata. Every owner receives all metadata, so the minimum is what counts.
+// countDroppedMetadata keeps the lowest count of any owner. Each receives all metadata, and one copy is enough.
 func (req *request) countDroppedMetadata() {
 	dropped := 0
 	req.ownerResult.Dropped.Each(func(reason series.Reason, n int) {
@@ -147,17 +147,17 @@ func (req *request) countDroppedMetadata() {
 	req.droppedMetadata = min(req.droppedMetadata, dropped)
 }
 
-// addException records a sample that the owner did not accept. entry is an index into the sub-batch.
-func (req *request) addException(entry, pos int, v vote, reason series.Reason) {
-	req.exceptions = append(req.exceptions, exception{entry: entry, pos: pos, vote: v, reason: reason})
+// addNotAccepted records a sample that the owner did not accept. entry is an index into the sub-batch.
+func (req *request) addNotAccepted(entry, pos int, v vote, reason series.Reason) {
+	req.notAccepted = append(req.notAccepted, sampleVote{entry: entry, pos: pos, vote: v, reason: reason})
 }
 
-// exceptionsOf returns the exceptions for entry i.
-func (req *request) exceptionsOf(i int) []exception {
-	byEntry := func(x exception, i int) int { return cmp.Compare(x.entry, i) }
-	from, _ := slices.BinarySearchFunc(req.exceptions, i, byEntry)
-	to, _ := slices.BinarySearchFunc(req.exceptions, i+1, byEntry)
-	return req.exceptions[from:to]
+// notAcceptedIn returns the part of req.notAccepted that belongs to batch entry i.
+func (req *request) notAcceptedIn(i int) []sampleVote {
+	byEntry := func(x sampleVote, i int) int { return cmp.Compare(x.entry, i) }
+	from, _ := slices.BinarySearchFunc(req.notAccepted, i, byEntry)
+	to, _ := slices.BinarySearchFunc(req.notAccepted, i+1, byEntry)
+	return req.notAccepted[from:to]
 }
 
 // sizes returns the number of samples in entry i, and the number of samples and exemplars together.
@@ -170,17 +170,16 @@ func (req *request) sizes(i int) (samples, total int) {
 // rejectAll records that an owner permanently rejected its whole sub-batch. Other owners may still accept it, for
 // example if only this one has reached its tenant limit.
 func (req *request) rejectAll(entries []int, err error) {
-	req.exceptions = req.exceptions[:0]
+	req.notAccepted = req.notAccepted[:0]
 	msg := err.Error()
 	for _, i := range entries {
 		_, total := req.sizes(i)
 		for pos := range total {
-			req.exceptions = append(req.exceptions, exception{i, pos, voteReject, series.ReasonRequestRejected, msg})
+			req.notAccepted = append(req.notAccepted, sampleVote{i, pos, voteReject, series.ReasonRequestRejected, msg})
 		}
 	}
 }
 
-// countAll counts the same vote for each of the entries.
 func (req *request) countAll(entries []int, v vote) error {
 	for _, i := range entries {
 		if err := req.count(i, v, nil); err != nil {
@@ -190,16 +189,17 @@ func (req *request) countAll(entries []int, v vote) error {
 	return nil
 }
 
-// count counts an owner's vote v for entry i, overridden by any exceptions. It fails if the entry becomes unavailable.
-func (req *request) count(i int, v vote, exceptions []exception) error {
+// count adds an owner's vote v for batch entry i, with overrides for individual samples. It fails if too few owners
+// remain to decide the entry.
+func (req *request) count(i int, v vote, overrides []sampleVote) error {
 	before := req.decide(i)
-	if len(exceptions) > 0 {
+	if len(overrides) > 0 {
 		req.splitTally(i)
 	}
 	t := &req.tallies[i]
 	t.add(v)
 	if len(req.sampleTallies) > 0 {
-		addAll(req.sampleTallies[i], v, exceptions)
+		addAll(req.sampleTallies[i], v, overrides)
 	}
 	if before != undecided {
 		return nil
@@ -209,7 +209,7 @@ func (req *request) count(i int, v vote, exceptions []exception) error {
 		return nil
 	case unavailable:
 		return series.Errorf(series.Unavailable, "series %s: no quorum: %d of %d ingesters accepted, %d failed: %w",
-			req.batch.Labels(i), t.accepted, t.owners, t.failed, errors.Join(req.errs...))
+			req.batch.Labels(i), t.accepted, t.owners, t.inconclusive, errors.Join(req.errs...))
 	}
 	req.undecided--
 	return nil

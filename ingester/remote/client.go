@@ -50,17 +50,17 @@ func (c *Client) Append(ctx context.Context, tenant string, b *series.Batch, res
 	return nil
 }
 
-// Call is a single append RPC. It does not retain the source batch. Its methods report entries by their index in that
-// batch.
+// Call is a single append RPC. It does not retain the batch that it was created from. Its methods identify series by
+// their index in that batch's Entries.
 type Call struct {
-	client  *Client
-	in      ingesterpb.AppendRequest
-	out     *ingesterpb.AppendResponse
-	entries []int // batch index of each request entry; nil if the full batch is sent
-	n       int   // entries in the request
-	encoder remotewrite.EncoderV2
-	body    []byte
-	unknown []int
+	client     *Client
+	in         ingesterpb.AppendRequest
+	out        *ingesterpb.AppendResponse
+	entries    []int // batch index of each request entry; nil if the full batch is sent
+	numEntries int   // entries in the request
+	encoder    remotewrite.EncoderV2
+	body       []byte
+	unknown    []int
 
 	// Previous values for delta encoding.
 	lastRef  uint64
@@ -109,8 +109,8 @@ func (call *Call) finish() *Call {
 	return call
 }
 
-// add encodes entry i by reference if possible, and with labels otherwise. Only float samples can be sent by reference,
-// and all references in a request must share an epoch.
+// add encodes entry i by series reference if possible, and with labels otherwise. Only float samples can be sent by
+// reference, and all references in a request must have the same series.Ref.Epoch.
 func (call *Call) add(b *series.Batch, i int) {
 	e, in := &b.Entries[i], &call.in
 	samples := b.SamplesOf(e)
@@ -137,11 +137,11 @@ func (call *Call) add(b *series.Batch, i int) {
 		call.lastTime = s.T
 		in.Values = append(in.Values, s.V)
 	}
-	call.n++
+	call.numEntries++
 }
 
-// startEqualsTime reports whether s starts at its own timestamp. Such a sample cannot be sent by reference, because a
-// zero offset means no start timestamp.
+// startEqualsTime reports whether the start timestamp of s equals its timestamp. Such a sample cannot be sent by
+// reference, because that encoding stores their difference and uses 0 for no start timestamp.
 func startEqualsTime(s series.Sample) bool { return s.ST != 0 && s.ST == s.T }
 
 // pad extends s to length n with v. Optional fields stay empty until their first non-default value.
@@ -164,8 +164,8 @@ func (call *Call) addLabeled(b *series.Batch, i int) {
 	for _, x := range b.ExemplarsOf(e) {
 		call.encoder.Exemplar(x)
 	}
-	call.in.LabeledIndexes = append(call.in.LabeledIndexes, uint32(call.n))
-	call.n++
+	call.in.LabeledIndexes = append(call.in.LabeledIndexes, uint32(call.numEntries))
+	call.numEntries++
 }
 
 // Size returns the request's in-memory size in bytes.
@@ -193,11 +193,11 @@ func (call *Call) Do(ctx context.Context) error {
 
 func (call *Call) validate(out *ingesterpb.AppendResponse) error {
 	if len(out.GetRefs()) != len(call.in.LabeledIndexes) {
-		return fmt.Errorf("%d references for %d series", len(out.GetRefs()), len(call.in.LabeledIndexes))
+		return fmt.Errorf("got %d references for %d series sent with labels", len(out.GetRefs()), len(call.in.LabeledIndexes))
 	}
 	for _, i := range out.GetUnknown() {
-		if int(i) >= call.n {
-			return fmt.Errorf("unknown entry %d out of range (%d entries)", i, call.n)
+		if int(i) >= call.numEntries {
+			return fmt.Errorf("unknown references: series index %d out of range (%d sent)", i, call.numEntries)
 		}
 	}
 	for _, r := range out.GetRejected() {
@@ -207,28 +207,27 @@ func (call *Call) validate(out *ingesterpb.AppendResponse) error {
 	}
 	for _, s := range out.GetShed() {
 		if err := call.validateEntry(s.GetEntry(), s.GetCount(), s.GetPositions()); err != nil {
-			return fmt.Errorf("shed samples: %w", err)
+			return fmt.Errorf("samples to retry: %w", err)
 		}
 	}
 	for _, d := range out.GetDropped() {
-		if len(d.GetPositions()) > 0 && int(d.GetEntry()) >= call.n {
-			return fmt.Errorf("dropped exemplar entry %d out of range (%d entries)", d.GetEntry(), call.n)
+		if len(d.GetPositions()) > 0 && int(d.GetEntry()) >= call.numEntries {
+			return fmt.Errorf("dropped exemplars: series index %d out of range (%d sent)", d.GetEntry(), call.numEntries)
 		}
 	}
 	return nil
 }
 
 func (call *Call) validateEntry(entry, count uint32, positions []uint32) error {
-	if int(entry) >= call.n {
-		return fmt.Errorf("entry %d out of range (%d entries)", entry, call.n)
+	if int(entry) >= call.numEntries {
+		return fmt.Errorf("series index %d out of range (%d sent)", entry, call.numEntries)
 	}
 	if len(positions) > 0 && len(positions) != int(count) {
-		return fmt.Errorf("entry %d: got %d positions for %d samples", entry, len(positions), count)
+		return fmt.Errorf("series %d: got %d sample indexes for %d samples", entry, len(positions), count)
 	}
 	return nil
 }
 
-// batchIndex maps a request entry to its index in the batch.
 func (call *Call) batchIndex(i uint32) int {
 	if call.entries == nil {
 		return int(i)
@@ -314,6 +313,7 @@ func (call *Call) Release() {
 		StartOffsets: in.StartOffsets[:0], LabeledIndexes: in.LabeledIndexes[:0],
 	}
 	call.encoder.Reset()
-	call.out, call.entries, call.n, call.unknown, call.lastRef, call.lastTime = nil, nil, 0, call.unknown[:0], 0, 0
+	call.out, call.entries, call.unknown = nil, nil, call.unknown[:0]
+	call.numEntries, call.lastRef, call.lastTime = 0, 0, 0
 	call.client.calls.Put(call)
 }

@@ -11,8 +11,8 @@ import (
 	"github.com/varvedb/varve/proto/ingesterpb"
 )
 
-// inflightLimiter limits the memory used by concurrent writes. Distributors queue independently for a slow ingester, so
-// only the ingester can enforce a total.
+// inflightLimiter limits the memory used by concurrent writes. Each distributor limits its own queue for a slow
+// ingester, but only the ingester can limit their sum.
 type inflightLimiter struct {
 	used     atomic.Int64
 	limit    int64
@@ -31,8 +31,8 @@ func (l *inflightLimiter) register(reg prometheus.Registerer) {
 }
 
 // admit reserves memory for a request and returns the number of bytes the caller must release. The request's own size
-// is excluded from the check so that oversized requests can succeed. Requests with labels can block on each other for a
-// long time, so they are only admitted up to half the limit.
+// is excluded from the check so that oversized requests can succeed. Requests with labels, which may be slow because
+// they create series, are only admitted up to half the limit. That leaves room for samples of existing series.
 func (l *inflightLimiter) admit(in *ingesterpb.AppendRequest) (reserved int64, err error) {
 	limit := l.limit
 	if len(in.GetLabeled()) > 0 {

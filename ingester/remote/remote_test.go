@@ -86,27 +86,27 @@ type testWriter struct {
 	rejected map[string]int
 }
 
-func (s *testWriter) send(t *testing.T, b *series.Batch) (res series.AppendResult) {
-	s.rejected = map[string]int{}
+func (w *testWriter) send(t *testing.T, b *series.Batch) (res series.AppendResult) {
+	w.rejected = map[string]int{}
 	res.OnRejected = func(entry, pos int, reason series.Reason) {
-		s.rejected[fmt.Sprintf("%s %d %s", b.Labels(entry), pos, reason)]++
+		w.rejected[fmt.Sprintf("%s %d %s", b.Labels(entry), pos, reason)]++
 	}
 	res.OnDropped = res.OnRejected
 	for i := range b.Entries {
-		b.Entries[i].Ref = s.refs[string(b.Entries[i].Labels)]
+		b.Entries[i].Ref = w.refs[string(b.Entries[i].Labels)]
 	}
-	require.NoError(t, s.appender.Append(context.Background(), "a", b, &res))
+	require.NoError(t, w.appender.Append(context.Background(), "a", b, &res))
 	for i := range b.Entries {
 		if r := b.Entries[i].Ref; r.ID != 0 {
-			s.refs[string(b.Entries[i].Labels)] = r
+			w.refs[string(b.Entries[i].Labels)] = r
 		}
 	}
 	return res
 }
 
-func (s *testWriter) read(t *testing.T) map[string][]string {
+func (w *testWriter) read(t *testing.T) map[string][]string {
 	t.Helper()
-	q, _, err := s.ingester.Querier(context.Background(), "a", math.MinInt64, math.MaxInt64, nil)
+	q, _, err := w.ingester.Querier(context.Background(), "a", math.MinInt64, math.MaxInt64, nil)
 	require.NoError(t, err)
 	defer q.Close()
 	got := map[string][]string{}
@@ -142,7 +142,8 @@ func randomBatch(rnd *rand.Rand, round int) *series.Batch {
 	for range 1 + rnd.IntN(30) {
 		n := rnd.IntN(40)
 		if used[n] && round >= 50 && round%50 < 30 {
-			continue // Resending stale references after a restart can reorder entries of the same series.
+			// Avoid repeated series for 30 rounds after each restart: resending them with labels can reorder them.
+			continue
 		}
 		used[n] = true
 		ls := series.FromStrings("__name__", fmt.Sprintf("m%d", n%10), "gpu", fmt.Sprint(n))
@@ -256,7 +257,7 @@ func TestAppendByRef(t *testing.T) {
 
 	// An invalid reference without labels is reported as unknown, not appended or rejected.
 	b := &series.Batch{Samples: []series.Sample{{T: at(time.Hour), V: 1}}, LabelsOf: noLabels}
-	invalidRef := series.Ref{Epoch: s.refs[string(ls)].Epoch, ID: 4711}
+	invalidRef := series.Ref{Epoch: s.refs[string(ls)].Epoch, ID: 9999}
 	b.Entries = []series.Entry{{Ref: invalidRef, Samples: series.Range{To: 1}}}
 	var out series.AppendResult
 	require.NoError(t, i.Append(context.Background(), "a", b, &out))
@@ -366,7 +367,7 @@ func BenchmarkAppend(b *testing.B) {
 	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/2000, "ns/sample")
 }
 
-// sheddingAppender sheds entries with an odd index and accepts the rest.
+// sheddingAppender rejects odd-numbered batch entries with a retryable error and accepts the rest.
 type sheddingAppender struct{}
 
 func (sheddingAppender) Append(_ context.Context, _ string, b *series.Batch, res *series.AppendResult) error {

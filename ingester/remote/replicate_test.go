@@ -13,6 +13,7 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
+// owner adapts Client to replicate.Ingester.
 type owner struct{ *Client }
 
 func (o owner) NewCall(tenant string, b *series.Batch) replicate.Call {

@@ -67,8 +67,8 @@ func (s *Server) Append(ctx context.Context, in *ingesterpb.AppendRequest) (*ing
 	}
 	defer func() { s.inflight.used.Add(-reserved) }()
 	if err := req.decode(in); err != nil {
-		// The distributor encoded this request and may run a different version. A client error would make the remote
-		// write sender drop its samples.
+		// Report Internal, not Invalid: the fault lies with the distributor, which may run a different version, and a
+		// 4xx response would make the remote write sender drop its samples.
 		err = series.Errorf(series.Internal, "decode append request for tenant %s: %w", in.GetTenant(), err)
 		return nil, transport.ToStatus(err)
 	}
@@ -92,7 +92,7 @@ func (s *Server) recycle(req *request) {
 	clear(req.labeled)
 	req.rejected, req.shed, req.dropped, req.labeled = req.rejected[:0], req.shed[:0], req.dropped[:0], req.labeled[:0]
 	const maxPooled = 1 << 20
-	// 2,000 new series need about 1.2 MB of labels.
+	// The arena limit allows for a typical request of 2,000 new series, which has about 1.2 MB of labels.
 	if cap(req.arena) > 4*maxPooled || cap(req.batch.Samples) > maxPooled/8 || cap(req.batch.Entries) > maxPooled/32 {
 		return // Do not pool oversized buffers.
 	}
@@ -128,10 +128,10 @@ func (req *request) decodeByRef(in *ingesterpb.AppendRequest) error {
 	refs, counts := in.GetRefs(), in.GetCounts()
 	times, values, starts := in.GetTimestamps(), in.GetValues(), in.GetStartOffsets()
 	if len(times) != len(values) || len(starts) != 0 && len(starts) != len(values) {
-		return fmt.Errorf("%d timestamps and %d start offsets for %d values", len(times), len(starts), len(values))
+		return fmt.Errorf("got %d timestamps and %d start offsets for %d values", len(times), len(starts), len(values))
 	}
 	if len(counts) != 0 && len(counts) != len(refs) || len(counts) == 0 && len(refs) != len(values) {
-		return fmt.Errorf("%d references, %d counts, %d values", len(refs), len(counts), len(values))
+		return fmt.Errorf("mismatched lengths: %d references, %d counts, %d values", len(refs), len(counts), len(values))
 	}
 	b := &req.batch
 	var ref uint64
@@ -173,7 +173,7 @@ func (req *request) decodeLabeled(body []byte) error {
 	if len(body) == 0 {
 		return nil
 	}
-	limits := remotewrite.Limits{Run: maxLabelBytes, Memory: maxLabelBytes, Resolved: maxLabelBytes}
+	limits := remotewrite.Limits{SeriesLabels: maxLabelBytes, Memory: maxLabelBytes, Resolved: maxLabelBytes}
 	req.cursor.Reset(remotewrite.Protocol2, body, &req.batch, limits)
 	for req.cursor.Next() {
 		lbls, ok := req.cursor.Labels()
@@ -200,7 +200,7 @@ func (req *request) decodeLabeled(body []byte) error {
 // restoreOrder inserts the labeled entries into the batch at their original indexes.
 func (req *request) restoreOrder(indexes []uint32) error {
 	if len(indexes) != len(req.labeled) {
-		return fmt.Errorf("%d indexes for %d series with labels", len(indexes), len(req.labeled))
+		return fmt.Errorf("got %d indexes for %d series with labels", len(indexes), len(req.labeled))
 	}
 	byRef := len(req.batch.Entries)
 	entries := append(req.batch.Entries, req.labeled...) // Merge backward to avoid overwriting unread entries.
@@ -247,8 +247,8 @@ func (req *request) onShed(entry, pos int) {
 	})
 }
 
-// appendPosition adds pos to a list of n sample positions. The list 0 to n-1 is represented as nil, which keeps the
-// response small when an entire entry is rejected.
+// appendPosition adds pos, the index of a sample within its batch entry, to a list of n such indexes. The list 0 to n-1
+// is represented as nil, which keeps the response small when an entire entry is rejected.
 func appendPosition(positions []uint32, n uint32, pos int) []uint32 {
 	if len(positions) == 0 {
 		if uint32(pos) == n {
@@ -261,7 +261,6 @@ func appendPosition(positions []uint32, n uint32, pos int) []uint32 {
 	return append(positions, uint32(pos))
 }
 
-// onDropped records a dropped exemplar.
 func (req *request) onDropped(entry, pos int, reason series.Reason) {
 	for i := len(req.dropped) - 1; i >= 0 && req.dropped[i].Entry == uint32(entry); i-- {
 		if d := req.dropped[i]; d.Reason == string(reason) {

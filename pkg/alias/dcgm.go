@@ -5,8 +5,8 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 )
 
-// RenamedLabels lists the labels that dcgm-exporter has renamed on all of its series, as {old, new} pairs. Either name
-// identifies the same series.
+// RenamedLabels lists the labels that dcgm-exporter has renamed on all of its series, as {old, new} pairs. Series that
+// differ only in which of the two names they use are treated as the same series.
 var RenamedLabels = [][2]string{{"Hostname", "hostname"}, {"DCGM_FI_DRIVER_VERSION", "DCGM_FI_SYSTEM_DRIVER_VERSION"}}
 
 // NormalizeLabels replaces the old names in RenamedLabels with the new ones.
@@ -36,7 +36,7 @@ func DCGM() []Pair {
 		{Name: dev + "BOARD_POWER_WATTS", Alias: dev + "POWER_USAGE", Factor: 1},
 		{Name: dev + "GPU_ENERGY_JOULES_TOTAL", Alias: dev + "TOTAL_ENERGY_CONSUMPTION", Factor: 1e-3},
 		{Name: dev + "PCIE_REPLAY_TOTAL", Alias: dev + "PCIE_REPLAY_COUNTER", Factor: 1},
-		// DCGM 4.6 exports percentages under the new name. Its users must override this alias with a factor of 1.
+		// DCGM 4.6 uses the new name but still exports percentages. Its users must override this factor with 1.
 		{Name: dev + "GPU_UTIL_RATIO", Alias: dev + "GPU_UTIL", Factor: 1e-2},
 		{Name: dev + "MEMORY_UTIL_RATIO", Alias: dev + "MEM_COPY_UTIL", Factor: 1e-2},
 		{Name: dev + "ENC_UTIL_RATIO", Alias: dev + "ENC_UTIL", Factor: 1e-2},

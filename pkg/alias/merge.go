@@ -31,11 +31,11 @@ type Source struct {
 // Merge returns an iterator that combines the sources, given in order of precedence, into one series. Float values are
 // multiplied by their source's factor.
 //
-// At each timestamp, the first active source wins. A source is active if it has a value at that timestamp, or if its
-// surrounding values are less than five minutes apart. A stale marker is emitted only if no source is active. now, in
-// Unix milliseconds, is the earliest time at which a source's next sample may still arrive.
+// At each timestamp, only the first active source is used. A source is active if it has a sample at that timestamp, or
+// samples on both sides that are less than five minutes apart. A stale marker is emitted only if no source is active. A
+// source's next sample is assumed to arrive at now (Unix milliseconds), so an alias does not take over too early.
 //
-// If it was returned by an earlier call, it is reused.
+// The argument it may be an iterator from an earlier call, whose memory is then reused.
 func Merge(it chunkenc.Iterator, sources []Source, now int64) chunkenc.Iterator {
 	m, ok := it.(*mergeIterator)
 	if !ok {
@@ -90,20 +90,20 @@ func (m *mergeIterator) next() chunkenc.ValueType {
 	}
 }
 
-// pick returns the source whose sample at m.t is emitted, or nil if all samples at m.t are suppressed.
-func (m *mergeIterator) pick() (marker *cursor) {
+// pick returns the source whose sample at m.t is emitted, or nil if an active source has no sample there.
+func (m *mergeIterator) pick() (staleMarker *cursor) {
 	for i := range m.sources {
 		c := &m.sources[i]
 		switch atT := c.typ != chunkenc.ValNone && c.t == m.t; {
 		case atT && !c.stale:
 			return c
-		case atT && marker == nil:
-			marker = c
+		case atT && staleMarker == nil:
+			staleMarker = c
 		case !atT && c.active():
 			return nil
 		}
 	}
-	return marker
+	return staleMarker
 }
 
 // Seek implements chunkenc.Iterator.
@@ -204,7 +204,8 @@ func (c *cursor) load(typ chunkenc.ValueType) {
 	}
 }
 
-// active reports whether the source continues between its previous and its current sample.
+// active reports whether the source spans the time between its previous and its next sample: neither is a stale marker,
+// and they are less than maxGap apart.
 func (c *cursor) active() bool {
 	next := c.t
 	if c.typ == chunkenc.ValNone {

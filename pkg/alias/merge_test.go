@@ -96,20 +96,20 @@ func TestMergeAcrossRename(t *testing.T) {
 
 	// The old series gets a stale marker in the first scrape of the new name, or later if the target is dropped.
 	for _, at := range []int64{hour / 2, hour/2 + 20_000} {
-		withMarker := append(old[:len(old):len(old)], point{at, stale})
-		require.Equal(t, all, merge(0, farFuture, source(renamed, 1), source(withMarker, 1e-3)))
-		require.Equal(t, every(0, hour, 1000), merge(0, farFuture, source(withMarker, 1), source(renamed, 1e3)))
+		withStaleMarker := append(old[:len(old):len(old)], point{at, stale})
+		require.Equal(t, all, merge(0, farFuture, source(renamed, 1), source(withStaleMarker, 1e-3)))
+		require.Equal(t, every(0, hour, 1000), merge(0, farFuture, source(withStaleMarker, 1), source(renamed, 1e3)))
 	}
 }
 
-// An exporter may expose both names for a while, and scrapes may be missed.
+// If an exporter exposes both names for a while, the queried name wins, even across a few missed scrapes.
 func TestMergePrefersQueriedName(t *testing.T) {
 	queried := append(every(20*minute, 30*minute, 1), every(33*minute, 40*minute, 1)...)
 	other := every(7_000, hour, 2)
 	got := merge(0, farFuture, source(queried, 1), source(other, 1))
 	require.Equal(t, slices.Concat(other.within(0, 20*minute-1), queried, other.within(40*minute-15_000, hour)), got)
 
-	// A longer gap or a stale marker ends the queried series.
+	// After a longer gap or a stale marker, the alias takes over.
 	queried = append(append(every(0, 10*minute, 1), every(20*minute, 30*minute, 1)...), point{30 * minute, stale})
 	got = merge(0, farFuture, source(queried, 1), source(other, 1))
 	want := append(every(0, 10*minute, 1), other.within(10*minute-15_000, 20*minute)...)
@@ -133,18 +133,18 @@ func TestMergeWaitsForPendingSample(t *testing.T) {
 	require.Len(t, merge(0, 15*minute, source(queried, 1), source(other, 1)), len(queried)+2)
 }
 
-// hpoint is a native histogram sample.
-type hpoint struct {
+// histogramPoint is a native histogram sample.
+type histogramPoint struct {
 	point
 	hint histogram.CounterResetHint
 }
 
-func (c hpoint) Type() chunkenc.ValueType { return chunkenc.ValHistogram }
-func (c hpoint) Copy() chunks.Sample      { return c }
-func (c hpoint) H() *histogram.Histogram {
+func (c histogramPoint) Type() chunkenc.ValueType { return chunkenc.ValHistogram }
+func (c histogramPoint) Copy() chunks.Sample      { return c }
+func (c histogramPoint) H() *histogram.Histogram {
 	return &histogram.Histogram{Sum: c.v, CounterResetHint: c.hint}
 }
-func (c hpoint) FH() *histogram.FloatHistogram { return c.H().ToFloat(nil) }
+func (c histogramPoint) FH() *histogram.FloatHistogram { return c.H().ToFloat(nil) }
 
 type histograms []chunks.Sample
 
@@ -154,13 +154,19 @@ func (h histograms) Iterator(chunkenc.Iterator) chunkenc.Iterator {
 
 // Histograms are not scaled, and counter reset hints are cleared when the source changes.
 func TestMergeHistograms(t *testing.T) {
-	const unknown, no, gauge = histogram.UnknownCounterReset, histogram.NotCounterReset, histogram.GaugeType
-	old := histograms{hpoint{point{0, 1}, no}, hpoint{point{1, 2}, no}, hpoint{point{2, stale}, no}}
-	renamed := histograms{hpoint{point{2, 3}, no}, hpoint{point{3, 4}, no}, hpoint{point{4, 4}, gauge}}
+	const unknown, noReset, gauge = histogram.UnknownCounterReset, histogram.NotCounterReset, histogram.GaugeType
+	old := histograms{
+		histogramPoint{point{0, 1}, noReset}, histogramPoint{point{1, 2}, noReset},
+		histogramPoint{point{2, stale}, noReset},
+	}
+	renamed := histograms{
+		histogramPoint{point{2, 3}, noReset}, histogramPoint{point{3, 4}, noReset},
+		histogramPoint{point{4, 4}, gauge},
+	}
 	it := alias.Merge(nil, []alias.Source{
 		{Alias: alias.Alias{Factor: 1}, Samples: renamed}, {Alias: alias.Alias{Factor: 7}, Samples: old},
 	}, farFuture)
-	for i, want := range []histogram.CounterResetHint{unknown, no, unknown, no, gauge} {
+	for i, want := range []histogram.CounterResetHint{unknown, noReset, unknown, noReset, gauge} {
 		require.Equal(t, chunkenc.ValHistogram, it.Next())
 		at, h := it.AtHistogram(nil)
 		require.EqualValues(t, i, at)
@@ -172,8 +178,8 @@ func TestMergeHistograms(t *testing.T) {
 	require.Equal(t, chunkenc.ValNone, it.Next())
 }
 
-// history generates a series with gaps and stale markers.
-func history(t *rapid.T, label string) (all samples) {
+// drawSamples generates a series with gaps and stale markers.
+func drawSamples(t *rapid.T, label string) (all samples) {
 	at := rapid.Int64Range(0, 20*minute).Draw(t, label)
 	for range rapid.IntRange(0, 5).Draw(t, label) {
 		step := rapid.SampledFrom([]int64{15_000, minute, 4 * minute}).Draw(t, label)
@@ -190,13 +196,13 @@ func history(t *rapid.T, label string) (all samples) {
 func TestMergeIndependentOfQueryRange(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		all := []alias.Source{
-			source(history(t, "queried"), 1), source(history(t, "old"), 100), source(history(t, "older"), 3),
+			source(drawSamples(t, "queried"), 1), source(drawSamples(t, "old"), 100), source(drawSamples(t, "older"), 3),
 		}
 		now := rapid.Int64Range(0, 6*hour).Draw(t, "now")
 		for i := range all {
 			all[i].Samples = all[i].Samples.(samples).within(0, now)
 		}
-		rounded := merge(0, now, all...)
+		full := merge(0, now, all...)
 		length := rapid.Int64Range(0, hour).Draw(t, "length")
 		for mint := int64(0); mint < 3*hour; mint += 5*minute + 7_500 {
 			maxt := mint + length
@@ -206,13 +212,13 @@ func TestMergeIndependentOfQueryRange(t *testing.T) {
 				c.Samples = c.Samples.(samples).within(from, to)
 				clipped = append(clipped, c)
 			}
-			want, got := fmt.Sprint(rounded.within(mint, maxt)), fmt.Sprint(merge(mint, now, clipped...).within(mint, maxt))
+			want, got := fmt.Sprint(full.within(mint, maxt)), fmt.Sprint(merge(mint, now, clipped...).within(mint, maxt))
 			if got != want {
 				t.Fatalf("between %d and %d ms: got %s, want %s", mint, maxt, got, want)
 			}
 		}
 		last := int64(-1)
-		for _, p := range rounded {
+		for _, p := range full {
 			if p.t <= last {
 				t.Fatalf("timestamp %d is out of order after %d", p.t, last)
 			}

@@ -18,22 +18,23 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Pair declares that two names refer to the same metric. A value under Name is Factor times the value under Alias.
+// Pair declares that two names refer to the same metric. Multiplying Alias by Factor converts it to the unit of Name.
 type Pair struct {
 	Name, Alias string
 	Factor      float64 // Zero cancels an earlier pair with the same names.
 }
 
-// Alias is another name of a metric.
+// Alias is an alternative name for a metric.
 type Alias struct {
 	Name   string
-	Factor float64 // Converts a value under Name to the unit of the queried metric.
+	Factor float64 // Multiplier that converts the alias's samples to the unit of the queried metric.
 }
 
 // Table maps metric names to their aliases. It is immutable, and a nil Table is empty.
 type Table struct{ aliases map[string][]Alias }
 
-// NewTable returns the transitive closure of pairs. If two pairs have the same names, the later one wins.
+// NewTable builds a table from pairs. Aliases are symmetric and transitive. If two pairs have the same names, the later
+// one wins.
 func NewTable(pairs []Pair) *Table {
 	edges := map[string][]Alias{}
 	for i, p := range pairs {
@@ -75,8 +76,8 @@ func (t *Table) Aliases(metric string) []Alias {
 	return t.aliases[metric]
 }
 
-// Parse parses flag values. "dcgm" expands to the pairs of DCGM, and "new=old*1e6" declares that a value under new is
-// 1e6 times the value under old. The factor is optional.
+// Parse parses flag values. "dcgm" expands to the built-in aliases that DCGM returns. "new=old*1e6" declares that
+// metric old was renamed to new, and that its values must be multiplied by 1e6 to match. The factor is optional.
 func Parse(specs []string) (pairs []Pair, err error) {
 	for _, spec := range specs {
 		if spec == "dcgm" {
@@ -110,7 +111,7 @@ func Matchers(matchers []*labels.Matcher, names []string) []*labels.Matcher {
 	return append(out, labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, strings.Join(quoted, "|")))
 }
 
-// Annotation returns the info annotation for a query of metric whose result includes samples of alias.
+// Annotation returns the PromQL info annotation that tells the user that the result for metric includes alias.
 func Annotation(metric, alias string) error {
 	return fmt.Errorf("%w: metric %s includes samples of its alias %s, converted to the same unit",
 		annotations.PromQLInfo, metric, alias)

@@ -11,9 +11,9 @@ import (
 
 // Limits bounds the resources used to decode one request. All sizes are in bytes.
 type Limits struct {
-	// Run limits the label run built for one 2.0 series. Labels after the one that crosses the limit are silently
-	// omitted, so Run must be at least the size of the largest label set that the caller accepts.
-	Run int
+	// SeriesLabels limits the encoded labels of one 2.0 series. Labels after the one that crosses the limit are
+	// silently omitted, so it must be at least the size of the largest label set that the caller accepts.
+	SeriesLabels int
 	// Memory limits the memory used for decoded samples, histograms, exemplars, metadata and copied labels.
 	Memory int
 	// Resolved limits the total size of the labels that the references in a 2.0 request resolve to. A ten-byte series
@@ -28,15 +28,15 @@ const growStep = 256 << 10
 
 // Series is the current series of a Cursor. Unless noted otherwise, its slices are valid until the next call to Next.
 type Series struct {
-	// Run is the label run of a 1.0 series, in the order sent; read it with NextLabel. Senders encode a series the same
-	// way in every request, so it works as a cache key. It is valid until the cursor is reset.
-	Run []byte
-	// Expected reports whether Run equals the prediction passed to Expect.
+	// RawLabels holds the encoded label fields of a 1.0 series as sent; read them with NextLabel. Senders encode a
+	// series the same way in every request, so this works as a cache key. It is valid until the cursor is reset.
+	RawLabels []byte
+	// Expected reports whether RawLabels equals the prediction passed to Expect.
 	Expected bool
 	// Refs holds the alternating name and value references of a 2.0 series. Cursor.Labels validates and resolves them.
 	Refs []uint32
 
-	// These ranges were appended to the batch. Exemplar labels are label runs, valid until the cursor is reset.
+	// The series' data, as index ranges in the batch. Exemplar labels are unvalidated and last until the next Reset.
 	Samples    series.Range
 	Histograms series.Range
 	Exemplars  series.Range
@@ -85,14 +85,14 @@ type Cursor struct {
 	metadata []Metadata // 1.0 only.
 	expected Prediction
 
-	message []byte // Encoding of the current series; 2.0 only.
-	symbols []span // 2.0 only.
-	refs    []uint32
-	run     []byte // Label run being built for the current series.
-	arena   []byte // Copied label runs that must stay valid until Reset.
+	message   []byte // Encoding of the current series; 2.0 only.
+	symbols   []span // 2.0 only.
+	refs      []uint32
+	rawLabels []byte // Encoded labels being built for the current series.
+	arena     []byte // Copied labels that must stay valid until Reset.
 }
 
-// Prediction is a label run, split into the metric name label and the labels before and after it.
+// Prediction holds the encoded label fields of a series, split into the metric name and the labels before and after it.
 type Prediction struct{ Before, Name, After []byte }
 
 // Expect sets the likely labels of the next series in a 1.0 request. Comparing against a prediction is cheaper than
@@ -128,8 +128,8 @@ func (c *Cursor) Release() {
 	c.metadata = resetSlice(c.metadata, maxRetainedElements)
 	c.symbols = resetSlice(c.symbols, maxRetainedElements)
 	c.refs = resetSlice(c.refs, maxRetainedElements)
-	c.run = resetSlice(c.run, maxRetainedBytes)
-	// The batch's exemplars point into the arena, so it cannot be reused any earlier.
+	c.rawLabels = resetSlice(c.rawLabels, maxRetainedBytes)
+	// The arena is only reset here, between requests, because the batch's exemplars point into it.
 	c.arena = resetSlice(c.arena, maxRetainedBytes)
 }
 
@@ -154,11 +154,11 @@ func (c *Cursor) Next() bool {
 // Series returns the current series, which is valid until the next call to Next.
 func (c *Cursor) Series() *Series { return &c.current }
 
-// Labels returns the label run of the current series. For a 2.0 request, it resolves the references and the result is
-// valid until the next call to Next. If a reference is invalid or a limit is exceeded, it returns false and sets Err.
+// Labels returns the encoded labels of the current series. For a 2.0 request, it resolves the references and the result
+// is valid until the cursor advances. If a reference is invalid or a limit is exceeded, it returns false and sets Err.
 func (c *Cursor) Labels() ([]byte, bool) {
 	if c.protocol == Protocol1 {
-		return c.current.Run, true
+		return c.current.RawLabels, true
 	}
 	return c.resolveLabels()
 }
@@ -186,7 +186,7 @@ func (c *Cursor) reserve(n int) bool {
 
 func (c *Cursor) grow() bool {
 	if c.used > c.limits.Memory {
-		c.err = series.Errorf(series.Invalid, "decode request of %d bytes: samples and labels exceed %d bytes: %w",
+		c.err = series.Errorf(series.Invalid, "decode request of %d bytes: needs more than %d bytes of memory: %w",
 			len(c.body), c.limits.Memory, ErrTooLarge)
 		return false
 	}
@@ -210,19 +210,18 @@ func (c *Cursor) fail(b []byte, i int, err error) bool {
 	return false
 }
 
-// offset returns the offset of the subslice b within the body.
 func (c *Cursor) offset(b []byte) int { return cap(c.body) - cap(b) }
 
 func (c *Cursor) beginSeries() {
 	b := c.batch
 	s := &c.current
-	s.Run, s.Expected, s.Refs = nil, false, nil
+	s.RawLabels, s.Expected, s.Refs = nil, false, nil
 	s.Samples = emptyRange(len(b.Samples))
 	s.Histograms = emptyRange(len(b.Histograms))
 	s.Exemplars = emptyRange(len(b.Exemplars))
 	s.Metadata = Metadata{}
 	s.BadHistograms, s.HistogramError = 0, ""
-	c.run = c.run[:0]
+	c.rawLabels = c.rawLabels[:0]
 }
 
 func (c *Cursor) endSeries() {
@@ -253,7 +252,7 @@ func (c *Cursor) sample(msg []byte) bool {
 	var s series.Sample
 	i := 0
 	// Fast path for the usual encoding: the value followed by the timestamp.
-	if len(msg) > 10 && msg[0] == 0x09 && msg[9] == 0x10 {
+	if len(msg) > 10 && msg[0] == 1<<3|wireFixed64 && msg[9] == 2<<3|wireVarint {
 		s.V, _ = fixed64(msg, 1)
 		t, j := uvarint(msg, 10)
 		if j < 0 {
@@ -307,18 +306,18 @@ func (c *Cursor) skip(b []byte, i, j int, tag uint64) int {
 	return next
 }
 
-// NextLabel returns the first label of a non-empty label run and the remaining labels. Following protobuf rules, it
-// skips unknown fields and uses the last occurrence of a repeated one. Errors are of kind Invalid.
-func NextLabel(run []byte) (name, value, rest []byte, err error) {
-	tag, i := uvarint(run, 0)
+// NextLabel returns the first of one or more encoded labels, and the remaining ones. Following protobuf rules, it skips
+// unknown fields and uses the last occurrence of a repeated one. Errors are of kind Invalid.
+func NextLabel(raw []byte) (name, value, rest []byte, err error) {
+	tag, i := uvarint(raw, 0)
 	if i < 0 || tag != 1<<3|wireBytes {
 		return nil, nil, nil, series.Errorf(series.Invalid, "read label: invalid field tag")
 	}
-	msg, next := bytesField(run, i)
+	msg, next := bytesField(raw, i)
 	if next < 0 {
 		return nil, nil, nil, series.Errorf(series.Invalid, "read label: %w", varintError(next))
 	}
-	rest = run[next:]
+	rest = raw[next:]
 	for i = 0; i < len(msg); {
 		tag, j := uvarint(msg, i)
 		if j < 0 {

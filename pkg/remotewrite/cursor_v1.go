@@ -53,7 +53,7 @@ func (c *Cursor) seriesV1(msg []byte) bool {
 	i := c.expected.match(msg)
 	c.current.Expected = i > 0
 	if i == 0 {
-		i = labelRunLen(msg)
+		i = leadingLabelsLen(msg)
 	}
 	labels := msg[:i]
 	reassembled := false
@@ -78,12 +78,12 @@ func (c *Cursor) seriesV1(msg []byte) bool {
 		ok := true
 		switch tag >> 3 {
 		case 1:
-			// The label follows another field or has a non-minimal tag, so the run must be reassembled in a copy.
+			// The label follows another field or has a non-minimal tag, so the labels must be reassembled in a copy.
 			if !reassembled {
 				reassembled = true
-				ok = c.appendRun(labels)
+				ok = c.appendRawLabels(labels)
 			}
-			ok = ok && c.appendRunLabel(data)
+			ok = ok && c.appendRawLabel(data)
 		case 2:
 			ok = c.sample(data)
 		case 3:
@@ -98,16 +98,16 @@ func (c *Cursor) seriesV1(msg []byte) bool {
 	}
 	if reassembled {
 		c.current.Expected = false
-		if labels = c.copyToArena(c.run); labels == nil {
+		if labels = c.copyToArena(c.rawLabels); labels == nil {
 			return false
 		}
 	}
-	c.current.Run = labels
+	c.current.RawLabels = labels
 	c.endSeries()
 	return true
 }
 
-// match returns the length of the label run at the start of msg if it equals the prediction, and 0 otherwise.
+// match returns the length of the labels at the start of msg if they equal the prediction, and 0 otherwise.
 func (p *Prediction) match(msg []byte) int {
 	i := len(p.Before)
 	j := i + len(p.Name)
@@ -121,9 +121,9 @@ func (p *Prediction) match(msg []byte) int {
 	return n
 }
 
-// labelRunLen returns the length of the label run at the start of msg. It stops at any unusual encoding and leaves it
-// to the caller's slow path.
-func labelRunLen(msg []byte) int {
+// leadingLabelsLen returns the length of the consecutive label fields at the start of msg. It stops at any unusual
+// encoding and leaves it to the caller's slow path.
+func leadingLabelsLen(msg []byte) int {
 	i := 0
 	for i < len(msg) && msg[i] == 1<<3|wireBytes {
 		if i+1 < len(msg) && msg[i+1] < 0x80 { // Inlined bytesField for one-byte lengths.
@@ -143,30 +143,30 @@ func labelRunLen(msg []byte) int {
 	return i
 }
 
-func (c *Cursor) appendRun(run []byte) bool {
-	if !c.reserve(len(run)) {
+func (c *Cursor) appendRawLabels(raw []byte) bool {
+	if !c.reserve(len(raw)) {
 		return false
 	}
-	c.run = append(c.run, run...)
+	c.rawLabels = append(c.rawLabels, raw...)
 	return true
 }
 
-// copyToArena returns a copy of run that is valid until Reset, or nil if the memory limit is exceeded.
-func (c *Cursor) copyToArena(run []byte) []byte {
-	if !c.reserve(len(run)) {
+// copyToArena returns a copy of raw that is valid until Reset, or nil if the memory limit is exceeded.
+func (c *Cursor) copyToArena(raw []byte) []byte {
+	if !c.reserve(len(raw)) {
 		return nil
 	}
 	start := len(c.arena)
-	c.arena = append(c.arena, run...)
+	c.arena = append(c.arena, raw...)
 	return c.arena[start:len(c.arena):len(c.arena)]
 }
 
-func (c *Cursor) appendRunLabel(msg []byte) bool {
+func (c *Cursor) appendRawLabel(msg []byte) bool {
 	if !c.reserve(len(msg) + 6) {
 		return false
 	}
-	c.run = appendHeader(c.run, 1, len(msg))
-	c.run = append(c.run, msg...)
+	c.rawLabels = appendHeader(c.rawLabels, 1, len(msg))
+	c.rawLabels = append(c.rawLabels, msg...)
 	return true
 }
 
@@ -177,7 +177,7 @@ func (c *Cursor) exemplarV1(msg []byte) bool {
 	}
 	var e series.Exemplar
 	start := len(c.arena)
-	i := labelRunLen(msg)
+	i := leadingLabelsLen(msg)
 	labels := msg[:i]
 	for i < len(msg) {
 		tag, j := uvarint(msg, i)

@@ -132,15 +132,15 @@ func (c *Cursor) seriesV2(msg []byte) bool {
 	return c.resolveMetadata(msg, meta)
 }
 
-// resolveLabels builds the label run of the current series from its references.
+// resolveLabels builds the encoded labels of the current series from its references.
 func (c *Cursor) resolveLabels() ([]byte, bool) {
-	if len(c.run) > 0 {
-		return c.run, true // Already resolved.
+	if len(c.rawLabels) > 0 {
+		return c.rawLabels, true // Already resolved.
 	}
-	oldCap := cap(c.run)
+	oldCap := cap(c.rawLabels)
 	var ok bool
-	c.run, ok = c.resolve(c.message, c.run, c.current.Refs, c.limits.Run)
-	return c.run, ok && c.reserve(cap(c.run)-oldCap)
+	c.rawLabels, ok = c.resolve(c.message, c.rawLabels, c.current.Refs, c.limits.SeriesLabels)
+	return c.rawLabels, ok && c.reserve(cap(c.rawLabels)-oldCap)
 }
 
 func (c *Cursor) ref(msg []byte, i int) int {
@@ -188,7 +188,7 @@ func (c *Cursor) packedRefs(data []byte) bool {
 	return true
 }
 
-// resolve appends the label run for refs to dst. Once it has appended more than limit bytes, it only validates the
+// resolve appends the encoded labels for refs to dst. Once it has appended more than limit bytes, it only validates the
 // remaining references.
 func (c *Cursor) resolve(msg, dst []byte, refs []uint32, limit int) ([]byte, bool) {
 	if len(refs)%2 != 0 {
@@ -235,8 +235,8 @@ func appendLabel(dst, name, value []byte) []byte {
 	return dst
 }
 
-// maxExemplarLabelBytes limits the label run of an exemplar. Valid exemplar labels have at most 128 characters, or 512
-// bytes, so a truncated run always fails validation.
+// maxExemplarLabelBytes limits the encoded labels of an exemplar. Valid ones have at most 128 characters, or 512 bytes,
+// so labels that are truncated at this limit always fail validation.
 const maxExemplarLabelBytes = 8 << 10
 
 // exemplarV2 decodes an Exemplar: labels_refs (1), value (2) and timestamp (3).

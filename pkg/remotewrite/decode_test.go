@@ -20,7 +20,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-var noLimits = Limits{Run: 1 << 20, Memory: 1 << 28, Resolved: 1 << 28}
+var noLimits = Limits{SeriesLabels: 1 << 20, Memory: 1 << 28, Resolved: 1 << 28}
 
 // decoded is a decoder-independent representation of a request.
 type decoded struct {
@@ -46,18 +46,18 @@ func scan(p Protocol, body []byte, limits Limits) (decoded, error) {
 	for c.Next() {
 		s := c.Series()
 		ps := decodedSeries{Meta: copyMetadata(&s.Metadata)}
-		run, ok := c.Labels()
+		raw, ok := c.Labels()
 		if !ok {
 			break
 		}
-		if s.Expected && string(run) != string(last) {
-			return out, fmt.Errorf("labels %q wrongly matched prediction %q", run, last)
+		if s.Expected && string(raw) != string(last) {
+			return out, fmt.Errorf("labels %q wrongly matched prediction %q", raw, last)
 		}
 		// Predict that the next series has the same labels.
-		last = append(last[:0], run...)
-		c.Expect(Prediction{last[:len(run)/3], last[len(run)/3 : len(run)/2], last[len(run)/2:]})
+		last = append(last[:0], raw...)
+		c.Expect(Prediction{last[:len(raw)/3], last[len(raw)/3 : len(raw)/2], last[len(raw)/2:]})
 		var err error
-		if ps.Labels, err = pairs(run); err != nil {
+		if ps.Labels, err = pairs(raw); err != nil {
 			return out, err
 		}
 		ps.Samples = append(ps.Samples, b.Samples[s.Samples.From:s.Samples.To]...)
@@ -88,15 +88,15 @@ func copyMetadata(m *Metadata) series.Metadata {
 	return out
 }
 
-func pairs(run []byte) ([][2]string, error) {
+func pairs(raw []byte) ([][2]string, error) {
 	var out [][2]string
-	for len(run) > 0 {
-		name, value, rest, err := NextLabel(run)
+	for len(raw) > 0 {
+		name, value, rest, err := NextLabel(raw)
 		if err != nil {
 			return nil, err
 		}
 		out = append(out, [2]string{string(name), string(value)})
-		run = rest
+		raw = rest
 	}
 	return out, nil
 }
@@ -249,10 +249,10 @@ func checkAgainstReference(t *testing.T, p Protocol, body []byte) {
 	want, wantErr := reference(body)
 	switch {
 	case wantErr != nil && err == nil:
-		t.Fatalf("cursor accepts what the reference rejects: %v\nbody %x", wantErr, body)
+		t.Fatalf("cursor accepted a body that the generated decoder rejects: %v\nbody %x", wantErr, body)
 	case wantErr == nil && err != nil:
 		if !errors.Is(err, errStrict) && !strings.Contains(err.Error(), "belongs to") {
-			t.Fatalf("cursor rejects what the reference accepts: %v\nbody %x", err, body)
+			t.Fatalf("cursor rejected a body that the generated decoder accepts: %v\nbody %x", err, body)
 		}
 	case err == nil:
 		if g, w := format(got), format(want); g != w {
@@ -367,10 +367,10 @@ func TestCursorDoesNotCopyLabels(t *testing.T) {
 	var c Cursor
 	var b series.Batch
 	c.Reset(Protocol1, body, &b, noLimits)
-	if !c.Next() || !bytes.Equal(c.Series().Run, labels) || c.Series().Expected {
-		t.Fatalf("labels %q, want %q", c.Series().Run, labels)
+	if !c.Next() || !bytes.Equal(c.Series().RawLabels, labels) || c.Series().Expected {
+		t.Fatalf("labels %q, want %q", c.Series().RawLabels, labels)
 	}
-	if i := bytes.Index(body, labels); &c.Series().Run[0] != &body[i] {
+	if i := bytes.Index(body, labels); &c.Series().RawLabels[0] != &body[i] {
 		t.Error("the labels were copied")
 	}
 	e2 := NewEncoder(Protocol2)
@@ -391,7 +391,7 @@ func TestCursorExpect(t *testing.T) {
 	extra = append(extra, more[len(labels):]...)
 	for _, c := range []struct {
 		name           string
-		predicted, run []byte
+		predicted, raw []byte
 		message        []byte
 		expected       bool
 	}{
@@ -410,8 +410,8 @@ func TestCursorExpect(t *testing.T) {
 			if !cur.Next() {
 				t.Fatal(cur.Err())
 			}
-			if s := cur.Series(); string(s.Run) != string(c.run) || s.Expected != c.expected {
-				t.Errorf("%s, split at %d: run %q, expected %v", c.name, i, s.Run, s.Expected)
+			if s := cur.Series(); string(s.RawLabels) != string(c.raw) || s.Expected != c.expected {
+				t.Errorf("%s, split at %d: got labels %q, Expected = %v", c.name, i, s.RawLabels, s.Expected)
 			}
 		}
 	}
@@ -582,7 +582,7 @@ func TestCursorLimits(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			requested := 0
 			grow := func(n int) error { requested += n; return nil }
-			limits := Limits{Run: 1 << 20, Memory: 2 << 20, Resolved: 8 << 20, Grow: grow}
+			limits := Limits{SeriesLabels: 1 << 20, Memory: 2 << 20, Resolved: 8 << 20, Grow: grow}
 			_, err := scan(c.p, c.body, limits)
 			if name == "long symbol in one series" {
 				if err != nil {

@@ -150,12 +150,12 @@ func (e *encoderV1) finish() {
 
 // EncoderV2 builds io.prometheus.write.v2.Request messages. The zero value must be Reset before use.
 type EncoderV2 struct {
-	// symbols is kept across requests so that recurring strings do not allocate. An entry's ref is valid only if its
-	// request number is current.
+	// symbols is kept across requests so that recurring strings do not allocate. A symbol's ref is valid only if the
+	// symbol's request field equals the one below.
 	symbols  map[string]*symbol
-	request  uint64
+	request  uint64 // Incremented by Reset.
 	table    []byte // Encoded symbols fields.
-	count    uint32
+	count    uint32 // Number of symbols in table.
 	done     []byte // Completed timeseries fields.
 	cur      []byte // Fields of the current TimeSeries.
 	inSeries bool
@@ -325,7 +325,6 @@ func intern[T string | []byte](e *EncoderV2, text T) uint32 {
 	return s.ref
 }
 
-// compressor reuses a snappy buffer across requests.
 type compressor struct{ buf []byte }
 
 func (c *compressor) compress(body []byte) []byte {

@@ -72,15 +72,15 @@ func (c *Cursor) addHistogram(h series.Histogram, problem string) bool {
 	return true
 }
 
-// checkHistogram describes the data that would be silently lost by converting a message to the histogram type that its
-// count field implies. It returns "" if the conversion is lossless.
-func checkHistogram(float bool, hint int32, floatParts, intParts bool) string {
+// checkHistogram returns why a histogram message cannot be converted, or "" if it can. The count field determines
+// whether it is a float or an integer histogram, and conversion would silently discard fields of the other type.
+func checkHistogram(float bool, hint int32, hasFloatFields, hasIntFields bool) string {
 	switch {
 	case hint < 0 || hint > int32(prompb.Histogram_GAUGE):
 		return fmt.Sprintf("counter reset hint %d is unknown", hint)
-	case float && intParts:
+	case float && hasIntFields:
 		return "a float histogram has integer buckets"
-	case !float && floatParts:
+	case !float && hasFloatFields:
 		return "an integer histogram has float buckets"
 	}
 	return ""

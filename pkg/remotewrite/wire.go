@@ -9,12 +9,12 @@ import (
 
 // Protobuf wire types. Groups are deprecated but may still appear in unknown fields.
 const (
-	wireVarint  = 0
-	wireFixed64 = 1
-	wireBytes   = 2
-	wireGroup   = 3
-	wireEnd     = 4
-	wireFixed32 = 5
+	wireVarint   = 0
+	wireFixed64  = 1
+	wireBytes    = 2
+	wireGroup    = 3
+	wireEndGroup = 4
+	wireFixed32  = 5
 )
 
 const maxFieldNumber = 1<<29 - 1
@@ -90,7 +90,7 @@ func skipField(b []byte, i int, tag uint64) (next int, err error) {
 			_, i = bytesField(b, i)
 		case wireGroup:
 			depth++
-		case wireEnd:
+		case wireEndGroup:
 			if depth == 0 {
 				return 0, errGroupEnd
 			}

@@ -14,8 +14,8 @@ type Batch struct {
 	Exemplars  []Exemplar
 	Metadata   []Metadata
 
-	// LabelsOf returns the labels of Entries[i] if that entry's Labels field is nil. It returns nil if the entry was
-	// received from another process by reference only. The result is valid until the next call.
+	// LabelsOf returns the labels of Entries[i] if that entry's Labels field is nil. It returns nil if a distributor
+	// sent only the entry's Ref. The result is valid until the next call.
 	LabelsOf func(i int) LabelBytes
 }
 
@@ -33,8 +33,8 @@ type Entry struct {
 	Exemplars  Range // Indexes Batch.Exemplars.
 }
 
-// Ref is an appender's reference to a series, which saves a lookup by labels. Epoch identifies the instance of the
-// in-memory state that issued the ID. Appenders ignore references from other epochs, so a stale ID cannot resolve to
+// Ref is an appender's reference to a series, which saves a lookup by labels. Epoch changes whenever the appender's IDs
+// become invalid, such as on restart. Appenders ignore references from other epochs, so a stale ID cannot resolve to
 // the wrong series.
 type Ref struct {
 	Epoch uint64

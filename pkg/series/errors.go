@@ -22,7 +22,7 @@ const (
 	// Unavailable is a transient server condition, such as startup, overload, a full disk or the lack of a quorum. A
 	// retry may succeed, on this or another server.
 	Unavailable
-	// Corrupt is corruption of stored data.
+	// Corrupt means that stored data is corrupt.
 	Corrupt
 )
 

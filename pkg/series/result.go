@@ -34,9 +34,9 @@ const (
 
 	// The tenant has reached its series limit.
 	ReasonSeriesLimit Reason = "series_limit"
-	// The ingester's memory has been exhausted for so long that further retries would only block the sender.
+	// The ingester has been out of memory for so long that it rejects new series permanently to unblock the sender.
 	ReasonMemoryFull Reason = "memory_full"
-	// Ingesters rejected their whole share of the request, for example because of the tenant limit.
+	// Ingesters rejected the request as a whole, for example because they have reached their maximum number of tenants.
 	ReasonRequestRejected Reason = "request_rejected"
 
 	// Dropped exemplars and metadata. These never fail the request.
@@ -130,19 +130,20 @@ type AppendResult struct {
 	Rejected Rejections
 	// Dropped counts discarded exemplars and metadata, which do not fail the request.
 	Dropped Rejections
-	// Shed counts temporarily rejected samples and histograms. The request fails with ShedErr so that the sender
-	// retries it, even though the rest of it was stored.
+	// Shed counts samples and histograms that cannot be stored right now, for example for lack of memory. The request
+	// fails with ShedErr so that the sender retries it, even though the rest of it was stored.
 	Shed    int
 	ShedErr error
-	// Unknown lists the entries that were sent by reference only and whose reference is not recognized. Their samples
-	// are neither stored nor rejected.
+	// Unknown lists the indexes of batch entries that have no labels and an unrecognized Ref. Their samples are neither
+	// stored nor rejected, and must be resent with labels.
 	Unknown []int
 
 	// These optional callbacks are called for each sample in Rejected or Shed and for each exemplar in Dropped. Reset
 	// does not clear them.
 	//
-	// pos is the item's position within the entry: floats first, then histograms, then exemplars, each stably sorted by
-	// timestamp. All replicas that receive an entry therefore assign the same position to the same item.
+	// entry is an index into Batch.Entries. pos is the item's index within that entry, counting floats, then
+	// histograms, then exemplars, each stably sorted by timestamp. All ingesters therefore report the same pos for the
+	// same item.
 	OnRejected func(entry, pos int, reason Reason)
 	OnShed     func(entry, pos int)
 	OnDropped  func(entry, pos int, reason Reason)

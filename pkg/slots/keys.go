@@ -11,11 +11,11 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Keys lists the labels that determine a series' slot. Within Cluster and Node, the first label present is used. All
-// processes in a cluster must use the same Keys.
+// Keys names the labels that determine a series' slot (its shard). Cluster and Node are lists of alternatives, of which
+// the first one present in the series is used. All Varve processes must use the same Keys.
 type Keys struct {
-	Cluster []string
-	Node    []string
+	Cluster []string // labels that name the monitored cluster
+	Node    []string // labels that name the monitored machine
 	Replica []string // HA replica labels, which are never hashed
 }
 
@@ -31,15 +31,15 @@ func DefaultKeys() Keys {
 // Validate checks for missing, empty and duplicate label names.
 func (k *Keys) Validate() error {
 	if len(k.Cluster) == 0 || len(k.Node) == 0 {
-		return errors.New("slot keys: a cluster label and a node label are required")
+		return errors.New("invalid sharding labels: a cluster label and a node label are required")
 	}
 	seen := map[string]bool{}
 	for _, name := range slices.Concat(k.Cluster, k.Node, k.Replica) {
 		switch {
 		case name == "":
-			return errors.New("slot keys: label name is empty")
+			return errors.New("invalid sharding labels: label name is empty")
 		case seen[name]:
-			return fmt.Errorf("slot keys: duplicate label %s", name)
+			return fmt.Errorf("invalid sharding labels: duplicate label %s", name)
 		}
 		seen[name] = true
 	}
@@ -79,7 +79,7 @@ func firstValue[V string | []byte, L interface{ Get(name string) V }](ls L, name
 	return value
 }
 
-// nodeSlot returns xxhash64(tenant ff cluster ff node) modulo Count.
+// nodeSlot returns xxhash64(tenant 0xff cluster 0xff node) modulo Count.
 func nodeSlot[T string | []byte](tenant string, cluster, node T) Slot {
 	var buf [256]byte
 	b := append(buf[:0], tenant...)
@@ -90,7 +90,7 @@ func nodeSlot[T string | []byte](tenant string, cluster, node T) Slot {
 	return Slot(xxhash.Sum64(b) % Count)
 }
 
-// labelSetSlot returns xxhash64(tenant ff ff name ff value ff ...) modulo Count.
+// labelSetSlot returns xxhash64(tenant 0xff 0xff name 0xff value 0xff ...) modulo Count.
 func (k *Keys) labelSetSlot(tenant string, ls series.LabelBytes) Slot {
 	var buf [1024]byte
 	b := append(buf[:0], tenant...)
@@ -123,7 +123,7 @@ func (k *Keys) Matching(tenant string, matchers []*labels.Matcher) Set {
 	}
 	nodes, ok := firstValues(k.Node, matchers)
 	if !ok || slices.Contains(nodes, "") || len(clusters)*len(nodes) > maxPairs {
-		return All() // a series without a node can be in any slot
+		return All() // "" selects series without a node label, which can be in any slot.
 	}
 	var set Set
 	for _, cluster := range clusters {

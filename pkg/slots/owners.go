@@ -12,24 +12,24 @@ type Member struct {
 	Name string // stable identity, independent of the address
 	Zone string // failure domain; optional
 	Host string // optional if each machine runs one process
-	// Down marks a member that is expected to return. It keeps its assignments but receives no writes.
+	// Down marks an ingester that is expected to return. Its slots are reserved for it, but it receives no writes.
 	Down bool
 }
 
-// Owners maps slots to the members that own them.
+// Owners maps each slot (a shard of the series) to the ingesters that receive its writes.
 type Owners struct {
-	members []Member // sorted by name
-	bySlot  [Count][]uint16
-	absent  [Count][]uint16
+	members []Member        // sorted by name
+	bySlot  [Count][]uint16 // see Of
+	absent  [Count][]uint16 // see Absent
 }
 
-// Assign gives each slot up to rf owners by rendezvous hashing, so a join or leave moves slots only to or from that
-// member.
+// Assign gives each slot up to rf (the replication factor) owners. It uses rendezvous hashing, so when a member joins
+// or leaves, slots move only to or from that member.
 //
 // Owners of a slot never share a host, even if that leaves fewer than rf. A zone has at most ceil(rf/zones) of them.
 //
-// Down members are not owners, but are not replaced while a quorum remains, so a restart moves nothing. Otherwise the
-// next-ranked members complete the quorum, regardless of zone.
+// A down member is left out of the owners without a replacement, so a restart moves no slots. Only if fewer than a
+// quorum would remain are the next-ranked members added, regardless of zone.
 //
 // If several members have the same name, the first is used.
 func Assign(members []Member, rf int) *Owners {
@@ -46,7 +46,7 @@ func Assign(members []Member, rf int) *Owners {
 // Members returns the members sorted by name. The caller must not modify the result.
 func (o *Owners) Members() []Member { return o.members }
 
-// Of returns the slot's owners as indices into Members, highest score first. The caller must not modify the result.
+// Of returns the slot's owners as indices into Members, highest-ranked first. The caller must not modify the result.
 func (o *Owners) Of(slot Slot) []uint16 { return o.bySlot[slot] }
 
 // Absent is like Of, but returns the down members that would otherwise own the slot.
@@ -65,22 +65,22 @@ func (o *Owners) Slots() []Set {
 
 // picker holds the state that Assign reuses across slots.
 type picker struct {
-	rf      int
-	perZone int      // maximum owners of a slot per zone
-	names   []uint64 // name hash by member
-	down    []bool
-	zone    []int // zone ID by member
-	host    []int // host ID by member
-	scores  []uint64
-	inZone  []int  // owners picked, by zone ID
-	onHost  []bool // whether an owner was picked, by host ID
+	rf         int
+	perZone    int      // maximum owners of a slot per zone
+	nameHashes []uint64 // by member
+	down       []bool
+	zone       []int // zone ID by member
+	host       []int // host ID by member
+	scores     []uint64
+	inZone     []int  // owners picked, by zone ID
+	onHost     []bool // whether an owner was picked, by host ID
 }
 
 func newPicker(members []Member, rf int) *picker {
-	p := &picker{rf: rf, names: make([]uint64, len(members)), scores: make([]uint64, len(members))}
+	p := &picker{rf: rf, nameHashes: make([]uint64, len(members)), scores: make([]uint64, len(members))}
 	zones, hosts := map[string]int{}, map[string]int{}
 	for i, m := range members {
-		p.names[i] = xxhash.Sum64String(m.Name)
+		p.nameHashes[i] = xxhash.Sum64String(m.Name)
 		p.zone = append(p.zone, intern(zones, m.Zone))
 		p.down = append(p.down, m.Down)
 		host := m.Host
@@ -108,8 +108,8 @@ func (p *picker) pick(slot Slot) (owners, absent []uint16) {
 	clear(p.inZone)
 	clear(p.onHost)
 	seed := mix(uint64(slot) + 1)
-	for i, name := range p.names {
-		p.scores[i] = mix(name ^ seed)
+	for i, hash := range p.nameHashes {
+		p.scores[i] = mix(hash ^ seed)
 	}
 	for range p.rf {
 		best := p.best(func(i int) bool { return p.inZone[p.zone[i]] < p.perZone })

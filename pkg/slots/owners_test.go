@@ -175,7 +175,7 @@ func BenchmarkAssign(b *testing.B) {
 	}
 }
 
-// Down members are replaced only as needed for a quorum.
+// A down member is replaced only if its slot would otherwise have too few owners for a quorum.
 func TestAssignDownMembers(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		members := drawMembers(t)

@@ -15,22 +15,22 @@ type Rendezvous struct {
 
 // NewRendezvous returns a Rendezvous over names, ignoring order and duplicates.
 func NewRendezvous(names ...string) Rendezvous {
-	n := Rendezvous{names: slices.Clone(names)}
-	slices.Sort(n.names)
-	n.names = slices.Compact(n.names)
-	for _, name := range n.names {
-		n.hashes = append(n.hashes, xxhash.Sum64String(name))
+	r := Rendezvous{names: slices.Clone(names)}
+	slices.Sort(r.names)
+	r.names = slices.Compact(r.names)
+	for _, name := range r.names {
+		r.hashes = append(r.hashes, xxhash.Sum64String(name))
 	}
-	return n
+	return r
 }
 
 // Owner returns the member that owns key, or "" if there are no members.
-func (n Rendezvous) Owner(key string) string {
+func (r Rendezvous) Owner(key string) string {
 	best, bestScore := "", uint64(0)
 	seed := mix(xxhash.Sum64String(key))
-	for i, hash := range n.hashes {
+	for i, hash := range r.hashes {
 		if score := mix(hash ^ seed); best == "" || score > bestScore {
-			best, bestScore = n.names[i], score
+			best, bestScore = r.names[i], score
 		}
 	}
 	return best

@@ -65,7 +65,7 @@ func TestRendezvousOrderIndependent(t *testing.T) {
 	}
 }
 
-// Different versions must agree during a rollout.
+// The hash must not change, because different Varve versions must pick the same owner during a rollout.
 func TestRendezvousHashStability(t *testing.T) {
 	names := NewRendezvous("querier-a", "querier-b", "querier-c")
 	var got []string

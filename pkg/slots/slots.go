@@ -1,5 +1,5 @@
-// Package slots maps series to 1,024 slots and slots to ingesters. Both mappings are pure functions, so all processes
-// agree without coordination.
+// Package slots hashes series into 1,024 shards, called slots, and assigns the slots to ingesters. Both mappings are
+// pure functions, so all processes agree without coordination.
 //
 // The hash functions must never change: slot sets are persisted in the bucket, and different versions must agree during
 // a rollout.
@@ -13,7 +13,7 @@ import (
 	"math/bits"
 )
 
-// Count is the fixed number of slots. The 128-byte bitmap fits in a member's gossip metadata.
+// Count is the fixed number of slots. It is small enough for a Set, at 128 bytes, to fit in gossip metadata.
 const Count = 1024
 
 // Slot is a slot number in [0, Count).

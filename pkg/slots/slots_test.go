@@ -87,7 +87,7 @@ func TestSlotSharedByNode(t *testing.T) {
 		require.Equal(t, want, k.Slot("a", ls), name)
 		require.Equal(t, want, k.SlotForLabels("a", decodeLabels(ls)), name)
 	}
-	// Allow a few chance collisions.
+	// Other nodes, clusters and tenants must hash to other slots, apart from a few chance collisions.
 	same := 0
 	for i := range 100 {
 		for _, ls := range []series.LabelBytes{
@@ -139,7 +139,7 @@ func TestMatching(t *testing.T) {
 		`cluster!="eu", node="n1"`:                 All(),
 		`cluster="eu", node=~"n.*"`:                All(),
 		`cluster="eu", node=~"(?i)n1"`:             All(),
-		`cluster="eu", Hostname="n1"`:              All(), // An unconstrained node label takes precedence.
+		`cluster="eu", Hostname="n1"`:              All(), // Any node label would override Hostname.
 		`cluster="eu", Hostname="n1", node=""`:     Of(eu1),
 		`cluster="eu", Hostname="n1", node="n2"`:   Of(eu2),
 		`cluster="eu", Hostname="n1", node=~"n2|"`: Of(eu1, eu2),

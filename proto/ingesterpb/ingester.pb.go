@@ -21,13 +21,13 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// AppendRequest is a batch of entries, each holding data of one series. An entry is sent either by reference, in a
-// columnar encoding, or with its labels. Entries are identified by their index in the batch.
+// AppendRequest is a batch of entries, each holding data of one series. An entry identifies its series either by labels
+// or by a reference, an ID from an earlier response. Responses identify entries by their index in the batch.
 type AppendRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Tenant string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
 	// Entries sent by reference. They contain only float samples.
-	Epoch        uint64    `protobuf:"fixed64,2,opt,name=epoch,proto3" json:"epoch,omitempty"`                   // Epoch of all references.
+	Epoch        uint64    `protobuf:"fixed64,2,opt,name=epoch,proto3" json:"epoch,omitempty"`                   // Epoch of all refs. The ingester changes it when its references become invalid.
 	Refs         []int64   `protobuf:"zigzag64,3,rep,packed,name=refs,proto3" json:"refs,omitempty"`             // Delta-encoded series references.
 	Counts       []uint32  `protobuf:"varint,4,rep,packed,name=counts,proto3" json:"counts,omitempty"`           // Number of samples per entry. Empty if every entry has one sample.
 	Timestamps   []int64   `protobuf:"zigzag64,5,rep,packed,name=timestamps,proto3" json:"timestamps,omitempty"` // Delta-encoded Unix milliseconds.
@@ -330,8 +330,8 @@ type Rejection struct {
 	Reason  string                 `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"` // A series.Reason.
 	Count   uint32                 `protobuf:"varint,3,opt,name=count,proto3" json:"count,omitempty"`
 	Message string                 `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
-	// Positions of the items within the entry: floats first, then histograms, then exemplars, each stably sorted by
-	// timestamp. Empty means positions 0 to count-1.
+	// Indexes of the items within the entry, counting floats, then histograms, then exemplars, each stably sorted by
+	// timestamp. Empty means 0 to count-1.
 	Positions     []uint32 `protobuf:"varint,5,rep,packed,name=positions,proto3" json:"positions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -402,7 +402,7 @@ func (x *Rejection) GetPositions() []uint32 {
 	return nil
 }
 
-// Shed lists the samples and histograms of one entry that were rejected for lack of memory and should be retried.
+// Shed lists the samples and histograms of one entry that cannot be stored right now and should be retried.
 type Shed struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Entry         uint32                 `protobuf:"varint,1,opt,name=entry,proto3" json:"entry,omitempty"`
