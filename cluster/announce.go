@@ -14,10 +14,10 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// Quorum reads are only correct if queriers know every ingester that may hold a slot, even when gossip is delayed or
-// partitioned. An ingester therefore accepts the first series of a slot only after the slot has been in its registry
-// entry for the propagation delay. In a stable cluster, the entry already lists all owned slots, so writes continue
-// during a bucket outage.
+// Quorum reads are only correct if queriers know every ingester that may have data for a slot (a shard of the series),
+// even when gossip is delayed. An ingester therefore first announces the slot by listing it in its registry entry, and
+// accepts the slot's first series only after queriers have had time to read the entry (the propagation delay). In a
+// stable cluster, all owned slots are already announced, so writes continue during a bucket outage.
 
 // announcedFile stores the announced slots, so that the ingester can restart during a bucket outage. They are always a
 // subset of the slots in the registry entry.
@@ -31,7 +31,7 @@ func (r *registration) prepareSlots(active bool) (slots.Set, error) {
 	}
 	announced, held := r.ingester.AnnouncedSlots(), r.requiredSlots()
 	if since := r.activeSince.Load(); since != nil && r.cfg.Now().Sub(*since) < state.HandoverPeriod {
-		held = held.Union(announced) // Ownership may not have converged yet.
+		held = held.Union(announced) // Drop nothing yet, since peers may still disagree about slot ownership.
 	}
 	if dropped := announced.Without(held); dropped.Empty() {
 		return held, nil
@@ -43,7 +43,7 @@ func (r *registration) prepareSlots(active bool) (slots.Set, error) {
 	return held.Union(r.requiredSlots()), nil
 }
 
-// announce lets the ingester accept new series for the registered slots s. Added slots take effect after the
+// announce limits new series to the slots in s, which must already be registered. Added slots take effect after the
 // propagation delay.
 func (r *registration) announce(s slots.Set) error {
 	if stored, err := readAnnounced(r.announcedFile()); err != nil || stored != s {
@@ -65,10 +65,10 @@ func (r *registration) awaitPropagation(ctx context.Context) error {
 func (r *registration) restoreAnnounced() {
 	stored, err := readAnnounced(r.announcedFile())
 	if err != nil {
-		r.log.Warn("failed to read announced slots, rejecting new series until registered", "err", err)
+		r.log.Warn("failed to read announced slots, rejecting new series until the next registry write", "err", err)
 	}
 	from := r.cfg.Now()
-	if info, err := os.Stat(r.announcedFile()); err == nil { // The propagation delay may not have elapsed yet.
+	if info, err := os.Stat(r.announcedFile()); err == nil { // Wait for what remains of the propagation delay.
 		const mtimeLag = 10 * time.Millisecond // File times lag by up to one kernel tick.
 		from = from.Add(r.cfg.propagationDelay() - max(0, time.Since(info.ModTime())-mtimeLag))
 	}

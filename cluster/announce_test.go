@@ -33,7 +33,8 @@ func (c *testMember) accepts(t *testing.T, tenant string) bool {
 	return err == nil
 }
 
-// During a bucket outage, an ingester accepts only the slots it has already registered, even after a restart.
+// During a bucket outage, an ingester accepts series only for the slots (shards) that are already in its registry
+// entry, even after a restart.
 func TestUnregisteredSlotsRejected(t *testing.T) {
 	t.Parallel()
 	c, ctx := newMember(t), t.Context()
@@ -71,7 +72,7 @@ func TestUnregisteredSlotsRejected(t *testing.T) {
 	require.True(t, c.accepts(t, "c"))
 }
 
-// A joining ingester waits out the propagation delay, even if it restarts in the meantime.
+// A joining ingester rejects writes until queriers have had time to see its registry entry, even if it restarts.
 func TestJoinWaitsForPropagation(t *testing.T) {
 	if testing.Short() {
 		t.Skip("waits for the production propagation delay")
@@ -91,7 +92,8 @@ func TestJoinWaitsForPropagation(t *testing.T) {
 	require.True(t, c.accepts(t, "a"))
 }
 
-// A dropped slot is rejected before the entry is updated, and must propagate again when it is added back.
+// An ingester stops accepting series for a slot before removing the slot from its registry entry. If the slot is added
+// back, the ingester waits for the propagation delay again.
 func TestSlotDroppedAndReadded(t *testing.T) {
 	t.Parallel()
 	c, ctx := newMember(t), t.Context()
@@ -100,13 +102,13 @@ func TestSlotDroppedAndReadded(t *testing.T) {
 	c.setOwned(false, slots.Set{})
 	c.bucket.Bucket = failingBucket{c.bucket.Bucket}
 	require.Error(t, c.registration.syncEntry(ctx))
-	require.False(t, c.accepts(t, "a"), "the failed write may still take effect")
+	require.False(t, c.accepts(t, "a"), "the failed registry write may still remove the slot")
 	require.True(t, c.registration.needsWrite())
 
 	c.bucket.Bucket = c.bucket.Bucket.(failingBucket).Bucket
 	require.NoError(t, c.registration.syncEntry(ctx))
 	held := c.entry(t).Held
-	require.Equal(t, 1, held.Len(), "the rejected write requested the slot")
+	require.Equal(t, 1, held.Len(), "the rejected sample must cause its slot to be registered again")
 	require.False(t, c.accepts(t, "a"), "slot has not propagated yet")
 	c.clockOffset += c.cfg.propagationDelay()
 	require.True(t, c.accepts(t, "a"))
@@ -123,7 +125,7 @@ func TestPartitionWithStaleRegistry(t *testing.T) {
 	c.cfg.Roles, c.cfg.RestartTimeout = gossip.Ingester|gossip.Querier, 10*time.Minute
 	c.peers, c.startedAt = map[string]*peer{}, time.Now()
 	entries := []registry.Entry{{Name: "a"}, {Name: "b"}}
-	c.lastSync.Store(&registrySync{entries, time.Now()})
+	c.lastRegistryRead.Store(&registrySnapshot{entries, time.Now()})
 	snapshot := func(numDown int) *gossip.Snapshot {
 		s := &gossip.Snapshot{}
 		for k, name := range []string{"a", "b", "c", "d", "i"} {
@@ -142,6 +144,6 @@ func TestPartitionWithStaleRegistry(t *testing.T) {
 	const margin = 3 * time.Second
 	require.Less(t, heldSlots(2, c.cfg.propagationDelay()-margin), slots.Count)
 	require.Equal(t, slots.Count, heldSlots(2, margin))
-	c.lastSync.Store(&registrySync{entries, c.cfg.Now()})
+	c.lastRegistryRead.Store(&registrySnapshot{entries, c.cfg.Now()})
 	require.Less(t, heldSlots(2, time.Second), slots.Count)
 }

@@ -14,8 +14,8 @@ import (
 // detects host crashes, which can truncate the WAL at a record boundary without leaving any other trace. The zero value
 // does nothing.
 type BootMarker struct {
-	file string
-	boot []byte // Empty if unavailable.
+	file   string
+	bootID []byte // ID of the current boot; empty if unavailable.
 }
 
 // bootIDPath exists only on Linux. Host crashes are not detected on other systems.
@@ -23,31 +23,31 @@ const bootIDPath = "/proc/sys/kernel/random/boot_id"
 
 // NewBootMarker returns the marker for the data directory dir, without creating the file.
 func NewBootMarker(dir string) BootMarker {
-	boot, _ := os.ReadFile(bootIDPath)
-	return BootMarker{filepath.Join(dir, "boot-id"), boot}
+	bootID, _ := os.ReadFile(bootIDPath)
+	return BootMarker{filepath.Join(dir, "boot-id"), bootID}
 }
 
 // HostCrashed reports whether the host rebooted without a clean shutdown of the ingester.
 func (m BootMarker) HostCrashed() (bool, error) {
 	stored, err := os.ReadFile(m.file)
-	if errors.Is(err, fs.ErrNotExist) || len(m.boot) == 0 {
+	if errors.Is(err, fs.ErrNotExist) || len(m.bootID) == 0 {
 		return false, nil
 	}
-	return err == nil && !bytes.Equal(stored, m.boot), err
+	return err == nil && !bytes.Equal(stored, m.bootID), err
 }
 
 // Set records the current boot ID.
 func (m BootMarker) Set() error {
-	if stored, err := os.ReadFile(m.file); len(m.boot) == 0 || err == nil && bytes.Equal(stored, m.boot) {
+	if stored, err := os.ReadFile(m.file); len(m.bootID) == 0 || err == nil && bytes.Equal(stored, m.bootID) {
 		return nil
 	}
-	return disk.WriteFile(m.file, m.boot)
+	return disk.WriteFile(m.file, m.bootID)
 }
 
 // Remove deletes the marker after a clean shutdown. It keeps a marker from an earlier boot, because that crash has not
 // been reported yet.
 func (m BootMarker) Remove() error {
-	if stored, err := os.ReadFile(m.file); err != nil || !bytes.Equal(stored, m.boot) {
+	if stored, err := os.ReadFile(m.file); err != nil || !bytes.Equal(stored, m.bootID) {
 		return nil
 	}
 	return os.Remove(m.file)

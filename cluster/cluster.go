@@ -1,10 +1,10 @@
-// Package cluster manages a process's membership in a Varve cluster: joining and leaving, the ingester's registry
-// entry, data loss recovery and the connections to peers. It feeds gossip and the registry to package state and
-// publishes the result as views for distributors, queriers and compactors.
+// Package cluster manages a process's membership in a Varve cluster: joining, leaving, data loss recovery and the
+// connections to peers. It feeds gossip and the registry (a directory in the bucket with one entry per ingester) to
+// package state, and publishes the result as views for distributors, queriers and compactors.
 //
-// The package maintains one invariant: an ingester's registry entry covers every sample that it has acknowledged and
-// that is not yet visible in the bucket (an "unshipped" sample). Queriers can therefore determine when a result may be
-// incomplete. See docs/design/replication.md.
+// The package maintains one invariant: an ingester's registry entry lists the slot (shard) of every sample that the
+// ingester has acknowledged and that queriers cannot yet read from the bucket. Queriers can therefore tell when a
+// result may be incomplete. See docs/design/replication.md.
 package cluster
 
 import (
@@ -45,19 +45,17 @@ type Cluster struct {
 	shutdown func()
 	log      *slog.Logger
 
-	process uint64 // See gossip.Meta.Process.
+	processID uint64 // See gossip.Meta.Process.
+	gossip    *gossip.Gossip
+	grpc      *grpc.Server // The server and listener are nil without an ingester.
+	listener  net.Listener
+	dialOpts  []grpc.DialOption
 
-	gossip   *gossip.Gossip
-	grpc     *grpc.Server // The server and listener are nil without an ingester.
-	listener net.Listener
-	dialOpts []grpc.DialOption
+	peers            map[string]*peer // By node name. Accessed only by viewLoop.
+	current          atomic.Pointer[views]
+	lastRegistryRead atomic.Pointer[registrySnapshot]
 
-	peers    map[string]*peer // By node name. Accessed only by viewLoop.
-	current  atomic.Pointer[views]
-	refresh  chan struct{} // Wakes viewLoop.
-	reread   chan struct{} // Wakes registryReadLoop.
-	rewrite  chan struct{} // Wakes registryWriteLoop.
-	lastSync atomic.Pointer[registrySync]
+	wakeViewLoop, wakeRegistryReader, wakeRegistryWriter chan struct{} // See notify.
 
 	lifecycle
 	registration   *registration             // Nil without an ingester.
@@ -67,7 +65,7 @@ type Cluster struct {
 	leaveRequested atomic.Bool
 	left           chan struct{} // See Left.
 
-	recoveredAt map[state.Loss]time.Time // When all recovery uploads were first seen. Used by resolveLosses.
+	uploadsCompleteAt map[state.Loss]time.Time // When resolveLosses first saw that all peers had uploaded their data.
 
 	metaMu   sync.Mutex
 	readOnly state.Debouncer // Guarded by metaMu.
@@ -81,7 +79,7 @@ type Cluster struct {
 // lifecycle is the state that a Cluster shares with its registration.
 type lifecycle struct {
 	activeSince  atomic.Pointer[time.Time]   // Nil while starting.
-	deregistered atomic.Bool                 // All data is uploaded, and the entry must not be written again.
+	deregistered atomic.Bool                 // The member is leaving and must not write to the registry again.
 	successor    atomic.Pointer[gossip.Meta] // The newer process with the same node name, if any.
 }
 
@@ -90,25 +88,25 @@ func (s *lifecycle) isActive() bool { return s.activeSince.Load() != nil }
 // New returns a Cluster that has not joined yet. For an ingester, it opens the gRPC listener.
 func New(cfg Config, opts Options) (*Cluster, error) {
 	c := &Cluster{
-		cfg:      &cfg,
-		bucket:   opts.Bucket,
-		ingester: opts.Ingester,
-		httpAddr: opts.HTTPAddr,
-		shutdown: opts.Shutdown,
-		log:      opts.Logger,
-		process:  rand.Uint64(),
-		peers:    map[string]*peer{},
-		refresh:  make(chan struct{}, 1),
-		reread:   make(chan struct{}, 1),
-		rewrite:  make(chan struct{}, 1),
-		left:     make(chan struct{}),
+		cfg:                &cfg,
+		bucket:             opts.Bucket,
+		ingester:           opts.Ingester,
+		httpAddr:           opts.HTTPAddr,
+		shutdown:           opts.Shutdown,
+		log:                opts.Logger,
+		processID:          rand.Uint64(),
+		peers:              map[string]*peer{},
+		wakeViewLoop:       make(chan struct{}, 1),
+		wakeRegistryReader: make(chan struct{}, 1),
+		wakeRegistryWriter: make(chan struct{}, 1),
+		left:               make(chan struct{}),
 	}
-	c.lastSync.Store(&registrySync{})
+	c.lastRegistryRead.Store(&registrySnapshot{})
 	initial := state.Initial(cfg.ReplicationFactor)
 	c.current.Store(&views{
 		State: *initial,
 		write: &replicate.View{Owners: initial.Owners},
-		read:  &quorum.View{Err: errors.New("cluster state not initialized")},
+		read:  &quorum.View{Err: errors.New("member is starting: ingesters have not been discovered yet")},
 	})
 	if c.ingester != nil {
 		c.registration = newRegistration(c)
@@ -127,7 +125,7 @@ func New(cfg Config, opts Options) (*Cluster, error) {
 	if c.listener, err = net.Listen("tcp", cfg.GRPCListenAddress); err != nil {
 		return nil, fmt.Errorf("listen for gRPC: %w", err)
 	}
-	c.grpc = grpc.NewServer(append(options, transport.AsMember(cfg.NodeName, c.process)...)...)
+	c.grpc = grpc.NewServer(append(options, transport.AsMember(cfg.NodeName, c.processID)...)...)
 	return c, nil
 }
 
@@ -155,9 +153,9 @@ func (c *Cluster) Start(reg prometheus.Registerer) error {
 	gossipCfg.Keys, gossipCfg.Fast = keys, cfg.FastGossip
 	gossipCfg.Self = gossip.Meta{
 		Name: cfg.NodeName, Zone: cfg.Zone, Host: cfg.Host, Roles: cfg.Roles, State: gossip.Starting,
-		Process: c.process,
-		Version: cfg.Version[:min(len(cfg.Version), 24)], // Gossip metadata is limited to 512 bytes.
-		Fresh:   c.registration != nil && !c.registration.registered(),
+		Process:   c.processID,
+		Version:   cfg.Version[:min(len(cfg.Version), 24)], // Gossip metadata is limited to 512 bytes.
+		FreshDisk: c.registration != nil && !c.registration.registered(),
 	}
 	if c.gossip, err = gossip.Start(gossipCfg, c.log, reg, cfg.Now); err != nil {
 		return err
@@ -209,7 +207,7 @@ func (c *Cluster) registerMetrics(reg prometheus.Registerer) {
 		})
 	}
 	reg.MustRegister(
-		count("varve_cluster_ingesters_unreachable", "Number of unreachable ingesters that may hold unshipped samples.",
+		count("varve_cluster_ingesters_unreachable", "Number of unreachable ingesters that may have data to upload.",
 			func(r *state.Replica) bool { return r.Unreachable }),
 		count("varve_cluster_ingesters_with_data_loss", "Number of ingesters that have not recovered from data loss.",
 			func(r *state.Replica) bool { return !r.Lost.Empty() }),
@@ -260,25 +258,25 @@ func (c *Cluster) syncPeers(ctx context.Context) {
 	}
 }
 
-// updateMeta gossips the ingester's current status together with the modifications made by change.
+// updateMeta applies change to the gossiped metadata, after refreshing the fields that describe the ingester.
 func (c *Cluster) updateMeta(change func(*gossip.Meta)) error {
 	c.metaMu.Lock() // Prevents an older status from overwriting a newer one.
 	defer c.metaMu.Unlock()
 	if c.ingester == nil {
 		return c.gossip.Update(change)
 	}
-	held, lost := c.ingester.HeldSlots(), c.registration.lost.Load() != nil
+	held, lost := c.ingester.HeldSlots(), c.registration.loss.Load() != nil
 	pending := uint16(min(c.ingester.PendingUploads(), math.MaxUint16))
 	readOnly := c.readOnly.Update(c.ingester.DiskErr() != nil, c.cfg.Now())
 	return c.gossip.Update(func(s *gossip.Meta) {
-		s.Held, s.Pending, s.DataLoss, s.ReadOnly = held, pending, lost, readOnly
+		s.Held, s.PendingUploads, s.DataLoss, s.ReadOnly = held, pending, lost, readOnly
 		change(s)
 	})
 }
 
-func (c *Cluster) refreshViews() { notify(c.refresh) }
+func (c *Cluster) refreshViews() { notify(c.wakeViewLoop) }
 
-// notify signals c, which must have a buffer of one, without blocking.
+// notify wakes the loop that receives from c, without blocking. c must have a buffer of one.
 func notify(c chan struct{}) {
 	select {
 	case c <- struct{}{}:
@@ -311,7 +309,7 @@ func (c *Cluster) Close(ctx context.Context) error {
 		errs = append(errs, c.gossip.Leave(ctx))
 	} else {
 		// Peers do not send requests to a starting member, so this avoids failed requests during the restart.
-		errs = append(errs, c.gossip.Update(func(s *gossip.Meta) { s.State, s.Fresh = gossip.Starting, false }))
+		errs = append(errs, c.gossip.Update(func(s *gossip.Meta) { s.State, s.FreshDisk = gossip.Starting, false }))
 	}
 	time.Sleep(shutdownDelay)
 	if c.grpc != nil {
@@ -338,7 +336,7 @@ const shutdownDelay = 500 * time.Millisecond
 // Left returns a channel that is closed when the member has left the cluster and the process should exit.
 func (c *Cluster) Left() <-chan struct{} { return c.left }
 
-// Err returns an error if the member shut down because a newer process has the same node name.
+// Err returns an error if the member shut down because a newer process took over its node name.
 func (c *Cluster) Err() error { return c.conflictErr() }
 
 // SetIngesterHooks connects an ingester's callbacks to its Cluster. The ingester has to be created first, so the

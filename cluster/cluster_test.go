@@ -56,12 +56,12 @@ func newMember(t *testing.T) *testMember {
 	t.Cleanup(func() { require.NoError(t, g.Close()) })
 	c.Cluster = &Cluster{
 		cfg: memberCfg, ingester: i, bucket: c.bucket, log: log, gossip: g,
-		refresh: make(chan struct{}, 1), reread: make(chan struct{}, 1),
+		wakeViewLoop: make(chan struct{}, 1), wakeRegistryReader: make(chan struct{}, 1),
 	}
 	c.registration = newRegistration(c.Cluster)
 	c.ctx = t.Context()
 	t.Cleanup(c.wg.Wait)
-	c.lastSync.Store(&registrySync{})
+	c.lastRegistryRead.Store(&registrySnapshot{})
 	c.current.Store(newViews(state.State{Owned: map[string]slots.Set{"i": slots.All()}}))
 	return c
 }
@@ -131,7 +131,7 @@ func TestReadiness(t *testing.T) {
 	}
 	require.Equal(t, gossip.Active, other.Snapshot().Get("i").State)
 	require.NoError(t, c.ReadyForNext())
-	c.registration.lost.Store(&localLoss{slots: slots.Of(1), at: c.cfg.Now()})
+	c.registration.loss.Store(&localLoss{slots: slots.Of(1), detectedAt: c.cfg.Now()})
 	require.NoError(t, c.Ready(), "data loss does not prevent serving")
 	require.ErrorContains(t, c.ReadyForNext(), "data loss")
 	v := *c.current.Load()
@@ -142,9 +142,9 @@ func TestReadiness(t *testing.T) {
 	v.Entries = nil
 	require.ErrorContains(t, c.ReadyForNext(), "data loss")
 	c.clockOffset = 2 * time.Hour
-	require.NoError(t, c.ReadyForNext(), "recovery timed out")
+	require.NoError(t, c.ReadyForNext(), "must stop waiting after recoveryTimeout")
 	c.clockOffset = 0
-	c.registration.lost.Store(nil)
+	c.registration.loss.Store(nil)
 	c.ingester.StopWrites()
 	require.ErrorContains(t, c.ReadyForNext(), "leaving")
 }
@@ -161,7 +161,7 @@ func TestCheckDiscovery(t *testing.T) {
 		unread         = &quorum.View{Err: errors.New("the registry was not read")}
 		hasIngesters   = &quorum.View{Members: make([]quorum.Member, 1)}
 		writable, down = []slots.Member{{Name: "x"}}, []slots.Member{{Name: "x", Down: true}}
-		others         = []string{"other"}
+		otherIngesters = []string{"other"}
 	)
 	querierPeer.Roles = gossip.Querier
 	for name, tc := range map[string]struct {
@@ -183,12 +183,12 @@ func TestCheckDiscovery(t *testing.T) {
 		"ingester with a peer": {roles: gossip.Ingester, seen: members{self, other}, read: unread},
 		"isolated ingester": {
 			roles: gossip.Ingester, seen: members{self, dead, querierPeer}, read: hasIngesters,
-			registered: others, candidates: writable, wantErr: "none of the registered ingesters (other)",
+			registered: otherIngesters, candidates: writable, wantErr: "none of the registered ingesters (other)",
 		},
-		"full restart": {roles: gossip.Ingester, seen: members{self, other}, read: hasIngesters, registered: others},
+		"full restart": {roles: gossip.Ingester, seen: members{self, other}, read: hasIngesters, registered: otherIngesters},
 		"isolated distributor": {
 			roles: gossip.Distributor, seen: members{querierPeer}, read: hasIngesters,
-			registered: others, candidates: down, wantErr: "cluster not found",
+			registered: otherIngesters, candidates: down, wantErr: "cluster not found",
 		},
 		"distributor before ingesters": {
 			roles: gossip.Distributor, seen: members{other}, read: hasIngesters,
@@ -201,7 +201,7 @@ func TestCheckDiscovery(t *testing.T) {
 		"querier without the bucket": {
 			roles: gossip.Querier, seen: members{querierPeer, other}, read: unread, wantErr: "was not read",
 		},
-		"querier": {roles: gossip.Querier, seen: members{querierPeer, other}, read: hasIngesters, registered: others},
+		"querier": {roles: gossip.Querier, seen: members{querierPeer, other}, read: hasIngesters, registered: otherIngesters},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := &Cluster{cfg: &Config{NodeName: "self", Now: time.Now, Roles: tc.roles}}
@@ -241,7 +241,7 @@ func TestAbortedLeaveResumesWrites(t *testing.T) {
 
 	require.NoError(t, c.gossip.Update(func(s *gossip.Meta) { s.State = gossip.Starting }))
 	require.NoError(t, c.abortLeave())
-	require.Equal(t, gossip.Starting, c.awaitState(t, gossip.Starting).State, "aborting must not override a shutdown")
+	require.Equal(t, gossip.Starting, c.awaitState(t, gossip.Starting).State, "an abort must not undo a shutdown")
 }
 
 func TestLeaveRequiresWriteQuorum(t *testing.T) {
@@ -283,8 +283,8 @@ func TestConcurrentLeave(t *testing.T) {
 	c.awaitState(t, gossip.Active)
 	require.NoError(t, c.write())
 
-	// An ingester with an earlier name waits for the later ones to abort, and can then leave.
-	later := slices.Repeat([]gossip.Member{leaver("j")}, 60) // Enough rounds for a slow machine.
+	// Ingester i waits for j, whose name sorts later, to abort. That restores the quorum, so i can leave.
+	later := slices.Repeat([]gossip.Member{leaver("j")}, 60) // Makes i wait up to 60 rounds, for slow machines.
 	observe(append(later, leavers...), a)
 	done := make(chan error, 1)
 	go func() { done <- c.checkCanLeave(t.Context()) }()
@@ -292,7 +292,7 @@ func TestConcurrentLeave(t *testing.T) {
 	require.NoError(t, <-done)
 }
 
-// An ingester rejects requests meant for a previous user of its address.
+// An ingester rejects requests meant for another ingester that used to have its address.
 func TestConnectionBoundToProcess(t *testing.T) {
 	c := newMember(t)
 	c.cfg.Roles, c.cfg.GRPCListenAddress = gossip.Ingester, "127.0.0.1:0"
@@ -308,7 +308,7 @@ func TestConnectionBoundToProcess(t *testing.T) {
 	seen := func(name string, process uint64) gossip.Member {
 		return gossip.Member{Meta: gossip.Meta{Name: name, Process: process}}
 	}
-	s := &gossip.Snapshot{Members: []gossip.Member{seen("gone", 1), seen("i", server.process)}}
+	s := &gossip.Snapshot{Members: []gossip.Member{seen("gone", 1), seen("i", server.processID)}}
 	replicas := []state.Replica{{Name: "i", GRPC: address}, {Name: "gone", GRPC: address}}
 	c.connect(s, replicas)
 	defer func() {
@@ -334,7 +334,7 @@ func TestConnectionBoundToProcess(t *testing.T) {
 	before.conn.Close()
 }
 
-// Peers may remove the entry of an ingester that was only suspended.
+// An ingester registers again after being suspended, because its peers may have removed its registry entry.
 func TestReregisterAfterPause(t *testing.T) {
 	c, ctx := newMember(t), t.Context()
 	require.NoError(t, c.markActive())
@@ -347,7 +347,7 @@ func TestReregisterAfterPause(t *testing.T) {
 	require.Nil(t, c.lookup(t, "i"), "a short pause triggers no write")
 	c.detectPause(now.Add(-10 * time.Second))
 	require.NoError(t, c.registration.syncEntry(ctx))
-	require.NotNil(t, c.lookup(t, "i"))
+	require.NotNil(t, c.lookup(t, "i"), "a long pause triggers a write")
 }
 
 func TestStaleSlotsUnregistered(t *testing.T) {
@@ -371,7 +371,8 @@ func TestStaleSlotsUnregistered(t *testing.T) {
 	require.Equal(t, slots.Of(1), c.entry(t).Held)
 }
 
-// Slots are registered before a takeover, because partitioned queriers can only learn of it from the registry.
+// An ingester registers the slots of unreachable peers before it takes them over, because queriers on the other side of
+// a partition can learn of the takeover only from the registry.
 func TestSlotsRegisteredBeforeTakeover(t *testing.T) {
 	t.Parallel()
 	c, ctx := newMember(t), t.Context()
@@ -388,9 +389,9 @@ func TestSlotsRegisteredBeforeTakeover(t *testing.T) {
 	require.NoError(t, c.registration.syncEntry(ctx))
 	before := owned()
 	c.updateViews(partitioned)
-	require.Equal(t, before, owned(), "suspects keep their slots")
+	require.Equal(t, before, owned(), "peers that were only just declared dead keep their slots")
 	require.NoError(t, c.registration.syncEntry(ctx))
-	c.clockOffset = 10 * time.Second // The suspect period.
+	c.clockOffset = 10 * time.Second // Long enough for the peers to count as down.
 	c.updateViews(partitioned)
 	require.Equal(t, slots.All(), owned())
 	require.Equal(t, slots.All(), c.entry(t).Held)

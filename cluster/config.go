@@ -27,7 +27,7 @@ type Config struct {
 	Version  string // Build version shown on the status page.
 	Dir      string // Directory for an ingester's state files.
 
-	// ClusterName, ReplicationFactor and SlotKeys must be the same on all members.
+	// ClusterName, ReplicationFactor and SlotKeys (the labels used for sharding) must be the same on all members.
 	ClusterName       string
 	ReplicationFactor int
 	SlotKeys          slots.Keys
@@ -83,8 +83,8 @@ func (cfg *Config) clusterID() string {
 	return cfg.ClusterName
 }
 
-// gossipLabel returns the label that members must share in order to gossip. It covers the slot keys, because a querier
-// with different keys would skip ingesters that it needs.
+// gossipLabel returns the label that members must share in order to gossip. It includes SlotKeys, because a querier
+// that shards series differently would skip ingesters that it needs.
 func (cfg *Config) gossipLabel() string {
 	keys, defaults := cfg.SlotKeys, slots.DefaultKeys()
 	if slices.Equal(keys.Cluster, defaults.Cluster) && slices.Equal(keys.Node, defaults.Node) {
@@ -94,8 +94,8 @@ func (cfg *Config) gossipLabel() string {
 	return fmt.Sprintf("%s, slot keys %016x", cfg.clusterID(), hash)
 }
 
-// propagationDelay is how long an ingester waits for queriers to see a registry update. A querier whose last read is
-// older than this cannot rely on its view.
+// propagationDelay is how long an ingester waits for queriers to see a registry update before acting on it. A querier
+// that has not read the registry for this long may have missed an update.
 func (cfg *Config) propagationDelay() time.Duration {
 	if cfg.FastGossip {
 		return 3 * time.Second
@@ -114,7 +114,7 @@ func (cfg *Config) registryPollInterval(partitioned bool) time.Duration {
 	return 5 * time.Second
 }
 
-// maxWriteDelay is how long a write can remain in flight to one replica after another has acknowledged it.
+// maxWriteDelay is how long a write can remain in flight to one ingester after another has acknowledged it.
 func (cfg *Config) maxWriteDelay() time.Duration {
 	if cfg.FastGossip {
 		return time.Second

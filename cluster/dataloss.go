@@ -18,35 +18,37 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// localLoss describes data loss on the local ingester. The ingester keeps serving, but does not count toward the read
-// quorum of the affected slots until recovery completes (see recovery.go).
+// localLoss records that the local ingester is missing samples that it acknowledged, for example because its disk was
+// replaced or corrupted. The ingester keeps serving, but does not count toward the read quorum of the affected slots
+// (shards) until its peers have uploaded their replicas of those samples; see recovery.go.
 type localLoss struct {
-	slots     slots.Set
-	at        time.Time // When the loss was detected. Zero on disk for an open-ended loss; see closeAt.
-	watermark int64     // Samples before this time (Unix ms) had been uploaded; 0 if unknown.
+	slots      slots.Set
+	detectedAt time.Time // Zero if the loss is open-ended; see closeOpenEnded.
+	watermark  int64     // Samples before this time (Unix ms) had been uploaded and are safe; 0 if unknown.
 }
 
-// closeAt ends the open-ended loss that a process records when it yields its name. The successor may have accepted
-// samples until now, for the slots in its entry e, or for any slot if e is nil. Other losses are returned unchanged.
-func (l *localLoss) closeAt(now time.Time, e *registry.Entry) *localLoss {
-	if l == nil || !l.at.IsZero() {
+// closeOpenEnded gives an open-ended loss its end time, and returns any other loss unchanged. A loss is open-ended if
+// another process took over the node name: this disk misses every write to that process until it is used again. Those
+// writes went to the slots in the registry entry e, or to any slot if e is nil.
+func (l *localLoss) closeOpenEnded(now time.Time, e *registry.Entry) *localLoss {
+	if l == nil || !l.detectedAt.IsZero() {
 		return l
 	}
 	missed := slots.All()
 	if e != nil {
 		missed = e.HeldOrLost()
 	}
-	return &localLoss{slots: l.slots.Union(missed), at: now}
+	return &localLoss{slots: l.slots.Union(missed), detectedAt: now}
 }
 
-// merge returns a loss that covers both arguments, either of which may be nil.
+// merge returns a loss that covers both l and other, either of which may be nil.
 func (l *localLoss) merge(other *localLoss) *localLoss {
 	if l == nil || other == nil {
 		return cmp.Or(l, other)
 	}
-	merged := &localLoss{l.slots.Union(other.slots), l.at, min(l.watermark, other.watermark)}
-	if other.at.After(l.at) {
-		merged.at = other.at
+	merged := &localLoss{l.slots.Union(other.slots), l.detectedAt, min(l.watermark, other.watermark)}
+	if other.detectedAt.After(l.detectedAt) {
+		merged.detectedAt = other.detectedAt
 	}
 	return merged
 }
@@ -63,14 +65,14 @@ func (l *localLoss) save(file string) error {
 	var content []byte
 	if l != nil {
 		var err error
-		if content, err = json.Marshal(lossRecord{&l.slots, l.at.UTC(), l.watermark}); err != nil {
+		if content, err = json.Marshal(lossRecord{&l.slots, l.detectedAt.UTC(), l.watermark}); err != nil {
 			return err
 		}
 	}
 	return disk.WriteFile(file, content)
 }
 
-// readLoss is the inverse of save.
+// readLoss reads a file written by save. It returns nil if the file is empty.
 func readLoss(file string) (*localLoss, error) {
 	content, err := os.ReadFile(file)
 	if err != nil || len(content) == 0 {
@@ -78,7 +80,7 @@ func readLoss(file string) (*localLoss, error) {
 	}
 	var rec lossRecord
 	if err = json.Unmarshal(content, &rec); err == nil && rec.Slots == nil {
-		err = errors.New("missing lost slots")
+		err = errors.New(`data loss record has no "lost" field`)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", file, err)
@@ -86,7 +88,7 @@ func readLoss(file string) (*localLoss, error) {
 	return &localLoss{*rec.Slots, rec.At, rec.Watermark}, nil
 }
 
-// emptyDiskLoss returns the loss implied by starting with an empty disk despite having the entry e, or nil.
+// emptyDiskLoss returns what an ingester with the registry entry e has lost if its disk is empty, or nil if nothing.
 func emptyDiskLoss(e *registry.Entry, now time.Time) *localLoss {
 	if e == nil || e.Joining {
 		return nil
@@ -95,7 +97,7 @@ func emptyDiskLoss(e *registry.Entry, now time.Time) *localLoss {
 	if lost.Empty() {
 		return nil
 	}
-	return &localLoss{lost, now, e.InBucketBefore()}
+	return &localLoss{lost, now, e.EffectiveWatermark()}
 }
 
 // detectEmptyDisk records data loss if the registry shows that this ingester, whose disk is new, used to hold data.
@@ -108,11 +110,11 @@ func (r *registration) detectEmptyDisk(ctx context.Context) error {
 	}
 	if lost := emptyDiskLoss(e, r.cfg.Now()); lost != nil {
 		r.log.Error("data loss detected", "reason", "registered ingester has an empty disk",
-			"slots", lost.slots.Len(), "written", e.Written)
+			"slots", lost.slots.Len(), "last_registered", e.Written)
 		r.lossMu.Lock()
 		defer r.lossMu.Unlock()
-		r.lost.Store(combineLosses(e, lost, r.lost.Load()))
-		notify(r.refresh)
+		r.loss.Store(combineLosses(e, lost, r.loss.Load()))
+		notify(r.wakeViewLoop)
 	}
 	return nil
 }
@@ -121,23 +123,23 @@ func (r *registration) detectEmptyDisk(ctx context.Context) error {
 // because the repair removes the evidence.
 func (r *registration) reportCorruption() error { return r.recordLoss("corrupt data on disk") }
 
-// recordLoss marks all registered slots as lost. An unregistered ingester has accepted no replicated writes, so its
-// loss is not persisted.
+// recordLoss records data loss in all registered slots, or in every slot if those are not known. The loss is saved to
+// disk only if the ingester is registered, because it cannot have accepted replicated writes otherwise.
 func (r *registration) recordLoss(reason string) error {
 	r.lossMu.Lock()
 	defer r.lossMu.Unlock()
-	lost := &localLoss{slots: slots.All(), at: r.cfg.Now()}
-	if written := r.written.Load(); written != nil {
+	lost := &localLoss{slots: slots.All(), detectedAt: r.cfg.Now()}
+	if written := r.entrySlots.Load(); written != nil {
 		lost.slots = *written
 	}
-	lost = lost.merge(r.lost.Load()) // An earlier loss may cover other slots.
-	r.lost.Store(lost)
-	r.written.Store(nil) // Forces a registry write.
-	notify(r.refresh)
+	lost = lost.merge(r.loss.Load()) // An earlier loss may cover other slots.
+	r.loss.Store(lost)
+	r.invalidate()
+	notify(r.wakeViewLoop)
 	r.log.Error("data loss detected", "reason", reason, "slots", lost.slots.Len())
 	if r.registered() {
 		if r.successor.Load() != nil {
-			lost = &localLoss{slots: lost.slots} // Open-ended; see closeAt.
+			lost = &localLoss{slots: lost.slots} // Save it without a time; see closeOpenEnded.
 		}
 		if err := lost.save(r.registeredFile()); err != nil {
 			return series.Errorf(series.Unavailable, "persist data loss in %d slots: %w", lost.slots.Len(), err)
@@ -158,20 +160,20 @@ func (r *registration) restoreLoss(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	r.lost.Store(combineLosses(e, stored.closeAt(r.cfg.Now(), e), r.lost.Load()))
-	notify(r.refresh)
+	r.loss.Store(combineLosses(e, stored.closeOpenEnded(r.cfg.Now(), e), r.loss.Load()))
+	notify(r.wakeViewLoop)
 	return nil
 }
 
-// combineLosses merges the losses in the registry entry, on disk and detected since startup. Any of them may be nil or,
-// after a failed write, incomplete.
+// combineLosses merges the data loss recorded in the registry entry e, stored on disk, and detected since startup. All
+// three are needed, because a write to the registry or the disk may have failed. Any argument may be nil.
 func combineLosses(e *registry.Entry, stored, detected *localLoss) *localLoss {
 	lost := stored.merge(detected)
 	if e == nil {
 		return lost
 	}
 	if lost != nil && lost.slots == slots.All() {
-		lost = &localLoss{e.HeldOrLost(), lost.at, lost.watermark} // Narrow to the registered slots.
+		lost = &localLoss{e.HeldOrLost(), lost.detectedAt, lost.watermark} // Only registered slots can have had data.
 	}
 	if !e.Lost.Empty() {
 		lost = lost.merge(&localLoss{e.Lost, e.LostAt, e.LostWatermark})
@@ -179,8 +181,8 @@ func combineLosses(e *registry.Entry, stored, detected *localLoss) *localLoss {
 	return lost
 }
 
-// resumeEntry restores state from the existing entry and registers the new disk generation. It returns a nil entry if
-// there is none or the bucket is unavailable.
+// resumeEntry restores state from the registry entry that the previous process wrote, and updates the disk generation
+// in it. It returns the entry, or nil if there is none or the bucket is unavailable.
 func (r *registration) resumeEntry(ctx context.Context) (*registry.Entry, error) {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
@@ -198,13 +200,13 @@ func (r *registration) resumeEntry(ctx context.Context) (*registry.Entry, error)
 		return nil, err
 	}
 	if e == nil {
-		return nil, r.announce(slots.Set{})
+		return nil, r.announce(slots.Set{}) // The entry was removed, so no slot is registered anymore.
 	}
-	r.uploads.Store(&e.RecoveryUploads)
-	if e.DiskGeneration < r.generation && r.conflictErr() == nil {
-		e.DiskGeneration, e.Cluster = r.generation, r.cfg.clusterID() // Must be registered before accepting samples.
+	r.uploadedForLoss.Store(&e.RecoveryUploads)
+	if e.DiskGeneration < r.diskGeneration && r.conflictErr() == nil {
+		e.DiskGeneration, e.Cluster = r.diskGeneration, r.cfg.clusterID()
 		if err := r.writer.Write(ctx, r.bucket, *e, r.cfg.Now()); err != nil {
-			r.log.Warn("failed to register restart, will retry", "err", err)
+			r.log.Warn("failed to write disk generation to registry, will retry", "err", err)
 		} else if err := r.announce(e.Held); err != nil {
 			return nil, err
 		}
@@ -212,13 +214,14 @@ func (r *registration) resumeEntry(ctx context.Context) (*registry.Entry, error)
 	return e, nil
 }
 
-// generationFile stores the disk generation; see registry.Entry.DiskGeneration.
+// generationFile stores the disk generation, a counter that is incremented on disk and then copied to the registry. If
+// it is lower on disk, the disk was restored from an older copy and lacks the samples written since.
 func (r *registration) generationFile() string { return filepath.Join(r.cfg.Dir, "disk-generation") }
 
-// initGeneration loads and increments the disk generation, once per process. It records data loss if the disk is behind
-// the registry entry e, which may be nil.
+// initGeneration loads and increments the disk generation, once per process. It records data loss if the generation on
+// disk is lower than that in the registry entry e, which may be nil.
 func (r *registration) initGeneration(e *registry.Entry) error {
-	if r.generation != 0 {
+	if r.diskGeneration != 0 {
 		return nil
 	}
 	last, err := readGeneration(r.generationFile())
@@ -228,15 +231,14 @@ func (r *registration) initGeneration(e *registry.Entry) error {
 	if e != nil && last < e.DiskGeneration {
 		if r.registered() { // A new disk is handled by detectEmptyDisk.
 			held := e.HeldOrLost()
-			r.written.Store(&held)
+			r.entrySlots.Store(&held) // Tells recordLoss which slots are affected.
 			const reason = "disk restored from an older copy: generation %d, registry has %d"
 			err = r.recordLoss(fmt.Sprintf(reason, last, e.DiskGeneration))
 		}
 		last = e.DiskGeneration
 	}
-	r.generation = last
-	r.generationAt = r.cfg.Now()
-	if err == nil { // If the loss was not persisted, the next start must detect it again.
+	r.diskGeneration, r.diskGenerationAt = last, r.cfg.Now()
+	if err == nil { // If the loss could not be saved, leave the disk behind so that the next start detects it again.
 		err = r.incrementGeneration()
 	}
 	if err != nil {
@@ -245,24 +247,24 @@ func (r *registration) initGeneration(e *registry.Entry) error {
 	return nil
 }
 
-// incrementGeneration updates the disk only. The caller must hold writeLock and write the entry next.
+// incrementGeneration updates only the disk. The caller must hold writeLock and then write the registry entry.
 func (r *registration) incrementGeneration() error {
-	r.generationAt = r.cfg.Now()
-	next := r.generation + 1
+	r.diskGenerationAt = r.cfg.Now()
+	next := r.diskGeneration + 1
 	if err := disk.WriteFile(r.generationFile(), strconv.AppendUint(nil, next, 10)); err != nil {
 		return fmt.Errorf("write disk generation: %w", err)
 	}
-	r.generation = next
+	r.diskGeneration = next
 	return nil
 }
 
-// heartbeat increments and registers the disk generation once per state.HeartbeatInterval.
-func (r *registration) heartbeat(ctx context.Context) error {
+// advanceDiskGeneration increments the disk generation and writes it to the registry, once per state.HeartbeatInterval.
+func (r *registration) advanceDiskGeneration(ctx context.Context) error {
 	if err := r.writeLock.Acquire(ctx, 1); err != nil {
 		return err
 	}
 	defer r.writeLock.Release(1)
-	due := r.generation != 0 && r.cfg.Now().Sub(r.generationAt) >= state.HeartbeatInterval
+	due := r.diskGeneration != 0 && r.cfg.Now().Sub(r.diskGenerationAt) >= state.HeartbeatInterval
 	if !due || !r.isActive() || r.deregistered.Load() {
 		return nil
 	}
@@ -288,13 +290,13 @@ func readGeneration(file string) (uint64, error) {
 	return n, nil
 }
 
-// clearLoss makes the ingester count toward read quorums again.
+// clearLoss removes the data loss from the registry and the disk, so the ingester counts toward read quorums again.
 func (r *registration) clearLoss(ctx context.Context) error {
-	lost := r.lost.Swap(nil)
+	lost := r.loss.Swap(nil)
 	if err := r.writeEntry(ctx); err != nil {
-		r.lost.CompareAndSwap(nil, lost)
+		r.loss.CompareAndSwap(nil, lost)
 		return err
 	}
-	notify(r.refresh)
+	notify(r.wakeViewLoop)
 	return nil
 }

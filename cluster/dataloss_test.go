@@ -15,7 +15,7 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// A loss that cannot be written to a full disk is still kept in memory and in the registry.
+// If data loss cannot be recorded on disk because the disk is full, it is still kept in memory and in the registry.
 func TestDataLossWithFullDisk(t *testing.T) {
 	c, ctx := newMember(t), t.Context()
 	c.put(t, registry.Entry{Name: "i", Held: slots.Of(1, 2)})
@@ -24,16 +24,16 @@ func TestDataLossWithFullDisk(t *testing.T) {
 	require.NoError(t, os.Mkdir(tmpPath, 0o777)) // Makes writes to the file fail.
 	require.Error(t, c.registration.reportCorruption())
 	require.NoError(t, c.registration.restoreLoss(ctx))
-	require.NotNil(t, c.registration.lost.Load(), "the loss is kept in memory")
-	require.Equal(t, slots.Of(1, 2), c.registration.lost.Load().slots)
+	require.NotNil(t, c.registration.loss.Load(), "the loss is kept in memory")
+	require.Equal(t, slots.Of(1, 2), c.registration.loss.Load().slots)
 
 	require.NoError(t, c.markActive())
 	require.Error(t, c.registration.writeEntry(ctx))
 	require.True(t, c.registration.needsWrite(), "the write must be retried")
-	c.registration.lost.Store(nil)
+	c.registration.loss.Store(nil)
 	require.NoError(t, c.registration.restoreLoss(ctx), "after a restart")
-	require.NotNil(t, c.registration.lost.Load(), "restored from the registry")
-	require.Equal(t, slots.Of(1, 2), c.registration.lost.Load().slots)
+	require.NotNil(t, c.registration.loss.Load(), "restored from the registry")
+	require.Equal(t, slots.Of(1, 2), c.registration.loss.Load().slots)
 
 	require.NoError(t, os.Remove(tmpPath))
 	require.NoError(t, c.registration.writeEntry(ctx))
@@ -53,28 +53,29 @@ func TestCombineLosses(t *testing.T) {
 	require.Equal(t, &localLoss{slots.Of(4), noon.Add(time.Minute), 2}, combineLosses(entry, nil, nil))
 	allSlots := &localLoss{slots.All(), noon.Add(time.Hour), 1}
 	require.Equal(t, &localLoss{slots.Of(3, 4), noon.Add(time.Hour), 1}, combineLosses(entry, nil, allSlots),
-		"narrowed to the registered slots")
-	require.Equal(t, slots.All(), combineLosses(nil, stored, allSlots).slots, "without the registry")
+		"a loss of all slots is narrowed to the registered ones")
+	require.Equal(t, slots.All(), combineLosses(nil, stored, allSlots).slots, "no registry entry to narrow it to")
 }
 
 func TestRepeatedDataLossAccumulates(t *testing.T) {
 	c := newMember(t)
 	first := c.cfg.Now().Add(-time.Hour)
-	c.registration.lost.Store(&localLoss{slots.Of(1, 2), first, 1})
+	c.registration.loss.Store(&localLoss{slots.Of(1, 2), first, 1})
 	held := slots.Of(2, 3)
-	c.registration.written.Store(&held)
+	c.registration.entrySlots.Store(&held)
 	require.NoError(t, c.registration.reportCorruption())
-	require.Equal(t, slots.Of(1, 2, 3), c.registration.lost.Load().slots)
-	require.True(t, c.registration.lost.Load().at.After(first))
-	require.Zero(t, c.registration.lost.Load().watermark, "the second loss has no watermark")
+	require.Equal(t, slots.Of(1, 2, 3), c.registration.loss.Load().slots)
+	require.True(t, c.registration.loss.Load().detectedAt.After(first))
+	require.Zero(t, c.registration.loss.Load().watermark, "the second loss has no watermark")
 }
 
-// A process that yields its name misses all of its successor's writes until it restarts.
+// A process that gives up its node name to a newer one misses all writes to that process. If it is restarted, its data
+// loss must therefore include the other process's slots and extend to the time of the restart.
 func TestDataLossAfterYieldingName(t *testing.T) {
 	c, ctx, stopped := newMember(t), t.Context(), false
 	c.shutdown = func() { stopped = true }
 	held := slots.Of(1, 2)
-	c.registration.written.Store(&held)
+	c.registration.entrySlots.Store(&held)
 	require.NoError(t, os.WriteFile(c.registration.registeredFile(), nil, 0o666))
 	c.yieldName(gossip.Meta{Name: "i", Process: 2, Started: noon})
 	require.True(t, stopped)
@@ -84,24 +85,25 @@ func TestDataLossAfterYieldingName(t *testing.T) {
 
 	c.put(t, registry.Entry{Name: "i", Held: slots.Of(2, 3)})
 	c.successor.Store(nil)
-	c.registration.lost.Store(nil)
+	c.registration.loss.Store(nil)
 	restartedAt := time.Now()
 	require.NoError(t, c.registration.restoreLoss(ctx))
-	require.Equal(t, slots.Of(1, 2, 3), c.registration.lost.Load().slots)
-	require.False(t, c.registration.lost.Load().at.Before(restartedAt))
+	require.Equal(t, slots.Of(1, 2, 3), c.registration.loss.Load().slots)
+	require.False(t, c.registration.loss.Load().detectedAt.Before(restartedAt))
 	stored, err := readLoss(c.registration.registeredFile())
 	require.NoError(t, err)
-	require.Equal(t, slots.All(), stored.closeAt(noon, nil).slots, "without the registry")
+	require.Equal(t, slots.All(), stored.closeOpenEnded(noon, nil).slots, "no registry entry to limit the slots")
 }
 
-// A restored disk is detected as data loss, and a crash during startup is not mistaken for one.
+// A disk restored from an older copy is detected as data loss, because its generation counter is lower than the one in
+// the registry. A crash during startup must not be mistaken for a restore.
 func TestRestoredDiskDetected(t *testing.T) {
 	t.Parallel()
 	c, ctx := newMember(t), t.Context()
 	restart := func() {
-		c.registration.generation = 0
-		c.registration.lost.Store(nil)
-		c.registration.written.Store(nil)
+		c.registration.diskGeneration = 0
+		c.registration.loss.Store(nil)
+		c.registration.entrySlots.Store(nil)
 	}
 	entry := func() *registry.Entry { return c.entry(t) }
 	c.put(t, registry.Entry{Name: "i", Held: slots.Of(1, 2)})
@@ -109,14 +111,14 @@ func TestRestoredDiskDetected(t *testing.T) {
 	for n := range uint64(3) {
 		restart()
 		require.NoError(t, c.ensureRegistered(ctx))
-		require.Nil(t, c.registration.lost.Load())
-		require.Equal(t, n+1, entry().DiskGeneration, "registered before activation")
+		require.Nil(t, c.registration.loss.Load())
+		require.Equal(t, n+1, entry().DiskGeneration, "each start must increment the registered generation")
 	}
 	restart()
 	require.NoError(t, c.registration.initGeneration(entry())) // Crash before the registry write.
 	restart()
 	require.NoError(t, c.ensureRegistered(ctx))
-	require.Nil(t, c.registration.lost.Load())
+	require.Nil(t, c.registration.loss.Load())
 	require.Equal(t, uint64(5), entry().DiskGeneration)
 
 	restart()
@@ -124,8 +126,8 @@ func TestRestoredDiskDetected(t *testing.T) {
 	require.NoError(t, c.registration.initGeneration(entry())) // Crash after detecting the loss.
 	restart()
 	require.NoError(t, c.ensureRegistered(ctx))
-	require.NotNil(t, c.registration.lost.Load(), "restored from disk")
-	require.Equal(t, slots.Of(1, 2), c.registration.lost.Load().slots)
+	require.NotNil(t, c.registration.loss.Load(), "the loss detected before the crash must be read back from disk")
+	require.Equal(t, slots.Of(1, 2), c.registration.loss.Load().slots)
 	require.Equal(t, uint64(7), entry().DiskGeneration)
 
 	// If the bucket is unavailable at startup, the next registry write detects the restore.
@@ -136,34 +138,35 @@ func TestRestoredDiskDetected(t *testing.T) {
 	require.NoError(t, c.registration.writeEntry(ctx))
 	require.Equal(t, slots.Of(1, 2), entry().Lost)
 
-	// The heartbeat detects a snapshot taken while the process was running.
+	// The generation also advances hourly, to detect the restore of a snapshot taken while the process was running.
 	require.NoError(t, c.registration.clearLoss(ctx))
-	copied := entry().DiskGeneration
-	require.NoError(t, c.registration.heartbeat(ctx))
-	require.Equal(t, copied, entry().DiskGeneration, "heartbeat is not due")
+	snapshotGeneration := entry().DiskGeneration
+	require.NoError(t, c.registration.advanceDiskGeneration(ctx))
+	require.Equal(t, snapshotGeneration, entry().DiskGeneration, "must not advance before HeartbeatInterval")
 	c.clockOffset = state.HeartbeatInterval
-	require.NoError(t, c.registration.heartbeat(ctx))
-	require.Equal(t, copied+1, entry().DiskGeneration)
-	require.NoError(t, c.registration.heartbeat(ctx))
-	require.Equal(t, copied+1, entry().DiskGeneration)
+	require.NoError(t, c.registration.advanceDiskGeneration(ctx))
+	require.Equal(t, snapshotGeneration+1, entry().DiskGeneration)
+	require.NoError(t, c.registration.advanceDiskGeneration(ctx))
+	require.Equal(t, snapshotGeneration+1, entry().DiskGeneration)
 	restart()
 	require.NoError(t, os.WriteFile(c.registration.registeredFile(), nil, 0o666))
-	require.NoError(t, os.WriteFile(c.registration.generationFile(), strconv.AppendUint(nil, copied, 10), 0o666))
+	restored := strconv.AppendUint(nil, snapshotGeneration, 10)
+	require.NoError(t, os.WriteFile(c.registration.generationFile(), restored, 0o666))
 	require.NoError(t, c.ensureRegistered(ctx))
-	require.NotNil(t, c.registration.lost.Load())
+	require.NotNil(t, c.registration.loss.Load())
 }
 
 func TestEmptyDiskLoss(t *testing.T) {
 	require.Nil(t, emptyDiskLoss(nil, noon), "not registered")
 	require.Nil(t, emptyDiskLoss(&registry.Entry{Held: slots.All(), Joining: true}, noon), "never active")
 	require.Nil(t, emptyDiskLoss(&registry.Entry{}, noon))
-	twice := emptyDiskLoss(&registry.Entry{
+	repeatedLoss := emptyDiskLoss(&registry.Entry{
 		Held: slots.Of(1), Watermark: 6, Lost: slots.Of(2), LostAt: noon.Add(-time.Hour), LostWatermark: 5,
 	}, noon)
-	require.Equal(t, &localLoss{slots.Of(1, 2), noon, 5}, twice)
+	require.Equal(t, &localLoss{slots.Of(1, 2), noon, 5}, repeatedLoss)
 
 	file := filepath.Join(t.TempDir(), "registered")
-	for _, l := range []*localLoss{nil, twice} {
+	for _, l := range []*localLoss{nil, repeatedLoss} {
 		require.NoError(t, l.save(file))
 		got, err := readLoss(file)
 		require.NoError(t, err)

@@ -32,30 +32,30 @@ type clusterStatus struct {
 	Members           []memberStatus `json:"members"`
 }
 
-// slotStatus counts slots by the number of writable owners.
+// slotStatus counts slots (shards) by how many of the ingesters assigned to them accept writes.
 type slotStatus struct {
 	Total       int `json:"total"`
-	Healthy     int `json:"healthy"`     // All owners.
-	Degraded    int `json:"degraded"`    // A quorum, but not all owners.
+	Healthy     int `json:"healthy"`     // All of them.
+	Degraded    int `json:"degraded"`    // A quorum, but not all.
 	Unavailable int `json:"unavailable"` // No quorum.
 }
 
 type memberStatus struct {
-	Name       string    `json:"name"`
-	Roles      string    `json:"roles"`
-	State      string    `json:"state"`
-	Alive      bool      `json:"alive"`
-	Since      time.Time `json:"since"`
-	Zone       string    `json:"zone,omitempty"`
-	Host       string    `json:"host,omitempty"`
-	Started    time.Time `json:"started"`
-	Version    string    `json:"version"`
-	HTTP       string    `json:"http,omitempty"`
-	GRPC       string    `json:"grpc,omitempty"`
-	SlotsOwned int       `json:"slotsOwned"`
-	SlotsHeld  int       `json:"slotsHeld"`
-	Pending    int       `json:"blocksPendingUpload"`
-	Error      string    `json:"error,omitempty"` // Why the ingester is unhealthy.
+	Name           string    `json:"name"`
+	Roles          string    `json:"roles"`
+	State          string    `json:"state"`
+	Alive          bool      `json:"alive"`
+	Since          time.Time `json:"since"`
+	Zone           string    `json:"zone,omitempty"`
+	Host           string    `json:"host,omitempty"`
+	Started        time.Time `json:"started"`
+	Version        string    `json:"version"`
+	HTTP           string    `json:"http,omitempty"`
+	GRPC           string    `json:"grpc,omitempty"`
+	SlotsOwned     int       `json:"slotsOwned"`
+	SlotsHeld      int       `json:"slotsHeld"`
+	PendingUploads int       `json:"blocksPendingUpload"`
+	Error          string    `json:"error,omitempty"` // Why the ingester is unhealthy.
 }
 
 func (c *Cluster) status(ready func() error) clusterStatus {
@@ -81,7 +81,7 @@ func (c *Cluster) status(ready func() error) clusterStatus {
 		s.Members = append(s.Members, memberStatus{
 			Name: m.Name, Roles: m.Roles.String(), State: m.State.String(), Alive: m.Alive, Since: m.Since.UTC(),
 			Zone: m.Zone, Host: m.Host, Started: m.Started.UTC(), Version: m.Version, HTTP: m.HTTP, GRPC: m.GRPC,
-			SlotsOwned: owned.Len(), SlotsHeld: m.Held.Len(), Pending: int(m.Pending), Error: r.Reason,
+			SlotsOwned: owned.Len(), SlotsHeld: m.Held.Len(), PendingUploads: int(m.PendingUploads), Error: r.Reason,
 		})
 	}
 	for _, r := range v.Replicas { // Ingesters known only from the registry.
@@ -124,7 +124,7 @@ func serveStatus(w http.ResponseWriter, r *http.Request, s clusterStatus) {
 // a supervisor such as Kubernetes does not restart it and make it rejoin.
 func (c *Cluster) serveLeave(w http.ResponseWriter, r *http.Request) {
 	if !c.isActive() {
-		http.Error(w, "cannot leave while starting", http.StatusServiceUnavailable)
+		http.Error(w, "cannot leave the cluster while starting", http.StatusServiceUnavailable)
 		return
 	}
 	force := r.FormValue("force") == "true"
@@ -171,7 +171,7 @@ func (c *Cluster) serveForget(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, err.Error(), series.KindOf(err).HTTPStatus())
 		return
 	}
-	fmt.Fprintf(w, "forgot ingester %s; unshipped samples without another replica are lost\n", name)
+	fmt.Fprintf(w, "forgot ingester %s; samples that were stored only on it are lost\n", name)
 }
 
 var statusTemplate = template.Must(template.New("cluster").Parse(`<!doctype html>
@@ -192,7 +192,7 @@ td, th { text-align: left; padding: .2rem .6rem; border-bottom: 1px solid #8884 
 <th>slots owned<th>slots held<th>blocks pending upload<th>up since<th>version<th>HTTP
 {{range .Members}}<tr><td>{{.Name}}<td>{{.Roles}}
 <td>{{if .Error}}<span class="bad">{{.Error}}</span>{{else}}{{.State}}{{end}}
-<td>{{.Zone}}<td>{{.Host}}<td>{{.SlotsOwned}}<td>{{.SlotsHeld}}<td>{{.Pending}}
+<td>{{.Zone}}<td>{{.Host}}<td>{{.SlotsOwned}}<td>{{.SlotsHeld}}<td>{{.PendingUploads}}
 <td>{{if not .Started.IsZero}}{{.Started.Format "2006-01-02 15:04:05"}}{{end}}
 <td>{{.Version}}<td>{{if .HTTP}}<a href="http://{{.HTTP}}/">{{.HTTP}}</a>{{end}}
 {{end}}</table>

@@ -73,8 +73,8 @@ func (c *Cluster) awaitPeer(ctx context.Context) {
 	}
 }
 
-// checkCanRegister returns an error if this new ingester may be using another cluster's bucket. A stray entry there
-// would count as an unreachable ingester and fail that cluster's queries.
+// checkCanRegister returns an error if this new ingester may be using another cluster's bucket. If it registered there,
+// that cluster would see it as an unreachable ingester and fail queries.
 func (c *Cluster) checkCanRegister(ctx context.Context) error {
 	cfg, s := c.cfg, c.gossip.Snapshot()
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
@@ -84,7 +84,8 @@ func (c *Cluster) checkCanRegister(ctx context.Context) error {
 		return err
 	}
 	entries, _ = state.SplitMarkers(entries)
-	rejoining := state.WasActive(cfg.NodeName, entries) && c.isAlone() // New disk after a full outage.
+	// After a full outage, the first ingester to start sees no peers. Its old entry shows that it belongs here.
+	rejoining := state.WasActive(cfg.NodeName, entries) && c.isAlone()
 	others := state.OtherIngesters(cfg.NodeName, entries)
 	if len(others) > 0 && !state.HasPeerIngester(s, cfg.NodeName) && !rejoining {
 		return clusterNotFoundError(others)
@@ -101,7 +102,7 @@ func clusterNotFoundError(others []string) error {
 // isAlone reports whether this ingester has waited long enough to conclude that no other is running. After a full
 // outage, the first ingester must become ready on its own, because an ordered rollout starts the others only then.
 func (c *Cluster) isAlone() bool {
-	wait := time.Minute // Running members try to rejoin every 15 s.
+	wait := time.Minute // Long enough to be found, since running members contact missing peers about every 15 s.
 	if c.cfg.FastGossip {
 		wait = 5 * time.Second
 	}
@@ -137,8 +138,8 @@ func (c *Cluster) Ready() error {
 	return nil
 }
 
-// ReadyForNext returns an error if a rolling restart must not proceed although this member is Ready, because its
-// ingester is recovering from data loss or rejecting writes.
+// ReadyForNext returns an error if a rolling restart must not move on to the next member, because the local ingester
+// is recovering from data loss or rejecting writes. It is meant to be checked in addition to Ready.
 func (c *Cluster) ReadyForNext() error {
 	if c.ingester == nil {
 		return nil
@@ -153,11 +154,11 @@ func (c *Cluster) ReadyForNext() error {
 // wrong gossip key or join address, it never sees any of the registered ingesters.
 func (c *Cluster) checkDiscovery() error {
 	v := c.current.Load()
-	noRegistry := v.read.Err != nil
+	registryUnread := v.read.Err != nil
 	switch {
 	case v.BucketErr != nil:
 		return v.BucketErr
-	case noRegistry && (c.cfg.Roles.Has(gossip.Querier) || c.firstContact.Load() == nil && !c.isAlone()):
+	case registryUnread && (c.cfg.Roles.Has(gossip.Querier) || c.firstContact.Load() == nil && !c.isAlone()):
 		return series.Errorf(series.Unavailable, "member is starting: %w", v.read.Err)
 	case len(v.OtherIngesters) > 0 && c.firstContact.Load() == nil && !c.isAlone():
 		return clusterNotFoundError(v.OtherIngesters)

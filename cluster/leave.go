@@ -14,15 +14,12 @@ import (
 )
 
 // leaveGrace is how long a leaving ingester keeps accepting writes while distributors learn of the change. A write
-// rejected after that either reaches quorum on the other replicas or is retried by the client.
-const (
-	leaveGrace     = 5 * time.Second
-	leaveGraceFast = time.Second
-)
+// rejected after that either reaches a quorum on the other ingesters or is retried by the client.
+const leaveGrace = 5 * time.Second
 
-// leave permanently removes the member. An ingester gives up its slots, stops writes, uploads all data and deregisters;
-// if any step fails, it returns to service. Unless force is set, it does not leave if that would break a write quorum,
-// and it waits for its own data loss to be recovered.
+// leave permanently removes the member. An ingester gives up its slots (shards), stops accepting writes, uploads all
+// data and deregisters; if any step fails, it returns to service. Unless force is set, it does not leave if that would
+// break a write quorum, and it waits until any data that it has lost is recovered.
 func (c *Cluster) leave(ctx context.Context, force bool) error {
 	if err := c.gossip.Update(func(s *gossip.Meta) { s.State = gossip.Leaving }); err != nil {
 		return fmt.Errorf("announce leaving state: %w", err)
@@ -32,7 +29,7 @@ func (c *Cluster) leave(ctx context.Context, force bool) error {
 	}
 	grace := leaveGrace
 	if c.cfg.FastGossip {
-		grace = leaveGraceFast
+		grace = time.Second
 	}
 	err := sleep(ctx, grace)
 	if err == nil && !force {
@@ -55,10 +52,10 @@ func (c *Cluster) leave(ctx context.Context, force bool) error {
 }
 
 // checkCanLeave returns an error if leaving would break a write quorum, taking into account other ingesters that
-// started leaving at the same time. They decide in reverse name order, gossipDelay apart, so that only as many abort as
-// necessary.
+// started leaving at the same time. So that only as many abort as necessary, they take turns in reverse name order:
+// each waits one gossipDelay for every ingester ahead of it, in case that one returns to service.
 func (c *Cluster) checkCanLeave(ctx context.Context) error {
-	for rounds := state.LeavingAfter(c.current.Load().Gossip, c.cfg.NodeName); ; rounds-- {
+	for rounds := state.CountLeavingAfter(c.current.Load().Gossip, c.cfg.NodeName); ; rounds-- {
 		err := c.checkQuorumWithoutSelf()
 		if err == nil {
 			return nil
@@ -97,12 +94,12 @@ func (c *Cluster) flushToBucket(ctx context.Context) error {
 		if err := flush(); err != nil {
 			return err
 		}
-		if c.ingester.Uploads() == uploads {
+		if c.ingester.Uploads() == uploads { // Otherwise, wait for the new blocks as well.
 			break
 		}
 	}
 	if quarantined, err := c.ingester.Quarantined(); len(quarantined) > 0 || err != nil {
-		c.log.Warn("quarantined data was not uploaded, keep it if other replicas may be missing",
+		c.log.Warn("quarantined data was not uploaded, keep this disk in case no other ingester has the samples",
 			"dirs", quarantined, "err", err)
 	}
 	return nil
@@ -112,13 +109,13 @@ func (c *Cluster) flushToBucket(ctx context.Context) error {
 // loss, and queriers could mistake an incomplete result for a complete one.
 func (c *Cluster) awaitRecovery(ctx context.Context) error {
 	logged := false
-	for c.registration.lost.Load() != nil && c.cfg.ReplicationFactor > 1 {
+	for c.registration.loss.Load() != nil && c.cfg.ReplicationFactor > 1 {
 		if !logged {
 			c.log.Warn("waiting for data loss recovery before leaving, use /cluster/forget to skip")
 			logged = true
 		}
-		notify(c.reread)
-		notify(c.rewrite)
+		notify(c.wakeRegistryReader)
+		notify(c.wakeRegistryWriter)
 		if err := sleep(ctx, 5*gossipDelay); err != nil {
 			return err
 		}
@@ -128,7 +125,7 @@ func (c *Cluster) awaitRecovery(ctx context.Context) error {
 
 // abortLeave returns the ingester to service.
 func (c *Cluster) abortLeave() error {
-	c.registration.invalidate() // The entry may have been removed.
+	c.registration.invalidate() // The registry entry may have been removed already, so write it again.
 	c.deregistered.Store(false)
 	c.ingester.ResumeWrites()
 	return c.gossip.Update(func(s *gossip.Meta) {

@@ -9,7 +9,7 @@ import (
 )
 
 // nameConflictLoop handles other live processes with this member's name. Writes are split between such processes, so
-// neither is a complete replica: both record data loss, and the older one exits.
+// neither has all samples: both record data loss, and the older one exits.
 func (c *Cluster) nameConflictLoop(ctx context.Context) {
 	for {
 		select {
@@ -31,7 +31,7 @@ func (c *Cluster) yieldName(to gossip.Meta) {
 	if c.ingester != nil {
 		c.ingester.StopWrites()
 		if err := c.registration.recordLoss("node name taken over by a newer process"); err != nil {
-			c.log.Error("failed to record data loss, wipe the data directory before restarting", "err", err)
+			c.log.Error("failed to persist data loss, wipe the data directory before restarting", "err", err)
 		}
 	}
 	if c.ingester != nil && c.isActive() {
@@ -48,7 +48,7 @@ func (c *Cluster) takeOverName(other gossip.Meta) {
 		return
 	}
 	if err := c.registration.recordLoss("an older process accepted samples under this node name"); err != nil {
-		c.log.Error("failed to record data loss", "err", err)
+		c.log.Error("failed to persist data loss on disk, will retry with the next registry write", "err", err)
 	}
 }
 

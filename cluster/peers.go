@@ -16,8 +16,8 @@ import (
 
 // endpoint identifies one process at one address.
 type endpoint struct {
-	address string
-	process uint64 // See gossip.Meta.Process.
+	address   string
+	processID uint64 // See gossip.Meta.Process.
 }
 
 // peer is a connection to an ingester.
@@ -28,8 +28,8 @@ type peer struct {
 	store *storerpc.Client
 }
 
-// connect reconciles c.peers with the reachable replicas. Connections are bound to a process ID: a restarted ingester
-// may have lost its disk, so it must only serve clients that have seen its new metadata.
+// connect updates c.peers to hold one connection per reachable ingester. Each is bound to a process ID, because a
+// restarted ingester may have lost its disk and must only serve clients that have learned of that through gossip.
 func (c *Cluster) connect(s *gossip.Snapshot, replicas []state.Replica) {
 	wanted := map[string]endpoint{}
 	for _, r := range replicas {
@@ -45,7 +45,7 @@ func (c *Cluster) connect(s *gossip.Snapshot, replicas []state.Replica) {
 			}
 			continue
 		}
-		opts := append(transport.ForMember(name, ep.process), c.dialOpts...)
+		opts := append(transport.ForMember(name, ep.processID), c.dialOpts...)
 		conn, err := grpc.NewClient("passthrough:///"+ep.address, opts...)
 		if err != nil {
 			c.log.Error("failed to create gRPC client", "member", name, "address", ep.address, "err", err)

@@ -10,11 +10,15 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// When an ingester loses data, its peers may hold the last replica of acknowledged samples. Each peer that shares an
-// affected slot performs a recovery upload of all its data, including the head, and records that in its registry entry.
-// The loss is resolved once all these uploads are visible to queriers.
+// When an ingester loses data, its peers may hold the last replica of acknowledged samples. Recovery does not copy
+// those samples back, but gets them into the bucket:
+//
+//  1. The loss appears in the registry, with the affected slots (shards); see state.Loss.
+//  2. Each peer that has one of those slots uploads all of its data, including the TSDB head, and notes this "recovery
+//     upload" in its own registry entry.
+//  3. Once all queriers have had time to discover the uploads, resolveLosses removes the loss from the registry.
 
-// recoveryLoop performs recovery uploads. Failures back off exponentially, because each attempt uploads all data.
+// recoveryLoop performs recovery uploads. It backs off exponentially after a failure, because attempts are expensive.
 func (c *Cluster) recoveryLoop(ctx context.Context) {
 	const pollInterval, maxBackoff = time.Second, time.Hour
 	delay, backoff := pollInterval, time.Minute
@@ -44,7 +48,7 @@ func (c *Cluster) pendingLosses() (losses []state.Loss) {
 		return nil
 	}
 	for _, l := range v.Losses {
-		uploaded := c.registration.recoveryUploads()[l.Name] >= l.Time // The entry may not show this yet.
+		uploaded := c.registration.recoveryUploads()[l.Name] >= l.Time // May be newer than v.Entries.
 		if !uploaded && slices.Contains(l.PendingUploaders(v.Entries), c.cfg.NodeName) {
 			losses = append(losses, l)
 		}
@@ -52,7 +56,7 @@ func (c *Cluster) pendingLosses() (losses []state.Loss) {
 	return losses
 }
 
-// uploadForRecovery uploads all local data and schedules a registry write to record that.
+// uploadForRecovery uploads all local data and schedules a registry write that records the upload for each loss.
 func (c *Cluster) uploadForRecovery(ctx context.Context, losses []state.Loss) error {
 	// A write that the peer acknowledged before its loss may still be in flight to this ingester.
 	if err := sleep(ctx, c.cfg.maxWriteDelay()); err != nil {
@@ -62,7 +66,7 @@ func (c *Cluster) uploadForRecovery(ctx context.Context, losses []state.Loss) er
 		return err
 	}
 	uploads := map[string]int64{}
-	for _, l := range c.current.Load().Losses { // Drops the records of resolved losses.
+	for _, l := range c.current.Load().Losses { // Keep earlier uploads only if their loss is still unresolved.
 		if at, ok := c.registration.recoveryUploads()[l.Name]; ok {
 			uploads[l.Name] = at
 		}
@@ -70,20 +74,20 @@ func (c *Cluster) uploadForRecovery(ctx context.Context, losses []state.Loss) er
 	for _, l := range losses {
 		uploads[l.Name] = l.Time
 	}
-	c.registration.uploads.Store(&uploads)
+	c.registration.uploadedForLoss.Store(&uploads)
 	c.registration.invalidate()
-	notify(c.rewrite)
+	notify(c.wakeRegistryWriter)
 	return nil
 }
 
-// resolveLosses clears each loss whose recovery uploads have been complete for VisibleAfter.
+// resolveLosses clears each loss whose recovery uploads all completed at least Config.VisibleAfter ago.
 func (c *Cluster) resolveLosses(ctx context.Context) {
 	cfg, v := c.cfg, c.current.Load()
 	if cfg.ReplicationFactor < 2 || !c.isActive() || c.deregistered.Load() {
 		return
 	}
-	prev := c.recoveredAt
-	c.recoveredAt = map[state.Loss]time.Time{}
+	prev := c.uploadsCompleteAt
+	c.uploadsCompleteAt = map[state.Loss]time.Time{}
 	for _, l := range v.Losses {
 		if len(l.PendingUploaders(v.Entries)) > 0 {
 			continue
@@ -92,28 +96,29 @@ func (c *Cluster) resolveLosses(ctx context.Context) {
 		if !ok {
 			since = cfg.Now()
 		}
-		c.recoveredAt[l] = since
+		c.uploadsCompleteAt[l] = since
 		if cfg.Now().Sub(since) < cfg.VisibleAfter {
 			continue
 		}
 		if err := c.resolveLoss(ctx, l); err != nil {
-			c.log.Warn("failed to resolve data loss", "member", l.Name, "err", err)
+			c.log.Warn("failed to clear recovered data loss from registry, will retry", "member", l.Name, "err", err)
 		}
 	}
 }
 
-// resolveLoss removes l from the registry. A running ingester's loss is only cleared by that ingester.
+// resolveLoss removes l from the registry. Any ingester may delete the entry of an abandoned ingester or an
+// under-replication marker, but a running ingester's entry is updated only by that ingester.
 func (c *Cluster) resolveLoss(ctx context.Context, l state.Loss) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
 	if !l.RemoveEntry {
-		lost := c.registration.lost.Load()
-		if l.Name != c.cfg.NodeName || lost == nil || lost.at.UnixMilli() != l.Time {
-			return nil // Not the local ingester's latest loss.
+		lost := c.registration.loss.Load()
+		if l.Name != c.cfg.NodeName || lost == nil || lost.detectedAt.UnixMilli() != l.Time {
+			return nil // The loss is another ingester's, or this one has lost more data since.
 		}
-		c.log.Info("data loss recovery complete", "lost_at", lost.at)
-		if peers := l.AlsoLostBy(c.current.Load().Entries); len(peers) >= c.cfg.ReplicationFactor/2 {
-			c.log.Error("multiple replicas lost data, samples stored only on them are unrecoverable",
+		c.log.Info("data loss recovery complete", "lost_at", lost.detectedAt)
+		if peers := l.PeersWithLoss(c.current.Load().Entries); len(peers) >= c.cfg.ReplicationFactor/2 {
+			c.log.Error("peers lost data in the same slots, samples stored only on the affected ingesters are unrecoverable",
 				"peers", state.FormatNames(peers))
 		}
 		return c.registration.clearLoss(ctx)
@@ -124,20 +129,19 @@ func (c *Cluster) resolveLoss(ctx context.Context, l state.Loss) error {
 	if err != nil || !removed {
 		return err
 	}
-	c.log.Info("data loss recovery complete", "member", l.Name, "written", time.UnixMilli(l.Time))
-	notify(c.reread)
+	c.log.Info("data loss recovery complete", "member", l.Name, "last_registered", time.UnixMilli(l.Time))
+	notify(c.wakeRegistryReader)
 	return nil
 }
 
-// recoveryTimeout limits how long recovery blocks a rolling restart. A recovery that takes longer may need the peers to
-// be restarted.
+// recoveryTimeout limits how long recovery blocks a rolling restart, since a stuck peer may need that very restart.
 const recoveryTimeout = time.Hour
 
-// checkRecovered returns an error while this ingester's data loss makes it unsafe to stop its peers. To avoid
-// deadlocking an ordered rollout, it returns nil if recovery depends on a peer that is down.
+// checkRecovered returns an error while this ingester's data loss makes it unsafe to stop its peers. It returns nil if
+// recovery needs a peer that is down, because an ordered rollout may not start that peer until this one is ready.
 func (c *Cluster) checkRecovered() error {
-	cfg, v, lost := c.cfg, c.current.Load(), c.registration.lost.Load()
-	if lost == nil || cfg.ReplicationFactor < 2 || cfg.Now().Sub(lost.at) > recoveryTimeout {
+	cfg, v, lost := c.cfg, c.current.Load(), c.registration.loss.Load()
+	if lost == nil || cfg.ReplicationFactor < 2 || cfg.Now().Sub(lost.detectedAt) > recoveryTimeout {
 		return nil
 	}
 	for _, l := range v.Losses {

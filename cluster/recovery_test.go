@@ -11,7 +11,9 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// Every kind of loss is resolved once all peers' recovery uploads are visible.
+// Data loss is cleared from the registry once every peer has uploaded all its data (a recovery upload) and queriers
+// have had time to see it. The test covers each kind of state.Loss: a running ingester that lost data, an abandoned
+// ingester and an under-replication marker. The local ingester is "i".
 func TestDataLossRecovery(t *testing.T) {
 	t.Parallel()
 	c, ctx := newMember(t), t.Context()
@@ -50,7 +52,7 @@ func TestDataLossRecovery(t *testing.T) {
 		"lost": now.UnixMilli(), "abandoned": now.Add(-20 * time.Hour).UnixMilli(), markerName("x"): now.UnixMilli(),
 	}, registered("i").RecoveryUploads)
 	c.resolveLosses(ctx)
-	require.NotNil(t, registered("abandoned"), "a recovery upload is pending")
+	require.NotNil(t, registered("abandoned"), `ingester "lost" has not uploaded its data yet`)
 	putLostPeer(map[string]int64{"abandoned": now.UnixMilli(), markerName("x"): now.UnixMilli()})
 	c.cfg.VisibleAfter = time.Hour
 	refresh()
@@ -60,33 +62,33 @@ func TestDataLossRecovery(t *testing.T) {
 	refresh()
 	c.resolveLosses(ctx)
 	require.Nil(t, registered("abandoned"))
-	require.NotNil(t, registered(markerName("x")), "the abandoned ingester was still a pending uploader")
+	require.NotNil(t, registered(markerName("x")), "the marker was still waiting for the abandoned ingester's upload")
 	refresh()
 	c.resolveLosses(ctx)
 	c.clockOffset += time.Hour
 	refresh()
 	c.resolveLosses(ctx)
 	require.Nil(t, registered(markerName("x")))
-	require.NotNil(t, registered("lost"), "a running ingester clears its own loss")
+	require.NotNil(t, registered("lost"), "must not remove the entry of a running peer")
 
 	// Now the local ingester loses data as well.
 	require.NoError(t, c.registration.reportCorruption())
 	require.NoError(t, c.registration.writeEntry(ctx))
-	at := c.registration.lost.Load().at.UnixMilli()
+	at := c.registration.loss.Load().detectedAt.UnixMilli()
 	refresh()
 	c.resolveLosses(ctx)
 	c.clockOffset += time.Hour
 	refresh()
 	c.resolveLosses(ctx)
-	require.NotNil(t, c.registration.lost.Load(), "the peer's upload is pending")
+	require.NotNil(t, c.registration.loss.Load(), "the peer's upload is pending")
 	putLostPeer(map[string]int64{"i": at})
 	refresh()
 	c.resolveLosses(ctx)
-	require.NotNil(t, c.registration.lost.Load())
+	require.NotNil(t, c.registration.loss.Load())
 	c.clockOffset += time.Hour
 	refresh()
 	c.resolveLosses(ctx)
-	require.Nil(t, c.registration.lost.Load(), "overlapping losses must not block each other")
+	require.Nil(t, c.registration.loss.Load(), "the peer's own data loss must not block local recovery")
 	require.Empty(t, registered("i").Lost)
 	stored, err := readLoss(c.registration.registeredFile())
 	require.NoError(t, err)

@@ -20,50 +20,51 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// registration maintains the local ingester's registry entry and the related state files. Only this process writes the
-// entry, but peers may remove it. Updates are ordered so that the entry remains correct after a crash at any point:
+// registration maintains the local ingester's registry.Entry, which tells queriers what data the ingester may have, and
+// the related files on disk. Only this process writes the entry, but peers may remove it. Updates are ordered so that
+// the entry remains correct after a crash at any point:
 //
-//   - A slot is registered and propagated before its first series is accepted, and new series are rejected before the
-//     slot is unregistered.
-//   - The watermark is lowered in the entry before older samples are accepted, and raised only after the ingester
-//     enforces the higher value.
-//   - The disk generation is incremented on disk before it is registered.
+//   - Queriers get time to see a slot (shard) in the entry before its first series is accepted, and new series are
+//     rejected before the slot is removed; see announce.go.
+//   - The upload watermark is lowered in the entry before older samples are accepted, and raised in the entry only
+//     after the ingester enforces the higher value; see watermark.go.
+//   - The disk generation, which detects restored disks, is incremented on disk first; see dataloss.go.
 //   - Data loss stays recorded on disk or in the entry until recovery completes.
 //
 // Lock order: writeLock, then lossMu.
 type registration struct {
 	*lifecycle
-	cfg        *Config
-	log        *slog.Logger
-	bucket     objstore.Bucket
-	ingester   *ingester.Ingester
-	current    *atomic.Pointer[views]
-	refresh    chan struct{} // Wakes viewLoop, which gossips the data loss flag.
-	bootMarker BootMarker
+	cfg          *Config
+	log          *slog.Logger
+	bucket       objstore.Bucket
+	ingester     *ingester.Ingester
+	current      *atomic.Pointer[views]
+	wakeViewLoop chan struct{} // Wakes viewLoop, which gossips the data loss flag.
+	bootMarker   BootMarker
 
-	writeLock    *semaphore.Weighted       // A cancelable mutex, since a write can block for a minute.
-	writer       registry.Writer           // Guarded by writeLock, as are the next three fields.
-	writtenAt    time.Time                 // When written was last set.
-	generation   uint64                    // Disk generation; 0 until loaded.
-	generationAt time.Time                 // When generation was last incremented.
-	written      atomic.Pointer[slots.Set] // Slots in the entry; nil forces a rewrite.
-	watermark    atomic.Int64              // Watermark for the next write. Modified under writeLock.
+	writeLock        *semaphore.Weighted       // A cancelable mutex, since a write can block for a minute.
+	writer           registry.Writer           // Guarded by writeLock, as are the next three fields.
+	entryWrittenAt   time.Time                 // When entrySlots was last set.
+	diskGeneration   uint64                    // 0 until loaded.
+	diskGenerationAt time.Time                 // When diskGeneration was last incremented.
+	entrySlots       atomic.Pointer[slots.Set] // Slots in the entry; nil forces a rewrite.
+	watermark        atomic.Int64              // Watermark for the next write. Modified under writeLock.
 
-	uploads atomic.Pointer[map[string]int64] // See registry.Entry.RecoveryUploads.
+	uploadedForLoss atomic.Pointer[map[string]int64] // See registry.Entry.RecoveryUploads.
 
-	lossMu sync.Mutex                // Serializes extending and persisting lost.
-	lost   atomic.Pointer[localLoss] // Nil unless there is unrecovered data loss.
+	lossMu sync.Mutex                // Held while adding to loss or saving it to disk.
+	loss   atomic.Pointer[localLoss] // Nil unless there is unrecovered data loss.
 }
 
 func newRegistration(c *Cluster) *registration {
 	return &registration{
 		lifecycle: &c.lifecycle, cfg: c.cfg, log: c.log, bucket: c.bucket, ingester: c.ingester, current: &c.current,
-		refresh: c.refresh, bootMarker: NewBootMarker(c.cfg.Dir), writeLock: semaphore.NewWeighted(1),
+		wakeViewLoop: c.wakeViewLoop, bootMarker: NewBootMarker(c.cfg.Dir), writeLock: semaphore.NewWeighted(1),
 	}
 }
 
 // invalidate forces the next syncEntry to rewrite the entry.
-func (r *registration) invalidate() { r.written.Store(nil) }
+func (r *registration) invalidate() { r.entrySlots.Store(nil) }
 
 // syncEntry rewrites the entry if it is out of date.
 func (r *registration) syncEntry(ctx context.Context) error {
@@ -72,7 +73,7 @@ func (r *registration) syncEntry(ctx context.Context) error {
 	}
 	err := r.writeEntry(ctx)
 	if err != nil && ctx.Err() == nil {
-		r.log.Warn("failed to update registry entry", "err", err)
+		r.log.Warn("failed to update registry entry, will retry", "err", err)
 	}
 	return err
 }
@@ -83,7 +84,7 @@ func (r *registration) needsWrite() bool {
 	if !r.isActive() {
 		return false
 	}
-	if r.written.Load() == nil {
+	if r.entrySlots.Load() == nil {
 		return true
 	}
 	missing := r.requiredSlots().Without(r.ingester.AnnouncedSlots())
@@ -97,8 +98,8 @@ func (r *registration) hasStaleSlots() bool {
 		return false // A write is in progress.
 	}
 	defer r.writeLock.Release(1)
-	written := r.written.Load()
-	if written == nil || r.cfg.Now().Sub(r.writtenAt) < state.HandoverPeriod {
+	written := r.entrySlots.Load()
+	if written == nil || r.cfg.Now().Sub(r.entryWrittenAt) < state.HandoverPeriod {
 		return false
 	}
 	dropped := written.Without(r.requiredSlots())
@@ -136,7 +137,7 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
-	if r.generation == 0 {
+	if r.diskGeneration == 0 {
 		existing, err := registry.Read(ctx, r.bucket, cfg.NodeName)
 		if err == nil {
 			err = r.initGeneration(existing)
@@ -148,19 +149,19 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 	e := registry.Entry{
 		Name: cfg.NodeName, Zone: cfg.Zone, Host: cfg.Host, Cluster: cfg.clusterID(), Written: cfg.Now(),
 		Held: held, Joining: !active, Watermark: watermark,
-		DiskGeneration: r.generation, RecoveryUploads: r.recoveryUploads(),
+		DiskGeneration: r.diskGeneration, RecoveryUploads: r.recoveryUploads(),
 	}
-	lost := r.lost.Load()
+	lost := r.loss.Load()
 	if lost != nil {
-		e.Lost, e.LostAt, e.LostWatermark, e.Joining = lost.slots, lost.at, lost.watermark, false
+		e.Lost, e.LostAt, e.LostWatermark, e.Joining = lost.slots, lost.detectedAt, lost.watermark, false
 	}
 	if err := r.writer.Write(ctx, r.bucket, e, cfg.Now()); err != nil {
 		return err
 	}
 	r.lossMu.Lock()
 	defer r.lossMu.Unlock()
-	if r.lost.Load() != lost {
-		return errors.New("data loss changed during registry write")
+	if r.loss.Load() != lost {
+		return errors.New("registry entry is out of date: data loss was detected or cleared while writing it")
 	}
 	if err := lost.save(r.registeredFile()); err != nil {
 		return fmt.Errorf("persist registration: %w", err)
@@ -171,14 +172,14 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 	r.watermark.Store(watermark)
 	r.ingester.SetWatermark(watermark)
 	if active {
-		r.written.Store(&held)
-		r.writtenAt = cfg.Now()
+		r.entrySlots.Store(&held)
+		r.entryWrittenAt = cfg.Now()
 	}
 	return nil
 }
 
 func (r *registration) recoveryUploads() map[string]int64 {
-	if uploads := r.uploads.Load(); uploads != nil {
+	if uploads := r.uploadedForLoss.Load(); uploads != nil {
 		return *uploads
 	}
 	return nil
@@ -200,7 +201,7 @@ func (r *registration) deregister(ctx context.Context) error {
 		return err
 	}
 	r.deregistered.Store(true)
-	err := r.announce(slots.Set{}) // If leaving is aborted, the entry may already be gone.
+	err := r.announce(slots.Set{}) // Even if the removal fails and leaving is aborted, the entry may be gone.
 	r.writeLock.Release(1)
 	if err != nil {
 		return err

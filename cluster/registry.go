@@ -12,17 +12,17 @@ import (
 )
 
 const (
-	// registryInterval is how often an ingester checks its entry, and how soon a failed read is retried.
+	// registryInterval is how often an ingester checks its registry entry, and how soon a failed read is retried.
 	registryInterval = 15 * time.Second
 	// idleReadInterval is how often members that do not need a fresh registry read it. Queriers and members that see
 	// data loss use Config.registryPollInterval instead.
 	idleReadInterval = 5 * time.Minute
 )
 
-// registrySync is the result of a registry read that started at the given time. It is zero before the first read.
-type registrySync struct {
+// registrySnapshot is a copy of the registry, the directory in the bucket that has an entry for every ingester.
+type registrySnapshot struct {
 	entries []registry.Entry
-	at      time.Time
+	readAt  time.Time // When the read started; zero before the first read.
 }
 
 // registryReadLoop polls the registry, frequently on queriers and during data loss recovery.
@@ -41,7 +41,7 @@ func (c *Cluster) registryReadLoop(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case <-time.After(interval):
-		case <-c.reread:
+		case <-c.wakeRegistryReader:
 		}
 	}
 }
@@ -59,57 +59,58 @@ func (c *Cluster) readRegistry(ctx context.Context, reader *registry.Reader) err
 		}
 		return err
 	}
-	last := c.lastSync.Swap(&registrySync{entries, start})
-	changed := last.at.IsZero() || !slices.EqualFunc(entries, last.entries, sameVersion)
+	last := c.lastRegistryRead.Swap(&registrySnapshot{entries, start})
+	changed := last.readAt.IsZero() || !slices.EqualFunc(entries, last.entries, sameVersion)
 	self := func(e registry.Entry) bool { return e.Name == c.cfg.NodeName }
 	if c.registration != nil && c.isActive() && !slices.ContainsFunc(entries, self) {
 		c.registration.invalidate() // A peer removed the entry while this ingester was unreachable.
 		changed = true
 	}
-	if changed || c.cfg.Roles.Has(gossip.Querier) { // The read view also depends on the time of the sync.
+	if changed || c.cfg.Roles.Has(gossip.Querier) { // Queriers also track how old their copy is.
 		c.refreshViews()
 	}
 	return nil
 }
 
-// registryWriteLoop maintains the local ingester's entry. New slots are registered immediately, and all other changes
-// periodically.
+// registryWriteLoop keeps the local ingester's registry entry up to date. It is woken for urgent changes, such as new
+// slots (shards), and otherwise runs every registryInterval.
 func (c *Cluster) registryWriteLoop(ctx context.Context) {
 	tick := time.NewTicker(registryInterval)
 	defer tick.Stop()
 	for {
-		rewrite := c.rewrite
+		wake := c.wakeRegistryWriter
 		if c.registration.syncEntry(ctx) != nil {
-			rewrite = nil // Back off until the next tick.
+			wake = nil // Back off until the next tick.
 		} else if err := c.registration.raiseWatermark(ctx); err != nil && ctx.Err() == nil {
-			c.log.Warn("failed to raise upload watermark", "err", err)
-		} else if err := c.registration.heartbeat(ctx); err != nil && ctx.Err() == nil {
-			c.log.Warn("failed to update disk generation", "err", err)
+			c.log.Warn("failed to raise upload watermark, will retry", "err", err)
+		} else if err := c.registration.advanceDiskGeneration(ctx); err != nil && ctx.Err() == nil {
+			c.log.Warn("failed to advance disk generation, will retry", "err", err)
 		}
 		c.resolveLosses(ctx)
-		if c.isActive() { // Activate makes the first attempt.
+		if c.isActive() { // Retry the host crash report in case it failed in Activate.
 			c.registration.reportHostCrash(ctx)
 		}
 		select {
 		case <-ctx.Done():
 			return
 		case <-tick.C:
-		case <-rewrite:
+		case <-wake:
 		}
 	}
 }
 
-// forget gives up on the unshipped data of a dead ingester, or on the data lost by the local one, so that queries no
-// longer require it.
+// forget makes queries stop waiting for data that will not come back: either the samples that a dead ingester had not
+// uploaded, or those that the local ingester has lost. It leaves an under-replication marker in the registry, which
+// makes queriers read every remaining replica of those samples.
 func (c *Cluster) forget(ctx context.Context, name string) error {
-	if c.lastSync.Load().at.IsZero() {
+	if c.lastRegistryRead.Load().readAt.IsZero() {
 		return series.Errorf(series.Unavailable, "member is starting: registry has not been read yet")
 	}
 	m := c.gossip.Snapshot().Get(name)
 	switch {
-	case m != nil && m.Alive && name == c.cfg.NodeName && c.registration != nil && c.registration.lost.Load() != nil:
-		c.log.Warn("clearing data loss at operator request")
-		if err := c.cfg.markUnderReplicated(ctx, c.bucket, name, c.registration.lost.Load().slots); err != nil {
+	case m != nil && m.Alive && name == c.cfg.NodeName && c.registration != nil && c.registration.loss.Load() != nil:
+		c.log.Warn("abandoning data loss recovery at operator request, queries may miss the lost samples")
+		if err := c.cfg.markUnderReplicated(ctx, c.bucket, name, c.registration.loss.Load().slots); err != nil {
 			return err
 		}
 		if err := sleep(ctx, c.cfg.propagationDelay()); err != nil { // Queriers must see the marker first.
@@ -129,8 +130,7 @@ func (c *Cluster) forget(ctx context.Context, name string) error {
 	held := slots.All()
 	if e != nil {
 		held = e.HeldOrLost()
-	}
-	if e == nil && m == nil {
+	} else if m == nil {
 		return series.Errorf(series.Invalid, "unknown ingester %q", name)
 	}
 	if err := c.cfg.markUnderReplicated(ctx, c.bucket, name, held); err != nil {
@@ -139,7 +139,7 @@ func (c *Cluster) forget(ctx context.Context, name string) error {
 	if err := registry.Remove(ctx, c.bucket, name); err != nil {
 		return err
 	}
-	c.log.Warn("forgot ingester at operator request", "member", name)
-	notify(c.reread)
+	c.log.Warn("forgot ingester at operator request, samples stored only on it are lost", "member", name)
+	notify(c.wakeRegistryReader)
 	return nil
 }

@@ -12,9 +12,9 @@ import (
 
 func markerName(name string) string { return name + " (under-replicated)" }
 
-// markUnderReplicated records that the named ingester's replicas of the held slots may be missing, after a host
-// crash or /cluster/forget. Some samples may then have a single replica, which a quorum read could miss, so queriers
-// read all replicas while the marker exists. Peers recover from it like from any other data loss.
+// markUnderReplicated adds a marker to the registry to say that the named ingester may be missing samples in the held
+// slots (shards), after a host crash or /cluster/forget. A quorum read could miss a sample's only remaining replica, so
+// queriers read all replicas while the marker exists. It is removed by the recovery described in recovery.go.
 func (cfg *Config) markUnderReplicated(ctx context.Context, bkt objstore.Bucket, name string, held slots.Set) error {
 	if cfg.ReplicationFactor < 2 || held.Empty() {
 		return nil
@@ -24,8 +24,8 @@ func (cfg *Config) markUnderReplicated(ctx context.Context, bkt objstore.Bucket,
 	return new(registry.Writer).Write(ctx, bkt, e, now)
 }
 
-// reportHostCrash writes an under-replication marker if the host crashed, and waits for it to propagate. On failure, it
-// leaves the boot marker unchanged so that the next call retries.
+// reportHostCrash calls markUnderReplicated if the host crashed, and waits for queriers to notice. On failure, it
+// leaves the BootMarker unchanged, so that the next call detects the crash again.
 func (r *registration) reportHostCrash(ctx context.Context) {
 	crashed, err := r.bootMarker.HostCrashed()
 	if err == nil && crashed {

@@ -11,7 +11,8 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// After a host crash, queriers read all replicas until the recovery uploads complete.
+// A host crash can truncate the WAL, so the ingester adds an under-replication marker to the registry. Queriers then
+// read all replicas until the affected ingesters have uploaded their data.
 func TestUnderReplicatedAfterHostCrash(t *testing.T) {
 	t.Parallel()
 	c, ctx := newMember(t), t.Context()
@@ -22,8 +23,8 @@ func TestUnderReplicatedAfterHostCrash(t *testing.T) {
 		_, markers := state.SplitMarkers(entries)
 		return markers
 	}
-	start := func(boot string) {
-		c.registration.bootMarker.boot = []byte(boot)
+	start := func(bootID string) {
+		c.registration.bootMarker.bootID = []byte(bootID)
 		c.registration.reportHostCrash(ctx)
 	}
 	start("monday")
@@ -33,10 +34,10 @@ func TestUnderReplicatedAfterHostCrash(t *testing.T) {
 	require.Empty(t, markers())
 
 	healthy := c.bucket.Bucket
-	c.bucket.Bucket = failingBucket{healthy}
+	c.bucket.Bucket = failingBucket{healthy} // The host crashes, and the first report fails.
 	start("friday")
 	c.bucket.Bucket = healthy
-	require.NoError(t, c.registration.bootMarker.Remove(), "the unreported crash must be preserved")
+	require.NoError(t, c.registration.bootMarker.Remove()) // A clean shutdown must not erase the unreported crash.
 	start("friday")
 	require.Len(t, markers(), 1)
 	require.Equal(t, slots.Of(1, 2), markers()[0].Held)

@@ -11,17 +11,17 @@ import (
 	"github.com/varvedb/varve/querier/quorum"
 )
 
-// views is an immutable cluster state combined with the connections to its ingesters.
+// views is an immutable cluster state, along with the distributor's and the querier's view of it.
 type views struct {
 	state.State
 	write *replicate.View
 	read  *quorum.View
 }
 
-// WriteView returns the current slot owners, for distributors.
+// WriteView returns the ingesters that currently own each slot (shard), for distributors.
 func (c *Cluster) WriteView() *replicate.View { return c.current.Load().write }
 
-// ReadView returns the ingesters that may hold unshipped samples, for queriers.
+// ReadView returns the ingesters that may hold samples not yet visible in the bucket, for queriers.
 func (c *Cluster) ReadView() *quorum.View { return c.current.Load().read }
 
 // CompleteSince returns the time since which the current ingesters hold every acknowledged sample, subject to their
@@ -37,7 +37,7 @@ func (c *Cluster) OwnsCompaction(key string) bool {
 // viewLoop rebuilds the views whenever their inputs change.
 func (c *Cluster) viewLoop(ctx context.Context) {
 	defer c.closePeers(nil)
-	ticker := time.NewTicker(time.Second) // Timeouts expire without an event.
+	ticker := time.NewTicker(time.Second) // The state also changes as time passes, for example when a timeout expires.
 	defer ticker.Stop()
 	last := c.cfg.Now()
 	for {
@@ -51,7 +51,7 @@ func (c *Cluster) viewLoop(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case <-s.Superseded():
-		case <-c.refresh:
+		case <-c.wakeViewLoop:
 		case <-ticker.C:
 		}
 	}
@@ -60,8 +60,8 @@ func (c *Cluster) viewLoop(ctx context.Context) {
 // maxPause is how long the process can be suspended before peers may declare it dead.
 const maxPause = 5 * time.Second
 
-// detectPause invalidates the registry entry if the process was suspended since last, because peers may have removed
-// the entry. It returns the current time.
+// detectPause schedules a rewrite of the ingester's registry entry if more than maxPause has passed since last, because
+// peers may have removed the entry while the process was suspended. It returns the current time.
 func (c *Cluster) detectPause(last time.Time) time.Time {
 	now := c.cfg.Now()
 	if c.registration != nil && now.Sub(last) > maxPause {
@@ -72,12 +72,12 @@ func (c *Cluster) detectPause(last time.Time) time.Time {
 
 func (c *Cluster) updateViews(s *gossip.Snapshot) {
 	c.recordContact(s)
-	prev, synced := &c.current.Load().State, c.lastSync.Load()
+	prev, synced := &c.current.Load().State, c.lastRegistryRead.Load()
 	next := state.Next(prev, c.cfg.stateConfig(), state.Input{
 		Now:            c.cfg.Now(),
 		Gossip:         s,
 		Registry:       synced.entries,
-		RegistryReadAt: synced.at,
+		RegistryReadAt: synced.readAt,
 		StartedAt:      c.startedAt,
 		FirstContact:   c.firstContact.Load(),
 		ClockLag:       c.gossip.ClockLag(),
@@ -88,11 +88,11 @@ func (c *Cluster) updateViews(s *gossip.Snapshot) {
 	if c.ingester != nil {
 		c.ingester.OwnershipChanged()
 		if c.registration.needsWrite() {
-			notify(c.rewrite)
+			notify(c.wakeRegistryWriter)
 		}
 	}
 	if next.NeedsRegistryRead(prev) {
-		notify(c.reread)
+		notify(c.wakeRegistryReader)
 	}
 }
 
@@ -112,7 +112,7 @@ func (c *Cluster) buildReadView(s *state.State) *quorum.View {
 	cfg := c.cfg.stateConfig()
 	v := &quorum.View{
 		ReplicationFactor: c.cfg.ReplicationFactor,
-		InBucket:          c.inBucket,
+		InBucket:          c.watermarkAfter,
 		Err:               s.BucketErr,
 		Current:           func() bool { return s.AllowsMinimalReads(cfg, c.cfg.Now()) },
 	}

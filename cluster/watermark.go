@@ -16,14 +16,15 @@ import (
 // registry before accepting an older sample, so an entry read after a query started covers every sample acknowledged
 // before the query.
 
-// restoreWatermark adopts the watermark that the previous process published in e, which is nil if it is missing or
-// unreadable. The caller must hold writeLock.
+// restoreWatermark adopts the watermark that the previous process published in its registry entry e, which is nil if
+// the entry is missing or unreadable. The caller must hold writeLock.
 func (r *registration) restoreWatermark(e *registry.Entry) {
 	published := int64(0)
 	if e != nil {
 		published = e.Watermark
 	}
-	r.watermark.Store(max(0, min(published, r.ingester.NextWatermark()))) // The disk may have been replaced.
+	// If the disk was swapped, it may hold older samples that are not yet uploaded, so never publish more than it allows.
+	r.watermark.Store(max(0, min(published, r.ingester.NextWatermark())))
 	// The previous process's last write may still be in flight, so enforce the highest watermark it could contain.
 	r.ingester.SetWatermark(max(published, r.cfg.Now().Add(-ingester.WatermarkAge).UnixMilli()))
 }
@@ -46,8 +47,8 @@ func (r *registration) raiseWatermark(ctx context.Context) error {
 
 const lowerWatermarkTimeout = 10 * time.Second
 
-// lowerWatermark is called by the ingester before it accepts a sample below the watermark, as a new or long-idle tenant
-// may send. oldest is in Unix milliseconds.
+// lowerWatermark is called by the ingester before it accepts a sample older than the watermark, which can happen for a
+// new or long-idle tenant. oldest is the sample's timestamp in Unix milliseconds.
 func (r *registration) lowerWatermark(ctx context.Context, oldest int64) error {
 	if !r.isActive() {
 		return series.Errorf(series.Unavailable, "still joining the cluster")
@@ -70,18 +71,18 @@ func (r *registration) lowerWatermark(ctx context.Context, oldest int64) error {
 
 const readWatermarkTimeout = 5 * time.Second
 
-// inBucket reports whether all samples up to upTo (Unix ms) that the named ingester has acknowledged are visible in the
-// bucket. It rereads the entry, because a partitioned ingester may have lowered its watermark since the last sync.
-func (c *Cluster) inBucket(ctx context.Context, name string, upTo int64) bool {
-	below := func(e registry.Entry) bool { return e.Name == name && upTo < e.InBucketBefore() }
-	if !slices.ContainsFunc(c.current.Load().Entries, below) {
+// watermarkAfter reports whether the named ingester's watermark is after upTo (Unix ms), so that a query ending at upTo
+// does not need it. It rereads the registry entry, because a partitioned ingester may just have lowered its watermark.
+func (c *Cluster) watermarkAfter(ctx context.Context, name string, upTo int64) bool {
+	covers := func(e registry.Entry) bool { return e.Name == name && upTo < e.EffectiveWatermark() }
+	if !slices.ContainsFunc(c.current.Load().Entries, covers) {
 		return false // Queries for recent data skip the bucket read.
 	}
 	ctx, cancel := context.WithTimeout(ctx, readWatermarkTimeout)
 	defer cancel()
 	e, err := registry.Read(ctx, c.bucket, name)
 	if err != nil && ctx.Err() == nil {
-		c.log.Warn("failed to read ingester watermark", "member", name, "err", err)
+		c.log.Warn("failed to read ingester watermark, assuming the query needs the ingester", "member", name, "err", err)
 	}
-	return err == nil && e != nil && below(*e)
+	return err == nil && e != nil && covers(*e)
 }

@@ -41,7 +41,8 @@ func (c *testMember) put(t *testing.T, e registry.Entry) {
 	require.NoError(t, new(registry.Writer).Write(t.Context(), c.bucket, e, time.Now()))
 }
 
-// The registered watermark must never be above an acknowledged, unshipped sample.
+// The watermark in the registry promises that all older samples are uploaded, so it must be lowered before an older
+// sample is acknowledged.
 func TestWatermarkLoweredBeforeOldSample(t *testing.T) {
 	t.Parallel()
 	c, ctx := newMember(t), t.Context()
@@ -60,7 +61,7 @@ func TestWatermarkLoweredBeforeOldSample(t *testing.T) {
 	c.ingester.SetWatermark(1 << 62)
 	c.registration.watermark.Store(0)
 	require.NoError(t, c.ensureRegistered(ctx))
-	require.Greater(t, c.ingester.Watermark(), watermark, "a higher watermark may be in flight")
+	require.Greater(t, c.ingester.Watermark(), watermark, "the previous process may have written a higher one")
 	require.NoError(t, c.registration.writeEntry(ctx))
 	require.Equal(t, watermark, c.ingester.Watermark())
 	require.Equal(t, watermark, c.entry(t).Watermark)
@@ -78,7 +79,7 @@ func TestWatermarkLoweredBeforeOldSample(t *testing.T) {
 	require.LessOrEqual(t, lowered, old.UnixMilli())
 	require.Positive(t, lowered, "the watermark is lowered, not cleared")
 	require.NoError(t, c.registration.raiseWatermark(ctx))
-	require.Equal(t, lowered, c.entry(t).Watermark, "the old sample is unshipped")
+	require.Equal(t, lowered, c.entry(t).Watermark, "must not be raised until the old sample is uploaded")
 }
 
 // Without the registry, a restarted ingester must assume the highest watermark it could have published.
@@ -141,7 +142,7 @@ func TestWatermarkDelayedWrite(t *testing.T) {
 		require.LessOrEqual(t, c.entry(t).Watermark, old.UnixMilli())
 
 		c.registration.writer = registry.Writer{}
-		c.registration.generation = 0
+		c.registration.diskGeneration = 0
 		require.NoError(t, c.ensureRegistered(ctx))
 		require.NoError(t, c.registration.writeEntry(ctx))
 		c.ingester.SetWatermark(time.Now().UnixMilli())
@@ -188,8 +189,9 @@ func TestLowerWatermarkWithHangingBucket(t *testing.T) {
 	require.Error(t, <-written)
 }
 
-// inBucket requires both the cached and the current entry to cover the query.
-func TestInBucket(t *testing.T) {
+// A query ending at time 10 may skip an ingester only if its watermark is later, in both the cached and the current
+// registry entry.
+func TestWatermarkAfter(t *testing.T) {
 	c, ctx := newMember(t), t.Context()
 	type entry = registry.Entry
 	lost := slots.Of(1)
@@ -218,11 +220,11 @@ func TestInBucket(t *testing.T) {
 			s.current.Name = "x"
 			c.put(t, *s.current)
 		}
-		require.Equal(t, s.want, c.inBucket(ctx, "x", 10), name)
+		require.Equal(t, s.want, c.watermarkAfter(ctx, "x", 10), name)
 	}
 	c.current.Store(newViews(state.State{Entries: []registry.Entry{{Name: "x", Watermark: 11}}}))
 	c.put(t, registry.Entry{Name: "x", Watermark: 11})
-	require.True(t, c.inBucket(ctx, "x", 10))
+	require.True(t, c.watermarkAfter(ctx, "x", 10))
 	c.bucket.Bucket = failingBucket{c.bucket.Bucket}
-	require.False(t, c.inBucket(ctx, "x", 10))
+	require.False(t, c.watermarkAfter(ctx, "x", 10))
 }

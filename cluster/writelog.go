@@ -44,7 +44,7 @@ func (c loggingCall) Do(ctx context.Context) error {
 
 const failureLogInterval = time.Minute
 
-// observe logs the first failure, at most one more per failureLogInterval, and the recovery.
+// observe logs at most one failure per failureLogInterval, and the first success after a failure.
 func (w *loggingIngester) observe(err error, now time.Time) {
 	lastLogged := w.lastLogged.Load()
 	switch {

@@ -18,7 +18,7 @@ import (
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
-// retained returns the retained downsampled blocks of a resolution in milliseconds.
+// retained returns the downsampled blocks that have the given resolution (in milliseconds) and are not superseded.
 func (env *testEnv) retained(resolution int64) []*block.Manifest {
 	return slices.DeleteFunc(retainedDownsampled(env.downsampledBlocks(), nil), func(m *block.Manifest) bool {
 		return m.Resolution != resolution
@@ -27,11 +27,12 @@ func (env *testEnv) retained(resolution int64) []*block.Manifest {
 
 const century = 100 * 365 * 24 * time.Hour
 
-// A rule for other series may rewrite a backfilled block before it is merged. The backfill must still be downsampled.
+// A retention rule for other series may rewrite a backfilled block before it is merged into its day. The backfilled
+// series must still be downsampled.
 func TestBackfillRewrittenBeforeMerge(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1y, 1h forever")
 	env.applyRules(`{team="guests"} raw 30d`, "{} raw 30d, 1h forever")
-	env.shipSeries(int(env.startHour), 24, "util/imported")
+	env.uploadSeries(int(env.startHour), 24, "util/imported")
 	env.c.cfg.WaitPeriod = century
 	env.compactAt(env.c, env.now)
 	require.Len(t, env.liveBlocks(), 3)
@@ -43,11 +44,11 @@ func TestBackfillRewrittenBeforeMerge(t *testing.T) {
 	require.Contains(t, env.seriesIn(env.retained(hour)), "util/imported")
 }
 
-// Backfill is subject to the current rules, not to the ones that previously expired its day.
+// Backfill is subject to the current retention rules, not to the ones that previously expired its day.
 func TestBackfillAfterRuleReverted(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1d")
 	env.applyRules()
-	env.shipSeries(int(env.startHour), 48, "util/home")
+	env.uploadSeries(int(env.startHour), 48, "util/home")
 	env.advance()
 	require.Equal(t, []string{"util/home"}, env.seriesIn(env.liveBlocks()))
 	env.applyRules("{} raw 1d, 1h forever")
@@ -58,14 +59,15 @@ func TestBackfillAfterRuleReverted(t *testing.T) {
 func TestBackfillInTwoHalves(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1d, 1h forever")
 	for _, from := range []int{12, 0} {
-		env.shipSeries(int(env.startHour)+from, 12, "util/imported")
+		env.uploadSeries(int(env.startHour)+from, 12, "util/imported")
 		env.advance()
 	}
 	require.EqualValues(t, 7*1440-1, env.compactMonth(env.c, env.now).Samples,
-		"the halves share the aggregate that ends at noon")
+		"want 7 series-days less one sample, because both halves have an aggregate that ends at noon and only one is kept")
 }
 
-// Backfilling a counter-like or native histogram series must not change the aggregate kind of existing series.
+// Backfilling a counter-like or native histogram series into a gauge metric must not change which aggregates are stored
+// for the metric's existing series.
 func TestBackfillWithDifferentAggregateKind(t *testing.T) {
 	for _, h := range []*histogram.Histogram{nil, tsdbutil.GenerateTestHistogram(1)} {
 		env := newMonthEnv(t, "{} raw 1d, 1h forever")
@@ -85,7 +87,7 @@ func TestBackfillWithDifferentAggregateKind(t *testing.T) {
 // Backfilled raw data is kept until its downsampled block has been verified.
 func TestBackfillWithCorruptDownsampledBlock(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1d, 1h forever")
-	env.shipSeries(int(env.startHour), 24, "util/imported")
+	env.uploadSeries(int(env.startHour), 24, "util/imported")
 	env.c.owns = func(key string) bool {
 		return !strings.Contains(key, "/retention/") && !strings.Contains(key, "/month/")
 	}
@@ -100,7 +102,7 @@ func TestBackfillWithCorruptDownsampledBlock(t *testing.T) {
 // A tombstone does not mask a later import, even if only the deduplicated block remains.
 func TestBackfillAfterTombstone(t *testing.T) {
 	env := &monthEnv{testEnv: &testEnv{t: t, bucket: newMemBucket()}, now: time.Now().AddDate(0, 0, 40)}
-	env.shipSeries(0, 24, "util/a", "util/b")
+	env.uploadSeries(0, 24, "util/a", "util/b")
 	env.c = env.newCompactor(env.now)
 	env.c.replicaLabels, env.c.cfg.MinTombstoneAge = func(string) []string { return []string{"team"} }, century
 	env.advance()
@@ -109,7 +111,7 @@ func TestBackfillAfterTombstone(t *testing.T) {
 	require.NoError(t, catalog.PublishTombstone(t.Context(), env.bucket, tenant, tomb))
 	time.Sleep(2 * time.Millisecond) // ULID timestamps have millisecond precision.
 	env.advance()
-	env.shipSeries(0, 24, "temp/a")
+	env.uploadSeries(0, 24, "temp/a")
 	env.advance()
 	require.EqualValues(t, 2*1440, env.dailyBlock("team").Samples)
 }
@@ -118,7 +120,7 @@ func TestBackfillAfterTombstone(t *testing.T) {
 func TestBackfillWithWrongReplicaLabel(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1d, 1h forever")
 	env.c.replicaLabels = func(string) []string { return []string{"team"} }
-	env.shipSeries(int(env.startHour), 48, "other/home")
+	env.uploadSeries(int(env.startHour), 48, "other/home")
 	env.advance()
 	env.c.replicaLabels = func(string) []string { return nil }
 	env.advance()

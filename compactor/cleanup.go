@@ -48,14 +48,14 @@ func (c *Compactor) recheckUnreadable(ctx context.Context, tenant string, unread
 		c.backoffs[m.Name()] = backoff{until: c.now().Add(recheckInterval)}
 		delete(c.verifiedAt, m.Name())
 		if err := c.verifyBlocks(ctx, tenant, []*block.Manifest{m}, m.From, m.To); err != nil {
-			c.log.Error("block is unreadable and no other block covers it",
+			c.log.Error("block is unreadable and no other block has its data, restore or delete it",
 				"tenant", tenant, "block", m.Name(), "err", err)
 		}
 	}
 }
 
-// retainedRaw returns the raw blocks to keep. It separately returns the non-deduplicated blocks that are older than
-// haRetention and have a deduplicated version.
+// retainedRaw returns the raw blocks to keep. A block with the series of both HA replicas is returned in expired
+// instead if it is older than haRetention and has a deduplicated version.
 func (t *tenantView) retainedRaw(haRetention time.Duration, now time.Time) (kept, expired []*block.Manifest) {
 	compacted := catalog.FullyCompacted(t.raw.Intact, t.raw.Live, t.replicaLabels)
 	for _, m := range t.raw.Live {
@@ -97,18 +97,18 @@ func (c *Compactor) cleanup(ctx context.Context, t *tenantView) error {
 	if err != nil {
 		return fmt.Errorf("list objects of tenant %s: %w", t.name, err)
 	}
-	c.markIncomplete(t.name, slices.Concat(keptRaw, keptDownsampled), objects)
+	c.markBlocksWithMissingFiles(t.name, slices.Concat(keptRaw, keptDownsampled), objects)
 
 	unreadable := slices.Concat(t.raw.Unreadable, t.unrecoverable)
 	referenced := objectNames(t.name, slices.Concat(keptRaw, keptDownsampled, unreadable))
-	// An expired non-deduplicated block is still live, so queriers read it until its manifest is gone. Delete only the
-	// manifest now. The files then become orphans and are deleted after another delay.
+	// No other block supersedes an expired non-deduplicated block, so queriers read it until its manifest is gone.
+	// Delete only the manifest now. The files then become orphans and are deleted after another delay.
 	for _, m := range expired {
 		for _, name := range m.Objects(t.name) {
 			referenced[name] = referenced[name] || name != m.Name()
 		}
 	}
-	hasRules := len(c.retention.ForTenant(t.name)) > 0 // Otherwise the rule record is obsolete.
+	hasRules := len(c.retention.ForTenant(t.name)) > 0 // If not, the stored copy of the old rules is obsolete.
 	maps.DeleteFunc(objects, func(name string, _ time.Time) bool {
 		dir := path.Dir(name)
 		return referenced[name] || block.MayBelongToCorrupt(unreadable, t.name, name) ||
@@ -139,12 +139,12 @@ func objectNames(tenant string, blocks []*block.Manifest) map[string]bool {
 	return names
 }
 
-// markIncomplete marks blocks as corrupt if any of their files is absent from objects.
-func (c *Compactor) markIncomplete(tenant string, kept []*block.Manifest, objects map[string]time.Time) {
+// markBlocksWithMissingFiles marks blocks as corrupt if any of their files is absent from objects.
+func (c *Compactor) markBlocksWithMissingFiles(tenant string, kept []*block.Manifest, objects map[string]time.Time) {
 	for _, m := range kept {
 		for _, name := range m.Objects(tenant) {
 			if _, ok := objects[name]; !ok {
-				c.log.Error("block file is missing", "tenant", tenant, "file", name)
+				c.log.Error("block file is missing, treating block as corrupt", "tenant", tenant, "file", name)
 				c.markCorrupt(m)
 				break
 			}
@@ -159,7 +159,7 @@ func (c *Compactor) dueForDeletion(t *tenantView, unreferenced map[string]time.T
 	inManifest := objectNames(t.name, slices.Concat(t.state.raw, t.state.downsampled))
 	candidates, toDelete, now := map[string]deletionCandidate{}, map[string]bool{}, c.now()
 	for name, modified := range unreferenced {
-		cand, ok := t.state.candidates[name]
+		cand, ok := t.state.deletionCandidates[name]
 		if !ok || !cand.modified.Equal(modified) {
 			cand = deletionCandidate{now, modified}
 		}
@@ -172,7 +172,7 @@ func (c *Compactor) dueForDeletion(t *tenantView, unreferenced map[string]time.T
 			toDelete[name] = true
 		}
 	}
-	t.state.candidates = candidates
+	t.state.deletionCandidates = candidates
 	return toDelete
 }
 

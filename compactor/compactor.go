@@ -59,9 +59,9 @@ type Compactor struct {
 
 // tenantState caches per-tenant information between passes.
 type tenantState struct {
-	raw, downsampled []*block.Manifest            // As last listed, including corrupt blocks.
-	candidates       map[string]deletionCandidate // By object name.
-	unaffected       map[string]bool              // Pairs of block and tombstone that are known not to match.
+	raw, downsampled   []*block.Manifest            // As last listed, including corrupt blocks.
+	deletionCandidates map[string]deletionCandidate // By object name.
+	unaffected         map[string]bool              // By block and tombstone; set if it masks nothing in the block.
 }
 
 // tenantView is a tenant's blocks at the time that its jobs are planned.
@@ -149,7 +149,7 @@ func (c *Compactor) RunOnce(ctx context.Context) (more bool) {
 	}
 	c.tenants = states // Drops deleted tenants.
 	c.pruneState()
-	c.metrics.pending.Set(float64(jobs))
+	c.metrics.pendingJobs.Set(float64(jobs))
 	if succeeded {
 		c.metrics.lastSuccess.Set(float64(c.now().Unix()))
 	}
@@ -228,9 +228,9 @@ func (c *Compactor) syncTenant(ctx context.Context, tenant string, state *tenant
 		return nil, err
 	}
 	if err != nil {
-		c.log.Error("failed to read downsampled block manifests", "tenant", tenant, "err", err)
+		c.log.Error("ignoring downsampled blocks with corrupt manifests", "tenant", tenant, "err", err)
 	}
-	isCorrupt := func(m *block.Manifest) bool { return m.Resolution < 0 || c.corrupt[m.Name()] }
+	isCorrupt := func(m *block.Manifest) bool { return hasCorruptManifest(m) || c.corrupt[m.Name()] }
 	t := &tenantView{
 		name: tenant, state: state, replicaLabels: slices.Sorted(slices.Values(c.replicaLabels(tenant))),
 		raw:         catalog.NewLiveSet(state.raw, isCorrupt),
@@ -244,13 +244,13 @@ func (c *Compactor) syncTenant(ctx context.Context, tenant string, state *tenant
 // compaction. The jobs are valid even if there is an error.
 func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, err error) {
 	for _, j := range planMerges(t.raw, t.replicaLabels, c.cfg, c.now()) {
-		// Defer backfill until an operator restores or deletes an unreadable downsampled block in its range.
+		// If a downsampled block in the range cannot be rebuilt, wait until an operator restores or deletes it.
 		if !anyOverlaps(t.unrecoverable, j.From, j.To) {
 			jobs = append(jobs, j)
 		}
 	}
 	jobs = append(jobs, planDownsampling(t, c.cfg.BlockRanges)...)
-	// Merging and downsampling must apply tombstones, so tombstones are only deleted if neither is pending.
+	// Pending merges and downsampling still need the tombstones, so only delete old tombstones if there are none.
 	purges, purgeErr := c.planPurges(ctx, t, len(jobs) == 0)
 	expired, retentionErr := c.planRetention(ctx, t)
 	rewrites := slices.Concat(purges, expired)
@@ -260,7 +260,7 @@ func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, er
 		}
 	}
 	usable := t.queryableDownsampled()
-	// Days that are not deduplicated go into a separate block, so that their labels stay out of the others' table.
+	// Days that are not deduplicated get their own monthly block, to keep HA replica labels out of the main one.
 	for _, deduplicated := range []bool{true, false} {
 		include := func(m *block.Manifest) bool { return m.Deduplicated(t.replicaLabels) == deduplicated }
 		jobs = append(jobs, planMonths(t.raw.Live, usable, include, rewrites, c.now())...)
@@ -277,7 +277,7 @@ func (c *Compactor) tryJob(ctx context.Context, t *tenantView, j job) (done bool
 	}
 	start := time.Now()
 	err = c.runJob(ctx, t, j)
-	c.metrics.seconds.Add(time.Since(start).Seconds())
+	c.metrics.jobSeconds.Add(time.Since(start).Seconds())
 	if err == nil {
 		delete(c.backoffs, key)
 		return true, nil

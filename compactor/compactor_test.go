@@ -46,7 +46,7 @@ var testDay = time.Now().Add(-72 * time.Hour).UTC().Truncate(24 * time.Hour)
 type testEnv struct {
 	t      *testing.T
 	bucket *bucket.Client
-	want   map[string]string
+	want   map[string]string // Value or histogram count, by labels and timestamp.
 }
 
 // numRanges is the number of 2h ranges that newReplicatedEnv fills.
@@ -71,7 +71,7 @@ func newReplicatedEnv(t *testing.T, b *bucket.Client) *testEnv {
 						if i == 5 {
 							v, h = 0, tsdbutil.GenerateTestHistogram(n%50)
 						} else if k == 3 && replica == rangeIdx%3 && (k+i+rangeIdx)%7 > 2 {
-							v = -1
+							v = -1 // Both other ingesters have this sample and outvote it.
 						}
 						_, err := app.Append(0, ls, 0, ts, v, h, nil, storage.AppendV2Options{})
 						require.NoError(t, err)
@@ -158,7 +158,7 @@ func TestMergeDailyBlock(t *testing.T) {
 			require.Len(t, merged[0].Sources, 3*numRanges)
 			require.Greater(t, env.countRawObjects(), 3*numRanges, "inputs must outlive the deletion delay")
 			env.compactAt(c, afterWait.Add(3*time.Hour))
-			require.Equal(t, 4, env.countRawObjects())
+			require.Equal(t, 4, env.countRawObjects(), "only the daily block must remain")
 			env.requireSamples()
 			entries, err := os.ReadDir(c.cfg.Dir)
 			require.NoError(t, err)
@@ -167,7 +167,7 @@ func TestMergeDailyBlock(t *testing.T) {
 	}
 }
 
-// While a day is open, each 2h range is merged separately.
+// While uploads for a day are still expected, each 2h range is merged separately.
 func TestMergeOpenDay(t *testing.T) {
 	env := newReplicatedEnv(t, newMemBucket())
 	c := env.newCompactor(afterWait)

@@ -27,7 +27,7 @@ type Config struct {
 	UploadGracePeriod time.Duration
 	// WaitPeriod is the minimum age of the newest input before blocks are merged.
 	WaitPeriod time.Duration
-	// BackfillWaitPeriod extends WaitPeriod if a merge would add less than 10% to its largest input.
+	// BackfillWaitPeriod replaces a shorter WaitPeriod if a merge would grow its largest input by less than 10%.
 	BackfillWaitPeriod time.Duration
 	// DeletionDelay is how long a block is kept after it is found to be superseded. It must exceed the time that
 	// queriers need to discover the replacement. Uploads time out after half of it.
@@ -44,7 +44,7 @@ func DefaultConfig(blockDuration time.Duration) Config {
 		HAReplicaRetention: 30 * 24 * time.Hour,
 		MinTombstoneAge:    7 * 24 * time.Hour,
 		Interval:           5 * time.Minute, // Each pass lists every object.
-		// A head is compacted once it spans 1.5 block ranges. The remainder allows for the upload.
+		// An ingester cuts a block half a block duration after the block's end. The rest is slack for the upload.
 		UploadGracePeriod:  blockDuration*3/4 + blockDuration,
 		WaitPeriod:         10 * time.Minute,
 		BackfillWaitPeriod: 24 * time.Hour,

@@ -41,7 +41,7 @@ func alignedResolutions(m *block.Manifest) (aligned []downsample.Resolution) {
 }
 
 // planDownsampling returns a job for each fully compacted day that is missing a resolution, newest first. It skips days
-// with an unreadable downsampled block, which a block built from the remaining raw data would wrongly supersede.
+// with an unrecoverable downsampled block, because a new block would supersede it without containing the expired data.
 func planDownsampling(t *tenantView, ranges block.Ranges) (jobs []job) {
 	compacted := catalog.NewCompacted(t.raw.Intact, t.raw.Live, t.downsampled, t.replicaLabels)
 	current := slices.Concat(compacted.Downsampled...)
@@ -79,7 +79,7 @@ func (c *Compactor) downsampleNew(ctx context.Context, dir string, b build.Block
 	return c.writeResolutions(ctx, dir, b, alignedResolutions(b.Manifest), nil)
 }
 
-// writeResolutions downsamples d, whose files are in dir, and uploads one block per resolution. existing is the
+// writeResolutions downsamples b, whose files are in dir, and uploads one block per resolution. existing is the
 // tenant's downsampled blocks.
 func (c *Compactor) writeResolutions(
 	ctx context.Context, dir string, b build.Block, resolutions []downsample.Resolution, existing []*block.Manifest,
@@ -118,22 +118,24 @@ func downsampledForDay(blocks []*block.Manifest, day *block.Manifest, resolution
 	}), day.ReplicaLabels)
 }
 
-// unrecoverable returns the downsampled blocks that are unreadable and cannot be rebuilt because their raw data has
-// expired. They are preserved so that an operator can restore them.
+// hasCorruptManifest reports whether m stands in for a downsampled block whose manifest could not be parsed.
+func hasCorruptManifest(m *block.Manifest) bool { return m.Resolution < 0 }
+
+// unrecoverable returns the downsampled blocks that are not readable and cannot be rebuilt from the intact raw blocks,
+// because their raw data has expired. They are preserved so that an operator can restore them.
 func unrecoverable(blocks, readable, intact []*block.Manifest) (unreadable []*block.Manifest) {
 	for _, m := range blocks {
+		if slices.Contains(readable, m) || hasCorruptManifest(m) && m.InMonth() && !anyOverlaps(intact, m.From, m.To) {
+			continue // A corrupt monthly manifest is listed for every day of its month, even those that never had data.
+		}
 		canRebuild := func(o *block.Manifest) bool {
-			return o.FullyRetained() && o.From <= m.From && o.To >= m.To && (m.Resolution < 0 || o.Supersedes(m))
+			return o.FullyRetained() && o.From <= m.From && o.To >= m.To && (hasCorruptManifest(m) || o.Supersedes(m))
 		}
-		if m.Resolution < 0 && m.InMonth() && !anyOverlaps(intact, m.From, m.To) {
-			continue // A corrupt monthly manifest also expands to days that never had data.
-		}
-		// The sources of a corrupt manifest are unknown, so a backfilled block could be mistaken for the complete day.
+		// A corrupt manifest has no source list, so canRebuild could mistake a later backfill for the day's full data.
 		expired := func(o *block.Manifest) bool {
-			return m.Resolution < 0 && !o.FullyRetained() && o.From < m.To && o.To > m.From
+			return hasCorruptManifest(m) && !o.FullyRetained() && o.From < m.To && o.To > m.From
 		}
-		if !slices.Contains(readable, m) &&
-			(!slices.ContainsFunc(intact, canRebuild) || slices.ContainsFunc(intact, expired)) {
+		if !slices.ContainsFunc(intact, canRebuild) || slices.ContainsFunc(intact, expired) {
 			unreadable = append(unreadable, m)
 		}
 	}

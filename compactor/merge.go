@@ -17,7 +17,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// tableCacheBytes limits the memory that a job uses to cache series tables.
+// tableCacheBytes limits the memory that a job uses to cache the series labels of its input blocks.
 const tableCacheBytes = 64 << 20
 
 func newDirReader(dir string) *scan.Reader {
@@ -71,9 +71,9 @@ func (c *Compactor) download(
 	ctx context.Context, tenant, dir string, blocks []*block.Manifest, reader *scan.Reader,
 ) (inputs []build.Block, err error) {
 	for _, m := range blocks {
-		// The days of a monthly block share its files but have their own filters.
+		// Each day of a monthly block is a separate input, but they share files, so download those only once.
 		if !slices.ContainsFunc(inputs, func(b build.Block) bool { return b.Name() == m.Name() }) {
-			// The job's estimate may cover only one day of a monthly block.
+			// Check again, because the job's estimate may cover only one day of a monthly block.
 			if err := c.checkDiskSpace(m.Stored().Bytes()); err != nil {
 				return nil, err
 			}
@@ -97,7 +97,7 @@ func (c *Compactor) fetch(ctx context.Context, tenant, dir string, m *block.Mani
 	return err
 }
 
-// markCorrupt excludes m from the live set, so that any blocks it superseded become live again.
+// markCorrupt makes planning ignore m, so that any blocks it superseded are used again.
 func (c *Compactor) markCorrupt(m *block.Manifest) {
 	c.corrupt[m.Name()] = true
 	delete(c.verifiedAt, m.Name())
@@ -122,8 +122,8 @@ func (c *Compactor) buildAndUpload(
 		return nil, err
 	}
 	delete(c.corrupt, m.Name()) // A rebuilt block can have the same name.
-	c.metrics.written.Inc()
-	c.metrics.samples.Add(float64(m.Samples))
+	c.metrics.blocksWritten.Inc()
+	c.metrics.samplesWritten.Add(float64(m.Samples))
 	c.log.Info("uploaded block", "tenant", tenant,
 		"from", time.UnixMilli(m.From).UTC(), "to", time.UnixMilli(m.To).UTC(),
 		"series", m.Series, "samples", m.Samples, "bytes", m.Bytes(),

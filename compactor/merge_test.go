@@ -24,8 +24,8 @@ import (
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
-// shipRange uploads one series for the given 2h range of testDay.
-func (env *testEnv) shipRange(rangeIdx int, gpu string) {
+// uploadRange uploads one series for the given 2h range of testDay.
+func (env *testEnv) uploadRange(rangeIdx int, gpu string) {
 	ls := labels.FromStrings("__name__", "util", "gpu", gpu)
 	buildtest.Ship(env.t, env.bucket, tenant, blocktest.Write(env.t, func(app storage.AppenderV2) {
 		for k := range 24 {
@@ -87,7 +87,7 @@ func TestDailyBlockLifecycle(t *testing.T) {
 	require.NoError(t, err)
 	env := &testEnv{t: t, bucket: bkt}
 	for rangeIdx := range 12 {
-		env.shipRange(rangeIdx, "0")
+		env.uploadRange(rangeIdx, "0")
 	}
 	c := env.newCompactor(afterWait)
 	env.compactAt(c, testDay.Add(25*time.Hour))
@@ -100,7 +100,7 @@ func TestDailyBlockLifecycle(t *testing.T) {
 	require.Len(t, first.Sources, 12)
 	require.Equal(t, 13*3, env.countRawObjects(), "12 inputs and one output, with three objects each")
 
-	env.shipRange(3, "1")
+	env.uploadRange(3, "1")
 	require.Nil(t, env.dailyBlock(), "backfill is not merged yet")
 	env.compactAt(c, soon)
 	require.Nil(t, env.dailyBlock(), "within the backfill wait period")
@@ -114,7 +114,7 @@ func TestDailyBlockLifecycle(t *testing.T) {
 	require.Equal(t, 3, env.countRawObjects(), "first version must be deleted")
 }
 
-// The non-deduplicated block is deleted after HAReplicaRetention, while the deduplicated one is kept.
+// The block with both HA replicas is deleted after HAReplicaRetention, while its deduplicated version is kept.
 func TestHAReplicaRetention(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	for rangeIdx := range 13 {
@@ -139,7 +139,7 @@ func TestHAReplicaRetention(t *testing.T) {
 	require.EqualValues(t, 12*24, deduplicated.Samples)
 	require.EqualValues(t, 2*12*24, env.dailyBlock().Samples)
 	env.compactAt(c, now.Add(4*time.Hour))
-	require.Equal(t, 12, env.countRawObjects(), "two days with two versions each")
+	require.Equal(t, 12, env.countRawObjects(), "two days with two versions each, and three objects per block")
 
 	env.compactAt(c, testDay.Add(24*time.Hour+c.cfg.HAReplicaRetention+1))
 	env.compactAt(c, testDay.Add(24*time.Hour+c.cfg.HAReplicaRetention+3*time.Hour))
@@ -158,8 +158,8 @@ func TestRebuildBlockWithMissingFile(t *testing.T) {
 	bkt, err := bucket.OpenDir(t.TempDir())
 	require.NoError(t, err)
 	env := &testEnv{t: t, bucket: bkt}
-	env.shipRange(0, "0")
-	env.shipRange(1, "0")
+	env.uploadRange(0, "0")
+	env.uploadRange(1, "0")
 	c := env.newCompactor(afterWait)
 	now := time.Now().Add(time.Hour)
 	env.compactAt(c, now)
@@ -176,14 +176,14 @@ func TestRebuildBlockWithMissingFile(t *testing.T) {
 
 // compactWithBackfill builds a daily block, lets its inputs be deleted, then merges backfill into a second version.
 func (env *testEnv) compactWithBackfill(c *Compactor, now time.Time) (first, second *block.Manifest) {
-	env.shipRange(0, "0")
-	env.shipRange(1, "0")
+	env.uploadRange(0, "0")
+	env.uploadRange(1, "0")
 	env.compactAt(c, now)
 	env.compactAt(c, now.Add(4*time.Hour))
 	first = env.dailyBlock()
 	require.NotNil(env.t, first)
 	require.Equal(env.t, 3, env.countRawObjects())
-	env.shipRange(2, "1")
+	env.uploadRange(2, "1")
 	env.compactAt(c, now.Add(48*time.Hour))
 	second = env.dailyBlock()
 	require.EqualValues(env.t, 3*24, second.Samples)
@@ -234,7 +234,7 @@ func TestCleanupKeepsFilesOfCorruptManifest(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, env.bucket.Upload(t.Context(), second.Name(), bytes.NewReader(original[1:])))
 
-	env.shipRange(3, "2")
+	env.uploadRange(3, "2")
 	c = env.newCompactor(now)
 	for hours := 100; hours < 110; hours++ {
 		env.compactAt(c, now.Add(time.Duration(hours)*time.Hour))
@@ -259,7 +259,7 @@ func TestRestoredFileIsReused(t *testing.T) {
 	content, err := io.ReadAll(r)
 	require.NoError(t, err)
 	require.NoError(t, env.bucket.Delete(t.Context(), object))
-	env.shipRange(3, "2")
+	env.uploadRange(3, "2")
 	env.compactAt(c, now.Add(100*time.Hour))
 	require.NoError(t, env.bucket.Upload(t.Context(), object, bytes.NewReader(content)))
 	for hours := 101; hours < 140; hours += 3 {
@@ -305,7 +305,7 @@ func TestCleanupOfRetriedUpload(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	now := time.Now().Add(time.Hour)
 	c := env.newCompactor(now)
-	env.shipRange(0, "0")
+	env.uploadRange(0, "0")
 	env.compactAt(c, now)
 	object := block.TenantPrefix(tenant) + "/" + testDay.Format(time.DateOnly) + "/orphan.parquet"
 	upload := func() { require.NoError(t, env.bucket.Upload(t.Context(), object, strings.NewReader("x"))) }
@@ -322,7 +322,7 @@ func TestRetryAfterUploadFailure(t *testing.T) {
 	inner := objstore.NewInMemBucket()
 	env := &testEnv{t: t, bucket: &bucket.Client{Bucket: inner}}
 	for rangeIdx := range 2 {
-		env.shipRange(rangeIdx, fmt.Sprint(rangeIdx))
+		env.uploadRange(rangeIdx, fmt.Sprint(rangeIdx))
 	}
 	bkt := &rejectingBucket{Bucket: inner, reject: true}
 	env.bucket.Bucket = bkt
@@ -352,8 +352,8 @@ func (b *rejectingBucket) Upload(
 	return b.Bucket.Upload(ctx, name, r, options...)
 }
 
-// If two inputs share a source, the deduplicated block must not end up with more sources than the non-deduplicated one,
-// or it would supersede it.
+// If two inputs were built from the same TSDB block, the deduplicated output must not list that source twice. With more
+// sources than the non-deduplicated output, it would wrongly supersede it.
 func TestMergeWithSharedSource(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	for ingester := range byte(2) {

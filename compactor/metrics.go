@@ -6,9 +6,9 @@ import (
 )
 
 type metrics struct {
-	written, samples     prometheus.Counter
-	seconds, failures    prometheus.Counter
-	lastSuccess, pending prometheus.Gauge
+	blocksWritten, samplesWritten prometheus.Counter
+	jobSeconds, failures          prometheus.Counter
+	lastSuccess, pendingJobs      prometheus.Gauge
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
@@ -19,12 +19,12 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		return promauto.With(reg).NewGauge(prometheus.GaugeOpts{Name: name, Help: help})
 	}
 	return &metrics{
-		written:  counter("varve_compactor_blocks_written_total", "Total number of blocks written."),
-		samples:  counter("varve_compactor_samples_total", "Total number of samples in written blocks."),
-		seconds:  counter("varve_compactor_seconds_total", "Total time spent running jobs, including bucket I/O."),
-		failures: counter("varve_compactor_failures_total", "Total number of failed compaction attempts."),
+		blocksWritten:  counter("varve_compactor_blocks_written_total", "Total number of blocks written."),
+		samplesWritten: counter("varve_compactor_samples_total", "Total number of samples in written blocks."),
+		jobSeconds:     counter("varve_compactor_seconds_total", "Total time spent running jobs, including bucket I/O."),
+		failures:       counter("varve_compactor_failures_total", "Total number of failed compaction attempts."),
 		lastSuccess: gauge("varve_compactor_last_success_timestamp_seconds",
 			"Unix timestamp of the last pass over all tenants that had no failures."),
-		pending: gauge("varve_compactor_todo_compactions", "Number of pending jobs across all compactors."),
+		pendingJobs: gauge("varve_compactor_todo_compactions", "Number of pending jobs across all compactors."),
 	}
 }

@@ -17,7 +17,7 @@ import (
 // because they serve shorter queries and a month of them would need too much local disk.
 type monthJob struct {
 	block.TimeRange
-	days []*block.Manifest // Sorted by time, with pending filters applied.
+	days []*block.Manifest // Sorted by time. Data that is due for removal is masked.
 }
 
 func (j monthJob) key() string { return fmt.Sprintf("month/%d", j.From) }
@@ -56,8 +56,8 @@ func (j monthJob) inputSizes() map[string]int64 {
 const monthWaitPeriod = 48 * time.Hour
 
 // planMonths returns jobs, newest first, for the completed months that span several blocks and for the monthly blocks
-// affected by rewrites. live lists the raw blocks and usable the downsampled ones, both sorted by time. include selects
-// the days that may share a block.
+// from which rewrites removes data. live lists the raw blocks and usable the downsampled ones, both sorted by time.
+// include selects the days that may share a block.
 func planMonths(
 	live, usable []*block.Manifest, include func(*block.Manifest) bool, rewrites []rewriteJob, now time.Time,
 ) (jobs []job) {
@@ -69,21 +69,21 @@ func planMonths(
 		}
 	}
 	for _, from := range slices.Backward(slices.Sorted(maps.Keys(byMonth))) {
-		j, shrinks := monthJob{TimeRange: block.MonthRange(from)}, false
-		// If a day has two versions, queriers read the first.
+		j, dropsData := monthJob{TimeRange: block.MonthRange(from)}, false
+		// If a day has two versions, use the first, as queriers do.
 		for _, d := range slices.CompactFunc(byMonth[from], func(a, b *block.Manifest) bool { return a.From == b.From }) {
 			if !include(d) {
 				continue
 			}
-			// Leave tombstones to the purge of the raw block, after which downsampling applies them exactly.
+			// Applying tombstones here would drop whole aggregates. Purging and downsampling the raw block is exact.
 			input := d.WithoutTombstones()
 			if i := slices.IndexFunc(rewrites, func(r rewriteJob) bool { return r.original == d }); i >= 0 {
-				input, shrinks = rewrites[i].Manifest, shrinks || d.InMonth()
+				input, dropsData = rewrites[i].Manifest, dropsData || d.InMonth()
 			}
 			j.days = append(j.days, input)
 		}
 		ended := now.Sub(time.UnixMilli(j.To)) >= monthWaitPeriod
-		if shrinks || ended && len(j.inputSizes()) > 1 && !j.awaitsDownsampling(live, byMonth[from]) {
+		if dropsData || ended && len(j.inputSizes()) > 1 && !j.awaitsDownsampling(live, byMonth[from]) {
 			jobs = append(jobs, j)
 		}
 	}

@@ -32,21 +32,21 @@ func TestMonthlyBlock(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	month := block.MonthRange(testDay.AddDate(0, 0, -40).UnixMilli())
 	startHour := (month.From - testDay.UnixMilli()) / hour
-	env.shipSeries(int(startHour), 72, "util/home", "util/guests", "debug/home")
+	env.uploadSeries(int(startHour), 72, "util/home", "util/guests", "debug/home")
 	now := time.Now()
 	c := env.newCompactor(now)
 	after := func(days int) time.Time { return now.AddDate(0, 0, days) }
 	m := env.compactMonth(c, after(1))
 	require.Equal(t, month, block.TimeRange{From: m.From, To: m.To})
 	require.Len(t, m.Days, 3)
-	require.EqualValues(t, 9*1440, m.Samples)
+	require.EqualValues(t, 9*1440, m.Samples, "3 series for 3 days, with one sample per minute")
 	require.Equal(t, m.Name(), env.compactMonth(env.newCompactor(now), after(2)).Name(), "block must not be rewritten")
 
-	env.shipSeries(int(startHour)+24, 1, "util/imported")
+	env.uploadSeries(int(startHour)+24, 1, "util/imported")
 	require.EqualValues(t, 9*1440+60, env.compactMonth(c, after(3)).Samples)
 	env.deleteTeam("guests", startHour+23, startHour+26, after(3))
 	m = env.compactMonth(c, after(4))
-	require.EqualValues(t, 9*1440+60-180, m.Samples, "purging is exact while raw data exists")
+	require.EqualValues(t, 9*1440+60-180, m.Samples, "exactly 3 hours of one series must be purged")
 
 	require.NoError(t, env.bucket.Delete(t.Context(), m.Objects(tenant)[1]))
 	env.compactAt(c, after(5))
@@ -59,21 +59,23 @@ func TestMonthlyBlock(t *testing.T) {
 	env.compactAt(c, after(7))
 	env.compactAt(c, after(15))
 	require.Equal(t, []string{"debug/home"}, env.seriesIn(env.liveBlocks()))
-	env.shipSeries(int(startHour)+24, 1, "debug/imported")
+	env.uploadSeries(int(startHour)+24, 1, "debug/imported")
 	require.EqualValues(t, 9*1440+120-180, env.compactMonth(c, after(16)).Samples, "aggregates must outlive raw data")
 	env.deleteTeam("guests", startHour, startHour+72, after(16))
 	m = env.compactMonth(c, after(17))
 	require.EqualValues(t, 6*1440+120, m.Samples)
-	require.Equal(t, 2, m.Series, "purged series must leave the series table")
+	require.Equal(t, 2, m.Series, "the purged series must no longer be listed in the block")
 
-	end := time.UnixMilli(month.To)
-	require.Equal(t, m.Name(), env.compactMonth(c, end.AddDate(0, 0, 206)).Name(), "days must expire together")
-	m = env.compactMonth(c, end.AddDate(0, 0, 208))
+	// The 1h aggregates are deleted 200 days and a grace period after the end of the month, not after each day.
+	deleteAt := time.UnixMilli(month.To).AddDate(0, 0, 200).Add(retention.GracePeriod)
+	require.Equal(t, m.Name(), env.compactMonth(c, deleteAt.AddDate(0, 0, -1)).Name(),
+		"the block must not be rewritten until the whole month has expired")
+	m = env.compactMonth(c, deleteAt.AddDate(0, 0, 1))
 	require.Equal(t, []string{"debug/home", "debug/imported"}, env.seriesIn(m.SplitDays()))
 	require.Zero(t, env.countTombstones())
 }
 
-// monthEnv holds two days of a past month, compacted under a retention rule.
+// monthEnv holds three series for two days of a past month, compacted with a retention rule in effect.
 type monthEnv struct {
 	*testEnv
 	c         *Compactor
@@ -85,7 +87,7 @@ func newMonthEnv(t *testing.T, rule string) *monthEnv {
 	env := &monthEnv{testEnv: &testEnv{t: t, bucket: newMemBucket()}, now: time.Now()}
 	month := block.MonthRange(testDay.AddDate(0, 0, -40).UnixMilli())
 	env.c, env.startHour = env.newCompactor(env.now), (month.From-testDay.UnixMilli())/hour
-	env.shipSeries(int(env.startHour), 48, "util/home", "util/guests", "util/secret")
+	env.uploadSeries(int(env.startHour), 48, "util/home", "util/guests", "util/secret")
 	env.applyRules(rule)
 	return env
 }
@@ -110,7 +112,7 @@ func (env *monthEnv) seriesDays() float64 {
 	return float64(env.compactMonth(env.c, env.now).Samples) / 1440
 }
 
-// A new rule must not rely on a resolution that the previous rule expired.
+// A new rule must not delete raw data in favor of a resolution that the previous rule has already deleted.
 func TestRetentionRuleChange(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1y")
 	env.applyRules("{} raw 30d, 5m 2y")
@@ -127,13 +129,14 @@ func TestBackfillAfterPurge(t *testing.T) {
 		env.deleteTeam(team, env.startHour, env.startHour+48, env.now)
 		env.advance()
 		require.Zero(t, env.countTombstones())
-		env.shipSeries(int(env.startHour), 24, "other/imported")
+		env.uploadSeries(int(env.startHour), 24, "other/imported")
 		env.advance()
 		require.EqualValues(t, 5-2*i, env.seriesDays())
 	}
 }
 
-// A monthly block that cannot be rebuilt is not superseded, and its tombstones are kept until it is restored.
+// A corrupt monthly block whose raw data has expired cannot be rebuilt. Until an operator restores it, backfill must
+// not replace it, and the tombstones that apply to it must be kept.
 func TestMonthlyBlockRestored(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1d, 1h forever")
 	object := env.compactMonth(env.c, env.now).Objects(tenant)[1]
@@ -141,7 +144,7 @@ func TestMonthlyBlockRestored(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, env.bucket.Delete(t.Context(), object))
 	env.advance()
-	env.shipSeries(int(env.startHour), 24, "other/imported")
+	env.uploadSeries(int(env.startHour), 24, "other/imported")
 	env.deleteTeam("secret", env.startHour, env.startHour+48, env.now)
 	env.advance()
 	require.NoError(t, env.bucket.Upload(t.Context(), object, saved))
@@ -165,14 +168,15 @@ func TestReplicaLabelChangeAfterExpiry(t *testing.T) {
 // Backfill into a day whose raw data has expired adds new series and keeps the aggregates of existing ones.
 func TestBackfillAfterExpiry(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1d, 1h forever")
-	env.shipSeries(int(env.startHour), 48, "util/imported")
-	env.shipSeries(int(env.startHour), 1, "util/home")
+	env.uploadSeries(int(env.startHour), 48, "util/imported")
+	env.uploadSeries(int(env.startHour), 1, "util/home")
 	env.advance()
 	require.Equal(t, 8., env.seriesDays())
 	require.Empty(t, env.seriesIn(env.liveBlocks()))
 }
 
-// If an operator deletes a downsampled-only block, its replacement must not claim to contain the expired data.
+// If an operator deletes a downsampled block after its raw data has expired, the compactor can only build an empty
+// replacement. Its manifest must mark all series as expired, or queries would treat the empty block as complete.
 func TestDownsampledOnlyBlockDeleted(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1d, 1h forever")
 	require.NoError(t, env.bucket.Delete(t.Context(), env.compactMonth(env.c, env.now).Name()))

@@ -13,7 +13,7 @@ import (
 // mergeJob merges the raw blocks in a time range.
 type mergeJob struct {
 	block.TimeRange
-	// inputs are all live blocks in the range.
+	// inputs are all blocks in the range that are not superseded.
 	inputs []*block.Manifest
 }
 
@@ -33,8 +33,8 @@ func (j mergeJob) diskBytes() (sum int64) {
 	return sum
 }
 
-// planMerges returns the merge jobs that are due, newest first. While a day is open, only blocks with identical ranges
-// are merged. Once it closes, all of its blocks are merged into a daily block and deduplicated.
+// planMerges returns the merge jobs that are due, newest first. While a day is open (still expecting uploads), only
+// blocks with identical ranges are merged. After that, all its blocks are merged into a daily block and deduplicated.
 func planMerges(raw catalog.LiveSet, replicaLabels []string, cfg Config, now time.Time) (jobs []mergeJob) {
 	byDay := map[int64][]*block.Manifest{}
 	for _, m := range raw.Live {
@@ -44,7 +44,7 @@ func planMerges(raw catalog.LiveSet, replicaLabels []string, cfg Config, now tim
 	}
 	for _, from := range slices.Backward(slices.Sorted(maps.Keys(byDay))) {
 		day := mergeJob{cfg.BlockRanges.Day(from), byDay[from]}
-		// Deduplication also needs the first block of the next day.
+		// Wait for the first block of the next day as well, because deduplication reads past midnight.
 		closesAt := time.UnixMilli(cfg.BlockRanges.Base(day.To).To).Add(cfg.UploadGracePeriod)
 		if now.Before(closesAt) {
 			jobs = append(jobs, planOpenDay(day.inputs, cfg, now)...)

@@ -14,8 +14,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// planPurges returns rewrites for the daily and monthly blocks that contain tombstoned data. Shorter blocks need none,
-// because merging applies tombstones. If idle is set, it also deletes old tombstones that no longer mask anything.
+// planPurges returns jobs that remove deleted data from daily and monthly blocks. Shorter blocks need none, because
+// merging applies tombstones. If idle is set, it also deletes old tombstones that no longer mask anything.
 func (c *Compactor) planPurges(ctx context.Context, t *tenantView, idle bool) (jobs []rewriteJob, err error) {
 	tombstones, err := catalog.ListTombstones(ctx, c.bucket, t.name)
 	if err != nil && series.KindOf(err) != series.Corrupt || len(tombstones) == 0 {
@@ -59,7 +59,7 @@ func (c *Compactor) planPurges(ctx context.Context, t *tenantView, idle bool) (j
 			if err := catalog.DeleteTombstone(ctx, c.bucket, t.name, tomb); err != nil {
 				return jobs, err
 			}
-			c.log.Info("deleted fully applied tombstone", "tenant", t.name, "series", tomb.Series.String())
+			c.log.Info("deleted tombstone, its data is fully purged", "tenant", t.name, "series", tomb.Series.String())
 		}
 	}
 	return jobs, nil

@@ -48,7 +48,7 @@ func (env *testEnv) sampleCounts() (raw int64, downsampled []int64) {
 // Purging rewrites the raw and downsampled blocks, preserves later writes, and eventually removes the tombstone.
 func TestPurge(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
-	env.shipSeries(0, 24, "util/home", "util/guests", "temp/guests")
+	env.uploadSeries(0, 24, "util/home", "util/guests", "temp/guests")
 	now := time.Now().Add(time.Minute)
 	c := env.newCompactor(now)
 	compactAfter := func(days int) { env.compactAt(c, now.Add(time.Duration(days)*24*time.Hour)) }
@@ -64,7 +64,7 @@ func TestPurge(t *testing.T) {
 	require.Equal(t, []int64{raw, raw}, downsampled)
 	require.Equal(t, 2, env.countTombstones(), "tombstones are newer than MinTombstoneAge")
 
-	env.shipSeries(3, 1, "util/guests")
+	env.uploadSeries(3, 1, "util/guests")
 	compactAfter(4)
 	raw, downsampled = env.sampleCounts()
 	require.EqualValues(t, 3*1440-2*180+60, raw, "samples written after the tombstone must survive")
@@ -79,9 +79,10 @@ func TestPurge(t *testing.T) {
 	require.Equal(t, []string{"util/home"}, env.seriesIn(env.liveBlocks()))
 }
 
+// Once the raw data has expired, a purge has to rewrite the downsampled blocks directly.
 func TestPurgeDownsampledOnly(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
-	env.shipSeries(0, 24, "util/home", "util/guests")
+	env.uploadSeries(0, 24, "util/home", "util/guests")
 	now := time.Now().Add(time.Minute)
 	c := env.newCompactor(now)
 	var err error
@@ -98,7 +99,8 @@ func TestPurgeDownsampledOnly(t *testing.T) {
 	raw, downsampled = env.sampleCounts()
 	require.Zero(t, raw)
 	require.Len(t, downsampled, 2)
-	require.InDelta(t, 2*1440-180, downsampled[1], 61, "partially deleted aggregates are dropped entirely")
+	require.InDelta(t, 2*1440-180, downsampled[1], 61,
+		"up to one extra hour may be dropped, because an aggregate cannot be partially deleted")
 	compactAfter(17)
 	require.Zero(t, env.countTombstones())
 }
@@ -106,7 +108,7 @@ func TestPurgeDownsampledOnly(t *testing.T) {
 // Tombstones and retention apply to both the deduplicated and the non-deduplicated block.
 func TestPurgeHAReplicas(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
-	env.shipSeries(0, 24, "util/a", "util/b", "debug/a")
+	env.uploadSeries(0, 24, "util/a", "util/b", "debug/a")
 	c := env.newCompactor(afterWait)
 	c.replicaLabels = func(string) []string { return []string{"team"} }
 	var err error

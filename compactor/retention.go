@@ -46,8 +46,8 @@ func (j rewriteJob) run(ctx context.Context, c *Compactor, t *tenantView, dir st
 	return err
 }
 
-// planRetention returns a job for each block with expired data whose grace period has elapsed. If the rules have
-// changed, it records them instead, which starts the grace period.
+// planRetention returns a job for each block with data that expired at least retention.GracePeriod ago. If the rules
+// have changed, it instead records them in the bucket, and nothing is deleted until another grace period has passed.
 func (c *Compactor) planRetention(ctx context.Context, t *tenantView) (jobs []rewriteJob, err error) {
 	rules, now := c.retention.ForTenant(t.name), c.now()
 	if len(rules) == 0 {
@@ -55,7 +55,7 @@ func (c *Compactor) planRetention(ctx context.Context, t *tenantView) (jobs []re
 	}
 	since, recorded, err := retention.ActiveSince(ctx, c.bucket, t.name, rules)
 	if err != nil {
-		return nil, fmt.Errorf("read retention rule record: %w", err)
+		return nil, fmt.Errorf("read recorded retention rules: %w", err)
 	}
 	if !recorded {
 		if !c.owns(t.name) {

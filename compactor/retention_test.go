@@ -18,8 +18,8 @@ import (
 	"github.com/varvedb/varve/pkg/rangecache"
 )
 
-// shipSeries uploads one sample per minute for each "metric/team" series, starting from hours after testDay.
-func (env *testEnv) shipSeries(from, hours int, series ...string) {
+// uploadSeries uploads one sample per minute for each "metric/team" series. from is in hours since testDay.
+func (env *testEnv) uploadSeries(from, hours int, series ...string) {
 	env.t.Helper()
 	buildtest.Ship(env.t, env.bucket, tenant, blocktest.Write(env.t, func(app storage.AppenderV2) {
 		for _, s := range series {
@@ -64,14 +64,14 @@ func (env *testEnv) seriesByResolution() map[time.Duration][]string {
 	return got
 }
 
-// Expired data is deleted after the grace period. Its aggregates survive a later backfill of the same day.
+// Expired data is deleted after a grace period of 7 days. Its aggregates survive a later backfill of the same day.
 func TestRetention(t *testing.T) {
 	rules, err := retention.Parse([]string{
 		`{__name__="debug"} raw 7d, 1h 1y`, `{team="guests"} raw 30d`, `{} raw 1y, 5m 2y, 1h forever`,
 	})
 	require.NoError(t, err)
 	env := &testEnv{t: t, bucket: newMemBucket()}
-	env.shipSeries(0, 24, "debug/home", "util/home", "util/guests")
+	env.uploadSeries(0, 24, "debug/home", "util/home", "util/guests")
 	c := env.newCompactor(afterWait)
 	c.retention = rules
 	end := testDay.Add(24 * time.Hour)
@@ -88,11 +88,11 @@ func TestRetention(t *testing.T) {
 	require.Equal(t, all, env.seriesIn(env.liveBlocks()))
 	require.Equal(t, map[time.Duration][]string{
 		res5m: {"util/home"}, res1h: all,
-	}, env.seriesByResolution(), "5m expires unless listed, but 1h is kept as long as raw data")
+	}, env.seriesByResolution(), "if a rule omits them, 5m aggregates are deleted and 1h ones last as long as raw data")
 	compactAfter(15)
 	require.Equal(t, []string{"util/guests", "util/home"}, env.seriesIn(env.liveBlocks()))
 
-	env.shipSeries(2, 2, "debug/imported", "util/imported")
+	env.uploadSeries(2, 2, "debug/imported", "util/imported")
 	compactAfter(16)
 	require.Len(t, env.liveBlocks(), 1)
 	require.Equal(t, []string{"util/guests", "util/home", "util/imported"}, env.seriesIn(env.liveBlocks()))

@@ -207,7 +207,7 @@ func sampleKey(ls labels.Labels, ts int64) string {
 	return fmt.Sprint(labels.NewBuilder(ls).Del("replica").Labels(), ts)
 }
 
-// upload ships a block for a random range within two days.
+// upload uploads a block for a random time range in the two days after simStart.
 func (sim *simulation) upload(backfill bool) {
 	from, length := simStart.Add(time.Duration(sim.rng.IntN(24))*2*time.Hour), 2*time.Hour
 	if sim.rng.IntN(20) == 0 { // An ingester with a different block duration.
@@ -274,7 +274,7 @@ func (sim *simulation) verify() {
 		if err = sim.compare(q, minTime, maxTime, "all"); err == nil {
 			break
 		}
-		if !sim.corrupted || tries > 5 { // Each failure quarantines a block, so retry.
+		if !sim.corrupted || tries > 5 { // Each failure makes the store skip one corrupt block, so retry.
 			sim.fail("%v", err)
 		}
 	}
@@ -329,7 +329,7 @@ func (sim *simulation) compare(q storage.Querier, mint, maxt int64, desc string)
 	n := 0
 	for key, text := range sim.want {
 		var ts int64
-		_, err := fmt.Sscan(key[len(key)-13:], &ts)
+		_, err := fmt.Sscan(key[len(key)-13:], &ts) // Keys end in a 13-digit timestamp.
 		require.NoError(sim.t, err)
 		if ts < mint || ts > maxt {
 			continue

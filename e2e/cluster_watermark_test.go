@@ -29,7 +29,7 @@ func (c *cluster) waitWatermarks(upTo time.Time) {
 		waitFor(c.t, name+" has advanced its watermark", func() bool {
 			e, err := registry.Read(c.t.Context(), bkt, name)
 			require.NoError(c.t, err)
-			return e != nil && e.InBucketBefore() > upTo.UnixMilli()
+			return e != nil && e.EffectiveWatermark() > upTo.UnixMilli()
 		})
 	}
 }

@@ -33,7 +33,7 @@ func (c *clockOffsets) forget(name string) {
 }
 
 // median returns the median offset, counting the local clock as zero and breaking ties toward zero. If only one of
-// several peers has been measured, it returns that peer's offset.
+// several peers has been measured, it returns that peer's offset, because a tie would hide a skewed local clock.
 func (c *clockOffsets) median(peers int) time.Duration {
 	c.mu.Lock()
 	offsets := slices.Sorted(maps.Values(c.ahead))

@@ -1,5 +1,5 @@
-// Package gossip tracks cluster membership: each member's name, roles, addresses, state and held slots. It is the only
-// package that imports hashicorp/memberlist.
+// Package gossip tracks cluster membership: each member's name, roles, addresses and state, and the slots (shards) for
+// which it has data. It is the only package that imports hashicorp/memberlist.
 //
 // Membership is eventually consistent, so a Snapshot may be stale and differ between members. A member that stops
 // responding stays listed as unreachable, whereas a process that left gracefully is removed and cannot rejoin.
@@ -109,15 +109,15 @@ type Gossip struct {
 	broadcastWG sync.WaitGroup // Tracks broadcastLoop.
 	clocks      clockOffsets
 
-	mu         sync.Mutex // Guards the fields below. Memberlist callbacks acquire it under memberlist's locks.
-	self       Meta
-	members    *members
-	changed    chan struct{} // Signals that self needs broadcasting.
-	dirty      chan struct{} // Signals that current is out of date.
-	hasYielded bool          // Set by Yield.
+	mu             sync.Mutex // Guards the fields below. Memberlist callbacks acquire it under memberlist's locks.
+	self           Meta
+	members        *members
+	selfChanged    chan struct{} // Wakes broadcastLoop.
+	membersChanged chan struct{} // Wakes publishLoop.
+	hasYielded     bool          // Set by Yield.
 
-	newer   chan Meta
-	yielded chan Meta
+	newerProcess   chan Meta
+	yieldedProcess chan Meta
 }
 
 // Start opens the listener and joins the cluster in the background. reg may be nil.
@@ -127,8 +127,8 @@ func Start(cfg Config, log *slog.Logger, reg prometheus.Registerer, now func() t
 	}
 	g := &Gossip{
 		cfg: cfg, log: log, now: now, self: cfg.Self, members: newMembers(), logLimiter: newLogLimiter(),
-		changed: make(chan struct{}, 1), dirty: make(chan struct{}, 1),
-		newer: make(chan Meta, 1), yielded: make(chan Meta, 1),
+		selfChanged: make(chan struct{}, 1), membersChanged: make(chan struct{}, 1),
+		newerProcess: make(chan Meta, 1), yieldedProcess: make(chan Meta, 1),
 	}
 	g.initIdentity()
 	g.current.Store(g.members.snapshot())
@@ -149,16 +149,16 @@ func Start(cfg Config, log *slog.Logger, reg prometheus.Registerer, now func() t
 }
 
 func (g *Gossip) initIdentity() {
-	s := &g.self
-	if s.Process == 0 {
-		s.Process = rand.Uint64()
+	self := &g.self
+	if self.Process == 0 {
+		self.Process = rand.Uint64()
 	}
-	if s.Started.IsZero() {
-		s.Started = g.now()
+	if self.Started.IsZero() {
+		self.Started = g.now()
 	}
-	s.Started = s.Started.Truncate(time.Millisecond)
-	if s.Generation == 0 {
-		s.Generation = uint64(s.Started.UnixMilli())
+	self.Started = self.Started.Truncate(time.Millisecond)
+	if self.Generation == 0 {
+		self.Generation = uint64(self.Started.UnixMilli())
 	}
 }
 
@@ -173,10 +173,9 @@ func (g *Gossip) memberlistConfig() (*memberlist.Config, error) {
 	} else if ip, err := netip.ParseAddr(c.BindAddr); c.BindAddr == "" || err == nil && ip.IsUnspecified() {
 		c.AdvertiseAddr = detectAddress().String()
 	}
-	// Metadata is mostly an incompressible bitmap, and compressing it took 20% of the CPU time. Only two updates fit in
-	// a packet, so at the default 15 packets/s a full cluster restart takes minutes to converge. The shorter interval
-	// adds no traffic when idle.
-	c.EnableCompression = false
+	c.EnableCompression = false // Metadata is mostly an incompressible bitmap; compression took 20% of the CPU time.
+	// Only two updates fit in a packet, so at the default 15 packets/s a full cluster restart would take minutes to
+	// converge. The shorter interval adds no traffic when idle.
 	c.GossipInterval = 100 * time.Millisecond
 	if len(g.cfg.Keys) > 0 {
 		keys, err := memberlist.NewKeyring(g.cfg.Keys, g.cfg.Keys[0])
@@ -217,16 +216,16 @@ func (g *Gossip) Update(change func(*Meta)) error {
 		return err
 	}
 	g.self = s
-	g.notifyChanged()
+	notify(g.selfChanged)
 	return nil
 }
 
 // NewerProcess delivers a newer live process with this member's name. The receiver must shut this process down.
-func (g *Gossip) NewerProcess() <-chan Meta { return g.newer }
+func (g *Gossip) NewerProcess() <-chan Meta { return g.newerProcess }
 
 // YieldedProcess delivers an older process that ran concurrently under this member's name and has called Yield. Samples
 // accepted by that process are missing locally.
-func (g *Gossip) YieldedProcess() <-chan Meta { return g.yielded }
+func (g *Gossip) YieldedProcess() <-chan Meta { return g.yieldedProcess }
 
 // Yield announces that this process has given up its name to a newer one.
 func (g *Gossip) Yield(to Meta) {
@@ -234,12 +233,12 @@ func (g *Gossip) Yield(to Meta) {
 	defer g.mu.Unlock()
 	g.hasYielded = true
 	g.self.ConflictsWith, g.self.Generation = to.Process, 0 // Generation 0 makes peers prefer the newer process.
-	g.notifyChanged()
+	notify(g.selfChanged)
 }
 
-func (g *Gossip) notifyChanged() {
+func notify(c chan struct{}) {
 	select {
-	case g.changed <- struct{}{}:
+	case c <- struct{}{}:
 	default:
 	}
 }
@@ -249,7 +248,7 @@ func (g *Gossip) broadcastLoop(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-g.changed:
+		case <-g.selfChanged:
 		}
 		if err := g.list.UpdateNode(time.Second); err != nil {
 			g.log.Warn("failed to broadcast member metadata", "err", err)
@@ -265,7 +264,7 @@ func (g *Gossip) Leave(ctx context.Context) error {
 		timeout = min(timeout, max(time.Until(deadline), time.Millisecond))
 	}
 	g.cancel()
-	g.broadcastWG.Wait() // A second broadcast of the Left state would be rejected and time out.
+	g.broadcastWG.Wait() // Otherwise broadcastLoop would also send the Left state, and the duplicate would time out.
 	if err := g.Update(func(s *Meta) { s.State = Left }); err != nil {
 		return errors.Join(err, g.Close())
 	}
@@ -409,17 +408,12 @@ func (g *Gossip) expire() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if g.members.expire(g.now().Add(-memberRetention)) > 0 {
-		g.publish()
+		g.scheduleSnapshot()
 	}
 }
 
-// publish schedules a new snapshot. The caller must hold mu.
-func (g *Gossip) publish() {
-	select {
-	case g.dirty <- struct{}{}:
-	default:
-	}
-}
+// scheduleSnapshot makes publishLoop build a new snapshot. The caller must hold mu.
+func (g *Gossip) scheduleSnapshot() { notify(g.membersChanged) }
 
 // publishLoop builds snapshots. It coalesces events, because joining a large cluster produces hundreds at once.
 func (g *Gossip) publishLoop(ctx context.Context) {
@@ -427,7 +421,7 @@ func (g *Gossip) publishLoop(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-g.dirty:
+		case <-g.membersChanged:
 		}
 		g.mu.Lock()
 		s := g.members.snapshot()
@@ -453,13 +447,13 @@ func (d delegate) NodeMeta(int) []byte {
 
 // NotifyAlive rejects processes that have left or have invalid metadata.
 func (d delegate) NotifyAlive(n *memberlist.Node) error {
-	s, err := d.g.decodeNode(n)
+	meta, err := d.g.decodeNode(n)
 	if err != nil {
 		return err
 	}
 	d.g.mu.Lock()
 	defer d.g.mu.Unlock()
-	if d.g.members.hasLeft(&s) {
+	if d.g.members.hasLeft(&meta) {
 		return errors.New("member has left")
 	}
 	return nil
@@ -472,61 +466,61 @@ func (d delegate) NotifyJoin(n *memberlist.Node) { d.handleAlive(n) }
 func (d delegate) NotifyUpdate(n *memberlist.Node) { d.handleAlive(n) }
 
 func (d delegate) handleAlive(n *memberlist.Node) {
-	s, err := d.g.decodeNode(n)
+	meta, err := d.g.decodeNode(n)
 	if err != nil {
 		return
 	}
 	g := d.g
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.resolveNameConflict(&s)
-	if s.State == Left {
-		g.members.markGone(&s, true, g.now())
+	g.resolveNameConflict(&meta)
+	if meta.State == Left {
+		g.members.markGone(&meta, true, g.now())
 	} else {
-		g.members.markAlive(s, n.Address(), g.now())
+		g.members.markAlive(meta, n.Address(), g.now())
 	}
 	g.advertiseConflict()
-	g.publish()
+	g.scheduleSnapshot()
 }
 
 // NotifyLeave implements memberlist.EventDelegate.
 func (d delegate) NotifyLeave(n *memberlist.Node) {
 	d.g.clocks.forget(n.Name)
-	s, err := d.g.decodeNode(n)
+	meta, err := d.g.decodeNode(n)
 	if err != nil {
 		return
 	}
 	g := d.g
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.members.markGone(&s, s.State == Left, g.now())
+	g.members.markGone(&meta, meta.State == Left, g.now())
 	g.advertiseConflict()
-	g.publish()
+	g.scheduleSnapshot()
 }
 
 // nameClaimPeriod is how long after startup another process with the same name is assumed to be a dead predecessor.
 const nameClaimPeriod = time.Minute
 
-// resolveNameConflict handles gossip about another process with the local name. If that process refers to this one,
-// both are alive and the newer one wins. It may also be a dead predecessor whose clock was ahead, so a recently started
-// process raises its generation above the other's. The caller must hold mu.
-func (g *Gossip) resolveNameConflict(s *Meta) {
-	if s.Name != g.self.Name || s.Process == g.self.Process || g.hasYielded {
+// resolveNameConflict handles gossip about another process with the local node name. If its ConflictsWith is the local
+// process ID, both are running and the newer one wins. The other may also be a dead predecessor whose clock was ahead,
+// so a recently started process raises its Generation to take precedence. The caller must hold mu.
+func (g *Gossip) resolveNameConflict(other *Meta) {
+	if other.Name != g.self.Name || other.Process == g.self.Process || g.hasYielded {
 		return
 	}
-	if s.ConflictsWith == g.self.Process {
-		ch := g.yielded
-		if s.newerThan(&g.self) {
-			ch = g.newer
+	if other.ConflictsWith == g.self.Process {
+		ch := g.yieldedProcess
+		if other.newerThan(&g.self) {
+			ch = g.newerProcess
 		}
 		select {
-		case ch <- *s:
+		case ch <- *other:
 		default: // A notification is already pending.
 		}
 	}
-	if s.Generation >= g.self.Generation && g.now().Sub(g.self.Started) <= nameClaimPeriod {
-		g.self.Generation = s.Generation + 1
-		g.notifyChanged()
+	if other.Generation >= g.self.Generation && g.now().Sub(g.self.Started) <= nameClaimPeriod {
+		g.self.Generation = other.Generation + 1
+		notify(g.selfChanged)
 	}
 }
 
@@ -535,22 +529,22 @@ func (g *Gossip) resolveNameConflict(s *Meta) {
 func (g *Gossip) advertiseConflict() {
 	if oldest := g.members.oldestConflict(&g.self); oldest != g.self.ConflictsWith && !g.hasYielded {
 		g.self.ConflictsWith = oldest
-		g.notifyChanged()
+		notify(g.selfChanged)
 	}
 }
 
 func (g *Gossip) decodeNode(n *memberlist.Node) (Meta, error) {
-	s, err := decode(n.Meta)
+	meta, err := decode(n.Meta)
 	if err == nil {
-		if name, _, _ := strings.Cut(n.Name, "/"); name != s.Name {
-			err = fmt.Errorf("node name %q does not match metadata name %q", name, s.Name)
+		if name, _, _ := strings.Cut(n.Name, "/"); name != meta.Name {
+			err = fmt.Errorf("node name %q does not match metadata name %q", name, meta.Name)
 		}
 	}
 	if err != nil {
 		g.invalidMessages.Inc()
-		return s, fmt.Errorf("member %s at %s: %w", n.Name, n.Address(), err)
+		return meta, fmt.Errorf("member %s at %s: %w", n.Name, n.Address(), err)
 	}
-	return s, nil
+	return meta, nil
 }
 
 // LocalState adds recent leave records to a push/pull sync.
@@ -573,7 +567,7 @@ func (d delegate) MergeRemoteState(buf []byte, _ bool) {
 	for process, rec := range left {
 		if process != g.self.Process && !g.members.hasLeft(&Meta{Process: process}) {
 			g.members.markGone(&Meta{Name: rec.name, Process: process}, true, rec.at)
-			g.publish()
+			g.scheduleSnapshot()
 		}
 	}
 }

@@ -178,11 +178,12 @@ func TestSyncRepairsMissedLeave(t *testing.T) {
 	tc.waitFor(a, "b to leave", func(s *Snapshot) bool { return s.Get("b") == nil })
 	tc.waitFor(c, "b to leave", func(s *Snapshot) bool { return s.Get("b") == nil })
 
+	// Make c forget that b left, as if it had missed the broadcast.
 	c.mu.Lock()
 	before := c.Snapshot()
 	delete(c.members.left, b.self.Process)
 	c.members.known[b.self.Process] = Member{Meta: b.self, Since: time.Now()}
-	c.publish()
+	c.scheduleSnapshot()
 	c.mu.Unlock()
 	tc.waitFor(c, "the injected snapshot", func(s *Snapshot) bool { return s != before })
 	tc.waitFor(c, "b to leave", func(s *Snapshot) bool { return s.Get("b") == nil && !s.Left["b"].IsZero() })
@@ -376,10 +377,10 @@ func (b *syncBuffer) String() string {
 func FuzzDecode(f *testing.F) {
 	s := Meta{
 		Name: "ingester-0", Zone: "z", Host: "h", Roles: Ingester, GRPC: "10.0.0.1:9434",
-		Held: slots.All(), Pending: 7, Started: time.UnixMilli(5),
+		Held: slots.All(), PendingUploads: 7, Started: time.UnixMilli(5),
 	}
 	f.Add(s.encode(nil))
-	s.State, s.Fresh, s.DataLoss = Leaving, true, true
+	s.State, s.FreshDisk, s.DataLoss = Leaving, true, true
 	f.Add(s.encode(nil))
 	got, err := decode(s.encode(nil))
 	require.NoError(f, err)

@@ -11,7 +11,7 @@ import (
 type Member struct {
 	Meta
 	// Alive is false if the member stopped responding without leaving. It stays listed because it may return and may
-	// hold unshipped samples.
+	// hold samples that are not yet uploaded.
 	Alive bool
 	Since time.Time // When Alive last changed.
 	// Address is the member's gossip address.
@@ -60,31 +60,31 @@ func newMembers() *members {
 }
 
 // markAlive adds or updates a live process and drops its dead predecessors.
-func (l *members) markAlive(s Meta, address string, now time.Time) {
-	m, ok := l.known[s.Process]
+func (l *members) markAlive(meta Meta, address string, now time.Time) {
+	m, ok := l.known[meta.Process]
 	if !ok || !m.Alive {
 		m.Since = now
 	}
-	m.Meta, m.Alive, m.Address = s, true, address
-	l.known[s.Process] = m
-	maps.DeleteFunc(l.known, func(_ uint64, other Member) bool { return other.Name == s.Name && !other.Alive })
+	m.Meta, m.Alive, m.Address = meta, true, address
+	l.known[meta.Process] = m
+	maps.DeleteFunc(l.known, func(_ uint64, other Member) bool { return other.Name == meta.Name && !other.Alive })
 }
 
 // markGone records that a process left gracefully or became unreachable.
-func (l *members) markGone(s *Meta, graceful bool, now time.Time) {
-	m, ok := l.known[s.Process]
+func (l *members) markGone(meta *Meta, graceful bool, now time.Time) {
+	m, ok := l.known[meta.Process]
 	switch {
 	case graceful:
-		if _, known := l.left[s.Process]; !known { // Keep the original time if the message is repeated.
-			l.left[s.Process] = leaveRecord{s.Name, now}
+		if _, known := l.left[meta.Process]; !known { // Keep the original time if the message is repeated.
+			l.left[meta.Process] = leaveRecord{meta.Name, now}
 		}
-		delete(l.known, s.Process)
+		delete(l.known, meta.Process)
 	case !ok || !m.Alive:
-	case l.countByName(s.Name) > 1:
-		delete(l.known, s.Process) // Replaced by another process with the same name.
+	case l.countByName(meta.Name) > 1:
+		delete(l.known, meta.Process) // Replaced by another process with the same name.
 	default:
 		m.Alive, m.Since = false, now
-		l.known[s.Process] = m
+		l.known[meta.Process] = m
 	}
 }
 
@@ -112,8 +112,8 @@ func (l *members) countByName(name string) int {
 	return n
 }
 
-func (l *members) hasLeft(s *Meta) bool {
-	_, ok := l.left[s.Process]
+func (l *members) hasLeft(meta *Meta) bool {
+	_, ok := l.left[meta.Process]
 	return ok
 }
 

@@ -59,7 +59,7 @@ type State uint8
 const (
 	Starting State = iota // Replaying the WAL or restarting; not serving.
 	Active
-	Leaving // Owns no slots and is uploading its data.
+	Leaving // Is assigned no new writes and is uploading its data.
 	Left    // Permanently gone, with all data uploaded.
 )
 
@@ -83,13 +83,13 @@ func (s State) String() string {
 //
 //	1 byte     format version (1)
 //	1 byte     Roles
-//	1 byte     State, with 0x40 set for Fresh and 0x80 for DataLoss
+//	1 byte     State, with 0x40 set for FreshDisk and 0x80 for DataLoss
 //	8 bytes    Process
 //	8 bytes    Generation
 //	8 bytes    Started, in Unix milliseconds
 //	128 bytes  Held, see slots.Set
 //	6 strings  Name, Zone, Host, GRPC, HTTP and Version, each prefixed with a length byte
-//	2 bytes    Pending
+//	2 bytes    PendingUploads
 //	8 bytes    ConflictsWith
 //	1 byte     flags: 0x01 for ReadOnly
 type Meta struct {
@@ -100,16 +100,16 @@ type Meta struct {
 	State   State
 	Process uint64 // Random ID chosen at startup.
 	// Generation orders processes with the same name. The live process with the highest generation is the member.
-	Generation uint64
-	Started    time.Time // Truncated to milliseconds.
-	GRPC       string    // Advertised host:port.
-	HTTP       string    // Advertised host:port.
-	Version    string    // Build version.
-	Held       slots.Set // Slots with samples that are not yet visible in the bucket.
-	Pending    uint16    // Number of blocks awaiting upload.
-	// Fresh is set if the ingester started with a disk that was never registered.
-	Fresh bool
-	// DataLoss is set if the ingester has lost unshipped samples. The registry records the affected slots.
+	Generation     uint64
+	Started        time.Time // Truncated to milliseconds.
+	GRPC           string    // Advertised host:port.
+	HTTP           string    // Advertised host:port.
+	Version        string    // Build version.
+	Held           slots.Set // Slots (shards) with samples that queriers cannot yet read from the bucket.
+	PendingUploads uint16    // Number of blocks awaiting upload.
+	// FreshDisk is set if the ingester started with a new disk, one that it has never used to join the cluster.
+	FreshDisk bool
+	// DataLoss is set if the ingester lost samples before uploading them. The registry records the affected slots.
 	DataLoss bool
 	// ConflictsWith is the ID of another process with the same name, or 0: either an older process that must shut down,
 	// or the newer process that this one yielded to. A process that sees its own ID here knows that both ran
@@ -119,11 +119,11 @@ type Meta struct {
 	ReadOnly bool
 }
 
-// Bits of the state byte.
+// Flags in the encoded State byte.
 const (
-	flagFresh    = 1 << 6
-	flagDataLoss = 1 << 7
-	stateMask    = flagFresh - 1
+	flagFreshDisk = 1 << 6
+	flagDataLoss  = 1 << 7
+	stateMask     = flagFreshDisk - 1
 )
 
 // flagReadOnly is a bit of the trailing flags byte.
@@ -170,8 +170,8 @@ func (s *Meta) newerThan(o *Meta) bool {
 // encode appends the encoding of s to dst. s must be valid.
 func (s *Meta) encode(dst []byte) []byte {
 	state := byte(s.State)
-	if s.Fresh {
-		state |= flagFresh
+	if s.FreshDisk {
+		state |= flagFreshDisk
 	}
 	if s.DataLoss {
 		state |= flagDataLoss
@@ -185,7 +185,7 @@ func (s *Meta) encode(dst []byte) []byte {
 		dst = append(dst, byte(len(*t)))
 		dst = append(dst, *t...)
 	}
-	dst = binary.BigEndian.AppendUint16(dst, s.Pending)
+	dst = binary.BigEndian.AppendUint16(dst, s.PendingUploads)
 	dst = binary.BigEndian.AppendUint64(dst, s.ConflictsWith)
 	if s.ReadOnly {
 		return append(dst, flagReadOnly)
@@ -202,7 +202,8 @@ func decode(b []byte) (Meta, error) {
 	if b[0] != formatVersion {
 		return s, fmt.Errorf("unknown metadata format %d", b[0])
 	}
-	s.Roles, s.State, s.Fresh, s.DataLoss = Role(b[1]), State(b[2]&stateMask), b[2]&flagFresh != 0, b[2]&flagDataLoss != 0
+	s.Roles, s.State = Role(b[1]), State(b[2]&stateMask)
+	s.FreshDisk, s.DataLoss = b[2]&flagFreshDisk != 0, b[2]&flagDataLoss != 0
 	s.Process, s.Generation = binary.BigEndian.Uint64(b[3:]), binary.BigEndian.Uint64(b[11:])
 	s.Started = time.UnixMilli(int64(binary.BigEndian.Uint64(b[19:])))
 	s.Held, _ = slots.Decode(b[27:headerSize])
@@ -217,7 +218,7 @@ func decode(b []byte) (Meta, error) {
 	if len(b) < trailerSize {
 		return s, fmt.Errorf("truncated metadata for member %q", s.Name)
 	}
-	s.Pending = binary.BigEndian.Uint16(b)
+	s.PendingUploads = binary.BigEndian.Uint16(b)
 	s.ConflictsWith = binary.BigEndian.Uint64(b[2:])
 	s.ReadOnly = b[2+8]&flagReadOnly != 0
 	return s, s.validate()

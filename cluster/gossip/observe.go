@@ -36,7 +36,7 @@ func (g *Gossip) registerMetrics(reg prometheus.Registerer) {
 			func(m *Member) bool { return !m.Alive }))
 }
 
-// memberlistLevels maps the prefixes of memberlist's log lines to lower levels, because its errors are routine here.
+// memberlistLevels demotes memberlist's log lines by one level, because it logs routine peer failures as errors.
 var memberlistLevels = map[string]slog.Level{
 	"[ERR] ": slog.LevelWarn, "[WARN] ": slog.LevelInfo, "[INFO] ": slog.LevelDebug, "[DEBUG] ": slog.LevelDebug,
 }

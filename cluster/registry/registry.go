@@ -1,6 +1,6 @@
 // Package registry stores a durable record of each ingester in the bucket. Unlike gossip, it survives a full cluster
-// restart, so queriers know which unreachable ingesters may hold unshipped samples. An entry is created when an
-// ingester joins and removed when it leaves or is forgotten.
+// restart, so queriers know which unreachable ingesters may hold samples that are not yet uploaded. An entry is created
+// when an ingester joins, and removed when it leaves or an operator calls /cluster/forget.
 //
 // Every write creates a new object, __varve__/ingesters/<name>.d/<Unix ms>.json, and the newest version wins. An
 // abandoned upload that completes late therefore cannot overwrite a newer entry.
@@ -27,14 +27,14 @@ import (
 
 const dir = "__varve__/ingesters"
 
-// Entry is the record of one ingester, or an under-replication marker.
+// Entry is the record of one ingester, unless UnderReplicated is set.
 type Entry struct {
 	Name string
 	Zone string
 	Host string
 	// Cluster identifies the ingester's cluster. It is empty if the entry is corrupt.
 	Cluster string
-	// Held is the set of slots for which the ingester may have unshipped samples, including all slots it owns.
+	// Held lists the slots (shards) that the ingester owns or for which it may have samples not yet in the bucket.
 	Held    slots.Set
 	Written time.Time
 	// Lost is the set of slots affected by data loss at LostAt. Until recovery completes, the ingester does not count
@@ -43,7 +43,7 @@ type Entry struct {
 	LostAt time.Time
 	// Joining is set until the ingester first becomes active. In the meantime, Held contains every slot.
 	Joining bool
-	// DiskGeneration is incremented at startup and hourly.
+	// DiskGeneration is a counter, also stored on the ingester's disk, that is incremented at startup and hourly.
 	//
 	// INVARIANT: the disk is updated first, so a disk with a lower generation was restored from an older copy.
 	DiskGeneration uint64
@@ -54,25 +54,24 @@ type Entry struct {
 	Watermark int64
 	// LostWatermark is the watermark at the time of the data loss.
 	LostWatermark int64
-	// UnderReplicated makes the entry a marker rather than an ingester: as of Written, unshipped samples in Held may
-	// have only one replica left.
+	// UnderReplicated makes the entry an under-replication marker. It describes no ingester, but warns that as of
+	// Written, samples in the Held slots that were not yet uploaded may have only one replica left.
 	UnderReplicated bool
-	// RecoveryUploads lists the losses for which the ingester has uploaded all its data. It maps the name of the entry
-	// that reported a loss to the time of that loss, in Unix milliseconds.
+	// RecoveryUploads records that this ingester has uploaded all of its own data in response to data loss elsewhere.
+	// It maps the name of the entry that reported the loss to the time of the loss, in Unix milliseconds.
 	RecoveryUploads map[string]int64
 }
 
-// InBucketBefore returns the time, in Unix milliseconds, before which every sample the ingester has acknowledged is
-// visible in the bucket, taking data loss into account. It returns 0 if unknown. The value can decrease in later
-// versions of the entry.
-func (e *Entry) InBucketBefore() int64 {
+// EffectiveWatermark returns Watermark, capped at LostWatermark while there is data loss, because the lost samples were
+// never uploaded. It returns 0 if unknown. The value can decrease in later versions of the entry.
+func (e *Entry) EffectiveWatermark() int64 {
 	if !e.Lost.Empty() {
 		return min(e.Watermark, e.LostWatermark)
 	}
 	return e.Watermark
 }
 
-// HeldOrLost returns the union of Held and Lost.
+// HeldOrLost returns every slot for which the ingester may have acknowledged samples that are not in the bucket.
 func (e *Entry) HeldOrLost() slots.Set { return e.Held.Union(e.Lost) }
 
 // entryJSON is the stored form of an Entry.
@@ -105,7 +104,7 @@ func objectName(name string, written time.Time) string {
 
 // Writer writes one ingester's entry. It is not safe for concurrent use.
 type Writer struct {
-	last time.Time // Version of the latest attempt, successful or not.
+	last time.Time // Timestamp in the object name of the latest write, successful or not.
 }
 
 // Write stores e as a version newer than all existing ones, even if those have timestamps after now. A failed write may
@@ -115,10 +114,11 @@ func (w *Writer) Write(ctx context.Context, bkt objstore.Bucket, e Entry, now ti
 	if err != nil {
 		return fmt.Errorf("write registry entry %s: %w", e.Name, err)
 	}
-	w.last = maxTime(now, w.last.Add(time.Millisecond))
+	lowerBounds := []time.Time{w.last.Add(time.Millisecond), now}
 	if n := len(versions); n > 0 {
-		w.last = maxTime(w.last, writtenAt(versions[n-1]).Add(time.Millisecond))
+		lowerBounds = append(lowerBounds, writtenAt(versions[n-1]).Add(time.Millisecond))
 	}
+	w.last = slices.MaxFunc(lowerBounds, time.Time.Compare)
 	d := entryJSON{
 		Version: 1, Name: e.Name, Zone: e.Zone, Host: e.Host, Cluster: e.Cluster, Written: e.Written.UTC(),
 		Held: &e.Held, Joining: e.Joining, DiskGeneration: e.DiskGeneration, Watermark: e.Watermark,
@@ -140,13 +140,6 @@ func (w *Writer) Write(ctx context.Context, bkt objstore.Bucket, e Entry, now ti
 		_ = bkt.Delete(ctx, old)
 	}
 	return nil
-}
-
-func maxTime(a, b time.Time) time.Time {
-	if a.After(b) {
-		return a
-	}
-	return b
 }
 
 // listVersions returns the object names of an entry's versions, oldest first.

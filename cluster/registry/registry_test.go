@@ -58,7 +58,7 @@ func TestRemoveIfKeepsConcurrentWrite(t *testing.T) {
 		bkt.remaining, bkt.hook = call, func() { put(t, bkt.Bucket, rewritten) }
 		removed, err := RemoveIf(t.Context(), bkt, "a", isOld)
 		require.NoError(t, err)
-		if bkt.remaining >= 0 {
+		if bkt.remaining >= 0 { // RemoveIf finished before the hook ran, so every position has been tested.
 			require.True(t, removed)
 			require.Greater(t, call, 3)
 			return
@@ -70,7 +70,7 @@ func TestRemoveIfKeepsConcurrentWrite(t *testing.T) {
 	t.Fatal("RemoveIf made more bucket calls than expected")
 }
 
-// hookBucket runs hook once, after letting the remaining number of calls pass.
+// hookBucket runs hook once, just before the call at which remaining drops below zero.
 type hookBucket struct {
 	objstore.Bucket
 	remaining int
@@ -98,7 +98,7 @@ func (b *hookBucket) Delete(ctx context.Context, name string) error {
 	return b.Bucket.Delete(ctx, name)
 }
 
-func TestInBucketBefore(t *testing.T) {
+func TestEffectiveWatermark(t *testing.T) {
 	for _, s := range []struct {
 		entry Entry
 		want  int64
@@ -109,7 +109,7 @@ func TestInBucketBefore(t *testing.T) {
 		{Entry{Watermark: 3, Lost: slots.Of(1), LostWatermark: 5}, 3},
 		{Entry{Watermark: 5, Lost: slots.Of(1)}, 0},
 	} {
-		require.Equal(t, s.want, s.entry.InBucketBefore(), "%+v", s.entry)
+		require.Equal(t, s.want, s.entry.EffectiveWatermark(), "%+v", s.entry)
 	}
 }
 

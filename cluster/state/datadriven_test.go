@@ -76,7 +76,7 @@ func parseCluster(t *testing.T, input string) (*gossip.Snapshot, []registry.Entr
 			m.Roles, err = gossip.ParseRole(cmp.Or(a.value("roles"), "ingester"))
 			require.NoError(t, err)
 			m.Started, m.Held, owned[name] = a.time("started"), a.slots("held"), a.slots("owns")
-			m.Fresh, m.DataLoss, m.ReadOnly = a.HasArg("fresh"), a.HasArg("data-loss"), a.HasArg("read-only")
+			m.FreshDisk, m.DataLoss, m.ReadOnly = a.HasArg("fresh"), a.HasArg("data-loss"), a.HasArg("read-only")
 			s.Members = append(s.Members, m)
 		case "entry":
 			e := registry.Entry{

@@ -10,20 +10,22 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// HeartbeatInterval is how often an ingester increments its disk generation and rewrites its registry entry. Restoring
-// a disk snapshot taken within the current interval is not detected.
+// HeartbeatInterval is how often an ingester rewrites its registry entry to show that it is running. Each time, it also
+// increments registry.Entry.DiskGeneration, so restoring a disk snapshot taken before the last heartbeat is detected.
 const HeartbeatInterval = time.Hour
 
 // abandonAfter is how long an ingester must be both unreachable and without a heartbeat before its data is considered
 // lost. A partitioned ingester keeps writing heartbeats.
 const abandonAfter = 3 * HeartbeatInterval
 
-// Loss is unresolved data loss: an ingester with lost slots, an under-replication marker or an abandoned ingester.
+// Loss is an event after which some samples may have only one replica left, so that the ingesters that have them must
+// upload all their data (a "recovery upload"). It is an ingester that reports data loss, an ingester that has been down
+// long enough to be abandoned, or an under-replication marker left by a host crash or /cluster/forget.
 type Loss struct {
 	Name        string    // Name of the registry entry.
 	Time        int64     // Unix ms on the clock of the entry's writer. Orders losses with the same name.
-	Slots       slots.Set // Slots that may be affected.
-	RemoveEntry bool      // Resolving the loss deletes the entry.
+	Slots       slots.Set // Slots (shards) that may be affected.
+	RemoveEntry bool      // Whether recovery deletes the entry, because no running ingester maintains it.
 }
 
 // Losses returns the losses recorded in the registry. abandoned names the ingesters that are not expected to return.
@@ -53,8 +55,8 @@ func (l *Loss) PendingUploaders(ingesters []registry.Entry) (names []string) {
 	return names
 }
 
-// AlsoLostBy returns the other ingesters with data loss in any of l's slots.
-func (l *Loss) AlsoLostBy(ingesters []registry.Entry) (names []string) {
+// PeersWithLoss returns the other ingesters that have also lost data in any of l's slots.
+func (l *Loss) PeersWithLoss(ingesters []registry.Entry) (names []string) {
 	for _, e := range ingesters {
 		if common := e.Lost.Intersection(l.Slots); e.Name != l.Name && !common.Empty() {
 			names = append(names, e.Name)

@@ -60,5 +60,5 @@ func TestAbandonedIngesters(t *testing.T) {
 	}
 	require.Equal(t, []string{"dead", "never seen"}, abandonedIngesters(s, entries, noon.Add(-4*time.Hour), noon))
 	require.Equal(t, []string{"dead"}, abandonedIngesters(s, entries, noon.Add(-time.Hour), noon),
-		"not observed for long enough")
+		"an ingester unknown to gossip is not abandoned if the local member started only recently")
 }

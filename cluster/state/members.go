@@ -29,7 +29,7 @@ type Debouncer struct {
 	since time.Time // When the input started to differ from value; zero if it does not.
 }
 
-// Update returns the debounced value, which follows input once that has been stable for 10 seconds.
+// Update returns the debounced value, which changes to input once input has been stable for 10 seconds.
 func (d *Debouncer) Update(input bool, now time.Time) bool {
 	switch {
 	case input == d.value:
@@ -64,8 +64,8 @@ func HasPeerIngester(s *gossip.Snapshot, self string) bool {
 	})
 }
 
-// LeavingAfter returns the number of leaving ingesters whose names sort after name.
-func LeavingAfter(s *gossip.Snapshot, name string) (n int) {
+// CountLeavingAfter returns the number of leaving ingesters whose names sort after name.
+func CountLeavingAfter(s *gossip.Snapshot, name string) (n int) {
 	for _, m := range s.Members {
 		if m.Alive && m.Roles.Has(gossip.Ingester) && m.State == gossip.Leaving && m.Name > name {
 			n++
@@ -74,8 +74,8 @@ func LeavingAfter(s *gossip.Snapshot, name string) (n int) {
 	return n
 }
 
-// CountDistributors returns the number of active distributors. It includes suspects, so that rate limits do not
-// fluctuate when a distributor is overloaded.
+// CountDistributors returns the number of active distributors. It includes those that were only just declared dead, so
+// that rate limits do not fluctuate when a distributor is overloaded.
 func CountDistributors(s *gossip.Snapshot, now time.Time) int {
 	n := 0
 	for i := range s.Members {
@@ -87,8 +87,8 @@ func CountDistributors(s *gossip.Snapshot, now time.Time) int {
 	return n
 }
 
-// HeldByPeers returns the slots held by ingesters other than the named one. It uses the registry only for ingesters
-// unknown to gossip, because entries also list owned slots that have no samples.
+// HeldByPeers returns the slots (shards) for which ingesters other than the named one have data. It uses the registry
+// only for ingesters unknown to gossip, because registry entries also list owned slots that have no samples.
 func HeldByPeers(name string, s *gossip.Snapshot, entries []registry.Entry) (held slots.Set) {
 	for i := range s.Members {
 		if m := &s.Members[i]; m.Name != name {
@@ -120,7 +120,7 @@ func checkClock(lag, gracePeriod time.Duration) error {
 // CheckBucket returns an error if the registry belongs to another cluster or lists none of the active peers. Ingesters
 // register before becoming active, so such peers must be using a different bucket.
 func CheckBucket(s *gossip.Snapshot, entries []registry.Entry, self, clusterID string) error {
-	var active, registered []string
+	var active []string
 	for _, m := range s.Members {
 		if m.Name != self && m.Alive && m.State == gossip.Active && m.Roles.Has(gossip.Ingester) {
 			active = append(active, m.Name)
@@ -134,11 +134,9 @@ func CheckBucket(s *gossip.Snapshot, entries []registry.Entry, self, clusterID s
 					"check --objstore.config-file, --cluster.name and --replication-factor",
 				e.Name, e.Cluster, clusterID)
 		}
-		if slices.Contains(active, e.Name) {
-			registered = append(registered, e.Name)
-		}
 	}
-	if len(active) > 0 && len(registered) == 0 {
+	isActive := func(e registry.Entry) bool { return slices.Contains(active, e.Name) }
+	if len(active) > 0 && !slices.ContainsFunc(entries, isActive) {
 		return series.Errorf(series.Unavailable, "bucket mismatch: active ingesters %s are not in its registry; "+
 			"check --objstore.config-file", FormatNames(active))
 	}

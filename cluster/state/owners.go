@@ -11,8 +11,8 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// HandoverPeriod is how long former owners are still read after a slot moves. It allows for distributors with a stale
-// view, and for the former owners to gossip that they hold the slot.
+// HandoverPeriod is how long a slot (shard) still counts as belonging to its former owner after it is reassigned.
+// Distributors with a stale view may still write to that ingester, which needs time to gossip that it has the data.
 const HandoverPeriod = 30 * time.Second
 
 // takeoverLeadTime is how far in advance an ingester registers the slots it would take over from unreachable peers.
@@ -65,7 +65,7 @@ func candidates(
 ) []slots.Member {
 	var members []slots.Member
 	for _, m := range s.Members {
-		firstStart := m.State == gossip.Starting && m.Fresh && !WasActive(m.Name, entries)
+		firstStart := m.State == gossip.Starting && m.FreshDisk && !WasActive(m.Name, entries)
 		if !m.Roles.Has(gossip.Ingester) || m.State >= gossip.Leaving || firstStart {
 			continue
 		}
@@ -87,8 +87,8 @@ func candidates(
 	return members
 }
 
-// expectedBack returns the entries of ingesters that may still own slots, based on their last heartbeat. Age is
-// measured from the newest entry rather than the current time, because all heartbeats stop during a bucket outage.
+// expectedBack returns the registry entries that are recent enough for their ingesters to still own slots. Age is
+// measured from the newest entry rather than the current time, because no entry is updated during a bucket outage.
 func expectedBack(entries []registry.Entry, restartTimeout time.Duration) []registry.Entry {
 	newest := time.Time{}
 	for _, e := range entries {
@@ -101,10 +101,10 @@ func expectedBack(entries []registry.Entry, restartTimeout time.Duration) []regi
 	})
 }
 
-func slotsByOwner(r *slots.Owners) map[string]slots.Set {
+func slotsByOwner(owners *slots.Owners) map[string]slots.Set {
 	owned := map[string]slots.Set{}
-	sets := r.Slots()
-	for i, m := range r.Members() {
+	sets := owners.Slots()
+	for i, m := range owners.Members() {
 		owned[m.Name] = sets[i]
 	}
 	return owned

@@ -10,8 +10,8 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// Replica is an ingester that may hold unshipped samples: acknowledged samples that are not yet visible in the bucket.
-// It does not necessarily own any slots.
+// Replica describes an ingester that queriers must account for, because it may hold replicas of acknowledged samples
+// that are not yet visible in the bucket. It does not necessarily own any slots (shards).
 type Replica struct {
 	Name        string
 	Held        slots.Set // Slots for which it may have samples.
@@ -20,7 +20,7 @@ type Replica struct {
 	Suspect     bool      // Recently declared dead, but still queried.
 	GRPC        string    // Empty if it cannot be queried.
 	Reason      string    // Why it cannot be queried.
-	// MaxMissingTime is the newest timestamp (Unix ms) that its unavailability or data loss can affect, or 0 if unbounded.
+	// MaxMissingTime is the newest timestamp (Unix ms) of any sample that it is unable to serve, or 0 if unbounded.
 	MaxMissingTime int64
 
 	since      time.Time // When it died or lost data; zero if unknown.
@@ -41,8 +41,8 @@ func (s *State) deriveReplicas(prev *State, cfg Config, in Input) {
 	s.CompleteSince = completeSince(prev.Replicas, s.Replicas, prev.CompleteSince, s.movedAt, in.Now)
 }
 
-// AllowsMinimalReads reports whether every sample acknowledged by now is known to be on a quorum of s.Replicas.
-// Otherwise, a query must read all replicas.
+// AllowsMinimalReads reports whether a query may read just a quorum of s.Replicas instead of all of them. That is safe
+// only if every sample acknowledged so far is known to be on a quorum of those ingesters.
 func (s *State) AllowsMinimalReads(cfg Config, now time.Time) bool {
 	// Also check the wall clock, because the monotonic clock stops while the host is suspended.
 	age := max(now.Sub(s.RegistryReadAt), now.Round(0).Sub(s.RegistryReadAt.Round(0)))
@@ -69,7 +69,7 @@ func findReplicas(
 		r := Replica{Name: m.Name, Held: m.Held.Union(owned[m.Name])}
 		r.Lost, r.since = lostSlots(m, e)
 		switch {
-		case m.State == gossip.Starting && m.Alive && m.Fresh && (!registered || e.Joining):
+		case m.State == gossip.Starting && m.Alive && m.FreshDisk && (!registered || e.Joining):
 			if r.Held = r.Lost; r.Held.Empty() {
 				continue // A new ingester has no data.
 			}
@@ -103,8 +103,8 @@ func findReplicas(
 }
 
 // completeSince returns the next value of State.CompleteSince, given the replicas before and after a change. It
-// advances when a replica drops data, which may then exist only in the bucket. As a side effect, replicas in after that
-// are not reporting inherit the slots they last reported.
+// advances when an ingester drops data, which may then exist only in the bucket. As a side effect, it carries the last
+// reported slots over from before to after for ingesters that are not serving, to compare them when they return.
 func completeSince(before, after []Replica, prevSince, movedAt, now time.Time) time.Time {
 	since := prevSince
 	if prevSince.IsZero() {
@@ -150,8 +150,8 @@ func lostSlots(m gossip.Member, e registry.Entry) (slots.Set, time.Time) {
 	return e.Lost, e.LostAt
 }
 
-// boundMissingData sets MaxMissingTime. A replica that gossip has never seen is assumed to have died at firstContact.
-// During a possible partition, unreachable replicas get no bound, because they may still be accepting writes.
+// boundMissingData sets MaxMissingTime. An ingester that gossip has never seen is assumed to have died by firstContact.
+// During a possible partition, unreachable ingesters get no bound, because they may still be accepting writes.
 func boundMissingData(replicas []Replica, firstContact *time.Time, cfg Config) {
 	partitioned := mayBePartitioned(replicas, cfg.ReplicationFactor)
 	for i := range replicas {

@@ -1,8 +1,9 @@
-// Package state derives slot owners, read sets and data loss from gossip and the registry. It performs no I/O and
-// takes the current time as an argument, so members with the same inputs reach the same decisions without coordination.
+// Package state decides which ingesters own each slot (shard), which ones a query needs, and which have lost data. Its
+// inputs are gossip, the registry of ingesters in the bucket, and the current time. It performs no I/O, so members with
+// the same inputs reach the same decisions without coordination.
 //
-// The read set is conservative: an ingester that may hold unshipped samples remains a Replica until it leaves or its
-// registry entry is removed. See docs/design/replication.md.
+// It errs on the side of caution: queries account for an ingester until it leaves or its registry entry is removed,
+// because it may hold samples that are not yet uploaded. See docs/design/replication.md.
 package state
 
 import (
@@ -41,7 +42,7 @@ type Input struct {
 type State struct {
 	Gossip         *gossip.Snapshot
 	Entries        []registry.Entry // Registered ingesters, except those that have since left.
-	Markers        []registry.Entry // Under-replication markers.
+	Markers        []registry.Entry // Under-replication markers; see registry.Entry.UnderReplicated.
 	RegistryReadAt time.Time
 	OtherIngesters []string // Registered peers that have been active.
 
@@ -53,7 +54,7 @@ type State struct {
 
 	Replicas         []Replica // INVARIANT: sorted by name.
 	Losses           []Loss    // Unresolved data loss.
-	CompleteSince    time.Time // Earlier samples may exist only in the bucket.
+	CompleteSince    time.Time // Replicas has every sample since then. Earlier ones may be only in the bucket.
 	PartitionedSince time.Time // Zero unless the unreachable ingesters could form a write quorum.
 
 	ClockErr  error // Set if the local clock is skewed.
@@ -62,7 +63,7 @@ type State struct {
 	movedAt        time.Time      // Last change of ownership.
 	mismatchSince  time.Time      // When CheckBucket started failing.
 	nextCandidates []slots.Member // Candidates after takeoverLeadTime, if no member recovers.
-	nextOwned      slots.Set      // Local slots under nextCandidates.
+	nextOwned      slots.Set      // Slots that the local ingester would own, given nextCandidates.
 }
 
 // Initial returns the state of a member that has not observed the cluster yet.

@@ -154,5 +154,5 @@ func TestBoundMissingData(t *testing.T) {
 	require.Equal(t, []int64{0}, bounds(nil, unseen))
 	require.Equal(t, []int64{0, newest(noon), 0}, bounds(&firstContact, dead, lost, unseen))
 	require.Equal(t, []int64{0, 0, 0}, bounds(&firstContact, alive, dead, Replica{Name: "suspect", Suspect: true}),
-		"the suspect may be in the same partition")
+		"the dead and the suspect ingester may still be accepting writes together, across a partition")
 }

@@ -25,10 +25,10 @@ type recordInfo struct {
 	unknown    bool  // Unknown record type, skipped by the TSDB.
 }
 
-func (info *recordInfo) ref(ref uint64) { info.maxRef = max(info.maxRef, ref) }
+func (info *recordInfo) observeRef(ref uint64) { info.maxRef = max(info.maxRef, ref) }
 
-func (info *recordInfo) sample(ref uint64, t int64) {
-	info.ref(ref)
+func (info *recordInfo) observeSample(ref uint64, t int64) {
+	info.observeRef(ref)
 	if info.samples == 0 {
 		info.minT, info.maxT = t, t
 	}
@@ -55,7 +55,7 @@ func inspect(rec []byte) (recordInfo, error) {
 		info.walkTombstones(&c)
 	case record.MmapMarkers:
 		for c.more() {
-			info.ref(c.Be64())
+			info.observeRef(c.Be64())
 			c.Skip(8) // Chunk reference.
 		}
 	case record.Metadata:
@@ -75,12 +75,12 @@ func inspect(rec []byte) (recordInfo, error) {
 		}
 	default:
 		if isCompressed(rec) {
-			return info, errors.New("compressed record without compression flag")
+			return info, errors.New("corrupt frame header: record is Snappy-compressed but not flagged as compressed")
 		}
 		info.unknown = true
 		return info, nil
 	}
-	if c.reduce && c.E == nil {
+	if c.needsFullDecode && c.E == nil {
 		c.E = decodeHistograms(typ, rec)
 	}
 	if c.E != nil {
@@ -105,7 +105,7 @@ func isCompressed(rec []byte) bool {
 
 func (info *recordInfo) walkSeries(c *cursor) {
 	for c.more() {
-		info.ref(c.Be64())
+		info.observeRef(c.Be64())
 		info.series++
 		c.labels()
 	}
@@ -120,7 +120,7 @@ func (info *recordInfo) walkSamples(c *cursor, value func(*cursor)) {
 	for c.more() {
 		dref, dt := c.Varint64(), c.Varint64()
 		value(c)
-		info.sample(ref+uint64(dref), t+dt)
+		info.observeSample(ref+uint64(dref), t+dt)
 	}
 }
 
@@ -131,7 +131,7 @@ func (info *recordInfo) walkExemplars(c *cursor) {
 	ref := c.Be64()
 	c.Skip(8)
 	for c.more() {
-		info.ref(ref + uint64(c.Varint64()))
+		info.observeRef(ref + uint64(c.Varint64()))
 		c.Varint64()
 		c.Skip(8)
 		c.labels()
@@ -148,7 +148,7 @@ func (info *recordInfo) walkSamplesV2(c *cursor, value func(*cursor)) {
 	c.Varint64() // Start timestamp.
 	value(c)
 	if c.E == nil {
-		info.sample(ref, first)
+		info.observeSample(ref, first)
 	}
 	for c.more() {
 		ref += uint64(c.Varint64())
@@ -157,13 +157,13 @@ func (info *recordInfo) walkSamplesV2(c *cursor, value func(*cursor)) {
 			c.Varint64()
 		}
 		value(c)
-		info.sample(ref, t)
+		info.observeSample(ref, t)
 	}
 }
 
 func (info *recordInfo) walkTombstones(c *cursor) {
 	for c.more() {
-		info.ref(c.Be64())
+		info.observeRef(c.Be64())
 		c.Varint64()
 		c.Varint64()
 	}
@@ -171,7 +171,7 @@ func (info *recordInfo) walkTombstones(c *cursor) {
 
 func (info *recordInfo) walkMetadata(c *cursor) {
 	for c.more() {
-		info.ref(c.Uvarint64())
+		info.observeRef(c.Uvarint64())
 		c.Byte()
 		c.labels()
 	}
@@ -211,7 +211,7 @@ func walkFloatHistogram(c *cursor) {
 // cursor decodes the fields of a record. After an error, all reads return zero.
 type cursor struct {
 	encoding.Decbuf
-	reduce bool // A histogram needs its resolution reduced, which may fail.
+	needsFullDecode bool // A histogram's schema is too high. The decoder would reduce its resolution, which can fail.
 }
 
 func (c *cursor) more() bool { return c.Len() > 0 && c.Err() == nil }
@@ -239,7 +239,8 @@ func (c *cursor) histogramHeader() int32 {
 	c.Byte() // Counter reset hint.
 	schema := int32(c.Varint64())
 	c.Skip(8) // Zero threshold.
-	c.reduce = c.reduce || schema > histogram.ExponentialSchemaMax && schema <= histogram.ExponentialSchemaMaxReserved
+	tooHigh := schema > histogram.ExponentialSchemaMax && schema <= histogram.ExponentialSchemaMaxReserved
+	c.needsFullDecode = c.needsFullDecode || tooHigh
 	return schema
 }
 
@@ -250,8 +251,7 @@ func (c *cursor) spans() {
 	}
 }
 
-// decodeHistograms validates rec with record.Decoder. It is needed for histograms whose schema exceeds the supported
-// maximum.
+// decodeHistograms validates rec by fully decoding it; see cursor.needsFullDecode.
 func decodeHistograms(typ record.Type, rec []byte) (err error) {
 	dec := newDecoder()
 	switch typ {
@@ -303,10 +303,10 @@ func sampleRefs(dec *record.Decoder, rec []byte) (refs []chunks.HeadSeriesRef) {
 	return refs
 }
 
-// sentinel returns a record that prevents the TSDB from reusing references up to ref. It is a tombstone over all time,
-// which makes replay treat ref as allocated. Without it, a new series could receive the reference of a lost one and
-// inherit its samples on the next replay.
-func sentinel(ref uint64) []byte {
+// reserveRefsRecord returns a record that prevents the TSDB from reusing series references up to ref. It is a tombstone
+// over all time, which makes replay treat ref as allocated. Without it, a new series could receive the reference of a
+// lost one and inherit its samples on the next replay.
+func reserveRefsRecord(ref uint64) []byte {
 	var enc record.Encoder
 	return enc.Tombstones([]tombstones.Stone{{
 		Ref:       storage.SeriesRef(ref),

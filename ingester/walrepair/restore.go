@@ -54,8 +54,8 @@ func (r *repair) restoreSeries(dir string, dirs []*logDir) error {
 	for _, l := range dirs {
 		for _, s := range l.segments {
 			for _, h := range s.scan.holes {
-				// Nothing is lost if the hole covers exactly one record and the backup has that record.
-				r.report.Faults[h.faultIndex].Restored = len(h.spans) == 1 && h.spans[0].n == h.sum.n && sums[h.sum]
+				// Nothing is lost if the corrupt region is exactly one record and the backup has that record.
+				r.report.Faults[h.faultIndex].Restored = len(h.spans) == 1 && h.spans[0].length == h.sum.length && sums[h.sum]
 			}
 		}
 	}

@@ -50,8 +50,8 @@ func (q quarantine) rewrite(
 	return quarantined, nil
 }
 
-// writePatched copies segment src to dst and syncs it, filling holes and truncating a torn tail. The contents of
-// prefixFile are prepended and the trailer record is appended. src, prefixFile and trailer are all optional.
+// writePatched copies segment src to dst, blanking the corrupt regions (holes) in sc and truncating a torn tail. It
+// prepends the contents of prefixFile, appends the trailer record and syncs dst. All but dst are optional.
 func writePatched(src, dst, prefixFile string, sc scanResult, trailer []byte) (err error) {
 	f, err := os.OpenFile(dst, os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o666)
 	if err != nil {
@@ -84,12 +84,12 @@ func writePatched(src, dst, prefixFile string, sc scanResult, trailer []byte) (e
 	return f.Sync()
 }
 
-// fillSpans overwrites each span, offset by base, with a filler record. A span too short for a frame header can only
+// fillSpans overwrites each span, offset by base, with an all-zero record. A span too short for a frame header can only
 // occur at the end of a page, where zeros are valid padding.
 func fillSpans(f io.WriterAt, base int64, spans []span) error {
 	for _, s := range spans {
-		b := make([]byte, s.n)
-		if s.n >= headerLen {
+		b := make([]byte, s.length)
+		if s.length >= headerLen {
 			b = encodeFrame(b[headerLen:])
 		}
 		if _, err := f.WriteAt(b, base+s.off); err != nil {
@@ -110,14 +110,14 @@ func appendRecord(f io.WriterAt, size int64, rec []byte) error {
 	return err
 }
 
-// verify checks that a repaired segment has no holes.
+// verify checks that a repaired segment has no corruption left.
 func verify(ctx context.Context, path string) error {
 	sc, err := newScanner(func([]byte, recordInfo) {}).scanFile(ctx, path)
 	if err != nil {
 		return err
 	}
 	if len(sc.holes) > 0 {
-		return series.Errorf(series.Internal, "BUG: repaired segment has %d holes, first at %d: %s",
+		return series.Errorf(series.Internal, "BUG: repaired segment has %d corrupt regions, first at offset %d: %s",
 			len(sc.holes), sc.holes[0].start(), sc.holes[0].cause)
 	}
 	return nil
@@ -135,7 +135,7 @@ func (q quarantine) add(path string) (string, error) {
 	}
 	n := 1
 	if len(old) > 0 {
-		n = old[len(old)-1].n + 1
+		n = old[len(old)-1].seq + 1
 	}
 	for len(old) >= maxQuarantined {
 		if err := os.Remove(filepath.Join(q.dir, old[0].name)); err != nil {
@@ -157,7 +157,7 @@ func (q quarantine) add(path string) (string, error) {
 
 type quarantinedFile struct {
 	name string
-	n    int
+	seq  int
 }
 
 // list returns the quarantined files, oldest first.
@@ -173,7 +173,7 @@ func (q quarantine) list() ([]quarantinedFile, error) {
 			files = append(files, quarantinedFile{e.Name(), n})
 		}
 	}
-	slices.SortFunc(files, func(a, b quarantinedFile) int { return cmp.Compare(a.n, b.n) })
+	slices.SortFunc(files, func(a, b quarantinedFile) int { return cmp.Compare(a.seq, b.seq) })
 	return files, nil
 }
 

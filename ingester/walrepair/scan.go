@@ -15,7 +15,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Frame format, from Prometheus's tsdb/wlog: type and compression flags (1 byte), length (2), CRC-32C (4), payload.
+// Prometheus's tsdb/wlog stores each record as one or more frames (it calls them fragments). A frame consists of the
+// type and compression flags (1 byte), the length (2), a CRC-32C of the payload (4), and the payload.
 const (
 	pageSize  = 32 * 1024
 	headerLen = 7
@@ -36,8 +37,8 @@ const maxSnappyRatio = 64
 
 // span is a byte range within one page of a segment.
 type span struct {
-	off int64
-	n   int
+	off    int64
+	length int
 }
 
 // hole is a sequence of corrupt spans with no valid record between them.
@@ -51,14 +52,14 @@ type hole struct {
 	atTail     bool  // No valid record follows in the segment.
 	faultIndex int   // Index into Report.Faults.
 
-	// sum comes from the header of the first corrupt frame, if it has type frameFull.
+	// sum identifies the first corrupt record, to look it up in the series backup. It is set only for a frameFull.
 	sum recordSum
 }
 
 // recordSum identifies a single-frame record by its on-disk length and checksum. The zero value means unknown.
 type recordSum struct {
-	n   int
-	crc uint32
+	length int
+	crc    uint32
 }
 
 func (h *hole) start() int64 { return h.spans[0].off }
@@ -79,7 +80,7 @@ func (h *hole) torn(s scanResult) bool {
 func (h *hole) toFault(dir string, segment int, dataEnd int64) Fault {
 	fault := Fault{Kind: h.kind, Dir: dir, Segment: segment, Offset: h.start(), Records: h.records, Cause: h.cause}
 	for _, s := range h.spans {
-		fault.Bytes += max(0, min(int64(s.n), dataEnd-s.off))
+		fault.Bytes += max(0, min(int64(s.length), dataEnd-s.off))
 	}
 	return fault
 }
@@ -88,20 +89,20 @@ type scanResult struct {
 	size    int64
 	dataEnd int64 // Offset after the last nonzero byte.
 	holes   []hole
-	times   []sampleTimes // Sample records adjacent to a hole or segment boundary.
+	times   []sampleTimes // Of the sample records adjacent to a hole or segment boundary; see Fault.LastBefore.
 }
 
 // sampleTimes holds a sample record's time range and the number of holes preceding it in the segment.
 type sampleTimes struct {
-	min, max int64
-	holes    int
+	min, max    int64
+	holesBefore int
 }
 
 // scanner reads one segment frame by frame.
 type scanner struct {
 	visit func(rec []byte, info recordInfo) // Called for each valid record.
 
-	out    scanResult
+	result scanResult
 	inHole bool // The last hole can still be extended.
 
 	// The record being assembled, if frames is not empty.
@@ -121,13 +122,13 @@ func newScanner(visit func(rec []byte, info recordInfo)) *scanner {
 func (s *scanner) scanFile(ctx context.Context, path string) (scanResult, error) {
 	f, err := os.Open(path)
 	if err != nil {
-		return s.out, series.Errorf(series.Unavailable, "open segment: %w", err)
+		return s.result, series.Errorf(series.Unavailable, "open segment: %w", err)
 	}
 	defer f.Close()
 	if err := s.scan(ctx, f); err != nil {
-		return s.out, series.Errorf(series.Unavailable, "read segment %s: %w", path, err)
+		return s.result, series.Errorf(series.Unavailable, "read segment %s: %w", path, err)
 	}
-	return s.out, nil
+	return s.result, nil
 }
 
 func (s *scanner) scan(ctx context.Context, f io.Reader) error {
@@ -149,27 +150,27 @@ func (s *scanner) scan(ctx context.Context, f io.Reader) error {
 	}
 	if len(s.frames) > 0 {
 		s.dropRecord("incomplete record at end of segment")
-		s.out.holes[len(s.out.holes)-1].truncated = true
+		s.result.holes[len(s.result.holes)-1].truncated = true
 	}
 	if s.inHole {
-		s.out.holes[len(s.out.holes)-1].atTail = true
+		s.result.holes[len(s.result.holes)-1].atTail = true
 	}
 	return nil
 }
 
 // scanPage scans the next page. The last page of a segment may be partial.
 func (s *scanner) scanPage(b []byte) {
-	base := s.out.size
-	s.out.size += int64(len(b))
+	base := s.result.size
+	s.result.size += int64(len(b))
 	if n := len(bytes.TrimRight(b, "\x00")); n > 0 {
-		s.out.dataEnd = base + int64(n)
+		s.result.dataEnd = base + int64(n)
 	}
 	for i := 0; i < len(b); {
 		f := parseFrame(b[i:], pageSize-i)
 		switch f.state {
 		case frameOK:
 			s.addFrame(base+int64(i), f)
-			i += f.n
+			i += f.length
 		case framePadding:
 			return
 		default:
@@ -185,7 +186,7 @@ type frame struct {
 	typ     byte
 	flags   byte
 	payload []byte
-	n       int // Declared length including the header; 0 if unknown.
+	length  int // Declared length including the header; 0 if unknown.
 	sum     recordSum
 	cause   string
 }
@@ -225,7 +226,7 @@ func parseFrame(b []byte, pageLeft int) frame {
 	case n > pageLeft:
 		return frame{state: frameBad, cause: fmt.Sprintf("frame of %d bytes crosses page boundary", n)}
 	case n > len(b):
-		return frame{state: frameTruncated, n: n, cause: "truncated frame"}
+		return frame{state: frameTruncated, length: n, cause: "truncated frame"}
 	}
 	payload := b[headerLen:n]
 	var sum recordSum
@@ -233,16 +234,16 @@ func parseFrame(b []byte, pageLeft int) frame {
 		sum = recordSum{n, binary.BigEndian.Uint32(b[3:])}
 	}
 	if crc32.Checksum(payload, castagnoli) != binary.BigEndian.Uint32(b[3:]) {
-		return frame{state: frameBad, n: n, sum: sum, cause: "checksum mismatch"}
+		return frame{state: frameBad, length: n, sum: sum, cause: "checksum mismatch"}
 	}
-	return frame{state: frameOK, typ: typ, flags: flags, payload: payload, n: n, sum: sum}
+	return frame{state: frameOK, typ: typ, flags: flags, payload: payload, length: n, sum: sum}
 }
 
 // resync returns the offset in page b at which to resume after the corrupt frame f at offset i. It trusts f's length if
 // a valid frame or padding follows, and otherwise searches for a frame with a matching checksum. The search ignores
 // empty frames because the same seven bytes can occur in sample values.
 func resync(b []byte, i int, f frame) int {
-	if j := i + f.n; f.state == frameBad && f.n > 0 && j <= len(b) {
+	if j := i + f.length; f.state == frameBad && f.length > 0 && j <= len(b) {
 		if j == len(b) {
 			return j
 		}
@@ -251,7 +252,7 @@ func resync(b []byte, i int, f frame) int {
 		}
 	}
 	for j := i + headerLen; j+headerLen <= len(b); j++ {
-		if next := parseFrame(b[j:], pageSize-j); next.state == frameOK && next.n > headerLen {
+		if next := parseFrame(b[j:], pageSize-j); next.state == frameOK && next.length > headerLen {
 			return j
 		}
 	}
@@ -259,7 +260,7 @@ func resync(b []byte, i int, f frame) int {
 }
 
 func (s *scanner) addFrame(off int64, f frame) {
-	sp := span{off, f.n}
+	sp := span{off, f.length}
 	if f.typ == frameFull || f.typ == frameFirst {
 		s.dropRecord("incomplete record")
 		s.flags, s.payload = f.flags, s.payload[:0]
@@ -305,11 +306,11 @@ func (s *scanner) trackTimes(info recordInfo) {
 	if info.maxT == 0 { // No samples.
 		return
 	}
-	times, t := s.out.times, sampleTimes{min: info.minT, max: info.maxT, holes: len(s.out.holes)}
-	if n := len(times); n >= 2 && times[n-1].holes == t.holes && times[n-2].holes == t.holes {
+	times, t := s.result.times, sampleTimes{min: info.minT, max: info.maxT, holesBefore: len(s.result.holes)}
+	if n := len(times); n >= 2 && times[n-1].holesBefore == t.holesBefore && times[n-2].holesBefore == t.holesBefore {
 		times = times[:n-1]
 	}
-	s.out.times = append(times, t)
+	s.result.times = append(times, t)
 }
 
 func (s *scanner) decompress() (rec []byte, err error) {
@@ -339,8 +340,8 @@ func (s *scanner) addCorrupt(sp span, f frame) {
 	h.records = max(h.records, 1)
 	h.truncated = f.state == frameTruncated
 	h.end = 0
-	if f.n > 0 {
-		h.end = sp.off + int64(f.n)
+	if f.length > 0 {
+		h.end = sp.off + int64(f.length)
 	}
 }
 
@@ -352,17 +353,17 @@ func (s *scanner) dropRecord(cause string) {
 	h := s.extendHole(cause, s.frames...)
 	h.records++
 	last := s.frames[len(s.frames)-1]
-	h.end = last.off + int64(last.n)
+	h.end = last.off + int64(last.length)
 	s.frames = s.frames[:0]
 }
 
 // extendHole adds spans to the current hole, starting a new one if necessary.
 func (s *scanner) extendHole(cause string, spans ...span) *hole {
 	if !s.inHole {
-		s.out.holes = append(s.out.holes, hole{kind: Corruption, cause: cause})
+		s.result.holes = append(s.result.holes, hole{kind: Corruption, cause: cause})
 		s.inHole = true
 	}
-	h := &s.out.holes[len(s.out.holes)-1]
+	h := &s.result.holes[len(s.result.holes)-1]
 	h.spans = append(h.spans, spans...)
 	return h
 }

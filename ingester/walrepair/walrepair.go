@@ -36,7 +36,7 @@ type Kind string
 const (
 	// TornTail is a partial record left at the end of the WAL by a crash. It was never acknowledged as durable.
 	TornTail Kind = "torn tail"
-	// Corruption is invalid data anywhere else, which affects acknowledged records.
+	// Corruption is invalid data anywhere else, which means that acknowledged records may be lost.
 	Corruption Kind = "corruption"
 	// MissingSegment is a gap in the sequence of segment files.
 	MissingSegment Kind = "missing segment"
@@ -46,9 +46,8 @@ const (
 // its 40-bit references sequentially, so a collision requires more than refGap lost series.
 const refGap = 1 << 24
 
-// maxMissing limits the number of placeholder segments per gap. A larger gap is more likely caused by a stray file with
-// a numeric name.
-const maxMissing = 100_000
+// maxMissingSegments limits the gaps that are filled. A larger one is probably due to a stray file with a numeric name.
+const maxMissingSegments = 100_000
 
 // Fault describes a contiguous corrupt region or a run of missing segments.
 type Fault struct {
@@ -74,7 +73,7 @@ type Fault struct {
 // Report summarizes a call to Repair.
 type Report struct {
 	Segments int
-	Series   int64 // Entries in series records, including duplicates.
+	Series   int64 // Number of series in series records, including duplicates.
 	Newest   int64 // Highest sample timestamp in milliseconds, or 0.
 	// Unknown counts records of an unknown type, which the TSDB skips. Either a newer version wrote them or their type
 	// is corrupt.
@@ -122,12 +121,11 @@ func Repair(ctx context.Context, dir string, logger *slog.Logger, beforeRepair f
 	}
 	if beforeRepair != nil && len(r.report.Faults) > 0 {
 		if err := beforeRepair(r.report); err != nil {
-			return r.report, fmt.Errorf("report WAL faults in %s: %w", dir, err)
+			return r.report, fmt.Errorf("report WAL corruption in %s before repairing it: %w", dir, err)
 		}
 	}
 	for _, l := range wal {
-		// Prevent reuse of the references of lost series.
-		if err := r.repairDir(l, sentinel(r.maxRef+refGap)); err != nil {
+		if err := r.repairDir(l, reserveRefsRecord(r.maxRef+refGap)); err != nil {
 			return r.report, fmt.Errorf("repair %s: %w", l.dir, err)
 		}
 	}
@@ -160,11 +158,11 @@ const (
 
 // logDir is a scanned directory of segments.
 type logDir struct {
-	dir         string
-	role        role
-	segments    []*segment
-	missing     []Fault // Gaps in the segment sequence.
-	placeholder string  // Checkpoint to create if the leading segments are missing.
+	dir                   string
+	role                  role
+	segments              []*segment
+	missing               []Fault // Gaps in the segment sequence.
+	placeholderCheckpoint string  // Checkpoint to create if the leading segments are missing.
 }
 
 func (l *logDir) indexes() (indexes []int) {
@@ -225,7 +223,7 @@ func (r *repair) scanDir(dir string, role role, after int) (*logDir, error) {
 		l.segments = append(l.segments, &segment{i, scan})
 		r.report.Segments++
 	}
-	l.classify()
+	l.markTornTail()
 	return l, nil
 }
 
@@ -244,12 +242,12 @@ func (l *logDir) findMissing(indexes []int, after int) error {
 		if n := i - next; n > 0 {
 			fault := Fault{Kind: MissingSegment, Dir: l.dir, Segment: next, Missing: n, Cause: "segment file not found"}
 			if l.role == inOrder && after < 0 && next == 0 {
-				// One empty checkpoint is equivalent to i empty segments.
-				l.placeholder = wlog.CheckpointDir(l.dir, i-1)
-			} else if n > maxMissing {
+				// The WAL does not start at 0. Create one empty checkpoint instead of i empty segments.
+				l.placeholderCheckpoint = wlog.CheckpointDir(l.dir, i-1)
+			} else if n > maxMissingSegments {
 				return series.Errorf(series.Corrupt,
 					"segments %d to %d missing in %s (limit %d): check whether %s is a stray file",
-					next, i-1, l.dir, maxMissing, wlog.SegmentName(l.dir, i))
+					next, i-1, l.dir, maxMissingSegments, wlog.SegmentName(l.dir, i))
 			}
 			l.missing = append(l.missing, fault)
 		}
@@ -258,9 +256,9 @@ func (l *logDir) findMissing(indexes []int, after int) error {
 	return nil
 }
 
-// classify detects a torn tail at the end of the last non-empty segment. Checkpoints cannot be torn because they are
-// synced before being renamed into place.
-func (l *logDir) classify() {
+// markTornTail detects a torn tail at the end of the last non-empty segment. Checkpoints cannot be torn because they
+// are synced before being renamed into place.
+func (l *logDir) markTornTail() {
 	for i := len(l.segments) - 1; i >= 0; i-- {
 		s := l.segments[i]
 		if s.scan.dataEnd == 0 {
@@ -320,7 +318,7 @@ func (r *repair) collectFaults(dirs []*logDir) {
 func (s *segment) walk(onSamples func(sampleTimes), onHole func(*hole)) {
 	h := 0
 	for _, t := range s.scan.times {
-		for h < t.holes {
+		for h < t.holesBefore {
 			onHole(&s.scan.holes[h])
 			h++
 		}
@@ -345,13 +343,13 @@ func (s *segment) corrupt() bool {
 // repairDir rewrites corrupt segments and creates missing ones. If trailer is not nil, it is appended as a record to
 // each segment that lost data.
 func (r *repair) repairDir(l *logDir, trailer []byte) error {
-	if l.placeholder != "" {
-		if err := createCheckpoint(l.placeholder, r.prefixFor(wlog.SegmentName(l.dir, 0)), trailer); err != nil {
-			return series.Errorf(series.Unavailable, "create checkpoint %s for missing segments: %w", l.placeholder, err)
+	if l.placeholderCheckpoint != "" {
+		if err := createCheckpoint(l.placeholderCheckpoint, r.prefixFor(wlog.SegmentName(l.dir, 0)), trailer); err != nil {
+			return series.Errorf(series.Unavailable, "create placeholder checkpoint %s: %w", l.placeholderCheckpoint, err)
 		}
 	}
 	for _, fault := range l.missing {
-		if l.placeholder != "" && fault.Segment == 0 {
+		if l.placeholderCheckpoint != "" && fault.Segment == 0 {
 			continue
 		}
 		for i := fault.Segment; i < fault.Segment+fault.Missing; i++ {
@@ -396,8 +394,8 @@ func (r *repair) log(logger *slog.Logger) {
 		logger.Info("restored series records from backup", "series", r.report.RestoredSeries)
 	}
 	if r.report.OrphanedSeries > 0 {
-		logger.Warn("cannot replay WAL samples without a series record",
-			"max_series", r.report.OrphanedSeries, "max_samples", r.report.OrphanedSamples)
+		logger.Warn("dropping WAL samples whose series record is lost",
+			"series_upper_bound", r.report.OrphanedSeries, "samples_upper_bound", r.report.OrphanedSamples)
 	}
 	if r.report.Unknown > 0 {
 		logger.Warn("skipping WAL records of unknown type", "records", r.report.Unknown)

@@ -260,6 +260,7 @@ func frameAt(t *testing.T, path string, off int) (int, int) {
 	return 0, 0
 }
 
+// repair repairs dir and checks that a second repair finds nothing left to do.
 func repair(t *testing.T, dir string) walrepair.Report {
 	t.Helper()
 	rep, err := walrepair.Repair(t.Context(), dir, nil, nil)
@@ -289,8 +290,8 @@ func TestRepair(t *testing.T) {
 		corrupt func(t *testing.T, dir string)
 		// Expected results.
 		kinds   []walrepair.Kind
-		maxLost int // Samples.
-		logName string
+		maxLost int    // Number of samples.
+		logName string // Directory of the first fault.
 		segment int
 	}{
 		{
@@ -682,7 +683,7 @@ func TestLostSeriesRefsNotReused(t *testing.T) {
 	}
 }
 
-// Any corruption left in the WAL would make every checkpoint fail and eventually fill the disk.
+// Checkpointing must work after a repair. If corruption remained, the WAL would never be truncated and fill the disk.
 func TestWALTruncationAfterRepair(t *testing.T) {
 	dir, want := writeTSDB(t, compression.Snappy)
 	s := segments(t, filepath.Join(dir, "wal"))
@@ -723,7 +724,7 @@ func TestWALTruncationAfterRepair(t *testing.T) {
 		t.Error("no segment was removed")
 	}
 	if lost := readDB(t, db).missing(t, want).count(); lost > 200*nSeries {
-		t.Errorf("lost %d samples, want at most one segment's worth", lost)
+		t.Errorf("lost %d samples, want at most those of one segment", lost)
 	}
 }
 
@@ -742,6 +743,7 @@ func counter(t *testing.T, reg *prometheus.Registry, name string) float64 {
 	return 0
 }
 
+// Repair leaves corrupt head chunk files to the TSDB, which rebuilds their in-order samples from the WAL.
 func TestRepairIgnoresHeadChunks(t *testing.T) {
 	base, want := writeTSDB(t, compression.Snappy)
 	db, err := tsdb.Open(base, nil, nil, options(compression.Snappy), nil)
@@ -812,6 +814,7 @@ func TestQuarantineLimit(t *testing.T) {
 	}
 }
 
+// frame encodes rec as a single uncompressed WAL frame: type (1 byte), length (2), CRC-32C (4) and payload.
 func frame(t *testing.T, rec []byte) []byte {
 	t.Helper()
 	b := make([]byte, 7, 7+len(rec))
