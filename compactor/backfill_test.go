@@ -71,7 +71,7 @@ func TestBackfillInTwoHalves(t *testing.T) {
 func TestBackfillWithDifferentAggregateKind(t *testing.T) {
 	for _, h := range []*histogram.Histogram{nil, tsdbutil.GenerateTestHistogram(1)} {
 		env := newMonthEnv(t, "{} raw 1d, 1h forever")
-		buildtest.Ship(t, env.bucket, tenant, blocktest.Write(t, func(app storage.AppenderV2) {
+		buildtest.Upload(t, env.bucket, tenant, blocktest.Write(t, func(app storage.AppenderV2) {
 			for k := range int64(2500) {
 				_, err := app.Append(0, labels.FromStrings("__name__", "util", "team", "imported"), 0,
 					testDay.UnixMilli()+env.startHour*hour+k*15000, float64(k), h, nil, storage.AppendV2Options{})

@@ -25,7 +25,7 @@ func BenchmarkMerge(b *testing.B) {
 			require.NoError(b, err)
 			for n := range c.ranges * c.replicas {
 				from := testDay.Add(time.Duration(n/c.replicas) * 2 * time.Hour)
-				buildtest.Ship(b, bkt, tenant, blocktest.Write(b, func(app storage.AppenderV2) {
+				buildtest.Upload(b, bkt, tenant, blocktest.Write(b, func(app storage.AppenderV2) {
 					for i := range series {
 						ls := labels.FromStrings("__name__", fmt.Sprint("DCGM_", i%10),
 							"UUID", fmt.Sprint("GPU-", i/10), "cluster", "eu-1")

@@ -58,7 +58,7 @@ func newReplicatedEnv(t *testing.T, b *bucket.Client) *testEnv {
 	env := &testEnv{t: t, bucket: b, want: map[string]string{}}
 	for rangeIdx := range numRanges {
 		for replica := range 3 {
-			buildtest.Ship(t, b, tenant, blocktest.Write(t, func(app storage.AppenderV2) {
+			buildtest.Upload(t, b, tenant, blocktest.Write(t, func(app storage.AppenderV2) {
 				for i := range 6 {
 					ls := labels.FromStrings("__name__", "x", "gpu", fmt.Sprint(i))
 					for k := range 24 {

@@ -27,7 +27,7 @@ import (
 // uploadRange uploads one series for the given 2h range of testDay.
 func (env *testEnv) uploadRange(rangeIdx int, gpu string) {
 	ls := labels.FromStrings("__name__", "util", "gpu", gpu)
-	buildtest.Ship(env.t, env.bucket, tenant, blocktest.Write(env.t, func(app storage.AppenderV2) {
+	buildtest.Upload(env.t, env.bucket, tenant, blocktest.Write(env.t, func(app storage.AppenderV2) {
 		for k := range 24 {
 			ts := testDay.Add(time.Duration(rangeIdx)*2*time.Hour + time.Duration(k)*5*time.Minute).UnixMilli()
 			_, err := app.Append(0, ls, 0, ts, float64(k), nil, nil, storage.AppendV2Options{})
@@ -118,7 +118,7 @@ func TestDailyBlockLifecycle(t *testing.T) {
 func TestHAReplicaRetention(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	for rangeIdx := range 13 {
-		buildtest.Ship(env.t, env.bucket, tenant, blocktest.Write(env.t, func(app storage.AppenderV2) {
+		buildtest.Upload(env.t, env.bucket, tenant, blocktest.Write(env.t, func(app storage.AppenderV2) {
 			for k := range 24 {
 				for haReplica := range 2 {
 					ts := testDay.Add(time.Duration(rangeIdx)*2*time.Hour + time.Duration(k)*5*time.Minute).UnixMilli()
@@ -272,7 +272,7 @@ func TestRestoredFileIsReused(t *testing.T) {
 // A compactor that marked a block as corrupt must not delete it after another one rebuilds it under the same name.
 func TestBlockRepairedByPeer(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
-	buildtest.Ship(t, env.bucket, tenant, blocktest.Write(t, func(app storage.AppenderV2) {
+	buildtest.Upload(t, env.bucket, tenant, blocktest.Write(t, func(app storage.AppenderV2) {
 		for _, haReplica := range []string{"a", "b"} {
 			ls := labels.FromStrings("__name__", "util", "replica", haReplica)
 			_, err := app.Append(0, ls, 0, testDay.UnixMilli(), 1, nil, nil, storage.AppendV2Options{})
@@ -370,7 +370,7 @@ func TestMergeWithSharedSource(t *testing.T) {
 		require.NoError(t, err)
 		meta.Compaction.Sources = []ulid.ULID{{0, 1, ingester}, {0, 2}}
 		require.NoError(t, bucket.WriteMeta(meta, dir))
-		buildtest.Ship(t, env.bucket, tenant, dir, "replica")
+		buildtest.Upload(t, env.bucket, tenant, dir, "replica")
 	}
 	c := env.newCompactor(afterWait)
 	c.replicaLabels = func(string) []string { return []string{"replica"} }

@@ -21,7 +21,7 @@ import (
 // uploadSeries uploads one sample per minute for each "metric/team" series. from is in hours since testDay.
 func (env *testEnv) uploadSeries(from, hours int, series ...string) {
 	env.t.Helper()
-	buildtest.Ship(env.t, env.bucket, tenant, blocktest.Write(env.t, func(app storage.AppenderV2) {
+	buildtest.Upload(env.t, env.bucket, tenant, blocktest.Write(env.t, func(app storage.AppenderV2) {
 		for _, s := range series {
 			metric, team, _ := strings.Cut(s, "/")
 			ls := labels.FromStrings("__name__", metric, "team", team)

@@ -213,7 +213,7 @@ func (sim *simulation) upload(backfill bool) {
 	if sim.rng.IntN(20) == 0 { // An ingester with a different block duration.
 		from, length = simStart.Add(21*time.Hour), 6*time.Hour
 	}
-	buildtest.Ship(sim.t, sim.bucket, tenant, sim.writeTSDBBlock(from, length, backfill), "replica")
+	buildtest.Upload(sim.t, sim.bucket, tenant, sim.writeTSDBBlock(from, length, backfill), "replica")
 }
 
 // runPass runs one pass of c with random faults. If other is not nil, it may run a pass in the middle.

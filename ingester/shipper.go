@@ -175,7 +175,7 @@ func (t *tenantDB) upload(ctx context.Context, b *tsdb.Block) (err error) {
 		KeepReplicaLabels: t.ing.opts.ReplicaLabels(t.name),
 		TargetFileSize:    min(max(t.ing.freeBytes.Load()/16, 8<<20), 128<<20),
 	}
-	_, err = shipper.Ship(ctx, t.ing.bucket, t.name, dir, b)
+	_, err = shipper.Upload(ctx, t.ing.bucket, t.name, dir, b)
 	return err
 }
 

@@ -113,7 +113,7 @@ func splitFleet(t testing.TB, s *server, data []fleetSeries) {
 		if err := db.CompactHead(rangeHead(db, base+part[0], base+part[1])); err != nil {
 			t.Fatal(err)
 		}
-		buildtest.Ship(t, s.Bucket, testTenant, db.Blocks()[0].Dir())
+		buildtest.Upload(t, s.Bucket, testTenant, db.Blocks()[0].Dir())
 		if err := db.Close(); err != nil {
 			t.Fatal(err)
 		}

@@ -125,7 +125,7 @@ func newBucketServer(t testing.TB, data []oracleSeries, process func(*bucket.Cli
 	data = withHAReplicas(data)
 	upload := func(include func(sample) bool) {
 		block := blocktest.Write(t, func(app storage.AppenderV2) { appendOracle(t, app, data, include) })
-		buildtest.Ship(t, s.Bucket, testTenant, block, querier.DefaultConfig().ReplicaLabels...)
+		buildtest.Upload(t, s.Bucket, testTenant, block, querier.DefaultConfig().ReplicaLabels...)
 	}
 	for midnight := base - base%day + day; midnight <= lastMidnight; midnight += day {
 		for _, backfilled := range []bool{false, true} {

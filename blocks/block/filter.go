@@ -45,7 +45,7 @@ func (s *Selector) UnmarshalText(text []byte) error {
 	return nil
 }
 
-// Restrict simplifies f for series known to satisfy matchers. An empty result means that all of them are visible.
+// Restrict simplifies f for series known to satisfy matchers. An empty result means that f hides none of them.
 func (f Filter) Restrict(matchers []*labels.Matcher) (restricted Filter) {
 	for _, c := range f {
 		undecided, disjoint := c.Series, false
@@ -93,8 +93,8 @@ func MetricSelector(metric string) []*labels.Matcher {
 	return []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, model.MetricNameLabel, metric)}
 }
 
-// Without returns a reader's view of m in which the series hidden by filters have expired. It returns m itself if there
-// are no new filters. The view must not be published.
+// Without returns a copy of m that treats the series hidden by filters as expired, or m itself if it already has those
+// filters. The copy is only for reading and must not be published.
 func (m *Manifest) Without(filters ...Filter) *Manifest {
 	view := *m
 	view.Expired = UnionFilters(m.Expired, filters)
@@ -130,12 +130,12 @@ func restrictAll(filters []Filter, matchers []*labels.Matcher) (restricted []Fil
 	return restricted
 }
 
-// Hidden returns the Expired filters, restricted to the matching series. It is empty if none of them has expired.
+// Hidden returns the Expired filters that apply to the matching series. It is empty if no such series has expired.
 func (m *Manifest) Hidden(matchers []*labels.Matcher) []Filter {
 	return restrictAll(m.Expired, matchers)
 }
 
-// Missing is like Hidden but also includes the PartiallyExpired filters, and so describes all incomplete series.
+// Missing is like Hidden but adds the PartiallyExpired filters, so it describes every series that may lack samples.
 func (m *Manifest) Missing(matchers []*labels.Matcher) []Filter {
 	return UnionFilters(m.Hidden(matchers), restrictAll(m.PartiallyExpired, matchers))
 }
@@ -156,8 +156,8 @@ func (m *Manifest) AffectedBy(f Filter) bool {
 	return false
 }
 
-// Covers reports whether m provably retains at least as much of the matching series as o: every series that lost data
-// to retention in m also did in o.
+// Covers reports whether m provably retains at least as much of the matching series as o: any series from which
+// retention removed samples in m is also incomplete in o.
 func (m *Manifest) Covers(o *Manifest, matchers []*labels.Matcher) bool {
 	return allWithin(m.Missing(matchers), o.Missing(matchers))
 }

@@ -9,7 +9,8 @@ import (
 	"github.com/varvedb/varve/blocks/downsample"
 )
 
-// AggregateKind describes how a metric was downsampled on a given day.
+// AggregateKind describes how a metric was downsampled on a given day. The kinds differ mainly in the accuracy of the
+// value distribution, which counts how often each value occurred during the day.
 type AggregateKind string
 
 const (
@@ -17,8 +18,8 @@ const (
 	KindExact AggregateKind = ""
 	// KindRounded is like KindExact, but some series had so many distinct values that they were rounded.
 	KindRounded AggregateKind = "rounded"
-	// KindEstimated is like KindRounded, but the distribution's counts are estimates because backfill overlapped
-	// expired samples.
+	// KindEstimated is like KindRounded, but the counts are estimates. Backfill arrived after the day's raw samples had
+	// expired, so duplicates could not be identified.
 	KindEstimated AggregateKind = "estimated"
 	// KindCounter metrics have aggregates but no value distribution.
 	KindCounter AggregateKind = "counter"
@@ -51,7 +52,7 @@ func (m *Manifest) HasHistograms(matchers []*labels.Matcher) bool {
 	})
 }
 
-// ValidRange returns the range that was applied when the metric was downsampled.
+// ValidRange returns the bounds outside which a metric's samples were excluded from downsampling.
 func (m *Manifest) ValidRange(metric string) downsample.ValidRange {
 	valid := m.ValidRanges.ForMetric(metric)
 	if _, unbounded := slices.BinarySearch(m.UnboundedMetrics, metric); unbounded {

@@ -32,14 +32,14 @@ type Manifest struct {
 	// blocks that cover its entire range.
 	From int64 `json:"from"`
 	To   int64 `json:"to"`
-	// Sources lists the TSDB blocks whose samples in this time range are included, and the tombstones that have been
-	// applied.
+	// Sources holds the IDs of the original TSDB blocks that the data came from, and of the tombstones already applied
+	// to it. A block supersedes another if it has all of its sources.
 	//
 	// INVARIANT: sorted.
 	Sources []ulid.ULID `json:"sources,omitzero"`
 	// ReplicaLabels are the sorted labels that HA deduplication removed. If empty, series are stored as received.
 	ReplicaLabels []string `json:"replica_labels,omitempty"`
-	// SingleReplicaLabels are the sorted replica labels of a block in which no series has a second HA replica. They are
+	// SingleReplicaLabels are the sorted HA replica labels, set only if no series has a second HA replica. They are
 	// stored but excluded from series IDs, so the block serves queries with and without deduplication.
 	SingleReplicaLabels []string `json:"single_replica_labels,omitempty"`
 	// Labels lists all label names except __name__, sorted.
@@ -51,10 +51,10 @@ type Manifest struct {
 
 	// Resolution is the aggregation interval in milliseconds, or 0 for a raw block.
 	Resolution int64 `json:"resolution,omitempty"`
-	// Kinds holds the aggregate kind by metric. A day of a monthly block lists only its differences from the month.
+	// Kinds holds the aggregate kind by metric name. An entry in Days lists only those that differ from its month's.
 	Kinds map[string]AggregateKind `json:"aggregate_kinds,omitempty"`
-	// ValidRanges are the rules applied during downsampling, and OutOfRange counts the excluded samples by metric.
-	// UnboundedMetrics, sorted, exceeded their bounds so often that the bounds were ignored.
+	// ValidRanges are the value bounds applied during downsampling, and OutOfRange counts the samples they excluded, by
+	// metric. UnboundedMetrics, sorted, lists the metrics whose bounds were ignored because they excluded too much.
 	ValidRanges      downsample.ValidRanges `json:"valid_ranges,omitempty"`
 	OutOfRange       map[string]int64       `json:"out_of_range,omitempty"`
 	UnboundedMetrics []string               `json:"unbounded_metrics,omitempty"`
@@ -70,8 +70,8 @@ type Manifest struct {
 
 	name       string       // Object name in the bucket.
 	month      *Manifest    // Monthly block that stores this day, or nil.
-	err        error        // See Err.
-	tombstones []*Tombstone // See AttachTombstones.
+	err        error        // Non-nil if the manifest is corrupt.
+	tombstones []*Tombstone // Not yet applied to the block's files.
 }
 
 // Name returns the manifest's object name. It is empty until the manifest has been encoded or decoded.
@@ -89,10 +89,10 @@ type File struct {
 	Bytes            int64  `json:"bytes"`
 	MetadataChecksum uint32 `json:"metadata_crc32c"`        // See encoding.MetadataChecksum.
 	FooterBytes      int64  `json:"footer_bytes,omitempty"` // Lets readers fetch the footer in one request.
-	// Metrics lists the metric names in a data file, sorted. A metric may span several files of different
-	// encoding.Kind.
+	// Metrics lists the metric names in a data file, sorted. A metric may be spread over several files, one per schema;
+	// see encoding.Kind.
 	Metrics []string `json:"metrics,omitempty"`
-	// RowType is empty in raw blocks.
+	// RowType is one of the constants below in downsampled blocks, and empty in raw blocks.
 	RowType string `json:"row_type,omitempty"`
 }
 
@@ -174,7 +174,8 @@ func (m *Manifest) Encode(tenant string) ([]byte, error) {
 // DecodeManifest parses the manifest object with the given name. All errors are of kind series.Corrupt.
 func DecodeManifest(name string, data []byte) (*Manifest, error) {
 	if !strings.HasSuffix(name, hashSuffix(data)) {
-		return nil, series.Errorf(series.Corrupt, "read %s: content hash mismatch (%d bytes)", name, len(data))
+		return nil, series.Errorf(series.Corrupt, "manifest %s is corrupt: its %d bytes do not match the hash in its name",
+			name, len(data))
 	}
 	m := &Manifest{name: name}
 	if err := json.Unmarshal(data, m); err != nil {
@@ -206,8 +207,8 @@ func CorruptManifest(name string, err error) *Manifest {
 // Sort orders blocks by start time, with the preferred block first among those that start together.
 func Sort(blocks []*Manifest) { slices.SortFunc(blocks, compareBlocks) }
 
-// compareBlocks breaks ties in favor of the longer block, then the one with more sources. A purged block thus precedes
-// its original, because the tombstone counts as a source.
+// compareBlocks orders by start time, then prefers the longer block, then the one with more sources. A block rewritten
+// to apply a tombstone thus precedes its original, because the tombstone counts as a source.
 func compareBlocks(a, b *Manifest) int {
 	return cmp.Or(
 		cmp.Compare(a.From, b.From), cmp.Compare(b.To, a.To), cmp.Compare(len(b.Sources), len(a.Sources)),
@@ -247,15 +248,15 @@ func (m *Manifest) Supersedes(o *Manifest) bool {
 	return m.From <= o.From && m.To >= o.To && !slices.ContainsFunc(o.Sources, missing)
 }
 
-// SupersedesAll reports whether m supersedes every overlapping block in live, which must be sorted by start time. A
+// SupersedesAll reports whether m supersedes every block in live that it overlaps. live must be sorted by start time. A
 // corrupt manifest is never superseded.
 func (m *Manifest) SupersedesAll(live []*Manifest) bool {
 	notSuperseded := func(n *Manifest) bool { return n.err != nil || !m.Supersedes(n) }
 	return !slices.ContainsFunc(Overlapping(live, m.From, m.To), notSuperseded)
 }
 
-// NewestSourceTime returns the creation time of the newest source in Unix milliseconds, by its creator's clock. It
-// approximates when that data first reached the bucket.
+// NewestSourceTime returns the timestamp in the ULID of the newest source, in Unix milliseconds. It approximates when
+// that data first reached the bucket.
 func (m *Manifest) NewestSourceTime() (newest int64) {
 	for _, id := range m.Sources {
 		newest = max(newest, int64(id.Time()))
@@ -276,8 +277,8 @@ func (m *Manifest) HasHAReplicas(replicaLabels []string) bool {
 	})
 }
 
-// NeedsDeduplication reports whether the block is not yet deduplicated by replicaLabels, but can be. That is
-// impossible once it has been deduplicated by a label that is not among them.
+// NeedsDeduplication reports whether the block is not yet deduplicated by replicaLabels, but can be. It cannot be if an
+// earlier deduplication removed a label that is not in replicaLabels.
 func (m *Manifest) NeedsDeduplication(replicaLabels []string) bool {
 	return m.err == nil && !m.Deduplicated(replicaLabels) && isSubset(m.ReplicaLabels, replicaLabels)
 }

@@ -5,9 +5,9 @@ import (
 	"time"
 )
 
-// After a month ends, its 1h blocks are combined into a monthly block, so that a one-year query reads 12 series tables
-// instead of 365. The catalog still lists one manifest per day, pointing at the shared files, so each day can expire or
-// be superseded independently.
+// After a month ends, its daily 1h-resolution blocks are combined into a monthly block, so that a one-year query reads
+// 12 series tables instead of 365. In memory, the block is still represented by one manifest per day, each pointing at
+// the shared files, so that days can expire or be superseded independently.
 
 // MonthRange returns the UTC month that contains t, in Unix milliseconds.
 func MonthRange(t int64) TimeRange {

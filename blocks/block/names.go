@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// RootPrefix is the bucket prefix of all tenants' blocks. "__varve__" is not a valid tenant name.
+// RootPrefix is the bucket prefix of all blocks. It cannot collide with a tenant name, because "__varve__" is invalid.
 const RootPrefix = "__varve__/blocks"
 
 // TenantPrefix returns the bucket prefix of a tenant's blocks.
@@ -41,7 +41,7 @@ func (m *Manifest) Objects(tenant string) (names []string) {
 	return append(names, m.name)
 }
 
-// MayBelongToCorrupt reports whether a corrupt manifest among blocks could reference the object.
+// MayBelongToCorrupt reports whether the object could be a file of a block whose manifest is corrupt.
 func MayBelongToCorrupt(blocks []*Manifest, tenant, object string) bool {
 	return slices.ContainsFunc(blocks, func(m *Manifest) bool {
 		return m.err != nil && strings.HasPrefix(object, path.Join(TenantPrefix(tenant), m.Dir()))

@@ -11,8 +11,8 @@ func (r TimeRange) Overlaps(o TimeRange) bool { return r.From < o.To && o.From <
 // TSDBRange returns the time range of a TSDB block, extended to at least one millisecond.
 func TSDBRange(b tsdb.BlockMeta) TimeRange { return TimeRange{b.MinTime, max(b.MaxTime, b.MinTime+1)} }
 
-// Ranges defines how blocks are aligned. Its value is the base range in milliseconds, normally 2h. A daily block spans
-// 12 base ranges. Both are aligned to the Unix epoch, so a base range never crosses a day boundary.
+// Ranges defines the time ranges that blocks may have. Its value is the base range, the duration of an ingester's
+// block, in milliseconds (normally 2h). A day is 12 base ranges. Both are aligned to the Unix epoch, so they nest.
 type Ranges int64
 
 const baseRangesPerDay = 12

@@ -10,8 +10,9 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Tombstone is a stored delete request. It masks matching samples that were ingested before it was created. A purged
-// block lists the tombstone's ID as a source, so it supersedes the original and is downsampled again.
+// Tombstone is a stored delete request. It masks (hides from queries) matching samples that were ingested before it was
+// created, until the compactor purges them by rewriting their blocks. A rewritten block lists the tombstone's ID as a
+// source, so it supersedes the original and is downsampled again.
 type Tombstone struct {
 	ID     ulid.ULID `json:"-"`    // Encodes the creation time.
 	From   int64     `json:"from"` // Unix milliseconds, inclusive.
@@ -36,27 +37,27 @@ func NewTombstone(mint, maxt int64, matchers []*labels.Matcher, now time.Time) (
 	return t, err
 }
 
-// Whether a sample predates a tombstone is inferred from the time at which its source TSDB block was cut. But samples
-// stay in an ingester's head for hours, or longer after downtime, so a source cut after the tombstone may still hold
-// samples from before it. A tombstone therefore also applies to sources cut up to maxCutDelay after its creation,
-// unless the block's time range ended more than headMargin before then.
+// Samples have no ingestion time, so it is inferred from when their source TSDB block was cut. But samples stay in an
+// ingester's head for hours, or longer after downtime, so a TSDB block cut after the tombstone was created may still
+// hold older ones. A tombstone therefore also applies to TSDB blocks cut up to maxCutDelay after its creation, unless
+// their data is too old to have been in the head: the block ends more than maxHeadAge before the tombstone's creation.
 const (
-	headMargin  = 12 * time.Hour
+	maxHeadAge  = 12 * time.Hour
 	maxCutDelay = 24 * time.Hour
 )
 
 // appliesTo reports whether m may contain samples ingested before the tombstone was created.
 func (t *Tombstone) appliesTo(m *Manifest) bool {
 	created := int64(t.ID.Time())
-	recent := m.To > created-headMargin.Milliseconds()
+	recent := m.To > created-maxHeadAge.Milliseconds()
 	return slices.ContainsFunc(m.Sources, func(id ulid.ULID) bool {
 		cut := int64(id.Time())
 		return cut <= created || recent && cut <= created+maxCutDelay.Milliseconds()
 	})
 }
 
-// AttachTombstones returns the blocks with the tombstones attached that they have yet to apply; see Tombstones. It does
-// not modify the given manifests.
+// AttachTombstones returns the blocks, each with the overlapping tombstones that have not yet been applied to it. It
+// does not modify the given manifests.
 func AttachTombstones(blocks []*Manifest, tombstones []*Tombstone) []*Manifest {
 	out := slices.Clone(blocks)
 	for i, m := range blocks {
@@ -72,7 +73,7 @@ func AttachTombstones(blocks []*Manifest, tombstones []*Tombstone) []*Manifest {
 	return out
 }
 
-// Tombstones returns the tombstones that overlap the block and are not among its sources.
+// Tombstones returns the tombstones that overlap the block and have not been applied to it; see AttachTombstones.
 func (m *Manifest) Tombstones() []*Tombstone { return m.tombstones }
 
 // MaskingTombstones returns the tombstones that may mask matching series, based on the manifest alone.

@@ -11,12 +11,12 @@ import (
 )
 
 // Backfill may arrive for a day whose raw samples have expired. A series can then appear in two versions of a
-// downsampled block: the old one, and a new one built from the backfill. Their overlap is unknown, so for each interval
-// the version with more samples wins, and the old version wins ties. Versions are numbered by their position in
-// Input.Blocks, where the new one comes first.
+// downsampled block: the old one, and a new one built from the backfill. Aggregates do not reveal which samples the two
+// have in common, so for each interval the version with more samples wins, and the old version wins ties. Versions are
+// numbered by their position in Input.Blocks, where the new one comes first.
 
-// dropSupersededRows removes the old versions of series whose raw samples are still complete. ranges must be sorted by
-// series and version.
+// dropSupersededRows drops the old versions of a series if none of its raw samples expired, since the new version then
+// has everything. ranges must be sorted by series and version.
 func (w *rewriter) dropSupersededRows(
 	ctx context.Context, metric string, ranges []inputRange,
 ) (kept []inputRange, err error) {
@@ -38,21 +38,21 @@ func (w *rewriter) dropSupersededRows(
 	}
 	mixed := func(r inputRange) bool { return r.hasHistograms() != kept[0].hasHistograms() }
 	if slices.ContainsFunc(kept, mixed) {
-		return nil, errors.New("cannot merge backfill into downsampled data: floats and native histograms are mixed; " +
-			"the backfilled samples remain raw until they are deleted")
+		return nil, errors.New("cannot downsample backfill for a metric with both floats and native histograms; " +
+			"the backfilled samples stay in raw blocks")
 	}
 	return kept, nil
 }
 
 func (r inputRange) hasHistograms() bool { return r.source.Scale == encoding.ChunkScale }
 
-// mergeVersions replaces copyRows for a series that appears in several versions of a day.
+// mergeVersions is like copyRows for a series that appears in several versions of a day.
 func (w *rewriter) mergeVersions(sections *sectionWriter, ranges []inputRange) error {
 	if ranges[0].hasHistograms() {
 		return w.mergeHistograms(sections, ranges)
 	}
 	bufs, best := make([]*rowBuffer, len(ranges)), intervalWinners{}
-	values := make([][]*int64, len(w.in.Blocks)) // Distribution counts, by version.
+	counts := make([][]*int64, len(w.in.Blocks)) // Counts in the value distribution, by version.
 	for i, r := range ranges {
 		bufs[i] = newRowBuffer(r.source.Kind)
 		if err := r.cursor.Rows(*r.RowRange, bufs[i].columns); err != nil {
@@ -62,20 +62,20 @@ func (w *rewriter) mergeVersions(sections *sectionWriter, ranges []inputRange) e
 			best.add(r.input, bufs[i])
 		}
 		for row, t := range bufs[i].columns[0] {
-			// The midnight row (see downsample.MidnightOffset) is kept or dropped together with its aggregate.
+			// Skip the midnight row (see downsample.MidnightOffset), which is kept only if its aggregate is.
 			if bufs[i].kind.RowType == encoding.DistributionRows && t == downsample.RowEnd(t) {
-				values[r.input] = append(values[r.input], &bufs[i].counts()[row])
+				counts[r.input] = append(counts[r.input], &bufs[i].counts()[row])
 			}
 		}
 	}
-	if !best.apportion(values) && w.m.Kinds[sections.metric] != block.KindCounter {
-		w.m.Kinds[sections.metric] = block.KindEstimated
+	if !best.apportion(counts) && w.manifest.Kinds[sections.metric] != block.KindCounter {
+		w.manifest.Kinds[sections.metric] = block.KindEstimated
 	}
 	for i, r := range ranges {
 		buf := bufs[i]
 		for row, t := range buf.columns[0] {
-			if buf.kind.RowType == encoding.SampleRows { // Boundary sample.
-				t = downsample.IntervalEnd(t, w.m.Resolution)
+			if buf.kind.RowType == encoding.SampleRows { // A raw sample kept from the end of an interval.
+				t = downsample.IntervalEnd(t, w.manifest.Resolution)
 			}
 			keep := best[t].version == r.input
 			if buf.kind.RowType == encoding.DistributionRows && t == downsample.RowEnd(t) {
@@ -96,9 +96,9 @@ func (w *rewriter) mergeHistograms(sections *sectionWriter, ranges []inputRange)
 		if err != nil {
 			return err
 		}
-		merged = downsample.MergePoints(points, merged, w.m.Resolution)
+		merged = downsample.MergePoints(points, merged, w.manifest.Resolution)
 	}
-	return sections.writePoints(ranges[0].ID, w.rows[ranges[0].ID], merged)
+	return sections.writePoints(ranges[0].ID, w.tableRows[ranges[0].ID], merged)
 }
 
 // intervalWinners maps an aggregate's timestamp to the version with the most samples.

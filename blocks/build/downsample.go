@@ -14,14 +14,14 @@ import (
 )
 
 // Downsample writes a downsampled version of a raw block into dir and returns its manifest. The result has the same
-// sources and deduplication state, and excludes out-of-range samples. previous lists earlier versions at this
-// resolution, from which partially expired metrics inherit their aggregate kind.
+// sources and deduplication state, and excludes samples outside the valid ranges. previous lists earlier versions at
+// this resolution. They show whether a metric is a counter or histogram if its remaining series cannot.
 func Downsample(
 	ctx context.Context, dir string, b Block, res downsample.Resolution, valid downsample.ValidRanges,
 	previous ...*block.Manifest,
 ) (*block.Manifest, error) {
 	q := b.Reader.Querier(b.Tenant, []*block.Manifest{b.Manifest}, b.From, b.To-1)
-	m, err := writeDownsampled(ctx, dir, &rawBlockInput{Block: b, q: q}, &block.Manifest{
+	m, err := writeDownsampled(ctx, dir, &rawBlockInput{Block: b, querier: q}, &block.Manifest{
 		From: b.From, To: b.To, Resolution: res.Width, Sources: b.Sources, Labels: b.Labels, Series: b.Series,
 		ReplicaLabels: b.ReplicaLabels, SingleReplicaLabels: b.SingleReplicaLabels, ValidRanges: valid,
 		Expired: b.Expired, PartiallyExpired: b.PartiallyExpired,
@@ -66,10 +66,9 @@ func writeDownsampled(
 	return m, w.writeAll(ctx, src.MetricNames(), w.writeMetric)
 }
 
-// rawBlockInput is a downsampleInput backed by a raw block.
 type rawBlockInput struct {
 	Block
-	q       *scan.Querier
+	querier *scan.Querier
 	samples downsample.Samples // Reused for each series.
 }
 
@@ -84,10 +83,10 @@ func (b *rawBlockInput) writeTable(ctx context.Context, w *writer) error {
 }
 
 func (b *rawBlockInput) eachSeries(ctx context.Context, metric string, f samplesFunc) (bool, error) {
-	if err := b.q.Close(); err != nil { // Release the previous metric.
+	if err := b.querier.Close(); err != nil { // Release the previous metric.
 		return false, err
 	}
-	selected, err := b.q.SelectMetric(ctx, metric)
+	selected, err := b.querier.SelectMetric(ctx, metric)
 	if err != nil || selected.HasHistograms() {
 		return false, err
 	}
@@ -104,7 +103,7 @@ func (b *rawBlockInput) eachSeries(ctx context.Context, metric string, f samples
 }
 
 func (b *rawBlockInput) eachHistogram(ctx context.Context, metric string, f pointsFunc) error {
-	selected, err := b.q.SelectMetric(ctx, metric)
+	selected, err := b.querier.SelectMetric(ctx, metric)
 	if err != nil {
 		return err
 	}
@@ -128,14 +127,14 @@ type downsampleWriter struct {
 	res      downsample.Resolution
 	builder  downsample.Builder
 	previous []*block.Manifest // See Downsample.
-	gauge    bool              // The current metric is a gauge and is never stored as monotonic.
+	isGauge  bool              // The current metric is a gauge, so it never uses the monotonic schema.
 }
 
-// writeMetric reads a metric twice: first to profile it, then to downsample it.
+// writeMetric reads a metric twice: first to find out how it behaves, then to downsample it.
 func (w *downsampleWriter) writeMetric(ctx context.Context, metric string) error {
 	var profile downsample.Profile
-	valid := w.m.ValidRanges.ForMetric(metric)
-	floats, err := w.src.eachSeries(ctx, metric, func(_ encoding.ID, _ uint32, s *downsample.Samples) error {
+	valid := w.manifest.ValidRanges.ForMetric(metric)
+	onlyFloats, err := w.src.eachSeries(ctx, metric, func(_ encoding.ID, _ uint32, s *downsample.Samples) error {
 		profile.Add(s, valid)
 		return nil
 	})
@@ -143,22 +142,22 @@ func (w *downsampleWriter) writeMetric(ctx context.Context, metric string) error
 		return err
 	}
 	// If some series have expired, the remaining ones may misrepresent the metric's kind.
-	partial := len(w.m.Missing(block.MetricSelector(metric))) > 0
+	partial := len(w.manifest.Missing(block.MetricSelector(metric))) > 0
 	hadKind := func(kind block.AggregateKind) bool {
 		return slices.ContainsFunc(w.previous, func(old *block.Manifest) bool { return old.Kind(metric) == kind })
 	}
-	if !floats || partial && hadKind(block.KindHistogram) {
+	if !onlyFloats || partial && hadKind(block.KindHistogram) {
 		return w.writeHistograms(ctx, metric)
 	}
 	if profile.RangeTooNarrow() {
-		w.m.UnboundedMetrics = append(w.m.UnboundedMetrics, metric)
+		w.manifest.UnboundedMetrics = append(w.manifest.UnboundedMetrics, metric)
 		valid = valid.WithoutBounds()
 	}
 	w.builder.DistributionWidth = w.res.DistributionWidth
 	if w.res.DistributionWidth > 0 && profile.IsCounter() && (!partial || hadKind(block.KindCounter)) {
-		w.builder.DistributionWidth, w.m.Kinds[metric] = 0, block.KindCounter
+		w.builder.DistributionWidth, w.manifest.Kinds[metric] = 0, block.KindCounter
 	}
-	w.gauge = profile.IsGauge()
+	w.isGauge = profile.IsGauge()
 	sections := sectionWriter{w: w.writer, metric: metric}
 	_, err = w.src.eachSeries(ctx, metric, func(id encoding.ID, row uint32, s *downsample.Samples) error {
 		profile.NormalizeScale(s)
@@ -168,7 +167,7 @@ func (w *downsampleWriter) writeMetric(ctx context.Context, metric string) error
 }
 
 func (w *downsampleWriter) writeHistograms(ctx context.Context, metric string) error {
-	w.m.Kinds[metric] = block.KindHistogram
+	w.manifest.Kinds[metric] = block.KindHistogram
 	sections := sectionWriter{w: w.writer, metric: metric}
 	err := w.src.eachHistogram(ctx, metric, func(id encoding.ID, row uint32, points []downsample.Point) error {
 		kept, err := w.res.DownsampleHistograms(points)
@@ -188,17 +187,17 @@ func (w *downsampleWriter) writeSeries(
 		s.Scale = encoding.FloatScale
 		w.builder.Build(s, valid)
 	}
-	w.m.Samples += int64(len(s.Values))
+	w.manifest.Samples += int64(len(s.Values))
 	b := &w.builder
 	for _, n := range b.Aggregates.Columns[encoding.OutOfRange] {
 		if n > 0 {
-			w.m.OutOfRange[sections.metric] += n
+			w.manifest.OutOfRange[sections.metric] += n
 		}
 	}
 	if b.Distribution.Rounded {
-		w.m.Kinds[sections.metric] = block.KindRounded
+		w.manifest.Kinds[sections.metric] = block.KindRounded
 	}
-	monotonic := !w.gauge && b.Aggregates.Monotonic()
+	monotonic := !w.isGauge && b.Aggregates.Monotonic()
 	aggKind := encoding.Kind{Scale: s.Scale, RowType: encoding.AggregateRows, Monotonic: monotonic}
 	return errors.Join(
 		sections.writeRows(aggKind, id, row, b.Aggregates.Project(aggKind.Columns())...),

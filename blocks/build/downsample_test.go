@@ -16,12 +16,12 @@ import (
 // scrapeSink collects scraped float samples by series.
 type scrapeSink map[string]*testSeries
 
-func (c scrapeSink) Sample(ls series.LabelBytes, _, t int64, v float64) {
-	s := c[string(ls)]
+func (sink scrapeSink) Sample(ls series.LabelBytes, _, t int64, v float64) {
+	s := sink[string(ls)]
 	if s == nil {
 		b := labels.NewScratchBuilder(20)
 		s = &testSeries{labels: ls.Labels(&b).Copy()}
-		c[string(ls)] = s
+		sink[string(ls)] = s
 	}
 	s.points = append(s.points, promql.FPoint{T: t, F: v})
 }
@@ -39,14 +39,14 @@ func simulateDay(tb testing.TB, nodes int, profile fleet.Profile) []testSeries {
 	if err != nil {
 		tb.Fatal(err)
 	}
-	c := scrapeSink{}
+	sink := scrapeSink{}
 	for i := range f.Targets() {
 		for s := f.NewScraper(&f.Targets()[i], 0, from); s.At() < from+24*hour; {
-			s.Scrape(c)
+			s.Scrape(sink)
 		}
 	}
 	var all []testSeries
-	for _, s := range c {
+	for _, s := range sink {
 		all = append(all, *s)
 	}
 	return all

@@ -20,7 +20,7 @@ import (
 	"github.com/varvedb/varve/blocks/encoding"
 )
 
-// sectionWriter writes one metric, adding a section to the file of each encoding.Kind that the metric needs.
+// sectionWriter writes one metric. Each encoding.Kind has its own file, in which the metric's rows form a section.
 type sectionWriter struct {
 	w      *writer
 	metric string
@@ -30,7 +30,7 @@ type sectionWriter struct {
 
 // writeSamples writes the series that writer.merge has buffered.
 func (s *sectionWriter) writeSamples(id encoding.ID) error {
-	row := s.w.rows[id]
+	row := s.w.tableRows[id]
 	for _, group := range []struct {
 		buf   *samples
 		scale int
@@ -39,18 +39,18 @@ func (s *sectionWriter) writeSamples(id encoding.ID) error {
 		if err := s.writeRows(kind, id, row, group.buf.times, group.buf.values, group.buf.starts); err != nil {
 			return err
 		}
-		s.w.m.Samples += int64(len(group.buf.times))
+		s.w.manifest.Samples += int64(len(group.buf.times))
 	}
 	for _, c := range s.w.histograms {
 		f, err := s.file(encoding.Kind{Scale: encoding.ChunkScale})
 		if err == nil {
 			data := append([]byte{byte(c.Chunk.Encoding())}, c.Chunk.Bytes()...)
-			err = f.w.WriteChunk(id, row, c.MinTime, c.MaxTime, data)
+			err = f.encoder.WriteChunk(id, row, c.MinTime, c.MaxTime, data)
 		}
 		if err != nil {
 			return err
 		}
-		s.w.m.Samples += int64(c.Chunk.NumSamples())
+		s.w.manifest.Samples += int64(c.Chunk.NumSamples())
 	}
 	return nil
 }
@@ -61,7 +61,7 @@ func (s *sectionWriter) writePoints(id encoding.ID, row uint32, points []downsam
 		return nil
 	}
 	for _, point := range points {
-		s.w.m.Samples += int64(1 + point.Skipped)
+		s.w.manifest.Samples += int64(1 + point.Skipped)
 	}
 	b, err := downsample.EncodePoints(points)
 	if err != nil {
@@ -71,7 +71,7 @@ func (s *sectionWriter) writePoints(id encoding.ID, row uint32, points []downsam
 	if err != nil {
 		return err
 	}
-	return f.w.WriteChunk(id, row, points[0].T, points[len(points)-1].T, b)
+	return f.encoder.WriteChunk(id, row, points[0].T, points[len(points)-1].T, b)
 }
 
 func (s *sectionWriter) writeRows(kind encoding.Kind, id encoding.ID, row uint32, columns ...[]int64) error {
@@ -82,7 +82,7 @@ func (s *sectionWriter) writeRows(kind encoding.Kind, id encoding.ID, row uint32
 	if err != nil {
 		return err
 	}
-	return f.w.Write(id, row, columns...)
+	return f.encoder.Write(id, row, columns...)
 }
 
 // file returns the open file of a kind, starting the metric's section on first use.
@@ -92,7 +92,7 @@ func (s *sectionWriter) file(kind encoding.Kind) (*file, error) {
 	}
 	f, err := s.w.file(kind)
 	if err == nil {
-		err = f.w.Begin(s.metric)
+		err = f.encoder.Begin(s.metric)
 	}
 	if err != nil {
 		return nil, err
@@ -108,10 +108,10 @@ func (s *sectionWriter) file(kind encoding.Kind) (*file, error) {
 // end finishes the metric and closes the files that exceed the target size.
 func (s *sectionWriter) end() error {
 	for _, kind := range s.w.kinds() {
-		if err := s.w.files[kind].w.End(); err != nil {
+		if err := s.w.files[kind].encoder.End(); err != nil {
 			return err
 		}
-		if s.w.files[kind].w.Size() > s.w.in.targetFileSize {
+		if s.w.files[kind].encoder.Size() > s.w.in.targetFileSize {
 			if err := s.w.finish(kind); err != nil {
 				return err
 			}
@@ -125,7 +125,7 @@ type file struct {
 	tmp     *os.File
 	out     *bufio.Writer
 	hash    hash.Hash
-	w       *encoding.Writer // Nil for the series table.
+	encoder *encoding.Writer // Nil for the series table.
 	metrics []string
 }
 
@@ -152,20 +152,19 @@ func (w *writer) writeTableFile(write func(io.Writer) error, verify verifyFunc) 
 	if err := write(f); err != nil {
 		return err
 	}
-	if w.m.SeriesTable, err = w.commit(f, verify); err != nil {
+	if w.manifest.SeriesTable, err = w.commit(f, verify); err != nil {
 		return err
 	}
-	return w.notify(w.m.SeriesTable)
+	return w.notify(w.manifest.SeriesTable)
 }
 
-// kinds returns the kinds of the open files in a deterministic order, so that two compactors produce the same manifest.
+// kinds returns the kinds of the open files in a fixed order, so that two compactors produce the same manifest.
 func (w *writer) kinds() []encoding.Kind {
 	return slices.SortedFunc(maps.Keys(w.files), func(a, b encoding.Kind) int {
 		return cmp.Or(cmp.Compare(a.Scale, b.Scale), cmp.Compare(fmt.Sprint(a), fmt.Sprint(b)))
 	})
 }
 
-// file returns the open file of a kind, creating it if necessary.
 func (w *writer) file(kind encoding.Kind) (*file, error) {
 	if f := w.files[kind]; f != nil {
 		return f, nil
@@ -174,13 +173,13 @@ func (w *writer) file(kind encoding.Kind) (*file, error) {
 	if err != nil {
 		return nil, err
 	}
-	if w.m.Resolution > 0 {
-		f.w = encoding.NewDownsampledWriter(f, kind)
+	if w.manifest.Resolution > 0 {
+		f.encoder = encoding.NewDownsampledWriter(f, kind)
 	} else {
-		f.w = encoding.NewWriter(f, kind)
+		f.encoder = encoding.NewWriter(f, kind)
 	}
-	if len(w.m.Days) > 0 {
-		f.w.MaxRowGroupRows = monthlyRowGroupRows
+	if len(w.manifest.Days) > 0 {
+		f.encoder.MaxRowGroupRows = monthlyRowGroupRows
 	}
 	w.files[kind] = f
 	return f, nil
@@ -191,7 +190,7 @@ func (w *writer) finish(kind encoding.Kind) error {
 	f := w.files[kind]
 	delete(w.files, kind)
 	defer f.tmp.Close()
-	if err := f.w.Close(); err != nil {
+	if err := f.encoder.Close(); err != nil {
 		return err
 	}
 	footer := int64(0)
@@ -207,13 +206,13 @@ func (w *writer) finish(kind encoding.Kind) error {
 		return err
 	}
 	desc.Metrics, desc.RowType, desc.FooterBytes = f.metrics, w.rowType(kind), footer
-	w.m.Data = append(w.m.Data, desc)
+	w.manifest.Data = append(w.manifest.Data, desc)
 	return w.notify(desc)
 }
 
 func (w *writer) rowType(kind encoding.Kind) string {
 	switch {
-	case w.m.Resolution == 0:
+	case w.manifest.Resolution == 0:
 		return ""
 	case kind.Scale == encoding.ChunkScale:
 		return block.HistogramRows
@@ -235,12 +234,12 @@ func (w *writer) notify(desc block.File) error {
 // fileName derives a name from the content hash and the block's inputs. Blocks must not share files even if the content
 // is identical, because one block may be deleted while the other is being uploaded.
 func (w *writer) fileName(hash []byte) string {
-	inputs := fmt.Append(nil, w.in.ReplicaLabels, w.m.Resolution, w.m.Revision)
-	for _, d := range w.m.SplitDays() {
+	inputs := fmt.Append(nil, w.in.ReplicaLabels, w.manifest.Resolution, w.manifest.Revision)
+	for _, d := range w.manifest.SplitDays() {
 		inputs = fmt.Append(inputs, d.Sources, d.Expired)
 	}
 	inputHash := sha256.Sum256(inputs)
-	return path.Join(w.m.Dir(), hex.EncodeToString(hash[:16])+"."+hex.EncodeToString(inputHash[:4])+".parquet")
+	return path.Join(w.manifest.Dir(), hex.EncodeToString(hash[:16])+"."+hex.EncodeToString(inputHash[:4])+".parquet")
 }
 
 // verifyFunc reads a file back and checks its contents.

@@ -32,7 +32,6 @@ func DownsampleFloats(
 	})
 }
 
-// floatInput adapts a FloatSource to downsampleInput.
 type floatInput struct{ src FloatSource }
 
 func (in floatInput) MetricNames() []string { return in.src.Metrics() }

@@ -17,7 +17,7 @@ import (
 	"github.com/varvedb/varve/blocks/scan"
 )
 
-// inputReader reads an input block in either format. Series references are specific to the reader.
+// inputReader reads a TSDB or Parquet block. Series references are specific to the reader.
 type inputReader interface {
 	// eachLabelSet calls f for each label set that may have samples in [from, to).
 	eachLabelSet(ctx context.Context, from, to int64, f labelSetFunc) error
@@ -27,22 +27,20 @@ type inputReader interface {
 	metrics(ctx context.Context) ([]string, error)
 	// selectMetric calls f for each series of a metric. The references are valid until the next call.
 	selectMetric(ctx context.Context, name string, makeKey keyFunc, f func(ref uint64, k seriesKey)) error
-	// chunks returns the chunks that overlap [from, to] for a reference from selectMetric. Each Ref holds the chunk's
-	// weight for replicas.MergeWeighted.
+	// chunks returns the chunks that overlap [from, to] for a reference from selectMetric. Each Ref holds the number of
+	// TSDB blocks merged into the chunk, which replicas.MergeWeighted uses to resolve conflicts.
 	chunks(ref uint64, from, to int64) ([]chunks.Meta, error)
 	close() error
 }
 
-// keyFunc computes the key of a series.
 type keyFunc func(labels.Labels) seriesKey
 
 // labelSetFunc is called with a label set that it must not retain, and returns the key of its series.
 type labelSetFunc func(ref uint64, ls labels.Labels) seriesKey
 
-// tsdbReader is the inputReader for a TSDB block.
 type tsdbReader struct {
-	ix   tsdb.IndexReader
-	data tsdb.ChunkReader
+	indexReader tsdb.IndexReader
+	chunkReader tsdb.ChunkReader
 
 	hasUnnamed bool // Some series have no metric name.
 	builder    labels.ScratchBuilder
@@ -58,10 +56,10 @@ func newTSDBReader(b tsdb.BlockReader) (inputReader, error) {
 	if err != nil {
 		return nil, errors.Join(err, ix.Close())
 	}
-	return &tsdbReader{ix: ix, data: data}, nil
+	return &tsdbReader{indexReader: ix, chunkReader: data}, nil
 }
 
-func (b *tsdbReader) close() error { return errors.Join(b.ix.Close(), b.data.Close()) }
+func (b *tsdbReader) close() error { return errors.Join(b.indexReader.Close(), b.chunkReader.Close()) }
 
 func (b *tsdbReader) eachLabelSet(ctx context.Context, from, to int64, f labelSetFunc) error {
 	name, value := index.AllPostingsKey()
@@ -87,7 +85,7 @@ func (b *tsdbReader) selectMetric(ctx context.Context, name string, makeKey keyF
 
 // eachPosting calls f for each series with the given label, after loading its chunk metadata into b.metas.
 func (b *tsdbReader) eachPosting(ctx context.Context, name, value string, f func(uint64, labels.Labels)) error {
-	p, err := b.ix.Postings(ctx, name, value)
+	p, err := b.indexReader.Postings(ctx, name, value)
 	if err != nil {
 		return err
 	}
@@ -102,14 +100,14 @@ func (b *tsdbReader) eachPosting(ctx context.Context, name, value string, f func
 }
 
 func (b *tsdbReader) labels(ref uint64) (labels.Labels, error) {
-	if err := b.ix.Series(storage.SeriesRef(ref), &b.builder, &b.metas); err != nil {
+	if err := b.indexReader.Series(storage.SeriesRef(ref), &b.builder, &b.metas); err != nil {
 		return labels.EmptyLabels(), err
 	}
 	return b.builder.Labels(), nil
 }
 
 func (b *tsdbReader) metrics(ctx context.Context) (metrics []string, err error) {
-	names, err := b.ix.LabelValues(ctx, model.MetricNameLabel, nil)
+	names, err := b.indexReader.LabelValues(ctx, model.MetricNameLabel, nil)
 	for _, name := range names {
 		metrics = append(metrics, strings.Clone(name))
 	}
@@ -120,7 +118,7 @@ func (b *tsdbReader) metrics(ctx context.Context) (metrics []string, err error) 
 }
 
 func (b *tsdbReader) chunks(ref uint64, from, to int64) ([]chunks.Meta, error) {
-	if err := b.ix.Series(storage.SeriesRef(ref), &b.builder, &b.metas); err != nil {
+	if err := b.indexReader.Series(storage.SeriesRef(ref), &b.builder, &b.metas); err != nil {
 		return nil, err
 	}
 	metas := make([]chunks.Meta, 0, len(b.metas))
@@ -128,7 +126,7 @@ func (b *tsdbReader) chunks(ref uint64, from, to int64) ([]chunks.Meta, error) {
 		if m.MinTime > to || m.MaxTime < from {
 			continue
 		}
-		c, _, err := b.data.ChunkOrIterable(m)
+		c, _, err := b.chunkReader.ChunkOrIterable(m)
 		if err != nil {
 			return nil, err
 		}
@@ -138,19 +136,18 @@ func (b *tsdbReader) chunks(ref uint64, from, to int64) ([]chunks.Meta, error) {
 	return metas, nil
 }
 
-// parquetReader is the inputReader for a Parquet block.
 type parquetReader struct {
 	Block
-	q *scan.Querier
+	querier *scan.Querier
 
-	keys      []seriesKey     // Indexed by series table row.
-	labelSets *scan.LabelSets // Held only while the output's series table is written.
-	builder   labels.ScratchBuilder
-	built     int                // Counts uses of builder, which retains strings and is replaced periodically.
-	selected  *scan.MetricSeries // Series of the current metric.
+	keys        []seriesKey     // Indexed by series table row.
+	labelSets   *scan.LabelSets // Held only while the output's series table is written.
+	builder     labels.ScratchBuilder
+	builderUses int                // builder retains every string, so it is replaced after many uses.
+	selected    *scan.MetricSeries // Series of the current metric.
 }
 
-func (p *parquetReader) close() error { return p.q.Close() }
+func (p *parquetReader) close() error { return p.querier.Close() }
 
 func (p *parquetReader) eachLabelSet(ctx context.Context, from, to int64, f labelSetFunc) error {
 	if p.From >= to || p.To <= from {
@@ -181,10 +178,10 @@ func (p *parquetReader) eachLabelSet(ctx context.Context, from, to int64, f labe
 }
 
 func (p *parquetReader) labels(ref uint64) (labels.Labels, error) {
-	if p.built%10_000 == 0 {
+	if p.builderUses%10_000 == 0 {
 		p.builder = labels.NewScratchBuilder(32)
 	}
-	p.built++
+	p.builderUses++
 	return p.labelSets.Labels(&p.builder, "", uint32(ref)), nil
 }
 
@@ -193,18 +190,18 @@ func (p *parquetReader) metrics(context.Context) ([]string, error) { return p.Me
 func (p *parquetReader) selectMetric(
 	ctx context.Context, name string, makeKey keyFunc, f func(uint64, seriesKey),
 ) error {
-	if p.keys == nil { // The block is adjacent to the output, so its keys were not computed for the series table.
+	if p.keys == nil { // The block lies outside the output's time range, so eachLabelSet skipped it.
 		err := p.eachLabelSet(ctx, p.From, p.To, func(_ uint64, ls labels.Labels) seriesKey { return makeKey(ls) })
 		if err != nil {
 			return err
 		}
 	}
 	p.labelSets = nil // Free the label columns.
-	if err := p.q.Close(); err != nil {
+	if err := p.querier.Close(); err != nil {
 		return err
 	}
 	var err error
-	if p.selected, err = p.q.SelectMetric(ctx, name); err != nil {
+	if p.selected, err = p.querier.SelectMetric(ctx, name); err != nil {
 		return err
 	}
 	for i := range p.selected.Len() {

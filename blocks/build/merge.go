@@ -36,11 +36,11 @@ func (w *writer) writeMetric(ctx context.Context, metric string) error {
 		return err
 	}
 	sections := sectionWriter{w: w, metric: metric, scale: scale}
-	for versions := range runs(inputs, func(s inputSeries) encoding.ID { return s.id }) {
-		if err := w.merge(metric, versions, scale, math.MaxInt); err != nil {
+	for copies := range runs(inputs, func(s inputSeries) encoding.ID { return s.id }) {
+		if err := w.merge(metric, copies, scale, math.MaxInt); err != nil {
 			return err
 		}
-		if err := errors.Join(sections.writeSamples(versions[0].id), ctx.Err()); err != nil {
+		if err := errors.Join(sections.writeSamples(copies[0].id), ctx.Err()); err != nil {
 			return err
 		}
 	}
@@ -66,7 +66,7 @@ func runs[T any, K comparable](s []T, key func(T) K) iter.Seq[[]T] {
 func (w *writer) find(ctx context.Context, metric string) (matches []inputSeries, err error) {
 	for i, r := range w.inputs {
 		err := r.selectMetric(ctx, metric, w.key, func(ref uint64, k seriesKey) {
-			if _, ok := w.rows[k.id]; ok { // Other series lie outside the block's time range.
+			if _, ok := w.tableRows[k.id]; ok { // Other series lie outside the block's time range.
 				matches = append(matches, inputSeries{k, int32(i), ref})
 			}
 		})
@@ -80,7 +80,7 @@ func (w *writer) find(ctx context.Context, metric string) (matches []inputSeries
 	return matches, nil
 }
 
-// detectScale picks the metric's scale from a subset of its samples.
+// detectScale picks the number of decimal places for the metric's values from a subset of its samples.
 func (w *writer) detectScale(metric string, inputs []inputSeries) (int, error) {
 	const maxSeries, maxSamples = 16, 256
 	var values []float64
@@ -97,18 +97,18 @@ func (w *writer) detectScale(metric string, inputs []inputSeries) (int, error) {
 	return encoding.DetectScale(values), nil
 }
 
-// merge combines the versions of one series, one per input and HA replica, and buffers up to limit samples in
-// w.decimals, w.floats and w.histograms. versions must be sorted by HA replica.
-func (w *writer) merge(metric string, versions []inputSeries, scale, limit int) error {
+// merge combines the copies of one series, one per input and HA replica, and buffers up to limit samples in w.decimals,
+// w.floats and w.histograms. copies must be sorted by HA replica.
+func (w *writer) merge(metric string, copies []inputSeries, scale, limit int) error {
 	w.decimals.clear()
 	w.floats.clear()
 	w.histograms = w.histograms[:0]
 	from, to := w.in.From, w.in.To-1
-	hasHAReplicas := versions[0].haReplica != versions[len(versions)-1].haReplica
+	hasHAReplicas := copies[0].haReplica != copies[len(copies)-1].haReplica
 	if hasHAReplicas {
 		from, to = dedup.ReadRange(from, to, w.in.Now)
 	} else if limit == math.MaxInt {
-		if ok, err := w.concat(versions); ok || err != nil {
+		if ok, err := w.concat(copies); ok || err != nil {
 			for i, p := range w.joined.Points {
 				w.add(p.T, p.F, w.joined.StartAt(i), scale)
 			}
@@ -116,7 +116,7 @@ func (w *writer) merge(metric string, versions []inputSeries, scale, limit int) 
 		}
 	}
 	haReplicas := make([]dedup.Replica, 0, 2)
-	for run := range runs(versions, func(s inputSeries) int32 { return s.haReplica }) {
+	for run := range runs(copies, func(s inputSeries) int32 { return s.haReplica }) {
 		chunkLists := make([][]chunks.Meta, 0, len(run))
 		for _, s := range run {
 			metas, err := w.inputs[s.input].chunks(s.ref, from, to)
@@ -165,12 +165,12 @@ func (w *writer) add(t int64, v float64, start int64, scale int) {
 	w.floats.add(t, int64(math.Float64bits(v)), start)
 }
 
-// concat is the fast path of merge. It concatenates the versions into w.joined and succeeds if each one either follows
-// or exactly repeats the previous one, as is usual for ingester replicas. It supports only floats from Parquet blocks.
-func (w *writer) concat(versions []inputSeries) (ok bool, err error) {
+// concat is the fast path of merge. It concatenates the copies into w.joined and succeeds if each one either follows or
+// exactly repeats the previous one, as is usual for ingester replicas. It supports only floats from Parquet blocks.
+func (w *writer) concat(copies []inputSeries) (ok bool, err error) {
 	w.joined.Reset()
-	last := 0 // Start of the previous version in w.joined.
-	for _, s := range versions {
+	last := 0 // Start of the previous copy in w.joined.
+	for _, s := range copies {
 		r, ok := w.inputs[s.input].(*parquetReader)
 		if !ok {
 			return false, nil
@@ -208,7 +208,6 @@ func endsWith(s, o *scan.FloatIterator, from int) bool {
 	return true
 }
 
-// onlyHistograms skips float samples.
 type onlyHistograms struct{ chunkenc.Iterator }
 
 func (o onlyHistograms) Next() chunkenc.ValueType {

@@ -15,9 +15,9 @@ import (
 	"github.com/varvedb/varve/blocks/scan"
 )
 
-// RewriteDownsampled rewrites one day of downsampled data into dir, dropping expired and masked data. If several blocks
-// are given, the first must be built from the remaining raw samples; the others supply data whose raw samples have
-// expired.
+// RewriteDownsampled rewrites one day of downsampled data into dir, dropping expired and deleted data. If several
+// versions of the day are given, the first must be built from the remaining raw samples; the others supply data whose
+// raw samples have expired.
 func RewriteDownsampled(ctx context.Context, dir string, blocks ...Block) (*block.Manifest, error) {
 	m := mergeManifests(blocks)
 	if len(blocks) > 1 {
@@ -35,8 +35,8 @@ func RewriteDownsampled(ctx context.Context, dir string, blocks ...Block) (*bloc
 	return m, rewrite(ctx, dir, m, in)
 }
 
-// droppableLabels returns the replica labels that distinguish no series within any of the blocks. The others must stay:
-// the configuration may be wrong, and merged aggregates cannot be separated again.
+// droppableLabels returns the HA replica labels that distinguish no series within any of the blocks. The others must
+// stay: they may have been configured as replica labels by mistake, and merged aggregates cannot be separated again.
 func droppableLabels(replicaLabels []string, blocks []Block) []string {
 	return slices.DeleteFunc(replicaLabels, func(name string) bool {
 		return slices.ContainsFunc(blocks, func(b Block) bool { return b.HasHAReplicas([]string{name}) })
@@ -49,7 +49,7 @@ const (
 	monthlyRowGroupRows = 12 << 20
 )
 
-// WriteMonth combines downsampled daily blocks into a monthly block in dir, dropping expired and masked data. The
+// WriteMonth combines downsampled daily blocks into a monthly block in dir, dropping expired and deleted data. The
 // blocks must be sorted, lie in one month and share a Reader. Either all or none of them must be deduplicated.
 func WriteMonth(ctx context.Context, dir string, blocks []Block) (*block.Manifest, error) {
 	month := block.MonthRange(blocks[0].From)
@@ -61,7 +61,7 @@ func WriteMonth(ctx context.Context, dir string, blocks []Block) (*block.Manifes
 	var manifests []*block.Manifest
 	for _, b := range blocks {
 		day := mergeManifests([]Block{b})
-		// The value of a single-replica label may differ from day to day, so treat the label as deduplicated.
+		// A lone Prometheus may change its replica label from day to day, so treat the label as deduplicated.
 		day.ReplicaLabels = union(b.ReplicaLabels, b.SingleReplicaLabels)
 		day.Kinds = kindOverrides(m.Kinds, day.Kinds)
 		m.Days, m.Revision = append(m.Days, day), max(m.Revision, b.Revision+1)
@@ -94,7 +94,7 @@ func mergeManifests(blocks []Block) *block.Manifest {
 		From: first.From, To: first.To, ValidRanges: first.ValidRanges,
 		Kinds: map[string]block.AggregateKind{}, OutOfRange: map[string]int64{},
 	}
-	// Any version may list a since-removed tombstone as a source. The result needs it to supersede that version.
+	// Take the sources of every version, even deleted tombstones, so that the result supersedes them all.
 	for _, b := range blocks {
 		m.Sources = append(m.Sources, b.Sources...)
 	}
@@ -111,7 +111,6 @@ func mergeManifests(blocks []Block) *block.Manifest {
 	return m
 }
 
-// union returns the sorted, distinct strings of a and b.
 func union(a, b []string) []string {
 	return slices.Compact(slices.Sorted(slices.Values(slices.Concat(a, b))))
 }
@@ -137,7 +136,6 @@ type rewriter struct {
 	buffers []*rowBuffer // Rows of the current series, one buffer per kind.
 }
 
-// rowBuffer holds the rows of one series for one file kind.
 type rowBuffer struct {
 	kind    encoding.Kind
 	columns [][]int64
@@ -172,7 +170,7 @@ func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 	slices.SortFunc(ranges, func(a, b inputRange) int {
 		return cmp.Or(a.ID.Compare(b.ID), cmp.Compare(a.input, b.input), cmp.Compare(a.Source, b.Source))
 	})
-	if len(w.m.Days) == 0 && len(w.in.Blocks) > 1 {
+	if len(w.manifest.Days) == 0 && len(w.in.Blocks) > 1 {
 		var err error
 		if ranges, err = w.dropSupersededRows(ctx, metric, ranges); err != nil {
 			return err
@@ -190,7 +188,7 @@ func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 func (w *rewriter) writeSeries(sections *sectionWriter, ranges []inputRange) (err error) {
 	id := ranges[0].ID
 	fromOtherInput := func(r inputRange) bool { return r.input != ranges[0].input }
-	if len(w.m.Days) == 0 && slices.ContainsFunc(ranges, fromOtherInput) {
+	if len(w.manifest.Days) == 0 && slices.ContainsFunc(ranges, fromOtherInput) {
 		err = w.mergeVersions(sections, ranges)
 	} else {
 		err = w.copyRows(sections, ranges)
@@ -199,12 +197,12 @@ func (w *rewriter) writeSeries(sections *sectionWriter, ranges []inputRange) (er
 		return fmt.Errorf("copy series %x: %w", id.Bytes(), err)
 	}
 	for _, buf := range w.buffers {
-		if err := sections.writeRows(buf.kind, id, w.rows[id], buf.columns...); err != nil {
+		if err := sections.writeRows(buf.kind, id, w.tableRows[id], buf.columns...); err != nil {
 			return err
 		}
 		if buf.kind.RowType == encoding.AggregateRows {
 			for _, n := range buf.counts() {
-				w.m.Samples += n
+				w.manifest.Samples += n
 			}
 		}
 		for i := range buf.columns {
@@ -224,7 +222,7 @@ func (w *rewriter) copyRows(sections *sectionWriter, ranges []inputRange) (err e
 			err = r.cursor.Rows(*r.RowRange, w.buffer(r.source.Kind).columns)
 		}
 		if err == nil {
-			err = sections.writePoints(r.ID, w.rows[r.ID], points)
+			err = sections.writePoints(r.ID, w.tableRows[r.ID], points)
 		}
 		if err != nil {
 			return err

@@ -28,10 +28,10 @@ import (
 type Input struct {
 	From, To int64 // Half-open time range in Unix milliseconds.
 	// TSDBBlocks and Blocks supply the samples. For deduplication they must also cover the margin given by
-	// dedup.ReadRange. If values conflict at a timestamp, the one backed by the most sources wins.
+	// dedup.ReadRange. If values conflict at a timestamp, the one that the most original TSDB blocks agree on wins.
 	TSDBBlocks []tsdb.BlockReader
 	Blocks     []Block
-	// Sources are recorded in the manifest. They need not be sorted.
+	// Sources are the IDs of the original TSDB blocks, in any order; see block.Manifest.
 	Sources []ulid.ULID
 	// ReplicaLabels are the labels by which to deduplicate HA replicas. If empty, series are written unchanged.
 	ReplicaLabels []string
@@ -65,8 +65,8 @@ func Write(ctx context.Context, dir string, in Input) (m *block.Manifest, err er
 	m = &block.Manifest{Version: block.Version, From: in.From, To: in.To, Sources: slices.Clone(in.Sources)}
 	isAdjacent := func(b Block) bool { return !b.TimeRange().Overlaps(m.TimeRange()) }
 	overlapping := slices.DeleteFunc(slices.Clone(in.Blocks), isAdjacent)
-	// A deduplicated block must not list more tombstones than the non-deduplicated block it is derived from. It would
-	// then supersede that block, whose HA replicas would be deleted early.
+	// Tombstones count as sources. If a deduplicated block listed more of them than the block it is derived from, it
+	// would supersede that block, and the data of the individual HA replicas would be deleted early.
 	isDeduplicated := func(b Block) bool { return len(b.ReplicaLabels) > 0 }
 	inherit(m, overlapping, len(in.ReplicaLabels) == 0 || slices.ContainsFunc(overlapping, isDeduplicated))
 	w := newWriter(dir, m, in)
@@ -81,8 +81,8 @@ func Write(ctx context.Context, dir string, in Input) (m *block.Manifest, err er
 func newWriter(dir string, m *block.Manifest, in Input) *writer {
 	in.targetFileSize = cmp.Or(in.targetFileSize, defaultFileSize)
 	return &writer{
-		in: in, dir: dir, m: m, hasher: encoding.Hasher{Without: union(in.ReplicaLabels, in.KeepReplicaLabels)},
-		haReplicaIndex: map[string]int32{}, rows: map[encoding.ID]uint32{}, files: map[encoding.Kind]*file{},
+		in: in, dir: dir, manifest: m, hasher: encoding.Hasher{Without: union(in.ReplicaLabels, in.KeepReplicaLabels)},
+		haReplicaIndex: map[string]int32{}, tableRows: map[encoding.ID]uint32{}, files: map[encoding.Kind]*file{},
 	}
 }
 
@@ -105,7 +105,6 @@ func (w *writer) begin(ctx context.Context) ([]string, error) {
 	return metrics, nil
 }
 
-// writeAll calls write for each metric and then finishes all open files.
 func (w *writer) writeAll(
 	ctx context.Context, metrics []string, write func(ctx context.Context, metric string) error,
 ) error {
@@ -122,9 +121,9 @@ func (w *writer) writeAll(
 	return nil
 }
 
-// inherit copies the inputs' retention state to m and, if addTombstones is set, adds their tombstones to its sources. A
-// filter stays in Expired only if every input has it: only retention may drop visible data, after checking that it has
-// been downsampled.
+// inherit copies the inputs' retention filters to m and, if addTombstones is set, adds their tombstones to its sources.
+// A filter that only some inputs have moves to PartiallyExpired. Keeping it in Expired would hide the other inputs'
+// samples, which may not have been downsampled yet.
 func inherit(m *block.Manifest, inputs []Block, addTombstones bool) {
 	for _, b := range inputs {
 		m.PartiallyExpired = block.UnionFilters(m.PartiallyExpired, b.PartiallyExpired)
@@ -143,26 +142,26 @@ func inherit(m *block.Manifest, inputs []Block, addTombstones bool) {
 	m.Sources = slices.Compact(m.Sources)
 }
 
-// writer writes the files of one block into dir and records them in m.
+// writer writes the files of one block into dir and records them in manifest.
 type writer struct {
 	in             Input
 	dir            string
-	m              *block.Manifest
+	manifest       *block.Manifest
 	inputs         []inputReader
 	hasher         encoding.Hasher
 	haReplicas     []string                // Joined replica label values of each HA replica.
 	haReplicaIndex map[string]int32        // Inverse of haReplicas.
-	rows           map[encoding.ID]uint32  // Series table row by ID.
+	tableRows      map[encoding.ID]uint32  // Row in the series table, by ID.
 	files          map[encoding.Kind]*file // Open files.
 
 	// Buffers reused across series.
-	values     []string
-	iterator   chunkenc.Iterator
-	joined     scan.FloatIterator
-	scratch    scan.FloatIterator
-	decimals   samples
-	floats     samples
-	histograms []chunks.Meta
+	replicaValues []string
+	iterator      chunkenc.Iterator
+	joined        scan.FloatIterator
+	scratch       scan.FloatIterator
+	decimals      samples
+	floats        samples
+	histograms    []chunks.Meta
 }
 
 // samples buffers one series in the representation that encoding.Writer accepts.
@@ -194,7 +193,7 @@ func (w *writer) open(ctx context.Context) error {
 	}
 	for _, b := range w.in.Blocks {
 		q := b.Reader.Querier(b.Tenant, []*block.Manifest{b.Manifest}, max(from, b.From), min(to, b.To-1))
-		w.inputs = append(w.inputs, &parquetReader{Block: b, q: q})
+		w.inputs = append(w.inputs, &parquetReader{Block: b, querier: q})
 	}
 	return ctx.Err()
 }
@@ -219,11 +218,11 @@ type seriesKey struct {
 func (w *writer) key(ls labels.Labels) seriesKey {
 	haReplica := ""
 	if len(w.hasher.Without) > 0 {
-		w.values = w.values[:0]
+		w.replicaValues = w.replicaValues[:0]
 		for _, name := range w.hasher.Without {
-			w.values = append(w.values, ls.Get(name))
+			w.replicaValues = append(w.replicaValues, ls.Get(name))
 		}
-		haReplica = strings.Join(w.values, "\xff")
+		haReplica = strings.Join(w.replicaValues, "\xff")
 	}
 	idx, ok := w.haReplicaIndex[haReplica]
 	if !ok {
@@ -234,7 +233,6 @@ func (w *writer) key(ls labels.Labels) seriesKey {
 	return seriesKey{w.hasher.ID(ls), idx}
 }
 
-// labelSetRef locates a label set in one of the inputs.
 type labelSetRef struct {
 	ref       uint64
 	input     int32
@@ -280,18 +278,18 @@ func (w *writer) writeTable(ctx context.Context) error {
 		switch {
 		case !names[name]:
 		case slices.Contains(w.in.KeepReplicaLabels, name):
-			w.m.SingleReplicaLabels = append(w.m.SingleReplicaLabels, name)
+			w.manifest.SingleReplicaLabels = append(w.manifest.SingleReplicaLabels, name)
 		default:
 			delete(names, name)
-			w.m.ReplicaLabels = append(w.m.ReplicaLabels, name)
+			w.manifest.ReplicaLabels = append(w.manifest.ReplicaLabels, name)
 		}
 	}
 	for _, b := range w.in.Blocks {
-		w.m.ReplicaLabels = union(w.m.ReplicaLabels, b.ReplicaLabels)
+		w.manifest.ReplicaLabels = union(w.manifest.ReplicaLabels, b.ReplicaLabels)
 	}
 	ids := slices.SortedFunc(maps.Keys(seen), encoding.ID.Compare)
 	for row, id := range ids {
-		w.rows[id] = uint32(row)
+		w.tableRows[id] = uint32(row)
 	}
 	return w.encodeTable(ids, names, func(row int) (labels.Labels, error) {
 		loc := seen[ids[row]]
@@ -302,8 +300,8 @@ func (w *writer) writeTable(ctx context.Context) error {
 // encodeTable writes a series table with the given sorted IDs and a column for each label name except __name__.
 func (w *writer) encodeTable(ids []encoding.ID, names map[string]bool, row func(int) (labels.Labels, error)) error {
 	delete(names, model.MetricNameLabel)
-	w.m.Labels, w.m.Series = slices.Sorted(maps.Keys(names)), len(ids)
-	write := func(dst io.Writer) error { return encoding.WriteTable(dst, ids, w.m.Labels, row) }
+	w.manifest.Labels, w.manifest.Series = slices.Sorted(maps.Keys(names)), len(ids)
+	write := func(dst io.Writer) error { return encoding.WriteTable(dst, ids, w.manifest.Labels, row) }
 	return w.writeTableFile(write, func(r io.ReaderAt, size int64) error {
 		table, err := encoding.OpenTable(r, size)
 		if err == nil && !slices.Equal(table.IDs, ids) {

@@ -171,7 +171,7 @@ func TestWriteLossless(t *testing.T) {
 		math.NaN(), math.Float64frombits(value.StaleNaN), math.Inf(1), math.Inf(-1), math.Copysign(0, -1),
 		1 << 63, math.Pi, math.SmallestNonzeroFloat64,
 	}
-	kinds := map[string]func() float64{
+	generators := map[string]func() float64{
 		"util":  func() float64 { return float64(rng.IntN(101)) },
 		"power": func() float64 { return math.Round(rng.Float64()*700_000) / 1000 },
 		"ratio": rng.Float64,
@@ -184,11 +184,12 @@ func TestWriteLossless(t *testing.T) {
 	want := map[string][]testSeries{}
 	for n := range int64(2) { // Two TSDB blocks within one day.
 		var all []testSeries
-		for name, next := range kinds {
+		for name, next := range generators {
 			for i := range 30 {
 				s := testSeries{labels: labels.FromStrings("__name__", name, "cluster", fmt.Sprint("c", i%3),
 					"gpu", fmt.Sprint(i), "k8s.pod/name", fmt.Sprint("pod-", i/2))}
 				ts := from + n*6*hour
+				// One series in five is absent from each TSDB block.
 				for next != nil && i%5 != int(n) && len(s.points) < 300 {
 					s.points = append(s.points, promql.FPoint{T: ts, F: next()})
 					ts += 1 + rng.Int64N(60_000)
@@ -332,7 +333,8 @@ func TestWriteMatchesTSDB(t *testing.T) {
 	rewritten, rewrittenDir := mustWrite(t, in)
 	if rewritten.Samples != m.Samples || m.Samples != 20*400 || !slices.Equal(m.Labels, []string{"gpu", "job"}) ||
 		rewritten.SeriesTable.MetadataChecksum != m.SeriesTable.MetadataChecksum {
-		t.Errorf("original: %+v\nrewritten: %+v", m, rewritten)
+		t.Errorf("want 8000 samples and the same series table in both blocks\noriginal: %+v\nrewritten: %+v",
+			m, rewritten)
 	}
 	for _, written := range []struct {
 		*block.Manifest
@@ -357,14 +359,14 @@ func TestWriteMatchesTSDB(t *testing.T) {
 	}
 }
 
-// A lone Prometheus may change its replica label between days. Its blocks count as deduplicated but still expose the
-// label.
+// A Prometheus without an HA peer may change its replica label between days. Its blocks need no deduplication, but
+// queries must still see the label.
 func TestWriteSingleReplica(t *testing.T) {
 	series := func(day int64, replica, gpu string) testSeries {
 		ls := labels.FromStrings("__name__", "util", "gpu", gpu, "replica", replica)
 		return testSeries{labels: ls, points: []promql.FPoint{{T: from + day*24*hour, F: float64(day)}}}
 	}
-	dir, replica := t.TempDir(), []string{"other", "replica"}
+	dir, replicaLabels := t.TempDir(), []string{"other", "replica"}
 	var written []*block.Manifest
 	for day, input := range [][]testSeries{
 		{series(0, "a", "0"), series(0, "a", "1")}, {series(1, "b", "0")}, {series(2, "a", "0"), series(2, "b", "0")},
@@ -372,13 +374,13 @@ func TestWriteSingleReplica(t *testing.T) {
 		from := from + int64(day)*24*hour
 		m, err := Write(t.Context(), dir, Input{
 			From: from, To: from + 24*hour, Now: from + 48*hour,
-			TSDBBlocks: []tsdb.BlockReader{createTSDBBlock(t, input)}, KeepReplicaLabels: replica,
+			TSDBBlocks: []tsdb.BlockReader{createTSDBBlock(t, input)}, KeepReplicaLabels: replicaLabels,
 		})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if m.Deduplicated(replica) != (day < 2) || m.Deduplicated(nil) != (day == 2) {
-			t.Errorf("day %d: wrong deduplication state in %+v", day, m)
+		if m.Deduplicated(replicaLabels) != (day < 2) || m.Deduplicated(nil) != (day == 2) {
+			t.Errorf("day %d: only day 2 has two HA replicas and needs deduplication, got manifest %+v", day, m)
 		}
 		if _, err := m.Encode("t"); err != nil { // Assigns the name.
 			t.Fatal(err)
@@ -421,7 +423,7 @@ func TestWriteBackfill(t *testing.T) {
 	}
 }
 
-// Ingester replicas collapse into one series, and HA replicas are deduplicated as they are at query time.
+// The copies of a series from several ingesters collapse into one, and HA replicas are deduplicated as at query time.
 func TestWriteDeduplicates(t *testing.T) {
 	rng := rand.New(rand.NewPCG(3, 4))
 	var all []testSeries
@@ -557,6 +559,6 @@ func TestFileNamesUniquePerBlock(t *testing.T) {
 		}
 	}
 	if len(names) != 4 {
-		t.Errorf("got files %v, want 4 distinct names", names)
+		t.Errorf("got files %v, want 4 distinct names (a series table and a data file per block)", names)
 	}
 }

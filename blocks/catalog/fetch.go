@@ -63,7 +63,8 @@ func fetchFile(ctx context.Context, bkt objstore.BucketReader, object, dir strin
 		return fmt.Errorf("read %s: %w", object, err)
 	}
 	if !strings.HasPrefix(path.Base(file.Name), hex.EncodeToString(hash.Sum(nil)[:16])+".") {
-		return series.Errorf(series.Corrupt, "read %s: content hash mismatch (got %d bytes, want %d)",
+		return series.Errorf(series.Corrupt,
+			"file %s is corrupt: its content does not match the hash in its name (read %d of %d bytes)",
 			object, n, file.Bytes)
 	}
 	return nil
@@ -82,7 +83,7 @@ func MissingTSDBBlocks(
 		tr := block.TSDBRange(b)
 		bounds = block.TimeRange{From: min(bounds.From, tr.From), To: max(bounds.To, tr.To)}
 	}
-	bounds.From -= 24 * time.Hour.Milliseconds() // A daily block can start this long before one of its sources.
+	bounds.From -= 24 * time.Hour.Milliseconds() // Include daily blocks, which start at the preceding midnight.
 	blocks, err := listRange(ctx, bkt, tenant, block.RawDir, nil, bounds)
 	if err != nil && series.KindOf(err) != series.Corrupt {
 		return nil, err

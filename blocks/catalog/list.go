@@ -34,8 +34,8 @@ const maxConcurrentReads = 64
 // List returns a tenant's raw blocks, sorted by start time and with tombstones attached. Manifests in known are not
 // downloaded again.
 //
-// On error, List also returns the manifests that it could read. The error is of kind series.Corrupt only if the list is
-// otherwise complete; corrupt manifests then appear as placeholders with a non-nil Err.
+// On error, List also returns the manifests that it could read. A series.Corrupt error means that the list is
+// nevertheless complete: corrupt manifests appear in it as placeholders with a non-nil Err.
 func List(
 	ctx context.Context, bkt objstore.BucketReader, tenant string, known []*block.Manifest,
 ) ([]*block.Manifest, error) {
@@ -55,7 +55,7 @@ var allTime = block.TimeRange{From: math.MinInt64, To: math.MaxInt64}
 func listRange(
 	ctx context.Context, bkt objstore.BucketReader, tenant, dir string, known []*block.Manifest, tr block.TimeRange,
 ) (blocks []*block.Manifest, err error) {
-	for range 5 {
+	for range 5 { // Retry if a compactor replaces a block during the listing.
 		blocks, err = listOnce(ctx, bkt, path.Join(block.TenantPrefix(tenant), dir), known, tr)
 		if !errors.Is(err, errListChanged) {
 			break
@@ -132,7 +132,6 @@ func listOnce(
 	return blocks, cmp.Or(err, errors.Join(corrupt...))
 }
 
-// readObject reads a manifest or tombstone object.
 func readObject(ctx context.Context, bkt objstore.BucketReader, name string) ([]byte, error) {
 	r, err := bkt.Get(ctx, name)
 	if err != nil {

@@ -26,21 +26,21 @@ const (
 	hour = int64(3_600_000)
 )
 
-// failingBucket fails reads of objects whose name contains object.
+// failingBucket fails reads of objects whose name contains failName, if it is set.
 type failingBucket struct {
 	objstore.Bucket
-	object string
+	failName string
 }
 
 func (f *failingBucket) Get(ctx context.Context, name string) (io.ReadCloser, error) {
-	if f.object != "" && strings.Contains(name, f.object) {
+	if f.failName != "" && strings.Contains(name, f.failName) {
 		return nil, errors.New("injected network error")
 	}
 	return f.Bucket.Get(ctx, name)
 }
 
-// A transient error must not be reported as corruption. Cleanup treats the list as complete after a Corrupt error and
-// deletes unreferenced files.
+// A transient error must not be reported as corruption. After a Corrupt error, the compactor treats the list as
+// complete and would delete the files of the unlisted blocks as orphans.
 func TestListTransientError(t *testing.T) {
 	inner := objstore.NewInMemBucket()
 	upload := func(name, data string) {
@@ -51,17 +51,18 @@ func TestListTransientError(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+	// Upload 40 valid manifests, with time ranges in the reverse order of their names, and a corrupt one.
 	for day := range 40 {
 		date := time.UnixMilli(from + int64(day)*24*hour).UTC().Format(time.DateOnly)
 		upload(date, fmt.Sprintf(`{"version": 1, "from": %d, "to": %d}`, 40-day, 41-day))
 	}
 	upload("2026-01-01", `{"version`)
-	bkt := &failingBucket{Bucket: inner, object: "/2025-06-20-"}
+	bkt := &failingBucket{Bucket: inner, failName: "/2025-06-20-"}
 	all, err := List(t.Context(), bkt, "t", nil)
 	if len(all) != 40 || err == nil || series.KindOf(err) == series.Corrupt {
 		t.Fatalf("during the failure: got %d blocks and error %v, want 40 and a transient error", len(all), err)
 	}
-	bkt.object = ""
+	bkt.failName = ""
 	all, err = List(t.Context(), bkt, "t", all)
 	if len(all) != 41 || series.KindOf(err) != series.Corrupt {
 		t.Fatalf("after recovery: got %d blocks and error %v, want 41 and corruption", len(all), err)
@@ -130,7 +131,7 @@ func TestListCorruptManifest(t *testing.T) {
 			t.Fatal(err)
 		}
 		if all, err := List(t.Context(), bkt, "t", nil); err == nil || len(all) != 1 || all[0].Err() == nil {
-			t.Fatalf("byte %d is %q: got %+v, want one corrupt manifest", i, corrupt[i], all)
+			t.Fatalf("byte %d changed to %q: got %+v, want one corrupt manifest", i, corrupt[i], all)
 		}
 	}
 }

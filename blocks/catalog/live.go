@@ -13,8 +13,8 @@ import (
 )
 
 // Live returns the blocks that are not superseded, sorted by start time. A block is superseded if live blocks that
-// cover its time range contain all of its sources. Among blocks with the same sources, Live prefers one that is not
-// deduplicated, then the newest version. Corrupt manifests are always live because their sources are unknown.
+// cover its time range contain all of its sources, the TSDB blocks it was built from. Given equal sources, Live prefers
+// a block that is not deduplicated, then the newest. Corrupt manifests are always live, as their sources are unknown.
 func Live(blocks []*block.Manifest) (live []*block.Manifest) {
 	blocks = slices.Clone(blocks)
 	slices.SortFunc(blocks, func(a, b *block.Manifest) int {
@@ -34,7 +34,7 @@ func Live(blocks []*block.Manifest) (live []*block.Manifest) {
 	return live
 }
 
-// LiveSet classifies a tenant's blocks. Each list is sorted by start time.
+// LiveSet separates the blocks that queries should read from superseded and corrupt ones. Lists are sorted by time.
 type LiveSet struct {
 	Intact []*block.Manifest // Blocks with no known corruption.
 	Live   []*block.Manifest // Intact blocks that are not superseded.
@@ -57,7 +57,7 @@ func NewLiveSet(blocks []*block.Manifest, isCorrupt func(*block.Manifest) bool) 
 	for _, m := range corrupt {
 		live := block.Overlapping(s.Live, m.From, m.To)
 		unavailable := func(id ulid.ULID) bool {
-			// One match suffices: build.Shipper never splits a source within a day.
+			// One match suffices: within a day, a TSDB block is never split across several blocks.
 			return !slices.ContainsFunc(live, func(o *block.Manifest) bool { return o.HasSource(id) })
 		}
 		if m.Err() != nil || slices.ContainsFunc(m.Sources, unavailable) {
@@ -101,8 +101,8 @@ func containsTSDBBlock(live []*block.Manifest, b tsdb.BlockMeta) bool {
 	return true
 }
 
-// FullyCompacted selects non-overlapping blocks that are deduplicated by replicaLabels and each hold all live data of
-// their time range. The inputs and the result are sorted by start time.
+// FullyCompacted selects the blocks that a query can read without merging: each is deduplicated by replicaLabels and
+// holds all live data of its time range. The inputs and the result are sorted by time; the result has no overlaps.
 func FullyCompacted(blocks, live []*block.Manifest, replicaLabels []string) (compacted []*block.Manifest) {
 	for _, m := range blocks {
 		if n := len(compacted); n > 0 && compacted[n-1].To > m.From || !m.Deduplicated(replicaLabels) {
@@ -125,13 +125,13 @@ type Compacted struct {
 
 	// Live lists all raw blocks that queries read, whether fully compacted or not.
 	Live []*block.Manifest
-	// Fallback is used for days whose raw data has expired and that are missing from Downsampled; see Fallbacks.
+	// Fallback is indexed like Downsampled. It serves days that are missing there and whose raw data has expired.
 	Fallback [][]*block.Manifest
 }
 
-// Fallbacks returns the best available block for each resolution and day, even if it lacks backfill. It prefers blocks
-// without HA replicas. As a last resort it returns a corrupt block, so that queries for that day fail. Both inputs must
-// be sorted by start time.
+// Fallbacks returns the best available downsampled block for each resolution and day, even if it lacks samples that
+// were backfilled later. It prefers deduplicated blocks. As a last resort it returns a corrupt block, so that queries
+// for that day fail. Both inputs must be sorted by start time.
 func Fallbacks(intact, corrupt []*block.Manifest, replicaLabels []string) (byResolution [][]*block.Manifest) {
 	hasHAReplicas := func(m *block.Manifest) bool { return m.HasHAReplicas(replicaLabels) }
 	deduplicated := slices.DeleteFunc(slices.Clone(intact), hasHAReplicas)

@@ -14,11 +14,11 @@ type Resolution struct {
 	// Width is the length of an aggregation interval. Intervals are left-open, like PromQL ranges, and aligned to the
 	// Unix epoch.
 	Width int64
-	// BoundaryWidth is the length of the tail of each interval in which raw samples are kept, except for the last
+	// BoundaryWidth is how much of the end of each interval is also kept as raw "boundary samples", except for the last
 	// sample, which is in the aggregate. Grafana's $__rate_interval exceeds the step by one scrape interval, so its
-	// ranges start within this tail.
+	// ranges start just before an interval ends and need these samples.
 	BoundaryWidth int64
-	// DistributionWidth is the period covered by a value distribution, or 0 if the resolution has none.
+	// DistributionWidth is the period over which values are counted (see Distribution), or 0 if they are not.
 	DistributionWidth int64
 }
 
@@ -43,8 +43,8 @@ func ByWidth(width int64) (Resolution, bool) {
 	return Resolution{}, false
 }
 
-// HasDistribution reports whether a block that covers [from, to) has value distributions at this resolution. With a
-// shortened block range, blocks may not span whole days.
+// HasDistribution reports whether a block that covers [from, to) has value distributions at this resolution. That
+// requires whole UTC days, which blocks may not span if the block range is set to less than the usual 2h.
 func (r Resolution) HasDistribution(from, to int64) bool {
 	return r.DistributionWidth > 0 && from%r.DistributionWidth == 0 && to%r.DistributionWidth == 0
 }
@@ -58,12 +58,12 @@ func IntervalEnd(t, width int64) int64 {
 	return end
 }
 
-// MidnightOffset is added to the timestamp of the row for a sample exactly at the start of a block. That sample belongs
-// to the previous day's last interval but is stored with its own day. The offset keeps each day's rows within
-// (From, To], so that the days of a monthly block can be separated.
+// MidnightOffset, in milliseconds, handles a sample exactly at the start of a block. Intervals are left-open, so that
+// sample belongs to the previous day's last interval, yet it is stored with its own day. It gets a separate row with
+// timestamp From+MidnightOffset. This keeps each day's rows within (From, To], so a monthly block can be split by day.
 const MidnightOffset = 1
 
-// RowEnd returns the interval end for a row timestamp by removing any MidnightOffset.
+// RowEnd returns the end of a row's interval. Interval ends are even, so clearing the low bit removes MidnightOffset.
 func RowEnd(t int64) int64 { return t &^ MidnightOffset }
 
 // Aggregates holds the time-ordered aggregates of one series in columnar form.
@@ -97,8 +97,8 @@ func (a *Aggregates) Monotonic() bool {
 	return true
 }
 
-// MergeTail converts the given columns to a common scale after aggregates in another scale were appended at index
-// start.
+// MergeTail converts the given columns to a common scale. The aggregates from index start on are in the given scale,
+// and the earlier ones are in a.Scale.
 func (a *Aggregates) MergeTail(start, scale int, columns []encoding.Column) {
 	switch {
 	case start == 0:
@@ -148,8 +148,8 @@ type Builder struct {
 	Boundary     Samples
 	Distribution Distribution // Empty if DistributionWidth is 0.
 	acc          accumulator
-	pending      []int64 // Values not yet added to Distribution.
-	pendingEnd   int64
+	pending      []int64  // Values not yet added to Distribution.
+	pendingEnd   int64    // End of the day that the pending values belong to.
 	covered      coverage // Time covered by the pending values.
 }
 
@@ -159,16 +159,16 @@ type accumulator struct {
 	count                            int64
 	sum, min, max                    int64
 	first, firstTime, last, lastTime int64
-	correction                       int64
+	correction                       int64 // Sum of the values preceding each counter reset.
 	resets, changes                  int64
 	stale, outOfRange                int64
-	magnitude                        int64 // OR of all magnitudes, for overflow detection.
-	floatSum, sumComp                float64
+	magnitude                        int64   // OR of all absolute values, for overflow detection.
+	floatSum, sumComp                float64 // The Comp fields are Kahan summation compensations.
 	floatCorrection, correctionComp  float64
 }
 
-// Build downsamples a series. Out-of-range samples are counted but otherwise ignored. If a decimal sum might overflow,
-// Build returns false, and the caller must retry with floats.
+// Build downsamples a series. Samples outside the valid range are counted but otherwise ignored. If a decimal sum might
+// overflow, Build returns false, and the caller must retry with floats.
 func (b *Builder) Build(s *Samples, valid ValidRange) bool {
 	b.Aggregates.reset(s.Scale)
 	b.Boundary = Samples{b.Boundary.Times[:0], b.Boundary.Values[:0], s.Scale}
@@ -210,7 +210,6 @@ func (b *Builder) Build(s *Samples, valid ValidRange) bool {
 	return b.flush()
 }
 
-// observe records a sample for the value distribution.
 func (b *Builder) observe(t, v int64) {
 	b.covered.closeAt(t)
 	if t > b.pendingEnd {

@@ -7,8 +7,8 @@ import (
 	"github.com/varvedb/varve/pkg/alias"
 )
 
-// Convert multiplies all values in place by a unit conversion factor and returns their new scale. Decimals are
-// converted to floats only if no scale can represent the products.
+// Convert multiplies all values in place by a unit conversion factor and returns their new scale (number of decimal
+// places). Decimals are converted to floats only if no scale can represent the products.
 func Convert(columns [][]int64, scale int, factor float64) int {
 	if factor == 1 {
 		return scale
@@ -43,7 +43,6 @@ func multiplyAll(columns [][]int64, multiplier int64) {
 	}
 }
 
-// canMultiply reports whether every value can be multiplied without overflow.
 func canMultiply(columns [][]int64, multiplier int64) bool {
 	for _, values := range columns {
 		for _, v := range values {

@@ -9,13 +9,12 @@ import (
 
 // Distribution counts a series' samples by day and value. It serves queries such as how long a GPU was idle.
 type Distribution struct {
-	Ends, Values, Counts []int64 // One element per row, sorted by Ends.
-	Intervals            []int64 // Mean time in ms for which a sample was current; see coverage.
+	Ends, Values, Counts []int64 // Each row is the end of a day, a value and its count. Sorted by Ends.
+	Intervals            []int64 // Mean duration of a sample on that day, in ms; see coverage.
 	Scale                int
 	Rounded              bool // Set by Builder if rounding changed a value.
 }
 
-// reset removes all rows and keeps the buffers.
 func (d *Distribution) reset() {
 	*d = Distribution{d.Ends[:0], d.Values[:0], d.Counts[:0], d.Intervals[:0], encoding.FloatScale, false}
 }
@@ -24,24 +23,24 @@ func (d *Distribution) reset() {
 const lookback = 5 * minute
 
 // coverage accumulates the time during which a series has a value. A sample lasts until the next sample or stale
-// marker, capped at lookback. As in a subquery, a missed scrape is covered but a pause between jobs is not.
+// marker, but at most lookback. As in a PromQL subquery, a missed scrape thus counts, but a pause between jobs does
+// not.
 type coverage struct {
-	sum      int64 // Total in ms.
-	gap      int64 // Duration of the previous sample in ms.
-	lastTime int64 // Timestamp of the latest sample.
-	open     bool  // The latest sample is not yet included in sum.
+	sum          int64 // Total in ms.
+	lastDuration int64 // Duration of the previous sample in ms.
+	lastTime     int64 // Timestamp of the latest sample.
+	open         bool  // The latest sample is not yet included in sum.
 }
 
-// closeAt ends the latest sample at t.
 func (c *coverage) closeAt(t int64) {
 	if c.open {
-		c.gap, c.open = min(t-c.lastTime, lookback), false
-		c.sum += c.gap
+		c.lastDuration, c.open = min(t-c.lastTime, lookback), false
+		c.sum += c.lastDuration
 	}
 }
 
 // endDay extends the day's last sample to the next expected scrape, where the next day's coverage starts.
-func (c *coverage) endDay(end int64) { c.closeAt(max(end, c.lastTime+c.gap)) }
+func (c *coverage) endDay(end int64) { c.closeAt(max(end, c.lastTime+c.lastDuration)) }
 
 func (d *Distribution) numRows() int { return len(d.Ends) }
 
@@ -52,7 +51,7 @@ const maxExactValues = 128
 // used in queries.
 const frequentValueRatio = 16
 
-// add appends the distribution of one day. It may reorder values.
+// add appends the distribution of the day that ends at end. It may reorder values.
 func (d *Distribution) add(end, interval int64, values []int64) {
 	start := d.numRows()
 	d.count(values)
@@ -113,8 +112,8 @@ func (d *Distribution) round(start int, maxCount int64) {
 // Decimals up to exactUpTo are never rounded.
 const exactUpTo = 1000
 
-// roundDecimal reduces v to few significant digits, with an error of at most 0.13%. Thresholds tend to be round
-// numbers, so a value exactly at one, such as a GPU's power cap, is unchanged.
+// roundDecimal reduces v to three or four significant digits, with an error of at most 0.13%. Round numbers stay exact,
+// which matters because query thresholds, such as a GPU's power cap, tend to be round.
 func roundDecimal(v int64) int64 {
 	if v < 0 {
 		return -roundDecimal(-v)

@@ -33,34 +33,39 @@ func TestRoundingError(t *testing.T) {
 	}
 }
 
+// Values are kept exactly up to maxExactValues distinct ones per day, and are rounded beyond that.
 func TestDistributionRounding(t *testing.T) {
 	for _, c := range []struct {
-		values    int64
+		numValues int64
 		maxRows   int
 		tolerance float64
 		largest   int64
-	}{{100, 100, 0, 100}, {128, 128, 0, 1e9}, {100_000, 501, 0.0013, 1e9}} {
-		var v Distribution
+	}{
+		{numValues: 100, maxRows: 100, largest: 100},
+		{numValues: 128, maxRows: 128, largest: 1e9},
+		{numValues: 100_000, maxRows: 501, tolerance: 0.0013, largest: 1e9},
+	} {
+		var dist Distribution
 		var values []int64
-		for i := range c.values {
-			values = append(values, c.largest-i*(c.largest/(2*c.values)))
+		for i := range c.numValues {
+			values = append(values, c.largest-i*(c.largest/(2*c.numValues)))
 		}
 		want := append([]int64(nil), values...)
-		v.add(0, 15_000, values)
+		dist.add(0, 15_000, values)
 		total := int64(0)
-		for _, n := range v.Counts {
+		for _, n := range dist.Counts {
 			total += n
 		}
-		if v.numRows() > c.maxRows || total != c.values {
-			t.Errorf("%d values: got %d rows with a total count of %d", c.values, v.numRows(), total)
+		if dist.numRows() > c.maxRows || total != c.numValues {
+			t.Errorf("%d values: got %d rows with a total count of %d", c.numValues, dist.numRows(), total)
 		}
 		for _, w := range want {
 			near := false
-			for _, got := range v.Values {
+			for _, got := range dist.Values {
 				near = near || math.Abs(float64(got-w)) <= c.tolerance*float64(w)
 			}
 			if !near {
-				t.Fatalf("no row within tolerance of %d (%d values)", w, c.values)
+				t.Fatalf("no row within tolerance of %d (%d values)", w, c.numValues)
 			}
 		}
 	}
@@ -71,7 +76,7 @@ func TestDistributionCoverage(t *testing.T) {
 	const day = 86_400
 	for name, c := range map[string]struct {
 		seconds []int64 // Negative for a stale marker.
-		want    int64
+		want    int64   // Seconds covered by all samples together.
 	}{
 		"single job":          {[]int64{10, 25, 40, -55}, 45},
 		"missed scrape":       {[]int64{10, 25, 55, -70}, 60},

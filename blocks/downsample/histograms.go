@@ -18,7 +18,7 @@ type Point struct {
 	H *histogram.FloatHistogram // Nil for a float or a stale marker.
 	F float64
 
-	Skipped int
+	Skipped int                       // Number of samples dropped before the next point.
 	Sum     *histogram.FloatHistogram // Sum of the skipped histograms.
 }
 
@@ -39,9 +39,9 @@ func AppendPoints(dst []Point, it chunkenc.Iterator, mint, maxt int64) ([]Point,
 	return dst, it.Err()
 }
 
-// DownsampleHistograms keeps the first, last and boundary samples of each interval, and those on either side of a
-// counter reset or bucket layout change, so that Prometheus's own functions can handle these events. All other samples
-// are reduced to a count and a sum.
+// DownsampleHistograms keeps the first and last sample of each interval, those within BoundaryWidth of its end, and
+// those on either side of a counter reset or bucket layout change, so that Prometheus's own functions can handle these
+// events. All other samples are reduced to a count and a sum.
 func (r Resolution) DownsampleHistograms(points []Point) (kept []Point, err error) {
 	continuesPrev := false
 	for i, p := range points {
@@ -108,8 +108,8 @@ func DecodePoints(dst []Point, b []byte) ([]Point, error) {
 	return dst, nil
 }
 
-// MergePoints merges two versions of a series. For each interval of width milliseconds, it keeps the version that
-// represents more samples, preferring a on ties.
+// MergePoints merges two downsampled versions of a series. For each interval of width milliseconds, it keeps the
+// version that represents more samples, preferring a on ties.
 func MergePoints(a, b []Point, width int64) (kept []Point) {
 	next := func(points []Point) int64 {
 		if len(points) == 0 {

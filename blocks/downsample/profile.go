@@ -11,8 +11,8 @@ type Profile struct {
 	hasDecimals bool
 }
 
-// NormalizeScale converts a float series to the metric's decimal scale if possible. Otherwise a series with only a
-// stale marker would need a separate file.
+// NormalizeScale converts a float series to the decimal scale of the metric's other series, if possible. Each scale has
+// its own file, so a series that holds only a stale marker (a NaN) would otherwise add one.
 func (p *Profile) NormalizeScale(series *Samples) {
 	if p.hasDecimals && series.Scale == encoding.FloatScale && toDecimals(series.Values, p.scale) {
 		series.Scale = p.scale
@@ -33,7 +33,7 @@ func (p *Profile) Add(series *Samples, valid ValidRange) {
 		p.samples++
 		f := encoding.Float(v, series.Scale)
 		if !isValid(v) {
-			if !isBlank(f) { // Blank values are no evidence that the bounds are wrong.
+			if !isBlank(f) { // DCGM's "no data" sentinels do not suggest that the bounds are wrong.
 				p.outOfRange++
 			}
 			continue
@@ -55,8 +55,8 @@ func (p *Profile) RangeTooNarrow() bool { return p.outOfRange > p.samples/1000 }
 // An event is frequent if it occurs in more than one in frequentEventRatio samples.
 const frequentEventRatio = 50
 
-// IsCounter reports whether values increase frequently and almost never decrease. The threshold excludes gauges that
-// fill slowly and drain a few times a day. Counters need no value distribution.
+// IsCounter reports whether values increase frequently and almost never decrease. The threshold is strict so as to
+// exclude gauges that fill slowly and drain a few times a day, because counters get no value distribution.
 func (p *Profile) IsCounter() bool {
 	return p.increases > p.samples/frequentEventRatio && p.decreases < p.increases/2000
 }

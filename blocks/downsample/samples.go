@@ -9,8 +9,8 @@ import (
 	"github.com/varvedb/varve/blocks/encoding"
 )
 
-// Samples holds the time-ordered float samples of one series. Values remain decimals as long as they share a scale,
-// because integer arithmetic is exact and fast.
+// Samples holds the time-ordered float samples of one series. Values are kept as scaled integers (decimals) as long as
+// they share a scale, because integer arithmetic is exact and fast.
 type Samples struct {
 	Times  []int64 // Unix milliseconds. May be empty if timestamps are not needed.
 	Values []int64 // Encoded in Scale; see encoding.Float and StaleMarker.
@@ -49,7 +49,7 @@ func (s *Samples) MergeTail(start, scale int) {
 	if len(s.Times) == 0 || s.Times[start-1] < s.Times[start] {
 		return
 	}
-	// The two runs overlap in time.
+	// The old and new samples overlap in time, so merge them.
 	first, _ := slices.BinarySearch(s.Times[:start], s.Times[start])
 	times, values := slices.Clone(s.Times[first:]), slices.Clone(s.Values[first:])
 	head, tail := 0, start-first

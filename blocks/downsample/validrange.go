@@ -15,7 +15,7 @@ import (
 // occasional garbage, and one such sample would permanently distort an aggregate.
 type ValidRange struct {
 	lo, hi float64
-	// rejectBlanks also excludes DCGM's blank (sentinel) values.
+	// rejectBlanks also excludes "blank" values, the sentinels with which NVIDIA's DCGM reports missing data.
 	rejectBlanks bool
 }
 
@@ -49,11 +49,11 @@ func (r ValidRange) Predicate(scale int) func(v int64) bool {
 // decimalBounds returns conservative bounds for the integer fast path. Decimals outside them need the full check.
 func (r ValidRange) decimalBounds(scale int) (lo, hi int64) {
 	if scale == encoding.FloatScale {
-		return 1, 0
+		return 1, 0 // An empty range: floats always need the full check.
 	}
 	top := r.hi
 	if r.rejectBlanks {
-		top = min(top, 2147483631)
+		top = min(top, 2147483631) // Just below the smallest blank value.
 	}
 	shift := math.Pow10(scale)
 	lo = int64(min(max(r.lo*shift+1, math.MinInt64), 1<<62+1<<61))
@@ -116,7 +116,7 @@ func (r *RangeRule) UnmarshalText(text []byte) error {
 	}
 	pattern, bounds, _ := strings.Cut(r.text, "=")
 	from, to, ok := strings.Cut(bounds, "..")
-	if _, loErr := path.Match(pattern, ""); loErr != nil || !ok || pattern == "" {
+	if _, err := path.Match(pattern, ""); err != nil || !ok || pattern == "" {
 		return fmt.Errorf("invalid range %q: must be dcgm or NAME=MIN..MAX, such as coolant_*_celsius=0..90", text)
 	}
 	lo, loErr := strconv.ParseFloat(cmp.Or(from, "-Inf"), 64)

@@ -9,8 +9,8 @@ import (
 )
 
 // alignedDelta is a standard-conforming DELTA_BINARY_PACKED encoder that rounds bit widths up to whole bytes, because
-// zstd finds only byte-aligned repetitions. Downsampled series are short, and the large deltas between series make
-// tight packing ineffective. Alignment makes 1h blocks 25% smaller.
+// zstd finds only byte-aligned repetitions. Little is lost: downsampled series have few rows, so the large delta from
+// one series to the next forces wide bit widths anyway. Alignment makes 1h-resolution blocks 25% smaller.
 //
 // See https://parquet.apache.org/docs/file-format/data-pages/encodings.
 type alignedDelta struct{ delta.BinaryPackedEncoding }

@@ -9,8 +9,8 @@ import (
 	"github.com/parquet-go/parquet-go"
 )
 
-// EachChunk calls fn for each chunk in rows [first, first+n). fn may retain the chunk. r must read the same bytes that
-// the file was opened with.
+// EachChunk calls fn for each native histogram chunk in rows [first, first+n). fn may retain the chunk. r must read the
+// same bytes that the file was opened with.
 func (f *File) EachChunk(r io.ReaderAt, first, n int64, fn func(chunk []byte) error) (err error) {
 	defer func() { err = wrapReadError("chunks", recover(), err) }()
 	if f.indexes.chunk < 0 {
@@ -20,7 +20,7 @@ func (f *File) EachChunk(r io.ReaderAt, first, n int64, fn func(chunk []byte) er
 		return fmt.Errorf("rows [%d, %d) out of range: file has %d rows", first, first+n, f.numRows())
 	}
 	for group := 0; n > 0; group++ {
-		start, end := f.groups[group], f.groups[group+1]
+		start, end := f.groupStarts[group], f.groupStarts[group+1]
 		if first >= end {
 			continue
 		}

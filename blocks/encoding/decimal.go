@@ -2,10 +2,10 @@ package encoding
 
 import "math"
 
-// FloatScale is the pseudo-scale of values stored as float64 bits instead of decimals.
+// FloatScale marks values stored as float64 bits. Any other scale counts decimal places: 1.25 is 125 at scale 2.
 const FloatScale = -1
 
-// MaxScale is the maximum number of decimal places. Values with more are usually the result of a division.
+// MaxScale is the maximum number of decimal places. Values with more usually come from a division and are inexact.
 const MaxScale = 9
 
 var powers = [MaxScale + 1]float64{1, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9}
@@ -39,7 +39,7 @@ func Float(v int64, scale int) float64 {
 	return FromDecimal(v, scale)
 }
 
-// Up to one in outlierRatio values of a metric may not fit its scale. These are stored as floats.
+// Up to one in outlierRatio values of a metric may fail to fit its scale. Such outliers are stored as floats.
 const outlierRatio = 100
 
 // DetectScale returns the smallest scale that represents 99% of the values exactly, or FloatScale if there is none. NaN

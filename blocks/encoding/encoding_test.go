@@ -44,7 +44,7 @@ func TestDecimalRoundTrip(t *testing.T) {
 }
 
 func TestDetectScale(t *testing.T) {
-	many := func(v float64, other ...float64) []float64 {
+	mostly := func(v float64, other ...float64) []float64 {
 		return append(slices.Repeat([]float64{v}, 1000), other...)
 	}
 	for _, c := range []struct {
@@ -52,13 +52,13 @@ func TestDetectScale(t *testing.T) {
 		want   int
 	}{
 		{nil, 0},
-		{many(71), 0},
-		{many(71.5), 1},
-		{many(71, 0.125, math.NaN(), math.Inf(1), 1<<63), 0},
-		{many(0.30000000000000004, 1), FloatScale},
-		{many(math.Pi), FloatScale},
-		{many(1e17), 0},
-		{many(1e19), FloatScale},
+		{mostly(71), 0},
+		{mostly(71.5), 1},
+		{mostly(71, 0.125, math.NaN(), math.Inf(1), 1<<63), 0},
+		{mostly(0.30000000000000004, 1), FloatScale},
+		{mostly(math.Pi), FloatScale},
+		{mostly(1e17), 0},
+		{mostly(1e19), FloatScale},
 	} {
 		if got := DetectScale(c.values); got != c.want {
 			t.Errorf("DetectScale(...%v) = %d, want %d", c.values[max(0, len(c.values)-5):], got, c.want)
@@ -77,6 +77,7 @@ func TestHasherID(t *testing.T) {
 		t.Errorf("pods on one GPU must differ only in Hash: %x, %x", a, b)
 	}
 	b := hash("cluster", "c1", "node", "n1", "UUID", "GPU-2", "pod", "p1")
+	// Locality holds 16 bits for the cluster, 24 for the node and 24 for the GPU.
 	if a.Locality>>24 != b.Locality>>24 || a.Locality == b.Locality {
 		t.Errorf("GPUs on one node must share only the node prefix: %x, %x", a, b)
 	}
@@ -147,8 +148,8 @@ func TestTableWithoutLabels(t *testing.T) {
 }
 
 type samples struct {
-	row          uint32
-	times, value []int64
+	row           uint32 // Row in the series table.
+	times, values []int64
 }
 
 func randomSamples(rng *rand.Rand, row uint32, n int) samples {
@@ -156,7 +157,7 @@ func randomSamples(rng *rand.Rand, row uint32, n int) samples {
 	ts := 1_750_000_000_000 + rng.Int64N(100_000)
 	for range n {
 		ts += 1 + rng.Int64N(60_000)
-		s.times, s.value = append(s.times, ts), append(s.value, rng.Int64N(1000))
+		s.times, s.values = append(s.times, ts), append(s.values, rng.Int64N(1000))
 	}
 	return s
 }
@@ -176,12 +177,12 @@ func TestSamplesRoundTrip(t *testing.T) {
 				s := randomSamples(rng, uint32(row*row), rng.IntN(20_000)*(m%2)+rng.IntN(5))
 				if scale == FloatScale {
 					floats := []float64{math.Pi, math.Float64frombits(value.StaleNaN), math.Inf(1), -0.1}
-					for i := range s.value {
-						s.value[i] = int64(math.Float64bits(floats[i%4]))
+					for i := range s.values {
+						s.values[i] = int64(math.Float64bits(floats[i%4]))
 					}
 				}
 				metrics[name] = append(metrics[name], s)
-				if err := w.Write(ID{uint64(row), 1}, s.row, s.times, s.value, s.times); err != nil {
+				if err := w.Write(ID{uint64(row), 1}, s.row, s.times, s.values, s.times); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -205,15 +206,15 @@ func TestSamplesRoundTrip(t *testing.T) {
 			first, i := sec.First, 0
 			for _, want := range metrics[name] {
 				if len(want.times) == 0 {
-					continue // Empty series have no run.
+					continue // Empty series are not listed in the section.
 				}
 				run := sec.Series[i]
 				i++
 				if run.Row != want.row || int(run.N) != len(want.times) {
-					t.Fatalf("%s has %v, want row %d with %d samples", name, run, want.row, len(want.times))
+					t.Fatalf("%s: got run %+v, want row %d with %d samples", name, run, want.row, len(want.times))
 				}
 				if run.From > want.times[0] || run.To < want.times[len(want.times)-1] {
-					t.Fatalf("%s has %v, want %d to %d", name, run, want.times[0], want.times[len(want.times)-1])
+					t.Fatalf("%s: got run %+v, want it to cover %d to %d", name, run, want.times[0], want.times[len(want.times)-1])
 				}
 				if scale == 3 {
 					starts, err := cursor.Read(Start, nil, first, int64(run.N))
@@ -230,7 +231,7 @@ func TestSamplesRoundTrip(t *testing.T) {
 					t.Fatalf("times of %s, row %d: %v", name, run.Row, err)
 				}
 				values, err := cursor.Read(Value, nil, first, int64(run.N))
-				if err != nil || !slices.Equal(values, want.value) {
+				if err != nil || !slices.Equal(values, want.values) {
 					t.Fatalf("values of %s, row %d, scale %d: %v", name, run.Row, scale, err)
 				}
 				first += int64(run.N)
@@ -249,12 +250,12 @@ func TestSamplesRoundTrip(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			sec.sum++
+			sec.checksum++
 			pair.Value = base64.RawStdEncoding.EncodeToString(sec.encode())
 			corrupted++
 		}
 		if err := f.Verify(r); err == nil || corrupted == 0 {
-			t.Errorf("Verify missed wrong checksums in %d sections: %v", corrupted, err)
+			t.Errorf("corrupted the checksums of %d sections, and Verify returned %v; want an error", corrupted, err)
 		}
 	}
 }
@@ -262,7 +263,7 @@ func TestSamplesRoundTrip(t *testing.T) {
 // The decoder must agree with parquet-go at every bit width.
 func TestPageDecoder(t *testing.T) {
 	rng := rand.New(rand.NewPCG(9, 10))
-	for i := range 2 * 65 {
+	for i := range 2 * 65 { // Widths 0 to 64, each with and without byte alignment.
 		width, aligned := i/2, i%2 == 1
 		for _, n := range []int{1, 2, 32, 128, 129, 130, 1000} {
 			want := make([]int64, n)
@@ -355,7 +356,7 @@ func FuzzOpen(f *testing.F) {
 		f.Fatal(err)
 	}
 	s := randomSamples(rand.New(rand.NewPCG(5, 6)), 1, 50)
-	if err := w.Write(ID{1, 1}, 1, s.times, s.value, nil); err != nil {
+	if err := w.Write(ID{1, 1}, 1, s.times, s.values, nil); err != nil {
 		f.Fatal(err)
 	}
 	if err := w.Close(); err != nil {
@@ -392,7 +393,7 @@ func BenchmarkWrite(b *testing.B) {
 	}
 	n := 0
 	for b.Loop() {
-		if err := w.Write(ID{uint64(n), 1}, uint32(n), s.times, s.value, nil); err != nil {
+		if err := w.Write(ID{uint64(n), 1}, uint32(n), s.times, s.values, nil); err != nil {
 			b.Fatal(err)
 		}
 		if n++; file.Len() > 100<<20 {

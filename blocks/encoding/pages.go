@@ -14,29 +14,28 @@ import (
 	"github.com/parquet-go/parquet-go/format"
 )
 
-// columnReader reads a numeric column. It holds one decompressed page and decodes only as far as requested. parquet-go
-// materializes whole pages, which costs more in allocation and copying than the decoding itself.
+// columnReader reads a numeric column. It holds one decompressed page and decodes only as far as requested. It replaces
+// parquet-go's reader, which materializes whole pages and spends more time allocating and copying than decoding.
 type columnReader struct {
 	file   *File
 	r      io.ReaderAt
 	name   string
 	column int
 
-	group      int                   // Row group of the current page.
-	pages      []format.PageLocation // Pages of that row group; nil until loaded.
-	raw        []byte                // Read buffer.
-	rawOffset  int64                 // File offset of raw.
-	next       int64                 // File offset just past the last page read.
-	page       []byte                // Decompressed current page.
-	first, end int64                 // The page holds rows [first, end).
+	group       int                   // Row group of the current page.
+	pages       []format.PageLocation // Pages of that row group; nil until loaded.
+	buf         []byte                // Read buffer.
+	bufOffset   int64                 // File offset of buf.
+	lastPageEnd int64                 // File offset just past the last page read.
+	page        []byte                // Decompressed current page.
+	first, end  int64                 // The page holds rows [first, end).
 
 	decoder pageDecoder
 	row     int64 // Row of decoder.values[0].
 }
 
-// reset switches to another file, reusing the buffers.
 func (cr *columnReader) reset(f *File, r io.ReaderAt, name string, column int) {
-	*cr = columnReader{file: f, r: r, name: name, column: column, raw: cr.raw[:0], page: cr.page[:0]}
+	*cr = columnReader{file: f, r: r, name: name, column: column, buf: cr.buf[:0], page: cr.page[:0]}
 }
 
 // append appends the values of rows [first, first+n) to dst. Floats are returned as bits.
@@ -44,7 +43,7 @@ func (cr *columnReader) append(dst []int64, first, n int64) (_ []int64, err erro
 	defer func() {
 		if err = wrapReadError(cr.name, recover(), err); err != nil {
 			if cr.pages != nil {
-				cr.file.pages[cr.group][cr.column].Store(nil)
+				cr.file.offsetIndexes[cr.group][cr.column].Store(nil)
 			}
 			cr.end, cr.pages = 0, nil // Force a reload.
 		}
@@ -84,10 +83,9 @@ func (cr *columnReader) append(dst []int64, first, n int64) (_ []int64, err erro
 	return dst, nil
 }
 
-// load reads the page that contains row.
 func (cr *columnReader) load(row int64) error {
 	cr.first, cr.end = 0, 0
-	groups := cr.file.groups
+	groups := cr.file.groupStarts
 	if row < 0 || row >= cr.file.numRows() {
 		return fmt.Errorf("row %d out of range: file has %d rows", row, cr.file.numRows())
 	}
@@ -116,7 +114,7 @@ func (cr *columnReader) load(row int64) error {
 
 // pageLocations returns the offset index of a column chunk. It is cached until a read fails.
 func (f *File) pageLocations(r io.ReaderAt, group, column int) ([]format.PageLocation, error) {
-	if cached := f.pages[group][column].Load(); cached != nil {
+	if cached := f.offsetIndexes[group][column].Load(); cached != nil {
 		return *cached, nil
 	}
 	chunk := &f.file.Metadata().RowGroups[group].Columns[column]
@@ -132,7 +130,7 @@ func (f *File) pageLocations(r io.ReaderAt, group, column int) ([]format.PageLoc
 		return nil, err
 	}
 	pages := []format.PageLocation(index.PageLocations)
-	f.pages[group][column].Store(&pages)
+	f.offsetIndexes[group][column].Store(&pages)
 	return pages, nil
 }
 
@@ -152,8 +150,8 @@ func checkPages(pages []format.PageLocation, chunk *format.ColumnMetaData, size 
 	return nil
 }
 
-// read loads a page and verifies its checksum. The header is not checksummed, but its relevant fields are duplicated in
-// the file metadata.
+// read loads a page and verifies its checksum. The page header has no checksum, but a wrong size in it is caught by
+// comparison with the offset index.
 func (cr *columnReader) read(offset int64, size int) error {
 	raw, err := cr.bytes(offset, size)
 	if err != nil {
@@ -166,7 +164,7 @@ func (cr *columnReader) read(offset int64, size int) error {
 	}
 	data := raw[in.BytesRead():]
 	if n, sum := int(header.CompressedPageSize), crc32.ChecksumIEEE(data); n != len(data) || sum != uint32(header.CRC) {
-		return fmt.Errorf("got %d bytes with checksum %08x, want %d bytes with checksum %08x",
+		return fmt.Errorf("corrupt page: got %d bytes with checksum %08x, want %d bytes with checksum %08x",
 			len(data), sum, n, uint32(header.CRC))
 	}
 	if cr.page, err = parquet.Zstd.Decode(cr.page, data); err != nil {
@@ -181,24 +179,23 @@ const readAheadBytes = 64 << 10
 
 // bytes returns a byte range of the file. The result is valid until the next call.
 func (cr *columnReader) bytes(offset int64, size int) ([]byte, error) {
-	if pos := offset - cr.rawOffset; pos < 0 || pos+int64(size) > int64(len(cr.raw)) {
+	if pos := offset - cr.bufOffset; pos < 0 || pos+int64(size) > int64(len(cr.buf)) {
 		want := size
-		if offset == cr.next {
+		if offset == cr.lastPageEnd {
 			chunk := &cr.file.file.Metadata().RowGroups[cr.group].Columns[cr.column].MetaData
 			want = max(size, int(min(readAheadBytes, chunk.DataPageOffset+chunk.TotalCompressedSize-offset)))
 		}
-		cr.raw = slices.Grow(cr.raw[:0], want)[:want]
-		if n, err := cr.r.ReadAt(cr.raw, offset); n < want {
-			cr.raw = cr.raw[:0]
+		cr.buf = slices.Grow(cr.buf[:0], want)[:want]
+		if n, err := cr.r.ReadAt(cr.buf, offset); n < want {
+			cr.buf = cr.buf[:0]
 			return nil, fmt.Errorf("read %d bytes at offset %d: %w", want, offset, err)
 		}
-		cr.rawOffset = offset
+		cr.bufOffset = offset
 	}
-	cr.next = offset + int64(size)
-	return cr.raw[offset-cr.rawOffset:][:size], nil
+	cr.lastPageEnd = offset + int64(size)
+	return cr.buf[offset-cr.bufOffset:][:size], nil
 }
 
-// rewind moves to the first value of the current page.
 func (cr *columnReader) rewind() error {
 	cr.row = cr.first
 	return cr.decoder.reset(cr.page, cr.end-cr.first)
@@ -246,7 +243,6 @@ func (d *pageDecoder) reset(page []byte, rows int64) error {
 	return nil
 }
 
-// next decodes the next block into d.values.
 func (d *pageDecoder) next() error {
 	n := min(d.remaining, deltaBlockSize)
 	err := d.decode(&d.block)
@@ -254,7 +250,6 @@ func (d *pageDecoder) next() error {
 	return err
 }
 
-// decode decodes the next block into dst.
 func (d *pageDecoder) decode(dst *[deltaBlockSize]int64) error {
 	n := min(d.remaining, deltaBlockSize)
 	d.remaining -= n

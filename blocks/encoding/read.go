@@ -16,25 +16,26 @@ import (
 // File is an open data file. It holds only metadata and is safe for concurrent use.
 type File struct {
 	Kind
-	indexes columnIndexes
-	file    *parquet.File
-	groups  []int64                                   // First row of each row group, then the row count.
-	pages   [][]atomic.Pointer[[]format.PageLocation] // Cached offset indexes by row group and column.
+	indexes       columnIndexes
+	file          *parquet.File
+	groupStarts   []int64                                   // First row of each row group, then the row count.
+	offsetIndexes [][]atomic.Pointer[[]format.PageLocation] // Cached offset indexes by row group and column.
 }
 
 // Open reads the metadata of the data file in r.
 func Open(r io.ReaderAt, size int64) (f *File, err error) {
 	defer func() { err = wrapReadError("data file", recover(), err) }()
-	f = &File{Kind: Kind{Scale: FloatScale}, groups: []int64{0}}
+	f = &File{Kind: Kind{Scale: FloatScale}, groupStarts: []int64{0}}
 	if f.file, err = open(r, size); err != nil {
 		return nil, err
 	}
 	f.indexes = indexColumns(f.file.Schema())
 	f.HasStarts, f.RowType = f.indexes.numeric[Start] >= 0, detectRowType(&f.indexes)
 	f.Monotonic = f.RowType == AggregateRows && f.indexes.numeric[ResetCorrection] < 0
+	numColumns := len(f.file.Schema().Columns())
 	for _, g := range f.file.RowGroups() {
-		f.groups = append(f.groups, f.numRows()+g.NumRows())
-		f.pages = append(f.pages, make([]atomic.Pointer[[]format.PageLocation], len(f.file.Schema().Columns())))
+		f.groupStarts = append(f.groupStarts, f.numRows()+g.NumRows())
+		f.offsetIndexes = append(f.offsetIndexes, make([]atomic.Pointer[[]format.PageLocation], numColumns))
 	}
 	if f.indexes.chunk >= 0 {
 		f.Scale = ChunkScale
@@ -59,18 +60,18 @@ func Open(r io.ReaderAt, size int64) (f *File, err error) {
 	return f, nil
 }
 
-func (f *File) numRows() int64 { return f.groups[len(f.groups)-1] }
+func (f *File) numRows() int64 { return f.groupStarts[len(f.groupStarts)-1] }
 
 // MemorySize estimates the memory held by f, in bytes.
 func (f *File) MemorySize() int64 {
-	sum := int64(4<<10) * int64(len(f.groups))
+	sum := int64(4<<10) * int64(len(f.groupStarts)) // About 4 KiB of parsed metadata per row group.
 	for _, pair := range f.file.Metadata().KeyValueMetadata {
 		sum += int64(len(pair.Value))
 	}
 	return sum
 }
 
-// Section returns the section of a metric, or nil if the file does not contain the metric.
+// Section locates the rows of a metric. It returns nil if the file does not contain the metric.
 func (f *File) Section(metric string) (*Section, error) {
 	encoded, ok := f.file.Lookup(sectionKeyPrefix + metric)
 	if !ok {
@@ -109,7 +110,7 @@ func decodeSection(encoded string, rows int64) (*Section, error) {
 		b = b[size:]
 		return n
 	}
-	sec := &Section{First: int64(next()), sum: checksum(next())}
+	sec := &Section{First: int64(next()), checksum: checksum(next())}
 	n := next()
 	if n > uint64(len(b)) || truncated {
 		return nil, fmt.Errorf("truncated index: %d bytes for %d series", len(b), n)
@@ -117,7 +118,7 @@ func decodeSection(encoded string, rows int64) (*Section, error) {
 	from, size := binary.Varint(b)
 	b, truncated = b[max(0, size):], truncated || size <= 0
 	width := int64(next())
-	sec.Series = make([]Run, n)
+	sec.Series = make([]Run, n) // Each time bound is stored as one byte, in units of width/255.
 	row := uint32(0)
 	for i := range sec.Series {
 		row += uint32(next())
@@ -132,7 +133,7 @@ func decodeSection(encoded string, rows int64) (*Section, error) {
 }
 
 // ByteRanges returns the half-open byte ranges that hold the given columns of a section, coalescing nearby ranges. If
-// no columns are given, it covers all except metric and series.
+// no columns are given, it covers all except the metric name and series ID columns.
 func (f *File) ByteRanges(sec *Section, cols ...Column) (ranges [][2]int64) {
 	end := sec.First + sec.numRows()
 	wanted := func(column int) bool {
@@ -140,7 +141,7 @@ func (f *File) ByteRanges(sec *Section, cols ...Column) (ranges [][2]int64) {
 			(len(cols) == 0 || slices.ContainsFunc(cols, func(c Column) bool { return f.indexes.numeric[c] == column }))
 	}
 	for i, group := range f.file.Metadata().RowGroups {
-		if f.groups[i] >= end || f.groups[i+1] <= sec.First {
+		if f.groupStarts[i] >= end || f.groupStarts[i+1] <= sec.First {
 			continue
 		}
 		for column := range group.Columns {
@@ -158,8 +159,8 @@ func (f *File) ByteRanges(sec *Section, cols ...Column) (ranges [][2]int64) {
 	return ranges
 }
 
-// maxCoalesceGap is the largest gap between coalesced ranges. An object store transfers about this many bytes within
-// the latency of one request.
+// maxCoalesceGap is the largest gap that is read instead of starting a new range. Transferring this many bytes from an
+// object store takes about as long as making another request.
 const maxCoalesceGap = 1 << 20
 
 // FooterSize returns the combined size in bytes of the offset indexes and metadata at the end of the file.
@@ -176,7 +177,7 @@ func (f *File) FooterSize() int64 {
 // Size estimates the compressed size in bytes of rows [first, first+n), assuming equal-sized rows within a row group.
 func (f *File) Size(first, n int64) (bytes int64) {
 	for i, group := range f.file.Metadata().RowGroups {
-		rows := min(first+n, f.groups[i+1]) - max(first, f.groups[i])
+		rows := min(first+n, f.groupStarts[i+1]) - max(first, f.groupStarts[i])
 		if rows <= 0 {
 			continue
 		}
@@ -184,7 +185,7 @@ func (f *File) Size(first, n int64) (bytes int64) {
 		for _, column := range group.Columns {
 			total += column.MetaData.TotalCompressedSize
 		}
-		bytes += int64(float64(total) * float64(rows) / float64(f.groups[i+1]-f.groups[i]))
+		bytes += int64(float64(total) * float64(rows) / float64(f.groupStarts[i+1]-f.groupStarts[i]))
 	}
 	return bytes
 }
@@ -205,14 +206,13 @@ func (f *File) Verify(r io.ReaderAt) error {
 		if err != nil {
 			return err
 		}
-		if sum != sec.sum {
+		if sum != sec.checksum {
 			return fmt.Errorf("checksum mismatch for metric %s", metric)
 		}
 	}
 	return nil
 }
 
-// checksum reads the rows of a section and returns their checksum.
 func (c *Cursor) checksum(sec *Section) (sum checksum, err error) {
 	if c.file.Scale == ChunkScale {
 		err = c.file.EachChunk(c.r, sec.First, sec.numRows(), func(chunk []byte) error {

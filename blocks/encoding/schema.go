@@ -14,12 +14,12 @@ type Kind struct {
 	// HasStarts is set if samples have start timestamps.
 	HasStarts bool
 	RowType   RowType
-	// Monotonic is set for aggregates of series that never decrease. Such files omit the Min, Max, Resets and
-	// ResetCorrection columns; see PhysicalColumn.
+	// Monotonic is set for aggregates of series that never decrease. Such files omit Min, Max, Resets and
+	// ResetCorrection, which can be derived; see PhysicalColumn.
 	Monotonic bool
 }
 
-// ChunkScale is the pseudo-scale of files whose rows are opaque chunks of native histograms.
+// ChunkScale is the Scale of files whose rows are opaque chunks of native histograms instead of numbers.
 const ChunkScale = -2
 
 // RowType describes what each row of a data file represents.
@@ -55,7 +55,7 @@ const (
 	Changes
 	Stale      // 1 if a stale marker follows the last sample.
 	OutOfRange // Number of samples excluded by the valid range.
-	Interval   // Mean time in ms for which a sample was current, per series and day.
+	Interval   // In DistributionRows, the series' mean time between samples that day, in ms.
 
 	// ColumnCount is the number of numeric columns.
 	ColumnCount

@@ -15,11 +15,11 @@ import (
 // writeBatchRows is the number of rows passed to the Parquet writer per call.
 const writeBatchRows = 4096
 
-// defaultRowGroupRows limits the size of a row group, which the writer buffers in compressed form.
+// defaultRowGroupRows bounds the writer's memory, because it buffers a whole compressed row group.
 const defaultRowGroupRows = 1 << 20
 
-// WriteTable writes a series table with one row per ID and one column per label name. ids must be sorted, and names
-// must not include __name__. Labels not in names are ignored; absent labels are stored as empty strings.
+// WriteTable writes a block's series table, with one row per ID and one column per label name. ids must be sorted, and
+// names must not include __name__. Labels not in names are ignored; absent labels are stored as empty strings.
 func WriteTable(w io.Writer, ids []ID, names []string, rowLabels func(row int) (labels.Labels, error)) error {
 	names = slices.Compact(slices.Sorted(slices.Values(names)))
 	group, root := parquet.Group{}, parquet.Group{"series": parquet.UUID()}
@@ -89,21 +89,21 @@ func OpenTable(r io.ReaderAt, size int64) (t *SeriesTable, err error) {
 	if t.file, err = open(r, size); err != nil {
 		return nil, err
 	}
-	ids := -1
+	idColumn := -1
 	for i, path := range t.file.Schema().Columns() {
 		switch {
 		case len(path) == 1 && path[0] == "series":
-			ids = i
+			idColumn = i
 		case len(path) == 2 && path[0] == "labels":
 			t.names, t.columns[path[1]] = append(t.names, path[1]), i
 		}
 	}
 	slices.Sort(t.names)
-	if ids < 0 {
+	if idColumn < 0 {
 		return nil, errors.New("missing series column")
 	}
 	t.IDs = make([]ID, 0, t.file.NumRows())
-	err = eachPage(t.file, r, ids, func(p parquet.Page) error {
+	err = eachPage(t.file, r, idColumn, func(p parquet.Page) error {
 		data := p.Data()
 		bytes, width := data.FixedLenByteArray()
 		if width != 16 {
@@ -138,7 +138,7 @@ func (t *SeriesTable) ReadLabel(r io.ReaderAt, name string) (col *LabelColumn, e
 	}
 	col = &LabelColumn{Indexes: make([]uint32, 0, len(t.IDs))}
 	var last parquet.Dictionary // Each row group has its own dictionary.
-	first := uint32(0)          // Offset of that dictionary in ls.Values.
+	first := uint32(0)          // Offset of that dictionary in col.Values.
 	err = eachPage(t.file, r, column, func(p parquet.Page) error {
 		dictionary := p.Dictionary()
 		if dictionary == nil {
@@ -190,7 +190,6 @@ func MetadataChecksum(r io.ReaderAt, size int64) (uint32, error) {
 	return crc32.Checksum(metadata, crc32.MakeTable(crc32.Castagnoli)), nil
 }
 
-// eachPage calls read for each page of a column, across all row groups.
 func eachPage(f *parquet.File, r io.ReaderAt, column int, read func(parquet.Page) error) error {
 	for _, group := range f.RowGroups() {
 		pages := group.ColumnChunks()[column].(*parquet.FileColumnChunk).PagesFrom(r)
@@ -215,8 +214,8 @@ func eachPage(f *parquet.File, r io.ReaderAt, column int, read func(parquet.Page
 	return nil
 }
 
-// wrapReadError adds context to err, or to a panic recovered from the Parquet reader. It leaves classification to
-// bucket.Classify.
+// wrapReadError adds context to err, or to a panic recovered from the Parquet reader. Callers use bucket.Classify to
+// tell corruption from transient failures.
 func wrapReadError(subject string, panicked any, err error) error {
 	if panicked != nil {
 		err = fmt.Errorf("%v", panicked)

@@ -28,16 +28,16 @@ type Writer struct {
 	// Backing storage for the metric name and IDs that buffered values reference.
 	metric     []byte
 	ids        []byte
-	series     parquet.Value // ID of the current run.
+	series     parquet.Value // ID of the series being written.
 	chunkBytes int           // Total size of the buffered chunks.
 }
 
 // Section describes the contiguous rows of one metric in a file.
 type Section struct {
-	First  int64  // First row in the file.
-	Series []Run  // Sorted by ID.
-	metric string // Only set while writing.
-	sum    checksum
+	First    int64  // First row in the file.
+	Series   []Run  // Sorted by ID.
+	metric   string // Only set while writing.
+	checksum checksum
 }
 
 func (sec *Section) numRows() (n int64) {
@@ -71,12 +71,12 @@ func (c *checksum) addChunk(chunk []byte) {
 	c.add([]int64{int64(len(chunk))}, []int64{int64(xxhash.Sum64(chunk))})
 }
 
-// Run describes the time-ordered rows of one series. The runs of a section are contiguous.
+// Run describes the consecutive, time-ordered rows of one series. Each run in a section starts where the last one ends.
 type Run struct {
 	Row uint32 // Row in the series table.
 	N   uint32 // Number of rows.
-	// From and To are inclusive bounds on the timestamps, in Unix milliseconds. Encoding rounds each outward by up to
-	// 1/255 of the section's time range.
+	// From and To are inclusive bounds on the timestamps, in Unix milliseconds. Each is stored in one byte, so it is
+	// rounded outward by up to 1/255 of the section's time range.
 	From, To int64
 }
 
@@ -91,11 +91,11 @@ func (c *countingWriter) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// pageBytes is the decoded size of a page, the minimum read for one series. Halving it makes GPU utilization files 9%
-// larger; doubling it makes them 6% smaller but at least doubles the time to read one series.
+// pageBytes is the decoded size of a page, the least that must be read for one series. Halving it makes GPU utilization
+// files 9% larger; doubling it makes them 6% smaller but at least doubles the time to read one series.
 const pageBytes = 128 << 10
 
-// sectionKeyPrefix, followed by a metric name, is the metadata key of that metric's section index.
+// sectionKeyPrefix, followed by a metric name, is the Parquet metadata key of the section index: the encoded Section.
 const sectionKeyPrefix = "varve.section/"
 
 // zstdPrefix marks a compressed section index.
@@ -125,8 +125,8 @@ func newWriter(w io.Writer, kind Kind, schema *parquet.Schema) *Writer {
 	return out
 }
 
-// minRowGroupRows is the size at which a row group is cut at the next metric boundary, so that reading one metric
-// fetches little data from others.
+// A row group with at least minRowGroupRows rows is ended at the next metric, so that reading one metric fetches little
+// data from others.
 const minRowGroupRows = 1 << 16
 
 // Begin starts the section of a metric. It must be called at most once per metric.
@@ -158,7 +158,7 @@ func (w *Writer) Write(id ID, row uint32, data ...[]int64) error {
 	}
 	sec := w.beginRun(id, Run{row, uint32(len(times)), times[0], times[len(times)-1]})
 	columns := w.kind.Columns()
-	sec.sum.addColumns(data[:len(columns)])
+	sec.checksum.addColumns(data[:len(columns)])
 	for i := range times { // Required columns need no definition levels.
 		for k, c := range columns {
 			value := parquet.Int64Value(data[k][i])
@@ -186,7 +186,7 @@ func (w *Writer) WriteChunk(id ID, row uint32, from, to int64, chunk []byte) err
 	} else {
 		sec = w.beginRun(id, Run{row, 1, from, to})
 	}
-	sec.sum.addChunk(chunk)
+	sec.checksum.addChunk(chunk)
 	w.chunkBytes += len(chunk)
 	idx := w.indexes
 	w.values[idx.numeric[Time]] = append(w.values[idx.numeric[Time]], parquet.Int64Value(from))
@@ -260,7 +260,7 @@ func (w *Writer) Close() error {
 func (sec *Section) encode() []byte {
 	b := make([]byte, 0, 48+5*len(sec.Series))
 	b = binary.AppendUvarint(b, uint64(sec.First))
-	b = binary.AppendUvarint(b, uint64(sec.sum))
+	b = binary.AppendUvarint(b, uint64(sec.checksum))
 	b = binary.AppendUvarint(b, uint64(len(sec.Series)))
 	from, to := int64(math.MaxInt64), int64(math.MinInt64)
 	for _, r := range sec.Series {

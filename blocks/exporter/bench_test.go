@@ -21,7 +21,7 @@ func BenchmarkExport(b *testing.B) {
 	if err != nil {
 		b.Fatal(err)
 	}
-	buildtest.Ship(b, bkt, testTenant, blocktest.Write(b, func(app storage.AppenderV2) {
+	buildtest.Upload(b, bkt, testTenant, blocktest.Write(b, func(app storage.AppenderV2) {
 		for i := range metrics * gpus {
 			ls := labels.FromStrings("__name__", fmt.Sprint("DCGM_", i%metrics), "UUID", fmt.Sprintf("GPU-%x", i/metrics*7919))
 			for n := range int64(minutes) {
@@ -33,9 +33,9 @@ func BenchmarkExport(b *testing.B) {
 		}
 	}))
 	for name, target := range map[string]func() Target{
-		"blocks": func() Target { return NewTSDBTarget(b.TempDir()) },
-		"runs":   func() Target { return &tsdbTarget{dir: b.TempDir(), maxRunBytes: 1 << 20} },
-		"text":   func() Target { return NewOpenMetricsTarget(io.Discard) },
+		"blocks":            func() Target { return NewTSDBTarget(b.TempDir()) },
+		"small sort buffer": func() Target { return &tsdbTarget{dir: b.TempDir(), maxRunBytes: 1 << 20} },
+		"text":              func() Target { return NewOpenMetricsTarget(io.Discard) },
 	} {
 		b.Run(name, func(b *testing.B) {
 			for b.Loop() {

@@ -48,7 +48,7 @@ type Config struct {
 
 // Target is an export destination. See NewTSDBTarget and NewOpenMetricsTarget.
 type Target interface {
-	// newWriter starts a range of at most one day. It returns nil if data with this fingerprint was already exported.
+	// newWriter starts a range of at most one day. It returns nil if the same data, by fingerprint, is already there.
 	newWriter(ctx context.Context, timeRange block.TimeRange, fingerprint [sha256.Size]byte) (writer, error)
 	// concurrency returns how many days may be written in parallel. If it is 1, days arrive in order.
 	concurrency() int
@@ -82,7 +82,7 @@ func Run(ctx context.Context, cfg Config, target Target) (err error) {
 	days := splitDays(set.Live, cfg.From, cfg.To)
 	e.unreadable = block.Overlapping(set.Unreadable, cfg.From, cfg.To)
 	if len(days) == 0 && len(e.unreadable) == 0 {
-		return series.Errorf(series.Invalid, "tenant %s has no samples %s in the bucket%s", cfg.Tenant, e.formatRange(),
+		return series.Errorf(series.Invalid, "tenant %s has no samples%s in the bucket%s", cfg.Tenant, e.formatRange(),
 			availableRangeHint(set.Live))
 	}
 	workDir, cleanup, err := disk.Scratch(filepath.Join(cfg.Dir, cfg.Tenant))
@@ -104,7 +104,7 @@ func Run(ctx context.Context, cfg Config, target Target) (err error) {
 		if ctx.Err() != nil {
 			err = errors.New("export interrupted")
 		}
-		return fmt.Errorf("stopped after %s: %w", cliutil.Plural(e.done, "day"), err)
+		return fmt.Errorf("stopped after %s: %w", cliutil.Plural(e.doneDays, "day"), err)
 	}
 	return e.report()
 }
@@ -140,13 +140,13 @@ type exporter struct {
 	unreadable []*block.Manifest
 	totalDays  int
 
-	mu        sync.Mutex // Guards the fields below while days are exported.
-	inventory *inventory.Inventory
-	done      int
-	existing  int // Days that were already exported.
-	samples   int64
-	dedupOnly []string // Days whose HA replicas were requested but no longer exist.
-	failed    []error  // One per unreadable day.
+	mu           sync.Mutex // Guards the fields below while days are exported.
+	inventory    *inventory.Inventory
+	doneDays     int
+	existingDays int // Days that were already exported.
+	samples      int64
+	dedupOnly    []string // Days exported deduplicated because the individual HA replicas are gone.
+	failed       []error  // One per unreadable day.
 }
 
 func (e *exporter) exportDays(ctx context.Context, days []block.TimeRange) error {
@@ -166,7 +166,7 @@ func (e *exporter) exportDays(ctx context.Context, days []block.TimeRange) error
 				e.failed, err = append(e.failed, fmt.Errorf("%s: %w", cliutil.Day(timeRange.From), err)), nil
 			}
 			if err == nil {
-				e.done++
+				e.doneDays++
 			}
 			return err
 		})
@@ -177,8 +177,8 @@ func (e *exporter) exportDays(ctx context.Context, days []block.TimeRange) error
 func (e *exporter) showProgress(status string) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	e.progress.Show(fmt.Sprintf("%d of %d days, %s samples%s; %s", e.done, e.totalDays, cliutil.Count(e.samples),
-		e.progress.ETA(int64(e.done), int64(e.totalDays)), status))
+	e.progress.Show(fmt.Sprintf("%d of %d days, %s samples%s; %s", e.doneDays, e.totalDays, cliutil.Count(e.samples),
+		e.progress.ETA(int64(e.doneDays), int64(e.totalDays)), status))
 }
 
 // reloadAndPlan plans a day from a fresh listing, because compactors may delete blocks during a long export.
@@ -209,7 +209,7 @@ func (e *exporter) exportDay(ctx context.Context, timeRange block.TimeRange) (sa
 	if w == nil {
 		e.mu.Lock()
 		defer e.mu.Unlock()
-		e.existing++
+		e.existingDays++
 		return 0, nil
 	}
 	defer func() { err = errors.Join(err, w.close()) }()

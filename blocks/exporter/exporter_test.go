@@ -50,7 +50,7 @@ func (s samples) add(ls labels.Labels, t int64, v any) {
 	s[ls.String()] = append(s[ls.String()], fmt.Sprint(t, " ", v))
 }
 
-func bits(v float64) string { return fmt.Sprintf("%016x", math.Float64bits(v)) }
+func floatBits(v float64) string { return fmt.Sprintf("%016x", math.Float64bits(v)) }
 
 // fixture is a tenant with an HA pair and data for hours 0-6 and 24-26. Two ingesters have uploaded hours 0-2.
 type fixture struct {
@@ -71,9 +71,9 @@ func newFixtureWithBucket(t *testing.T, bkt *bucket.Client) *fixture {
 	f := &fixture{T: t, bucket: bkt, ingested: samples{}}
 	for _, rangeIdx := range []int64{0, 1, 2, 12} {
 		block := blocktest.Write(t, func(app storage.AppenderV2) { f.fill(app, testDay.UnixMilli()+rangeIdx*2*hour) })
-		buildtest.Ship(t, f.bucket, testTenant, block, "replica")
+		buildtest.Upload(t, f.bucket, testTenant, block, "replica")
 		if rangeIdx == 0 {
-			buildtest.Ship(t, f.bucket, testTenant, blocktest.Clone(t, block), "replica")
+			buildtest.Upload(t, f.bucket, testTenant, blocktest.Clone(t, block), "replica")
 		}
 	}
 	f.config = Config{
@@ -92,7 +92,7 @@ func (f *fixture) fill(app storage.AppenderV2, from int64) {
 		if h != nil {
 			f.ingested.add(ls, t, h)
 		} else {
-			f.ingested.add(ls, t, bits(v))
+			f.ingested.add(ls, t, floatBits(v))
 		}
 	}
 	for i, replica := range []string{"a", "b"} {
@@ -152,7 +152,7 @@ func readBlocks(t testing.TB, dir string) samples {
 		b, meta := r.(*tsdb.Block), r.Meta()
 		require.Equal(t, filepath.Join(dir, meta.ULID.String()), b.Dir())
 		require.Equal(t, []ulid.ULID{meta.ULID}, meta.Compaction.Sources)
-		require.LessOrEqual(t, last, meta.MinTime, "blocks do not overlap")
+		require.LessOrEqual(t, last, meta.MinTime, "blocks must not overlap")
 		require.NoError(t, bucket.VerifyTSDBBlock(t.Context(), b))
 		last = meta.MaxTime
 		q, err := tsdb.NewBlockQuerier(b, math.MinInt64, math.MaxInt64)
@@ -171,7 +171,7 @@ func readBlocks(t testing.TB, dir string) samples {
 					continue
 				}
 				ts, v := it.At()
-				got.add(set.At().Labels(), ts, bits(v))
+				got.add(set.At().Labels(), ts, floatBits(v))
 			}
 			require.NoError(t, it.Err())
 		}
@@ -207,10 +207,10 @@ func TestExportTSDB(t *testing.T) {
 		util := deduplicated[labels.FromStrings("__name__", "util", "UUID", gpu).String()]
 		require.Len(t, util, 8*60)
 		replicaA := f.ingested[labels.FromStrings("__name__", "util", "UUID", gpu, "replica", "a").String()]
-		require.Equal(t, replicaA[:5*60], util[:5*60], "HA replica a has no gaps in this range")
+		require.Equal(t, replicaA[:5*60], util[:5*60], "deduplication must follow HA replica a until its gap")
 		require.Equal(t, replicaA[len(replicaA)-2*60:], util[6*60:])
 	}
-	require.Len(t, deduplicated, 6)
+	require.Len(t, deduplicated, 6, "want util and energy for both GPUs, pod.odd and latency")
 
 	f.compact()
 	require.Equal(t, f.ingested, f.export(nil))
@@ -218,7 +218,7 @@ func TestExportTSDB(t *testing.T) {
 
 	dir := t.TempDir()
 	require.NoError(t, f.run(&tsdbTarget{dir: dir, maxRunBytes: 10_000}, withDedup))
-	require.Equal(t, deduplicated, readBlocks(t, dir), "multiple sorted runs")
+	require.Equal(t, deduplicated, readBlocks(t, dir), "a small sort buffer must not change the result")
 }
 
 func TestExportFromS3(t *testing.T) {
@@ -252,7 +252,7 @@ func TestExportTimeRangeAndSelectors(t *testing.T) {
 	require.ErrorContains(t, err,
 		"has no samples from 2026-04-01 00:00:00 in the bucket; data is available from 2026-03-01")
 	err = f.run(NewTSDBTarget(t.TempDir()), func(c *Config) { c.Tenant = "other" })
-	require.ErrorContains(t, err, "tenant other has no samples at any time in the bucket")
+	require.ErrorContains(t, err, "tenant other has no samples in the bucket")
 }
 
 // An interrupted export leaves no partial blocks, and a rerun writes only the missing ones.
@@ -345,13 +345,13 @@ func TestExportOpenMetrics(t *testing.T) {
 			_, ts, v := p.Series()
 			var ls labels.Labels
 			p.Labels(&ls)
-			got.add(ls, *ts, bits(v))
+			got.add(ls, *ts, floatBits(v))
 		}
 	}
 	want := samples{}
 	for name, all := range f.ingested {
 		for _, s := range all {
-			if strings.HasSuffix(s, bits(math.Float64frombits(value.StaleNaN))) || strings.Contains(name, "latency") {
+			if strings.HasSuffix(s, floatBits(math.Float64frombits(value.StaleNaN))) || strings.Contains(name, "latency") {
 				continue
 			}
 			want[name] = append(want[name], s)

@@ -26,7 +26,7 @@ func splitDays(blocks []*block.Manifest, from, to int64) (days []block.TimeRange
 
 // dayPlan describes how to read at most one day.
 type dayPlan struct {
-	// The range is clipped to the data, because Prometheus rejects new samples that are older than the end of a block.
+	// The range is clipped to the data: Prometheus would reject new samples from before the end of the exported block.
 	block.TimeRange
 	// direct is a block that can be exported as is. If it is nil, inputs must be merged first.
 	direct *block.Manifest

@@ -12,13 +12,12 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-func (e *exporter) formatRange() string {
-	text := "at any time"
+func (e *exporter) formatRange() (text string) {
 	if e.From != math.MinInt64 {
-		text = "from " + cliutil.Time(e.From)
+		text = " from " + cliutil.Time(e.From)
 	}
 	if e.To != math.MaxInt64 {
-		text += " to " + cliutil.Time(e.To)
+		text += " until " + cliutil.Time(e.To)
 	}
 	return text
 }
@@ -42,10 +41,10 @@ func maxTime(blocks []*block.Manifest) (end int64) {
 // report prints a summary of the export. It returns an error if any day was unreadable.
 func (e *exporter) report() error {
 	printf := func(format string, args ...any) { fmt.Fprintf(e.Out, format+"\n", args...) }
-	exported := e.done - e.existing - len(e.failed)
+	exported := e.doneDays - e.existingDays - len(e.failed)
 	printf("exported %s from tenant %s: %d samples", cliutil.Plural(exported, "day"), e.Tenant, e.samples)
-	if e.existing > 0 {
-		printf("already exported: %s", cliutil.Plural(e.existing, "day"))
+	if e.existingDays > 0 {
+		printf("already exported: %s", cliutil.Plural(e.existingDays, "day"))
 	}
 	if len(e.dedupOnly) > 0 {
 		printf("only deduplicated data is available for %s: %s",

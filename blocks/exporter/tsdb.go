@@ -29,8 +29,8 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 )
 
-// NewTSDBTarget returns a Target that writes one TSDB block per day to dir. The entropy of each ULID is a fingerprint
-// of the block's contents, so repeating an export writes only the missing blocks.
+// NewTSDBTarget returns a Target that writes one TSDB block per day to dir. The random part of each ULID is replaced by
+// a hash of the inputs and export options, so repeating an export writes only the missing blocks.
 func NewTSDBTarget(dir string) Target { return &tsdbTarget{dir: dir, maxRunBytes: 64 << 20} }
 
 type tsdbTarget struct {
@@ -75,8 +75,8 @@ func (t *tsdbTarget) newWriter(ctx context.Context, tr block.TimeRange, fingerpr
 }
 
 // tsdbWriter writes one TSDB block using an external merge sort. Series arrive by metric name, but TSDB orders them by
-// all labels, and names such as UUID sort before __name__. Each sorted run is written as a temporary block, and the
-// TSDB compactor merges the runs.
+// all labels, and names such as UUID sort before __name__. Up to maxRunBytes of series at a time are sorted and written
+// as a temporary block, called a run. The TSDB compactor then merges the runs.
 type tsdbWriter struct {
 	ctx         context.Context
 	id          ulid.ULID
@@ -115,7 +115,6 @@ func (w *tsdbWriter) add(s outputSeries) (samples int64, err error) {
 	return samples, err
 }
 
-// flushRun writes the buffered series as a temporary TSDB block.
 func (w *tsdbWriter) flushRun() error {
 	dir := filepath.Join(w.tmpDir, fmt.Sprintf("run-%d", len(w.runs)))
 	slices.SortFunc(w.run, func(x, y encodedSeries) int { return labels.Compare(x.labels, y.labels) })

@@ -21,10 +21,10 @@ import (
 // blockCache shares open TSDB blocks between the days that need them. Local blocks are read in place and remote ones
 // are downloaded.
 type blockCache struct {
-	source *bucket.Client
-	dir    string // Existing directory for temporary copies.
-	labels map[string]string
-	show   func(status string)
+	source       *bucket.Client
+	dir          string // Existing directory for temporary copies.
+	labels       map[string]string
+	showProgress func(status string)
 
 	mu     sync.Mutex // Guards blocks and each entry's refs.
 	blocks map[ulid.ULID]*cacheEntry
@@ -39,11 +39,11 @@ type cacheEntry struct {
 
 type openBlock struct {
 	blockView
-	block *tsdb.Block // Nil if tombstones cover all of its data.
+	block *tsdb.Block // Nil if its TSDB tombstones delete all of its samples.
 	dir   string      // Temporary copy, if any.
 }
 
-// reset sets the reference counts for days and closes unreferenced blocks. No day may be in progress.
+// reset sets the reference counts for days and closes unreferenced blocks. It must not run concurrently with an import.
 func (c *blockCache) reset(days []dayPlan) (err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -125,7 +125,7 @@ func (c *blockCache) open(ctx context.Context, b *sourceBlock) (o *openBlock, er
 	}()
 	dir := filepath.Join(c.source.LocalDir, b.ULID.String())
 	if c.source.LocalDir == "" {
-		c.show(fmt.Sprintf("downloading block %s (%s)", b.ULID, cliutil.Bytes(b.bytes)))
+		c.showProgress(fmt.Sprintf("downloading block %s (%s)", b.ULID, cliutil.Bytes(b.bytes)))
 		if o.dir, err = c.download(ctx, b); err != nil {
 			return o, err
 		}
@@ -134,7 +134,7 @@ func (c *blockCache) open(ctx context.Context, b *sourceBlock) (o *openBlock, er
 	if o.block, err = tsdb.OpenBlock(nil, dir, nil, nil); err != nil {
 		return o, err
 	}
-	c.show(fmt.Sprintf("verifying block %s (%s)", b.ULID, cliutil.Bytes(b.bytes)))
+	c.showProgress(fmt.Sprintf("verifying block %s (%s)", b.ULID, cliutil.Bytes(b.bytes)))
 	if err = bucket.VerifyTSDBBlock(ctx, o.block); err != nil {
 		return o, err
 	}

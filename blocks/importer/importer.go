@@ -51,11 +51,11 @@ func Run(ctx context.Context, cfg Config) (err error) {
 	if err := tenant.Validate(cfg.Tenant); err != nil {
 		return err
 	}
-	im := &importer{Config: cfg, known: map[ulid.ULID]*sourceBlock{}, finished: map[int64]bool{}}
+	im := &importer{Config: cfg, sourceBlocks: map[ulid.ULID]*sourceBlock{}, finishedDays: map[int64]bool{}}
 	if err := im.replan(ctx); err != nil {
 		return err
 	}
-	im.existing = im.plan.existing
+	im.existingDays = im.plan.existingDays
 	if cfg.DryRun {
 		im.printPlan()
 		im.printSkipped()
@@ -95,29 +95,29 @@ func Run(ctx context.Context, cfg Config) (err error) {
 
 type importer struct {
 	Config
-	workDir     string
-	known       map[ulid.ULID]*sourceBlock
-	manifestErr error // Corrupt manifests in the destination.
-	// tombstones predate this import and must not mask its data, so they are recorded as already applied.
+	workDir      string
+	sourceBlocks map[ulid.ULID]*sourceBlock
+	manifestErr  error // Corrupt manifests in the destination.
+	// tombstones are earlier delete requests. They are recorded as applied, so that imported data stays visible.
 	tombstones []*block.Tombstone
 	plan       plan
 	progress   *progress
 
-	mu       sync.Mutex     // Guards the fields below while days are imported.
-	finished map[int64]bool // By start of day.
-	uploaded []*block.Manifest
-	failed   []error // One per failed day.
-	existing int     // Days that were already imported.
+	mu           sync.Mutex     // Guards the fields below while days are imported.
+	finishedDays map[int64]bool // By start of day.
+	uploaded     []*block.Manifest
+	failed       []error // One per failed day.
+	existingDays int     // Days that were already imported.
 }
 
 // replan lists the source and the destination and updates im.plan.
 func (im *importer) replan(ctx context.Context) error {
-	blocks, err := listBlocks(ctx, im.Source, im.known)
+	blocks, err := listBlocks(ctx, im.Source, im.sourceBlocks)
 	if err != nil {
 		return err
 	}
 	for _, b := range blocks {
-		im.known[b.ULID] = b
+		im.sourceBlocks[b.ULID] = b
 	}
 	existing, err := catalog.List(ctx, im.Bucket, im.Tenant, nil)
 	if err != nil && series.KindOf(err) != series.Corrupt {
@@ -131,12 +131,12 @@ func (im *importer) replan(ctx context.Context) error {
 		return err
 	}
 	im.plan = newPlan(blocks, existing, im.Now())
-	im.plan.days = slices.DeleteFunc(im.plan.days, func(d dayPlan) bool { return im.finished[d.from] })
+	im.plan.days = slices.DeleteFunc(im.plan.days, func(d dayPlan) bool { return im.finishedDays[d.from] })
 	return nil
 }
 
-// filterComplete returns the blocks whose files all exist. Files can be missing if a compactor deleted the orphans of
-// an interrupted import just as a later run uploaded them again.
+// filterComplete returns the blocks whose files all exist. Files can be missing if a compactor cleaned up after an
+// interrupted import just as a later run uploaded the same files again.
 func (im *importer) filterComplete(ctx context.Context, blocks []*block.Manifest) ([]*block.Manifest, error) {
 	exists, prefix := map[string]bool{}, block.TenantPrefix(im.Tenant)+"/"
 	err := im.Bucket.Iter(ctx, prefix, func(name string) error {
@@ -155,7 +155,7 @@ func (im *importer) filterComplete(ctx context.Context, blocks []*block.Manifest
 func (im *importer) verifyUploads(ctx context.Context) error {
 	complete, err := im.filterComplete(ctx, im.uploaded)
 	if missing := len(im.uploaded) - len(complete); err == nil && missing > 0 {
-		err = fmt.Errorf("files of %s were deleted after upload", cliutil.Plural(missing, "day"))
+		err = fmt.Errorf("the uploaded files of %s have disappeared from the bucket", cliutil.Plural(missing, "day"))
 	}
 	return err
 }
@@ -165,17 +165,17 @@ const reservedDiskBytes = 1 << 30
 func checkDiskSpace(dir string, need int64) error {
 	free, err := disk.Free(dir)
 	if err == nil && free < need+reservedDiskBytes {
-		err = fmt.Errorf("insufficient disk space in %s: %s free, need %s plus %s reserve", dir,
+		err = fmt.Errorf("insufficient disk space in %s: %s free, need %s plus a reserve of %s", dir,
 			cliutil.Bytes(free), cliutil.Bytes(need), cliutil.Bytes(reservedDiskBytes))
 	}
 	return err
 }
 
-// importAll executes the plan. If a TSDB block turns out to be corrupt or deleted, it replans so that the block's
-// compaction inputs or its successor can be used instead.
+// importAll executes the plan. If a TSDB block turns out to be corrupt or deleted, it makes a new plan, which can use
+// the blocks that it was compacted from or into instead.
 func (im *importer) importAll(ctx context.Context) (err error) {
 	cache := &blockCache{
-		source: im.Source, dir: im.workDir, labels: im.Labels, show: im.progress.show,
+		source: im.Source, dir: im.workDir, labels: im.Labels, showProgress: im.progress.show,
 		blocks: map[ulid.ULID]*cacheEntry{},
 	}
 	defer func() { err = errors.Join(err, cache.reset(nil)) }()
@@ -235,7 +235,7 @@ func (im *importer) importDay(ctx context.Context, cache *blockCache, d dayPlan)
 func (im *importer) finishDay(d dayPlan, m *block.Manifest, err error) {
 	im.mu.Lock()
 	defer im.mu.Unlock()
-	im.finished[d.from] = true
+	im.finishedDays[d.from] = true
 	if err != nil {
 		im.failed = append(im.failed, err)
 	}
@@ -293,7 +293,7 @@ func (im *importer) excludeBlock(b *sourceBlock, err error) {
 	im.mu.Lock()
 	defer im.mu.Unlock()
 	if errors.Is(err, errBlockUnavailable) {
-		delete(im.known, b.ULID)
+		delete(im.sourceBlocks, b.ULID)
 	} else {
 		b.markCorrupt(err)
 	}

@@ -142,7 +142,8 @@ func (env *testEnv) objects() (names []string) {
 	return names
 }
 
-// External labels are added, downsampled and deleted blocks are skipped, and reruns import only missing days.
+// External labels are added, blocks that are downsampled or marked for deletion are skipped, and a rerun imports only
+// the missing days.
 func TestImportThanos(t *testing.T) {
 	env, source := newTestEnv(t), t.TempDir()
 	for _, replica := range []string{"a", "b"} {
@@ -153,7 +154,7 @@ func TestImportThanos(t *testing.T) {
 	editMeta(t, downsampled, func(m *bucket.Meta) { m.Thanos.Downsample.Resolution = 300_000 })
 	old := writeBlock(t, source, nil, gauge(0, 30, "old"))
 	require.NoError(t, os.WriteFile(filepath.Join(old, bucket.DeletionMarkFile), []byte("{}"), 0o600))
-	want := map[string]int{}
+	want := map[string]int{} // At six samples per hour: 24 hours on June 15 and 6 hours on June 16.
 	for _, replica := range []string{"a", "b"} {
 		for _, lbls := range []string{"cluster=eu,gpu=0", "cluster=us,gpu=1"} {
 			want[fmt.Sprintf("15 util{%s,replica=%s}", lbls, replica)] = 144
@@ -270,6 +271,7 @@ func TestImportCorruptBlocks(t *testing.T) {
 	}
 	config := filepath.Join(t.TempDir(), "bucket.yml")
 	require.NoError(t, os.WriteFile(config, s3.Config, 0o600))
+	// A truncated download must be retried, not reported as corruption.
 	s3.TruncateResponses("/chunks/000001", 2)
 
 	want := map[string]int{"15 intact{}": 144, "16 intact{}": 144, "16 input{}": 12}
@@ -285,7 +287,7 @@ func TestImportCorruptBlocks(t *testing.T) {
 	}
 }
 
-// interruptingBucket cancels the import just before or after the nth manifest upload.
+// interruptingBucket cancels the import just before or after the manifest upload that brings remaining to 0.
 type interruptingBucket struct {
 	objstore.Bucket
 	remaining int
@@ -316,7 +318,7 @@ func TestImportResume(t *testing.T) {
 	reference := newTestEnv(t)
 	require.NoError(t, reference.run(source, ""))
 	want := reference.objects()
-	require.Len(t, want, 5*3)
+	require.Len(t, want, 5*3, "want a manifest, a series table and a data file for each of 5 days")
 	for _, after := range []bool{false, true} {
 		env := newTestEnv(t)
 		var err error
@@ -350,7 +352,7 @@ func TestImportIndependentOfBlockBoundaries(t *testing.T) {
 		}
 		files = append(files, objects)
 	}
-	require.Len(t, files[0], 3*2)
+	require.Len(t, files[0], 3*2, "want a series table and a data file for each of 3 days")
 	require.Equal(t, files[0], files[1])
 	require.Equal(t, files[0], files[2])
 }
@@ -380,5 +382,5 @@ func TestImportAfterTombstone(t *testing.T) {
 	require.NoError(t, env.run(source, ""))
 	require.Zero(t, countMasked())
 	addTombstone()
-	require.Equal(t, 2, countMasked())
+	require.Equal(t, 2, countMasked(), "a tombstone created after the import must apply to both days")
 }

@@ -35,14 +35,14 @@ const (
 type dayPlan struct {
 	from, to int64 // Half-open, in Unix milliseconds.
 	blocks   []*sourceBlock
-	sources  []ulid.ULID
-	bytes    int64 // Input size, prorated by overlap with the day.
+	sources  []ulid.ULID // Union of the blocks' compaction sources.
+	bytes    int64       // Input size, prorated by overlap with the day.
 }
 
 // plan describes the work of an import. Days are ordered newest first.
 type plan struct {
 	days            []dayPlan
-	existing        int     // Number of days already imported.
+	existingDays    int     // Number of days already imported.
 	tooRecent       []int64 // Start times of days that may still receive blocks.
 	downsampledOnly []int64 // Start times of days without raw data.
 	skipped         map[skipReason][]*sourceBlock
@@ -78,7 +78,7 @@ func newPlan(blocks []*sourceBlock, existing []*block.Manifest, now time.Time) p
 		case now.Sub(time.UnixMilli(d.to)) < minDayAge:
 			p.tooRecent = append(p.tooRecent, from)
 		case slices.ContainsFunc(existing, func(m *block.Manifest) bool { return coversDay(m, d) }):
-			p.existing++
+			p.existingDays++
 		default:
 			p.days = append(p.days, d)
 		}
@@ -130,7 +130,6 @@ func dayStarts(blocks []*sourceBlock) []int64 {
 	return slices.SortedFunc(maps.Keys(starts), func(a, b int64) int { return cmp.Compare(b, a) })
 }
 
-// midnight rounds t down to the start of its UTC day.
 func midnight(t int64) int64 { return t - ((t%dayMillis)+dayMillis)%dayMillis }
 
 func planDay(blocks []*sourceBlock, from int64) dayPlan {
@@ -149,7 +148,6 @@ func planDay(blocks []*sourceBlock, from int64) dayPlan {
 	return d
 }
 
-// coversDay reports whether m already contains all sources of d.
 func coversDay(m *block.Manifest, d dayPlan) bool {
 	return m.From == d.from && m.To == d.to && containsAll(m.Sources, d.sources)
 }

@@ -20,7 +20,8 @@ var baseTime = time.Date(2025, 6, 15, 0, 0, 0, 0, time.UTC)
 
 func testULID(n int) ulid.ULID { return ulid.ULID{6: byte(n)} }
 
-// testBlock returns TSDB block n, covering [from, to) in hours since baseTime.
+// testBlock returns TSDB block n, covering [from, to) in hours since baseTime. It is 1000 bytes in size and was
+// compacted from the blocks numbered in sources, if any.
 func testBlock(n, from, to int, sources ...int) *sourceBlock {
 	b := &sourceBlock{Meta: &bucket.Meta{BlockMeta: tsdb.BlockMeta{
 		ULID:    testULID(n),
@@ -59,7 +60,8 @@ func markCorrupt(b *sourceBlock) { b.skip = skipCorrupt }
 
 func markDownsampled(b *sourceBlock) { b.Thanos.Downsample.Resolution = 300_000 }
 
-// format renders each day as "DAY: BLOCKS of NUM_SOURCES", followed by the skipped days and blocks.
+// format renders each day as, for example, "15: 1 2 of 3": June 15 is built from blocks 1 and 2, which have 3
+// compaction sources in total. The skipped days and blocks follow.
 func (p *plan) format() string {
 	numbers := func(blocks []*sourceBlock) string {
 		var all []string
@@ -80,8 +82,8 @@ func (p *plan) format() string {
 	for _, from := range p.downsampledOnly {
 		lines = append(lines, cliutil.Day(from)[8:]+": no raw data")
 	}
-	if p.existing > 0 {
-		lines = append(lines, fmt.Sprintf("existing: %d", p.existing))
+	if p.existingDays > 0 {
+		lines = append(lines, fmt.Sprintf("existing: %d", p.existingDays))
 	}
 	for reason, blocks := range p.skipped {
 		lines = append(lines, fmt.Sprintf("%s: %s", reason, numbers(blocks)))
@@ -102,7 +104,7 @@ func TestPlan(t *testing.T) {
 	for name, c := range map[string]struct {
 		blocks   []*sourceBlock
 		existing []*block.Manifest
-		hours    int // Current time since baseTime; 0 means a year later.
+		nowHours int // Current time since baseTime; 0 means a year later.
 		want     string
 	}{
 		"single day": {blocks: []*sourceBlock{testBlock(1, 0, 2), testBlock(2, 2, 4)}, want: "15: 1 2 of 2"},
@@ -118,11 +120,11 @@ func TestPlan(t *testing.T) {
 		},
 		"before 1970": {blocks: []*sourceBlock{testBlock(1, -24*30000, -24*30000+2)}, want: "27: 1 of 1"},
 		"day too recent": {
-			blocks: []*sourceBlock{testBlock(1, 0, 48)}, hours: 26,
+			blocks: []*sourceBlock{testBlock(1, 0, 48)}, nowHours: 26,
 			want: "15: too recent; 16: too recent",
 		},
 		"day just old enough": {
-			blocks: []*sourceBlock{testBlock(1, 0, 48)}, hours: 27,
+			blocks: []*sourceBlock{testBlock(1, 0, 48)}, nowHours: 27,
 			want: "15: 1 of 1; 16: too recent",
 		},
 		"superseded blocks": {
@@ -163,8 +165,8 @@ func TestPlan(t *testing.T) {
 		},
 	} {
 		now := baseTime.AddDate(1, 0, 0)
-		if c.hours > 0 {
-			now = baseTime.Add(time.Duration(c.hours) * time.Hour)
+		if c.nowHours > 0 {
+			now = baseTime.Add(time.Duration(c.nowHours) * time.Hour)
 		}
 		p := newPlan(c.blocks, c.existing, now)
 		if got := p.format(); got != c.want {
@@ -173,6 +175,7 @@ func TestPlan(t *testing.T) {
 	}
 }
 
+// The peak is the size of the downloaded blocks plus the estimated output of the days in progress.
 func TestPeakDiskUsage(t *testing.T) {
 	blocks := []*sourceBlock{testBlock(1, 0, 48), testBlock(2, 0, 24), testBlock(3, 24, 48), testBlock(4, 72, 96)}
 	p := newPlan(blocks, nil, baseTime.AddDate(1, 0, 0))

@@ -10,7 +10,6 @@ import (
 	"github.com/varvedb/varve/pkg/cliutil"
 )
 
-// progress tracks and prints the progress of an import.
 type progress struct {
 	printer *cliutil.Progress
 

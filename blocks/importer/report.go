@@ -38,11 +38,11 @@ func (im *importer) printSummary() {
 }
 
 func (im *importer) printSkipped() {
-	if im.existing > 0 {
-		im.printf("already imported: %s", cliutil.Plural(im.existing, "day"))
+	if im.existingDays > 0 {
+		im.printf("already imported: %s", cliutil.Plural(im.existingDays, "day"))
 	}
 	if im.manifestErr != nil {
-		im.printf("ignored unreadable blocks in the destination: %v", im.manifestErr)
+		im.printf("ignored corrupt blocks in the destination when checking for imported days: %v", im.manifestErr)
 	}
 	for _, reason := range slices.Sorted(maps.Keys(im.plan.skipped)) {
 		blocks := im.plan.skipped[reason]
@@ -61,12 +61,12 @@ func (im *importer) printSkipped() {
 		im.printf("skipped: %v", err)
 	}
 	for _, from := range im.plan.tooRecent {
-		im.printf("skipped: %s (import it at least %.0f hours after the day ends)",
+		im.printf("skipped: %s (too recent; run the import again at least %.0f hours after the day ends)",
 			cliutil.Day(from), minDayAge.Hours())
 	}
 	if hasWAL(im.Source) {
 		end := int64(0)
-		for _, b := range im.known {
+		for _, b := range im.sourceBlocks {
 			end = max(end, b.MaxTime)
 		}
 		im.printf("skipped: samples after %s (still in the Prometheus WAL)", cliutil.Time(end))

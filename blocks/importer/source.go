@@ -151,7 +151,7 @@ func inspectBlock(ctx context.Context, source *bucket.Client, id ulid.ULID) (*so
 func (b *sourceBlock) sumFileSizes(ctx context.Context, source *bucket.Client) error {
 	files, err := bucket.ListTSDBFiles(ctx, source, b.Meta)
 	for _, f := range files {
-		if f.SizeBytes == 0 {
+		if f.SizeBytes == 0 { // Not recorded in meta.json.
 			attrs, err := source.Attributes(ctx, path.Join(b.ULID.String(), f.RelPath))
 			if err != nil {
 				return fmt.Errorf("stat %s of block %s: %w", f.RelPath, b.ULID, err)

@@ -22,7 +22,7 @@ type Expiry struct {
 	Resolution    string    `json:"resolution"`
 	From          time.Time `json:"from"`
 	To            time.Time `json:"to"`
-	FirstDeletion time.Time `json:"first_deletion"`
+	FirstDeletion time.Time `json:"first_deletion"` // When the oldest of this data may be deleted.
 	LastDeletion  time.Time `json:"last_deletion"`
 	Bytes         int64     `json:"bytes"` // Estimated.
 }
@@ -86,7 +86,7 @@ func (inv *Inventory) Expired(
 	return rows, nil
 }
 
-// reclaimableBytes estimates the size of the data in m that filter masks, memoizing results in cache. It assumes that
+// reclaimableBytes estimates the size of the data in m that filter hides, memoizing results in cache. It assumes that
 // all days of a monthly block have the same size.
 func (inv *Inventory) reclaimableBytes(
 	ctx context.Context, r *scan.Reader, m *block.Manifest, filter block.Filter, cache map[string]int64,

@@ -19,8 +19,8 @@ import (
 type Inventory struct {
 	Manifests []*block.Manifest // Sorted by start time; includes corrupt manifests.
 
-	tenant         string
-	withTombstones []*block.Manifest // Split into days, with unapplied tombstones attached.
+	tenant    string
+	allBlocks []*block.Manifest // Like Manifests, but split into days and with pending tombstones attached.
 }
 
 // Load lists a tenant's blocks. If prev is not nil, its manifests are reused instead of being read again.
@@ -38,7 +38,7 @@ func Load(ctx context.Context, bkt objstore.BucketReader, tenant string, prev *I
 	if err != nil && series.KindOf(err) != series.Corrupt {
 		return nil, err
 	}
-	inv.withTombstones = slices.Concat(inv.Manifests, downsampled)
+	inv.allBlocks = slices.Concat(inv.Manifests, downsampled)
 	for _, m := range downsampled {
 		if !slices.Contains(inv.Manifests, m.Stored()) {
 			inv.Manifests = append(inv.Manifests, m.Stored())
@@ -68,7 +68,7 @@ func resolutionName(m *block.Manifest) string {
 	return cmp.Or(res.Name, "unknown")
 }
 
-// LiveSet returns the live set of the named resolution.
+// LiveSet classifies the blocks of a resolution ("raw", "5m" or "1h") as live, that is, not superseded, or unreadable.
 func (inv *Inventory) LiveSet(resolution string) catalog.LiveSet {
 	otherResolution := func(m *block.Manifest) bool { return resolutionName(m) != resolution }
 	blocks := slices.DeleteFunc(inv.splitDays(), otherResolution)
@@ -82,7 +82,7 @@ const (
 	stateCorrupt    = "corrupt"
 )
 
-// states returns the state of each block. The deduplicated version of a live block is also live.
+// states returns the state of each block. A deduplicated copy of a live block also counts as live, as queries use it.
 func (inv *Inventory) states(replicaLabels []string) map[*block.Manifest]string {
 	states, seen := map[*block.Manifest]string{}, map[string]bool{}
 	for _, m := range inv.Manifests {

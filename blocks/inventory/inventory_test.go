@@ -24,9 +24,9 @@ const tenant = "acme"
 
 func replicaLabels(string) []string { return []string{"replica"} }
 
-// ship uploads a 2h block with two HA replicas.
-func ship(t *testing.T, bkt *bucket.Client, from time.Time) {
-	buildtest.Ship(t, bkt, tenant, blocktest.Write(t, func(app storage.AppenderV2) {
+// upload writes a 2h block with two HA replicas to the bucket.
+func upload(t *testing.T, bkt *bucket.Client, from time.Time) {
+	buildtest.Upload(t, bkt, tenant, blocktest.Write(t, func(app storage.AppenderV2) {
 		for _, replica := range []string{"a", "b"} {
 			for n := range int64(120) {
 				ls := labels.FromStrings("__name__", "up", "replica", replica)
@@ -37,13 +37,13 @@ func ship(t *testing.T, bkt *bucket.Client, from time.Time) {
 	}))
 }
 
-// Compaction supersedes its inputs, which verification then ignores.
+// After compaction, the input blocks are listed as superseded, and verification skips them.
 func TestBlockStates(t *testing.T) {
 	bkt, err := bucket.OpenDir(t.TempDir())
 	require.NoError(t, err)
 	day := time.Date(2026, 3, 1, 0, 0, 0, 0, time.UTC)
-	ship(t, bkt, day)
-	ship(t, bkt, day.Add(2*time.Hour))
+	upload(t, bkt, day)
+	upload(t, bkt, day.Add(2*time.Hour))
 	cfg := compactor.DefaultConfig(2 * time.Hour)
 	cfg.Dir = t.TempDir()
 	c, err := compactor.New(cfg, compactor.Options{
@@ -52,8 +52,9 @@ func TestBlockStates(t *testing.T) {
 	require.NoError(t, err)
 	for c.RunOnce(t.Context()) {
 	}
-	ship(t, bkt, day.AddDate(0, 0, 1))
+	upload(t, bkt, day.AddDate(0, 0, 1))
 
+	// rows formats each block as "day time resolution, HA replicas, state".
 	rows := func() (rows []string) {
 		inv, err := inventory.Load(t.Context(), bkt, tenant, nil)
 		require.NoError(t, err)
@@ -75,10 +76,11 @@ func TestBlockStates(t *testing.T) {
 		}
 		corrupt, err := v.Verify(t.Context(), tenant)
 		require.NoError(t, err)
-		require.Equal(t, 5, v.Blocks)
+		require.Equal(t, 5, v.Blocks, "must verify all blocks except the two superseded ones")
 		return corrupt
 	}
 	dir := filepath.Join(bkt.LocalDir, "__varve__/blocks", tenant)
+	// Deleting the files of a superseded block goes unnoticed, but a truncated live manifest is reported.
 	require.NoError(t, os.RemoveAll(filepath.Join(dir, "2026-03-01T02-00-00.000")))
 	require.Empty(t, verify())
 	last, err := filepath.Glob(filepath.Join(dir, "manifests/2026-03-02*"))

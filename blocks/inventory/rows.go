@@ -21,7 +21,7 @@ type Tenant struct {
 	From    time.Time `json:"from,omitzero"`
 	To      time.Time `json:"to,omitzero"`
 	Blocks  int       `json:"blocks"`
-	Samples int64     `json:"samples"` // In live raw blocks, counting each unmerged replica.
+	Samples int64     `json:"samples"` // In live raw blocks. Each ingester's copy counts until they are merged.
 	Bytes   int64     `json:"bytes"`   // Includes superseded blocks.
 }
 
@@ -80,7 +80,7 @@ var BlockHeaders = []string{
 	"FROM", "TO", "RESOLUTION", "SERIES", "SAMPLES", "BYTES", "B/SAMPLE", "HA REPLICAS", "STATE",
 }
 
-// Block describes a block in the bucket.
+// Block is a row of the block listing.
 type Block struct {
 	Name           string    `json:"name"` // Manifest object name.
 	From           time.Time `json:"from"`
@@ -91,7 +91,7 @@ type Block struct {
 	Bytes          int64     `json:"bytes"`
 	BytesPerSample float64   `json:"bytes_per_sample"`
 	HAReplicas     string    `json:"ha_replicas"` // "none", "separate", "deduplicated", or "-" if unknown.
-	State          string    `json:"state"`
+	State          string    `json:"state"`       // "live", "superseded" or "corrupt".
 }
 
 // Cells formats the row for table output.

@@ -13,13 +13,13 @@ import (
 // TombstoneHeaders are the table headers for Tombstone rows.
 var TombstoneHeaders = []string{"CREATED", "SERIES", "FROM", "TO", "STATE"}
 
-// Tombstone describes a tombstone and the progress of purging it.
+// Tombstone is a report row that shows a delete request and how far the removal of its samples has progressed.
 type Tombstone struct {
 	Created time.Time `json:"created"`
 	Series  string    `json:"series"`
 	From    time.Time `json:"from,omitzero"` // Zero if unbounded.
 	To      time.Time `json:"to"`
-	// Live and Superseded count the blocks in each state that still contain matching data.
+	// Live and Superseded count the blocks, in use and awaiting deletion respectively, that still have matching data.
 	Live       int `json:"live_blocks"`
 	Superseded int `json:"superseded_blocks"`
 }
@@ -28,14 +28,14 @@ type Tombstone struct {
 func (t Tombstone) Cells() []string {
 	state := "purged"
 	if t.Live > 0 {
-		state = "masked; " + cliutil.Plural(t.Live, "block") + " to rewrite"
+		state = "hidden from queries; " + cliutil.Plural(t.Live, "block") + " to rewrite"
 	} else if t.Superseded > 0 {
 		state = "rewritten; superseded blocks remain until --compactor.deletion-delay elapses"
 	}
 	return []string{timeCell(t.Created), t.Series, timeCell(t.From), timeCell(t.To), state}
 }
 
-// Tombstone returns the purge status of t. It reads block metadata from the bucket.
+// Tombstone returns the report row for t. It reads block metadata from the bucket.
 func (inv *Inventory) Tombstone(
 	ctx context.Context, r *scan.Reader, t *block.Tombstone, replicaLabels []string,
 ) (Tombstone, error) {
@@ -45,7 +45,7 @@ func (inv *Inventory) Tombstone(
 	}
 	affected := map[string]bool{}
 	sameID := func(o *block.Tombstone) bool { return o.ID == t.ID }
-	for _, m := range inv.withTombstones {
+	for _, m := range inv.allBlocks {
 		if affected[m.Name()] || !slices.ContainsFunc(m.MaskingTombstones(nil), sameID) {
 			continue
 		}

@@ -18,9 +18,9 @@ import (
 // UsageHeaders are the table headers for Usage rows.
 var UsageHeaders = []string{"DAY", "METRIC", "SERIES", "SAMPLES", "BYTES", "B/SAMPLE"}
 
-// Usage is the storage used by a metric in one day, or in one month for monthly blocks. It counts each unmerged
-// ingester replica but not the additional deduplicated version of a block. In downsampled blocks, each aggregate counts
-// as one sample.
+// Usage is the storage used by a metric in one day, or in one month for monthly blocks. It counts every ingester's copy
+// until they are merged, but not the additional deduplicated version of a block. In downsampled blocks, each aggregate
+// counts as one sample.
 type Usage struct {
 	Day            string  `json:"day"`
 	Metric         string  `json:"metric"`
@@ -88,7 +88,6 @@ func (inv *Inventory) Usage(ctx context.Context, r *scan.Reader, resolution, per
 	return rows, nil
 }
 
-// measure fills in the totals for u.Metric across blocks.
 func (inv *Inventory) measure(ctx context.Context, r *scan.Reader, blocks []*block.Manifest, u *Usage) error {
 	matchers := block.MetricSelector(u.Metric)
 	sources, err := r.Sources(ctx, inv.tenant, matchers, scan.FullRanges(blocks), math.MinInt64, scan.MaxTime, false)
@@ -118,7 +117,7 @@ func countSamples(ctx context.Context, src *scan.Source, rr scan.RowRange) (int6
 		return src.CountSamples(ctx, rr)
 	case src.RowType == encoding.AggregateRows:
 		return int64(rr.N), nil
-	case src.Scale != encoding.ChunkScale: // Boundary samples or value distributions.
+	case src.Scale != encoding.ChunkScale: // Other downsampled rows repeat data that the aggregates cover.
 		return 0, nil
 	}
 	cursor := src.Cursor(ctx)

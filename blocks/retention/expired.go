@@ -9,9 +9,9 @@ import (
 	"github.com/varvedb/varve/blocks/downsample"
 )
 
-// period returns the retention period for a resolution, or 0 if it is not retained. The coarsest resolution is cheap,
-// so it is kept as long as any other. One block then contains all of a day's series, whichever rules apply to them and
-// however the rules change.
+// period returns the retention period for a resolution, or 0 if it is not retained. The coarsest resolution is cheap to
+// store, so it gets the rule's longest period. Its block therefore has every series that still exists at any
+// resolution, even after the rules change.
 func (r *Rule) period(resolution int64) time.Duration {
 	if resolution != downsample.Coarsest().Width {
 		return r.periods[resolution]
@@ -25,8 +25,8 @@ func (r *Rule) pastRetention(resolution, to int64, now time.Time) bool {
 	return period != forever && !now.Before(time.UnixMilli(to).Add(period))
 }
 
-// expired returns a filter that masks the expired series of m, or nil if there are none. A series expires only once
-// every coarser resolution that its rule still retains is present in downsampled.
+// expired returns a filter that hides the expired series of m, or nil if there are none. A series expires only after it
+// has been downsampled to every coarser resolution that its rule still retains.
 func (rules Rules) expired(m *block.Manifest, downsampled []*block.Manifest, now time.Time) block.Filter {
 	if m.Resolution < 0 {
 		return nil // Corrupt manifest with unknown resolution.
@@ -38,7 +38,7 @@ func (rules Rules) expired(m *block.Manifest, downsampled []*block.Manifest, now
 	return f
 }
 
-// ExpiredByRule returns one filter per rule, masking the series of m that have expired under that rule.
+// ExpiredByRule returns one filter per rule, hiding the series of m that have expired under that rule.
 func (rules Rules) ExpiredByRule(m *block.Manifest, downsampled []*block.Manifest, now time.Time) []block.Filter {
 	f := rules.filter(m, downsampled, now)
 	filters := make([]block.Filter, len(rules))
@@ -51,7 +51,6 @@ func (rules Rules) ExpiredByRule(m *block.Manifest, downsampled []*block.Manifes
 	return filters
 }
 
-// filter returns a filter with one clause per rule.
 func (rules Rules) filter(m *block.Manifest, downsampled []*block.Manifest, now time.Time) (f block.Filter) {
 	for _, r := range rules {
 		hidden := r.pastRetention(m.Resolution, m.To, now) && r.isDownsampled(m, downsampled, f, now)
@@ -60,8 +59,8 @@ func (rules Rules) filter(m *block.Manifest, downsampled []*block.Manifest, now 
 	return f
 }
 
-// DeletionTime returns the earliest time at which the series of m that r expires may be deleted, given that the rules
-// last changed at since.
+// DeletionTime returns the earliest time at which the series of m that expire under r may be deleted. since is the time
+// of the last rule change.
 func (r *Rule) DeletionTime(m *block.Manifest, since time.Time) time.Time {
 	expiry := time.UnixMilli(m.Stored().To).Add(r.period(m.Resolution))
 	if since.After(expiry) {
@@ -88,7 +87,7 @@ func (r *Rule) isDownsampled(
 	return true
 }
 
-// mayHaveExpired reports whether earlier rules may have removed series that match r from the downsampled block m.
+// mayHaveExpired reports whether past retention runs may have removed series governed by r from block m.
 func (r *Rule) mayHaveExpired(m *block.Manifest, preceding block.Filter) bool {
 	for _, f := range m.Expired {
 		for _, c := range f {
@@ -104,14 +103,14 @@ func (r *Rule) mayHaveExpired(m *block.Manifest, preceding block.Filter) bool {
 	return false
 }
 
-// Apply returns blocks with the series that have expired by now masked. It does not modify its arguments.
+// Apply returns blocks with the series that have expired by now hidden. It does not modify its arguments.
 func (rules Rules) Apply(blocks, downsampled []*block.Manifest, now time.Time) []*block.Manifest {
 	if len(rules) == 0 {
 		return blocks
 	}
-	masked := make([]*block.Manifest, 0, len(blocks))
+	filtered := make([]*block.Manifest, 0, len(blocks))
 	for _, m := range blocks {
-		masked = append(masked, m.Without(rules.expired(m, downsampled, now)))
+		filtered = append(filtered, m.Without(rules.expired(m, downsampled, now)))
 	}
-	return masked
+	return filtered
 }

@@ -22,8 +22,8 @@ func TestExpired(t *testing.T) {
 		}
 	}
 	raw, res5m, res1h := manifest(0, 1), manifest(5*time.Minute, 1), manifest(time.Hour, 1)
-	outdated := manifest(time.Hour, 2)
-	masks := func(f block.Filter, name, job string) bool {
+	outdated := manifest(time.Hour, 2) // Built from a different TSDB block than raw.
+	hides := func(f block.Filter, name, job string) bool {
 		clauses := f.Restrict([]*labels.Matcher{
 			labels.MustNewMatcher(labels.MatchEqual, "__name__", name), labels.MustNewMatcher(labels.MatchEqual, "job", job),
 		})
@@ -48,14 +48,14 @@ func TestExpired(t *testing.T) {
 	} {
 		now := time.UnixMilli(0).Add(time.Duration(1+c.age) * day)
 		f := rules.expired(c.manifest, c.downsampled, now)
-		require.Equal(t, c.wantExpired, masks(f, "x", "a"), c.name)
-		require.False(t, masks(f, "x", "c"), "no rule matches")
+		require.Equal(t, c.wantExpired, hides(f, "x", "a"), c.name)
+		require.False(t, hides(f, "x", "c"), "a series that matches no rule must not expire")
 		if c.manifest == raw {
-			require.False(t, masks(f, "x", "b"), "retained forever")
+			require.False(t, hides(f, "x", "b"), "raw samples of job b must be retained forever")
 		}
 		f = rules.Deletable(c.manifest, c.downsampled, now.Add(-time.Hour), now)
-		require.Empty(t, f, "rules changed within the grace period")
+		require.Empty(t, f, "nothing may be deleted within the grace period after a rule change")
 		f = rules.Deletable(c.manifest, c.downsampled, time.Time{}, now.Add(GracePeriod))
-		require.Equal(t, c.wantExpired, masks(f, "x", "a"), c.name)
+		require.Equal(t, c.wantExpired, hides(f, "x", "a"), c.name)
 	}
 }

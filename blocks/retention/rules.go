@@ -1,8 +1,8 @@
 // Package retention parses retention rules, decides which series have expired at each resolution, and records rule
 // changes in the bucket.
 //
-// Data does not expire before the coarser resolutions that should outlive it exist. Expired data is masked immediately
-// but becomes deletable only after GracePeriod. Callers supply the current time.
+// Data expires only after it has been downsampled to the coarser resolutions that are kept longer. Expired data is
+// hidden from queries immediately but can be deleted only after GracePeriod. Callers supply the current time.
 package retention
 
 import (
@@ -76,7 +76,7 @@ func parse(text string) (r Rule, pos int, err error) {
 		pos += len(part) + 1
 	}
 	if _, ok := r.periods[0]; !ok {
-		return r, end, errors.New("missing raw retention period, such as raw 30d: recent data is not downsampled")
+		return r, end, errors.New("missing raw retention period, such as raw 30d; every rule needs one")
 	}
 	return r, pos, nil
 }
@@ -101,7 +101,7 @@ func selectorEnd(text string, start int) int {
 	return len(text)
 }
 
-// parsePeriod adds a pair such as "1h 2y" to r.Periods.
+// parsePeriod adds a resolution and its period, such as "1h 2y", to r.periods.
 func (r *Rule) parsePeriod(fields []string) error {
 	if len(fields) != 2 {
 		return errors.New("expected a resolution and a period, such as 1h 2y")

@@ -12,21 +12,22 @@ import (
 )
 
 // Cursor reads rows from a Source. It is not safe for concurrent use. Time bounds are inclusive Unix milliseconds.
+// "Unmasked" rows are those that no tombstone has deleted.
 type Cursor struct {
-	ctx     context.Context
-	src     *Source
-	columns *encoding.Cursor
-	times   []int64
-	values  []int64
-	starts  []int64
-	first   int64 // The last readTimes call selected rows [first, first+n).
-	n       int
+	ctx      context.Context
+	src      *Source
+	columns  *encoding.Cursor
+	times    []int64
+	values   []int64
+	starts   []int64
+	firstRow int64 // The last readTimes call selected rows [firstRow, firstRow+numRows).
+	numRows  int
 }
 
 // Cursor returns a new cursor over the source.
 func (s *Source) Cursor(ctx context.Context) *Cursor {
 	c := &Cursor{ctx: ctx, src: s}
-	if c.columns, _ = s.r.cursors.Get().(*encoding.Cursor); c.columns == nil {
+	if c.columns, _ = s.reader.cursors.Get().(*encoding.Cursor); c.columns == nil {
 		c.columns = &encoding.Cursor{}
 	}
 	c.columns.Reset(s.File, s.readerAt)
@@ -36,7 +37,7 @@ func (s *Source) Cursor(ctx context.Context) *Cursor {
 // Close releases the cursor's buffers for reuse. Calling it is optional.
 func (c *Cursor) Close() {
 	c.columns.Reset(c.src.File, nil)
-	c.src.r.cursors.Put(c.columns)
+	c.src.reader.cursors.Put(c.columns)
 	c.columns = nil
 }
 
@@ -46,11 +47,11 @@ func (c *Cursor) read(column encoding.Column, dst []int64, first int64, n int) (
 	if err == nil {
 		return values, nil
 	}
-	isRetry := false // The first call only reports the failure above.
-	return values, c.src.readError(c.ctx, c.src.r.retryCorrupt(c.src.object, c.src.fileSize, func() error {
+	isRetry := false // Treat the failed read above as retryCorrupt's first attempt.
+	return values, c.src.readError(c.ctx, c.src.reader.retryCorrupt(c.src.object, c.src.fileSize, func() error {
 		if isRetry {
 			// Discard page locations, which may be corrupt.
-			c.columns.Reset(c.src.File, c.src.r.objects.At(c.ctx, c.src.object, c.src.fileSize))
+			c.columns.Reset(c.src.File, c.src.reader.objects.At(c.ctx, c.src.object, c.src.fileSize))
 			values, err = c.columns.Read(column, dst, first, int64(n))
 		}
 		isRetry = true
@@ -64,14 +65,14 @@ func (c *Cursor) Samples(rr RowRange, mint, maxt int64, times, values []int64) (
 	if times, err = c.readTimes(rr, mint, maxt, times); err != nil {
 		return times, values, err
 	}
-	values, err = c.read(encoding.Value, values, c.first, c.n)
+	values, err = c.read(encoding.Value, values, c.firstRow, c.numRows)
 	return times, values, err
 }
 
-// readTimes appends the timestamps of rr in [mint, maxt] and records their rows in c.first and c.n.
+// readTimes appends the timestamps of rr in [mint, maxt] and records their rows in c.firstRow and c.numRows.
 func (c *Cursor) readTimes(rr RowRange, mint, maxt int64, times []int64) (_ []int64, err error) {
 	start := len(times)
-	c.n = 0
+	c.numRows = 0
 	if times, err = c.read(encoding.Time, times, rr.First, int(rr.N)); err != nil {
 		return times[:start], err
 	}
@@ -82,7 +83,7 @@ func (c *Cursor) readTimes(rr RowRange, mint, maxt int64, times []int64) (_ []in
 		end, _ := slices.BinarySearch(selected, maxt+1)
 		selected = selected[:copy(selected, selected[from:max(from, end)])]
 	}
-	c.first, c.n = rr.First+int64(from), len(selected)
+	c.firstRow, c.numRows = rr.First+int64(from), len(selected)
 	return times[:start+len(selected)], nil
 }
 
@@ -95,12 +96,12 @@ func (c *Cursor) Aggregates(rr RowRange, mint, maxt int64, dst *downsample.Aggre
 	for _, column := range c.src.scanRange.Columns {
 		switch physical := c.src.PhysicalColumn(column); {
 		case physical < 0:
-			dst.Columns[column] = append(dst.Columns[column], make([]int64, c.n)...)
+			dst.Columns[column] = append(dst.Columns[column], make([]int64, c.numRows)...)
 		case physical != column && slices.Contains(c.src.scanRange.Columns, physical):
 			// Copy instead of rewinding to decode the column again.
 			dst.Columns[column] = append(dst.Columns[column], dst.Columns[physical][start:]...)
 		default:
-			if dst.Columns[column], err = c.read(physical, dst.Columns[column], c.first, c.n); err != nil {
+			if dst.Columns[column], err = c.read(physical, dst.Columns[column], c.firstRow, c.numRows); err != nil {
 				return err
 			}
 		}
@@ -120,8 +121,8 @@ func (c *Cursor) Aggregates(rr RowRange, mint, maxt int64, dst *downsample.Aggre
 	return nil
 }
 
-// Distribution replaces dst with the unmasked value distributions of rr that overlap [mint, maxt]. Unless intervals is
-// set, dst.Intervals is filled with zeros.
+// Distribution replaces dst with the unmasked value distributions (daily counts of each value) of rr that overlap
+// [mint, maxt]. Unless intervals is set, dst.Intervals is filled with zeros.
 func (c *Cursor) Distribution(rr RowRange, mint, maxt int64, intervals bool, dst *downsample.Distribution) (err error) {
 	cols := [][]int64{dst.Ends[:0], dst.Values[:0], dst.Counts[:0], dst.Intervals[:0]}
 	if cols[0], err = c.readTimes(rr, mint, maxt, cols[0]); err != nil {
@@ -129,8 +130,8 @@ func (c *Cursor) Distribution(rr RowRange, mint, maxt int64, intervals bool, dst
 	}
 	for i, column := range []encoding.Column{encoding.Value, encoding.Count, encoding.Interval} {
 		if column == encoding.Interval && !intervals {
-			cols[i+1] = append(cols[i+1], make([]int64, c.n)...)
-		} else if cols[i+1], err = c.read(column, cols[i+1], c.first, c.n); err != nil {
+			cols[i+1] = append(cols[i+1], make([]int64, c.numRows)...)
+		} else if cols[i+1], err = c.read(column, cols[i+1], c.firstRow, c.numRows); err != nil {
 			return err
 		}
 	}
@@ -143,14 +144,14 @@ func (c *Cursor) Distribution(rr RowRange, mint, maxt int64, intervals bool, dst
 // Histograms appends the unmasked downsampled histograms of rr within the scan range to dst.
 func (c *Cursor) Histograms(rr RowRange, dst []downsample.Point) ([]downsample.Point, error) {
 	s, start := c.src, len(dst)
-	err := s.r.retryCorrupt(s.object, s.fileSize, func() error {
+	err := s.reader.retryCorrupt(s.object, s.fileSize, func() error {
 		dst = dst[:start]
 		return s.EachChunk(s.readerAt, rr.First, int64(rr.N), func(b []byte) (err error) {
 			dst, err = downsample.DecodePoints(dst, b)
 			return err
 		})
 	})
-	gaps := s.gaps(rr.Row)
+	gaps := s.maskedRanges(rr.Row)
 	kept := slices.DeleteFunc(dst[start:], func(p downsample.Point) bool {
 		return p.T < s.scanRange.TimeRange.From || p.T >= s.scanRange.TimeRange.To ||
 			slices.ContainsFunc(gaps, s.rowInterval(downsample.IntervalEnd(p.T, s.width())).Overlaps)
@@ -178,10 +179,10 @@ func (c *Cursor) points(rr RowRange, mint, maxt int64, dst []promql.FPoint) (_ [
 // startTimestamps returns the start timestamps for the last points call, or nil if there are none. The result is valid
 // until the next call.
 func (c *Cursor) startTimestamps() (_ []int64, err error) {
-	if !c.src.HasStarts || c.n == 0 {
+	if !c.src.HasStarts || c.numRows == 0 {
 		return nil, nil
 	}
-	c.starts, err = c.read(encoding.Start, c.starts[:0], c.first, c.n)
+	c.starts, err = c.read(encoding.Start, c.starts[:0], c.firstRow, c.numRows)
 	return c.starts, err
 }
 
@@ -191,7 +192,7 @@ func (c *Cursor) Rows(rr RowRange, dst [][]int64) (err error) {
 	dst[0], err = c.readTimes(rr, math.MinInt64, MaxTime, dst[0])
 	for i, column := range c.src.Columns() {
 		if i > 0 && err == nil {
-			dst[i], err = c.read(column, dst[i], c.first, c.n)
+			dst[i], err = c.read(column, dst[i], c.firstRow, c.numRows)
 		}
 	}
 	if err == nil {

@@ -4,5 +4,5 @@
 // is fetched a second time before its block is reported as corrupt.
 //
 // Reader.Sources resolves matchers to a Source for each metric and data file, and to a RowRange for each series in it.
-// A row mask is a []bool indexed by series table row. A nil mask selects all rows.
+// A row mask selects series: it is a []bool indexed by row of the block's series table. A nil mask selects all rows.
 package scan

@@ -28,7 +28,7 @@ func (c *chunk) Bytes() []byte {
 	return append(append(id[:], s.Metric...), s.manifest.Name()...)
 }
 
-// Encoding returns an encoding that is always re-encoded for clients, so Bytes is never sent as sample data.
+// Encoding returns an encoding that Varve always converts for clients, so Bytes is never sent as sample data.
 func (c *chunk) Encoding() chunkenc.Encoding {
 	isHistogram := func(rr RowRange) bool { return c.sel.sources[rr.Source].Scale == encoding.ChunkScale }
 	if slices.ContainsFunc(c.ranges, isHistogram) {
@@ -62,14 +62,13 @@ func (c *chunk) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
 	}
 	iters := []chunkenc.Iterator{floats}
 	// Clip histograms at maxt like floats. Otherwise Next would return samples that Seek does not.
-	gaps := append(c.sel.gaps(c.ranges), block.TimeRange{From: c.sel.maxt + 1, To: math.MaxInt64})
+	gaps := append(c.sel.maskedRanges(c.ranges), block.TimeRange{From: c.sel.maxt + 1, To: math.MaxInt64})
 	for _, h := range histograms {
 		iters = append(iters, MaskIterator(h.Iterator(nil), gaps))
 	}
 	return storage.ChainSampleIteratorFromIterators(nil, iters)
 }
 
-// errIterator is an empty iterator that reports a read error.
 type errIterator struct {
 	chunkenc.Iterator
 	err error

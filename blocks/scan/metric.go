@@ -15,8 +15,8 @@ import (
 // MetricSeries gives indexed access to one metric's series in one block. It is valid until its Querier is closed.
 type MetricSeries struct{ sel *selection }
 
-// SelectMetric returns a metric's series in series table order. It skips their labels, which are slower to read than
-// the samples. The querier must have exactly one block.
+// SelectMetric returns a metric's series in the order of the block's series table. It does not load their labels, which
+// are slower to read than the samples. The querier must have exactly one block.
 func (q *Querier) SelectMetric(ctx context.Context, metric string) (*MetricSeries, error) {
 	s := &selection{ctx: ctx, mint: q.mint, maxt: q.maxt, pos: -1}
 	ranges, err := s.find(q, block.MetricSelector(metric), true)
@@ -52,7 +52,7 @@ func (m *MetricSeries) Floats(i int, dst *FloatIterator) (hasHistograms bool, er
 	return len(histograms) > 0, err
 }
 
-// Samples replaces dst with the unmasked float samples of series i, keeping them as decimals where possible.
+// Samples replaces dst with the float samples of series i, applying tombstones and keeping decimals where possible.
 func (m *MetricSeries) Samples(i int, dst *downsample.Samples) (err error) {
 	s := m.sel
 	*dst = downsample.Samples{Times: dst.Times[:0], Values: dst.Values[:0]}

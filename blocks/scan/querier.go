@@ -18,16 +18,16 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Querier implements storage.Querier over blocks. It serves all reads that are not pushed down.
+// Querier implements storage.Querier over blocks. It serves the reads that pushdown does not evaluate on the columns.
 type Querier struct {
-	r           *Reader
+	reader      *Reader
 	tenant      string
 	blocks      []*block.Manifest
 	downsampled []*block.Manifest // See WithDownsampled.
 	mint, maxt  int64             // Inclusive, in Unix milliseconds.
 
-	mu   sync.Mutex // Guards open.
-	open []*selection
+	mu         sync.Mutex // Guards selections.
+	selections []*selection
 }
 
 // MaxTime is the largest supported inclusive end time. Adding 1 to it does not overflow.
@@ -36,7 +36,7 @@ const MaxTime = math.MaxInt64 - 1
 // Querier returns a querier for [mint, maxt], in Unix milliseconds. The blocks must be sorted by start time and may
 // contain duplicate samples.
 func (r *Reader) Querier(tenant string, blocks []*block.Manifest, mint, maxt int64) *Querier {
-	return &Querier{r: r, tenant: tenant, blocks: blocks, mint: mint, maxt: min(maxt, MaxTime)}
+	return &Querier{reader: r, tenant: tenant, blocks: blocks, mint: mint, maxt: min(maxt, MaxTime)}
 }
 
 // WithDownsampled adds downsampled blocks, sorted by start time, to series and label lookups. This keeps series
@@ -60,10 +60,10 @@ func (q *Querier) labelBlocks() []*block.Manifest {
 func (q *Querier) Close() error {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	for _, s := range q.open {
+	for _, s := range q.selections {
 		s.close()
 	}
-	q.open = nil
+	q.selections = nil
 	return nil
 }
 
@@ -176,7 +176,7 @@ func (q *Querier) metrics(
 ) error {
 	overlapping := block.Overlapping(blocks, q.mint, q.maxt+1)
 	if slices.ContainsFunc(matchers, isLabelMatcher) {
-		sources, ranges, err := q.r.Find(ctx, q.tenant, matchers, FullRanges(overlapping), q.mint, q.maxt, false)
+		sources, ranges, err := q.reader.Find(ctx, q.tenant, matchers, FullRanges(overlapping), q.mint, q.maxt, false)
 		for _, rr := range ranges {
 			add(sources[rr.Source].Metric)
 		}
@@ -192,7 +192,7 @@ func (q *Querier) metrics(
 	return nil
 }
 
-// eachTable calls f with the series table and row mask of each block that has matching series.
+// eachTable calls f with the series table of each block that has matching series, and a mask of the matching rows.
 func (q *Querier) eachTable(
 	ctx context.Context, blocks []*block.Manifest, matchers []*labels.Matcher, f func(*SeriesTable, []bool) error,
 ) error {
@@ -200,7 +200,7 @@ func (q *Querier) eachTable(
 		if len(m.Data) == 0 && m.Err() == nil {
 			continue // Fully expired.
 		}
-		t, err := q.r.SeriesTable(ctx, q.tenant, m)
+		t, err := q.reader.SeriesTable(ctx, q.tenant, m)
 		if err != nil {
 			return err
 		}
@@ -227,7 +227,7 @@ func (q *Querier) dedupWarnings(matchers []*labels.Matcher) (annos annotations.A
 			if slices.Contains(m.ReplicaLabels, matcher.Name) {
 				end := time.UnixMilli(m.To).UTC().Format(time.RFC3339)
 				return annos.Add(fmt.Errorf(
-					"HA replicas are stored deduplicated before %s and have no label %s", end, matcher.Name))
+					"HA deduplication has removed the label %s from stored data before %s", matcher.Name, end))
 			}
 		}
 	}

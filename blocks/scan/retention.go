@@ -25,7 +25,7 @@ func RetentionAnnotations(blocks []*block.Manifest, matchers []*labels.Matcher) 
 	return nil
 }
 
-// retainedRows returns the row mask without the rows that have expired for a metric.
+// retainedRows takes a mask of series table rows and clears those whose series have expired for the metric.
 func (t *SeriesTable) retainedRows(ctx context.Context, rows []bool, metric string) ([]bool, error) {
 	if len(t.manifest.Expired) == 0 {
 		return rows, nil
@@ -33,7 +33,7 @@ func (t *SeriesTable) retainedRows(ctx context.Context, rows []bool, metric stri
 	return t.FilterRows(ctx, rows, t.manifest.Hidden(block.MetricSelector(metric)))
 }
 
-// FilterRows returns the row mask without the rows that any filter hides. It does not modify rows.
+// FilterRows returns rows (nil for all) with the series that any filter hides cleared. It does not modify rows.
 func (t *SeriesTable) FilterRows(ctx context.Context, rows []bool, filters []block.Filter) ([]bool, error) {
 	for _, f := range filters {
 		visible := slices.Clone(rows)
@@ -60,7 +60,7 @@ func (t *SeriesTable) FilterRows(ctx context.Context, rows []bool, filters []blo
 // UsedRows returns a mask of the matching rows that have visible data in [mint, maxt].
 func (t *SeriesTable) UsedRows(ctx context.Context, matchers []*labels.Matcher, mint, maxt int64) ([]bool, error) {
 	used := make([]bool, len(t.IDs))
-	return used, t.r.eachSource(ctx, t.tenant, t.manifest, matchers, mint, maxt, func(src *Source) {
+	return used, t.reader.eachSource(ctx, t.tenant, t.manifest, matchers, mint, maxt, func(src *Source) {
 		for _, s := range src.Series {
 			used[s.Row] = true
 		}

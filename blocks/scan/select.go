@@ -29,12 +29,12 @@ type selection struct {
 	annos      annotations.Annotations
 	sources    []*Source
 
-	mu      sync.Mutex // Guards the fields below; series may be read concurrently.
-	cursors []*Cursor  // Indexed by source.
-	open    int        // Number of non-nil cursors.
-	points  []promql.FPoint
-	decoded []map[int64]FloatIterator // By source and first row; nil if read-ahead is disabled.
-	closed  bool
+	mu          sync.Mutex // Guards the fields below; series may be read concurrently.
+	cursors     []*Cursor  // Indexed by source.
+	openCursors int        // Number of non-nil cursors.
+	points      []promql.FPoint
+	decoded     []map[int64]FloatIterator // Samples decoded by readAhead, by source and first row; nil if disabled.
+	closed      bool
 }
 
 type selectedSeries struct {
@@ -84,14 +84,14 @@ func (q *Querier) newSelection(
 	return s, nil
 }
 
-// find returns the row ranges of all matching series. load is false if only their labels are needed.
-func (s *selection) find(q *Querier, matchers []*labels.Matcher, load bool) (ranges []RowRange, err error) {
+// find returns the row ranges of all matching series. withSamples is false if only their labels are needed.
+func (s *selection) find(q *Querier, matchers []*labels.Matcher, withSamples bool) (ranges []RowRange, err error) {
 	find := func(blocks []*block.Manifest) (err error) {
-		s.sources, ranges, err = q.r.Find(s.ctx, q.tenant, matchers, FullRanges(blocks), s.mint, s.maxt, load)
+		s.sources, ranges, err = q.reader.Find(s.ctx, q.tenant, matchers, FullRanges(blocks), s.mint, s.maxt, withSamples)
 		return err
 	}
 	candidates := q.blocks
-	if !load {
+	if !withSamples {
 		candidates = q.labelBlocks()
 	}
 	blocks, annos, err := readPartial(s.ctx, candidates, find)
@@ -103,7 +103,7 @@ func (s *selection) find(q *Querier, matchers []*labels.Matcher, load bool) (ran
 	return ranges, err
 }
 
-// group turns each run of adjacent ranges with the same identity into a series.
+// group appends a series for each sequence of adjacent ranges that same considers equal.
 func (s *selection) group(ranges []RowRange, same func(a, b RowRange) bool) {
 	for len(ranges) > 0 {
 		n := 1
@@ -115,15 +115,14 @@ func (s *selection) group(ranges []RowRange, same func(a, b RowRange) bool) {
 	}
 }
 
-// track registers s to be closed with the querier.
 func (q *Querier) track(s *selection) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.open = append(q.open, s)
+	q.selections = append(q.selections, s)
 }
 
-// disambiguateIDs mixes each block's SingleReplicaLabels into the series IDs. Stored IDs omit these labels, but their
-// values may differ between blocks.
+// disambiguateIDs mixes the values of each block's SingleReplicaLabels into the series IDs. Stored IDs omit these HA
+// replica labels, so series that differ only in them, in different blocks, would otherwise be merged.
 func (s *selection) disambiguateIDs(ranges []RowRange) error {
 	var b []byte
 	for i := range ranges {
@@ -201,11 +200,11 @@ func (s *selection) readAhead(source int32) error {
 		s.cursors[source].Close()
 	}
 	s.decoded[source], s.cursors[source] = byFirstRow, nil
-	s.open--
+	s.openCursors--
 	return nil
 }
 
-// readRange returns the unmasked float samples of rr. The result is valid until the next call.
+// readRange returns the float samples of rr with tombstones applied. The result is valid until the next call.
 func (s *selection) readRange(rr RowRange) (points []promql.FPoint, starts []int64, err error) {
 	c := s.cursor(rr.Source)
 	if s.points, err = c.points(rr, s.mint, s.maxt, s.points[:0]); err != nil {
@@ -214,19 +213,18 @@ func (s *selection) readRange(rr RowRange) (points []promql.FPoint, starts []int
 	if starts, err = c.startTimestamps(); err != nil || len(c.src.masks) == 0 {
 		return s.points, starts, err
 	}
-	points, starts = maskPoints(c.src.gaps(rr.Row), s.points, starts)
+	points, starts = maskPoints(c.src.maskedRanges(rr.Row), s.points, starts)
 	return points, starts, nil
 }
 
-// cursor returns the cursor for a source, opening it if necessary.
 func (s *selection) cursor(source int32) *Cursor {
 	if s.cursors[source] == nil {
-		if s.open == maxCursors {
+		if s.openCursors == maxCursors {
 			clear(s.cursors)
-			s.open = 0
+			s.openCursors = 0
 		}
 		s.cursors[source] = s.sources[source].Cursor(s.ctx)
-		s.open++
+		s.openCursors++
 	}
 	return s.cursors[source]
 }
@@ -270,8 +268,8 @@ func (s *selection) Err() error { return s.ctx.Err() }
 
 func (s *selection) Warnings() annotations.Annotations { return s.annos }
 
-// metas returns one chunk per block, weighted by the block's number of sources. The heavier chunk wins conflicts, so
-// backfill does not overwrite compacted samples.
+// metas returns one chunk per block. Its Ref is the number of TSDB blocks merged into that block, and the higher number
+// wins if values conflict, so backfill does not overwrite compacted samples.
 func (s *selection) metas(entry selectedSeries) (metas []chunks.Meta) {
 	for ranges := entry.ranges; len(ranges) > 0; {
 		m, n := s.sources[ranges[0].Source].manifest, 1
@@ -287,7 +285,6 @@ func (s *selection) metas(entry selectedSeries) (metas []chunks.Meta) {
 	return metas
 }
 
-// seriesSet implements storage.SeriesSet.
 type seriesSet struct{ *selection }
 
 func (s seriesSet) At() storage.Series {
@@ -295,7 +292,6 @@ func (s seriesSet) At() storage.Series {
 	return replicas.MergeWeighted(entry.labels, [][]chunks.Meta{s.metas(entry)}, s.mint, s.maxt)
 }
 
-// chunkSeriesSet implements storage.ChunkSeriesSet.
 type chunkSeriesSet struct{ *selection }
 
 func (s chunkSeriesSet) At() storage.ChunkSeries {
@@ -305,9 +301,9 @@ func (s chunkSeriesSet) At() storage.ChunkSeries {
 	}}
 }
 
-// gaps returns the masked time ranges for ranges, which must belong to one series and block.
-func (s *selection) gaps(ranges []RowRange) []block.TimeRange {
-	return s.sources[ranges[0].Source].gaps(ranges[0].Row)
+// maskedRanges returns the time ranges that tombstones mask in ranges, which must belong to one series and block.
+func (s *selection) maskedRanges(ranges []RowRange) []block.TimeRange {
+	return s.sources[ranges[0].Source].maskedRanges(ranges[0].Row)
 }
 
 // read decodes the float samples of ranges into dst and returns their histogram chunks.

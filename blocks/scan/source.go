@@ -22,11 +22,11 @@ import (
 type Range struct {
 	block.TimeRange
 	*block.Manifest
-	// For a downsampled block, Columns lists the aggregate columns to read, sorted, and the flags enable the other row
-	// types.
+	// For a downsampled block, Columns lists the aggregate columns to read, sorted. The flags select the other data:
+	// raw samples from the end of each interval, daily value distributions, and native histograms.
 	Columns                             []encoding.Column
 	Boundary, Distributions, Histograms bool
-	// Coarse is set if query ranges are not aligned to the resolution and no finer data is available.
+	// Coarse is set if the result is approximate: the query is not aligned to the resolution, and nothing finer exists.
 	Coarse bool
 	// HAReplicas is set if the block has separate aggregates for each HA replica.
 	HAReplicas bool
@@ -59,15 +59,15 @@ func (sr *Range) needsFile(file block.File) bool {
 // RowRange locates the rows of one series in a Source.
 type RowRange struct {
 	ID     encoding.ID
-	From   int64 // Start of the scan range in Unix milliseconds.
-	First  int64 // First row in the data file.
-	N      uint32
+	From   int64  // Start of the scan range in Unix milliseconds.
+	First  int64  // First row in the data file.
+	N      uint32 // Number of rows.
 	Row    uint32 // Row in the series table.
 	Source int32  // Index into the result of Reader.Sources.
 	Inside bool   // All rows lie within the requested time range.
 }
 
-// Source is one metric's section of a data file, narrowed to the series that match a query.
+// Source holds one metric's rows in one data file, narrowed to the series that match a query.
 type Source struct {
 	*encoding.File
 	Metric string
@@ -78,25 +78,24 @@ type Source struct {
 	Factor float64
 
 	scanRange Range
-	masks     []mask
+	masks     []mask // Tombstones that apply to the metric.
 	manifest  *block.Manifest
 	object    string
 	fileSize  int64 // Size of object.
-	r         *Reader
+	reader    *Reader
 	readerAt  io.ReaderAt // Shared by all cursors; opening it costs as much as reading a page.
 }
 
 func (s *Source) readError(ctx context.Context, err error) error {
-	return s.r.readError(ctx, s.Table.tenant, s.manifest, s.object, err)
+	return s.reader.readError(ctx, s.Table.tenant, s.manifest, s.object, err)
 }
 
-// maxConcurrentLookups limits the number of blocks searched in parallel.
 const maxConcurrentLookups = 16
 
 // Sources finds the matching series with data in [mint, maxt], in Unix milliseconds. The result is ordered by scan
-// range. If load is set, Sources also prefetches the pages that hold the series.
+// range. If prefetch is set, Sources also fetches the pages that hold the series.
 func (r *Reader) Sources(
-	ctx context.Context, tenant string, matchers []*labels.Matcher, ranges []Range, mint, maxt int64, load bool,
+	ctx context.Context, tenant string, matchers []*labels.Matcher, ranges []Range, mint, maxt int64, prefetch bool,
 ) ([]*Source, error) {
 	perRange := make([][]*Source, len(ranges))
 	group, groupCtx := errgroup.WithContext(ctx)
@@ -106,7 +105,7 @@ func (r *Reader) Sources(
 			continue
 		}
 		group.Go(func() (err error) {
-			perRange[i], err = r.findInBlock(groupCtx, tenant, matchers, sr, mint, maxt, load)
+			perRange[i], err = r.findInBlock(groupCtx, tenant, matchers, sr, mint, maxt, prefetch)
 			return err
 		})
 	}
@@ -129,9 +128,9 @@ func (r *Reader) Sources(
 
 // Find is like Sources but moves the Series of all sources into a single list.
 func (r *Reader) Find(
-	ctx context.Context, tenant string, matchers []*labels.Matcher, ranges []Range, mint, maxt int64, load bool,
+	ctx context.Context, tenant string, matchers []*labels.Matcher, ranges []Range, mint, maxt int64, prefetch bool,
 ) ([]*Source, []RowRange, error) {
-	sources, err := r.Sources(ctx, tenant, matchers, ranges, mint, maxt, load)
+	sources, err := r.Sources(ctx, tenant, matchers, ranges, mint, maxt, prefetch)
 	lists := make([][]RowRange, len(sources))
 	for i, s := range sources {
 		lists[i], s.Series = s.Series, nil
@@ -163,7 +162,7 @@ func (r *Reader) eachSource(
 }
 
 func (r *Reader) findInBlock(
-	ctx context.Context, tenant string, matchers []*labels.Matcher, sr Range, mint, maxt int64, load bool,
+	ctx context.Context, tenant string, matchers []*labels.Matcher, sr Range, mint, maxt int64, prefetch bool,
 ) (sources []*Source, err error) {
 	m := sr.Manifest
 	var t *SeriesTable // Loaded only if some file has a matching metric.
@@ -189,7 +188,7 @@ func (r *Reader) findInBlock(
 		for i := 0; i < len(names) && err == nil; i++ {
 			s := &Source{
 				File: file, Metric: names[i], Table: t,
-				scanRange: sr, manifest: m, object: object, fileSize: desc.Bytes, r: r,
+				scanRange: sr, manifest: m, object: object, fileSize: desc.Bytes, reader: r,
 			}
 			var retained []bool
 			if retained, err = t.retainedRows(ctx, rows, names[i]); err == nil {
@@ -198,7 +197,7 @@ func (r *Reader) findInBlock(
 			if err != nil {
 				return nil, err
 			}
-			if s.Series, err = s.find(ctx, retained, mint, maxt, load); len(s.Series) > 0 {
+			if s.Series, err = s.find(ctx, retained, mint, maxt, prefetch); len(s.Series) > 0 {
 				sources = append(sources, s)
 			}
 		}
@@ -229,7 +228,7 @@ func (s *Source) width() int64 {
 	return 1
 }
 
-// Range returns the scan range that the source belongs to.
+// Range returns the block and time range that the source was read for.
 func (s *Source) Range() *Range { return &s.scanRange }
 
 // Resolution returns the block's resolution in milliseconds, or 0 for a raw block.
@@ -260,12 +259,14 @@ func (s *Source) Bounds(mint, maxt int64) (int64, int64) {
 	return max(mint, from+downsample.MidnightOffset), min(lastRow, to)
 }
 
-// find returns the row ranges that overlap [mint, maxt] for the series in the row mask.
-func (s *Source) find(ctx context.Context, rows []bool, mint, maxt int64, load bool) (ranges []RowRange, err error) {
+// find returns the row ranges that overlap [mint, maxt] for the series table rows selected by rows (nil for all).
+func (s *Source) find(
+	ctx context.Context, rows []bool, mint, maxt int64, prefetch bool,
+) (ranges []RowRange, err error) {
 	mint, maxt = s.Bounds(mint, maxt)
 	section, err := s.Section(s.Metric)
 	if err == nil && section == nil {
-		err = fmt.Errorf("no section for metric %s", s.Metric)
+		err = fmt.Errorf("metric %s is listed in the manifest but missing from the file", s.Metric)
 	}
 	if err != nil {
 		return nil, err
@@ -289,9 +290,9 @@ func (s *Source) find(ctx context.Context, rows []bool, mint, maxt int64, load b
 		}
 		first += int64(run.N)
 	}
-	if load && n > (first-section.First)/8 { // Sparse selections read their pages on demand.
+	if prefetch && n > (first-section.First)/8 { // Sparse selections read their pages on demand.
 		for _, byteRange := range s.ByteRanges(section, s.prefetchColumns()...) {
-			if err := s.r.objects.Prefetch(ctx, s.object, s.fileSize, byteRange[0], byteRange[1]); err != nil {
+			if err := s.reader.objects.Prefetch(ctx, s.object, s.fileSize, byteRange[0], byteRange[1]); err != nil {
 				return nil, err
 			}
 		}
@@ -301,9 +302,9 @@ func (s *Source) find(ctx context.Context, rows []bool, mint, maxt int64, load b
 
 // histograms returns the TSDB chunks of a raw native histogram series.
 func (s *Source) histograms(ctx context.Context, rr RowRange) (chks dedup.Chunks, err error) {
-	err = s.r.retryCorrupt(s.object, s.fileSize, func() error {
+	err = s.reader.retryCorrupt(s.object, s.fileSize, func() error {
 		chks = nil
-		return s.EachChunk(s.r.objects.At(ctx, s.object, s.fileSize), rr.First, int64(rr.N), func(b []byte) error {
+		return s.EachChunk(s.reader.objects.At(ctx, s.object, s.fileSize), rr.First, int64(rr.N), func(b []byte) error {
 			if len(b) < 3 { // Encoding byte and sample count.
 				return fmt.Errorf("truncated chunk of %d bytes", len(b))
 			}

@@ -14,10 +14,10 @@ import (
 	"github.com/varvedb/varve/blocks/encoding"
 )
 
-// SeriesTable is a block's series table. Its label columns are loaded on demand through the Reader's cache.
+// SeriesTable holds a block's label sets, one per row. Label columns are loaded on demand through the Reader's cache.
 type SeriesTable struct {
 	*encoding.SeriesTable
-	r        *Reader
+	reader   *Reader
 	tenant   string
 	manifest *block.Manifest
 	object   string
@@ -36,7 +36,7 @@ func (r *Reader) SeriesTable(ctx context.Context, tenant string, m *block.Manife
 		return nil, r.readError(ctx, tenant, m, m.Name(), m.Err())
 	}
 	file := m.SeriesTable
-	t := &SeriesTable{r: r, tenant: tenant, manifest: m, object: path.Join(block.TenantPrefix(tenant), file.Name)}
+	t := &SeriesTable{reader: r, tenant: tenant, manifest: m, object: path.Join(block.TenantPrefix(tenant), file.Name)}
 	var err error
 	t.SeriesTable, err = getOrLoad(ctx, r, t.object, func() (table *encoding.SeriesTable, bytes int64, err error) {
 		err = r.retryCorrupt(t.object, file.Bytes, func() (err error) {
@@ -54,7 +54,7 @@ func (r *Reader) SeriesTable(ctx context.Context, tenant string, m *block.Manife
 		if err != nil {
 			return nil, 0, err
 		}
-		return table, int64(len(table.IDs))*16 + 1<<12, nil
+		return table, int64(len(table.IDs))*16 + 1<<12, nil // 16 bytes per ID, plus metadata.
 	})
 	return t, r.readError(ctx, tenant, m, t.object, err)
 }
@@ -65,9 +65,9 @@ func (t *SeriesTable) Column(ctx context.Context, label string) (*encoding.Label
 		return nil, nil
 	}
 	key, size := t.object+"\xff"+label, t.manifest.SeriesTable.Bytes
-	column, err := getOrLoad(ctx, t.r, key, func() (column *encoding.LabelColumn, bytes int64, err error) {
-		err = t.r.retryCorrupt(t.object, size, func() (err error) {
-			column, err = t.ReadLabel(t.r.objects.At(ctx, t.object, size), label)
+	column, err := getOrLoad(ctx, t.reader, key, func() (column *encoding.LabelColumn, bytes int64, err error) {
+		err = t.reader.retryCorrupt(t.object, size, func() (err error) {
+			column, err = t.ReadLabel(t.reader.objects.At(ctx, t.object, size), label)
 			return err
 		})
 		if err != nil {
@@ -75,14 +75,14 @@ func (t *SeriesTable) Column(ctx context.Context, label string) (*encoding.Label
 		}
 		return column, ColumnSize(column), nil
 	})
-	return column, t.r.readError(ctx, t.tenant, t.manifest, t.object, err)
+	return column, t.reader.readError(ctx, t.tenant, t.manifest, t.object, err)
 }
 
 // IDsBy returns the result of hash for each row. It is cached under key, which must uniquely identify the function.
 func (t *SeriesTable) IDsBy(
 	ctx context.Context, key string, hash func(labels.Labels) encoding.ID,
 ) ([]encoding.ID, error) {
-	return getOrLoad(ctx, t.r, t.object+"\xff\xff\xff"+key, func() ([]encoding.ID, int64, error) {
+	return getOrLoad(ctx, t.reader, t.object+"\xff\xff\xff"+key, func() ([]encoding.ID, int64, error) {
 		sets, err := t.LabelSets(ctx)
 		if err != nil {
 			return nil, 0, err
@@ -95,20 +95,20 @@ func (t *SeriesTable) IDsBy(
 	})
 }
 
-// AliasedIDs returns each row's ID after renaming labels according to the {old, new} pairs in names. The result is
-// cached per table, so names must be the same in every call.
+// AliasedIDs returns the ID that each row would have if its labels were renamed by the {old, new} pairs in names. The
+// result is cached per table, so names must be the same in every call.
 func (t *SeriesTable) AliasedIDs(ctx context.Context, names [][2]string) ([]encoding.ID, error) {
 	if !slices.ContainsFunc(names, func(pair [2]string) bool { return t.Has(pair[0]) }) {
 		return t.IDs, nil
 	}
-	return getOrLoad(ctx, t.r, t.object+"\xff\xff", func() ([]encoding.ID, int64, error) {
+	return getOrLoad(ctx, t.reader, t.object+"\xff\xff", func() ([]encoding.ID, int64, error) {
 		sets, err := t.LabelSets(ctx)
 		if err != nil {
 			return nil, 0, err
 		}
 		columns := make([]renamedColumn, 0, len(sets.names))
 		for i, name := range sets.names {
-			// IDs exclude single-replica labels.
+			// Stored IDs exclude SingleReplicaLabels, so these must too.
 			if sets.columns[i] != nil && !slices.Contains(t.manifest.SingleReplicaLabels, name) {
 				columns = append(columns, renamedColumn{name, sets.columns[i], nil})
 			}

@@ -15,13 +15,12 @@ import (
 	"github.com/varvedb/varve/blocks/encoding"
 )
 
-// mask is a tombstone resolved against a series table.
+// mask is a tombstone resolved against a series table: the time range and table rows whose samples it deletes.
 type mask struct {
 	block.TimeRange
 	rows []bool // Nil means all rows.
 }
 
-// masks resolves the tombstones that apply to a metric.
 func (t *SeriesTable) masks(ctx context.Context, metric string) (masks []mask, err error) {
 	if len(t.manifest.Tombstones()) == 0 { // Fast path.
 		return nil, nil
@@ -39,8 +38,8 @@ func (t *SeriesTable) masks(ctx context.Context, metric string) (masks []mask, e
 // Masked reports whether tombstones may mask any of the source's rows.
 func (s *Source) Masked() bool { return len(s.masks) > 0 }
 
-// gaps returns the masked time ranges of the series in the given table row.
-func (s *Source) gaps(row uint32) (gaps []block.TimeRange) {
+// maskedRanges returns the masked time ranges of the series in the given table row.
+func (s *Source) maskedRanges(row uint32) (gaps []block.TimeRange) {
 	for _, m := range s.masks {
 		if m.rows == nil || m.rows[row] {
 			gaps = append(gaps, m.TimeRange)
@@ -58,13 +57,14 @@ func (s *Source) fullyMasked(row uint32, tr block.TimeRange) bool {
 	if s.RowType != encoding.SampleRows { // Downsampled rows are stamped with the end of their interval.
 		tr = block.TimeRange{From: tr.From - 1, To: tr.To - 1}
 	}
-	return slices.ContainsFunc(s.gaps(row), func(g block.TimeRange) bool { return g.From <= tr.From && g.To >= tr.To })
+	covers := func(g block.TimeRange) bool { return g.From <= tr.From && g.To >= tr.To }
+	return slices.ContainsFunc(s.maskedRanges(row), covers)
 }
 
 // dropMasked removes the rows, starting at index from, that overlap a masked range. Aggregates cannot be split, so any
 // overlap removes the whole row. columns[0] holds the timestamps; empty columns stay empty.
 func (s *Source) dropMasked(row uint32, from int, columns [][]int64) {
-	gaps := s.gaps(row)
+	gaps := s.maskedRanges(row)
 	if len(gaps) == 0 {
 		return
 	}
@@ -83,7 +83,7 @@ func (s *Source) dropMasked(row uint32, from int, columns [][]int64) {
 // rowInterval returns the time range represented by the row with timestamp t.
 func (s *Source) rowInterval(t int64) block.TimeRange {
 	if s.RowType != encoding.SampleRows && t != downsample.RowEnd(t) {
-		return block.TimeRange{From: downsample.RowEnd(t), To: t}
+		return block.TimeRange{From: downsample.RowEnd(t), To: t} // See downsample.MidnightOffset.
 	}
 	return block.TimeRange{From: t - s.width() + 1, To: t + 1}
 }
@@ -129,8 +129,8 @@ func maskPoints(gaps []block.TimeRange, points []promql.FPoint, starts []int64) 
 	return points[:n], starts[:min(n, len(starts))]
 }
 
-// UnmaskedRanges returns the elements of times in which no tombstone masks stored samples of matching series. It has to
-// inspect file metadata, because a block with nothing to purge is not rewritten and keeps the tombstone attached.
+// UnmaskedRanges returns the elements of times in which no tombstone masks stored samples of matching series. Manifests
+// alone cannot tell: a tombstone that matches nothing in a block stays attached, since the block is never rewritten.
 func (r *Reader) UnmaskedRanges(
 	ctx context.Context, tenant string, compacted catalog.Compacted, times []block.TimeRange,
 	matchers []*labels.Matcher,

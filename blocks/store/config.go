@@ -8,12 +8,12 @@ import (
 
 // Config configures a Store. Start from DefaultConfig.
 type Config struct {
-	// SyncInterval is how often a tenant's catalog snapshot is synced.
+	// SyncInterval is how often a tenant's snapshot, the cached list of its blocks, is reloaded from the bucket.
 	SyncInterval time.Duration
 	// SyncTimeout limits a single sync. The next sync reuses the manifests that were read before the timeout.
 	SyncTimeout time.Duration
-	// MaxSnapshotAge is how long a snapshot remains usable while syncs fail. It must be shorter than the time ingesters
-	// keep uploaded blocks, or queries could miss samples.
+	// MaxSnapshotAge is how long a snapshot remains usable while syncs fail. It must be shorter than the time for which
+	// ingesters keep their local copies of uploaded blocks, or queries could miss samples.
 	MaxSnapshotAge time.Duration
 	// MaxTenants limits the number of cached snapshots.
 	MaxTenants int

@@ -15,13 +15,13 @@ func (s *syncer) registerMetrics(reg prometheus.Registerer) {
 		Name: "varve_bucket_store_corruptions_total",
 		Help: "Total number of blocks quarantined after a query found corruption.",
 	})
-	// gauge registers a gauge that is computed at scrape time by folding the current snapshots.
+	// gauge registers a gauge that is computed at scrape time from the tenants' snapshots, their cached block lists.
 	gauge := func(name, help string, fold func(acc float64, snap *snapshot) float64) {
 		factory.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, func() (acc float64) {
 			s.mu.Lock()
 			defer s.mu.Unlock()
 			for _, t := range s.tenants {
-				// Empty snapshots are only synced on demand, so their age is meaningless.
+				// Tenants without data are only synced on demand, so the age of their snapshots is meaningless.
 				if snap := t.current.Load(); snap != nil && !snap.empty() {
 					acc = fold(acc, snap)
 				}

@@ -25,7 +25,7 @@ type Options struct {
 	Bucket objstore.BucketReader
 	// Objects reads byte ranges of block files, usually through a cache.
 	Objects scan.ObjectReader
-	// Retention determines which series are masked as expired.
+	// Retention determines which series have expired and are hidden from queries.
 	Retention  retention.Rules
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
@@ -57,7 +57,7 @@ func Open(cfg Config, opts Options) (*Store, error) {
 	return &Store{syncer: s, reader: scan.NewReader(opts.Objects, metadataCacheBytes, s.quarantine)}, nil
 }
 
-// Sync updates the tenant's snapshot immediately.
+// Sync reloads the tenant's block list from the bucket immediately.
 func (s *Store) Sync(ctx context.Context, tenant string) error {
 	return s.syncer.sync(ctx, s.syncer.tenant(tenant), true)
 }
@@ -86,7 +86,7 @@ func syntheticULID(m *block.Manifest) (id ulid.ULID) {
 	return id
 }
 
-// Compacted returns the tenant's fully compacted blocks that are deduplicated by replicaLabels, which must be sorted.
+// Compacted returns the blocks that need no merging and no deduplication by replicaLabels, which must be sorted.
 func (s *Store) Compacted(ctx context.Context, tenant string, replicaLabels []string) (catalog.Compacted, error) {
 	snap, err := s.syncer.get(ctx, tenant)
 	if err != nil {
@@ -119,8 +119,8 @@ func (s *Store) Close() error {
 	return nil
 }
 
-// Querier returns a querier over the tenant's samples in [mint, maxt]. It omits blocks whose sources are all in skip,
-// the set of TSDB blocks that ingesters serve. The returned BlockSet is always nil.
+// Querier returns a querier over the tenant's samples in [mint, maxt]. It omits blocks built only from TSDB blocks in
+// skip, which ingesters already serve. The returned BlockSet is always nil.
 func (s *Store) Querier(
 	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
 ) (storage.Querier, series.BlockSet, error) {
@@ -155,7 +155,7 @@ func (s *Store) querier(
 	notSkipped := func(id ulid.ULID) bool { return !skip.Has(id) }
 	for _, m := range snap.queryableRaw {
 		skipped := len(m.Sources) > 0 && !slices.ContainsFunc(m.Sources, notSkipped)
-		// Never skip a block written after a tombstone: the tombstone masks the ingester's copy of its samples.
+		// Never skip data ingested after a tombstone: the tombstone still masks the ingester's copy of it.
 		if overlaps(m) && (!skipped || m.PostdatesTombstone()) {
 			blocks = append(blocks, m)
 		}

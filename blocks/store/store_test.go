@@ -42,8 +42,8 @@ const (
 	samplesPerBlock = 2 * int(blockRange/step)
 )
 
-// fill appends one block range of two series. Each value is its timestamp divided by step.
-func fill(from int64) func(storage.AppenderV2) {
+// appendBlock appends one block range of two series. Each value is its timestamp divided by step.
+func appendBlock(from int64) func(storage.AppenderV2) {
 	return func(app storage.AppenderV2) {
 		for _, gpu := range []string{"0", "1"} {
 			ls := labels.FromStrings("__name__", "power", "gpu", gpu, "block", fmt.Sprint(from/blockRange))
@@ -87,8 +87,8 @@ func newTestEnv(t *testing.T, bkt objstore.Bucket, configure func(*store.Config)
 	return env
 }
 
-func (env *testEnv) ship(tenant string, from int64) ulid.ULID {
-	return buildtest.Ship(env.t, env.bkt, tenant, blocktest.Write(env.t, fill(from)))
+func (env *testEnv) upload(tenant string, from int64) ulid.ULID {
+	return buildtest.Upload(env.t, env.bkt, tenant, blocktest.Write(env.t, appendBlock(from)))
 }
 
 func (env *testEnv) sync() {
@@ -146,12 +146,12 @@ func TestQuerier(t *testing.T) {
 	env := newTestEnv(t, objstore.NewInMemBucket(), nil)
 	var ids []ulid.ULID
 	for i := range int64(3) {
-		ids = append(ids, env.ship(testTenant, i*blockRange))
+		ids = append(ids, env.upload(testTenant, i*blockRange))
 	}
-	env.ship("another", 0)
+	env.upload("another", 0)
 	env.requireSamples(0, 3*blockRange, 3*samplesPerBlock)
 	env.requireSamples(blockRange, 2*blockRange-1, samplesPerBlock)
-	env.requireSamples(blockRange-step, blockRange, 2*2)
+	env.requireSamples(blockRange-step, blockRange, 2*2) // Two series, with one sample on each side of the boundary.
 	env.requireSamples(5*blockRange, 6*blockRange, 0)
 	got, err := env.countSamples(t.Context(), 0, 3*blockRange, series.BlockSet{ids[1]: {}})
 	require.NoError(t, err)
@@ -172,7 +172,7 @@ func TestQuarantineFallsBackToInputs(t *testing.T) {
 	bkt := &bucket.Client{Bucket: objstore.NewInMemBucket()}
 	env := newTestEnv(t, bkt, nil)
 	for i := range int64(3) {
-		env.ship(testTenant, i*blockRange)
+		env.upload(testTenant, i*blockRange)
 	}
 	cfg := compactor.DefaultConfig(2 * time.Hour)
 	cfg.Dir, cfg.MinFreeDisk = t.TempDir(), 1
@@ -186,10 +186,10 @@ func TestQuarantineFallsBackToInputs(t *testing.T) {
 	found, err := env.store.Compacted(t.Context(), testTenant, nil)
 	require.NoError(t, err)
 	require.Len(t, found.Raw, 1)
-	require.NoError(t, env.bkt.Delete(t.Context(), found.Raw[0].Objects(testTenant)[1]))
-	env = newTestEnv(t, bkt, nil) // Start with cold caches.
+	require.NoError(t, env.bkt.Delete(t.Context(), found.Raw[0].Objects(testTenant)[1])) // The first data file.
+	env = newTestEnv(t, bkt, nil)                                                        // Start with cold caches.
 	_, err = env.countSamples(t.Context(), 0, 3*blockRange, nil)
-	require.Equal(t, series.Corrupt, series.KindOf(err))
+	require.Equal(t, series.Corrupt, series.KindOf(err), "the query that finds the corruption must fail")
 	env.requireSamples(0, 3*blockRange, 3*samplesPerBlock)
 	require.EqualValues(t, 1, env.metric("varve_bucket_store_corruptions_total"))
 }
@@ -198,10 +198,10 @@ func TestQuarantineFallsBackToInputs(t *testing.T) {
 type faultyBucket struct {
 	objstore.Bucket
 	fail atomic.Bool
-	// manifests, if set, is the number of manifest reads allowed before reads start to hang.
-	manifests *atomic.Int64
-	mu        sync.Mutex
-	lists     map[string]int // Calls by prefix.
+	// manifestReadsLeft, if set, is the number of manifest reads allowed before reads start to hang.
+	manifestReadsLeft *atomic.Int64
+	mu                sync.Mutex
+	lists             map[string]int // Calls by prefix.
 }
 
 func (f *faultyBucket) listings(tenant string) int {
@@ -229,7 +229,7 @@ func (f *faultyBucket) Get(ctx context.Context, name string) (io.ReadCloser, err
 	if f.fail.Load() {
 		return nil, errDown
 	}
-	if f.manifests != nil && strings.HasSuffix(name, ".json") && f.manifests.Add(-1) < 0 {
+	if f.manifestReadsLeft != nil && strings.HasSuffix(name, ".json") && f.manifestReadsLeft.Add(-1) < 0 {
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
@@ -239,7 +239,7 @@ func (f *faultyBucket) Get(ctx context.Context, name string) (io.ReadCloser, err
 func TestMaxSnapshotAge(t *testing.T) {
 	bkt := &faultyBucket{Bucket: objstore.NewInMemBucket()}
 	env := newTestEnv(t, bkt, nil)
-	env.ship(testTenant, 0)
+	env.upload(testTenant, 0)
 	env.requireSamples(0, blockRange, samplesPerBlock)
 	bkt.fail.Store(true)
 	env.advance(env.cfg.MaxSnapshotAge)
@@ -256,14 +256,14 @@ func TestMaxSnapshotAge(t *testing.T) {
 
 // An initial sync that exceeds SyncTimeout makes progress across attempts.
 func TestSyncResumesAfterTimeout(t *testing.T) {
-	bkt := &faultyBucket{Bucket: objstore.NewInMemBucket(), manifests: &atomic.Int64{}}
+	bkt := &faultyBucket{Bucket: objstore.NewInMemBucket(), manifestReadsLeft: &atomic.Int64{}}
 	env := newTestEnv(t, bkt, func(c *store.Config) { c.SyncTimeout = 100 * time.Millisecond })
 	for i := range int64(5) {
-		env.ship(testTenant, i*blockRange)
+		env.upload(testTenant, i*blockRange)
 	}
 	attempts := 0
 	for ; ; attempts++ {
-		bkt.manifests.Store(2)
+		bkt.manifestReadsLeft.Store(2)
 		n, err := env.countSamples(t.Context(), 0, 5*blockRange, nil)
 		if err == nil {
 			require.Equal(t, 5*samplesPerBlock, n)
@@ -271,10 +271,10 @@ func TestSyncResumesAfterTimeout(t *testing.T) {
 		}
 		require.Equal(t, series.Unavailable, series.KindOf(err))
 		require.ErrorIs(t, err, context.DeadlineExceeded)
-		require.Less(t, attempts, 50)
+		require.Less(t, attempts, 50, "the sync is not making progress")
 		env.advance(time.Minute)
 	}
-	require.GreaterOrEqual(t, attempts, 2)
+	require.GreaterOrEqual(t, attempts, 2, "five manifests at two per sync must take two failed attempts")
 }
 
 // gatedBucket blocks listings until open is closed.
@@ -301,7 +301,7 @@ func TestSyncOutlivesCanceledQuery(t *testing.T) {
 	bkt := &faultyBucket{Bucket: objstore.NewInMemBucket()}
 	blocked := &gatedBucket{Bucket: bkt, entered: make(chan struct{}), open: make(chan struct{})}
 	env := newTestEnv(t, blocked, nil)
-	buildtest.Ship(t, bkt, testTenant, blocktest.Write(t, fill(0)))
+	buildtest.Upload(t, bkt, testTenant, blocktest.Write(t, appendBlock(0)))
 	ctx, cancel := context.WithCancel(t.Context())
 	errc := make(chan error, 1)
 	go func() {
@@ -333,7 +333,7 @@ func TestCloseCancelsSync(t *testing.T) {
 func TestBackgroundSyncSkipsEmptyTenants(t *testing.T) {
 	bkt := &faultyBucket{Bucket: objstore.NewInMemBucket()}
 	env := newTestEnv(t, bkt, func(c *store.Config) { c.MaxTenants = 10 })
-	env.ship(testTenant, 0)
+	env.upload(testTenant, 0)
 	env.requireSamples(0, blockRange, samplesPerBlock)
 	query := func(name string) {
 		t.Helper()
@@ -348,20 +348,20 @@ func TestBackgroundSyncSkipsEmptyTenants(t *testing.T) {
 	store.SyncAll(env.store)
 	require.LessOrEqual(t, store.NumTenants(env.store), 10)
 	require.Equal(t, 1, bkt.listings("unknown-999"))
-	require.Equal(t, 2, bkt.listings(testTenant), "one query and one background sync")
+	require.Equal(t, 2, bkt.listings(testTenant), "want one listing for the query and one for the background sync")
 	env.advance(time.Minute + time.Second)
 	query("unknown-999")
-	require.Equal(t, 2, bkt.listings("unknown-999"), "stale snapshot must be synced")
+	require.Equal(t, 2, bkt.listings("unknown-999"), "a query must reload a stale block list")
 	env.advance(env.cfg.MaxSnapshotAge + time.Second)
 	store.SyncAll(env.store)
-	require.Equal(t, 1, store.NumTenants(env.store), "empty tenants must be evicted")
+	require.Equal(t, 1, store.NumTenants(env.store), "idle tenants without blocks must be evicted")
 }
 
 func TestMaxTenants(t *testing.T) {
 	env := newTestEnv(t, objstore.NewInMemBucket(), func(c *store.Config) { c.MaxTenants = 2 })
 	for i := range 4 {
 		name := fmt.Sprint("t", i)
-		env.ship(name, 0)
+		env.upload(name, 0)
 		env.advance(time.Second)
 		found, err := env.store.Blocks(t.Context(), name)
 		require.NoError(t, err)
@@ -382,8 +382,8 @@ func TestInitialSyncFailure(t *testing.T) {
 // A corrupt manifest fails only the queries that overlap its day.
 func TestCorruptManifest(t *testing.T) {
 	env := newTestEnv(t, objstore.NewInMemBucket(), nil)
-	env.ship(testTenant, 0)
-	env.ship(testTenant, 24*hour)
+	env.upload(testTenant, 0)
+	env.upload(testTenant, 24*hour)
 	all, err := catalog.List(t.Context(), env.bkt, testTenant, nil)
 	require.NoError(t, err)
 	require.NoError(t, env.bkt.Upload(t.Context(), all[0].Name(), bytes.NewReader([]byte("{"))))

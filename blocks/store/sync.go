@@ -20,7 +20,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// listing is the content of a tenant's catalog at the time of a sync.
+// listing is what a sync found in the bucket for a tenant.
 type listing struct {
 	syncedAt         time.Time
 	raw, downsampled []*block.Manifest
@@ -32,7 +32,7 @@ type listing struct {
 type snapshot struct {
 	listing
 	intactRaw          []*block.Manifest
-	queryableRaw       []*block.Manifest // Live or unreadable.
+	queryableRaw       []*block.Manifest // Not superseded, or corrupt with no other copy of their data.
 	numUnreadable      int               // Unreadable blocks in queryableRaw.
 	intactDownsampled  []*block.Manifest
 	corruptDownsampled []*block.Manifest
@@ -44,7 +44,7 @@ func (s *snapshot) empty() bool {
 	return len(s.raw)+len(s.downsampled)+len(s.tombstones) == 0
 }
 
-// compacted returns the blocks that are eligible for pushdown when deduplicating by replicaLabels.
+// compacted returns the blocks that need no merging and no deduplication by replicaLabels.
 func (s *snapshot) compacted(replicaLabels []string) catalog.Compacted {
 	key := strings.Join(replicaLabels, "\xff")
 	if cached, ok := s.compactedCache.Load(key); ok {
@@ -56,13 +56,13 @@ func (s *snapshot) compacted(replicaLabels []string) catalog.Compacted {
 	return compacted
 }
 
-// installSnapshot computes the live set of a listing, masks expired series and makes the result the tenant's current
-// snapshot. Quarantined blocks do not supersede others, so queries fall back to their inputs if those still exist. The
-// caller must hold t.mu.
+// installSnapshot determines which listed blocks queries should read, hides expired series and makes the result the
+// tenant's current snapshot. Quarantined blocks do not supersede others, so queries fall back to their inputs if those
+// still exist. The caller must hold t.mu.
 func (s *syncer) installSnapshot(t *tenantState, l listing) {
 	isCorrupt := func(m *block.Manifest) bool {
 		_, ok := t.quarantined[m.Name()]
-		return ok || m.Resolution < 0
+		return ok || m.Resolution < 0 // A negative resolution marks a corrupt downsampled manifest.
 	}
 	set, rules := catalog.NewLiveSet(l.raw, isCorrupt), s.retention.ForTenant(t.name)
 	intact := slices.DeleteFunc(slices.Clone(l.downsampled), isCorrupt)
@@ -94,7 +94,7 @@ type syncer struct {
 	tasks sync.WaitGroup // Running syncs and syncLoop.
 	sem   chan struct{}  // Limits concurrent syncs across tenants.
 
-	mu      sync.Mutex // Guards tenants and orders tasks.Go before close.
+	mu      sync.Mutex // Guards tenants, and keeps tasks from starting after close.
 	tenants map[string]*tenantState
 }
 
@@ -123,7 +123,6 @@ func (s *syncer) syncLoop() {
 	}
 }
 
-// close cancels all syncs and waits for them to return.
 func (s *syncer) close() {
 	s.mu.Lock()
 	s.stop()
@@ -131,7 +130,6 @@ func (s *syncer) close() {
 	s.tasks.Wait()
 }
 
-// tenantState holds a tenant's current snapshot and sync state.
 type tenantState struct {
 	name    string
 	current atomic.Pointer[snapshot]
@@ -172,7 +170,7 @@ func (s *syncer) get(ctx context.Context, tenant string) (*snapshot, error) {
 		return current, nil
 	case current != nil:
 		return nil, series.Errorf(series.Unavailable,
-			"sync stale block list for tenant %s (last sync %s, max age %s): %w",
+			"block list of tenant %s is too old to query (last synced %s, limit %s) and cannot be synced: %w",
 			tenant, current.syncedAt.UTC().Format(time.RFC3339), s.cfg.MaxSnapshotAge, err)
 	default:
 		return nil, series.Errorf(series.Unavailable, "sync block list for tenant %s: %w", tenant, err)
@@ -270,15 +268,17 @@ func (s *syncer) loadSnapshot(ctx context.Context, t *tenantState) error {
 	if err != nil && series.KindOf(err) != series.Corrupt {
 		return err
 	}
-	if err != nil { // Only queries that need those blocks will fail.
-		s.log.Error("failed to read raw block manifests", "tenant", t.name, "err", err)
+	if err != nil {
+		s.log.Error("corrupt manifest or tombstone; queries that need an affected block will fail",
+			"tenant", t.name, "err", err)
 	}
 	t.downsampled, err = catalog.ListDownsampled(ctx, s.bucket, t.name, t.downsampled)
 	if err != nil && series.KindOf(err) != series.Corrupt {
 		return err
 	}
-	if err != nil { // Queries fall back to raw blocks.
-		s.log.Error("failed to read downsampled block manifests", "tenant", t.name, "err", err)
+	if err != nil {
+		s.log.Error("corrupt downsampled manifest or tombstone; using raw blocks where possible",
+			"tenant", t.name, "err", err)
 	}
 	tombstones, err := catalog.ListTombstones(ctx, s.bucket, t.name)
 	if err != nil && series.KindOf(err) != series.Corrupt { // Corruption was logged above.
@@ -294,8 +294,8 @@ func (s *syncer) loadSnapshot(ctx context.Context, t *tenantState) error {
 
 const quarantineDuration = 15 * time.Minute
 
-// quarantine removes a corrupt block from the live set for quarantineDuration. Queries still try to read it if no other
-// blocks cover its data.
+// quarantine stops using a corrupt block for quarantineDuration. Queries still try to read it if no other blocks cover
+// its data.
 func (s *syncer) quarantine(tenant string, m *block.Manifest, err error) {
 	t := s.tenant(tenant)
 	t.mu.Lock()

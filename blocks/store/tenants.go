@@ -18,7 +18,7 @@ func (s *syncer) tenant(name string) *tenantState {
 	return t
 }
 
-// evictLocked drops all empty tenants or, if there are none, the least recently used one. Running queries are
+// evictLocked drops all tenants without data or, if there are none, the least recently used one. Running queries are
 // unaffected. The caller must hold s.mu.
 func (s *syncer) evictLocked() {
 	var oldest *tenantState
@@ -66,7 +66,8 @@ func (s *syncer) syncAll() {
 			return
 		}
 		if err := s.sync(s.ctx, t, true); err != nil && s.ctx.Err() == nil {
-			s.log.Warn("failed to sync block list", "tenant", t.name, "err", err)
+			s.log.Warn("failed to sync block list; queries use the previous list until it is too old",
+				"tenant", t.name, "err", err)
 		}
 	}
 }

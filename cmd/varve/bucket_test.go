@@ -94,7 +94,7 @@ func TestBucketVerify(t *testing.T) {
 	dir := testStore(t, time.Date(2026, 12, 20, 14, 0, 0, 0, time.UTC))
 	bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
 	require.NoError(t, err)
-	buildtest.Ship(t, bkt, "acme", blocktest.Write(t, func(app storage.AppenderV2) {
+	buildtest.Upload(t, bkt, "acme", blocktest.Write(t, func(app storage.AppenderV2) {
 		_, err := app.Append(0, labels.FromStrings("__name__", "up"), 0, 1, 1, nil, nil, storage.AppendV2Options{})
 		require.NoError(t, err)
 	}))
@@ -127,7 +127,7 @@ func TestBucketResolutionsAndTombstones(t *testing.T) {
 	}
 	bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
 	require.NoError(t, err)
-	buildtest.Ship(t, bkt, "acme", blocktest.Write(t, func(app storage.AppenderV2) {
+	buildtest.Upload(t, bkt, "acme", blocktest.Write(t, func(app storage.AppenderV2) {
 		at := time.Date(2026, 10, 21, 14, 0, 0, 0, time.UTC).UnixMilli()
 		_, err := app.Append(0, labels.FromStrings("__name__", "junk"), 0, at, 1, nil, nil, storage.AppendV2Options{})
 		require.NoError(t, err)
@@ -152,7 +152,7 @@ func TestBucketResolutionsAndTombstones(t *testing.T) {
 	tombstone, err := block.NewTombstone(math.MinInt64, math.MaxInt64, junk, time.Now())
 	require.NoError(t, err)
 	require.NoError(t, catalog.PublishTombstone(t.Context(), bkt, "acme", tombstone))
-	require.Regexp(t, `{__name__="junk"} - .* masked; 3 blocks to rewrite$`, runBucket("tombstones")[1])
+	require.Regexp(t, `{__name__="junk"} - .* hidden from queries; 3 blocks to rewrite$`, runBucket("tombstones")[1])
 	for c.RunOnce(t.Context()) {
 	}
 	require.Contains(t, runBucket("tombstones")[1], "superseded blocks remain")

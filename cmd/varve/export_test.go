@@ -23,7 +23,7 @@ func testStore(t *testing.T, from time.Time) string {
 	dir := t.TempDir()
 	bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
 	require.NoError(t, err)
-	buildtest.Ship(t, bkt, "acme", blocktest.Write(t, func(app storage.AppenderV2) {
+	buildtest.Upload(t, bkt, "acme", blocktest.Write(t, func(app storage.AppenderV2) {
 		for _, replica := range []string{"a", "b"} {
 			for _, name := range []string{"up", "temperature"} {
 				ls := labels.FromStrings("__name__", name, "gpu", "0", "__replica__", replica)

@@ -15,14 +15,14 @@ import (
 	"github.com/varvedb/varve/blocks/build"
 )
 
-// Ship uploads the TSDB block in dir as an ingester would, without deduplicating it, and returns its ULID.
-func Ship(t testing.TB, bkt objstore.Bucket, tenant, dir string, replicaLabels ...string) ulid.ULID {
+// Upload uploads the TSDB block in dir as an ingester would, without deduplicating it, and returns its ULID.
+func Upload(t testing.TB, bkt objstore.Bucket, tenant, dir string, replicaLabels ...string) ulid.ULID {
 	t.Helper()
 	b, err := tsdb.OpenBlock(nil, dir, nil, nil)
 	require.NoError(t, err)
 	defer b.Close()
 	shipper := build.Shipper{Ranges: block.Ranges(2 * time.Hour.Milliseconds()), KeepReplicaLabels: replicaLabels}
-	written, err := shipper.Ship(context.Background(), bkt, tenant, t.TempDir(), b)
+	written, err := shipper.Upload(context.Background(), bkt, tenant, t.TempDir(), b)
 	require.NoError(t, err)
 	samples := int64(0)
 	for _, m := range written {

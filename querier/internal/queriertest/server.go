@@ -109,7 +109,7 @@ func (s *Server) Upload(f func(storage.AppenderV2)) string {
 // UploadDir ships a TSDB block to the bucket as an ingester would, and syncs the bucket store.
 func (s *Server) UploadDir(dir string) {
 	s.T.Helper()
-	buildtest.Ship(s.T, s.Bucket, Tenant, dir, querier.DefaultConfig().ReplicaLabels...)
+	buildtest.Upload(s.T, s.Bucket, Tenant, dir, querier.DefaultConfig().ReplicaLabels...)
 	if err := s.Store.Sync(context.Background(), Tenant); err != nil {
 		s.T.Fatal(err)
 	}

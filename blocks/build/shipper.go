@@ -16,14 +16,14 @@ import (
 // Shipper converts TSDB blocks to Parquet blocks and uploads them.
 type Shipper struct {
 	Ranges            block.Ranges
-	KeepReplicaLabels []string // See Input.
+	KeepReplicaLabels []string // See Input.KeepReplicaLabels.
 	// TargetFileSize is the size in bytes above which no more metrics are added to a file. The default is 128 MiB.
 	TargetFileSize int64
 }
 
-// Ship converts and uploads b and returns the published manifests. dir must be empty. To limit disk usage, each file is
-// uploaded and removed as soon as it is complete.
-func (s Shipper) Ship(
+// Upload converts and uploads b and returns the published manifests. dir must be empty. To limit disk usage, each file
+// is uploaded and removed as soon as it is complete.
+func (s Shipper) Upload(
 	ctx context.Context, bkt objstore.Bucket, tenant, dir string, b tsdb.BlockReader,
 ) (written []*block.Manifest, err error) {
 	meta := b.Meta()
@@ -51,8 +51,8 @@ func (s Shipper) Ship(
 	return written, nil
 }
 
-// split returns the time ranges of the blocks to write for b: the base range that contains it or, failing that, every
-// day that it overlaps.
+// split returns the time ranges of the blocks to write for b: the base range (normally 2h) that contains it or, if
+// there is none, every day that it overlaps.
 func split(ranges block.Ranges, b tsdb.BlockMeta) (out []block.TimeRange) {
 	tr := block.TSDBRange(b)
 	if base := ranges.Base(tr.From); tr.To <= base.To {

@@ -41,16 +41,16 @@ func TestSplit(t *testing.T) {
 	}
 }
 
-// A TSDB block is missing if it was never shipped or if one of the shipped files is truncated.
+// A TSDB block is missing from the bucket if it was never uploaded or if one of the uploaded files is truncated.
 func TestMissingTSDBBlocks(t *testing.T) {
 	bkt := objstore.NewInMemBucket()
 	b := createTSDBBlock(t, []testSeries{{labels.FromStrings("__name__", "up"), []promql.FPoint{{T: from, F: 1}}}})
-	shipped, unshipped := b.Meta(), b.Meta()
-	unshipped.ULID = ulid.ULID{9}
-	unshipped.Compaction.Sources = []ulid.ULID{unshipped.ULID}
+	uploaded, notUploaded := b.Meta(), b.Meta()
+	notUploaded.ULID = ulid.ULID{9}
+	notUploaded.Compaction.Sources = []ulid.ULID{notUploaded.ULID}
 	missing := func() series.BlockSet {
 		t.Helper()
-		set, err := catalog.MissingTSDBBlocks(t.Context(), bkt, "t", []tsdb.BlockMeta{shipped, unshipped})
+		set, err := catalog.MissingTSDBBlocks(t.Context(), bkt, "t", []tsdb.BlockMeta{uploaded, notUploaded})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -59,11 +59,11 @@ func TestMissingTSDBBlocks(t *testing.T) {
 	if len(missing()) != 2 {
 		t.Error("empty bucket: want both blocks missing")
 	}
-	if _, err := (Shipper{Ranges: block.Ranges(2 * hour)}).Ship(t.Context(), bkt, "t", t.TempDir(), b); err != nil {
+	if _, err := (Shipper{Ranges: block.Ranges(2 * hour)}).Upload(t.Context(), bkt, "t", t.TempDir(), b); err != nil {
 		t.Fatal(err)
 	}
-	if got := missing(); len(got) != 1 || !got.Has(unshipped.ULID) {
-		t.Errorf("got missing blocks %v, want only %s", got, unshipped.ULID)
+	if got := missing(); len(got) != 1 || !got.Has(notUploaded.ULID) {
+		t.Errorf("got missing blocks %v, want only %s", got, notUploaded.ULID)
 	}
 	all, err := catalog.List(t.Context(), bkt, "t", nil)
 	if err != nil || len(all) != 1 {
