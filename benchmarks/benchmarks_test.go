@@ -26,10 +26,10 @@ import (
 )
 
 // If this environment variable is set, the test binary runs as a fake target on the given address.
-const fakeAddress = "VARVE_BENCH_FAKE"
+const fakeAddressEnv = "VARVE_BENCH_FAKE"
 
 func TestMain(m *testing.M) {
-	if address := os.Getenv(fakeAddress); address != "" {
+	if address := os.Getenv(fakeAddressEnv); address != "" {
 		dir, lossy := os.Getenv("VARVE_BENCH_FAKE_DIR"), os.Getenv("VARVE_BENCH_FAKE_LOSSY") != ""
 		if err := fakeTarget(address, dir, lossy); err != nil {
 			fmt.Fprintln(os.Stderr, err)
@@ -40,8 +40,9 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// fakeTarget logs sample timestamps to disk and responds to every query with the sample count in its range. It rejects
-// the first write with 503. If lossy is set, it drops one sample and does not replay its log.
+// fakeTarget is a minimal metrics store. It logs the timestamps of GPU temperature samples to disk and answers every
+// query with their count in the query's range. It rejects the first write with 503 to exercise retries. If lossy is
+// set, it drops one sample and does not replay its log.
 func fakeTarget(address, dir string, lossy bool) error {
 	l, err := net.Listen("tcp", address)
 	if err != nil {
@@ -56,14 +57,14 @@ func fakeTarget(address, dir string, lossy bool) error {
 	}
 	var mu sync.Mutex // guards log and the variables below
 	rejected := false
-	var temps []int64
+	var timestamps []int64
 	if !lossy {
 		for lines := bufio.NewScanner(log); lines.Scan(); {
 			at, err := strconv.ParseInt(lines.Text(), 10, 64)
 			if err != nil {
 				return err
 			}
-			temps = append(temps, at)
+			timestamps = append(timestamps, at)
 		}
 	}
 	mux := http.NewServeMux()
@@ -76,7 +77,7 @@ func fakeTarget(address, dir string, lossy bool) error {
 			http.Error(w, "busy", http.StatusServiceUnavailable)
 			return
 		}
-		added, err := readTemps(r.Body)
+		added, err := readTimestamps(r.Body)
 		if err != nil {
 			http.Error(w, err.Error(), http.StatusBadRequest)
 			return
@@ -88,7 +89,7 @@ func fakeTarget(address, dir string, lossy bool) error {
 		for _, at := range added {
 			fmt.Fprintln(log, at)
 		}
-		temps = append(temps, added...)
+		timestamps = append(timestamps, added...)
 		w.WriteHeader(http.StatusNoContent)
 	})
 	mux.HandleFunc("/api/v1/", func(w http.ResponseWriter, r *http.Request) {
@@ -96,7 +97,7 @@ func fakeTarget(address, dir string, lossy bool) error {
 		defer mu.Unlock()
 		if strings.Contains(r.URL.Path, "/query") {
 			n := 0
-			for _, at := range temps {
+			for _, at := range timestamps {
 				if inRange(at, r.FormValue("query"), r.FormValue("time")) {
 					n++
 				}
@@ -123,8 +124,8 @@ func inRange(at int64, query, time string) bool {
 	return end-width < at && at <= end
 }
 
-// readTemps returns the timestamps of the GPU temperature samples in a write request.
-func readTemps(body io.Reader) ([]int64, error) {
+// readTimestamps returns the timestamps of the GPU temperature samples in a write request.
+func readTimestamps(body io.Reader) ([]int64, error) {
 	b, err := io.ReadAll(body)
 	if err != nil {
 		return nil, err
@@ -136,21 +137,22 @@ func readTemps(body io.Reader) ([]int64, error) {
 	if err := req.Unmarshal(b); err != nil {
 		return nil, err
 	}
-	var temps []int64
+	var timestamps []int64
 	for _, ts := range req.Timeseries {
 		for _, l := range ts.Labels {
 			if l.Name == "__name__" && l.Value == "DCGM_FI_DEV_GPU_TEMP" {
 				for _, s := range ts.Samples {
 					if !value.IsStaleNaN(s.Value) {
-						temps = append(temps, s.Timestamp)
+						timestamps = append(timestamps, s.Timestamp)
 					}
 				}
 			}
 		}
 	}
-	return temps, nil
+	return timestamps, nil
 }
 
+// fakeTargetFile writes a target file that runs fakeTarget, which loses data unless lossy is empty.
 func fakeTargetFile(t *testing.T, lossy string) string {
 	t.Helper()
 	self, err := os.Executable()
@@ -171,7 +173,7 @@ readyURL: http://127.0.0.1:{{port}}/ready
 data: "{{dir}}/data"
 walDirs: [wal]
 protocols: [1]
-`, self, fakeAddress, lossy)
+`, self, fakeAddressEnv, lossy)
 	path := filepath.Join(t.TempDir(), "fake.yaml")
 	if err := os.WriteFile(path, []byte(text), 0o666); err != nil {
 		t.Fatal(err)
@@ -203,7 +205,7 @@ func TestRun(t *testing.T) {
 		t.Fatal(err)
 	}
 	if len(r.Runs) != 2 || len(r.Loads) != 1 {
-		t.Fatalf("%d runs and %d loads, want 2 and 1", len(r.Runs), len(r.Loads))
+		t.Fatalf("got %d runs and %d loads, want 2 and 1", len(r.Runs), len(r.Loads))
 	}
 	for _, m := range r.Runs {
 		if m.PeakRSS == 0 || m.SamplesPerS == 0 || m.Disk == 0 || m.DiskWAL != m.Disk || m.WriteP99 == 0 {
@@ -263,41 +265,42 @@ func TestBurstAndKill(t *testing.T) {
 		t.Errorf("incomplete burst result: %+v", b)
 	}
 	if k := m.Kill; k.ReadySeconds <= 0 || k.Series != r.Loads[0].Series+m.Burst.Series || k.Lost != 0 {
-		t.Errorf("kill = %+v; want a time, all series and nothing lost", k)
+		t.Errorf("kill = %+v; want a recovery time, the full series count and no lost samples", k)
 	}
 }
 
 // Latency must include the time that a request spends queued behind others.
 func TestSendAtRate(t *testing.T) {
 	const slow = 50 * time.Millisecond
-	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+	server := httptest.NewServer(http.HandlerFunc(func(stats http.ResponseWriter, _ *http.Request) {
 		time.Sleep(slow)
-		w.WriteHeader(http.StatusNoContent)
+		stats.WriteHeader(http.StatusNoContent)
 	}))
 	defer server.Close()
 	s := newSender(server.URL, remotewrite.Protocol1, 1)
 	defer s.close()
 	start := time.Now()
 	rounds := [][]request{{{samples: 10}, {samples: 10}}, {{samples: 10}, {samples: 10}}}
-	w, err := s.sendAtRate(t.Context(), 1000, rounds) // one request per 10 ms overloads the server
+	stats, err := s.sendAtRate(t.Context(), 1000, rounds) // one request per 10 ms overloads the server
 	if err != nil {
 		t.Fatal(err)
 	}
-	if w.Samples != 40 || len(w.Latency) != 4 || w.Latency[3] < 4*slow-30*time.Millisecond {
-		t.Errorf("stats = %+v; want 40 samples and a final latency of at least 170 ms", w)
+	if stats.Samples != 40 || len(stats.Latency) != 4 || stats.Latency[3] < 4*slow-30*time.Millisecond {
+		t.Errorf("stats = %+v; want 40 samples and a final latency of at least 170 ms", stats)
 	}
-	w, err = s.sendAtRate(t.Context(), 100, rounds)
+	stats, err = s.sendAtRate(t.Context(), 100, rounds)
 	if err != nil || time.Since(start) < 4*slow+300*time.Millisecond {
-		t.Errorf("sendAtRate took %v (%v); want at least 300 ms", w.Wall, err)
+		t.Errorf("sendAtRate took %v (%v); want at least 300 ms", stats.Wall, err)
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	if w, err := s.sendAtRate(ctx, 1, rounds); err != nil || w.Samples > 10 { // the first request is due immediately
-		t.Errorf("sendAtRate = %+v, %v; want a clean stop on cancellation", w, err)
+	// The first request is due immediately, so it may still be sent.
+	if stats, err := s.sendAtRate(ctx, 1, rounds); err != nil || stats.Samples > 10 {
+		t.Errorf("sendAtRate = %+v, %v; want a clean stop on cancellation", stats, err)
 	}
 	server.Config.Handler = http.NotFoundHandler()
-	if w, err := s.sendAtRate(t.Context(), 1000, rounds); err == nil {
-		t.Errorf("sendAtRate = %+v; want an error", w)
+	if stats, err := s.sendAtRate(t.Context(), 1000, rounds); err == nil {
+		t.Errorf("sendAtRate = %+v; want an error", stats)
 	}
 }
 
@@ -314,7 +317,7 @@ func TestRunStartupFailure(t *testing.T) {
 func TestTargetFiles(t *testing.T) {
 	paths, err := filepath.Glob("targets/*.yaml")
 	if err != nil || len(paths) < 3 {
-		t.Fatalf("%d target files, %v", len(paths), err)
+		t.Fatalf("got %d target files (%v), want at least 3", len(paths), err)
 	}
 	for _, path := range paths {
 		b, err := os.ReadFile(path)
@@ -466,13 +469,13 @@ func TestLoadSteadyState(t *testing.T) {
 		}
 		n := 0
 		for _, reqs := range l.rounds {
-			if len(reqs) != len(l.create) {
-				t.Errorf("protocol %d: a round has %d requests, the first has %d", p, len(reqs), len(l.create))
+			if len(reqs) != len(l.firstRound) {
+				t.Errorf("protocol %d: a round has %d requests, the first has %d", p, len(reqs), len(l.firstRound))
 			}
-			for _, q := range reqs {
-				n += q.samples
-				if q.samples > f.Batch {
-					t.Errorf("protocol %d: request has %d samples, want at most %d", p, q.samples, f.Batch)
+			for _, req := range reqs {
+				n += req.samples
+				if req.samples > f.Batch {
+					t.Errorf("protocol %d: request has %d samples, want at most %d", p, req.samples, f.Batch)
 				}
 			}
 		}
@@ -493,9 +496,9 @@ func TestSeriesSenderAffinity(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	at := map[string]int{}
+	requestIndex := map[string]int{}
 	newest := map[string]int64{}
-	for r, reqs := range append([][]request{l.create}, l.rounds...) {
+	for r, reqs := range append([][]request{l.firstRound}, l.rounds...) {
 		for i, q := range reqs {
 			b, err := snappy.Decode(nil, q.body)
 			if err != nil {
@@ -507,10 +510,10 @@ func TestSeriesSenderAffinity(t *testing.T) {
 			}
 			for _, ts := range req.Timeseries {
 				name := fmt.Sprint(ts.Labels)
-				if prev, ok := at[name]; ok && prev != i {
+				if prev, ok := requestIndex[name]; ok && prev != i {
 					t.Fatalf("round %d: series moved from request %d to %d: %s", r, prev, i, name)
 				}
-				at[name] = i
+				requestIndex[name] = i
 				if ts.Samples[0].Timestamp <= newest[name] {
 					t.Fatalf("round %d: timestamp of %s did not advance", r, name)
 				}

@@ -13,13 +13,13 @@ import (
 // baselineDuration is how long the background load runs before the burst.
 const baselineDuration = 10 * time.Second
 
-// maxBurst limits how long the background load runs during the burst.
-const maxBurst = time.Minute
+// maxBurstDuration limits how long the background load runs during the burst.
+const maxBurstDuration = time.Minute
 
 // burstResult holds the cost of creating many series at once and its effect on background writes.
 type burstResult struct {
 	Series      int
-	CreateNanos float64 // CPU per new series, excluding the background load
+	CreateNanos float64 // CPU time per new series, excluding the background load
 	SeriesPerS  float64
 	BaselineP50 time.Duration // background latency before the burst
 	BaselineP99 time.Duration
@@ -47,9 +47,9 @@ func (m *measurement) burst(ctx context.Context, f runFlags, p *process, l *load
 	if err != nil {
 		return fmt.Errorf("generate burst: %w", err)
 	}
-	background := newSender(p.t.WriteURL, l.protocol, f.Senders)
+	background := newSender(p.target.WriteURL, l.protocol, f.Senders)
 	defer background.close()
-	burstSender := newSender(p.t.WriteURL, l.protocol, f.Senders)
+	burstSender := newSender(p.target.WriteURL, l.protocol, f.Senders)
 	defer burstSender.close()
 
 	rate := backgroundRate(f, l.series)
@@ -75,7 +75,7 @@ func (m *measurement) burst(ctx context.Context, f runFlags, p *process, l *load
 	wg.Go(func() { during, backgroundErr = background.sendAtRate(burstCtx, rate, rounds[baselineRounds:]) })
 	wg.Go(func() {
 		defer stop()
-		created, burstErr = burstSender.send(ctx, burstLoad.create)
+		created, burstErr = burstSender.send(ctx, burstLoad.firstRound)
 	})
 	wg.Wait()
 	if err := errors.Join(backgroundErr, burstErr); err != nil {
@@ -99,8 +99,8 @@ func (m *measurement) burst(ctx context.Context, f runFlags, p *process, l *load
 	return nil
 }
 
-// sendAtRate sends rounds at a fixed number of samples per second. Latency is measured from each request's scheduled
-// time to avoid coordinated omission. Canceling ctx stops it without an error.
+// sendAtRate sends rounds (scrapes of the whole fleet) at a fixed number of samples per second. Latency is measured
+// from each request's scheduled time, so it includes any wait behind slow requests. Canceling ctx is not an error.
 func (s *sender) sendAtRate(ctx context.Context, rate float64, rounds [][]request) (writeStats, error) {
 	type scheduledRequest struct {
 		request
@@ -109,11 +109,11 @@ func (s *sender) sendAtRate(ctx context.Context, rate float64, rounds [][]reques
 	queues := make([][]scheduledRequest, len(s.clients))
 	samples := 0
 	for _, reqs := range rounds {
-		for j, q := range reqs {
+		for j, req := range reqs {
 			i := j % len(s.clients)
 			due := time.Duration(float64(samples) / rate * float64(time.Second))
-			queues[i] = append(queues[i], scheduledRequest{q, due})
-			samples += q.samples
+			queues[i] = append(queues[i], scheduledRequest{req, due})
+			samples += req.samples
 		}
 	}
 	results := make([]writeStats, len(s.clients))
@@ -123,18 +123,18 @@ func (s *sender) sendAtRate(ctx context.Context, rate float64, rounds [][]reques
 	for i, client := range s.clients {
 		wg.Go(func() {
 			w := &results[i]
-			for _, q := range queues[i] {
-				if sleep(ctx, time.Until(start.Add(q.after))) != nil {
+			for _, req := range queues[i] {
+				if sleep(ctx, time.Until(start.Add(req.after))) != nil {
 					return
 				}
 				var stats writeStats
 				// Let an in-flight request finish so that it is counted.
-				if errs[i] = s.post(context.WithoutCancel(ctx), client, q.request, &stats); errs[i] != nil {
+				if errs[i] = s.post(context.WithoutCancel(ctx), client, req.request, &stats); errs[i] != nil {
 					return
 				}
 				w.Samples += stats.Samples
 				w.Retries += stats.Retries
-				w.Latency = append(w.Latency, time.Since(start.Add(q.after)))
+				w.Latency = append(w.Latency, time.Since(start.Add(req.after)))
 			}
 		})
 	}
@@ -146,10 +146,10 @@ func (s *sender) sendAtRate(ctx context.Context, rate float64, rounds [][]reques
 func numExtraRounds(f runFlags, series int) int {
 	n := 0
 	if f.Burst > 0 {
-		n = 2 + int((baselineDuration+maxBurst).Seconds()*backgroundRate(f, series)/float64(series))
+		n = 2 + int((baselineDuration+maxBurstDuration).Seconds()*backgroundRate(f, series)/float64(series))
 	}
 	if f.Burst > 0 || f.Kill {
-		n++
+		n++ // The last round is reserved for --kill.
 	}
 	return n
 }

@@ -44,11 +44,13 @@ type instance struct {
 	writeCPU, compactCPU time.Duration
 	writeRSS, compactRSS int64 // peak, in bytes
 	queryRSS             int64
-	storage              int64 // bytes in long-term storage
+	storedBytes          int64 // bytes in long-term storage
 
-	queries [2][]time.Duration // CPU per query: warm, then cold
-	rows    []int
+	queryCPU [2][]time.Duration // CPU time of each query, indexed by warmRun or coldRun
+	rows     []int              // result size of each query
 }
+
+const warmRun, coldRun = 0, 1
 
 // history backfills every target with the same data and compares their query costs.
 func history(ctx context.Context, f historyFlags, stdout, stderr io.Writer) (err error) {
@@ -85,7 +87,7 @@ func history(ctx context.Context, f historyFlags, stdout, stderr io.Writer) (err
 			return err
 		}
 		fmt.Fprintf(stderr, "%s: write CPU %.1f s, compaction CPU %.1f s, %d MiB stored\n",
-			p.t.Name, p.writeCPU.Seconds(), p.compactCPU.Seconds(), p.storage>>20)
+			p.target.Name, p.writeCPU.Seconds(), p.compactCPU.Seconds(), p.storedBytes>>20)
 	}
 	mismatches, err := queryHistory(ctx, f, l, instances, queries, stderr)
 	if err != nil {
@@ -122,7 +124,7 @@ func parseEnd(text string, now time.Time) (time.Time, error) {
 	return t, nil
 }
 
-// startInstance starts a target in a new directory, with its write phase arguments.
+// startInstance starts a target in a new directory, with the extra arguments for the write phase (writeArgs).
 func startInstance(ctx context.Context, f historyFlags, path string) (*instance, error) {
 	t, err := readTarget(path, f.Bin)
 	if err != nil {
@@ -148,7 +150,7 @@ func startInstance(ctx context.Context, f historyFlags, path string) (*instance,
 	if err != nil {
 		return nil, errors.Join(err, os.RemoveAll(dir))
 	}
-	p.t = t
+	p.target = t
 	return &instance{process: p, dir: dir}, nil
 }
 
@@ -157,7 +159,7 @@ func (p *instance) restart(ctx context.Context) error {
 	if err := p.stop(5 * time.Minute); err != nil {
 		return err
 	}
-	restarted, err := startProcess(ctx, p.t, p.dir, "", 5*time.Minute)
+	restarted, err := startProcess(ctx, p.target, p.dir, "", 5*time.Minute)
 	if err == nil {
 		p.process = restarted
 	}
@@ -174,7 +176,7 @@ func (p *instance) settle(ctx context.Context, f historyFlags, l *load, wantSamp
 	if err := p.restart(ctx); err != nil {
 		return err
 	}
-	if url := p.t.History.MergeURL; url != "" {
+	if url := p.target.History.MergeURL; url != "" {
 		if _, err := get(ctx, url); err != nil {
 			return err
 		}
@@ -186,10 +188,10 @@ func (p *instance) settle(ctx context.Context, f historyFlags, l *load, wantSamp
 	if err := p.restart(ctx); err != nil {
 		return err
 	}
-	if p.storage, _, err = diskUsage(cmp.Or(p.t.History.Data, p.t.Data), nil); err != nil {
-		return fmt.Errorf("measure disk usage of %s: %w", p.t.Name, err)
+	if p.storedBytes, _, err = diskUsage(cmp.Or(p.target.History.Data, p.target.Data), nil); err != nil {
+		return fmt.Errorf("measure disk usage of %s: %w", p.target.Name, err)
 	}
-	if err := checkStored(ctx, p.t, l, wantSamples, f.VisibleWithin); err != nil {
+	if err := checkStored(ctx, p.target, l, wantSamples, f.VisibleWithin); err != nil {
 		return err
 	}
 	if err := p.restart(ctx); err != nil { // clears in-process caches
@@ -199,7 +201,7 @@ func (p *instance) settle(ctx context.Context, f historyFlags, l *load, wantSamp
 	return err
 }
 
-// waitIdle waits until the target's busy metrics are zero and its CPU usage stays at most 5% for f.IdlePeriod.
+// waitIdle waits until, for f.IdlePeriod, the metrics listed in History.Busy are zero and CPU usage is at most 5%.
 func (p *instance) waitIdle(ctx context.Context, f historyFlags) (usage, error) {
 	const idlePolls = 8
 	pollInterval := f.IdlePeriod / idlePolls
@@ -207,14 +209,14 @@ func (p *instance) waitIdle(ctx context.Context, f historyFlags) (usage, error) 
 	idle, busy := 0, 0.0
 	for deadline := time.Now().Add(f.SettleTimeout); err == nil && idle < idlePolls; {
 		if time.Now().After(deadline) {
-			return last, fmt.Errorf("%s is still busy after %v: sum of %q is %v",
-				p.t.Name, f.SettleTimeout, p.t.History.Busy, busy)
+			return last, fmt.Errorf("%s is still busy after %v (metrics %q sum to %v); consider raising --settle-timeout",
+				p.target.Name, f.SettleTimeout, p.target.History.Busy, busy)
 		}
 		if err = sleep(ctx, pollInterval); err != nil {
 			break
 		}
-		if len(p.t.History.Busy) > 0 {
-			if busy, err = sumMetrics(ctx, p.t.History.MetricsURL, p.t.History.Busy); err != nil {
+		if len(p.target.History.Busy) > 0 {
+			if busy, err = sumMetrics(ctx, p.target.History.MetricsURL, p.target.History.Busy); err != nil {
 				break
 			}
 		}
@@ -266,10 +268,10 @@ func queryHistory(
 				return nil, err
 			}
 			if results[k], err = parseValues(resp.Body); err != nil {
-				return nil, fmt.Errorf("%s, query %q: %w", p.t.Name, q.Name, err)
+				return nil, fmt.Errorf("%s, query %q: %w", p.target.Name, q.Name, err)
 			}
-			p.queries[1], p.rows = append(p.queries[1], cpu), append(p.rows, resp.Rows)
-			fmt.Fprintf(stderr, "%s, cold: %s: %v\n", p.t.Name, q.Name, cpu)
+			p.queryCPU[coldRun], p.rows = append(p.queryCPU[coldRun], cpu), append(p.rows, resp.Rows)
+			fmt.Fprintf(stderr, "%s, cold: %s: %v\n", p.target.Name, q.Name, cpu)
 		}
 		mismatches = append(mismatches, mismatchRatio(results[0], results[len(results)-1], max(q.Tolerance, 1e-9)))
 	}
@@ -286,7 +288,7 @@ func queryHistory(
 			}
 		}
 		for k, p := range instances {
-			p.queries[0] = append(p.queries[0], quantile(costs[k], 0.5))
+			p.queryCPU[warmRun] = append(p.queryCPU[warmRun], quantile(costs[k], 0.5))
 		}
 	}
 	return mismatches, nil
@@ -297,7 +299,7 @@ func (p *instance) cpu() (time.Duration, error) {
 	var t unix.Timespec
 	clock := int32(^p.cmd.Process.Pid<<3 | 2) // see clock_getcpuclockid(3)
 	if err := unix.ClockGettime(clock, &t); err != nil {
-		return 0, fmt.Errorf("read CPU clock of %s: %w", p.t.Name, err)
+		return 0, fmt.Errorf("read CPU clock of %s: %w", p.target.Name, err)
 	}
 	return time.Duration(t.Nano()), nil
 }
@@ -307,15 +309,15 @@ func (p *instance) measureQuery(
 	ctx context.Context, client *http.Client, l *load, q *query, minCPU time.Duration,
 ) (response, time.Duration, error) {
 	path, v := q.urlFor(l, 0)
-	p.t.addQueryParams(v)
+	p.target.addQueryParams(v)
 	before, err := p.cpu()
 	if err != nil {
 		return response{}, 0, err
 	}
 	for n := 1; ; n++ {
-		resp, err := doQuery(ctx, client, p.t.QueryURL, path, v)
+		resp, err := doQuery(ctx, client, p.target.QueryURL, path, v)
 		if err != nil {
-			return resp, 0, fmt.Errorf("%s, query %q: %w", p.t.Name, q.Name, err)
+			return resp, 0, fmt.Errorf("%s, query %q: %w", p.target.Name, q.Name, err)
 		}
 		after, err := p.cpu()
 		if cpu := after - before; err != nil || cpu >= minCPU || n == 100 {

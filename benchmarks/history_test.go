@@ -23,6 +23,7 @@ func TestHistory(t *testing.T) {
 	require.NoError(t, history(t.Context(), f, &out, io.Discard))
 	require.Equal(t, 2, strings.Count(out.String(), "\n| fake |"), out.String())
 	require.Contains(t, out.String(), "1 days up to 2026-12-01T00:00:00Z")
+	// Each of the 16 queries in history.yaml must have no mismatched values.
 	require.Equal(t, 16, strings.Count(out.String(), " | 0.00 % |\n"), "results must match:\n%s", out.String())
 	left, err := os.ReadDir(f.WorkDir)
 	require.NoError(t, err)

@@ -17,7 +17,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// historyMetrics are the queried metrics, plus a few with other value patterns.
+// historyMetrics are the metrics that history.yaml queries, plus a few that compress differently.
 var historyMetrics = []string{
 	"DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_POWER_USAGE", "DCGM_FI_DEV_GPU_TEMP", "DCGM_FI_DEV_FB_FREE",
 	"DCGM_FI_DEV_FB_USED", "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", "DCGM_FI_DEV_THERMAL_VIOLATION",
@@ -25,7 +25,7 @@ var historyMetrics = []string{
 }
 
 // writeHistory sends the same samples to all targets, 30 minutes per request, and records the nodes and sample count in
-// l. It returns the count that checkStored should expect.
+// l. It returns the number of GPU temperature samples, for checkStored.
 func writeHistory(ctx context.Context, f historyFlags, l *load, instances []*instance, stderr io.Writer) (int, error) {
 	const perNode = 4
 	fl, err := plainFleet(f.Seed, historyMetrics, time.Minute, (f.GPUs+perNode-1)/perNode, perNode)
@@ -55,7 +55,7 @@ func writeHistory(ctx context.Context, f historyFlags, l *load, instances []*ins
 				}
 			}
 			select {
-			case requests <- e.cut():
+			case requests <- e.finishRequest():
 			case <-ctx.Done():
 			}
 		}
@@ -63,7 +63,7 @@ func writeHistory(ctx context.Context, f historyFlags, l *load, instances []*ins
 	})
 	var senders []*sender
 	for _, p := range instances {
-		s := newSender(p.t.WriteURL, remotewrite.Protocol1, 1)
+		s := newSender(p.target.WriteURL, remotewrite.Protocol1, 1)
 		defer s.close()
 		senders = append(senders, s)
 	}
@@ -72,7 +72,7 @@ func writeHistory(ctx context.Context, f historyFlags, l *load, instances []*ins
 		for i, s := range senders {
 			sends.Go(func() error {
 				if _, err := s.send(ctx, []request{r}); err != nil {
-					return fmt.Errorf("%s: %w", instances[i].t.Name, err)
+					return fmt.Errorf("%s: %w", instances[i].target.Name, err)
 				}
 				return nil
 			})
@@ -83,25 +83,25 @@ func writeHistory(ctx context.Context, f historyFlags, l *load, instances []*ins
 		l.samples += r.samples
 	}
 	err = g.Wait()
-	return e.counted, err
+	return e.tempSamples, err
 }
 
 // historyEncoder builds requests with many samples per series.
 type historyEncoder struct {
-	enc   remotewrite.Encoder
-	index map[uint64]int // index in runs by label hash
-	runs  []seriesRun
-	err   error
+	enc    remotewrite.Encoder
+	index  map[uint64]int // maps a label hash to an index in series
+	series []bufferedSeries
+	err    error
 
-	counted int // samples of the metric that checkStored counts
+	tempSamples int // GPU temperature samples encoded so far
 }
 
-// seriesRun holds the samples of one series in the current request.
-type seriesRun struct {
-	labels  series.LabelBytes
-	samples []series.Sample
-	drop    bool // set for scrape_* series
-	counted bool
+// bufferedSeries holds the samples of one series in the current request.
+type bufferedSeries struct {
+	labels    series.LabelBytes
+	samples   []series.Sample
+	drop      bool // set for scrape_* series
+	isGPUTemp bool
 }
 
 // Sample implements fleet.Appender.
@@ -109,44 +109,44 @@ func (e *historyEncoder) Sample(ls series.LabelBytes, st, t int64, v float64) {
 	h := xxhash.Sum64(ls)
 	i, ok := e.index[h]
 	if !ok {
-		i = len(e.runs)
+		i = len(e.series)
 		e.index[h] = i
 		name := ls.Get("__name__")
-		e.runs = append(e.runs, seriesRun{
-			labels:  bytes.Clone(ls),
-			drop:    bytes.HasPrefix(name, []byte("scrape_")),
-			counted: string(name) == "DCGM_FI_DEV_GPU_TEMP",
+		e.series = append(e.series, bufferedSeries{
+			labels:    bytes.Clone(ls),
+			drop:      bytes.HasPrefix(name, []byte("scrape_")),
+			isGPUTemp: string(name) == "DCGM_FI_DEV_GPU_TEMP",
 		})
 	}
-	e.runs[i].samples = append(e.runs[i].samples, series.Sample{ST: st, T: t, V: v})
+	e.series[i].samples = append(e.series[i].samples, series.Sample{ST: st, T: t, V: v})
 }
 
 // Histogram implements fleet.Appender.
 func (e *historyEncoder) Histogram(ls series.LabelBytes, _, _ int64, _ *histogram.Histogram) {
-	e.err = fmt.Errorf("BUG: the load has only floats, got a histogram of %s", ls)
+	e.err = fmt.Errorf("BUG: unexpected native histogram %s in a float-only load", ls)
 }
 
 // Exemplar implements fleet.Appender.
 func (e *historyEncoder) Exemplar(series.LabelBytes, int64, float64) {}
 
-func (e *historyEncoder) cut() request {
+func (e *historyEncoder) finishRequest() request {
 	var r request
-	for _, run := range e.runs {
-		if run.drop {
+	for _, buffered := range e.series {
+		if buffered.drop {
 			continue
 		}
-		e.enc.Series(run.labels)
-		for _, s := range run.samples {
+		e.enc.Series(buffered.labels)
+		for _, s := range buffered.samples {
 			e.enc.Sample(s.ST, s.T, s.V)
-			if run.counted && !value.IsStaleNaN(s.V) {
-				e.counted++
+			if buffered.isGPUTemp && !value.IsStaleNaN(s.V) {
+				e.tempSamples++
 			}
 		}
-		r.samples += len(run.samples)
+		r.samples += len(buffered.samples)
 	}
 	r.body = bytes.Clone(e.enc.Snappy())
 	e.enc.Reset()
 	clear(e.index)
-	e.runs = e.runs[:0]
+	e.series = e.series[:0]
 	return r
 }

@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// parseValues returns the values in an API response, keyed by labels and timestamp.
+// parseValues returns the values in an API response, keyed by labels and timestamp. Label values map to 1.
 func parseValues(body []byte) (map[string]float64, error) {
 	type row struct {
 		Metric map[string]string
@@ -35,9 +35,9 @@ func parseValues(body []byte) (map[string]float64, error) {
 		for _, p := range s.Values {
 			var v float64
 			if _, err := fmt.Sscan(fmt.Sprint(p[1]), &v); err != nil {
-				return nil, fmt.Errorf("value %v of %v: %w", p[1], s.Metric, err)
+				return nil, fmt.Errorf("parse value %v of series %v: %w", p[1], s.Metric, err)
 			}
-			values[fmt.Sprint(s.Metric, p[0])] = v // fmt sorts maps
+			values[fmt.Sprint(s.Metric, p[0])] = v // The key is deterministic, because fmt sorts map keys.
 		}
 	}
 	return values, nil
@@ -72,31 +72,31 @@ func historyTables(
 	fmt.Fprintf(&b, "%d GPUs, %d days up to %s, %d samples, 1m scrape interval.\n\n",
 		f.GPUs, f.Days, end.Format(time.RFC3339), l.samples)
 	for _, p := range instances {
-		fmt.Fprintf(&b, "- %s: `%s`\n", p.t.Name, p.t.version())
+		fmt.Fprintf(&b, "- %s: `%s`\n", p.target.Name, p.target.version())
 	}
 	b.WriteString("\n| target | write CPU µs/sample | compaction CPU µs/sample | stored B/sample")
 	b.WriteString(" | peak RSS MiB: write | compaction | query |\n| --- |" + strings.Repeat(" ---: |", 6) + "\n")
 	for _, p := range instances {
-		fmt.Fprintf(&b, "| %s | %.3f | %.3f | %.2f | %d | %d | %d |\n", p.t.Name,
+		fmt.Fprintf(&b, "| %s | %.3f | %.3f | %.2f | %d | %d | %d |\n", p.target.Name,
 			perUnit(p.writeCPU, l.samples)/1000, perUnit(p.compactCPU, l.samples)/1000,
-			float64(p.storage)/float64(l.samples), p.writeRSS>>20, p.compactRSS>>20, p.queryRSS>>20)
+			float64(p.storedBytes)/float64(l.samples), p.writeRSS>>20, p.compactRSS>>20, p.queryRSS>>20)
 	}
 	first, last := instances[0], instances[len(instances)-1]
 	b.WriteString("\n| CPU ms/query |")
 	for _, phase := range []string{"", ", cold"} {
 		for _, p := range instances {
-			fmt.Fprintf(&b, " %s%s |", p.t.Name, phase)
+			fmt.Fprintf(&b, " %s%s |", p.target.Name, phase)
 		}
 		b.WriteString(" ratio |")
 	}
 	b.WriteString(" rows | mismatched values |\n| --- |" + strings.Repeat(" ---: |", 2*len(instances)+4) + "\n")
-	line := func(name string, value func([]time.Duration) time.Duration) {
+	writeRow := func(name string, value func([]time.Duration) time.Duration) {
 		fmt.Fprintf(&b, "| %s |", name)
-		for phase := range first.queries {
+		for phase := range first.queryCPU {
 			for _, p := range instances {
-				fmt.Fprintf(&b, " %.1f |", ms(value(p.queries[phase])))
+				fmt.Fprintf(&b, " %.1f |", ms(value(p.queryCPU[phase])))
 			}
-			fmt.Fprintf(&b, " %.2f |", ms(value(first.queries[phase]))/ms(value(last.queries[phase])))
+			fmt.Fprintf(&b, " %.2f |", ms(value(first.queryCPU[phase]))/ms(value(last.queryCPU[phase])))
 		}
 	}
 	sum := func(d []time.Duration) (total time.Duration) {
@@ -109,10 +109,10 @@ func historyTables(
 	}
 	for i, q := range queries {
 		if q.ExcludeFromTotal && !queries[i-1].ExcludeFromTotal {
-			line("**total**", sum)
+			writeRow("**total**", sum)
 			b.WriteString(" | |\n")
 		}
-		line(q.Name, func(d []time.Duration) time.Duration { return d[i] })
+		writeRow(q.Name, func(d []time.Duration) time.Duration { return d[i] })
 		rows := fmt.Sprint(first.rows[i])
 		if last.rows[i] != first.rows[i] {
 			rows = fmt.Sprintf("**%d / %d**", first.rows[i], last.rows[i])
@@ -120,6 +120,6 @@ func historyTables(
 		fmt.Fprintf(&b, " %s | %.2f %% |\n", rows, 100*mismatches[i])
 	}
 	fmt.Fprintf(&b, "\nratio: %s divided by %s. cold: first run after a restart, in the order listed.\n",
-		first.t.Name, last.t.Name)
+		first.target.Name, last.target.Name)
 	return b.String()
 }

@@ -12,23 +12,23 @@ type killResult struct {
 	ReadySeconds float64 // time from restart to readiness
 	CPUSeconds   float64 // CPU time used until ready
 	Series       int     // active series before the kill
-	Lost         float64 // fraction of the last acknowledged round
+	Lost         float64 // fraction of the last acknowledged scrape's samples that were missing afterward
 }
 
-// kill sends a final round, kills p, restarts it in the same directory and checks how much of the round survived. It
-// returns the new process.
+// kill sends one more scrape of the fleet, kills p, restarts it in the same directory and checks how many of those
+// samples survived. It returns the new process.
 func (m *measurement) kill(ctx context.Context, f runFlags, p *process, dir string, l *load) (*process, error) {
-	s := newSender(p.t.WriteURL, l.protocol, f.Senders)
+	s := newSender(p.target.WriteURL, l.protocol, f.Senders)
 	defer s.close()
 	last := l.extraRounds[len(l.extraRounds)-1]
 	if _, err := s.send(ctx, last); err != nil {
-		return p, fmt.Errorf("last round before the kill: %w", err)
+		return p, fmt.Errorf("send samples before kill: %w", err)
 	}
 	p.kill()
 	start := time.Now()
-	restarted, err := startProcess(ctx, p.t, dir, f.TargetCPUs, f.ReadyTimeout)
+	restarted, err := startProcess(ctx, p.target, dir, f.TargetCPUs, f.ReadyTimeout)
 	if err != nil {
-		return p, fmt.Errorf("start after the kill: %w", err)
+		return p, fmt.Errorf("restart after kill: %w", err)
 	}
 	ready := time.Since(start)
 	u, err := restarted.usage()
@@ -37,7 +37,7 @@ func (m *measurement) kill(ctx context.Context, f runFlags, p *process, dir stri
 	}
 	client := &http.Client{Timeout: time.Minute}
 	defer client.CloseIdleConnections()
-	recovered, err := countSamples(ctx, client, restarted.t, l.lastFrom, l.lastTo)
+	recovered, err := countSamples(ctx, client, restarted.target, l.lastFrom, l.lastTo)
 	if err != nil {
 		return restarted, fmt.Errorf("query after kill: %w", err)
 	}

@@ -20,10 +20,11 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// load holds write requests, encoded in advance so that the generator does not compete with the target for CPU.
+// load holds write requests, encoded in advance so that the generator does not compete with the target for CPU. They
+// are organized in rounds, each of which holds one scrape of the whole fleet.
 type load struct {
 	protocol    remotewrite.Protocol
-	create      []request   // the first sample of every series
+	firstRound  []request   // creates the series; timed separately
 	rounds      [][]request // the timed phase
 	series      int
 	addedSeries int         // series created during the timed phase
@@ -53,7 +54,7 @@ func newLoad(f runFlags, protocol remotewrite.Protocol, now time.Time) (*load, e
 	cfg.MIG, cfg.TimeSlicing = 0, 0
 	cfg.Failures, cfg.Churn, cfg.Rollouts, cfg.Garbage = 0, 0, 0, 0
 	cfg.Cooling, cfg.Training, cfg.VLLM, cfg.TargetSeries = false, false, false, false
-	perGPU := 25
+	perGPU := 25 // series
 	if cfg.Profile == fleet.H100Full {
 		perGPU = 147
 	}
@@ -67,7 +68,7 @@ func newLoad(f runFlags, protocol remotewrite.Protocol, now time.Time) (*load, e
 	extraRounds := numExtraRounds(f, cfg.Nodes*cfg.GPUsPerNode*perGPU)
 	first := now.Add(-time.Duration(f.Rounds+extraRounds+2) * f.Interval).UnixMilli()
 	e := &requestEncoder{
-		enc: remotewrite.NewEncoder(protocol), batch: f.Batch, load: l,
+		enc: remotewrite.NewEncoder(protocol), batchSize: f.Batch, load: l,
 		seen: map[uint64]struct{}{}, uuids: map[string]struct{}{},
 	}
 	var scrapers []*fleet.Scraper
@@ -83,15 +84,15 @@ func newLoad(f runFlags, protocol remotewrite.Protocol, now time.Time) (*load, e
 		for _, s := range scrapers {
 			s.Scrape(e)
 		}
-		return e.flush()
+		return e.finishRound()
 	}
-	l.create = round()
+	l.firstRound = round()
 	l.series = len(e.seen)
 	for range f.Rounds {
 		reqs := round()
 		l.rounds = append(l.rounds, reqs)
-		for _, q := range reqs {
-			l.samples += q.samples
+		for _, req := range reqs {
+			l.samples += req.samples
 		}
 	}
 	l.from, l.to = e.from, e.to
@@ -110,16 +111,16 @@ func newLoad(f runFlags, protocol remotewrite.Protocol, now time.Time) (*load, e
 
 // requestEncoder batches scraped samples into write requests.
 type requestEncoder struct {
-	enc   remotewrite.Encoder
-	batch int
-	n     int // samples in the request being built
-	done  []request
-	seen  map[uint64]struct{}
-	uuids map[string]struct{}
-	from  int64 // first and last timestamp, in milliseconds
-	to    int64
-	load  *load
-	err   error
+	enc       remotewrite.Encoder
+	batchSize int
+	pending   int                 // samples in the request being built
+	done      []request           // finished requests of the current round
+	seen      map[uint64]struct{} // label hashes of all series
+	uuids     map[string]struct{}
+	from      int64 // first and last timestamp, in milliseconds
+	to        int64
+	load      *load
+	err       error
 }
 
 // Sample implements fleet.Appender.
@@ -136,31 +137,31 @@ func (e *requestEncoder) Sample(ls series.LabelBytes, st, t int64, v float64) {
 	e.to = max(e.to, t)
 	e.enc.Series(ls)
 	e.enc.Sample(st, t, v)
-	if e.n++; e.n == e.batch {
-		e.cut()
+	if e.pending++; e.pending == e.batchSize {
+		e.finishRequest()
 	}
 }
 
 // Histogram implements fleet.Appender.
 func (e *requestEncoder) Histogram(ls series.LabelBytes, _, _ int64, _ *histogram.Histogram) {
-	e.err = fmt.Errorf("BUG: the load has only floats, got a histogram of %s", ls)
+	e.err = fmt.Errorf("BUG: unexpected native histogram %s in a float-only load", ls)
 }
 
 // Exemplar implements fleet.Appender.
 func (e *requestEncoder) Exemplar(series.LabelBytes, int64, float64) {}
 
-func (e *requestEncoder) cut() {
+func (e *requestEncoder) finishRequest() {
 	body := bytes.Clone(e.enc.Snappy())
-	e.done = append(e.done, request{body: body, samples: e.n})
+	e.done = append(e.done, request{body: body, samples: e.pending})
 	e.load.bytes += int64(len(body))
 	e.enc.Reset()
-	e.n = 0
+	e.pending = 0
 }
 
-// flush ends a round and returns its requests. Requests never span rounds.
-func (e *requestEncoder) flush() []request {
-	if e.n > 0 {
-		e.cut()
+// finishRound ends a round and returns its requests. Requests never span rounds.
+func (e *requestEncoder) finishRound() []request {
+	if e.pending > 0 {
+		e.finishRequest()
 	}
 	done := e.done
 	e.done = nil
@@ -222,34 +223,34 @@ func (s *sender) send(ctx context.Context, rounds ...[]request) (writeStats, err
 }
 
 func mergeStats(results []writeStats, wall time.Duration) writeStats {
-	w := writeStats{Wall: wall}
+	stats := writeStats{Wall: wall}
 	for _, r := range results {
-		w.Samples += r.Samples
-		w.Retries += r.Retries
-		w.Latency = append(w.Latency, r.Latency...)
+		stats.Samples += r.Samples
+		stats.Retries += r.Retries
+		stats.Latency = append(stats.Latency, r.Latency...)
 	}
-	return w
+	return stats
 }
 
 // maxRetries limits the retries of a request after 429 or 5xx.
 const maxRetries = 100
 
-func (s *sender) post(ctx context.Context, client *http.Client, q request, w *writeStats) error {
+func (s *sender) post(ctx context.Context, client *http.Client, req request, stats *writeStats) error {
 	for attempt := 0; ; attempt++ {
 		start := time.Now()
-		status, msg, err := s.postOnce(ctx, client, q.body)
+		status, msg, err := s.postOnce(ctx, client, req.body)
 		if err != nil {
-			return fmt.Errorf("write %d samples: %w", q.samples, err)
+			return fmt.Errorf("write %d samples: %w", req.samples, err)
 		}
-		w.Latency = append(w.Latency, time.Since(start))
+		stats.Latency = append(stats.Latency, time.Since(start))
 		switch {
 		case status/100 == 2:
-			w.Samples += q.samples
+			stats.Samples += req.samples
 			return nil
 		case status != http.StatusTooManyRequests && status/100 != 5 || attempt == maxRetries:
-			return fmt.Errorf("write %d samples: status %d: %s", q.samples, status, msg)
+			return fmt.Errorf("write %d samples: status %d: %s", req.samples, status, msg)
 		}
-		w.Retries++
+		stats.Retries++
 		if err := sleep(ctx, 20*time.Millisecond); err != nil {
 			return err
 		}
@@ -271,5 +272,5 @@ func (s *sender) postOnce(ctx context.Context, client *http.Client, body []byte)
 	return resp.StatusCode, string(bytes.TrimSpace(msg)), err
 }
 
-// seconds formats a millisecond timestamp for the HTTP API.
-func seconds(ms int64) string { return strconv.FormatFloat(float64(ms)/1000, 'f', 3, 64) }
+// formatSeconds formats a millisecond timestamp as seconds, for the HTTP API.
+func formatSeconds(ms int64) string { return strconv.FormatFloat(float64(ms)/1000, 'f', 3, 64) }

@@ -34,7 +34,7 @@ type runFlags struct {
 
 	Series    int           `name:"series" default:"100000" help:"Active series, rounded up to whole nodes."`
 	Profile   string        `name:"profile" enum:"default-25,h100-147" default:"h100-147" help:"Metrics per GPU: ${enum}."`
-	Rounds    int           `name:"rounds" default:"60" help:"Timed samples per series, after the one that creates it."`
+	Rounds    int           `name:"rounds" default:"60" help:"Samples per series to measure, not counting the first, which creates the series."`
 	Interval  time.Duration `name:"interval" default:"15s" help:"Scrape interval."`
 	Batch     int           `name:"batch" default:"2000" help:"Samples per request."`
 	Protocols []int         `name:"protocol" default:"1" help:"Remote write versions: 1, 2 or both. Unsupported combinations are skipped."`
@@ -45,15 +45,15 @@ type runFlags struct {
 	BackgroundRate float64 `name:"background-rate" help:"Background samples per second during --burst. Defaults to the scrape rate."`
 	Kill           bool    `name:"kill" help:"Measure recovery time and data loss after SIGKILL."`
 
-	Repetitions     int           `name:"repetitions" default:"3" help:"Interleaved runs per target. Results are medians."`
+	Repetitions     int           `name:"repetitions" default:"3" help:"Runs per target, alternating between targets. Results are medians."`
 	Queries         string        `name:"queries" help:"Query file. Defaults to the built-in set."`
 	QueryRounds     int           `name:"query-rounds" default:"10" help:"Repetitions of each query."`
-	QueryWarmup     time.Duration `name:"query-warmup" default:"5s" help:"Duration of untimed queries, which let the target's heap grow."`
+	QueryWarmup     time.Duration `name:"query-warmup" default:"5s" help:"How long to run queries before measuring, to let the target's heap grow."`
 	Settle          time.Duration `name:"settle" default:"3s" help:"Pause after writing. Its CPU time counts toward writes."`
 	VisibleWithin   time.Duration `name:"visible-within" default:"30s" help:"Maximum time for samples to become queryable."`
 	TargetCPUs      string        `name:"target-cpus" help:"CPUs for the target, in taskset -c syntax."`
 	LoadCPUs        string        `name:"load-cpus" help:"CPUs for the harness, in taskset -c syntax."`
-	CPUProfile      string        `name:"cpu-profile" help:"Directory for write phase CPU profiles of targets with a profileURL."`
+	CPUProfile      string        `name:"cpu-profile" help:"Directory in which to save a CPU profile of the write phase. The target file must set profileURL."`
 	ProfileDuration time.Duration `name:"profile-duration" default:"10s" help:"CPU profile duration. Must fit within the write phase."`
 	WorkDir         string        `name:"work-dir" help:"Directory for target data. Defaults to the system temporary directory."`
 	Out             string        `name:"out" help:"Markdown output file. JSON results are written next to it."`

@@ -18,9 +18,9 @@ import (
 	"time"
 )
 
-// process is a running target.
+// process is a running instance of a store under test.
 type process struct {
-	t      *target
+	target *target
 	cmd    *exec.Cmd
 	log    *os.File
 	exited chan struct{}
@@ -34,7 +34,7 @@ func startProcess(ctx context.Context, t *target, dir, cpus string, timeout time
 		// taskset execs the target, so the PID is unchanged.
 		name, args = "taskset", append([]string{"-c", cpus, t.Binary}, t.Args...)
 	}
-	p := &process{t: t, cmd: exec.Command(name, args...), exited: make(chan struct{})}
+	p := &process{target: t, cmd: exec.Command(name, args...), exited: make(chan struct{})}
 	var err error
 	if p.log, err = os.Create(filepath.Join(dir, "output.log")); err != nil {
 		return nil, fmt.Errorf("create log of %s: %w", t.Name, err)
@@ -67,9 +67,9 @@ func (p *process) waitReady(ctx context.Context, timeout time.Duration) error {
 	client := &http.Client{Timeout: 5 * time.Second}
 	defer client.CloseIdleConnections()
 	for {
-		req, err := http.NewRequestWithContext(ctx, http.MethodGet, p.t.ReadyURL, nil)
+		req, err := http.NewRequestWithContext(ctx, http.MethodGet, p.target.ReadyURL, nil)
 		if err != nil {
-			return fmt.Errorf("ready URL of %s: %w", p.t.Name, err)
+			return fmt.Errorf("invalid readyURL for %s: %w", p.target.Name, err)
 		}
 		if resp, err := client.Do(req); err == nil {
 			resp.Body.Close()
@@ -79,9 +79,9 @@ func (p *process) waitReady(ctx context.Context, timeout time.Duration) error {
 		}
 		select {
 		case <-p.exited:
-			return fmt.Errorf("%s exited before it was ready: %v\n%s", p.t.Name, p.err, p.tail())
+			return fmt.Errorf("%s exited before it was ready: %v\n%s", p.target.Name, p.err, p.tail())
 		case <-ctx.Done():
-			return fmt.Errorf("%s is not ready at %s: %w\n%s", p.t.Name, p.t.ReadyURL, ctx.Err(), p.tail())
+			return fmt.Errorf("%s is not ready at %s: %w\n%s", p.target.Name, p.target.ReadyURL, ctx.Err(), p.tail())
 		case <-tick.C:
 		}
 	}
@@ -97,7 +97,7 @@ func (p *process) stop(timeout time.Duration) error {
 	case <-time.After(timeout):
 		_ = p.cmd.Process.Kill()
 		<-p.exited
-		return fmt.Errorf("%s did not stop within %v and was killed\n%s", p.t.Name, timeout, p.tail())
+		return fmt.Errorf("%s did not stop within %v and was killed\n%s", p.target.Name, timeout, p.tail())
 	}
 }
 
@@ -111,7 +111,7 @@ func (p *process) kill() {
 func (p *process) checkAlive() error {
 	select {
 	case <-p.exited:
-		return fmt.Errorf("%s exited unexpectedly: %v\n%s", p.t.Name, p.err, p.tail())
+		return fmt.Errorf("%s exited unexpectedly: %v\n%s", p.target.Name, p.err, p.tail())
 	default:
 		return nil
 	}
@@ -140,7 +140,7 @@ const clockTick = 10 * time.Millisecond
 func (p *process) usage() (usage, error) {
 	procs, err := readProcs("/proc")
 	if err != nil {
-		return usage{}, fmt.Errorf("read CPU of %s: %w", p.t.Name, err)
+		return usage{}, fmt.Errorf("read CPU usage of %s: %w", p.target.Name, err)
 	}
 	var u usage
 	for _, pid := range descendants(procs, p.cmd.Process.Pid) {
@@ -185,22 +185,22 @@ func readProcs(root string) (map[int]procStat, error) {
 func parseStat(line string) (procStat, error) {
 	i := strings.LastIndexByte(line, ')')
 	if i < 0 {
-		return procStat{}, fmt.Errorf("no command in %q", line)
+		return procStat{}, fmt.Errorf("no command name in process stat %q", line)
 	}
 	f := strings.Fields(line[i+1:])
-	const parent, utime, cstime = 1, 11, 14
+	const parent, utime, cstime = 1, 11, 14 // field indices; stime and cutime lie between utime and cstime
 	if len(f) <= cstime {
-		return procStat{}, fmt.Errorf("%d fields in %q", len(f), line)
+		return procStat{}, fmt.Errorf("too few fields (%d) in process stat %q", len(f), line)
 	}
 	var s procStat
 	var err error
 	if s.parent, err = strconv.Atoi(f[parent]); err != nil {
-		return procStat{}, fmt.Errorf("parent process in %q: %w", line, err)
+		return procStat{}, fmt.Errorf("parse parent PID in %q: %w", line, err)
 	}
 	for _, x := range f[utime : cstime+1] {
 		n, err := strconv.ParseInt(x, 10, 64)
 		if err != nil {
-			return procStat{}, fmt.Errorf("CPU time in %q: %w", line, err)
+			return procStat{}, fmt.Errorf("parse CPU time in %q: %w", line, err)
 		}
 		s.cpu += time.Duration(n) * clockTick
 	}

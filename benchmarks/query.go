@@ -53,7 +53,8 @@ func parseQueries(b []byte) ([]query, error) {
 	return qs, nil
 }
 
-// urlFor returns the path and parameters of q's i-th repetition over l.
+// urlFor returns the path and parameters for repetition i of q. It replaces {{node}} and {{uuid}} with a node and a GPU
+// from l, and the range [all] with the duration of l.
 func (q *query) urlFor(l *load, i int) (string, url.Values) {
 	fill := strings.NewReplacer(
 		"{{node}}", pick(l.nodes, i), "{{uuid}}", pick(l.uuids, i),
@@ -62,25 +63,25 @@ func (q *query) urlFor(l *load, i int) (string, url.Values) {
 	switch {
 	case q.Query != "" && q.Range > 0:
 		v.Set("query", fill(q.Query))
-		v.Set("start", seconds(max(l.from, l.to-q.Range.Milliseconds())))
-		v.Set("end", seconds(l.to))
+		v.Set("start", formatSeconds(max(l.from, l.to-q.Range.Milliseconds())))
+		v.Set("end", formatSeconds(l.to))
 		v.Set("step", fmt.Sprint(q.Step.Seconds()))
 		return "/api/v1/query_range", v
 	case q.Query != "":
 		v.Set("query", fill(q.Query))
-		v.Set("time", seconds(l.to))
+		v.Set("time", formatSeconds(l.to))
 		return "/api/v1/query", v
 	}
 	v.Set("match[]", fill(q.Match))
-	v.Set("start", seconds(l.from))
-	v.Set("end", seconds(l.to))
+	v.Set("start", formatSeconds(l.from))
+	v.Set("end", formatSeconds(l.to))
 	if q.Label != "" {
 		return "/api/v1/label/" + q.Label + "/values", v
 	}
 	return "/api/v1/series", v
 }
 
-// pick deterministically selects a value for repetition i.
+// pick deterministically selects a value for repetition i. The prime stride spreads repetitions over the fleet.
 func pick(values []string, i int) string {
 	if len(values) == 0 {
 		return ""
@@ -146,7 +147,7 @@ func countRows(body []byte) (int, error) {
 func countSamples(ctx context.Context, client *http.Client, t *target, from, to int64) (float64, error) {
 	v := url.Values{}
 	v.Set("query", fmt.Sprintf("sum(count_over_time(DCGM_FI_DEV_GPU_TEMP[%dms]))", to-from+1))
-	v.Set("time", seconds(to))
+	v.Set("time", formatSeconds(to))
 	t.addQueryParams(v)
 	resp, err := doQuery(ctx, client, t.QueryURL, "/api/v1/query", v)
 	if err != nil {

@@ -94,7 +94,7 @@ type rowKey struct {
 	protocol int
 }
 
-// rows returns the targets with their protocols in the order of their first run.
+// rows returns each combination of target and protocol, in the order in which they first ran.
 func (r *report) rows() []rowKey {
 	var keys []rowKey
 	for _, m := range r.Runs {

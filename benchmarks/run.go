@@ -17,15 +17,15 @@ import (
 	"github.com/varvedb/varve/pkg/remotewrite"
 )
 
-// measurement is one run of one target with one protocol.
+// measurement holds the results of one run of one target (a store under test) with one remote write version.
 type measurement struct {
 	Target     string
 	Protocol   int
 	Repetition int
 
-	CreateNanos  float64 // CPU per new series, including its first sample
+	CreateNanos  float64 // CPU time per new series, including its first sample
 	SamplesPerS  float64 // wall-clock throughput of all senders
-	SampleNanos  float64 // CPU per sample in the steady state
+	SampleNanos  float64 // CPU time per sample in the steady state
 	WriteP50     time.Duration
 	WriteP99     time.Duration
 	Retries      int
@@ -37,7 +37,7 @@ type measurement struct {
 
 	QueryP50   time.Duration
 	QueryP99   time.Duration
-	QueryNanos float64 // CPU per query
+	QueryNanos float64 // CPU time per query
 	Queries    []queryResult
 
 	Burst burstResult
@@ -167,13 +167,13 @@ func measure(ctx context.Context, f runFlags, t *target, l *load, queries []quer
 
 // write sends the load and records its cost.
 func (m *measurement) write(ctx context.Context, f runFlags, p *process, l *load) error {
-	s := newSender(p.t.WriteURL, l.protocol, f.Senders)
+	s := newSender(p.target.WriteURL, l.protocol, f.Senders)
 	defer s.close()
 	idle, err := p.usage()
 	if err != nil {
 		return err
 	}
-	if _, err := s.send(ctx, l.create); err != nil {
+	if _, err := s.send(ctx, l.firstRound); err != nil {
 		return fmt.Errorf("create series: %w", err)
 	}
 	if err := sleep(ctx, f.Settle); err != nil {
@@ -183,8 +183,8 @@ func (m *measurement) write(ctx context.Context, f runFlags, p *process, l *load
 	if err != nil {
 		return err
 	}
-	profiled := profile(ctx, f, p.t, l)
-	w, err := s.send(ctx, l.rounds...)
+	profiled := startProfile(ctx, f, p.target, l)
+	stats, err := s.send(ctx, l.rounds...)
 	if err := errors.Join(err, <-profiled); err != nil {
 		return err
 	}
@@ -195,19 +195,19 @@ func (m *measurement) write(ctx context.Context, f runFlags, p *process, l *load
 	if err != nil {
 		return err
 	}
-	if err := checkStored(ctx, p.t, l, l.gpus*(f.Rounds+1), f.VisibleWithin); err != nil {
+	if err := checkStored(ctx, p.target, l, l.gpus*(f.Rounds+1), f.VisibleWithin); err != nil {
 		return err
 	}
 	m.CreateNanos = perUnit(created.CPU-idle.CPU, l.series)
-	m.SampleNanos = perUnit(done.CPU-created.CPU, w.Samples)
-	m.SamplesPerS = float64(w.Samples) / w.Wall.Seconds()
-	m.WriteP50, m.WriteP99 = quantile(w.Latency, 0.5), quantile(w.Latency, 0.99)
-	m.Retries, m.PeakRSSWrite = w.Retries, done.PeakRSS
+	m.SampleNanos = perUnit(done.CPU-created.CPU, stats.Samples)
+	m.SamplesPerS = float64(stats.Samples) / stats.Wall.Seconds()
+	m.WriteP50, m.WriteP99 = quantile(stats.Latency, 0.5), quantile(stats.Latency, 0.99)
+	m.Retries, m.PeakRSSWrite = stats.Retries, done.PeakRSS
 	return nil
 }
 
-// profile captures a CPU profile of t in the background, if requested. The channel receives the outcome.
-func profile(ctx context.Context, f runFlags, t *target, l *load) <-chan error {
+// startProfile captures a CPU profile of t in the background, if requested. The channel receives the outcome.
+func startProfile(ctx context.Context, f runFlags, t *target, l *load) <-chan error {
 	done := make(chan error, 1)
 	if f.CPUProfile == "" || t.ProfileURL == "" {
 		done <- nil
@@ -251,7 +251,7 @@ func get(ctx context.Context, url string) ([]byte, error) {
 	return b, nil
 }
 
-// checkStored waits until the target returns exactly want GPU temperature samples.
+// checkStored checks for data loss by waiting until the target returns exactly want GPU temperature samples.
 func checkStored(ctx context.Context, t *target, l *load, want int, timeout time.Duration) error {
 	client := &http.Client{Timeout: time.Minute}
 	defer client.CloseIdleConnections()
@@ -276,7 +276,7 @@ func (m *measurement) query(ctx context.Context, f runFlags, p *process, l *load
 	client := &http.Client{Timeout: 2 * time.Minute}
 	defer client.CloseIdleConnections()
 	for i, start := 0, time.Now(); time.Since(start) < f.QueryWarmup; i++ {
-		if _, err := runQueries(ctx, client, p.t, l, queries, i); err != nil {
+		if _, err := runQueries(ctx, client, p.target, l, queries, i); err != nil {
 			return err
 		}
 	}
@@ -287,7 +287,7 @@ func (m *measurement) query(ctx context.Context, f runFlags, p *process, l *load
 	latencies := make([][]time.Duration, len(queries))
 	m.Queries = make([]queryResult, len(queries))
 	for i := range f.QueryRounds {
-		results, err := runQueries(ctx, client, p.t, l, queries, i)
+		results, err := runQueries(ctx, client, p.target, l, queries, i)
 		if err != nil {
 			return err
 		}
@@ -363,7 +363,7 @@ func quantile(d []time.Duration, q float64) time.Duration {
 		return 0
 	}
 	s := slices.Sorted(slices.Values(d))
-	i := int(q*float64(len(s)) + 0.999999)
+	i := int(q*float64(len(s)) + 0.999999) // Round up, but tolerate floating-point error.
 	return s[min(max(i-1, 0), len(s)-1)]
 }
 

@@ -54,7 +54,7 @@ type historyConfig struct {
 	WriteArgs  []string `yaml:"writeArgs"`
 	MergeURL   string   `yaml:"mergeURL"` // triggers a full compaction
 	MetricsURL string   `yaml:"metricsURL"`
-	Busy       []string `yaml:"busy"` // metrics that are 0 when the target is idle
+	Busy       []string `yaml:"busy"` // metrics at MetricsURL that are 0 when the target is idle
 	Data       string   `yaml:"data"` // long-term storage directory; defaults to target.Data
 }
 
@@ -94,7 +94,7 @@ func parseTarget(b []byte) (*target, error) {
 		return nil, errors.New("name, binary, writeURL, queryURL, readyURL and data are required")
 	}
 	if len(t.Protocols) == 0 {
-		return nil, errors.New("protocols is required: 1, 2 or both")
+		return nil, errors.New("protocols must list the supported remote write versions: 1, 2 or both")
 	}
 	for _, p := range t.Protocols {
 		if p != 1 && p != 2 {
@@ -111,24 +111,24 @@ func (t *target) expand(dir, cwd string, ports [16]int) *target {
 		replacements = append(replacements, fmt.Sprintf("{{port%d}}", i), strconv.Itoa(port))
 	}
 	r := strings.NewReplacer(replacements...)
-	u := *t
-	for _, args := range []*[]string{&u.Args, &u.History.Args, &u.History.WriteArgs} {
+	expanded := *t
+	for _, args := range []*[]string{&expanded.Args, &expanded.History.Args, &expanded.History.WriteArgs} {
 		*args = slices.Clone(*args)
 		for i := range *args {
 			(*args)[i] = r.Replace((*args)[i])
 		}
 	}
-	u.Env = map[string]string{}
+	expanded.Env = map[string]string{}
 	for k, v := range t.Env {
-		u.Env[k] = r.Replace(v)
+		expanded.Env[k] = r.Replace(v)
 	}
 	for _, s := range []*string{
-		&u.WriteURL, &u.QueryURL, &u.ReadyURL, &u.ProfileURL, &u.Data,
-		&u.History.MergeURL, &u.History.MetricsURL, &u.History.Data,
+		&expanded.WriteURL, &expanded.QueryURL, &expanded.ReadyURL, &expanded.ProfileURL, &expanded.Data,
+		&expanded.History.MergeURL, &expanded.History.MetricsURL, &expanded.History.Data,
 	} {
 		*s = r.Replace(*s)
 	}
-	return &u
+	return &expanded
 }
 
 func (t *target) addQueryParams(v url.Values) {

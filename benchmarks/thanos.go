@@ -34,10 +34,10 @@ type thanosFlags struct {
 
 func (f *thanosFlags) prometheusDir() string { return filepath.Join(f.Dir, "prometheus") }
 
-// Thanos downsamples to 1h only blocks that span at least ten days. Its largest blocks span two weeks.
+// The data is written as two-week blocks, the largest that Thanos creates. Only blocks of ten days or more get 1h data.
 const (
-	thanosBlock  = 14 * dayLength
-	thanosBlocks = 2
+	thanosBlockDuration = 14 * dayLength
+	numThanosBlocks     = 2
 )
 
 // variants lists the store and max_source_resolution combinations to query. The first is the reference.
@@ -71,7 +71,7 @@ func thanos(ctx context.Context, f thanosFlags, stdout, stderr io.Writer) (err e
 			return err
 		}
 	}
-	l := &load{from: end.Add(-thanosBlocks * thanosBlock).UnixMilli(), to: end.UnixMilli()}
+	l := &load{from: end.Add(-numThanosBlocks * thanosBlockDuration).UnixMilli(), to: end.UnixMilli()}
 	table, err := compare(ctx, l, queries, stores, stderr)
 	if err != nil {
 		return err
@@ -96,7 +96,7 @@ func fillThanos(ctx context.Context, f thanosFlags, end time.Time, stderr io.Wri
 	if err := os.WriteFile(bucket, []byte(config), 0o666); err != nil {
 		return err
 	}
-	if err := writeBlocks(blocks, f.GPUs, end); err != nil {
+	if err := writeThanosInput(blocks, f.GPUs, end); err != nil {
 		return err
 	}
 	for _, command := range [][]string{
@@ -116,8 +116,8 @@ func fillThanos(ctx context.Context, f thanosFlags, end time.Time, stderr io.Wri
 	return nil
 }
 
-// writeBlocks writes TSDB blocks with a 30 s scrape interval.
-func writeBlocks(dir string, gpus int, end time.Time) error {
+// writeThanosInput writes TSDB blocks with a 30 s scrape interval.
+func writeThanosInput(dir string, gpus int, end time.Time) error {
 	const perNode = 4
 	fl, err := plainFleet(1, []string{
 		"DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_POWER_USAGE", "DCGM_FI_DEV_POWER_VIOLATION", "DCGM_FI_DEV_FB_FREE",
@@ -126,11 +126,11 @@ func writeBlocks(dir string, gpus int, end time.Time) error {
 	if err != nil {
 		return err
 	}
-	for i := range thanosBlocks {
-		to := end.Add(-time.Duration(i) * thanosBlock)
-		tr := block.TimeRange{From: to.Add(-thanosBlock).UnixMilli(), To: to.UnixMilli()}
-		if _, err := writeBlock(dir, tr, scrape(fl, tr.From, tr.To)); err != nil {
-			return fmt.Errorf("write block %d of %d: %w", i+1, thanosBlocks, err)
+	for i := range numThanosBlocks {
+		to := end.Add(-time.Duration(i) * thanosBlockDuration)
+		tr := block.TimeRange{From: to.Add(-thanosBlockDuration).UnixMilli(), To: to.UnixMilli()}
+		if _, err := writeTSDBBlock(dir, tr, scrape(fl, tr.From, tr.To)); err != nil {
+			return fmt.Errorf("write block %d of %d: %w", i+1, numThanosBlocks, err)
 		}
 	}
 	return nil
@@ -158,7 +158,7 @@ func (d deployment) stop() (err error) {
 }
 
 func startPrometheus(ctx context.Context, f thanosFlags) (deployment, error) {
-	p, err := startYear(ctx, yearFlags{Target: f.Prometheus, Bin: f.Bin, Dir: f.prometheusDir()})
+	p, err := startInDir(ctx, yearFlags{Target: f.Prometheus, Bin: f.Bin, Dir: f.prometheusDir()})
 	if err != nil {
 		return nil, err
 	}
@@ -167,7 +167,7 @@ func startPrometheus(ctx context.Context, f thanosFlags) (deployment, error) {
 
 // startVarve starts Varve, waits for downsampling to finish, and restarts it.
 func startVarve(ctx context.Context, f thanosFlags) (deployment, error) {
-	p, err := startYear(ctx, yearFlags{Target: f.Target, Bin: f.Bin, Dir: f.Dir})
+	p, err := startInDir(ctx, yearFlags{Target: f.Target, Bin: f.Bin, Dir: f.Dir})
 	if err != nil {
 		return nil, err
 	}
@@ -185,7 +185,7 @@ func startThanos(ctx context.Context, f thanosFlags) (d deployment, err error) {
 	}
 	addr := func(i int) string { return fmt.Sprintf("127.0.0.1:%d", ports[i]) }
 	for i, args := range [][]string{
-		{"query", "--endpoint=" + addr(3)},
+		{"query", "--endpoint=" + addr(3)}, // the store gateway's gRPC address
 		{"store", "--data-dir=" + filepath.Join(f.Dir, "store"),
 			"--objstore.config-file=" + filepath.Join(f.Dir, "thanos.yml")},
 	} {
@@ -222,8 +222,8 @@ func (d deployment) measureQuery(
 		if err != nil {
 			return resp, 0, err
 		}
-		if resp, err = doQuery(ctx, client, d[0].t.QueryURL, path, v); err != nil {
-			return resp, 0, fmt.Errorf("%s, query %q: %w", d[0].t.Name, q.Name, err)
+		if resp, err = doQuery(ctx, client, d[0].target.QueryURL, path, v); err != nil {
+			return resp, 0, fmt.Errorf("%s, query %q: %w", d[0].target.Name, q.Name, err)
 		}
 		after, err := d.cpu()
 		if err != nil {
@@ -238,15 +238,13 @@ func (d deployment) measureQuery(
 func compare(
 	ctx context.Context, l *load, queries []query, stores map[string]deployment, stderr io.Writer,
 ) (string, error) {
-	var cpu, errTable strings.Builder
-	cpu.WriteString("| CPU, ms |")
-	errTable.WriteString("| relative error: median / max |")
-	fmt.Fprintf(&cpu, " %s |", strings.Join(variants, " | "))
-	fmt.Fprintf(&errTable, " %s |", strings.Join(variants[1:], " | "))
-	cpu.WriteString("\n| --- |" + strings.Repeat(" ---: |", len(variants)))
+	var cpuTable, errTable strings.Builder
+	fmt.Fprintf(&cpuTable, "| CPU, ms | %s |", strings.Join(variants, " | "))
+	fmt.Fprintf(&errTable, "| relative error: median / max | %s |", strings.Join(variants[1:], " | "))
+	cpuTable.WriteString("\n| --- |" + strings.Repeat(" ---: |", len(variants)))
 	errTable.WriteString("\n| --- |" + strings.Repeat(" ---: |", len(variants)-1))
 	for _, q := range queries {
-		fmt.Fprintf(&cpu, "\n| %s |", q.Name)
+		fmt.Fprintf(&cpuTable, "\n| %s |", q.Name)
 		fmt.Fprintf(&errTable, "\n| %s |", q.Name)
 		var reference map[string]float64
 		for i, variant := range variants {
@@ -259,7 +257,7 @@ func compare(
 			if err != nil {
 				return "", fmt.Errorf("%s, query %q: %w", variant, q.Name, err)
 			}
-			fmt.Fprintf(&cpu, " %.0f |", ms(used))
+			fmt.Fprintf(&cpuTable, " %.0f |", ms(used))
 			if i == 0 {
 				reference = got
 			} else {
@@ -268,7 +266,7 @@ func compare(
 			fmt.Fprintf(stderr, "%s, %s: %v\n", q.Name, variant, used)
 		}
 	}
-	return cpu.String() + "\n\n" + errTable.String() + "\n", nil
+	return cpuTable.String() + "\n\n" + errTable.String() + "\n", nil
 }
 
 // formatError formats the median and maximum relative error of got, and the fractions of missing and extra values.
@@ -288,18 +286,18 @@ func formatError(reference, got map[string]float64) string {
 	}
 	text := "0"
 	if maxErr > 0 {
-		text = percent(median(relErrs)) + " / " + percent(maxErr)
+		text = formatPercent(median(relErrs)) + " / " + formatPercent(maxErr)
 	}
 	if n := len(reference) - len(relErrs); n > 0 {
-		text += fmt.Sprintf(", %s missing", percent(float64(n)/float64(len(reference))))
+		text += fmt.Sprintf(", %s missing", formatPercent(float64(n)/float64(len(reference))))
 	}
 	if n := len(got) - len(relErrs); n > 0 {
-		text += fmt.Sprintf(", %s extra", percent(float64(n)/float64(len(reference))))
+		text += fmt.Sprintf(", %s extra", formatPercent(float64(n)/float64(len(reference))))
 	}
 	return text
 }
 
-func percent(v float64) string {
+func formatPercent(v float64) string {
 	switch {
 	case v == 0:
 		return "0"
@@ -311,7 +309,7 @@ func percent(v float64) string {
 	return fmt.Sprintf("%.0f %%", 100*v)
 }
 
-// annotationSuffix returns a marker if the response has any annotation other than the counter naming hint.
+// annotationSuffix returns ", annotated" if the response has a warning or info other than "might not be a counter".
 func annotationSuffix(body []byte) string {
 	var d struct{ Warnings, Infos []string }
 	_ = json.Unmarshal(body, &d) // already validated by parseValues

@@ -38,7 +38,7 @@ type yearFlags struct {
 // dataset describes the generated data. It is saved as year.json for reuse by later runs.
 type dataset struct {
 	block.TimeRange
-	Samples int64 // sample count of the first metric
+	Samples int64 // number of samples of the first metric in --metrics
 }
 
 // year fills a bucket and queries two one-year ranges: one ending on a month boundary and one ending now.
@@ -69,7 +69,7 @@ func year(ctx context.Context, f yearFlags, stdout, stderr io.Writer) (err error
 		return err
 	}
 	defer s3.Close()
-	p, err := startYear(ctx, yearFlags{Target: f.Target, Bin: f.Bin, Dir: dir},
+	p, err := startInDir(ctx, yearFlags{Target: f.Target, Bin: f.Bin, Dir: dir},
 		"--objstore.config-file="+config, "--query.timeout=10m")
 	if err != nil {
 		return err
@@ -107,8 +107,8 @@ func prepareYear(ctx context.Context, f yearFlags, stderr io.Writer) (ds dataset
 	if ds.Samples, err = fillYear(ctx, f, ds.TimeRange, stderr); err != nil {
 		return ds, err
 	}
-	p, err := startYear(ctx, f, "--compactor.interval=5s", "--compactor.deletion-delay=2s",
-		// delete superseded blocks quickly
+	p, err := startInDir(ctx, f, "--compactor.interval=5s", "--compactor.deletion-delay=2s",
+		// These short intervals allow the short deletion delay, so that superseded blocks are deleted quickly.
 		"--query.timeout=5s", "--bucket-store.sync-interval=1s", "--ingester.visible-after=3s")
 	if err != nil {
 		return ds, err
@@ -122,8 +122,8 @@ func prepareYear(ctx context.Context, f yearFlags, stderr io.Writer) (ds dataset
 	return ds, os.WriteFile(path, data, 0o666)
 }
 
-// startYear starts the target in f.Dir. args defaults to the target's history arguments.
-func startYear(ctx context.Context, f yearFlags, args ...string) (*instance, error) {
+// startInDir starts the target in f.Dir. args defaults to the target's history arguments.
+func startInDir(ctx context.Context, f yearFlags, args ...string) (*instance, error) {
 	t, err := readTarget(f.Target, f.Bin)
 	if err != nil {
 		return nil, err
@@ -147,11 +147,11 @@ func startYear(ctx context.Context, f yearFlags, args ...string) (*instance, err
 	return &instance{process: p, dir: f.Dir}, nil
 }
 
-// checkYear verifies that every sample is queryable, because missing data would flatter the results.
+// checkYear verifies that every sample is queryable, because missing data would make queries look faster.
 func checkYear(ctx context.Context, f yearFlags, p *instance, ds dataset) error {
 	count := fmt.Sprintf("sum(count_over_time(%s[%dms]))", f.Metrics[0], ds.To-ds.From+1)
-	resp, err := doQuery(ctx, http.DefaultClient, p.t.QueryURL, "/api/v1/query", url.Values{
-		"query": {count}, "time": {seconds(ds.To)},
+	resp, err := doQuery(ctx, http.DefaultClient, p.target.QueryURL, "/api/v1/query", url.Values{
+		"query": {count}, "time": {formatSeconds(ds.To)},
 	})
 	if err == nil && !strings.Contains(string(resp.Body), fmt.Sprintf(`"%d"`, ds.Samples)) {
 		err = fmt.Errorf("wrote %d samples, but %s returned %s", ds.Samples, count, resp.Body)
@@ -163,15 +163,15 @@ func checkYear(ctx context.Context, f yearFlags, p *instance, ds dataset) error 
 func queryYear(ctx context.Context, f yearFlags, p *instance, q query, end time.Time, stdout io.Writer) error {
 	client := &http.Client{Timeout: 10 * time.Minute, Transport: &http.Transport{DisableCompression: true}}
 	defer client.CloseIdleConnections()
-	if err := errors.Join(os.RemoveAll(filepath.Join(p.t.Data, "querier")), p.restart(ctx)); err != nil {
+	if err := errors.Join(os.RemoveAll(filepath.Join(p.target.Data, "querier")), p.restart(ctx)); err != nil {
 		return err
 	}
 	end = end.Truncate(q.Step) // as Grafana does
 	l := &load{from: end.Add(-time.Duration(f.Days)*dayLength).UnixMilli() + 1, to: end.UnixMilli()}
 	q.Range = min(q.Range, time.Duration(f.Days-1)*dayLength)
 	cold, _, err := p.measureQuery(ctx, client, l, &q, 0)
-	reads, err2 := sumMetrics(ctx, p.t.History.MetricsURL, []string{"varve_range_cache_fetches_total"})
-	bytes, err3 := sumMetrics(ctx, p.t.History.MetricsURL, []string{"varve_range_cache_fetched_bytes_total"})
+	reads, err2 := sumMetrics(ctx, p.target.History.MetricsURL, []string{"varve_range_cache_fetches_total"})
+	bytes, err3 := sumMetrics(ctx, p.target.History.MetricsURL, []string{"varve_range_cache_fetched_bytes_total"})
 	if err := errors.Join(err, err2, err3); err != nil {
 		return err
 	}

@@ -105,7 +105,7 @@ func countNonStale(set []memSeries, metric string) (n int64) {
 
 // sendToday remote-writes the samples in [from, to), five minutes per request.
 func sendToday(ctx context.Context, f yearFlags, p *instance, from, to int64) error {
-	s, enc := newSender(p.t.WriteURL, remotewrite.Protocol1, 1), remotewrite.NewEncoder(remotewrite.Protocol1)
+	s, enc := newSender(p.target.WriteURL, remotewrite.Protocol1, 1), remotewrite.NewEncoder(remotewrite.Protocol1)
 	defer s.close()
 	for step := 5 * time.Minute.Milliseconds(); from < to; from += step {
 		generated, err := f.generate(block.TimeRange{From: from, To: min(from+step, to)})
@@ -113,10 +113,10 @@ func sendToday(ctx context.Context, f yearFlags, p *instance, from, to int64) er
 			return err
 		}
 		enc.Reset()
-		for _, ms := range generated {
-			enc.Series(series.AppendLabels(nil, ms.Labels))
-			for i, t := range ms.Times {
-				enc.Sample(0, t, ms.Values[i])
+		for _, mem := range generated {
+			enc.Series(series.AppendLabels(nil, mem.Labels))
+			for i, t := range mem.Times {
+				enc.Sample(0, t, mem.Values[i])
 			}
 		}
 		if _, err := s.send(ctx, []request{{body: enc.Snappy()}}); err != nil {
@@ -126,7 +126,7 @@ func sendToday(ctx context.Context, f yearFlags, p *instance, from, to int64) er
 	return nil
 }
 
-// plainFleet returns a fleet with only dcgm-exporter targets and no MIG, time slicing or invalid values.
+// plainFleet returns a fleet with only dcgm-exporter targets, no partitioned or shared GPUs, and no invalid values.
 func plainFleet(seed uint64, metrics []string, interval time.Duration, nodes, gpusPerNode int) (*fleet.Fleet, error) {
 	cfg := fleet.DefaultConfig()
 	cfg.Seed, cfg.Profile, cfg.Metrics = seed, fleet.H100Full, metrics
@@ -188,7 +188,7 @@ func (*collector) Histogram(series.LabelBytes, int64, int64, *histogram.Histogra
 // Exemplar implements fleet.Appender.
 func (*collector) Exemplar(series.LabelBytes, int64, float64) {}
 
-// writeDownsampled uploads a 1h block and the empty raw manifest that retention would leave behind.
+// writeDownsampled uploads a day whose raw samples have expired: a block at 1h resolution, and an empty raw block.
 func writeDownsampled(ctx context.Context, bkt *bucket.Client, tr block.TimeRange, set []memSeries) error {
 	return withTempDir(func(dir string) error {
 		source := ulid.MustNew(uint64(tr.From), nil)
@@ -200,6 +200,7 @@ func writeDownsampled(ctx context.Context, bkt *bucket.Client, tr block.TimeRang
 		if err != nil {
 			return err
 		}
+		// A filter without a selector marks all series as expired.
 		return errors.Join(catalog.Upload(ctx, bkt, tenant.Default, dir, m),
 			catalog.Upload(ctx, bkt, tenant.Default, dir, expired.Without(block.Filter{{Hidden: true}})))
 	})
@@ -208,7 +209,7 @@ func writeDownsampled(ctx context.Context, bkt *bucket.Client, tr block.TimeRang
 // writeRaw uploads a raw daily block.
 func writeRaw(ctx context.Context, bkt *bucket.Client, tr block.TimeRange, set []memSeries) error {
 	return withTempDir(func(dir string) error {
-		blockDir, err := writeBlock(dir, tr, set)
+		blockDir, err := writeTSDBBlock(dir, tr, set)
 		if err != nil {
 			return err
 		}
@@ -229,8 +230,8 @@ func writeRaw(ctx context.Context, bkt *bucket.Client, tr block.TimeRange, set [
 	})
 }
 
-// writeBlock creates a TSDB block in dir and returns its path.
-func writeBlock(dir string, tr block.TimeRange, set []memSeries) (string, error) {
+// writeTSDBBlock creates a TSDB block in dir and returns its path.
+func writeTSDBBlock(dir string, tr block.TimeRange, set []memSeries) (string, error) {
 	var written []storage.Series
 	for _, s := range set {
 		points := make([]promql.FPoint, len(s.Times))

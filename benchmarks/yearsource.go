@@ -34,54 +34,55 @@ type sourceSeries struct {
 }
 
 func newMemSource(set []memSeries) *memSource {
-	c := &memSource{series: map[string][]sourceSeries{}}
+	src := &memSource{series: map[string][]sourceSeries{}}
 	var hasher encoding.Hasher
 	byID := map[encoding.ID]labels.Labels{}
 	for i := range set {
 		s := sourceSeries{&set[i], hasher.ID(set[i].Labels)}
 		name := s.Labels.Get(model.MetricNameLabel)
-		c.series[name] = append(c.series[name], s)
+		src.series[name] = append(src.series[name], s)
 		byID[s.id] = s.Labels
 	}
-	c.ids = slices.SortedFunc(maps.Keys(byID), encoding.ID.Compare)
-	for _, id := range c.ids {
-		c.labels = append(c.labels, byID[id])
+	src.ids = slices.SortedFunc(maps.Keys(byID), encoding.ID.Compare)
+	for _, id := range src.ids {
+		src.labels = append(src.labels, byID[id])
 	}
-	for _, list := range c.series {
+	for _, list := range src.series {
 		slices.SortFunc(list, func(a, b sourceSeries) int { return a.id.Compare(b.id) })
 	}
-	return c
+	return src
 }
 
-func (c *memSource) LabelSets() ([]encoding.ID, []labels.Labels) { return c.ids, c.labels }
+func (src *memSource) LabelSets() ([]encoding.ID, []labels.Labels) { return src.ids, src.labels }
 
-func (c *memSource) Metrics() []string { return slices.Sorted(maps.Keys(c.series)) }
+func (src *memSource) Metrics() []string { return slices.Sorted(maps.Keys(src.series)) }
 
-// EachSeries passes the values of each series as scaled decimals, or as float bits if any value is not a decimal.
-func (c *memSource) EachSeries(metric string, f func(id encoding.ID, row uint32, s *downsample.Samples) error) error {
+// EachSeries calls f for each series of metric. Values are passed as integers at the metric's decimal scale, or as
+// float64 bits if any value of the series does not fit that scale. row is the series' index in LabelSets.
+func (src *memSource) EachSeries(metric string, f func(id encoding.ID, row uint32, s *downsample.Samples) error) error {
 	var probes []float64
-	for _, s := range c.series[metric] {
+	for _, s := range src.series[metric] {
 		probes = append(probes, s.Values[len(s.Values)/2])
 	}
 	scale := encoding.DetectScale(probes)
-	for _, s := range c.series[metric] {
-		c.buf = downsample.Samples{Times: append(c.buf.Times[:0], s.Times...), Values: c.buf.Values[:0], Scale: scale}
+	for _, s := range src.series[metric] {
+		src.buf = downsample.Samples{Times: append(src.buf.Times[:0], s.Times...), Values: src.buf.Values[:0], Scale: scale}
 		for _, v := range s.Values {
 			d, ok := int64(0), false
-			if c.buf.Scale != encoding.FloatScale {
+			if src.buf.Scale != encoding.FloatScale {
 				d, ok = encoding.ToDecimal(v, scale)
 			}
-			if c.buf.Scale != encoding.FloatScale && value.IsStaleNaN(v) {
+			if src.buf.Scale != encoding.FloatScale && value.IsStaleNaN(v) {
 				d, ok = downsample.StaleMarker, true
 			}
 			if !ok {
-				downsample.ToFloats(c.buf.Values, c.buf.Scale)
-				c.buf.Scale, d = encoding.FloatScale, int64(math.Float64bits(v))
+				downsample.ToFloats(src.buf.Values, src.buf.Scale)
+				src.buf.Scale, d = encoding.FloatScale, int64(math.Float64bits(v))
 			}
-			c.buf.Values = append(c.buf.Values, d)
+			src.buf.Values = append(src.buf.Values, d)
 		}
-		row, _ := slices.BinarySearchFunc(c.ids, s.id, encoding.ID.Compare)
-		if err := f(s.id, uint32(row), &c.buf); err != nil {
+		row, _ := slices.BinarySearchFunc(src.ids, s.id, encoding.ID.Compare)
+		if err := f(s.id, uint32(row), &src.buf); err != nil {
 			return err
 		}
 	}

@@ -21,7 +21,7 @@ const (
 type Version string
 
 const (
-	// v17 uses dcgm_* names and the uuid label, and has no entities other than GPUs.
+	// v17 uses dcgm_* names and the uuid label, and reports only GPUs, not links, switches or CPUs.
 	v17 Version = "1.7"
 	// v482 uses the Hostname label.
 	v482 Version = "4.8.2"
@@ -55,20 +55,20 @@ type Config struct {
 	// Fractions from 0 to 1. Nodes not assigned to inference, video or MIG run training jobs.
 	Inference   float64
 	Video       float64
-	MIG         float64 // fraction of all nodes; MIG nodes serve inference
-	TimeSlicing float64 // fraction of inference nodes
+	MIG         float64 // fraction of nodes with Multi-Instance GPU partitions; they also serve inference
+	TimeSlicing float64 // fraction of inference nodes whose GPUs are shared by several pods
 	Liquid      float64 // fraction of racks that are liquid-cooled
 
-	// Event rate multipliers: 0 disables the event and 1 matches published rates.
+	// Event rate multipliers: 0 disables the event and 1 matches the rates reported for production fleets.
 	Failures float64
 	Churn    float64 // job and pod turnover
-	Rollouts float64 // 0 or 1: exporter and driver rollouts, board swaps
+	Rollouts float64 // 0 or 1: exporter and driver rollouts, and GPU replacements
 
 	// PowerCaps lowers the power limit of all GPUs once a week, for 2 to 12 hours.
 	PowerCaps bool
 
 	Garbage   float64 // fraction of GPU_UTIL samples that are out of range
-	Sentinels float64 // fraction of samples that are DCGM blank values, which old exporters leak
+	Sentinels float64 // fraction of samples that hold DCGM's "no value" sentinel, which old exporters expose
 	NoJitter  bool    // disable scrape timestamp jitter
 	EXP       bool    // expose the event-driven DCGM_EXP_* families
 
@@ -76,14 +76,14 @@ type Config struct {
 	PodUID bool // pod_uid
 	DRA    bool // dynamic resource allocation claim
 
-	// Non-GPU entities. Each multiplies a node's series count.
+	// Hardware other than GPUs, which DCGM calls entities. Each option adds about a thousand series per node.
 	NVLink   bool    // per-link GPU metrics
 	NVSwitch bool    // NVSwitches and their ports
 	Grace    float64 // fraction of nodes with Grace CPUs, including per-core metrics
 
 	// Targets other than dcgm-exporter.
 	Cooling    bool // one coolant distribution unit (CDU) per liquid-cooled rack
-	Training   bool // per-rank metrics on training nodes
+	Training   bool // metrics of each training process (rank)
 	VLLM       bool // vLLM engines on inference nodes
 	HostSeries int  // node_exporter-like series per node; 0 for none
 	// BMSTimestamps is the fraction of CDUs that expose explicit timestamps from the building management system. These
@@ -91,8 +91,8 @@ type Config struct {
 	BMSTimestamps float64
 	// VLLMCreated adds _created series to vLLM counters and histograms.
 	VLLMCreated bool
-	// NCCL makes each training rank report its latest collective every 30 seconds. Every report has new label values,
-	// which causes extreme series churn.
+	// NCCL makes each training process report its latest collective operation, such as an all-reduce, every 30 seconds.
+	// Every report has new label values, which causes extreme series churn.
 	NCCL            bool
 	Triton          bool // Triton servers on inference nodes
 	TritonSummaries bool // Triton latency summaries
@@ -147,15 +147,15 @@ func (c *Config) validate() error {
 	case c.CollectInterval < 100*time.Millisecond || c.CollectInterval > time.Hour:
 		return invalid("invalid collect interval %v: must be 100ms to 1h", c.CollectInterval)
 	case c.Churn < 0 || c.Failures < 0:
-		return invalid("churn %v and failures %v must not be negative", c.Churn, c.Failures)
+		return invalid("invalid churn or failure multiplier (%v, %v): must not be negative", c.Churn, c.Failures)
 	case c.HostSeries < 0 || c.HostSeries > 100_000:
 		return invalid("invalid host series count %d: must be 0 to 100000", c.HostSeries)
 	case c.ReplicaLabel == "":
 		return invalid("replica label is empty")
 	}
 	fractions := []struct {
-		name string
-		v    float64
+		name  string
+		value float64
 	}{
 		{"inference", c.Inference}, {"video", c.Video}, {"mig", c.MIG}, {"time slicing", c.TimeSlicing},
 		{"liquid", c.Liquid}, {"grace", c.Grace}, {"BMS timestamps", c.BMSTimestamps},
@@ -163,8 +163,8 @@ func (c *Config) validate() error {
 		{"inference + video + mig", c.Inference + c.Video + c.MIG},
 	}
 	for _, s := range fractions {
-		if !(s.v >= 0 && s.v <= 1) {
-			return invalid("invalid %s fraction %v: must be 0 to 1", s.name, s.v)
+		if !(s.value >= 0 && s.value <= 1) {
+			return invalid("invalid %s fraction %v: must be 0 to 1", s.name, s.value)
 		}
 	}
 	return nil

@@ -2,17 +2,14 @@ package fleet
 
 import "math"
 
-// coolingSource simulates a rack's coolant distribution unit behind a building management gateway.
+// coolingSource simulates a rack's coolant distribution unit (CDU), as exposed by a building management gateway.
 type coolingSource struct {
-	f           *Fleet
-	r           *rack
-	g           []*group
+	baseSource
+	rack        *rack
 	jobs        [][]*job // per node: one training job, or one job per GPU
 	group       *group
-	interval    int64
-	timestamped bool // samples carry explicit timestamps
-	last        int64
-	filled      bool
+	interval    int64 // milliseconds between measurements
+	timestamped bool  // samples carry explicit timestamps
 }
 
 // coolantSpecificHeat is in kJ/(L·K).
@@ -21,106 +18,95 @@ const coolantSpecificHeat = 4.18
 // A rack has at most one leak per leakPeriod.
 const leakPeriod = 90 * day
 
-var coolingFamilies = [...]family{
-	{name: "coolant_supply_temperature_celsius", kind: gauge, help: "Coolant temperature at the rack inlet."},
-	{name: "coolant_return_temperature_celsius", kind: gauge, help: "Coolant temperature at the rack outlet."},
-	{name: "coolant_flow_liters_per_minute", kind: gauge, help: "Coolant flow through the rack."},
-	{name: "coolant_pressure_pascals", kind: gauge, help: "Coolant pressure by side."},
-	{name: "coolant_differential_pressure_pascals", kind: gauge, help: "Pressure drop across the loop."},
-	{name: "coolant_valve_position_ratio", kind: gauge, help: "Position of the control valve."},
-	{name: "cdu_pump_speed_ratio", kind: gauge, help: "Pump speed as a fraction of its maximum."},
-	{name: "coolant_leak_detected", kind: gauge, help: "Whether a leak is detected."},
-	{name: "rack_power_watts", kind: gauge, help: "Power drawn by the rack."},
-	{name: "rack_power_budget_watts", kind: gauge, help: "Power budget of the rack."},
-	{name: "power_shelf_output_watts", kind: gauge, help: "Output power of the shelf."},
-}
-
 const powerShelves = 4
 
-func newCoolingSource(f *Fleet, tg *Target, replica int) source {
-	s := &coolingSource{f: f, r: tg.rack, interval: 10 * second}
-	s.timestamped = s.r.key.with(3).unit() < f.cfg.BMSTimestamps
-	for _, n := range s.r.nodes {
-		units := 1
+// newCoolingSource defines the series in the order in which refresh appends their values.
+func newCoolingSource(base baseSource) source {
+	s := &coolingSource{baseSource: base, rack: base.target.rack, interval: 10 * second}
+	s.timestamped = s.rack.key.child(3).uniform() < s.fleet.cfg.BMSTimestamps
+	for _, n := range s.rack.nodes {
+		numJobs := 1
 		if n.role != roleTraining {
-			units = f.cfg.GPUsPerNode
+			numJobs = s.fleet.cfg.GPUsPerNode
 		}
-		s.jobs = append(s.jobs, make([]*job, units))
+		s.jobs = append(s.jobs, make([]*job, numJobs))
 	}
-	cdu := pair{"cdu", "cdu-" + s.r.name}
-	loop := []pair{cdu, {"loop", "secondary"}}
-	fam := func(i int) *family { return &coolingFamilies[i] }
-	var extra []extraLine
-	add := func(i int, ls ...pair) {
-		extra = append(extra, extraLine{family: fam(i), name: coolingFamilies[i].name, labels: ls})
+	var extra []extraSeries
+	add := func(name, help string, labelSets ...[]label) {
+		fam := &family{name: name, kind: gauge, help: help}
+		for _, ls := range labelSets {
+			extra = append(extra, extraSeries{family: fam, name: name, labels: ls})
+		}
 	}
-	for i := range 3 {
-		add(i, loop...)
+	cdu, loop := label{"cdu", "cdu-" + s.rack.name}, label{"loop", "secondary"}
+	add("coolant_supply_temperature_celsius", "Coolant temperature at the rack inlet.", []label{cdu, loop})
+	add("coolant_return_temperature_celsius", "Coolant temperature at the rack outlet.", []label{cdu, loop})
+	add("coolant_flow_liters_per_minute", "Coolant flow through the rack.", []label{cdu, loop})
+	add("coolant_pressure_pascals", "Coolant pressure by side.",
+		[]label{cdu, loop, {"side", "supply"}}, []label{cdu, loop, {"side", "return"}})
+	add("coolant_differential_pressure_pascals", "Pressure drop across the loop.", []label{cdu, loop})
+	add("coolant_valve_position_ratio", "Position of the control valve.", []label{cdu})
+	add("cdu_pump_speed_ratio", "Pump speed as a fraction of its maximum.",
+		[]label{cdu, {"pump", "a"}}, []label{cdu, {"pump", "b"}})
+	var leakSensors, shelves [][]label
+	for _, n := range s.rack.nodes {
+		leakSensors = append(leakSensors, []label{{"level", "tray"}, {"node", n.name}})
 	}
-	for _, side := range []string{"supply", "return"} {
-		add(3, append(loop[:2:2], pair{"side", side})...)
-	}
-	add(4, loop...)
-	add(5, cdu)
-	for _, pump := range []string{"a", "b"} {
-		add(6, cdu, pair{"pump", pump})
-	}
-	for _, n := range s.r.nodes {
-		add(7, pair{"level", "tray"}, pair{"node", n.name})
-	}
-	add(7, pair{"level", "rack"})
-	add(7, pair{"level", "cdu"})
-	add(8)
-	add(9)
+	leakSensors = append(leakSensors, []label{{"level", "rack"}}, []label{{"level", "cdu"}})
+	add("coolant_leak_detected", "Whether a leak is detected.", leakSensors...)
+	add("rack_power_watts", "Power drawn by the rack.", []label{})
+	add("rack_power_budget_watts", "Power budget of the rack.", []label{})
 	for shelf := range powerShelves {
-		add(10, pair{"shelf", string(rune('1' + shelf))})
+		shelves = append(shelves, []label{{"shelf", string(rune('1' + shelf))}})
 	}
-	s.group = newGroup(tg.groupSpec(replica, exporter{}, nil), nil, extra)
-	s.g = []*group{s.group}
+	add("power_shelf_output_watts", "Output power of the shelf.", shelves...)
+	s.group = newGroup(s.target.groupSpec(s.replica, exporter{}, nil), nil, extra)
+	s.current = []*group{s.group}
 	return s
 }
 
-func (s *coolingSource) groups() []*group       { return s.g }
-func (s *coolingSource) slowdown(int64) float64 { return 1 }
-
 func (s *coolingSource) refresh(t int64) bool {
 	at := s.collectionTime(t)
-	if s.filled && at == s.last {
+	if !s.startCollection(at) {
 		return true
 	}
-	s.last, s.filled = at, true
 	if s.timestamped {
 		s.group.timestamp = at
 	}
-	heat := s.heat(at)
-	power := math.Round(heat*1.18/100) * 100 // includes CPUs, fans and losses; 100 W resolution
-	d := s.r.key.with(1).with(uint64(at))
-	loss, _ := s.r.coolantLossAt(at)
-	rated := 1.8 + 1.05*float64(len(s.r.nodes)*s.f.cfg.GPUsPerNode)
-	flow := math.Round(100*(rated*loss.flow(at)+0.3*d.with(1).norm())) / 100
-	supply := 34 + 6*s.r.key.with(2).unit() + 2*math.Sin(daily*seconds(at-epoch)) + 0.05*d.with(2).norm()
-	returnTemp := supply + s.laggedHeat(at)/1000/(max(flow, 1)/60*coolantSpecificHeat)
+	gpuWatts := s.sumOverGPUs(at, func(j *job) float64 { return j.watts(at) })
+	// Heat reaches the coolant about as slowly as it reaches the GPU memory.
+	heatWatts := s.sumOverGPUs(at, func(j *job) float64 { return laggedPowerAt(j, at).memoryWatts })
+	power := math.Round(gpuWatts*1.18/100) * 100 // CPUs, fans and losses add 18%; the meter has 100 W resolution
+	noise := s.rack.key.child(1).child(uint64(at))
+	loss, _ := s.rack.coolantLossAt(at)
+	gpus := float64(len(s.rack.nodes) * s.fleet.cfg.GPUsPerNode)
+	ratedFlow := 1.8 + 1.05*gpus // L/min
+	flow := math.Round(100*(ratedFlow*loss.flowFactor(at)+0.3*noise.child(1).normal())) / 100
+	dailySwing := 2 * math.Sin(dailyFrequency*seconds(at-epoch))
+	supplyTemp := 34 + 6*s.rack.key.child(2).uniform() + dailySwing + 0.05*noise.child(2).normal()
+	returnTemp := supplyTemp + heatWatts/1000/(max(flow, 1)/60*coolantSpecificHeat)
 	clog := seconds(at-epoch) / (120 * 86400)
-	clog -= math.Floor(clog) // filters are changed every four months
-	differential := (90000 + 45000*clog) * loss.flow(at)
-	v := s.group.vals[:0]
-	v = append(v, round1(supply), round1(returnTemp), flow)
+	clog -= math.Floor(clog) // The filter clogs from 0 to 1 and is replaced every 120 days.
+	differential := (90000 + 45000*clog) * loss.flowFactor(at)
+	vals := s.group.vals[:0]
+	vals = append(vals, roundTo(supplyTemp, 1), roundTo(returnTemp, 1), flow)
 	for i, offset := range []float64{differential / 2, -differential / 2} { // supply and return
-		v = append(v, math.Round(310000+offset+400*d.with(uint64(3+i)).norm()))
+		vals = append(vals, math.Round(310000+offset+400*noise.child(uint64(3+i)).normal()))
 	}
-	v = append(v, math.Round(differential+300*d.with(5).norm()))
-	gpus := float64(len(s.r.nodes) * s.f.cfg.GPUsPerNode)
-	v = append(v, ratio3(0.3+0.5*power/1000/(1.2*gpus)+0.004*d.with(6).norm()))
+	vals = append(vals, math.Round(differential+300*noise.child(5).normal()))
+	valve := 0.3 + 0.5*power/1000/(1.2*gpus) + 0.004*noise.child(6).normal()
+	vals = append(vals, roundTo(clamp01(valve), 3))
 	for pump := range 2 {
-		v = append(v, ratio3(0.62*loss.flow(at)+0.1*clog+0.003*d.with(uint64(7+pump)).norm()))
+		speed := 0.62*loss.flowFactor(at) + 0.1*clog + 0.003*noise.child(uint64(7+pump)).normal()
+		vals = append(vals, roundTo(clamp01(speed), 3))
 	}
-	v = s.appendLeaks(v, at)
-	v = append(v, power, gpus*950)
+	vals = s.appendLeaks(vals, at)
+	vals = append(vals, power, gpus*950) // The power budget is 950 W per GPU.
 	for shelf := range powerShelves {
-		share := 1.0/powerShelves + 0.004*d.with(uint64(20+shelf)).norm()
-		v = append(v, math.Round(power*share/10)*10)
+		share := 1.0/powerShelves + 0.004*noise.child(uint64(20+shelf)).normal()
+		vals = append(vals, math.Round(power*share/10)*10)
 	}
-	s.group.vals = v
+	s.group.vals = vals
 	return true
 }
 
@@ -128,51 +114,39 @@ func (s *coolingSource) refresh(t int64) bool {
 // message bus that delays values by up to 30 seconds.
 func (s *coolingSource) collectionTime(t int64) int64 {
 	at := floorDiv(t, s.interval) * s.interval
-	for s.timestamped && at+int64(s.r.key.with(4).with(uint64(at)).unit()*float64(30*second)) > t {
+	for s.timestamped && at+int64(s.rack.key.child(4).child(uint64(at)).uniform()*float64(30*second)) > t {
 		at -= s.interval
 	}
 	return at
 }
 
-// heat returns the total GPU power of the rack at t, in watts.
-func (s *coolingSource) heat(t int64) float64 {
-	return s.sum(t, func(j *job) float64 { return j.watts(t) })
-}
-
-// laggedHeat returns the heat reaching the coolant at t, in watts.
-func (s *coolingSource) laggedHeat(t int64) float64 {
-	return s.sum(t, func(j *job) float64 { return jobHeat(j, t).memory })
-}
-
-func (s *coolingSource) sum(t int64, watts func(j *job) float64) float64 {
+// sumOverGPUs sums watts over the rack's GPUs, passing it the job that runs on each GPU at t.
+func (s *coolingSource) sumOverGPUs(t int64, watts func(j *job) float64) float64 {
 	w := 0.0
-	for i, n := range s.r.nodes {
+	for i, n := range s.rack.nodes {
 		jobs := s.jobs[i]
 		for gpu := range jobs {
 			if j := jobs[gpu]; j == nil || t < j.start || t >= j.end {
-				jobs[gpu] = s.f.jobWithHistory(n, gpu, t)
+				jobs[gpu] = s.fleet.jobWithHistory(n, gpu, t)
 			}
-			w += watts(jobs[gpu]) * float64(s.f.cfg.GPUsPerNode) / float64(len(jobs))
+			w += watts(jobs[gpu]) * float64(s.fleet.cfg.GPUsPerNode) / float64(len(jobs))
 		}
 	}
 	return w
 }
 
 // appendLeaks appends the leak sensor values. A rack has a 5% chance of leaking per quarter.
-func (s *coolingSource) appendLeaks(v []float64, t int64) []float64 {
-	c := floorDiv(t-epoch, leakPeriod)
-	k := s.r.key.with(42).with(uint64(c))
+func (s *coolingSource) appendLeaks(vals []float64, t int64) []float64 {
+	period := floorDiv(t-epoch, leakPeriod)
+	k := s.rack.key.child(42).child(uint64(period))
 	leak := false
-	if k.unit() < 0.05*s.f.cfg.Failures {
-		at := epoch + c*leakPeriod + int64(k.with(1).unit()*float64(leakPeriod-8*hour))
-		leak = t >= at && t < at+int64(k.with(2).between(0.3, 6)*float64(hour))
+	if k.uniform() < 0.05*s.fleet.cfg.Failures {
+		at := epoch + period*leakPeriod + int64(k.child(1).uniform()*float64(leakPeriod-8*hour))
+		leak = t >= at && t < at+int64(k.child(2).between(0.3, 6)*float64(hour))
 	}
-	tray := k.with(3).pick(len(s.r.nodes))
-	for i := range s.r.nodes {
-		v = append(v, boolToFloat(leak && i == tray))
+	tray := k.child(3).pick(len(s.rack.nodes))
+	for i := range s.rack.nodes {
+		vals = append(vals, boolToFloat(leak && i == tray))
 	}
-	return append(v, boolToFloat(leak), 0)
+	return append(vals, boolToFloat(leak), 0) // The rack's sensor detects every tray leak. The CDU itself never leaks.
 }
-
-func round1(x float64) float64 { return math.Round(x*10) / 10 }
-func ratio3(x float64) float64 { return math.Round(min(max(x, 0), 1)*1000) / 1000 }

@@ -13,9 +13,9 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// chunkSizer encodes samples into 120-sample XOR chunks, as Prometheus does, and sums their sizes by class.
+// chunkSizer encodes samples into 120-sample XOR chunks, as Prometheus does, and sums their sizes by value class.
 type chunkSizer struct {
-	f       *Fleet
+	fleet   *Fleet
 	include func(f *Fleet, name string) bool
 	open    map[string]*openChunk
 	costs   map[valueClass]*cost
@@ -36,8 +36,8 @@ func (p *chunkSizer) Sample(ls series.LabelBytes, _, t int64, v float64) {
 	s := p.open[string(ls)]
 	if s == nil {
 		s = &openChunk{}
-		if name := string(ls.Get("__name__")); p.include(p.f, name) {
-			s.class = p.f.metricClass(name)
+		if name := string(ls.Get("__name__")); p.include(p.fleet, name) {
+			s.class = p.fleet.metricClass(name)
 		}
 		p.open[string(ls)] = s
 	}
@@ -78,7 +78,7 @@ func measureFleet(
 		c.Inference, c.Video, c.MIG, c.Cooling, c.Training, c.TargetSeries = 0, 0, 0, false, false, false
 		configure(c)
 	})
-	p := &chunkSizer{f: f, include: include, open: map[string]*openChunk{}, costs: map[valueClass]*cost{}}
+	p := &chunkSizer{fleet: f, include: include, open: map[string]*openChunk{}, costs: map[valueClass]*cost{}}
 	for i := range f.targets {
 		// Stagger the targets over a week to cover all job phases. Only full chunks count.
 		from := testTime + int64(i)*17*hour
@@ -96,7 +96,7 @@ func measureFleet(
 
 func TestXORCostEntities(t *testing.T) {
 	skipIfShort(t)
-	// Sizes match those of GPU metrics in the same class. D6 is per-core CPU utilization, which always fluctuates.
+	// Bytes per sample, from minimum to maximum. Links, switches and CPUs should compress like GPU metrics of their class.
 	want := map[valueClass][2]float64{
 		classConstant: {0.3, 0.7}, classEvent: {0.3, 0.6}, classSmallInt: {0.5, 1.8}, classMilli: {4, 7.6},
 		classMicro: {4, 7.6}, classMonotonic: {2, 7.6}, classState: {0.3, 0.7},
@@ -120,7 +120,7 @@ func TestXORCostEntities(t *testing.T) {
 
 func TestXORCostPerClass(t *testing.T) {
 	skipIfShort(t)
-	// The bounds come from single synthetic series, widened for idle periods, failures and chunk headers.
+	// Bytes per sample, measured on one synthetic series per class and widened for idle periods, failures and headers.
 	type bounds struct{ from, to float64 }
 	want := map[valueClass]bounds{
 		classConstant: {0.3, 0.7}, classEvent: {0.3, 0.6}, classSmallInt: {0.5, 1.8}, classMilli: {4, 7.6},

@@ -7,41 +7,34 @@ import (
 	"strings"
 )
 
-// dcgmSource is a node's dcgm-exporter.
+// dcgmSource simulates a node's dcgm-exporter, which exposes the hardware readings of NVIDIA's Data Center GPU Manager.
 type dcgmSource struct {
-	f        *Fleet
-	n        *gpuNode
-	rack     *rack
-	target   *Target
-	replica  int // -1 when rendering a Page, which has no target labels
-	phase    int64
-	interval int64
+	baseSource
+	rack          *rack
+	interval      int64 // milliseconds between collections
+	collectOffset int64 // offset of the collections within the interval
 
 	exporter       exporter
-	failure        *Failure
-	nextBusFailure int64 // start of an imminent off-the-bus failure, or 0
-	coolant        *Failure
 	driver         driver
-	labelsValid    span // scrape times for which the target labels are valid
-	layoutsValid   span // collection times for which the rows are valid
-	gpus           []reading
-	rows           [][]*group // by GPU
-	entities       []entity
-	flat           []*group // groups of rows, then those of entities
-	last           int64    // time of the last collection
-	filled         bool     // the values correspond to last
+	failure        *Failure // the node's latest failure, which may already be repaired
+	nextBusFailure int64    // time at which a GPU is about to fall off the PCIe bus, or 0
+	nodeStateValid span     // scrape times for which the four fields above are valid
+
+	coolantLoss *Failure // the rack's active coolant loss, or nil
+	gpus        []gpuReading
+	gpuGroups   [][]*group // indexed by GPU; empty for a GPU that has fallen off the bus
+	entities    []entity   // links, switches and CPUs; their groups follow the GPUs' in baseSource.current
+	groupsValid span       // collection times for which the groups' labels are valid
 }
 
-func newDCGMSource(f *Fleet, tg *Target, replica int) *dcgmSource {
-	s := &dcgmSource{f: f, n: tg.node, rack: f.nodeRack(tg.node), target: tg, replica: replica}
-	s.interval = f.cfg.CollectInterval.Milliseconds()
-	s.phase = int64(s.n.key.with(50).unit() * float64(s.interval))
-	s.gpus = make([]reading, f.cfg.GPUsPerNode)
-	s.rows = make([][]*group, f.cfg.GPUsPerNode)
+func newDCGMSource(base baseSource) source {
+	s := &dcgmSource{baseSource: base, rack: base.fleet.nodeRack(base.node)}
+	s.interval = s.fleet.cfg.CollectInterval.Milliseconds()
+	s.collectOffset = int64(s.node.key.child(50).uniform() * float64(s.interval))
+	s.gpus = make([]gpuReading, s.fleet.cfg.GPUsPerNode)
+	s.gpuGroups = make([][]*group, s.fleet.cfg.GPUsPerNode)
 	return s
 }
-
-func (s *dcgmSource) groups() []*group { return s.flat }
 
 // slowdown makes scrapes slower during the ten minutes before a GPU falls off the bus.
 func (s *dcgmSource) slowdown(t int64) float64 {
@@ -52,44 +45,42 @@ func (s *dcgmSource) slowdown(t int64) float64 {
 }
 
 func (s *dcgmSource) refresh(t int64) bool {
-	if !s.labelsValid.contains(t) {
+	if !s.nodeStateValid.contains(t) {
 		s.updateNodeState(t)
 	}
-	if s.down(t) {
+	if s.isDown(t) {
 		return false
 	}
 	at := s.collectionTime(t)
-	if !s.layoutsValid.contains(at) {
+	if !s.groupsValid.contains(at) {
 		s.relabel(at)
 	}
-	if s.filled && at == s.last {
-		return true
+	if s.startCollection(at) {
+		s.fill(at)
 	}
-	s.last, s.filled = at, true
-	s.fill(at)
 	return true
 }
 
-// collectionTime returns the measurement time of the values exposed at t: the last tick or exporter start, whichever is
-// later, or the last tick before the host engine hung.
+// collectionTime returns the measurement time of the values exposed at t. That is the latest scheduled collection or
+// exporter start, unless the DCGM daemon (the host engine) hangs, in which case the exporter repeats its last values.
 func (s *dcgmSource) collectionTime(t int64) int64 {
-	at := s.tick(t)
-	for _, start := range []int64{s.driver.loaded, s.exporter.down.to} {
+	at := s.lastScheduledCollection(t)
+	for _, start := range []int64{s.driver.loadedAt, s.exporter.down.to} {
 		if start <= t {
 			at = max(at, start)
 		}
 	}
-	if x := s.failure; x.active(t) && x.Kind == hostEngineHang {
-		at = min(at, s.tick(x.At))
+	if failure := s.failure; failure.active(t) && failure.Kind == hostEngineHang {
+		at = min(at, s.lastScheduledCollection(failure.At))
 	}
 	return at
 }
 
-func (s *dcgmSource) tick(t int64) int64 {
-	return floorDiv(t-s.phase, s.interval)*s.interval + s.phase
+func (s *dcgmSource) lastScheduledCollection(t int64) int64 {
+	return floorDiv(t-s.collectOffset, s.interval)*s.interval + s.collectOffset
 }
 
-func (s *dcgmSource) down(t int64) bool {
+func (s *dcgmSource) isDown(t int64) bool {
 	if s.failure.active(t) && s.failure.Kind == nodeDown {
 		return true
 	}
@@ -99,21 +90,22 @@ func (s *dcgmSource) down(t int64) bool {
 // updateNodeState looks up the node's exporter, driver and failure at t.
 func (s *dcgmSource) updateNodeState(t int64) {
 	var v span
-	s.exporter, s.labelsValid = s.f.exporterAt(s.n, t)
-	s.driver, v = s.f.driverAt(s.n, t)
-	s.labelsValid = s.labelsValid.intersect(v)
-	s.failure, v = s.f.failureAt(s.n, t)
-	s.labelsValid = s.labelsValid.intersect(v)
-	s.nextBusFailure = s.f.nextBusFailure(s.n, t)
-	s.labelsValid = s.labelsValid.intersect(span{always.from, s.tick(t) + 10*minute})
-	s.layoutsValid, s.filled = span{}, false
+	s.exporter, s.nodeStateValid = s.fleet.exporterAt(s.node, t)
+	s.driver, v = s.fleet.driverAt(s.node, t)
+	s.nodeStateValid = s.nodeStateValid.intersect(v)
+	s.failure, v = s.fleet.failureAt(s.node, t)
+	s.nodeStateValid = s.nodeStateValid.intersect(v)
+	s.nextBusFailure = s.fleet.nextBusFailure(s.node, t)
+	s.nodeStateValid = s.nodeStateValid.intersect(span{always.from, s.lastScheduledCollection(t) + 10*minute})
+	s.groupsValid, s.filled = span{}, false
 }
 
 // nextBusFailure returns the start of an off-the-bus failure within an hour after t, or 0.
 func (f *Fleet) nextBusFailure(n *gpuNode, t int64) int64 {
-	for c := floorDiv(t-epoch, failurePeriod); c <= floorDiv(t+hour-epoch, failurePeriod); c++ {
-		if x := f.failureIn(n, c); x != nil && x.Kind == offTheBus && x.At > t && x.At <= t+hour {
-			return x.At
+	for period := floorDiv(t-epoch, failurePeriod); period <= floorDiv(t+hour-epoch, failurePeriod); period++ {
+		failure := f.failureIn(n, period)
+		if failure != nil && failure.Kind == offTheBus && failure.At > t && failure.At <= t+hour {
+			return failure.At
 		}
 	}
 	return 0
@@ -121,271 +113,277 @@ func (f *Fleet) nextBusFailure(n *gpuNode, t int64) int64 {
 
 // relabel rebuilds all groups for the given collection time.
 func (s *dcgmSource) relabel(at int64) {
-	s.layoutsValid = always
-	s.coolant, s.layoutsValid = s.rack.coolantLossAt(at)
+	s.coolantLoss, s.groupsValid = s.rack.coolantLossAt(at)
 	s.filled = false
-	rows := make([][]*group, len(s.gpus))
+	byGPU := make([][]*group, len(s.gpus))
 	for i := range s.gpus {
-		rows[i] = s.relabelGPU(i, at)
+		byGPU[i] = s.relabelGPU(i, at)
 	}
-	s.setRows(rows)
+	s.setGPUGroups(byGPU)
 	s.relabelEntities()
 }
 
-// setRows installs rows. It reuses groups with unchanged labels to preserve their staleness tracking.
-func (s *dcgmSource) setRows(rows [][]*group) {
-	var flat []*group
-	for _, row := range rows {
-		for _, g := range row {
-			for _, old := range s.flat[:len(s.flat)-len(s.entities)] {
+// setGPUGroups replaces the GPUs' groups. It keeps old groups whose labels are unchanged, so their series continue.
+func (s *dcgmSource) setGPUGroups(byGPU [][]*group) {
+	var all []*group
+	for _, groups := range byGPU {
+		for _, g := range groups {
+			for _, old := range s.current[:len(s.current)-len(s.entities)] {
 				if old.sameLabels(g) {
 					g = old
 					break
 				}
 			}
-			flat = append(flat, g)
+			all = append(all, g)
 		}
 	}
-	s.flat = flat
-	s.rows = make([][]*group, len(rows))
-	at := 0
-	for i, row := range rows {
-		s.rows[i] = flat[at : at+len(row)]
-		at += len(row)
+	s.current = all
+	s.gpuGroups = make([][]*group, len(byGPU))
+	offset := 0
+	for i, groups := range byGPU {
+		s.gpuGroups[i] = all[offset : offset+len(groups)]
+		offset += len(groups)
 	}
 }
 
+// relabelGPU looks up the job, board and errors of GPU i at the given time and returns its groups. It narrows
+// s.groupsValid to the time during which none of them changes.
 func (s *dcgmSource) relabelGPU(i int, at int64) []*group {
-	g := &s.gpus[i]
-	x, valid := s.f.failureAt(s.n, at)
-	frozen := x.active(at) && x.Kind == firmwareHang && x.affects(i)
-	outer := valid
+	gpu := &s.gpus[i]
+	failure, valid := s.fleet.failureAt(s.node, at)
+	frozen := failure.active(at) && failure.Kind == firmwareHang && failure.affects(i)
+	failureValid := valid
 	if frozen {
-		at = s.tick(x.At)
+		at = s.lastScheduledCollection(failure.At)
 	}
-	job := g.job
+	job := gpu.job
 	if job == nil || at < job.start || at >= job.end {
-		job = s.f.jobWithHistory(s.n, i, at)
+		job = s.fleet.jobWithHistory(s.node, i, at)
 	}
-	valid = valid.intersect(span{job.start, job.end}).intersect(splitAt(job.alloc, at))
-	b, v := s.f.boardAt(s.n, i, at)
+	valid = valid.intersect(span{job.start, job.end}).intersect(splitAt(job.allocatedAt, at))
+	board, v := s.fleet.boardAt(s.node, i, at)
 	valid = valid.intersect(v)
-	code, v := s.f.lastXID(s.n, i, s.driver.loaded, at, x)
+	lastXID, v := s.fleet.lastXID(s.node, i, s.driver.loadedAt, at, failure)
 	valid = valid.intersect(v)
-	if code.code != 0 { // The DCGM_EXP families report an XID for five minutes.
-		valid = valid.intersect(splitAt(code.at+5*minute, at))
+	if lastXID.code != 0 { // The DCGM_EXP families report an XID (a driver error) for five minutes.
+		valid = valid.intersect(splitAt(lastXID.at+5*minute, at))
 	}
-	*g = reading{f: s.f, node: s.n, index: i, board: b, driver: s.driver, job: job, xid: code, meter: g.meter}
+	*gpu = gpuReading{
+		fleet: s.fleet, node: s.node, index: i, board: board, driver: s.driver, job: job, xid: lastXID, meter: gpu.meter,
+	}
 	switch {
 	case frozen:
-		g.frozenAt, g.failure = at, x
-	case x.active(at) && x.affects(i):
-		g.failure = x
+		gpu.frozenAt, gpu.failure = at, failure
+	case failure.active(at) && failure.affects(i):
+		gpu.failure = failure
 	default:
-		g.failure = s.coolant
+		gpu.failure = s.coolantLoss
 	}
-	g.bias = 1 + 0.04*(b.key.with(2).unit()-0.5)
-	g.remapped = s.f.remappedRows(s.n, i, b, at)
-	var rows []*group
-	if offBus := x.active(at) && x.Kind == offTheBus && x.affects(i); !offBus {
-		rows, v = s.buildRows(g, at)
+	gpu.powerBias = 1 + 0.04*(board.key.child(2).uniform()-0.5)
+	gpu.remappedRows = s.fleet.remappedRows(s.node, i, board, at)
+	var groups []*group
+	if offBus := failure.active(at) && failure.Kind == offTheBus && failure.affects(i); !offBus {
+		groups, v = s.buildGroups(gpu, at)
 		valid = valid.intersect(v)
 	}
 	if frozen {
-		valid = outer
+		valid = failureValid
 	}
-	s.layoutsValid = s.layoutsValid.intersect(valid)
-	return rows
+	s.groupsValid = s.groupsValid.intersect(valid)
+	return groups
 }
 
-// buildRows returns a GPU's groups: one per MIG instance, or one for the device plus one per time slice.
-func (s *dcgmSource) buildRows(g *reading, collectedAt int64) ([]*group, span) {
-	metrics := s.f.metrics.forVersion(s.exporter.version)
+// buildGroups returns a GPU's groups: one per Multi-Instance GPU (MIG) partition, or one for the whole device plus one
+// per pod that shares it by time slicing.
+func (s *dcgmSource) buildGroups(gpu *gpuReading, collectedAt int64) ([]*group, span) {
+	metrics := s.fleet.metrics.forVersion(s.exporter.version)
 	valid := always
-	var rows []*group
+	var groups []*group
 	switch {
 	case s.exporter.version == v17: // 1.x supports neither MIG nor time slicing.
-		ls := s.legacyLabels(g)
-		if s.n.role != roleMIG && g.job.kind != jobNone && collectedAt >= g.job.alloc {
-			ls = append(ls, s.legacyPodLabels(g)...)
+		ls := s.legacyLabels(gpu)
+		if s.node.role != roleMIG && gpu.job.kind != jobNone && collectedAt >= gpu.job.allocatedAt {
+			ls = append(ls, s.legacyPodLabels(gpu)...)
 		}
-		rows = append(rows, s.row(g, metrics, ls, s.n.role == roleMIG))
-	case s.n.role == roleMIG:
+		groups = append(groups, s.metricsGroup(gpu, metrics, ls, s.node.role == roleMIG))
+	case s.node.role == roleMIG:
 		var layout []migInstance
-		layout, valid = s.f.migLayout(s.n, g.index, collectedAt)
-		for _, in := range layout {
-			ls := slices.Insert(s.deviceLabels(g), 5,
-				pair{"GPU_I_PROFILE", in.profile.name}, pair{"GPU_I_ID", strconv.Itoa(in.id)})
-			if in.pod != nil {
-				ls = append(ls, s.workloadLabels(in.pod)...)
-				ls = append(ls, s.claimLabels(g, in.pod, &in)...)
+		layout, valid = s.fleet.migLayout(s.node, gpu.index, collectedAt)
+		for _, instance := range layout {
+			ls := slices.Insert(s.deviceLabels(gpu), 5, // after modelName
+				label{"GPU_I_PROFILE", instance.profile.name}, label{"GPU_I_ID", strconv.Itoa(instance.id)})
+			if instance.pod != nil {
+				ls = append(ls, s.workloadLabels(instance.pod)...)
+				ls = append(ls, s.claimLabels(gpu, instance.pod, &instance)...)
 			}
-			rows = append(rows, s.row(g, metrics, ls, true))
+			groups = append(groups, s.metricsGroup(gpu, metrics, ls, true))
 		}
-	case s.n.slicing && g.job.kind != jobNone && collectedAt >= g.job.alloc:
-		rows = append(rows, s.row(g, metrics, s.deviceLabels(g), false))
-		for v := range 2 + g.job.key.with(70).pick(3) {
-			ls := append(s.deviceLabels(g), s.podLabels(g, v)...)
-			rows = append(rows, s.row(g, metrics, append(ls, pair{"vgpu", strconv.Itoa(v)}), false))
+	case s.node.timeSliced && gpu.job.kind != jobNone && collectedAt >= gpu.job.allocatedAt:
+		groups = append(groups, s.metricsGroup(gpu, metrics, s.deviceLabels(gpu), false))
+		for slice := range 2 + gpu.job.key.child(70).pick(3) {
+			ls := append(s.deviceLabels(gpu), s.podLabels(gpu, slice)...)
+			groups = append(groups, s.metricsGroup(gpu, metrics, append(ls, label{"vgpu", strconv.Itoa(slice)}), false))
 		}
 	default:
-		ls := s.deviceLabels(g)
-		if g.job.kind != jobNone && collectedAt >= g.job.alloc {
-			ls = append(ls, s.podLabels(g, -1)...)
+		ls := s.deviceLabels(gpu)
+		if gpu.job.kind != jobNone && collectedAt >= gpu.job.allocatedAt {
+			ls = append(ls, s.podLabels(gpu, -1)...)
 		}
-		rows = append(rows, s.row(g, metrics, ls, false))
+		groups = append(groups, s.metricsGroup(gpu, metrics, ls, false))
 	}
 	if s.hasEXP() {
-		rows = append(rows, s.expRow(g, collectedAt))
+		groups = append(groups, s.expGroup(gpu, collectedAt))
 	}
-	return rows, valid
+	return groups, valid
 }
 
-// hasEXP reports whether each GPU's last row holds the DCGM_EXP families.
-func (s *dcgmSource) hasEXP() bool { return s.f.cfg.EXP && s.exporter.version != v17 }
+// hasEXP reports whether each GPU's last group holds the DCGM_EXP families.
+func (s *dcgmSource) hasEXP() bool { return s.fleet.cfg.EXP && s.exporter.version != v17 }
 
 // deviceLabels returns a GPU's labels in exposition order.
-func (s *dcgmSource) deviceLabels(g *reading) []pair {
-	ls := []pair{
-		{"gpu", strconv.Itoa(g.index)},
-		{"UUID", g.board.uuid},
-		{"pci_bus_id", "00000000:" + busIDs[g.index] + ":00.0"},
-		{"device", fmt.Sprintf("nvidia%d", g.index)},
+func (s *dcgmSource) deviceLabels(gpu *gpuReading) []label {
+	ls := []label{
+		{"gpu", strconv.Itoa(gpu.index)},
+		{"UUID", gpu.board.uuid},
+		{"pci_bus_id", "00000000:" + busIDs[gpu.index] + ":00.0"},
+		{"device", fmt.Sprintf("nvidia%d", gpu.index)},
 		{"modelName", modelName},
 		s.hostLabel(),
 	}
 	switch {
 	case s.exporter.version == v490:
-		ls = append(ls, pair{"DCGM_FI_SYSTEM_DRIVER_VERSION", s.driver.version})
-	case !s.f.cfg.Kubernetes: // The Helm chart's metric list omitted the driver version.
-		ls = append(ls, pair{"DCGM_FI_DRIVER_VERSION", s.driver.version})
+		ls = append(ls, label{"DCGM_FI_SYSTEM_DRIVER_VERSION", s.driver.version})
+	case !s.fleet.cfg.Kubernetes: // The Helm chart's metric list omitted the driver version.
+		ls = append(ls, label{"DCGM_FI_DRIVER_VERSION", s.driver.version})
 	}
 	return ls
 }
 
-func (s *dcgmSource) hostLabel() pair {
+func (s *dcgmSource) hostLabel() label {
 	if s.exporter.version == v482 {
-		return pair{"Hostname", s.n.name}
+		return label{"Hostname", s.node.name}
 	}
-	return pair{"hostname", s.n.name}
+	return label{"hostname", s.node.name}
 }
 
 // podLabels identifies the pod or Slurm job using the GPU. slice is -1 without time slicing.
-func (s *dcgmSource) podLabels(g *reading, slice int) []pair {
-	j := g.job
+func (s *dcgmSource) podLabels(gpu *gpuReading, slice int) []label {
+	j := gpu.job
 	if j.slurmID != "" {
-		return []pair{{"hpc_job", j.slurmID}}
+		return []label{{"hpc_job", j.slurmID}}
 	}
 	w := workload{
-		key: j.key.with(72).with(uint64(s.n.local)), container: j.container, namespace: j.namespace,
-		pod: j.pod(s.n.local),
+		key: j.key.child(72).child(uint64(s.node.indexInCluster)), container: j.container, namespace: j.namespace,
+		pod: j.pod(s.node.indexInCluster),
 	}
 	if slice >= 0 { // Time slicing uses the device plugin, so there is no DRA claim.
-		k := j.key.with(71).with(uint64(slice))
+		k := j.key.child(71).child(uint64(slice))
 		w.key, w.pod = k, fmt.Sprintf("%s-%s", j.name, podSuffix(k, 5))
 		return s.workloadLabels(&w)
 	}
-	return append(s.workloadLabels(&w), s.claimLabels(g, &w, nil)...)
+	return append(s.workloadLabels(&w), s.claimLabels(gpu, &w, nil)...)
 }
 
 // workload is a container that uses all or part of a GPU.
 type workload struct {
-	key                       key // per pod
+	key                       randKey // per pod
 	container, namespace, pod string
 }
 
-func (s *dcgmSource) workloadLabels(w *workload) []pair {
-	ls := []pair{{"container", w.container}, {"namespace", w.namespace}, {"pod", w.pod}}
+func (s *dcgmSource) workloadLabels(w *workload) []label {
+	ls := []label{{"container", w.container}, {"namespace", w.namespace}, {"pod", w.pod}}
 	switch {
-	case s.f.cfg.PodUID:
-		ls = append(ls, pair{"pod_uid", uuid4(w.key.with(3))})
+	case s.fleet.cfg.PodUID:
+		ls = append(ls, label{"pod_uid", uuid4(w.key.child(3))})
 	case s.exporter.version != v490:
-		ls = append(ls, pair{"pod_uid", ""}) // Older versions expose the label even when it is empty.
+		ls = append(ls, label{"pod_uid", ""}) // Older versions expose the label even when it is empty.
 	}
 	return ls
 }
 
-// claimLabels returns the DRA labels for the GPU, or for the MIG instance if in is not nil.
-func (s *dcgmSource) claimLabels(g *reading, w *workload, in *migInstance) []pair {
-	if !s.f.cfg.DRA {
+// claimLabels returns the Kubernetes dynamic resource allocation (DRA) labels of the GPU, or of instance if not nil.
+func (s *dcgmSource) claimLabels(gpu *gpuReading, w *workload, instance *migInstance) []label {
+	if !s.fleet.cfg.DRA {
 		return nil
 	}
-	device := fmt.Sprintf("gpu-%d", g.index)
-	if in != nil {
-		device += fmt.Sprintf("-mig-%s-%d-%d", strings.ReplaceAll(in.profile.name, ".", ""), in.profile.number, in.first)
+	device := fmt.Sprintf("gpu-%d", gpu.index)
+	if instance != nil {
+		profile := strings.ReplaceAll(instance.profile.name, ".", "")
+		device += fmt.Sprintf("-mig-%s-%d-%d", profile, instance.profile.number, instance.firstSlice)
 	}
-	ls := []pair{
-		{"dra_claim_name", w.pod + "-gpu-" + podSuffix(w.key.with(4), 5)}, {"dra_claim_namespace", w.namespace},
-		{"dra_driver_name", "gpu.nvidia.com"}, {"dra_pool_name", s.n.name}, {"dra_device_name", device},
+	ls := []label{
+		{"dra_claim_name", w.pod + "-gpu-" + podSuffix(w.key.child(4), 5)}, {"dra_claim_namespace", w.namespace},
+		{"dra_driver_name", "gpu.nvidia.com"}, {"dra_pool_name", s.node.name}, {"dra_device_name", device},
 	}
-	if in != nil {
-		id := g.board.key.with(15).with(uint64(in.profile.number)).with(uint64(in.first))
-		ls = append(ls, pair{"dra_mig_profile", in.profile.name}, pair{"dra_mig_device_uuid", "MIG-" + uuid4(id)})
+	if instance != nil {
+		id := gpu.board.key.child(15).child(uint64(instance.profile.number)).child(uint64(instance.firstSlice))
+		ls = append(ls, label{"dra_mig_profile", instance.profile.name}, label{"dra_mig_device_uuid", "MIG-" + uuid4(id)})
 	}
 	return ls
 }
 
-// row returns a group of metrics with the labels ls. The XID line is last.
-func (s *dcgmSource) row(g *reading, metrics []*metric, ls []pair, mig bool) *group {
-	var extra []extraLine
+// metricsGroup returns a group of metrics with the labels ls. The XID series has extra labels, so it comes last.
+func (s *dcgmSource) metricsGroup(gpu *gpuReading, metrics []*metric, ls []label, mig bool) *group {
+	var extra []extraSeries
 	for _, m := range metrics {
-		if m.xid {
-			extra = append(extra, extraLine{family: &m.family, name: m.name, labels: []pair{
-				{"err_code", strconv.Itoa(g.xid.code)}, {"err_msg", xidTexts[g.xid.code]},
+		if m.isXID {
+			extra = append(extra, extraSeries{family: &m.family, name: m.name, labels: []label{
+				{"err_code", strconv.Itoa(gpu.xid.code)}, {"err_msg", xidTexts[gpu.xid.code]},
 			}})
 		}
 	}
-	lines := s.f.metrics.lines[lineKey{s.exporter.version, mig}]
-	return newGroup(s.target.groupSpec(s.replica, s.exporter, ls), lines, extra)
+	plain := s.fleet.metrics.gpuSeries[gpuSeriesKey{s.exporter.version, mig}]
+	return newGroup(s.target.groupSpec(s.replica, s.exporter, ls), plain, extra)
 }
 
-// expRow returns the group of a GPU's DCGM_EXP families.
-func (s *dcgmSource) expRow(g *reading, collectedAt int64) *group {
-	window := pair{"window_size_in_ms", "300000"}
-	exp := s.f.metrics.exp
-	var extra []extraLine
-	add := func(m *metric, labels ...pair) {
-		extra = append(extra, extraLine{family: &m.family, name: m.name, labels: labels})
+// expGroup returns a GPU's DCGM_EXP series, in the order that fillEXP expects. It sets only the peer-to-peer statuses.
+func (s *dcgmSource) expGroup(gpu *gpuReading, collectedAt int64) *group {
+	window := label{"window_size_in_ms", "300000"}
+	exp := s.fleet.metrics.exp
+	xidCount, clockEventCount, healthStatus, p2pStatus := exp[0], exp[1], exp[2], exp[3]
+	var extra []extraSeries
+	add := func(m *metric, labels ...label) {
+		extra = append(extra, extraSeries{family: &m.family, name: m.name, labels: labels})
 	}
-	add(exp[0], window)
-	add(exp[0], window, pair{"xid", strconv.Itoa(g.xid.code)})
-	add(exp[1], window)
+	add(xidCount, window)
+	add(xidCount, window, label{"xid", strconv.Itoa(gpu.xid.code)})
+	add(clockEventCount, window)
 	for _, e := range clockEvents {
-		add(exp[1], window, pair{"clock_event", e.name})
+		add(clockEventCount, window, label{"clock_event", e.name})
 	}
 	code := "0"
-	if g.failure != nil && g.failure.XID != 0 {
-		code = strconv.Itoa(1000 + g.failure.XID)
+	if gpu.failure != nil && gpu.failure.XID != 0 {
+		code = strconv.Itoa(1000 + gpu.failure.XID)
 	}
 	for _, w := range healthWatches {
-		add(exp[2], pair{"health_watch", w}, pair{"health_error_code", code})
+		add(healthStatus, label{"health_watch", w}, label{"health_error_code", code})
 	}
-	states := s.peers(g.index, collectedAt)
+	states := s.peerStatuses(gpu.index, collectedAt)
 	for peer, state := range states {
-		if peer != g.index {
-			add(exp[3], pair{"peer_gpu", strconv.Itoa(peer)}, pair{"link_status", peerStates[state]})
+		if peer != gpu.index {
+			add(p2pStatus, label{"peer_gpu", strconv.Itoa(peer)}, label{"link_status", peerStates[state]})
 		}
 	}
-	row := newGroup(s.target.groupSpec(s.replica, s.exporter, s.deviceLabels(g)), nil, extra)
-	line := len(row.vals) - len(states) + 1
+	grp := newGroup(s.target.groupSpec(s.replica, s.exporter, s.deviceLabels(gpu)), nil, extra)
+	next := len(grp.vals) - len(states) + 1
 	for peer, state := range states {
-		if peer != g.index {
-			row.vals[line] = float64(state)
-			line++
+		if peer != gpu.index {
+			grp.vals[next] = float64(state)
+			next++
 		}
 	}
-	return row
+	return grp
 }
 
-// peers returns the P2P status between gpu and every GPU on the node. MIG mode, a link error or a missing GPU disables
-// P2P in both directions.
-func (s *dcgmSource) peers(gpu int, collectedAt int64) []int {
+// peerStatuses returns the peer-to-peer (P2P) status between gpu and every GPU on the node. MIG mode, a link error or a
+// missing GPU disables P2P in both directions.
+func (s *dcgmSource) peerStatuses(gpu int, collectedAt int64) []int {
 	states := make([]int, len(s.gpus))
-	x, _ := s.f.failureAt(s.n, collectedAt)
-	linkDown := x.active(collectedAt) && (x.Kind == linkError || x.Kind == offTheBus)
+	failure, _ := s.fleet.failureAt(s.node, collectedAt)
+	linkDown := failure.active(collectedAt) && (failure.Kind == linkError || failure.Kind == offTheBus)
 	for peer := range states {
-		if s.n.role == roleMIG || linkDown && (x.GPU == gpu || x.GPU == peer) {
-			states[peer] = peerMissing
+		if s.node.role == roleMIG || linkDown && (failure.GPU == gpu || failure.GPU == peer) {
+			states[peer] = peerNotSupported
 		}
 	}
 	return states
@@ -393,116 +391,118 @@ func (s *dcgmSource) peers(gpu int, collectedAt int64) []int {
 
 // fill sets all values for collection time t.
 func (s *dcgmSource) fill(t int64) {
-	var h heat
+	var lagged laggedPower
 	for i := range s.gpus {
-		g := &s.gpus[i]
-		if len(s.rows[i]) == 0 {
-			if s.f.cfg.NVSwitch {
-				g.freezeLinks()
+		gpu := &s.gpus[i]
+		if len(s.gpuGroups[i]) == 0 {
+			if s.fleet.cfg.NVSwitch {
+				gpu.freezeLinks()
 			}
 			continue
 		}
 		at := t
-		if g.frozenAt != 0 {
-			at = g.frozenAt
+		if gpu.frozenAt != 0 {
+			at = gpu.frozenAt
 		}
-		if h.job == nil || h.job.key != g.job.key || h.t != at {
-			h = jobHeat(g.job, at)
+		if lagged.job == nil || lagged.job.key != gpu.job.key || lagged.t != at {
+			lagged = laggedPowerAt(gpu.job, at)
 		}
-		g.collect(at, h, s.interval)
+		gpu.collect(at, lagged, s.interval)
 		s.fillGPU(i)
 	}
 	s.fillEntities(t)
 }
 
 func (s *dcgmSource) fillGPU(i int) {
-	g := &s.gpus[i]
-	metrics := s.f.metrics.forVersion(s.exporter.version)
-	for r, row := range s.rows[i] {
-		if s.hasEXP() && r == len(s.rows[i])-1 {
-			s.fillEXP(g, row)
+	gpu := &s.gpus[i]
+	metrics := s.fleet.metrics.forVersion(s.exporter.version)
+	for index, grp := range s.gpuGroups[i] {
+		if s.hasEXP() && index == len(s.gpuGroups[i])-1 {
+			s.fillEXP(gpu, grp)
 			continue
 		}
-		if r > 0 && s.n.role != roleMIG {
-			copy(row.vals, s.rows[i][0].vals)
+		if index > 0 && s.node.role != roleMIG {
+			copy(grp.vals, s.gpuGroups[i][0].vals) // Time slices report the values of the whole device.
 			continue
 		}
-		s.fillRow(g, row, metrics, r)
+		s.fillGroup(gpu, grp, metrics, index)
 	}
 }
 
-// fillRow evaluates the metrics in line order, with the XID last.
-func (s *dcgmSource) fillRow(g *reading, row *group, metrics []*metric, r int) {
-	mig := s.n.role == roleMIG
+// fillGroup sets the values of a group built by metricsGroup. index is its position among the GPU's groups.
+func (s *dcgmSource) fillGroup(gpu *gpuReading, grp *group, metrics []*metric, index int) {
+	mig := s.node.role == roleMIG
 	if mig {
-		// Profiling values are per instance; all others repeat the device's.
-		g.sampleKey = g.sampleKey.with(uint64(1000 + r))
+		// Give each instance its own profiling values. Power and temperature are already set for the whole device.
+		gpu.sampleKey = gpu.sampleKey.child(uint64(1000 + index))
 	}
-	line := 0
+	next := 0
 	for k, m := range metrics {
 		if mig && m.noMIG {
 			continue
 		}
-		v := m.value(g)
-		if k == g.blankIndex {
-			v = m.blank.value(g.blankReason)
+		v := m.value(gpu)
+		if k == gpu.blankIndex {
+			v = m.fieldType.blankValue(gpu.blankReason)
 		}
-		if m.xid {
-			row.vals[len(row.vals)-1] = v
+		if m.isXID {
+			grp.vals[len(grp.vals)-1] = v
 			continue
 		}
-		row.vals[line] = v
-		line++
+		grp.vals[next] = v
+		next++
 	}
 }
 
-// fillEXP sets the sliding window counts. A GPU with no events exposes a single series without the event label.
-func (s *dcgmSource) fillEXP(g *reading, row *group) {
-	v := row.vals
-	v[0], v[1] = 0, absent
-	if age := g.t - g.xid.at; g.xid.code != 0 && age < 5*minute {
-		v[0], v[1] = absent, float64(min(1+age/minute, 3))
+// fillEXP sets the health statuses and the event counts of the last five minutes. If a count has no events, it is
+// exposed as a single zero-valued series without the xid or clock_event label.
+func (s *dcgmSource) fillEXP(gpu *gpuReading, grp *group) {
+	v := grp.vals
+	const noXID, withXID, noClockEvent, firstClockEvent = 0, 1, 2, 3 // indices in v
+	v[noXID], v[withXID] = 0, absent
+	if age := gpu.t - gpu.xid.at; gpu.xid.code != 0 && age < 5*minute {
+		v[noXID], v[withXID] = absent, float64(min(1+age/minute, 3))
 	}
 	noEvents := true
 	for i, e := range clockEvents {
-		v[3+i] = absent
-		if n := s.clockEvents(g, e.bits); n > 0 {
-			v[3+i], noEvents = n, false
+		v[firstClockEvent+i] = absent
+		if n := s.countClockEvents(gpu, e.bits); n > 0 {
+			v[firstClockEvent+i], noEvents = n, false
 		}
 	}
-	v[2] = absent
+	v[noClockEvent] = absent
 	if noEvents {
-		v[2] = 0
+		v[noClockEvent] = 0
 	}
 	for i := range healthWatches {
-		v[3+len(clockEvents)+i] = s.health(g, healthWatches[i])
+		v[firstClockEvent+len(clockEvents)+i] = s.health(gpu, healthWatches[i])
 	}
 }
 
-// clockEvents approximates the number of collections in the window with the given throttle reason.
-func (s *dcgmSource) clockEvents(g *reading, bits uint64) float64 {
-	if g.throttle&bits == 0 {
+// countClockEvents approximates how many collections in the last five minutes saw the given throttle reason.
+func (s *dcgmSource) countClockEvents(gpu *gpuReading, bits uint64) float64 {
+	if gpu.throttleReasons&bits == 0 {
 		return 0
 	}
-	return float64(1 + g.sampleKey.with(16).with(bits).pick(10))
+	return float64(1 + gpu.sampleKey.child(16).child(bits).pick(10))
 }
 
-// failedWatch maps a failure to the health watch that reports it.
+// failedWatch maps a failure to the health watch (a subsystem that DCGM monitors) that reports it.
 var failedWatch = map[FailureKind]string{
 	memoryError: "MEM", overheating: "THERMAL", coolantLoss: "THERMAL",
 	linkError: "NVLINK", narrowLink: "PCIE", firmwareHang: "DRIVER",
 }
 
 // health returns the status of a health watch: 0 for pass, 10 for a warning and 20 for a failure.
-func (s *dcgmSource) health(g *reading, watch string) float64 {
-	x := g.failure
-	if !x.active(g.t) {
+func (s *dcgmSource) health(gpu *gpuReading, watch string) float64 {
+	failure := gpu.failure
+	if !failure.active(gpu.t) {
 		return 0
 	}
 	switch {
-	case watch != failedWatch[x.Kind] && watch != "ALL":
+	case watch != failedWatch[failure.Kind] && watch != "ALL":
 		return 0
-	case x.XID != 0:
+	case failure.XID != 0:
 		return 20
 	default:
 		return 10

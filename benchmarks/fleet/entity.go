@@ -2,7 +2,7 @@ package fleet
 
 import "strconv"
 
-// entityKind is the type of a DCGM entity other than a GPU.
+// entityKind is a type of hardware, other than a GPU, that DCGM monitors. DCGM calls each such component an entity.
 type entityKind uint8
 
 const (
@@ -20,7 +20,7 @@ type entityID struct {
 	parent, index int
 }
 
-// entity holds the series of a non-GPU entity. They have no workload labels, so they outlive job changes.
+// entity holds the series of a non-GPU entity. They have no pod or job labels, so they continue when the job changes.
 type entity struct {
 	id       entityID
 	group    *group
@@ -34,11 +34,11 @@ type entityMetric[R any] struct {
 	read func(r *R) float64
 }
 
-// defineEntity defines an entity metric. DCGM stores ratios and decimals as doubles.
+// defineEntity defines an entity metric. It is a DCGM double field if its class has decimal places.
 func defineEntity[R any](class valueClass, kind, name, help string, read func(r *R) float64) entityMetric[R] {
 	m := define(class, kind, name, help, nil)
 	if class == classMicro || class == classMilli {
-		m.double()
+		m.asDouble()
 	}
 	return entityMetric[R]{m, read}
 }
@@ -46,7 +46,7 @@ func defineEntity[R any](class valueClass, kind, name, help string, read func(r 
 // defineEntityDouble is like defineEntity, for double fields with integral values.
 func defineEntityDouble[R any](class valueClass, kind, name, help string, read func(r *R) float64) entityMetric[R] {
 	v := defineEntity(class, kind, name, help, read)
-	v.double()
+	v.asDouble()
 	return v
 }
 
@@ -56,62 +56,61 @@ func fillMetrics[R any](vals []float64, metrics []entityMetric[R], r *R) {
 	}
 }
 
-func metricLines[R any](metrics []entityMetric[R]) (lines []line) {
+func describeSeries[R any](metrics []entityMetric[R]) (descs []seriesDesc) {
 	for i := range metrics {
-		lines = append(lines, newLine(&metrics[i].family))
+		descs = append(descs, newSeriesDesc(&metrics[i].family))
 	}
-	return lines
+	return descs
 }
 
-// addEntityMetrics defines the non-GPU metrics. Their names are the same in all exporter versions, because only default
-// fields were renamed.
+// addEntityMetrics defines the non-GPU metrics. Exporter 4.9 did not rename any of them.
 func (s *metricSets) addEntityMetrics() {
 	s.links, s.ports, s.switches = linkMetrics(), portMetrics(), switchMetrics()
 	s.cpus = cpuMetrics()
 	s.cores = s.cpus[:numCoreMetrics]
-	s.entityLines = [numEntityKinds][]line{
-		entityLink: metricLines(s.links), entityPort: metricLines(s.ports), entitySwitch: metricLines(s.switches),
-		entityCore: metricLines(s.cores), entityCPU: metricLines(s.cpus),
+	s.entitySeries = [numEntityKinds][]seriesDesc{
+		entityLink: describeSeries(s.links), entityPort: describeSeries(s.ports), entitySwitch: describeSeries(s.switches),
+		entityCore: describeSeries(s.cores), entityCPU: describeSeries(s.cpus),
 	}
 }
 
-// relabelEntities rebuilds the entity list, reusing groups with unchanged labels. The GPU rows must be built first.
+// relabelEntities rebuilds the entity list, reusing groups with unchanged labels. Call setGPUGroups first.
 func (s *dcgmSource) relabelEntities() {
 	old := make(map[entityID]entity, len(s.entities))
-	for _, a := range s.entities {
-		old[a.id] = a
+	for _, e := range s.entities {
+		old[e.id] = e
 	}
 	s.entities = nil
 	for _, id := range s.entityIDs() {
-		a := s.buildEntity(id, old[id])
-		s.entities = append(s.entities, a)
-		s.flat = append(s.flat, a.group)
+		e := s.buildEntity(id, old[id])
+		s.entities = append(s.entities, e)
+		s.current = append(s.current, e.group)
 	}
 }
 
 // entityIDs lists the node's entities. Switches and CPUs follow the ports and cores they aggregate. A GPU that fell off
 // the bus has no links, but its switch ports remain.
 func (s *dcgmSource) entityIDs() (ids []entityID) {
-	cfg := &s.f.cfg
+	cfg := &s.fleet.cfg
 	if s.exporter.version == v17 {
 		return nil
 	}
 	if cfg.NVLink {
 		for gpu := range s.gpus {
-			for lane := 0; lane < nvlinkLanes && len(s.rows[gpu]) > 0; lane++ {
+			for lane := 0; lane < nvlinkLanes && len(s.gpuGroups[gpu]) > 0; lane++ {
 				ids = append(ids, entityID{entityLink, gpu, lane})
 			}
 		}
 	}
 	if cfg.NVSwitch {
-		for sw := range wiring {
-			for port := range wiring[sw].lanes * len(s.gpus) {
+		for sw := range switchLanes {
+			for port := range switchLanes[sw].lanes * len(s.gpus) {
 				ids = append(ids, entityID{entityPort, sw, port})
 			}
 			ids = append(ids, entityID{entitySwitch, sw, 0})
 		}
 	}
-	if s.n.grace {
+	if s.node.grace {
 		for cpu := range graceCPUs {
 			for core := range graceCores {
 				ids = append(ids, entityID{entityCore, cpu, cpu*graceCores + core})
@@ -124,35 +123,35 @@ func (s *dcgmSource) entityIDs() (ids []entityID) {
 
 // buildEntity returns the entity for id, reusing old if its labels are unchanged.
 func (s *dcgmSource) buildEntity(id entityID, old entity) entity {
-	a := entity{id: id, exporter: s.exporter}
+	e := entity{id: id, exporter: s.exporter}
 	if id.kind == entityLink {
-		a.uuid = s.gpus[id.parent].board.uuid
+		e.uuid = s.gpus[id.parent].board.uuid
 	}
-	if old.group != nil && old.uuid == a.uuid && old.exporter == a.exporter {
+	if old.group != nil && old.uuid == e.uuid && old.exporter == e.exporter {
 		return old
 	}
 	spec := s.target.groupSpec(s.replica, s.exporter, s.entityLabels(id))
-	a.group = newGroup(spec, s.f.metrics.entityLines[id.kind], nil)
-	if old.group != nil && old.group.sameLabels(a.group) {
-		a.group = old.group
+	e.group = newGroup(spec, s.fleet.metrics.entitySeries[id.kind], nil)
+	if old.group != nil && old.group.sameLabels(e.group) {
+		e.group = old.group
 	}
-	return a
+	return e
 }
 
 // entityLabels returns an entity's labels in exposition order.
-func (s *dcgmSource) entityLabels(id entityID) []pair {
+func (s *dcgmSource) entityLabels(id entityID) []label {
 	switch id.kind {
 	case entityLink:
 		return s.linkLabels(id)
 	case entityPort:
 		// Link metrics use the lowercase hostname label in every version.
-		return []pair{{"nvlink", strconv.Itoa(id.index)}, {"nvswitch", strconv.Itoa(id.parent)}, {"hostname", s.n.name}}
+		return []label{{"nvlink", strconv.Itoa(id.index)}, {"nvswitch", strconv.Itoa(id.parent)}, {"hostname", s.node.name}}
 	case entitySwitch:
-		return []pair{{"nvswitch", strconv.Itoa(id.parent)}, s.hostLabel()}
+		return []label{{"nvswitch", strconv.Itoa(id.parent)}, s.hostLabel()}
 	case entityCore:
-		return []pair{{"cpucore", strconv.Itoa(id.index)}, {"cpu", strconv.Itoa(id.parent)}, s.hostLabel()}
+		return []label{{"cpucore", strconv.Itoa(id.index)}, {"cpu", strconv.Itoa(id.parent)}, s.hostLabel()}
 	default:
-		return []pair{{"cpu", strconv.Itoa(id.parent)}, s.hostLabel()}
+		return []label{{"cpu", strconv.Itoa(id.parent)}, s.hostLabel()}
 	}
 }
 
@@ -161,64 +160,64 @@ func (s *dcgmSource) fillEntities(t int64) {
 	if len(s.entities) == 0 {
 		return
 	}
-	m := &s.f.metrics
-	var traffic linkEnd
-	var cores cpuReading
-	h := s.hostReading(t)
-	for _, a := range s.entities {
-		switch a.id.kind {
+	m := &s.fleet.metrics
+	var traffic linkEnd  // sum of the current switch's ports
+	var cores cpuReading // sum of the current CPU's cores
+	host := s.hostReading(t)
+	for _, e := range s.entities {
+		switch e.id.kind {
 		case entityLink:
-			end := s.gpus[a.id.parent].linkEnd(a.id.index)
-			fillMetrics(a.group.vals, m.links, &end)
+			end := s.gpus[e.id.parent].linkEnd(e.id.index)
+			fillMetrics(e.group.vals, m.links, &end)
 		case entityPort:
-			end := s.port(a.id)
+			end := s.port(e.id)
 			traffic.sent, traffic.received = traffic.sent+end.sent, traffic.received+end.received
-			fillMetrics(a.group.vals, m.ports, &end)
+			fillMetrics(e.group.vals, m.ports, &end)
 		case entitySwitch:
-			r := h.readSwitch(a.id.parent, traffic)
+			r := host.readSwitch(e.id.parent, traffic)
 			traffic = linkEnd{}
-			fillMetrics(a.group.vals, m.switches, &r)
+			fillMetrics(e.group.vals, m.switches, &r)
 		case entityCore:
-			r := h.readCore(a.id.index)
+			r := host.readCore(e.id.index)
 			cores.add(&r)
-			fillMetrics(a.group.vals, m.cores, &r)
+			fillMetrics(e.group.vals, m.cores, &r)
 		case entityCPU:
-			r := h.readCPU(a.id.parent, &cores)
+			r := host.readCPU(e.id.parent, &cores)
 			cores = cpuReading{}
-			fillMetrics(a.group.vals, m.cpus, &r)
+			fillMetrics(e.group.vals, m.cpus, &r)
 		}
 	}
 }
 
 // hostReading is the node-wide state at one collection.
 type hostReading struct {
-	key       key
-	sampleKey key
-	fabric    float64 // NVLink utilization, 0 to 1
-	demand    float64 // CPU demand, 0 to 1
+	key       randKey
+	sampleKey randKey
+	linkLoad  float64 // NVLink utilization, 0 to 1
+	cpuLoad   float64 // CPU demand, 0 to 1
 }
 
 func (s *dcgmSource) hostReading(t int64) hostReading {
-	h := hostReading{key: s.n.key.with(63), sampleKey: s.n.key.with(64).with(uint64(t / s.interval))}
+	h := hostReading{key: s.node.key.child(63), sampleKey: s.node.key.child(64).child(uint64(t / s.interval))}
 	n := 0.0
 	for i := range s.gpus {
-		if len(s.rows[i]) == 0 {
+		if len(s.gpuGroups[i]) == 0 {
 			continue // The GPU is off the bus, so its reading is outdated.
 		}
 		n++
-		fabric, demand := s.gpus[i].hostLoad()
-		h.fabric, h.demand = h.fabric+fabric, h.demand+demand
+		linkLoad, cpuLoad := s.gpus[i].hostLoad()
+		h.linkLoad, h.cpuLoad = h.linkLoad+linkLoad, h.cpuLoad+cpuLoad
 	}
-	h.fabric, h.demand = h.fabric/max(n, 1), h.demand/max(n, 1)
+	h.linkLoad, h.cpuLoad = h.linkLoad/max(n, 1), h.cpuLoad/max(n, 1)
 	return h
 }
 
 // hostLoad returns the NVLink and CPU load caused by the GPU's job. Data loading and checkpoints are CPU-heavy;
 // training steps are not.
-func (g *reading) hostLoad() (fabric, demand float64) {
+func (g *gpuReading) hostLoad() (linkLoad, cpuLoad float64) {
 	switch g.phase {
 	case phaseBusy:
-		return boolToFloat(g.job.size > 1), 0.16
+		return boolToFloat(g.job.numGPUs > 1), 0.16
 	case phaseLoad:
 		return 0, 0.45
 	case phaseCheckpoint:

@@ -19,7 +19,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// onlyEntities enables the non-GPU entities and disables all targets but dcgm-exporter.
+// onlyEntities enables NVLinks, NVSwitches and CPUs, and disables all targets but dcgm-exporter.
 func onlyEntities(c *Config) {
 	c.NVLink, c.NVSwitch, c.Grace = true, true, 1
 	c.Cooling, c.Training, c.VLLM, c.TargetSeries, c.NoJitter = false, false, false, false, true
@@ -76,7 +76,7 @@ func TestEntityLabels(t *testing.T) {
 			"DCGM_FI_DEV_CPU_UTIL_TOTAL":               {"cpucore cpu " + host, "cpu " + host},
 			"DCGM_FI_DEV_CPU_CLOCK_CURRENT":            {"cpucore cpu " + host, "cpu " + host},
 		} {
-			require.Equal(t, want, sets[name], "%s of %s", name, version)
+			require.Equal(t, want, sets[name], "%s in %s", name, version)
 		}
 	}
 }
@@ -119,9 +119,9 @@ func seriesPerNode(t *testing.T, configure func(*Config)) int {
 }
 
 func TestEntitySeriesCount(t *testing.T) {
-	none := seriesPerNode(t, func(*Config) {})
-	require.Equal(t, 8*25, none)
-	for name, x := range map[string]struct {
+	baseline := seriesPerNode(t, func(*Config) {})
+	require.Equal(t, 8*25, baseline)
+	for name, tc := range map[string]struct {
 		want      int
 		configure func(*Config)
 	}{
@@ -129,9 +129,9 @@ func TestEntitySeriesCount(t *testing.T) {
 		"NVSwitch":           {1340, func(c *Config) { c.NVSwitch = true }},
 		"Grace":              {886, func(c *Config) { c.Grace = 1 }},
 		"all":                {8*144 + 1340 + 886, onlyEntities},
-		"unsupported in 1.x": {8*22 - none, func(c *Config) { onlyEntities(c); c.Exporter = v17 }},
+		"unsupported in 1.x": {8*len(legacyNames()) - baseline, func(c *Config) { onlyEntities(c); c.Exporter = v17 }},
 	} {
-		require.Equal(t, none+x.want, seriesPerNode(t, x.configure), name)
+		require.Equal(t, baseline+tc.want, seriesPerNode(t, tc.configure), name)
 	}
 }
 
@@ -246,7 +246,7 @@ func TestPortsMirrorLinks(t *testing.T) {
 	matched := 0
 	for i := range f.nodes {
 		node := f.nodes[i].name + "/"
-		for sw, w := range wiring {
+		for sw, w := range switchLanes {
 			for port := range w.lanes * 8 {
 				id := fmt.Sprintf("%s%d/%d/", node, sw, port)
 				lane := fmt.Sprintf("%s%d/%d/", node, port/w.lanes, w.first+port%w.lanes)
@@ -259,7 +259,7 @@ func TestPortsMirrorLinks(t *testing.T) {
 	}
 	require.Equal(t, len(ports), matched)
 	for id, sum := range sums {
-		require.InDelta(t, sum, switches[id], 64+1e-12*sum, id)
+		require.InDelta(t, sum, switches[id], 64+1e-12*sum, id) // Each port rounds down to whole kilobytes.
 	}
 }
 
@@ -290,25 +290,25 @@ func TestLinkCountersMatchBandwidth(t *testing.T) {
 
 func TestLinksAfterBusFailure(t *testing.T) {
 	f := testFleet(t, func(c *Config) { onlyEntities(c); c.Nodes, c.Failures, c.MIG = 200, 10, 0 })
-	for _, x := range f.Failures(testTime, testTime+60*day) {
-		n := f.node(x.Node)
-		u := f.driverUpgrade(n, f.upgradesBefore(n, x.At))
-		d, _ := f.driverAt(n, x.At)
-		if x.Kind != offTheBus || x.At-d.loaded < hour || u < x.Until || x.Until-x.At < hour {
+	for _, failure := range f.Failures(testTime, testTime+60*day) {
+		n := f.node(failure.Node)
+		u := f.driverUpgradeTime(n, f.upgradesBefore(n, failure.At))
+		d, _ := f.driverAt(n, failure.At)
+		if failure.Kind != offTheBus || failure.At-d.loadedAt < hour || u < failure.Until || failure.Until-failure.At < hour {
 			continue
 		}
-		c := scrapeRange(f, f.target("/node/"+x.Node+"/metrics"), x.At-10*minute, x.At+10*minute)
-		gpu := strconv.Itoa(x.GPU)
+		c := scrapeRange(f, f.target("/node/"+failure.Node+"/metrics"), failure.At-10*minute, failure.At+10*minute)
+		gpu := strconv.Itoa(failure.GPU)
 		c.each("DCGM_FI_DEV_NVLINK_COUNT_TX_BYTES", func(ls series.LabelBytes, ps []point) {
 			stale := value.IsStaleNaN(ps[len(ps)-1].v)
 			require.Equal(t, string(ls.Get("gpu")) == gpu, stale, "%s", ls)
 		})
 		ports := 0
-		for sw, w := range wiring {
+		for sw, w := range switchLanes {
 			c.each("DCGM_FI_DEV_NVSWITCH_LINK_THROUGHPUT_RX", func(ls series.LabelBytes, ps []point) {
 				port, err := strconv.Atoi(string(ls.Get("nvlink")))
 				require.NoError(t, err)
-				if string(ls.Get("nvswitch")) != strconv.Itoa(sw) || port/w.lanes != x.GPU {
+				if string(ls.Get("nvswitch")) != strconv.Itoa(sw) || port/w.lanes != failure.GPU {
 					return
 				}
 				ports++
@@ -316,7 +316,7 @@ func TestLinksAfterBusFailure(t *testing.T) {
 				for i, p := range ps {
 					require.False(t, value.IsStaleNaN(p.v))
 					require.True(t, i == 0 || p.v >= ps[i-1].v, "%s decreased from %v to %v", ls, ps[max(i-1, 0)].v, p.v)
-					if p.t < x.At+minute {
+					if p.t < failure.At+minute {
 						frozen = p.v
 					}
 				}
@@ -331,12 +331,13 @@ func TestLinksAfterBusFailure(t *testing.T) {
 
 func TestLinkErrorSingleLane(t *testing.T) {
 	f := testFleet(t, func(c *Config) { onlyEntities(c); c.Nodes, c.Failures, c.MIG = 200, 10, 0 })
-	for _, x := range f.Failures(testTime, testTime+60*day) {
-		n := f.node(x.Node)
-		if d, _ := f.driverAt(n, x.At); x.Kind != linkError || x.At-d.loaded < hour || x.Until-x.At < hour {
+	for _, failure := range f.Failures(testTime, testTime+60*day) {
+		n := f.node(failure.Node)
+		d, _ := f.driverAt(n, failure.At)
+		if failure.Kind != linkError || failure.At-d.loadedAt < hour || failure.Until-failure.At < hour {
 			continue
 		}
-		c := scrapeRange(f, f.target("/node/"+x.Node+"/metrics"), x.At+50*minute, x.At+51*minute)
+		c := scrapeRange(f, f.target("/node/"+failure.Node+"/metrics"), failure.At+50*minute, failure.At+51*minute)
 		for name, by := range map[string]string{
 			"DCGM_FI_DEV_NVLINK_COUNT_EFFECTIVE_ERRORS": "gpu", "DCGM_FI_DEV_NVSWITCH_LINK_REPLAY_ERRORS": "nvswitch",
 		} {
@@ -345,7 +346,7 @@ func TestLinkErrorSingleLane(t *testing.T) {
 				if v > 0 {
 					lanes++
 				}
-				require.True(t, v == 0 || by != "gpu" || strings.HasPrefix(id, strconv.Itoa(x.GPU)+"/"), id)
+				require.True(t, v == 0 || by != "gpu" || strings.HasPrefix(id, strconv.Itoa(failure.GPU)+"/"), id)
 			}
 			require.Equal(t, 1, lanes, name)
 		}
@@ -410,7 +411,7 @@ func TestLegacyExporterNames(t *testing.T) {
 func TestLegacyExporterFullProfile(t *testing.T) {
 	f := testFleet(t, func(c *Config) { c.Profile = H100Full })
 	got := f.metricNames(v17)
-	require.Len(t, got, len(legacy)+2)
+	require.Len(t, got, len(legacyFields)+2) // plus the two PCIe throughput metrics
 	require.Subset(t, got, append(legacyNames(),
 		"dcgm_thermal_violation", "dcgm_ecc_dbe_aggregate_total", "dcgm_nvlink_replay_error_count_total"))
 }
@@ -424,14 +425,14 @@ func TestLegacyExporterValues(t *testing.T) {
 		return collect(f, NodeTarget, testTime, testTime+minute)
 	}
 	old, current := at(v17), at(v483)
-	for name, to := range legacy {
+	for name, to := range legacyFields {
 		oldValues := lastValues(old, to.name, "uuid")
 		require.Len(t, oldValues, 48, to.name)
 		for id, v := range lastValues(current, "DCGM_FI_"+name, "UUID") {
 			if to.div != 1 {
 				v = math.Floor(v / to.div)
 			}
-			require.Equal(t, v, oldValues[id], "%s of %s", to.name, id)
+			require.Equal(t, v, oldValues[id], "%s on %s", to.name, id)
 		}
 	}
 }
@@ -442,11 +443,11 @@ func TestLegacyExporterUpgrade(t *testing.T) {
 		c.Nodes, c.Failures, c.MIG, c.Exporter, c.UpgradeAt = 4, 0, 0, v17, time.UnixMilli(testTime-day)
 	})
 	n := &f.nodes[0]
-	at := f.cfg.UpgradeAt.UnixMilli() + int64(n.key.with(26).unit()*float64(14*day))
+	at := f.exporterUpgradeTime(n)
 	c := scrapeRange(f, f.target("/node/"+n.name+"/metrics"), at-3*minute, at+3*minute)
-	before, none := splitValues(c, "dcgm_memory_clock", 0, at)
+	before, oldAfter := splitValues(c, "dcgm_memory_clock", 0, at)
 	newBefore, after := splitValues(c, "DCGM_FI_DEV_MEMORY_CLOCK_HERTZ", 0, at)
-	require.Empty(t, none)
+	require.Empty(t, oldAfter)
 	require.Empty(t, newBefore)
 	require.InEpsilon(t, before[0]*1e6, after[0], 1e-9)
 	before, after = splitValues(c, "DCGM_FI_DEV_NVLINK_COUNT_TX_BYTES", 0, at)

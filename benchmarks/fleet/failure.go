@@ -1,12 +1,12 @@
 package fleet
 
-// FailureKind identifies a failure mode and its signature in the metrics.
+// FailureKind identifies a failure mode. Many are reported as an XID, which is an NVIDIA driver error code.
 type FailureKind uint8
 
 const (
-	// offTheBus is XID 79. Scrapes slow down for ten minutes, then the GPU's series end. Other GPUs are unaffected.
+	// offTheBus is XID 79: a GPU disappears from the PCIe bus. Scrapes slow down for ten minutes, then its series end.
 	offTheBus FailureKind = iota + 1
-	// memoryError is XID 48, 63, 64, 94 or 95, with a remapped row.
+	// memoryError is XID 48, 63, 64, 94 or 95, after which a memory row is remapped to a spare.
 	memoryError
 	// overheating raises the memory temperature and throttles the clocks, without an XID.
 	overheating
@@ -16,9 +16,9 @@ const (
 	firmwareHang
 	// nodeDown makes all of the node's targets unreachable.
 	nodeDown
-	// hostEngineHang freezes all values while the target stays up.
+	// hostEngineHang is a hang of the DCGM daemon. All values freeze, but the target stays up.
 	hostEngineHang
-	// narrowLink halves the PCIe link width, causing a straggler without any error.
+	// narrowLink halves the PCIe link width, slowing the GPU down without reporting an error.
 	narrowLink
 	// coolantLoss reduces coolant flow, heating the entire rack.
 	coolantLoss
@@ -35,103 +35,105 @@ func (k FailureKind) String() string { return failureNames[k] }
 // Failure is a node or GPU failure. Times are Unix milliseconds.
 type Failure struct {
 	Kind  FailureKind
-	GPU   int // -1: the whole node
+	GPU   int // -1 if the whole node is affected
 	At    int64
 	Until int64 // repair time; the node then reboots, except after a host engine hang
-	XID   int
+	XID   int   // 0 if none
 	Node  string
-	key   key
+	key   randKey
 }
 
-func (x *Failure) active(t int64) bool { return x != nil && x.At <= t && t < x.Until }
+func (f *Failure) active(t int64) bool { return f != nil && f.At <= t && t < f.Until }
 
-func (x *Failure) affects(gpu int) bool { return x != nil && (x.GPU < 0 || x.GPU == gpu) }
+func (f *Failure) affects(gpu int) bool { return f != nil && (f.GPU < 0 || f.GPU == gpu) }
 
 const (
 	// A node has at most one failure per failurePeriod.
 	failurePeriod = 10 * day
-	// ratePerNodeDay yields 4 failures per 1,000 node-days, given that 5% of nodes ("lemons") fail ten times as often.
-	ratePerNodeDay = 0.004 / 1.45
+	// ratePerNodeDay yields 4 failures per 1,000 node-days, given that 5% of nodes fail ten times as often.
+	ratePerNodeDay = 0.004 / 1.45 // 1.45 = 0.95 + 10*0.05
 )
 
-// failureIn returns the failure of n that starts in period c, or nil.
-func (f *Fleet) failureIn(n *gpuNode, c int64) *Failure {
-	x := f.drawFailure(n, c)
-	if x == nil {
+// failureIn returns the failure of n that starts in the given failurePeriod, counted from the epoch, or nil.
+func (f *Fleet) failureIn(n *gpuNode, period int64) *Failure {
+	failure := f.drawFailure(n, period)
+	if failure == nil {
 		return nil
 	}
-	if prev := f.drawFailure(n, c-1); prev != nil && prev.Until+rebootDuration > x.At {
-		return nil // still under repair
+	if prev := f.drawFailure(n, period-1); prev != nil && prev.Until+rebootDuration > failure.At {
+		return nil // The previous failure is still being repaired.
 	}
-	return x
+	return failure
 }
 
-func (f *Fleet) drawFailure(n *gpuNode, c int64) *Failure {
+func (f *Fleet) drawFailure(n *gpuNode, period int64) *Failure {
 	rate := ratePerNodeDay * float64(failurePeriod/day) * f.cfg.Failures
-	if n.lemon {
+	if n.failureProne {
 		rate *= 10
 	}
-	k := n.key.with(40).with(uint64(c))
-	if c < 0 || k.unit() >= rate {
+	k := n.key.child(40).child(uint64(period))
+	if period < 0 || k.uniform() >= rate {
 		return nil
 	}
-	x := &Failure{GPU: k.with(1).pick(f.cfg.GPUsPerNode), Node: n.name, key: k}
-	x.At = epoch + c*failurePeriod + int64(k.with(2).unit()*float64(failurePeriod))
-	setDuration := func(a, b float64) { x.Until = x.At + int64(k.with(3).between(a, b)*float64(hour)) }
-	pickXID := func(codes ...int) { x.XID = codes[k.with(4).pick(len(codes))] }
-	switch u := k.with(5).unit(); {
+	failure := &Failure{GPU: k.child(1).pick(f.cfg.GPUsPerNode), Node: n.name, key: k}
+	failure.At = epoch + period*failurePeriod + int64(k.child(2).uniform()*float64(failurePeriod))
+	setDuration := func(minHours, maxHours float64) {
+		failure.Until = failure.At + int64(k.child(3).between(minHours, maxHours)*float64(hour))
+	}
+	pickXID := func(codes ...int) { failure.XID = codes[k.child(4).pick(len(codes))] }
+	switch u := k.child(5).uniform(); {
 	case u < 0.26:
-		x.Kind = offTheBus
+		failure.Kind = offTheBus
 		setDuration(2, 24)
 		pickXID(79)
 	case u < 0.48:
-		x.Kind = memoryError
+		failure.Kind = memoryError
 		setDuration(0.5, 4)
 		pickXID(48, 63, 64, 94, 95)
 	case u < 0.56:
-		x.Kind = overheating
+		failure.Kind = overheating
 		setDuration(1, 6)
 	case u < 0.64:
-		x.Kind = linkError
+		failure.Kind = linkError
 		setDuration(1, 12)
 		pickXID(74, 145, 149)
 	case u < 0.68:
-		x.Kind = firmwareHang
+		failure.Kind = firmwareHang
 		setDuration(0.5, 3)
 		pickXID(119, 120)
 	case u < 0.88:
-		x.Kind, x.GPU = nodeDown, -1
+		failure.Kind, failure.GPU = nodeDown, -1
 		setDuration(1, 48)
 	case u < 0.94:
-		x.Kind, x.GPU = hostEngineHang, -1
+		failure.Kind, failure.GPU = hostEngineHang, -1
 		setDuration(0.4, 2)
 	default:
-		x.Kind = narrowLink
+		failure.Kind = narrowLink
 		setDuration(24, 168)
 	}
-	return x
+	return failure
 }
 
 // failureAt returns the latest failure of n that started by t in the current or previous period, and the span over
 // which that result is valid. The failure may already be repaired.
 func (f *Fleet) failureAt(n *gpuNode, t int64) (*Failure, span) {
-	c := floorDiv(t-epoch, failurePeriod)
-	valid := span{epoch + c*failurePeriod, epoch + (c+1)*failurePeriod}
-	if c == 0 {
+	period := floorDiv(t-epoch, failurePeriod)
+	valid := span{epoch + period*failurePeriod, epoch + (period+1)*failurePeriod}
+	if period == 0 {
 		valid.from = always.from
 	}
-	x := f.failureIn(n, c)
-	if x != nil {
-		valid = valid.intersect(splitAt(x.At, t))
-		if t >= x.At {
-			return x, valid.intersect(splitAt(x.Until, t))
+	failure := f.failureIn(n, period)
+	if failure != nil {
+		valid = valid.intersect(splitAt(failure.At, t))
+		if t >= failure.At {
+			return failure, valid.intersect(splitAt(failure.Until, t))
 		}
 	}
-	x = f.failureIn(n, c-1)
-	if x != nil {
-		valid = valid.intersect(splitAt(x.Until, t))
+	failure = f.failureIn(n, period-1)
+	if failure != nil {
+		valid = valid.intersect(splitAt(failure.Until, t))
 	}
-	return x, valid
+	return failure, valid
 }
 
 // lastRepair returns the time of the last repair in (after, t] that rebooted n.
@@ -140,9 +142,10 @@ func (f *Fleet) lastRepair(n *gpuNode, t, after int64) (int64, bool) {
 		return 0, false
 	}
 	last := max(after, epoch)
-	for c := floorDiv(t-epoch, failurePeriod); epoch+(c+2)*failurePeriod > last && c >= 0; c-- {
-		if x := f.failureIn(n, c); x != nil && x.Kind != hostEngineHang && x.Until <= t && x.Until > after {
-			return x.Until, true
+	for period := floorDiv(t-epoch, failurePeriod); epoch+(period+2)*failurePeriod > last && period >= 0; period-- {
+		failure := f.failureIn(n, period)
+		if failure != nil && failure.Kind != hostEngineHang && failure.Until <= t && failure.Until > after {
+			return failure.Until, true
 		}
 	}
 	return 0, false
@@ -153,9 +156,9 @@ func (f *Fleet) Failures(from, to int64) []Failure {
 	var failures []Failure
 	for i := range f.nodes {
 		n := &f.nodes[i]
-		for c := floorDiv(from-epoch, failurePeriod); c <= floorDiv(to-epoch, failurePeriod); c++ {
-			if x := f.failureIn(n, c); x != nil && x.At >= from && x.At < to {
-				failures = append(failures, *x)
+		for period := floorDiv(from-epoch, failurePeriod); period <= floorDiv(to-epoch, failurePeriod); period++ {
+			if failure := f.failureIn(n, period); failure != nil && failure.At >= from && failure.At < to {
+				failures = append(failures, *failure)
 			}
 		}
 	}
@@ -165,38 +168,38 @@ func (f *Fleet) Failures(from, to int64) []Failure {
 // A rack has at most one coolant loss per coolantPeriod.
 const coolantPeriod = 30 * day
 
-// coolantLossIn returns the rack's coolant loss in period c, or nil.
-func (r *rack) coolantLossIn(c int64) *Failure {
-	k := r.key.with(41).with(uint64(c))
-	if !r.liquid || c < 0 || k.unit() >= 0.05*r.f.cfg.Failures {
+// coolantLossIn returns the rack's coolant loss in the given coolantPeriod, counted from the epoch, or nil.
+func (r *rack) coolantLossIn(period int64) *Failure {
+	k := r.key.child(41).child(uint64(period))
+	if !r.liquid || period < 0 || k.uniform() >= 0.05*r.fleet.cfg.Failures {
 		return nil
 	}
-	at := epoch + c*coolantPeriod + int64(k.with(1).unit()*float64(coolantPeriod-2*hour))
+	at := epoch + period*coolantPeriod + int64(k.child(1).uniform()*float64(coolantPeriod-2*hour))
 	return &Failure{Kind: coolantLoss, GPU: -1, At: at, key: k,
-		Until: at + int64(k.with(2).between(10, 40)*float64(minute))}
+		Until: at + int64(k.child(2).between(10, 40)*float64(minute))}
 }
 
 // coolantLossAt returns the coolant loss active at t, or nil, and the span over which that result is valid.
 func (r *rack) coolantLossAt(t int64) (*Failure, span) {
-	c := floorDiv(t-epoch, coolantPeriod)
-	valid := span{epoch + c*coolantPeriod, epoch + (c+1)*coolantPeriod}
-	x := r.coolantLossIn(c)
-	if x == nil {
+	period := floorDiv(t-epoch, coolantPeriod)
+	valid := span{epoch + period*coolantPeriod, epoch + (period+1)*coolantPeriod}
+	loss := r.coolantLossIn(period)
+	if loss == nil {
 		return nil, valid
 	}
-	valid = valid.intersect(splitAt(x.At, t)).intersect(splitAt(x.Until, t))
-	if !x.active(t) {
+	valid = valid.intersect(splitAt(loss.At, t)).intersect(splitAt(loss.Until, t))
+	if !loss.active(t) {
 		return nil, valid
 	}
-	return x, valid
+	return loss, valid
 }
 
-// flow returns the fraction of coolant flow remaining at t. The pump fails over five minutes and recovers over two.
-func (x *Failure) flow(t int64) float64 {
-	if !x.active(t) {
+// flowFactor returns the coolant flow at t relative to normal. It drops over five minutes and recovers over two.
+func (f *Failure) flowFactor(t int64) float64 {
+	if !f.active(t) {
 		return 1
 	}
-	down := min(1, float64(t-x.At)/float64(5*minute))
-	recovery := min(1, float64(x.Until-t)/float64(2*minute))
+	down := min(1, float64(t-f.At)/float64(5*minute))
+	recovery := min(1, float64(f.Until-t)/float64(2*minute))
 	return 1 - 0.54*min(down, recovery)
 }

@@ -1,10 +1,14 @@
-// Package fleet simulates the metrics of a GPU fleet: DCGM exporters, cooling units, training ranks and inference
-// engines.
+// Package fleet simulates the metrics of a GPU fleet: NVIDIA's dcgm-exporter, cooling units, training jobs and
+// inference servers.
 //
-// Every value is a pure function of the seed, entity and time, so a simulation can start at any time and produce the
-// same samples. Counters are integrated in closed form over the jobs since the last driver load (at most a quarter,
-// with rollouts enabled), and temperatures depend on the last few minutes of power draw. Only staleness tracking
-// depends on earlier scrapes.
+// Every value is a pure function of the seed, the hardware component and the time, so a simulation can start at any
+// time and produce the same samples. Counters are integrated in closed form over the jobs since the driver was last
+// loaded, and temperatures depend on the last few minutes of power draw. Only stale markers depend on earlier scrapes.
+//
+// Each Target has a source, which computes its series in groups that share labels. A Scraper turns a source into
+// samples, and a Page renders it as text. Times and durations are int64 milliseconds unless noted otherwise. The
+// coefficients in the formulas only need to give realistic values, and the constants passed to randKey.child are
+// arbitrary.
 package fleet
 
 import (
@@ -31,7 +35,7 @@ const (
 // Page.
 type Fleet struct {
 	cfg     Config
-	key     key
+	key     randKey
 	nodes   []gpuNode
 	racks   []rack
 	targets []Target
@@ -59,28 +63,28 @@ type gpuNode struct {
 	region    string
 	rack      string
 	zone      string
-	partition string // workload type
+	partition string // name of the role
 	team      string // rack owner; jobs of any team may run on the node
 
-	f            *Fleet
-	key          key
-	index        int // index in Fleet.nodes
-	clusterIndex int
-	local        int // index within the cluster
-	rackIndex    int // index in Fleet.racks
-	role         role
-	pool         nodePool
-	liquid       bool
-	slicing      bool
-	grace        bool // has Grace CPUs
-	lemon        bool
+	fleet          *Fleet
+	key            randKey
+	index          int // index in Fleet.nodes
+	clusterIndex   int
+	indexInCluster int
+	rackIndex      int // index in Fleet.racks
+	role           role
+	pool           nodePool
+	liquid         bool // liquid-cooled
+	timeSliced     bool // several pods share each GPU
+	grace          bool // has Grace CPUs
+	failureProne   bool // fails ten times as often as other nodes
 }
 
-// nodePool is a range of nodes that share a job schedule. Its size is a power of two.
+// nodePool is a range of nodes that share a job schedule, and that one job may span. Its size is a power of two.
 type nodePool struct {
-	key    key
-	lo, n  int   // local indices
-	offset int64 // phase of the schedule windows, in milliseconds
+	key         randKey
+	first, size int   // in terms of gpuNode.indexInCluster
+	offset      int64 // phase of the schedule windows, in milliseconds
 }
 
 // rack is a group of nodes that share a coolant loop.
@@ -90,8 +94,8 @@ type rack struct {
 	region  string
 	liquid  bool
 
-	f     *Fleet
-	key   key
+	fleet *Fleet
+	key   randKey
 	nodes []*gpuNode
 }
 
@@ -100,10 +104,10 @@ func New(cfg Config) (*Fleet, error) {
 	if err := cfg.validate(); err != nil {
 		return nil, err
 	}
-	f := &Fleet{cfg: cfg, key: key(0).with(cfg.Seed)}
+	f := &Fleet{cfg: cfg, key: randKey(0).child(cfg.Seed)}
 	f.metrics = newMetricSets(cfg)
 	if n := len(cfg.Metrics); n > 0 && n != f.metrics.perGPU {
-		return nil, series.Errorf(series.Invalid, "fleet configuration: profile %s has %d of the %d metrics %q",
+		return nil, series.Errorf(series.Invalid, "fleet configuration: profile %s has only %d of the %d metrics %q",
 			cfg.Profile, f.metrics.perGPU, n, cfg.Metrics)
 	}
 	f.nodes = make([]gpuNode, 0, cfg.Nodes)
@@ -122,14 +126,14 @@ func New(cfg Config) (*Fleet, error) {
 // Config returns the fleet's configuration.
 func (f *Fleet) Config() Config { return f.cfg }
 
-func (f *Fleet) addCluster(c, n int) {
-	region := [...]string{"eu", "us", "ap"}[c%3]
-	name := fmt.Sprintf("gpu-%s-%02d", region, c+1)
-	ck := f.key.with(1).with(uint64(c))
-	roles := f.assignRoles(n)
+func (f *Fleet) addCluster(cluster, numNodes int) {
+	region := [...]string{"eu", "us", "ap"}[cluster%3]
+	name := fmt.Sprintf("gpu-%s-%02d", region, cluster+1)
+	clusterKey := f.key.child(1).child(uint64(cluster))
+	roles := f.assignRoles(numNodes)
 	const perRack = 4
-	for i := range n {
-		nk := ck.with(2).with(uint64(i))
+	for i := range numNodes {
+		nodeKey := clusterKey.child(2).child(uint64(i))
 		rackNumber := i / perRack
 		node := gpuNode{
 			name:    fmt.Sprintf("%s-node-%05d", name, i+1),
@@ -137,32 +141,32 @@ func (f *Fleet) addCluster(c, n int) {
 			region:  region,
 			rack:    fmt.Sprintf("%s-r%04d", name, rackNumber+1),
 			zone:    fmt.Sprintf("%s-%c", region, 'a'+rune(rackNumber/16%3)),
-			team:    teams[ck.with(6).with(uint64(rackNumber)).pick(len(teams))],
-			f:       f, key: nk, index: len(f.nodes), clusterIndex: c, local: i,
-			role:   roles[i],
-			liquid: ck.with(3).with(uint64(rackNumber)).unit() < f.cfg.Liquid,
-			grace:  nk.with(3).unit() < f.cfg.Grace,
-			lemon:  nk.with(1).unit() < 0.05,
+			team:    teams[clusterKey.child(6).child(uint64(rackNumber)).pick(len(teams))],
+			fleet:   f, key: nodeKey, index: len(f.nodes), clusterIndex: cluster, indexInCluster: i,
+			role:         roles[i],
+			liquid:       clusterKey.child(3).child(uint64(rackNumber)).uniform() < f.cfg.Liquid,
+			grace:        nodeKey.child(3).uniform() < f.cfg.Grace,
+			failureProne: nodeKey.child(1).uniform() < 0.05,
 		}
-		node.slicing = node.role == roleInference && nk.with(2).unit() < f.cfg.TimeSlicing
+		node.timeSliced = node.role == roleInference && nodeKey.child(2).uniform() < f.cfg.TimeSlicing
 		node.partition = node.role.String()
 		f.nodes = append(f.nodes, node)
 	}
-	first := len(f.nodes) - n
-	for i := 0; i < n; {
+	first := len(f.nodes) - numNodes
+	for i := 0; i < numNodes; {
 		// Split each run of nodes with the same role into pools of at most 4,096 GPUs.
-		run := 1
-		for i+run < n && roles[i+run] == roles[i] {
-			run++
+		sameRole := 1
+		for i+sameRole < numNodes && roles[i+sameRole] == roles[i] {
+			sameRole++
 		}
 		size := 1
-		for size*2 <= run && size*2*f.cfg.GPUsPerNode <= 4096 {
+		for size*2 <= sameRole && size*2*f.cfg.GPUsPerNode <= 4096 {
 			size *= 2
 		}
-		k := ck.with(4).with(uint64(i))
-		b := nodePool{key: k, lo: i, n: size, offset: int64(k.with(1).unit() * float64(scheduleWindow))}
+		k := clusterKey.child(4).child(uint64(i))
+		pool := nodePool{key: k, first: i, size: size, offset: int64(k.child(1).uniform() * float64(scheduleWindow))}
 		for j := range size {
-			f.nodes[first+i+j].pool = b
+			f.nodes[first+i+j].pool = pool
 		}
 		i += size
 	}
@@ -174,18 +178,18 @@ func (f *Fleet) assignRoles(n int) []role {
 		if share == 0 {
 			return 0
 		}
-		return max(int(share*float64(n)+0.5), min(1, n/8))
+		return max(int(share*float64(n)+0.5), min(1, n/8)) // at least one node if the cluster has eight or more
 	}
 	roles := make([]role, n)
 	at := n
 	for _, part := range []struct {
-		r role
-		n int
+		role  role
+		nodes int
 	}{{roleMIG, count(f.cfg.MIG)}, {roleVideo, count(f.cfg.Video)}, {roleInference, count(f.cfg.Inference)}} {
-		for range part.n {
+		for range part.nodes {
 			if at > 0 {
 				at--
-				roles[at] = part.r
+				roles[at] = part.role
 			}
 		}
 	}
@@ -200,8 +204,8 @@ func (f *Fleet) addRacks() {
 		if !ok {
 			at = len(f.racks)
 			index[n.rack] = at
-			f.racks = append(f.racks, rack{name: n.rack, cluster: n.cluster, region: n.region, liquid: n.liquid, f: f,
-				key: f.key.with(5).with(uint64(at))})
+			f.racks = append(f.racks, rack{name: n.rack, cluster: n.cluster, region: n.region, liquid: n.liquid, fleet: f,
+				key: f.key.child(5).child(uint64(at))})
 		}
 		f.racks[at].nodes = append(f.racks[at].nodes, n)
 		n.rackIndex = at

@@ -56,7 +56,7 @@ func (f *Fleet) metricNames(v Version) (names []string) {
 
 // metricClass returns the class of a DCGM metric, or "" for any other name.
 func (f *Fleet) metricClass(name string) valueClass {
-	for _, set := range f.metrics.gpu() {
+	for _, set := range f.metrics.gpuSets() {
 		for _, m := range set {
 			if m.name == name {
 				return m.class
@@ -118,10 +118,10 @@ type point struct {
 
 // recorder is an Appender that stores float samples by encoded label set.
 type recorder struct {
-	series    map[string][]point
-	native    int
-	order     []string
-	exemplars int
+	series     map[string][]point
+	histograms int
+	order      []string
+	exemplars  int
 }
 
 func newRecorder() *recorder { return &recorder{series: map[string][]point{}} }
@@ -133,7 +133,7 @@ func (c *recorder) Sample(ls series.LabelBytes, _, t int64, v float64) {
 	}
 	c.series[k] = append(c.series[k], point{t, v})
 }
-func (c *recorder) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) { c.native++ }
+func (c *recorder) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) { c.histograms++ }
 func (c *recorder) Exemplar(series.LabelBytes, int64, float64)                      { c.exemplars++ }
 
 // each calls f for every series of the named metric, in order of appearance.
@@ -146,7 +146,7 @@ func (c *recorder) each(name string, f func(ls series.LabelBytes, ps []point)) {
 	}
 }
 
-// collect scrapes the targets of one kind (all for "") for replica 0.
+// collect scrapes the targets of one kind (or of all kinds, if kind is empty) as HA replica 0.
 func collect(f *Fleet, kind TargetKind, from, to int64) *recorder {
 	c := newRecorder()
 	for i := range f.targets {
@@ -170,9 +170,9 @@ func (d *digest) add(ls series.LabelBytes, st, t int64, bits ...uint64) {
 	if t < d.from || t >= d.to {
 		return
 	}
-	k := key(xxhash.Sum64(ls)).with(uint64(st)).with(uint64(t))
+	k := randKey(xxhash.Sum64(ls)).child(uint64(st)).child(uint64(t))
 	for _, b := range bits {
-		k = k.with(b)
+		k = k.child(b)
 	}
 	d.sum += uint64(k)
 	d.n++
@@ -194,6 +194,7 @@ func (d *digest) Exemplar(ls series.LabelBytes, t int64, v float64) {
 	d.add(ls, 0, t, math.Float64bits(v))
 }
 
+// runDigest scrapes the fleet as both HA replicas during [from, to) and hashes the samples from hashFrom onward.
 func runDigest(t *testing.T, from, hashFrom, to int64, configure func(*Config)) *digest {
 	t.Helper()
 	f := testFleet(t, configure)
@@ -289,7 +290,7 @@ func checkGroupsEqual(t *testing.T, tg *Target, at int64, old, fresh []*group) {
 		for k := range old[i].vals {
 			if math.Float64bits(old[i].vals[k]) != math.Float64bits(fresh[i].vals[k]) {
 				t.Errorf("%s at %d: %s{%s} is %v, a fresh source has %v",
-					tg.Path(), at, old[i].line(k).metric, old[i].text, old[i].vals[k], fresh[i].vals[k])
+					tg.Path(), at, old[i].series(k).metric, old[i].text, old[i].vals[k], fresh[i].vals[k])
 				return
 			}
 		}
@@ -392,15 +393,15 @@ func BenchmarkFirstScrape(b *testing.B) {
 	f := testFleet(b, func(c *Config) { c.Nodes = 40; c.EXP = true })
 	for _, k := range []TargetKind{NodeTarget, vllmTarget, trainTarget, cduTarget} {
 		b.Run(string(k), func(b *testing.B) {
-			var scrapers []*Target
+			var targets []*Target
 			for i := range f.targets {
 				if f.targets[i].Kind == k {
-					scrapers = append(scrapers, &f.targets[i])
+					targets = append(targets, &f.targets[i])
 				}
 			}
 			c := &countingAppender{}
 			for i := range b.N {
-				f.NewScraper(scrapers[i%len(scrapers)], 0, testTime).Scrape(c)
+				f.NewScraper(targets[i%len(targets)], 0, testTime).Scrape(c)
 			}
 		})
 	}

@@ -2,7 +2,7 @@ package fleet
 
 import "math"
 
-// CPUs per Grace node and cores per CPU.
+// CPUs per node and cores per CPU, on nodes with NVIDIA Grace CPUs.
 const (
 	graceCPUs  = 2
 	graceCores = 72
@@ -48,13 +48,13 @@ const gracePowerLimit = 250 // W
 
 // readCore returns the reading of one core. Load is skewed toward a fixed subset of cores.
 func (h *hostReading) readCore(core int) cpuReading {
-	k := h.key.with(100 + uint64(core))
-	d := h.sampleKey.with(100 + uint64(core))
-	load := min(h.demand*k.lognorm(0.8, 0.7), 0.9) * (1 + 0.12*d.norm())
+	k := h.key.child(100 + uint64(core))
+	noise := h.sampleKey.child(100 + uint64(core))
+	load := min(h.cpuLoad*k.logNormal(0.8, 0.7), 0.9) * (1 + 0.12*noise.normal())
 	r := cpuReading{
 		user: ratio(min(load, 0.92)),
-		sys:  ratio(0.004 + 0.06*load + 0.002*d.with(1).unit()),
-		irq:  ratio(0.001 * d.with(2).unit()),
+		sys:  ratio(0.004 + 0.06*load + 0.002*noise.child(1).uniform()),
+		irq:  ratio(0.001 * noise.child(2).uniform()),
 	}
 	r.clock = 3_402_000 - 18_000*math.Floor(10*min(max(load, 0), 1))
 	return r
@@ -66,14 +66,14 @@ func (r *cpuReading) add(core *cpuReading) {
 
 // readCPU returns the reading of a CPU, given the sum of its cores' readings.
 func (h *hostReading) readCPU(number int, cores *cpuReading) cpuReading {
-	k := h.key.with(50 + uint64(number))
-	d := h.sampleKey.with(50 + uint64(number))
+	k := h.key.child(50 + uint64(number))
+	noise := h.sampleKey.child(50 + uint64(number))
 	r := cpuReading{
 		user: ratio(cores.user / graceCores), sys: ratio(cores.sys / graceCores), irq: ratio(cores.irq / graceCores),
 		clock: 1000 * math.Round(cores.clock/graceCores/1000),
 	}
 	util := r.user + r.sys + r.irq
-	r.watts = round3(min(52+185*util+1.2*d.norm(), gracePowerLimit))
-	r.temp = math.Round(31 + 3*k.unit() + 0.16*r.watts + 0.4*d.with(1).norm())
+	r.watts = roundTo(min(52+185*util+1.2*noise.normal(), gracePowerLimit), 3)
+	r.temp = math.Round(31 + 3*k.uniform() + 0.16*r.watts + 0.4*noise.child(1).normal())
 	return r
 }

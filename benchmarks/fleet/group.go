@@ -13,41 +13,41 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-type pair struct{ name, value string }
+type label struct{ name, value string }
 
 // absent is a NaN that marks a series as not currently exposed.
 var absent = math.Float64frombits(0x7ff8000000000abc)
 
 func isAbsent(v float64) bool { return math.Float64bits(v) == math.Float64bits(absent) }
 
-// line is one series of a group.
-type line struct {
-	family  *family
-	name    []byte // encoded __name__ label, used if encoded is nil
-	metric  string
-	encoded []byte // full label set, for series with extra labels
-	text    string // the same labels in exposition format
-	st      bool   // cumulative since the group's start time
-	native  *histogram.Histogram
+// seriesDesc describes one series of a group. Its value is in group.vals.
+type seriesDesc struct {
+	family        *family
+	encodedName   []byte // encoded __name__ label, used if encodedLabels is nil
+	metric        string
+	encodedLabels []byte               // full label set, for series with extra labels
+	text          string               // the same labels in exposition format
+	cumulative    bool                 // the value accumulates from group.start, which is sent as its start timestamp
+	native        *histogram.Histogram // current value of a native histogram series; nil for float series
 }
 
 // group is a set of series with common labels. When those labels change, the group is replaced and its series end.
 type group struct {
-	// head and tail are the label bytes before and after the name.
+	// head and tail are the encoded labels that sort before and after __name__.
 	head, tail []byte
-	text       string // labels in exposition format, without braces
-	lines      []line // may be shared between groups
-	extra      []line // series with extra labels, indexed after lines
-	vals       []float64
-	start      int64 // start time of cumulative lines, 0 if unknown
-	timestamp  int64 // explicit sample timestamp, or 0
+	text       string       // common labels in exposition format, without braces; set only for a Page
+	plain      []seriesDesc // series with only the common labels; the slice may be shared between groups
+	extra      []seriesDesc // series with additional labels
+	vals       []float64    // values of the plain series, followed by those of the extra series
+	start      int64        // start time of cumulative series, or 0 if unknown
+	timestamp  int64        // explicit sample timestamp, or 0
 
-	exemplar *lineExemplar // may be nil
-	sent     []bool        // lines present in the last scrape
+	exemplar *seriesExemplar // may be nil
+	sent     []bool          // parallel to vals: whether the series was in the last scrape
 }
 
-type lineExemplar struct {
-	line   int
+type seriesExemplar struct {
+	index  int // index in group.vals
 	labels []byte
 	t      int64
 	v      float64
@@ -57,78 +57,79 @@ type lineExemplar struct {
 // groupSpec holds the parameters of newGroup. Exporter labels that collide with target labels become exported_*, as
 // with honor_labels: false.
 type groupSpec struct {
-	exporter []pair // in exposition order
-	target   []pair
+	exporter []label // in exposition order
+	target   []label
 	start    int64
 	page     bool // also render labels in exposition format
 }
 
-// extraLine is a series with labels in addition to its group's.
-type extraLine struct {
-	family *family
-	name   string
-	labels []pair
-	st     bool
-	native *histogram.Histogram
+// extraSeries specifies a series that may have labels in addition to its group's. See seriesDesc for the fields.
+type extraSeries struct {
+	family     *family
+	name       string
+	labels     []label
+	cumulative bool
+	native     *histogram.Histogram
 }
 
-func newGroup(spec groupSpec, lines []line, extra []extraLine) *group {
-	g := &group{start: spec.start, lines: lines}
+func newGroup(spec groupSpec, plain []seriesDesc, extra []extraSeries) *group {
+	g := &group{start: spec.start, plain: plain}
 	base := appendScraped(nil, spec.exporter, spec.target)
 	for _, p := range spec.target {
-		base = insert(base, p)
+		base = insertLabel(base, p)
 	}
 	g.head, g.tail = splitName(base)
 	if spec.page {
 		g.text = renderLabels(spec.exporter)
 	}
-	g.extra = make([]line, 0, len(extra))
+	g.extra = make([]seriesDesc, 0, len(extra))
 	arena := make([]byte, 0, len(extra)*(len(g.head)+len(g.tail)+80))
-	var scratch []pair
+	var scratch []label
 	for _, x := range extra {
 		scratch = append(scratch[:0], base...)
 		scratch = appendScraped(scratch, x.labels, spec.target)
-		scratch = insert(scratch, pair{model.MetricNameLabel, x.name})
+		scratch = insertLabel(scratch, label{model.MetricNameLabel, x.name})
 		from := len(arena)
 		for _, p := range scratch {
 			arena = series.AppendLabel(arena, p.name, p.value)
 		}
-		l := line{family: x.family, metric: x.name, st: x.st, native: x.native, encoded: arena[from:len(arena):len(arena)]}
+		desc := seriesDesc{family: x.family, metric: x.name, cumulative: x.cumulative, native: x.native}
+		desc.encodedLabels = arena[from:len(arena):len(arena)]
 		if spec.page {
-			l.text = g.text
+			desc.text = g.text
 			if extraText := renderLabels(x.labels); extraText != "" {
-				l.text = strings.TrimPrefix(g.text+","+extraText, ",")
+				desc.text = strings.TrimPrefix(g.text+","+extraText, ",")
 			}
 		}
-		g.extra = append(g.extra, l)
+		g.extra = append(g.extra, desc)
 	}
 	g.vals = make([]float64, g.len())
 	g.sent = make([]bool, g.len())
 	return g
 }
 
-func (g *group) len() int { return len(g.lines) + len(g.extra) }
+func (g *group) len() int { return len(g.plain) + len(g.extra) }
 
-func (g *group) line(i int) *line {
-	if i < len(g.lines) {
-		return &g.lines[i]
+func (g *group) series(i int) *seriesDesc {
+	if i < len(g.plain) {
+		return &g.plain[i]
 	}
-	return &g.extra[i-len(g.lines)]
+	return &g.extra[i-len(g.plain)]
 }
 
-// labels returns the encoded labels of line i, using b as scratch space. b must start with g.head.
+// labels returns the encoded labels of series i, using b as scratch space. b must start with g.head.
 func (g *group) labels(b []byte, i int) (ls, buf []byte) {
-	l := g.line(i)
-	if l.encoded != nil {
-		return l.encoded, b
+	desc := g.series(i)
+	if desc.encodedLabels != nil {
+		return desc.encodedLabels, b
 	}
-	b = append(b[:len(g.head)], l.name...)
+	b = append(b[:len(g.head)], desc.encodedName...)
 	b = append(b, g.tail...)
 	return b, b
 }
 
 // appendScraped inserts the exporter labels into sorted, renaming any that collide with a target label.
-func appendScraped(sorted, exporter, target []pair) []pair {
+func appendScraped(sorted, exporter, target []label) []label {
 	for _, p := range exporter {
 		for _, t := range target {
 			if t.name == p.name {
@@ -136,13 +137,13 @@ func appendScraped(sorted, exporter, target []pair) []pair {
 				break
 			}
 		}
-		sorted = insert(sorted, p)
+		sorted = insertLabel(sorted, p)
 	}
 	return sorted
 }
 
-// insert adds p in name order, unless its value is empty.
-func insert(sorted []pair, p pair) []pair {
+// insertLabel adds p in name order, unless its value is empty.
+func insertLabel(sorted []label, p label) []label {
 	if p.value == "" {
 		return sorted
 	}
@@ -159,8 +160,8 @@ func (g *group) sameLabels(o *group) bool {
 		return false
 	}
 	for i := range g.len() {
-		a, b := g.line(i), o.line(i)
-		if a.metric != b.metric || string(a.encoded) != string(b.encoded) {
+		a, b := g.series(i), o.series(i)
+		if a.metric != b.metric || string(a.encodedLabels) != string(b.encodedLabels) {
 			return false
 		}
 	}
@@ -173,7 +174,7 @@ func (g *group) sameBase(o *group) bool {
 }
 
 // transferSent moves staleness tracking from a removed group to its successors, so that unchanged series get no stale
-// marker. An XID, for example, changes the labels of only one line.
+// marker. A driver error, for example, replaces a GPU's group but changes the labels of only one series.
 func (g *group) transferSent(to []*group) {
 	for i, sent := range g.sent {
 		for _, o := range to {
@@ -187,23 +188,23 @@ func (g *group) transferSent(to []*group) {
 
 // find returns the index in g of the series at index i in o, or -1.
 func (g *group) find(o *group, i int) int {
-	if i < len(o.lines) {
-		if i < len(g.lines) && &g.lines[i] == &o.lines[i] && g.sameBase(o) {
+	if i < len(o.plain) {
+		if i < len(g.plain) && &g.plain[i] == &o.plain[i] && g.sameBase(o) {
 			return i
 		}
 		return -1
 	}
-	encoded := string(o.line(i).encoded)
+	encoded := string(o.series(i).encodedLabels)
 	for k := range g.extra {
-		if string(g.extra[k].encoded) == encoded {
-			return len(g.lines) + k
+		if string(g.extra[k].encodedLabels) == encoded {
+			return len(g.plain) + k
 		}
 	}
 	return -1
 }
 
 // splitName encodes the labels that sort before __name__ and those after it.
-func splitName(sorted []pair) (head, tail []byte) {
+func splitName(sorted []label) (head, tail []byte) {
 	for _, p := range sorted {
 		if p.name < model.MetricNameLabel {
 			head = series.AppendLabel(head, p.name, p.value)
@@ -214,7 +215,7 @@ func splitName(sorted []pair) (head, tail []byte) {
 	return head, tail
 }
 
-func renderLabels(ps []pair) string {
+func renderLabels(ps []label) string {
 	var b strings.Builder
 	for i, p := range ps {
 		if i > 0 {
@@ -238,9 +239,35 @@ type source interface {
 	slowdown(t int64) float64
 }
 
-type lineRef struct {
-	g *group
-	i int
+// baseSource holds the state that all sources share.
+type baseSource struct {
+	fleet       *Fleet
+	node        *gpuNode // nil for a rack's target
+	target      *Target
+	replica     int // HA replica that scrapes the target, or noReplica
+	current     []*group
+	collectedAt int64 // time at which the groups' values were measured
+	filled      bool  // false if the groups have no values yet
+}
+
+func (s *baseSource) groups() []*group       { return s.current }
+func (s *baseSource) slowdown(int64) float64 { return 1 }
+
+func (s *baseSource) nodeDownAt(t int64) bool {
+	failure, _ := s.fleet.failureAt(s.node, t)
+	return failure.active(t) && failure.Kind == nodeDown
+}
+
+// startCollection returns false if the groups already hold the values for time t. Otherwise the caller must set them.
+func (s *baseSource) startCollection(t int64) bool {
+	outdated := !s.filled || t != s.collectedAt
+	s.collectedAt, s.filled = t, true
+	return outdated
+}
+
+type seriesRef struct {
+	group *group
+	index int
 }
 
 // writePage renders groups by family, in order of first appearance. OpenMetrics output includes exemplars and strips
@@ -271,12 +298,12 @@ func writePage(b []byte, groups []*group, openMetrics bool) []byte {
 	return b
 }
 
-func byFamily(groups []*group, openMetrics bool) (order []*family, refs map[*family][]lineRef) {
-	refs = map[*family][]lineRef{}
+func byFamily(groups []*group, openMetrics bool) (order []*family, refs map[*family][]seriesRef) {
+	refs = map[*family][]seriesRef{}
 	for _, g := range groups {
 		for i := range g.len() {
-			f := g.line(i).family
-			if isAbsent(g.vals[i]) || g.line(i).native != nil {
+			f := g.series(i).family
+			if isAbsent(g.vals[i]) || g.series(i).native != nil {
 				continue
 			}
 			if openMetrics && f.parent != nil {
@@ -285,33 +312,33 @@ func byFamily(groups []*group, openMetrics bool) (order []*family, refs map[*fam
 			if refs[f] == nil {
 				order = append(order, f)
 			}
-			refs[f] = append(refs[f], lineRef{g, i})
+			refs[f] = append(refs[f], seriesRef{g, i})
 		}
 	}
 	return order, refs
 }
 
-func appendLine(b []byte, p lineRef, openMetrics bool) []byte {
-	l := p.g.line(p.i)
-	text := p.g.text
-	if l.encoded != nil {
-		text = l.text
+func appendLine(b []byte, ref seriesRef, openMetrics bool) []byte {
+	desc := ref.group.series(ref.index)
+	text := ref.group.text
+	if desc.encodedLabels != nil {
+		text = desc.text
 	}
-	b = append(b, l.metric...)
+	b = append(b, desc.metric...)
 	if text != "" {
 		b = append(b, '{')
 		b = append(b, text...)
 		b = append(b, '}')
 	}
 	b = append(b, ' ')
-	b = appendValue(b, l.family, p.g.vals[p.i])
-	if x := p.g.exemplar; openMetrics && x != nil && x.line == p.i {
+	b = appendValue(b, desc.family, ref.group.vals[ref.index])
+	if x := ref.group.exemplar; openMetrics && x != nil && x.index == ref.index {
 		name, id, _, _ := series.LabelBytes(x.labels).Next()
 		b = fmt.Appendf(b, " # {%s=%q} %g %.3f", name, id, x.v, seconds(x.t))
 	}
-	if p.g.timestamp != 0 { // Milliseconds are correct here: no OpenMetrics target has explicit timestamps.
+	if ref.group.timestamp != 0 { // Milliseconds are correct here: no OpenMetrics target has explicit timestamps.
 		b = append(b, ' ')
-		b = strconv.AppendInt(b, p.g.timestamp, 10)
+		b = strconv.AppendInt(b, ref.group.timestamp, 10)
 	}
 	return append(b, '\n')
 }
@@ -324,7 +351,7 @@ func appendValue(b []byte, f *family, v float64) []byte {
 	case f.decimals:
 		return strconv.AppendFloat(b, v, 'f', 6, 64)
 	case v >= math.MaxInt64:
-		return append(b, "9223372036854775794"...) // float64 cannot represent this blank value
+		return append(b, "9223372036854775794"...) // DCGM's "not supported" sentinel, which float64 rounds up
 	default:
 		return strconv.AppendInt(b, int64(v), 10)
 	}

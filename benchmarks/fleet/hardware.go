@@ -29,7 +29,7 @@ func splitAt(change, t int64) span {
 
 // board is a physical GPU. It keeps its UUID and lifetime counters when it moves to another node.
 type board struct {
-	key         key
+	key         randKey
 	uuid        string
 	installedAt int64
 }
@@ -38,13 +38,13 @@ type board struct {
 // 0.1% are replaced.
 func (f *Fleet) boardAt(n *gpuNode, gpu int, t int64) (board, span) {
 	if f.cfg.Rollouts == 0 {
-		return f.newBoard(n.clusterIndex, n.local, gpu, 0, epoch), always
+		return f.newBoard(n.clusterIndex, n.indexInCluster, gpu, 0, epoch), always
 	}
-	pair := f.key.with(20).with(uint64(n.clusterIndex)).with(uint64(n.local / 2)).with(uint64(gpu))
+	pairKey := f.key.child(20).child(uint64(n.clusterIndex)).child(uint64(n.indexInCluster / 2)).child(uint64(gpu))
 	valid := always
-	home := n.local
+	home := n.indexInCluster // node in which the board was first installed
 	for w := epoch; w <= t; w += week {
-		if at, ok := rareWeeklyEvent(pair.with(1), w); ok {
+		if at, ok := rareWeeklyEvent(pairKey.child(1), w); ok {
 			valid = valid.intersect(splitAt(at, t))
 			if at <= t {
 				home ^= 1
@@ -52,45 +52,47 @@ func (f *Fleet) boardAt(n *gpuNode, gpu int, t int64) (board, span) {
 		}
 	}
 	if !f.hasPartner(n) {
-		home = n.local
+		home = n.indexInCluster
 	}
-	slot := pair.with(2).with(uint64(home & 1))
-	generation, installedAt := 0, epoch
+	slotKey := pairKey.child(2).child(uint64(home & 1))
+	replacements, installedAt := 0, epoch
 	for w := epoch; w <= t; w += week {
-		if at, ok := rareWeeklyEvent(slot, w); ok {
+		if at, ok := rareWeeklyEvent(slotKey, w); ok {
 			valid = valid.intersect(splitAt(at, t))
 			if at <= t {
-				generation, installedAt = generation+1, at
+				replacements, installedAt = replacements+1, at
 			}
 		}
 	}
 	thisWeek := epoch + floorDiv(t-epoch, week)*week
 	valid = valid.intersect(span{math.MinInt64, thisWeek + week})
-	return f.newBoard(n.clusterIndex, home, gpu, generation, installedAt), valid
+	return f.newBoard(n.clusterIndex, home, gpu, replacements, installedAt), valid
 }
 
+// hasPartner reports whether n has a neighbor to swap boards with. Nodes 2i and 2i+1 of a cluster are neighbors.
 func (f *Fleet) hasPartner(n *gpuNode) bool {
-	partner := n.index + (n.local ^ 1) - n.local
+	partner := n.index + (n.indexInCluster ^ 1) - n.indexInCluster
 	return partner >= 0 && partner < len(f.nodes) && f.nodes[partner].clusterIndex == n.clusterIndex
 }
 
-func rareWeeklyEvent(k key, w int64) (at int64, ok bool) {
-	d := k.with(uint64(w / week))
-	if d.unit() >= 0.001 {
+// rareWeeklyEvent returns the time of an event that has a 0.1% chance of occurring in the week from weekStart.
+func rareWeeklyEvent(k randKey, weekStart int64) (at int64, ok bool) {
+	draw := k.child(uint64(weekStart / week))
+	if draw.uniform() >= 0.001 {
 		return 0, false
 	}
-	return w + int64(d.with(1).unit()*float64(week)), true
+	return weekStart + int64(draw.child(1).uniform()*float64(week)), true
 }
 
-func (f *Fleet) newBoard(cluster, home, gpu, generation int, installedAt int64) board {
-	k := f.key.with(21).with(uint64(cluster)).with(uint64(home)).with(uint64(gpu)).with(uint64(generation))
+func (f *Fleet) newBoard(cluster, home, gpu, replacements int, installedAt int64) board {
+	k := f.key.child(21).child(uint64(cluster)).child(uint64(home)).child(uint64(gpu)).child(uint64(replacements))
 	return board{key: k, uuid: "GPU-" + uuid4(k), installedAt: installedAt}
 }
 
-func uuid4(k key) string {
+func uuid4(k randKey) string {
 	var b [16]byte
-	binary.BigEndian.PutUint64(b[:8], uint64(k.with(1)))
-	binary.BigEndian.PutUint64(b[8:], uint64(k.with(2)))
+	binary.BigEndian.PutUint64(b[:8], uint64(k.child(1)))
+	binary.BigEndian.PutUint64(b[8:], uint64(k.child(2)))
 	b[6] = b[6]&0x0f | 0x40
 	b[8] = b[8]&0x3f | 0x80
 	s := hex.EncodeToString(b[:])
@@ -99,7 +101,7 @@ func uuid4(k key) string {
 
 var busIDs = [...]string{"53", "64", "75", "86", "97", "A8", "B9", "CA", "D3", "D7", "DB", "DF", "E3", "E7", "EB", "EF"}
 
-var drivers = [...]string{
+var driverVersions = [...]string{
 	"535.129.03", "535.161.08", "550.54.15", "550.90.07", "560.35.03", "565.57.01",
 	"570.86.15", "570.124.06", "575.57.08", "580.65.06", "580.95.05", "580.105.08",
 }
@@ -107,20 +109,21 @@ var drivers = [...]string{
 // rebootDuration is a node's downtime for a driver reload.
 const rebootDuration = 6 * minute
 
-// driver is a node's driver since its last load.
+// driver describes a node's GPU driver since it was last loaded.
 type driver struct {
-	version string
-	loaded  int64 // end of the reboot; counters reset here
-	down    span  // the preceding reboot
+	version  string
+	loadedAt int64 // end of the reboot; counters reset here
+	down     span  // the preceding reboot
 }
 
-// upgradeInterval applies to both driver upgrades and exporter rollouts.
+// upgradeInterval is the time between driver upgrades, and also between exporter rollouts.
 const upgradeInterval = 91 * day
 
-// driverUpgrade returns the time at which upgrade u reboots n. Upgrades reach 5% of nodes per hour.
-func (f *Fleet) driverUpgrade(n *gpuNode, u int64) int64 {
-	start := epoch + u*upgradeInterval + int64(f.key.with(22).with(uint64(n.clusterIndex)).unit()*float64(10*day))
-	return start + int64(n.key.with(23).with(uint64(u)).unit()*float64(20*hour))
+// driverUpgradeTime returns when the given upgrade, counted from 0, reboots n. Upgrades reach 5% of nodes per hour.
+func (f *Fleet) driverUpgradeTime(n *gpuNode, upgrade int64) int64 {
+	clusterDelay := int64(f.key.child(22).child(uint64(n.clusterIndex)).uniform() * float64(10*day))
+	start := epoch + upgrade*upgradeInterval + clusterDelay
+	return start + int64(n.key.child(23).child(uint64(upgrade)).uniform()*float64(20*hour))
 }
 
 // upgradesBefore returns the number of driver upgrades applied to n by t.
@@ -128,36 +131,36 @@ func (f *Fleet) upgradesBefore(n *gpuNode, t int64) int64 {
 	if f.cfg.Rollouts == 0 {
 		return 0
 	}
-	u := max(floorDiv(t-epoch, upgradeInterval)+1, 0)
-	for u > 0 && f.driverUpgrade(n, u-1) > t {
-		u--
+	upgrades := max(floorDiv(t-epoch, upgradeInterval)+1, 0)
+	for upgrades > 0 && f.driverUpgradeTime(n, upgrades-1) > t {
+		upgrades--
 	}
-	return u
+	return upgrades
 }
 
 func (f *Fleet) driverAt(n *gpuNode, t int64) (driver, span) {
-	d := driver{loaded: epoch}
-	u := f.upgradesBefore(n, t)
-	d.version = driverVersion(u)
+	d := driver{loadedAt: epoch}
+	upgrades := f.upgradesBefore(n, t)
+	d.version = driverVersion(upgrades)
 	valid := always
 	if f.cfg.Rollouts != 0 {
-		valid.to = f.driverUpgrade(n, u)
+		valid.to = f.driverUpgradeTime(n, upgrades)
 	}
-	if u > 0 {
-		at := f.driverUpgrade(n, u-1)
-		valid.from, d.loaded, d.down = at, at+rebootDuration, span{at, at + rebootDuration}
+	if upgrades > 0 {
+		at := f.driverUpgradeTime(n, upgrades-1)
+		valid.from, d.loadedAt, d.down = at, at+rebootDuration, span{at, at + rebootDuration}
 	}
 	if at, ok := f.lastRepair(n, t, valid.from); ok {
-		valid.from, d.loaded, d.down = at, at+rebootDuration, span{at, at + rebootDuration}
+		valid.from, d.loadedAt, d.down = at, at+rebootDuration, span{at, at + rebootDuration}
 	}
 	return d, valid
 }
 
-func driverVersion(u int64) string {
-	if u < int64(len(drivers)) {
-		return drivers[u]
+func driverVersion(upgrades int64) string {
+	if upgrades < int64(len(driverVersions)) {
+		return driverVersions[upgrades]
 	}
-	return fmt.Sprintf("590.%d.%02d", 40+u, u%10)
+	return fmt.Sprintf("590.%d.%02d", 40+upgrades, upgrades%10)
 }
 
 // exporter is a node's dcgm-exporter pod.
@@ -167,33 +170,40 @@ type exporter struct {
 	down    span // the latest restart
 }
 
-const exporterRestart = 25 * second
+const exporterRestartDuration = 25 * second
+
+// exporterUpgradeTime returns the time at which n upgrades to exporter 4.9.0, if Config.UpgradeAt is set.
+func (f *Fleet) exporterUpgradeTime(n *gpuNode) int64 {
+	return f.cfg.UpgradeAt.UnixMilli() + int64(n.key.child(26).uniform()*float64(14*day))
+}
 
 // exporterAt returns n's exporter at t. Rollouts proceed one node at a time.
 func (f *Fleet) exporterAt(n *gpuNode, t int64) (exporter, span) {
-	r, valid, down := f.rollout(n, t)
+	rollouts, valid, down := f.rolloutsAt(n, t)
 	e := exporter{version: f.cfg.Exporter, down: down}
 	if !f.cfg.UpgradeAt.IsZero() {
-		at := f.cfg.UpgradeAt.UnixMilli() + int64(n.key.with(26).unit()*float64(14*day))
+		at := f.exporterUpgradeTime(n)
 		valid = valid.intersect(splitAt(at, t))
 		if t >= at {
-			e.version, e.down, r = v490, span{at, at + exporterRestart}, r+1000
+			e.version, e.down = v490, span{at, at + exporterRestartDuration}
+			rollouts += 1000 // The upgraded pod gets a new name.
 		}
 	}
-	e.pod = "nvidia-dcgm-exporter-" + podSuffix(n.key.with(25).with(uint64(r)), 5)
-	host := uint64(n.local)*4 + uint64(r)%4
+	e.pod = "nvidia-dcgm-exporter-" + podSuffix(n.key.child(25).child(uint64(rollouts)), 5)
+	host := uint64(n.indexInCluster)*4 + uint64(rollouts)%4
 	e.ip = fmt.Sprintf("10.%d.%d.%d", 20+n.clusterIndex, host>>8&255, host&255)
 	return e, valid
 }
 
-func (f *Fleet) rollout(n *gpuNode, t int64) (r int64, valid, down span) {
+// rolloutsAt returns the number of exporter rollouts that have reached n by t, and the downtime caused by the last one.
+func (f *Fleet) rolloutsAt(n *gpuNode, t int64) (r int64, valid, down span) {
 	if f.cfg.Rollouts == 0 {
 		return 0, always, span{}
 	}
 	// Two minutes per node, or less if needed to finish within a day.
 	step := min(2*minute, day/int64(f.cfg.Nodes/f.cfg.Clusters+1))
-	at := func(r int64) int64 { return epoch + 45*day + r*upgradeInterval + int64(n.local)*step }
+	at := func(r int64) int64 { return epoch + 45*day + r*upgradeInterval + int64(n.indexInCluster)*step }
 	r = floorDiv(t-at(0), upgradeInterval)
 	valid = span{at(r), at(r + 1)}
-	return r + 1, valid, span{at(r), at(r) + exporterRestart}
+	return r + 1, valid, span{at(r), at(r) + exporterRestartDuration}
 }

@@ -13,18 +13,18 @@ import (
 type classicHistogram struct {
 	family *family
 	bounds []float64
-	offset int // index of the first line in the group
+	offset int // index of the first bucket in group.vals; the other buckets, +Inf, _sum and _count follow
 }
 
-// lines appends the bucket, sum and count lines to extra.
-func (c *classicHistogram) lines(extra []extraLine, labels ...pair) []extraLine {
+// appendSeries appends the _bucket, _sum and _count series to extra.
+func (c *classicHistogram) appendSeries(extra []extraSeries, labels ...label) []extraSeries {
 	c.offset = len(extra)
 	for _, le := range append(slices.Clone(c.bounds), math.Inf(1)) {
-		ls := append(slices.Clone(labels), pair{"le", formatBound(le)})
-		extra = append(extra, extraLine{family: c.family, name: c.family.name + "_bucket", labels: ls, st: true})
+		ls := append(slices.Clone(labels), label{"le", formatBound(le)})
+		extra = append(extra, extraSeries{family: c.family, name: c.family.name + "_bucket", labels: ls, cumulative: true})
 	}
-	extra = append(extra, extraLine{family: c.family, name: c.family.name + "_sum", labels: labels, st: true})
-	return append(extra, extraLine{family: c.family, name: c.family.name + "_count", labels: labels, st: true})
+	extra = append(extra, extraSeries{family: c.family, name: c.family.name + "_sum", labels: labels, cumulative: true})
+	return append(extra, extraSeries{family: c.family, name: c.family.name + "_count", labels: labels, cumulative: true})
 }
 
 func formatBound(le float64) string {
@@ -38,7 +38,7 @@ func formatBound(le float64) string {
 	return s
 }
 
-// mixture combines two lognormal distributions, for typical and for slow observations.
+// mixture combines two lognormal distributions, one for typical observations and one for slow ones.
 type mixture struct {
 	median, sigma         float64
 	slowMedian, slowSigma float64
@@ -68,36 +68,39 @@ func (c *classicHistogram) bucketCDF(m mixture) bucketCDF {
 	return s
 }
 
-// fill sets vals for n observations, of which about slow belong to the slow component.
-func (c *classicHistogram) fill(vals []float64, s bucketCDF, m mixture, n, slow float64, k key) {
-	n = math.Floor(n)
+// fill sets the histogram's values in vals for total observations, of which about numSlow are slow.
+func (c *classicHistogram) fill(vals []float64, cdfs bucketCDF, m mixture, total, numSlow float64, k randKey) {
+	total = math.Floor(total)
 	vals = vals[c.offset:]
-	u := k.unit()
-	typical := max(n-slow, 0)
+	dither := k.uniform()
+	typical := max(total-numSlow, 0)
 	for i := range c.bounds {
-		vals[i] = min(n, math.Floor(typical*s.typical[i]+slow*s.slow[i]+u))
+		vals[i] = min(total, math.Floor(typical*cdfs.typical[i]+numSlow*cdfs.slow[i]+dither))
 	}
-	vals[len(c.bounds)] = n
+	vals[len(c.bounds)] = total // +Inf
 	// Limit the noise to a fraction of one observation to keep the sum monotonic.
-	sum := typical*m.mean() + slow*m.slowMean()
-	if n > 0 {
-		sum += 0.3 * m.mean() * k.with(uint64(n)).unit()
+	sum := typical*m.mean() + numSlow*m.slowMean()
+	if total > 0 {
+		sum += 0.3 * m.mean() * k.child(uint64(total)).uniform()
 	}
 	vals[len(c.bounds)+1] = sum
-	vals[len(c.bounds)+2] = n
+	vals[len(c.bounds)+2] = total // _count
 }
+
+// end returns the index in group.vals that follows the histogram's +Inf bucket, _sum and _count.
+func (c *classicHistogram) end() int { return c.offset + len(c.bounds) + 3 }
 
 // nativeHistogram returns a schema 3 native histogram of n lognormal observations.
 func nativeHistogram(n, median, sigma float64) *histogram.Histogram {
-	const schema, from, to = 3, -40, 60 // about 0.03 to 180
+	const schema, from, to = 3, -40, 60 // bucket indices for values from about 0.03 to 180
 	bound := func(i int) float64 { return math.Pow(2, float64(i)/8) }
 	h := &histogram.Histogram{Schema: schema, ZeroThreshold: 1e-128}
-	last, prev := int64(0), 0.0
+	prevCount, prevCumulative := int64(0), 0.0
 	gap := 0
 	for i := from; i <= to; i++ {
 		cumulative := math.Floor(n * cdf(bound(i), median, sigma))
-		count := int64(cumulative - prev)
-		prev = cumulative
+		count := int64(cumulative - prevCumulative)
+		prevCumulative = cumulative
 		if count == 0 {
 			gap++
 			continue
@@ -111,8 +114,8 @@ func nativeHistogram(n, median, sigma float64) *histogram.Histogram {
 			h.PositiveSpans[len(h.PositiveSpans)-1].Length++
 		}
 		gap = 0
-		h.PositiveBuckets = append(h.PositiveBuckets, count-last)
-		last = count
+		h.PositiveBuckets = append(h.PositiveBuckets, count-prevCount)
+		prevCount = count
 		h.Count += uint64(count)
 	}
 	h.Sum = float64(h.Count) * median * math.Exp(sigma*sigma/2)

@@ -15,25 +15,19 @@ var vllmModels = [...]vllmModel{
 	{"qwen-32b", "Qwen/Qwen3-32B"}, {"mixtral", "mistralai/Mixtral-8x22B-Instruct-v0.1"},
 }
 
-// vllmSource simulates a node's vLLM engines, one per pod.
+// vllmSource simulates a node's vLLM inference engines, one per pod.
 type vllmSource struct {
-	f       *Fleet
-	n       *gpuNode
-	target  *Target
-	replica int
-	valid   span
+	baseSource
 	engines []*engine
-	g       []*group
-	last    int64
-	filled  bool
+	valid   span // times during which the set of engines does not change
 }
 
 // engine is one vLLM process.
 type engine struct {
-	job             *job
-	group           *group
-	histograms      []engineHistogram
-	linesPerCounter int // 2 with _created series, otherwise 1
+	job              *job
+	group            *group
+	histograms       []engineHistogram
+	seriesPerCounter int // 2 with _created series, otherwise 1
 }
 
 type engineHistogram struct {
@@ -117,27 +111,17 @@ func histogramFamily(name string) family {
 	return family{name: "vllm:" + name, kind: "histogram", help: "Distribution over requests."}
 }
 
-func newVLLMSource(f *Fleet, tg *Target, replica int) source {
-	return &vllmSource{f: f, n: tg.node, target: tg, replica: replica}
-}
-
-func (s *vllmSource) groups() []*group       { return s.g }
-func (s *vllmSource) slowdown(int64) float64 { return 1 }
-
 func (s *vllmSource) refresh(t int64) bool {
-	if x, _ := s.f.failureAt(s.n, t); x.active(t) && x.Kind == nodeDown {
+	if s.nodeDownAt(t) {
 		return false
 	}
 	if !s.valid.contains(t) {
 		s.build(t)
 	}
-	at := floorDiv(t, second) * second
-	if s.filled && at == s.last {
-		return true
-	}
-	s.last, s.filled = at, true
-	for _, e := range s.engines {
-		e.fill(at)
+	if at := floorDiv(t, second) * second; s.startCollection(at) {
+		for _, e := range s.engines {
+			e.fill(at)
+		}
 	}
 	return true
 }
@@ -147,10 +131,9 @@ func (f *Fleet) servingJobs(n *gpuNode, t int64) (jobs []*job, valid span) {
 	valid = always
 	for gpu := 0; gpu < f.cfg.GPUsPerNode; {
 		j := f.jobAt(n, gpu, t)
-		gpu = j.lo + j.n
-		ready := j.alloc + j.loadTime
-		valid = valid.intersect(span{j.start, j.end}).intersect(splitAt(ready, t))
-		if j.kind == jobInference && t >= ready {
+		gpu = j.firstUnit + j.numUnits
+		valid = valid.intersect(span{j.start, j.end}).intersect(splitAt(j.readyAt(), t))
+		if j.kind == jobInference && t >= j.readyAt() {
 			jobs = append(jobs, j)
 		}
 	}
@@ -160,16 +143,16 @@ func (f *Fleet) servingJobs(n *gpuNode, t int64) (jobs []*job, valid span) {
 // build updates the engine list for t, reusing engines that are still running.
 func (s *vllmSource) build(t int64) {
 	old := s.engines
-	s.engines, s.g, s.filled = nil, nil, false
+	s.engines, s.current, s.filled = nil, nil, false
 	var jobs []*job
-	jobs, s.valid = s.f.servingJobs(s.n, t)
+	jobs, s.valid = s.fleet.servingJobs(s.node, t)
 	for _, j := range jobs {
 		e := s.findEngine(old, j)
 		if e == nil {
 			e = s.newEngine(j)
 		}
 		s.engines = append(s.engines, e)
-		s.g = append(s.g, e.group)
+		s.current = append(s.current, e.group)
 	}
 }
 
@@ -183,42 +166,43 @@ func (s *vllmSource) findEngine(old []*engine, j *job) *engine {
 }
 
 func (s *vllmSource) newEngine(j *job) *engine {
-	e := &engine{job: j, linesPerCounter: 1}
-	model := vllmModels[j.key.with(23).pick(len(vllmModels))]
-	ls := []pair{{"model_name", model.name}, {"engine", "0"}, {"namespace", j.namespace}, {"pod", j.pod(s.n.local)}}
-	var extra []extraLine
+	e := &engine{job: j, seriesPerCounter: 1}
+	model := vllmModels[j.key.child(23).pick(len(vllmModels))]
+	pod := j.pod(s.node.indexInCluster)
+	ls := []label{{"model_name", model.name}, {"engine", "0"}, {"namespace", j.namespace}, {"pod", pod}}
+	var extra []extraSeries
 	for i := range vllmGauges {
-		extra = append(extra, extraLine{family: &vllmGauges[i], name: vllmGauges[i].name})
+		extra = append(extra, extraSeries{family: &vllmGauges[i], name: vllmGauges[i].name})
 	}
-	created := func(f *family, ls ...pair) {
-		if c := s.f.metrics.created[f]; c != nil {
-			extra = append(extra, extraLine{family: c, name: c.name, labels: ls})
-			e.linesPerCounter = 2
+	created := func(f *family, ls ...label) {
+		if c := s.fleet.metrics.created[f]; c != nil {
+			extra = append(extra, extraSeries{family: c, name: c.name, labels: ls})
+			e.seriesPerCounter = 2
 		}
 	}
 	for i := range vllmCounters {
 		f := &vllmCounters[i].family
-		extra = append(extra, extraLine{family: f, name: f.name, st: true})
+		extra = append(extra, extraSeries{family: f, name: f.name, cumulative: true})
 		created(f)
 	}
 	for _, r := range vllmReasons {
-		reason := pair{"finished_reason", r.name}
-		extra = append(extra, extraLine{family: &vllmSuccess, name: vllmSuccess.name, labels: []pair{reason}, st: true})
-		created(&vllmSuccess, reason)
+		reason := []label{{"finished_reason", r.name}}
+		extra = append(extra, extraSeries{family: &vllmSuccess, name: vllmSuccess.name, labels: reason, cumulative: true})
+		created(&vllmSuccess, reason...)
 	}
 	for i := range vllmHistograms {
-		d := &vllmHistograms[i]
+		def := &vllmHistograms[i]
 		h := engineHistogram{
-			classicHistogram: classicHistogram{family: &d.family, bounds: d.bounds}, mixture: d.mixture,
-			perRequest: d.perRequest,
+			classicHistogram: classicHistogram{family: &def.family, bounds: def.bounds}, mixture: def.mixture,
+			perRequest: def.perRequest,
 		}
-		extra = h.lines(extra)
-		created(&d.family)
+		extra = h.appendSeries(extra)
+		created(&def.family)
 		h.cdf = h.bucketCDF(h.mixture)
 		e.histograms = append(e.histograms, h)
 	}
 	spec := s.target.groupSpec(s.replica, exporter{}, ls)
-	spec.start = j.alloc + j.loadTime
+	spec.start = j.readyAt()
 	e.group = newGroup(spec, nil, extra)
 	for i, x := range extra {
 		if x.family.parent != nil {
@@ -233,68 +217,68 @@ const requestsPerSecond = 4
 
 // requestsServed returns the total and slow request counts up to t. Slow requests cluster around the daily peak.
 func (j *job) requestsServed(t int64) (total, slow float64) {
-	from := j.alloc + j.loadTime
+	from := j.readyAt()
 	if t <= from {
 		return 0, 0
 	}
-	rate := requestsPerSecond * float64(j.size)
+	rate := requestsPerSecond * float64(j.numGPUs)
 	total = rate * (j.demandIntegral(t) - j.demandIntegral(from))
 	return total, rate * 0.02 * (j.congestionIntegral(t) - j.congestionIntegral(from))
 }
 
-// congestionIntegral returns the integral of (1+c)², where c is the daily cosine term in demand.
+// congestionIntegral returns the integral of (1+c)², where c is the daily cosine term in job.demand.
 func (j *job) congestionIntegral(t int64) float64 {
 	s := seconds(t - epoch)
-	a := daily*s - 2*math.Pi*15/24 - j.peakPhase
-	return 1.5*s + 2*math.Sin(a)/daily + 0.25*math.Sin(2*a)/daily
+	a := dailyFrequency*s - 2*math.Pi*15/24 - j.peakPhase
+	return 1.5*s + 2*math.Sin(a)/dailyFrequency + 0.25*math.Sin(2*a)/dailyFrequency
 }
 
 func (e *engine) fill(t int64) {
 	j := e.job
 	total, slow := j.requestsServed(t)
 	load := j.demand(t)
-	d := j.key.with(210).with(uint64(t))
+	noise := j.key.child(210).child(uint64(t))
 	v := e.group.vals
-	v[0] = floorNonNeg(load*48*float64(j.size) + 3*d.with(1).norm())
-	v[1] = floorNonNeg((load-0.7)*60*float64(j.size) + 2*d.with(2).norm())
-	v[2] = min(1, max(0, 0.08+load*load*1.05+0.02*d.with(3).norm()))
-	line := len(vllmGauges)
+	v[0] = floorNonNeg(load*48*float64(j.numGPUs) + 3*noise.child(1).normal())       // requests running
+	v[1] = floorNonNeg((load-0.7)*60*float64(j.numGPUs) + 2*noise.child(2).normal()) // requests waiting
+	v[2] = clamp01(0.08 + load*load*1.05 + 0.02*noise.child(3).normal())             // KV cache usage
+	next := len(vllmGauges)
 	for i := range vllmCounters {
 		c := &vllmCounters[i]
 		n := total
 		if c.slow {
 			n = slow
 		}
-		v[line] = math.Floor(n * c.perRequest)
-		line += e.linesPerCounter
+		v[next] = math.Floor(n * c.perRequest)
+		next += e.seriesPerCounter
 	}
 	for _, r := range vllmReasons {
-		v[line] = math.Floor(total * r.perRequest)
-		line += e.linesPerCounter
+		v[next] = math.Floor(total * r.perRequest)
+		next += e.seriesPerCounter
 	}
-	k := j.key.with(211)
+	k := j.key.child(211)
 	for i := range e.histograms {
 		h := &e.histograms[i]
-		h.fill(v, h.cdf, h.mixture, total*h.perRequest, slow*h.perRequest, k.with(uint64(i)))
+		h.fill(v, h.cdf, h.mixture, total*h.perRequest, slow*h.perRequest, k.child(uint64(i)))
 	}
-	e.setExemplar(t, d)
+	e.setExemplar(t, noise)
 }
 
 // setExemplar attaches a trace ID to the time-to-first-token histogram.
-func (e *engine) setExemplar(t int64, d key) {
+func (e *engine) setExemplar(t int64, noise randKey) {
 	h := &e.histograms[0]
 	e.group.exemplar = nil
-	if e.group.vals[h.offset+len(h.bounds)] == 0 {
+	if e.group.vals[h.offset+len(h.bounds)] == 0 { // The +Inf bucket is empty.
 		return
 	}
-	x := d.with(5).lognorm(h.mixture.median, h.mixture.sigma)
-	line := h.offset
+	latency := noise.child(5).logNormal(h.mixture.median, h.mixture.sigma)
+	index := h.offset
 	for i, b := range h.bounds {
-		if x > b {
-			line = h.offset + i + 1
+		if latency > b {
+			index = h.offset + i + 1
 		}
 	}
-	id := fmt.Sprintf("%016x%016x", uint64(d.with(6)), uint64(d.with(7)))
-	e.group.exemplar = &lineExemplar{line: line, t: t - int64(d.with(8).unit()*900), v: x,
+	id := fmt.Sprintf("%016x%016x", uint64(noise.child(6)), uint64(noise.child(7)))
+	e.group.exemplar = &seriesExemplar{index: index, t: t - int64(noise.child(8).uniform()*900), v: latency,
 		labels: series.AppendLabel(nil, "trace_id", id)}
 }

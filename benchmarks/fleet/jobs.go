@@ -3,11 +3,12 @@ package fleet
 import (
 	"fmt"
 	"math"
+	"math/bits"
 )
 
-// scheduleWindow is the length of a pool's schedule. Each window is bisected recursively and pseudorandomly, in space
-// (nodes or GPUs) and in time, until each leaf is one job. Finding the job for any GPU and time therefore takes about
-// twenty steps and no state.
+// scheduleWindow is the period for which jobs are scheduled on a pool of nodes or GPUs. Each window is bisected
+// recursively and pseudorandomly, either by splitting the pool or by splitting the time, until each piece is one job.
+// Finding the job for any GPU and time therefore takes about twenty steps and no state.
 const scheduleWindow = 32 * day
 
 type jobKind uint8
@@ -20,32 +21,35 @@ const (
 	jobIdle // allocated but idle
 )
 
-// job is a workload on one or more GPUs. The GPUs are free from start until alloc.
+// job is a workload on one or more GPUs. The GPUs are free from start until allocatedAt.
 type job struct {
-	key               key
-	kind              jobKind
-	start, alloc, end int64
-	lo, n             int // range of nodes for training jobs, otherwise of GPUs
-	size              int // GPUs
+	key                     randKey
+	kind                    jobKind
+	start, allocatedAt, end int64
+	firstUnit, numUnits     int // range of nodes in a training pool; otherwise, range of GPUs on one node
+	numGPUs                 int
 
 	name, namespace, container string
 	slurmID                    string // empty for Kubernetes jobs
 
-	loadTime    int64 // data loading time
-	period      int64 // checkpoint interval
-	ckpt        int64 // checkpoint duration
-	busyW       float64
-	ckptW       float64
-	capFraction float64 // fraction of busy time spent at the power cap
-	prevWatts   float64 // nominal power at the end of the previous job
-	peakPhase   float64 // offset of the daily load peak, in radians
-	mem         float64 // MiB of frame buffer used
-	caps        []powerCap
+	loadTime           int64 // time spent loading data or a model after allocation
+	checkpointInterval int64 // from the start of one checkpoint to the start of the next
+	checkpointDuration int64
+	busyWatts          float64
+	checkpointWatts    float64
+	capFraction        float64    // fraction of busy time spent at the default power limit
+	prevWatts          float64    // nominal power at the end of the previous job
+	peakPhase          float64    // offset of the daily load peak, in radians
+	memoryMiB          float64    // per GPU
+	caps               []powerCap // temporary power limits during the job
 }
 
+// readyAt returns the time at which the job finishes loading and starts its work.
+func (j *job) readyAt() int64 { return j.allocatedAt + j.loadTime }
+
 const (
-	idleW    = 68.5
-	loadingW = 115
+	idleWatts    = 68.5
+	loadingWatts = 115
 )
 
 // stopProbability[i] is the probability that bisection stops at a length of about scheduleWindow>>i. It is tuned for a
@@ -54,40 +58,40 @@ var stopProbability = [...]float64{.053, .113, .127, .136, .21, .334, .5, .65, .
 
 // jobAt returns the job on the given GPU of n at t.
 func (f *Fleet) jobAt(n *gpuNode, gpu int, t int64) *job {
-	b, i := n.pool, n.local
-	if n.role != roleTraining {
-		offset := int64(n.key.with(11).unit() * float64(scheduleWindow))
-		b = nodePool{key: n.key.with(10), n: powerOfTwo(f.cfg.GPUsPerNode), offset: offset}
-		i = gpu
+	pool, unit := n.pool, n.indexInCluster
+	if n.role != roleTraining { // Jobs do not span nodes, so the pool consists of this node's GPUs.
+		offset := int64(n.key.child(11).uniform() * float64(scheduleWindow))
+		pool = nodePool{key: n.key.child(10), size: ceilPowerOfTwo(f.cfg.GPUsPerNode), offset: offset}
+		unit = gpu
 	}
-	start := floorDiv(t-b.offset, scheduleWindow)*scheduleWindow + b.offset
-	k := b.key.with(uint64(start / minute))
-	lo, size, end := b.lo, b.n, start+scheduleWindow
+	start := floorDiv(t-pool.offset, scheduleWindow)*scheduleWindow + pool.offset
+	k := pool.key.child(uint64(start / minute))
+	first, size, end := pool.first, pool.size, start+scheduleWindow
 	for depth := uint64(0); ; depth++ {
-		draw := k.with(depth)
-		if size > 1 && draw.unit() < 0.38 {
+		draw := k.child(depth)
+		if size > 1 && draw.uniform() < 0.38 { // Split the pool instead of the time.
 			size /= 2
-			if i >= lo+size {
-				lo += size
-				k = k.with(1001)
+			if unit >= first+size {
+				first += size
+				k = k.child(1001)
 			} else {
-				k = k.with(1002)
+				k = k.child(1002)
 			}
 			continue
 		}
-		if f.stopSplitting(draw.with(1), end-start) {
+		if f.stopSplitting(draw.child(1), end-start) {
 			break
 		}
-		cut := start + int64(float64(end-start)*draw.with(2).between(0.35, 0.65))
+		cut := start + int64(float64(end-start)*draw.child(2).between(0.35, 0.65))
 		if t >= cut {
 			start = cut
-			k = k.with(1003)
+			k = k.child(1003)
 		} else {
 			end = cut
-			k = k.with(1004)
+			k = k.child(1004)
 		}
 	}
-	return f.newJob(n, k.with(2000), start, end, lo, size)
+	return f.newJob(n, k.child(2000), start, end, first, size)
 }
 
 // jobWithHistory is like jobAt but also sets prevWatts.
@@ -97,7 +101,7 @@ func (f *Fleet) jobWithHistory(n *gpuNode, gpu int, t int64) *job {
 	return j
 }
 
-func (f *Fleet) stopSplitting(k key, length int64) bool {
+func (f *Fleet) stopSplitting(k randKey, length int64) bool {
 	if f.cfg.Churn == 0 {
 		return true
 	}
@@ -105,15 +109,15 @@ func (f *Fleet) stopSplitting(k key, length int64) bool {
 	if level < 0 {
 		return false
 	}
-	return k.unit() < stopProbability[min(level, len(stopProbability)-1)]
+	return k.uniform() < stopProbability[min(level, len(stopProbability)-1)]
 }
 
 // newJob derives a job's properties from its key.
-func (f *Fleet) newJob(n *gpuNode, k key, start, end int64, lo, size int) *job {
-	j := &job{key: k, start: start, end: end, lo: lo, n: size}
-	gap := int64(k.with(1).between(45, 600)) * second
-	j.alloc = start + min(gap, (end-start)/10)
-	u := k.with(2).unit()
+func (f *Fleet) newJob(n *gpuNode, k randKey, start, end int64, firstUnit, numUnits int) *job {
+	j := &job{key: k, start: start, end: end, firstUnit: firstUnit, numUnits: numUnits}
+	gap := int64(k.child(1).between(45, 600)) * second
+	j.allocatedAt = start + min(gap, (end-start)/10)
+	u := k.child(2).uniform()
 	switch {
 	case n.role == roleTraining && u < 0.8:
 		j.kind = jobTraining
@@ -125,29 +129,29 @@ func (f *Fleet) newJob(n *gpuNode, k key, start, end int64, lo, size int) *job {
 		j.kind = jobIdle
 	}
 	if n.role == roleTraining {
-		j.size = size * f.cfg.GPUsPerNode
+		j.numGPUs = numUnits * f.cfg.GPUsPerNode
 	} else {
-		j.size = min(size, f.cfg.GPUsPerNode-lo)
+		j.numGPUs = min(numUnits, f.cfg.GPUsPerNode-firstUnit)
 	}
 	f.nameJob(j)
 	j.caps = f.powerCaps(start, end)
-	j.loadTime = int64(k.with(3).between(60, 420)) * second
-	j.period = int64(k.with(4).between(10*60, 30*60)) * second
-	j.ckpt = int64(k.with(5).between(30, 120)) * second
-	j.busyW = k.with(6).between(585, 645)
-	j.ckptW = k.with(7).between(110, 200)
-	j.capFraction = max(0, k.with(8).between(-0.3, 0.8))
-	j.peakPhase = k.with(9).between(-0.6, 0.6)
+	j.loadTime = int64(k.child(3).between(60, 420)) * second
+	j.checkpointInterval = int64(k.child(4).between(10*60, 30*60)) * second
+	j.checkpointDuration = int64(k.child(5).between(30, 120)) * second
+	j.busyWatts = k.child(6).between(585, 645)
+	j.checkpointWatts = k.child(7).between(110, 200)
+	j.capFraction = max(0, k.child(8).between(-0.3, 0.8))
+	j.peakPhase = k.child(9).between(-0.6, 0.6)
 	switch j.kind {
 	case jobTraining:
-		j.mem = math.Floor(k.with(10).between(52000, 78000))
+		j.memoryMiB = math.Floor(k.child(10).between(52000, 78000))
 	case jobInference:
-		j.mem = math.Floor(k.with(10).between(70000, 74500))
+		j.memoryMiB = math.Floor(k.child(10).between(70000, 74500))
 	case jobVideo:
-		j.mem = math.Floor(k.with(10).between(4000, 16000))
-		j.busyW = k.with(6).between(130, 190)
+		j.memoryMiB = math.Floor(k.child(10).between(4000, 16000))
+		j.busyWatts = k.child(6).between(130, 190)
 	case jobIdle:
-		j.mem = math.Floor(k.with(10).between(600, 60000))
+		j.memoryMiB = math.Floor(k.child(10).between(600, 60000))
 	}
 	return j
 }
@@ -159,20 +163,20 @@ func (f *Fleet) nameJob(j *job) {
 	if j.kind == jobNone {
 		return
 	}
-	id := uint64(j.key.with(20)) % 1_000_000
-	j.namespace = teams[j.key.with(21).pick(len(teams))]
-	suffix := podSuffix(j.key.with(22), 5)
+	id := uint64(j.key.child(20)) % 1_000_000
+	j.namespace = teams[j.key.child(21).pick(len(teams))]
+	suffix := podSuffix(j.key.child(22), 5)
 	switch j.kind {
 	case jobTraining:
 		models := [...]string{"llm-7b", "llm-70b", "moe-8x22b", "diffusion-xl", "asr-large"}
-		j.name = fmt.Sprintf("%s-pretrain-%s", models[j.key.with(23).pick(len(models))], suffix)
+		j.name = fmt.Sprintf("%s-pretrain-%s", models[j.key.child(23).pick(len(models))], suffix)
 		j.container = "trainer"
-		if j.key.with(24).unit() < 0.5 {
+		if j.key.child(24).uniform() < 0.5 {
 			j.slurmID = fmt.Sprint(1_000_000 + id)
 		}
 	case jobInference:
-		model := vllmModels[j.key.with(23).pick(len(vllmModels))]
-		j.name = fmt.Sprintf("vllm-%s-%s", model.short, podSuffix(j.key.with(25), 10))
+		model := vllmModels[j.key.child(23).pick(len(vllmModels))]
+		j.name = fmt.Sprintf("vllm-%s-%s", model.short, podSuffix(j.key.child(25), 10))
 		j.container = "vllm"
 	case jobVideo:
 		j.name, j.container = "transcode-"+suffix, "transcoder"
@@ -183,20 +187,20 @@ func (f *Fleet) nameJob(j *job) {
 }
 
 // pod returns the name of the job's pod on a node. Training jobs have one worker per node.
-func (j *job) pod(local int) string {
+func (j *job) pod(indexInCluster int) string {
 	switch j.kind {
 	case jobTraining:
-		return fmt.Sprintf("%s-worker-%d", j.name, local-j.lo)
+		return fmt.Sprintf("%s-worker-%d", j.name, indexInCluster-j.firstUnit)
 	default:
-		return fmt.Sprintf("%s-%s", j.name, podSuffix(j.key.with(26), 5))
+		return fmt.Sprintf("%s-%s", j.name, podSuffix(j.key.child(26), 5))
 	}
 }
 
-func podSuffix(k key, n int) string {
+func podSuffix(k randKey, n int) string {
 	const alphabet = "bcdfghjklmnpqrstvwxz2456789" // as in Kubernetes
 	b := make([]byte, n)
 	for i := range b {
-		b[i] = alphabet[k.with(uint64(i)).pick(len(alphabet))]
+		b[i] = alphabet[k.child(uint64(i)).pick(len(alphabet))]
 	}
 	return string(b)
 }
@@ -213,19 +217,19 @@ const (
 	phaseVideo
 )
 
-// at returns the job's phase and load (0 to about 1) at t.
-func (j *job) at(t int64) (phase, float64) {
-	x := t - j.alloc
-	if x < 0 || j.kind == jobNone || j.kind == jobIdle {
+// phaseAt returns the job's phase and load (0 to about 1) at t.
+func (j *job) phaseAt(t int64) (phase, float64) {
+	elapsed := t - j.allocatedAt
+	if elapsed < 0 || j.kind == jobNone || j.kind == jobIdle {
 		return phaseIdle, 0
 	}
-	if x < j.loadTime {
+	if elapsed < j.loadTime {
 		return phaseLoad, 0.1
 	}
-	x -= j.loadTime
+	elapsed -= j.loadTime
 	switch j.kind {
 	case jobTraining:
-		if x%j.period >= j.period-j.ckpt {
+		if elapsed%j.checkpointInterval >= j.checkpointInterval-j.checkpointDuration {
 			return phaseCheckpoint, 0.1
 		}
 		return phaseBusy, 1
@@ -240,96 +244,97 @@ func (j *job) at(t int64) (phase, float64) {
 func (j *job) watts(t int64) float64 { return min(j.uncappedWatts(t), j.powerCap(t).watts) }
 
 func (j *job) uncappedWatts(t int64) float64 {
-	p, load := j.at(t)
+	p, load := j.phaseAt(t)
 	switch p {
 	case phaseLoad:
-		return loadingW
+		return loadingWatts
 	case phaseBusy, phaseVideo:
-		return j.busyW
+		return j.busyWatts
 	case phaseCheckpoint:
-		return j.ckptW
+		return j.checkpointWatts
 	case phaseServe:
-		return serveBaseW + serveSpanW*load
+		return servingBaseWatts + servingLoadWatts*load
 	default:
-		return idleW
+		return idleWatts
 	}
 }
 
 const (
-	serveBaseW = 150
-	serveSpanW = 330
+	servingBaseWatts = 150
+	servingLoadWatts = 330
 )
 
 // joules returns the integral of uncappedWatts from the job's start to t.
 func (j *job) joules(t int64) float64 {
-	x := seconds(min(t, j.alloc) - j.start)
-	sum := idleW * x
-	if t <= j.alloc {
+	x := seconds(min(t, j.allocatedAt) - j.start)
+	sum := idleWatts * x
+	if t <= j.allocatedAt {
 		return sum
 	}
 	if j.kind == jobNone || j.kind == jobIdle {
-		return sum + idleW*seconds(t-j.alloc)
+		return sum + idleWatts*seconds(t-j.allocatedAt)
 	}
-	loaded := min(t, j.alloc+j.loadTime)
-	sum += loadingW * seconds(loaded-j.alloc)
+	loaded := min(t, j.readyAt())
+	sum += loadingWatts * seconds(loaded-j.allocatedAt)
 	if t == loaded {
 		return sum
 	}
 	switch j.kind {
 	case jobTraining:
 		busy := j.busySeconds(t)
-		return sum + j.busyW*busy + j.ckptW*(seconds(t-loaded)-busy)
+		return sum + j.busyWatts*busy + j.checkpointWatts*(seconds(t-loaded)-busy)
 	case jobInference:
-		return sum + serveBaseW*seconds(t-loaded) + serveSpanW*(j.demandIntegral(t)-j.demandIntegral(loaded))
+		return sum + servingBaseWatts*seconds(t-loaded) + servingLoadWatts*(j.demandIntegral(t)-j.demandIntegral(loaded))
 	default:
-		return sum + j.busyW*seconds(t-loaded)
+		return sum + j.busyWatts*seconds(t-loaded)
 	}
 }
 
 // busySeconds returns a training job's compute time up to t.
 func (j *job) busySeconds(t int64) float64 {
-	x := t - j.alloc - j.loadTime
-	if j.kind != jobTraining || x <= 0 {
+	elapsed := t - j.readyAt()
+	if j.kind != jobTraining || elapsed <= 0 {
 		return 0
 	}
-	work := j.period - j.ckpt
-	return seconds(x/j.period*work + min(x%j.period, work))
+	work := j.checkpointInterval - j.checkpointDuration
+	return seconds(elapsed/j.checkpointInterval*work + min(elapsed%j.checkpointInterval, work))
 }
 
 // checkpoints returns the number of checkpoints completed by t.
 func (j *job) checkpoints(t int64) int64 {
-	x := t - j.alloc - j.loadTime
-	if j.kind != jobTraining || x < 0 {
+	elapsed := t - j.readyAt()
+	if j.kind != jobTraining || elapsed < 0 {
 		return 0
 	}
-	return x / j.period
+	return elapsed / j.checkpointInterval
 }
 
 const (
-	daily  = 2 * math.Pi / 86400
-	weekly = daily / 7
-	burst  = 300 // seconds
+	dailyFrequency  = 2 * math.Pi / 86400 // radians per second
+	weeklyFrequency = dailyFrequency / 7
+	burstSeconds    = 300 // duration of a burst of demand
 )
 
-// demand returns an inference service's load at t: a daily cycle, a weekly cycle and bursts. Bursts are differences of
-// bounded noise, so their sum telescopes and demandIntegral has a closed form.
+// demand returns an inference service's load at t: a daily cycle that peaks at about 15:00 UTC, a weekly cycle, and
+// bursts. Each burst is the difference of two consecutive random numbers, so demandIntegral can sum them in one step.
 func (j *job) demand(t int64) float64 {
 	s := seconds(t - epoch)
-	w := uint64(s / burst)
-	k := j.key.with(30)
-	b := k.with(w+1).unit() - k.with(w).unit()
-	return 0.54 + 0.27*math.Cos(daily*s-2*math.Pi*15/24-j.peakPhase) + 0.05*math.Cos(weekly*s) + 0.12*b
+	burstIndex := uint64(s / burstSeconds)
+	k := j.key.child(30)
+	b := k.child(burstIndex+1).uniform() - k.child(burstIndex).uniform()
+	return 0.54 + 0.27*math.Cos(dailyFrequency*s-2*math.Pi*15/24-j.peakPhase) + 0.05*math.Cos(weeklyFrequency*s) + 0.12*b
 }
 
 // demandIntegral returns the integral of demand up to t, in seconds at full load.
 func (j *job) demandIntegral(t int64) float64 {
 	s := seconds(t - epoch)
-	w := math.Floor(s / burst)
-	k := j.key.with(30)
-	a, b := k.with(uint64(w)).unit(), k.with(uint64(w)+1).unit()
-	bursts := burst*a + (b-a)*(s-w*burst)
+	burstIndex := math.Floor(s / burstSeconds)
+	k := j.key.child(30)
+	a, b := k.child(uint64(burstIndex)).uniform(), k.child(uint64(burstIndex)+1).uniform()
+	bursts := burstSeconds*a + (b-a)*(s-burstIndex*burstSeconds)
 	phase := 2*math.Pi*15/24 + j.peakPhase
-	return 0.54*s + 0.27/daily*math.Sin(daily*s-phase) + 0.05/weekly*math.Sin(weekly*s) + 0.12*bursts
+	return 0.54*s + 0.27/dailyFrequency*math.Sin(dailyFrequency*s-phase) +
+		0.05/weeklyFrequency*math.Sin(weeklyFrequency*s) + 0.12*bursts
 }
 
 func seconds(ms int64) float64 { return float64(ms) / 1000 }
@@ -342,10 +347,4 @@ func floorDiv(a, b int64) int64 {
 	return q
 }
 
-func powerOfTwo(n int) int {
-	p := 1
-	for p < n {
-		p *= 2
-	}
-	return p
-}
+func ceilPowerOfTwo(n int) int { return 1 << bits.Len(uint(n-1)) }

@@ -28,7 +28,7 @@ func TestTargetLabels(t *testing.T) {
 		if teams[n.rack] == "" {
 			teams[n.rack] = n.team
 		}
-		require.Equal(t, teams[n.rack], n.team, "a rack has one owner")
+		require.Equal(t, teams[n.rack], n.team, "all nodes in a rack must belong to one team")
 		partitions[n.partition] = true
 	}
 	require.Equal(t, map[string]string{"gpu-eu-01": "eu", "gpu-us-02": "us", "gpu-ap-03": "ap"}, regions)
@@ -40,8 +40,8 @@ func TestTargetLabels(t *testing.T) {
 	require.Greater(t, len(owners), 3)
 }
 
-// podSets maps each distinct list of label names on the GPU temperature metric to an example label set.
-func podSets(t *testing.T, configure func(*Config)) map[string]string {
+// gpuLabelSets maps each distinct list of label names on the GPU temperature metric to an example label set.
+func gpuLabelSets(t *testing.T, configure func(*Config)) map[string]string {
 	t.Helper()
 	f := testFleet(t, func(c *Config) {
 		c.Nodes, c.Failures, c.MIG, c.Inference, c.TimeSlicing = 60, 0, 0.3, 0.3, 0.5
@@ -77,7 +77,7 @@ func TestPodLabelsByVersion(t *testing.T) {
 		emptyUID  = `pod_uid=""`
 		dra       = " dra_claim_name dra_claim_namespace dra_driver_name dra_pool_name dra_device_name"
 	)
-	for name, x := range map[string]struct {
+	for name, tc := range map[string]struct {
 		configure                     func(*Config)
 		driver, pod, uid, dra, draMIG string
 	}{
@@ -96,23 +96,24 @@ func TestPodLabelsByVersion(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			sets := podSets(t, x.configure)
+			sets := gpuLabelSets(t, tc.configure)
 			got := make([]string, 0, len(sets))
 			for set, text := range sets {
 				got = append(got, set)
 				if strings.Contains(set, "pod_uid") {
-					require.Regexp(t, x.uid, text)
+					require.Regexp(t, tc.uid, text)
 				}
 			}
 			require.ElementsMatch(t, []string{
-				device + x.driver, device + x.driver + " hpc_job",
-				device + x.driver + x.pod + x.dra, device + x.driver + x.pod + " vgpu",
-				mig + x.driver, mig + x.driver + x.pod + x.draMIG,
+				device + tc.driver, device + tc.driver + " hpc_job",
+				device + tc.driver + tc.pod + tc.dra, device + tc.driver + tc.pod + " vgpu",
+				mig + tc.driver, mig + tc.driver + tc.pod + tc.draMIG,
 			}, got)
 		})
 	}
 }
 
+// Kubernetes dynamic resource allocation (DRA) labels must agree with the series' node, GPU and pod labels.
 func TestDRALabels(t *testing.T) {
 	f := testFleet(t, func(c *Config) { c.Nodes, c.Failures, c.MIG, c.Inference, c.DRA = 24, 0, 0.3, 0.3, true })
 	c := collect(f, NodeTarget, testTime, testTime+15*second)
@@ -141,7 +142,7 @@ func TestDRALabels(t *testing.T) {
 		if claims[claim] == "" {
 			claims[claim] = pod
 		}
-		require.Equal(t, claims[claim], pod, "a claim has one pod")
+		require.Equal(t, claims[claim], pod, "a claim must belong to one pod")
 	})
 	require.Greater(t, len(claims), 20)
 	require.Greater(t, instances, 10)

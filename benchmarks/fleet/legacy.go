@@ -5,10 +5,10 @@ import (
 	"strings"
 )
 
-// legacy maps DCGM fields to their name, unit and type in exporter 1.x, which does not expose unlisted fields.
-var legacy = map[string]struct {
+// legacyFields maps DCGM fields to their name, unit and type in exporter 1.x, which does not expose unlisted fields.
+var legacyFields = map[string]struct {
 	name string
-	div  float64 // unit divisor
+	div  float64 // converts to the 1.x unit
 	kind string  // empty if unchanged
 }{
 	"DEV_SM_CLOCK":                          {"dcgm_sm_clock", 1, ""},
@@ -31,7 +31,7 @@ var legacy = map[string]struct {
 	"PROF_DRAM_ACTIVE":                      {"dcgm_fi_prof_dram_active", 1, ""},
 	"PROF_PCIE_TX_BYTES":                    {"dcgm_fi_prof_pcie_tx_bytes", 1, counter},
 	"PROF_PCIE_RX_BYTES":                    {"dcgm_fi_prof_pcie_rx_bytes", 1, counter},
-	"DEV_POWER_VIOLATION":                   {"dcgm_power_violation", 1000, ""}, // us
+	"DEV_POWER_VIOLATION":                   {"dcgm_power_violation", 1000, ""}, // ns to µs
 	"DEV_THERMAL_VIOLATION":                 {"dcgm_thermal_violation", 1000, ""},
 	"DEV_SYNC_BOOST_VIOLATION":              {"dcgm_sync_boost_violation", 1000, ""},
 	"DEV_BOARD_LIMIT_VIOLATION":             {"dcgm_board_limit_violation", 1000, ""},
@@ -55,21 +55,21 @@ var legacy = map[string]struct {
 // legacyMetrics converts metrics to their 1.x form and adds the two PCIe metrics later replaced by profiling fields.
 func legacyMetrics(metrics []*metric) (converted []*metric) {
 	for _, m := range metrics {
-		if to, ok := legacy[strings.TrimPrefix(m.name, "DCGM_FI_")]; ok {
+		if to, ok := legacyFields[strings.TrimPrefix(m.name, "DCGM_FI_")]; ok {
 			r := *m
-			r.name, r.div, r.xid = to.name, to.div, false
+			r.name, r.div, r.isXID = to.name, to.div, false
 			if to.kind != "" {
 				r.kind = to.kind
 			}
 			if to.div != 1 {
-				r.read = func(g *reading) float64 { return to.div * floorNonNeg(m.read(g)/to.div) }
+				r.read = func(g *gpuReading) float64 { return to.div * floorNonNeg(m.read(g)/to.div) }
 			}
 			converted = append(converted, &r)
 		}
 	}
 	for i, name := range []string{"dcgm_pcie_tx_throughput", "dcgm_pcie_rx_throughput"} {
 		// Exporter 1.x declares these rates as counters.
-		m := define(classNoisy, counter, "", "PCIe throughput (KB/s).", func(g *reading) float64 {
+		m := define(classNoisy, counter, "", "PCIe throughput (KB/s).", func(g *gpuReading) float64 {
 			return floorNonNeg(g.pcieBytes(uint64(31+i)) / 1000)
 		})
 		m.name = name
@@ -78,15 +78,16 @@ func legacyMetrics(metrics []*metric) (converted []*metric) {
 	return converted
 }
 
-func (s *dcgmSource) legacyLabels(g *reading) []pair {
-	return []pair{{"gpu", strconv.Itoa(g.index)}, {"uuid", g.board.uuid}}
+func (s *dcgmSource) legacyLabels(gpu *gpuReading) []label {
+	return []label{{"gpu", strconv.Itoa(gpu.index)}, {"uuid", gpu.board.uuid}}
 }
 
 // legacyPodLabels identifies the pod using the GPU. Exporter 1.x does not support Slurm.
-func (s *dcgmSource) legacyPodLabels(g *reading) []pair {
-	j := g.job
+func (s *dcgmSource) legacyPodLabels(gpu *gpuReading) []label {
+	j := gpu.job
 	if j.slurmID != "" {
 		return nil
 	}
-	return []pair{{"pod_name", j.pod(s.n.local)}, {"pod_namespace", j.namespace}, {"container_name", j.container}}
+	pod := j.pod(s.node.indexInCluster)
+	return []label{{"pod_name", pod}, {"pod_namespace", j.namespace}, {"container_name", j.container}}
 }

@@ -31,15 +31,16 @@ const (
 type metric struct {
 	family
 	class valueClass
-	read  func(g *reading) float64
+	read  func(g *gpuReading) float64
 	// mul and div convert the reading to the exposed unit.
-	mul, div float64
-	noMIG    bool // not exposed for MIG instances
-	blank    blank
-	xid      bool   // has err_code and err_msg labels
-	label    []byte // encoded __name__ label
+	mul, div    float64
+	noMIG       bool // not exposed for Multi-Instance GPU (MIG) partitions
+	fieldType   fieldType
+	isXID       bool   // reports the last driver error (XID), with err_code and err_msg labels
+	encodedName []byte // encoded __name__ label
 }
 
+// family is the metadata of a metric family. kind is its type, such as "gauge".
 type family struct {
 	name, kind, help string
 	decimals         bool // printed with %f
@@ -48,22 +49,22 @@ type family struct {
 	parent *family
 }
 
-// blank is a DCGM field type, which determines the sentinel for a missing value.
-type blank uint8
+// fieldType is the type of a DCGM field. It determines the sentinel, called a blank, that stands for a missing value.
+type fieldType uint8
 
 const (
-	blankInt64 blank = iota
-	blankDouble
-	blankInt32
+	fieldInt64 fieldType = iota
+	fieldDouble
+	fieldInt32
 )
 
-// value returns the sentinel for reason 0 to 3: blank, not found, not supported or not permitted. The int64 sentinels
-// are indistinguishable as float64.
-func (b blank) value(reason int) float64 {
+// blankValue returns the sentinel for reason 0 to 3: blank, not found, not supported or not permitted. The int64
+// sentinels are indistinguishable as float64.
+func (b fieldType) blankValue(reason int) float64 {
 	switch b {
-	case blankDouble:
+	case fieldDouble:
 		return 140737488355328 + float64(reason)
-	case blankInt32:
+	case fieldInt32:
 		return 2147483632 + float64(reason)
 	default:
 		return 9223372036854775792
@@ -71,7 +72,7 @@ func (b blank) value(reason int) float64 {
 }
 
 // value returns the metric's value in the exposed unit.
-func (m *metric) value(g *reading) float64 {
+func (m *metric) value(g *gpuReading) float64 {
 	v := m.read(g)
 	if m.mul != 1 || m.div != 1 {
 		v = v * m.mul / m.div
@@ -81,27 +82,27 @@ func (m *metric) value(g *reading) float64 {
 
 // metricSets holds the profile's metrics for each exporter version.
 type metricSets struct {
-	perGPU  int
-	old     []*metric // up to 4.8
-	renamed []*metric // from 4.9
-	legacy  []*metric // 1.x
-	exp     []*metric
+	perGPU int       // number of metrics in the profile
+	v48    []*metric // exporter 4.8
+	v49    []*metric // exporter 4.9
+	legacy []*metric // exporter 1.x
+	exp    []*metric // DCGM_EXP_* families, which the exporter derives from events
 
 	// Non-GPU metrics.
-	links       []entityMetric[linkEnd]
-	ports       []entityMetric[linkEnd]
-	switches    []entityMetric[switchReading]
-	cpus        []entityMetric[cpuReading]
-	cores       []entityMetric[cpuReading] // a prefix of cpus
-	entityLines [numEntityKinds][]line
-	nccl        []line
-	created     map[*family]*family // vLLM _created families by parent; nil if disabled
+	links        []entityMetric[linkEnd]
+	ports        []entityMetric[linkEnd]
+	switches     []entityMetric[switchReading]
+	cpus         []entityMetric[cpuReading]
+	cores        []entityMetric[cpuReading] // a prefix of cpus
+	entitySeries [numEntityKinds][]seriesDesc
+	nccl         []seriesDesc
+	created      map[*family]*family // vLLM _created families by parent; nil if disabled
 
-	// lines holds the shared lines of a GPU or MIG instance. It excludes the XID line, which has extra labels.
-	lines map[lineKey][]line
+	// gpuSeries describes the series of any GPU or MIG instance, except for the XID series, which has extra labels.
+	gpuSeries map[gpuSeriesKey][]seriesDesc
 }
 
-type lineKey struct {
+type gpuSeriesKey struct {
 	version Version
 	mig     bool
 }
@@ -111,67 +112,67 @@ func (s *metricSets) forVersion(v Version) []*metric {
 	case v17:
 		return s.legacy
 	case v490:
-		return s.renamed
+		return s.v49
 	default:
-		return s.old
+		return s.v48
 	}
 }
 
-// gpu returns all sets of GPU metrics.
-func (s *metricSets) gpu() [][]*metric {
-	return [][]*metric{s.legacy, s.old, s.renamed, s.exp}
+// gpuSets returns all sets of GPU metrics.
+func (s *metricSets) gpuSets() [][]*metric {
+	return [][]*metric{s.legacy, s.v48, s.v49, s.exp}
 }
 
 func newMetricSets(cfg Config) metricSets {
 	var s metricSets
-	s.old = defaultMetrics()
+	s.v48 = defaultMetrics()
 	if cfg.Profile == H100Full {
-		s.old = append(s.old, fullMetrics()...)
+		s.v48 = append(s.v48, fullMetrics()...)
 	}
 	if len(cfg.Metrics) > 0 {
-		s.old = slices.DeleteFunc(s.old, func(m *metric) bool { return !slices.Contains(cfg.Metrics, m.name) })
+		s.v48 = slices.DeleteFunc(s.v48, func(m *metric) bool { return !slices.Contains(cfg.Metrics, m.name) })
 	}
-	for _, m := range s.old {
+	for _, m := range s.v48 {
 		r := *m
 		if to, ok := renamedIn49[strings.TrimPrefix(m.name, "DCGM_FI_")]; ok {
 			r.name, r.mul, r.div = "DCGM_FI_"+to.name, to.mul, to.div
 			r.decimals = m.decimals || to.div != 1
 		}
-		s.renamed = append(s.renamed, &r)
+		s.v49 = append(s.v49, &r)
 	}
-	s.perGPU = len(s.old)
-	s.legacy = legacyMetrics(s.old)
+	s.perGPU = len(s.v48)
+	s.legacy = legacyMetrics(s.v48)
 	s.exp = expMetrics()
-	for _, set := range s.gpu() {
+	for _, set := range s.gpuSets() {
 		for _, m := range set {
-			m.label = series.AppendLabel(nil, "__name__", m.name)
+			m.encodedName = series.AppendLabel(nil, "__name__", m.name)
 		}
 	}
 	s.addEntityMetrics()
 	for i := range ncclFamilies {
-		s.nccl = append(s.nccl, newLine(&ncclFamilies[i]))
+		s.nccl = append(s.nccl, newSeriesDesc(&ncclFamilies[i]))
 	}
 	if cfg.VLLMCreated {
 		s.created = vllmCreated()
 	}
-	s.lines = map[lineKey][]line{}
+	s.gpuSeries = map[gpuSeriesKey][]seriesDesc{}
 	for _, v := range versions {
 		for _, mig := range []bool{false, true} {
-			var lines []line
+			var descs []seriesDesc
 			for _, m := range s.forVersion(v) {
-				if !m.xid && (!mig || !m.noMIG) {
-					lines = append(lines, line{family: &m.family, name: m.label, metric: m.name})
+				if !m.isXID && (!mig || !m.noMIG) {
+					descs = append(descs, seriesDesc{family: &m.family, encodedName: m.encodedName, metric: m.name})
 				}
 			}
-			s.lines[lineKey{v, mig}] = lines
+			s.gpuSeries[gpuSeriesKey{v, mig}] = descs
 		}
 	}
 	return s
 }
 
-// newLine returns the line for a family with one series per group.
-func newLine(f *family) line {
-	return line{family: f, name: series.AppendLabel(nil, "__name__", f.name), metric: f.name}
+// newSeriesDesc describes the only series that a family has in a group.
+func newSeriesDesc(f *family) seriesDesc {
+	return seriesDesc{family: f, encodedName: series.AppendLabel(nil, "__name__", f.name), metric: f.name}
 }
 
 func (f *family) metadata() series.Metadata {
@@ -195,7 +196,7 @@ func (f *Fleet) Families() []series.Metadata {
 		}
 		for _, g := range src.groups() {
 			for i := range g.len() {
-				if fam := g.line(i).family; !seen[fam.name] {
+				if fam := g.series(i).family; !seen[fam.name] {
 					seen[fam.name] = true
 					families = append(families, fam.metadata())
 				}
@@ -205,25 +206,25 @@ func (f *Fleet) Families() []series.Metadata {
 	return families
 }
 
-func define(class valueClass, kind, name, help string, read func(g *reading) float64) *metric {
+func define(class valueClass, kind, name, help string, read func(g *gpuReading) float64) *metric {
 	fam := family{name: "DCGM_FI_" + name, kind: kind, help: help}
 	return &metric{family: fam, class: class, read: read, mul: 1, div: 1}
 }
 
-// double marks a DCGM double field, which the exporter prints with %f.
-func (m *metric) double() *metric {
-	m.decimals, m.blank = true, blankDouble
+// asDouble marks a DCGM double field, which the exporter prints with %f.
+func (m *metric) asDouble() *metric {
+	m.decimals, m.fieldType = true, fieldDouble
 	return m
 }
 
-// narrow marks a 32-bit integer field.
-func (m *metric) narrow() *metric {
-	m.blank = blankInt32
+// asInt32 marks a 32-bit integer field.
+func (m *metric) asInt32() *metric {
+	m.fieldType = fieldInt32
 	return m
 }
 
 func (m *metric) withXID() *metric {
-	m.xid = true
+	m.isXID = true
 	return m
 }
 
@@ -232,9 +233,9 @@ func (m *metric) withoutMIG() *metric {
 	return m
 }
 
-func zero(*reading) float64 { return 0 }
+func zero(*gpuReading) float64 { return 0 }
 
-func fixed(v float64) func(*reading) float64 { return func(*reading) float64 { return v } }
+func fixed(v float64) func(*gpuReading) float64 { return func(*gpuReading) float64 { return v } }
 
 const (
 	gauge   = "gauge"
@@ -245,70 +246,70 @@ const (
 func defaultMetrics() []*metric {
 	return []*metric{
 		define(classSmallInt, gauge, "DEV_SM_CLOCK", "SM clock (MHz).",
-			func(g *reading) float64 { return g.smClock }).narrow(),
-		define(classConstant, gauge, "DEV_MEM_CLOCK", "Memory clock (MHz).", fixed(memClock)).narrow(),
+			func(g *gpuReading) float64 { return g.smClock }).asInt32(),
+		define(classConstant, gauge, "DEV_MEM_CLOCK", "Memory clock (MHz).", fixed(memClock)).asInt32(),
 		define(classSmallInt, gauge, "DEV_MEMORY_TEMP", "Memory temperature (C).",
-			func(g *reading) float64 { return g.memTemp }).narrow(),
+			func(g *gpuReading) float64 { return g.memTemp }).asInt32(),
 		define(classSmallInt, gauge, "DEV_GPU_TEMP", "Die temperature (C).",
-			func(g *reading) float64 { return g.temp }).narrow(),
+			func(g *gpuReading) float64 { return g.temp }).asInt32(),
 		define(classMilli, gauge, "DEV_POWER_USAGE", "Power drawn by the board (W).",
-			func(g *reading) float64 { return round3(g.watts) }).double(),
+			func(g *gpuReading) float64 { return roundTo(g.watts, 3) }).asDouble(),
 		define(classMonotonic, counter, "DEV_TOTAL_ENERGY_CONSUMPTION", "Energy since the driver was loaded (mJ).",
-			func(g *reading) float64 { return floorNonNeg(g.joules * 1000) }),
-		define(classEvent, counter, "DEV_PCIE_REPLAY_COUNTER", "PCIe retries.", (*reading).pcieReplays),
-		define(classSmallInt, gauge, "DEV_GPU_UTIL", "GPU utilization (%).", (*reading).util).withoutMIG().narrow(),
+			func(g *gpuReading) float64 { return floorNonNeg(g.joules * 1000) }),
+		define(classEvent, counter, "DEV_PCIE_REPLAY_COUNTER", "PCIe retries.", (*gpuReading).pcieReplays),
+		define(classSmallInt, gauge, "DEV_GPU_UTIL", "GPU utilization (%).", (*gpuReading).util).withoutMIG().asInt32(),
 		define(classSmallInt, gauge, "DEV_MEM_COPY_UTIL", "Memory utilization (%).",
-			(*reading).memCopyUtil).withoutMIG().narrow(),
+			(*gpuReading).memCopyUtil).withoutMIG().asInt32(),
 		define(classConstant, gauge, "DEV_ENC_UTIL", "Encoder utilization (%).",
-			func(g *reading) float64 { return g.video(1) }).withoutMIG().narrow(),
+			func(g *gpuReading) float64 { return g.videoUtil(1) }).withoutMIG().asInt32(),
 		define(classConstant, gauge, "DEV_DEC_UTIL", "Decoder utilization (%).",
-			func(g *reading) float64 { return g.video(2) }).withoutMIG().narrow(),
+			func(g *gpuReading) float64 { return g.videoUtil(2) }).withoutMIG().asInt32(),
 		define(classState, gauge, "DEV_XID_ERRORS", "Last XID error.",
-			func(g *reading) float64 { return float64(g.xid.code) }).withXID(),
+			func(g *gpuReading) float64 { return float64(g.xid.code) }).withXID(),
 		define(classConstant, gauge, "DEV_FB_FREE", "Frame buffer free (MiB).",
-			func(g *reading) float64 { return fbTotal - fbReserved - g.fbUsed() }),
-		define(classConstant, gauge, "DEV_FB_USED", "Frame buffer used (MiB).", (*reading).fbUsed),
+			func(g *gpuReading) float64 { return fbTotal - fbReserved - g.fbUsed() }),
+		define(classConstant, gauge, "DEV_FB_USED", "Frame buffer used (MiB).", (*gpuReading).fbUsed),
 		define(classConstant, gauge, "DEV_FB_RESERVED", "Frame buffer reserved (MiB).", fixed(fbReserved)),
 		define(classEvent, counter, "DEV_UNCORRECTABLE_REMAPPED_ROWS", "Rows remapped for uncorrectable errors.",
-			func(g *reading) float64 { return g.remapped }),
+			func(g *gpuReading) float64 { return g.remappedRows }),
 		define(classEvent, counter, "DEV_CORRECTABLE_REMAPPED_ROWS", "Rows remapped for correctable errors.",
-			(*reading).correctableRows),
+			(*gpuReading).correctableRows),
 		define(classState, gauge, "DEV_ROW_REMAP_FAILURE", "Whether remapping a row failed.",
-			func(g *reading) float64 { return boolToFloat(g.remapped >= 8) }),
+			func(g *gpuReading) float64 { return boolToFloat(g.remappedRows >= 8) }),
 		define(classNoisy, counter, "DEV_NVLINK_BANDWIDTH_TOTAL", "NVLink bandwidth, all lanes (MB/s).",
-			(*reading).nvlinkBandwidth),
+			(*gpuReading).nvlinkBandwidth),
 		define(classConstant, gauge, "DEV_VGPU_LICENSE_STATUS", "vGPU license status.", zero),
 		define(classMicro, gauge, "PROF_GR_ENGINE_ACTIVE", "Fraction of time the graphics engine was active.",
-			(*reading).engineActive).double(),
+			(*gpuReading).engineActive).asDouble(),
 		define(classMicro, gauge, "PROF_PIPE_TENSOR_ACTIVE", "Fraction of cycles the tensor pipe was active.",
-			(*reading).tensorActive).double(),
+			(*gpuReading).tensorActive).asDouble(),
 		define(classMicro, gauge, "PROF_DRAM_ACTIVE", "Fraction of cycles the memory interface was active.",
-			(*reading).dramActive).double(),
+			(*gpuReading).dramActive).asDouble(),
 		define(classNoisy, gauge, "PROF_PCIE_TX_BYTES", "PCIe bytes sent (B/s).",
-			func(g *reading) float64 { return g.pcieBytes(31) }),
+			func(g *gpuReading) float64 { return g.pcieBytes(31) }),
 		define(classNoisy, gauge, "PROF_PCIE_RX_BYTES", "PCIe bytes received (B/s).",
-			func(g *reading) float64 { return g.pcieBytes(32) }),
+			func(g *gpuReading) float64 { return g.pcieBytes(32) }),
 	}
 }
 
 // fullMetrics returns the 122 additional metrics available on an H100.
 func fullMetrics() []*metric {
 	var metrics []*metric
-	add := func(class valueClass, kind, name, help string, read func(g *reading) float64) *metric {
+	add := func(class valueClass, kind, name, help string, read func(g *gpuReading) float64) *metric {
 		m := define(class, kind, name, help, read)
 		metrics = append(metrics, m)
 		return m
 	}
 	add(classSmallInt, gauge, "DEV_VIDEO_CLOCK", "Video clock (MHz).",
-		func(g *reading) float64 { return math.Floor(g.smClock * 0.89) }).narrow()
-	add(classConstant, gauge, "DEV_APP_SM_CLOCK", "SM application clock (MHz).", fixed(smClockMax)).narrow()
-	add(classConstant, gauge, "DEV_APP_MEM_CLOCK", "Memory application clock (MHz).", fixed(memClock)).narrow()
-	add(classConstant, gauge, "DEV_MAX_SM_CLOCK", "Maximum SM clock (MHz).", fixed(smClockMax)).narrow()
-	add(classConstant, gauge, "DEV_MAX_MEM_CLOCK", "Maximum memory clock (MHz).", fixed(memClock)).narrow()
+		func(g *gpuReading) float64 { return math.Floor(g.smClock * 0.89) }).asInt32()
+	add(classConstant, gauge, "DEV_APP_SM_CLOCK", "SM application clock (MHz).", fixed(smClockMax)).asInt32()
+	add(classConstant, gauge, "DEV_APP_MEM_CLOCK", "Memory application clock (MHz).", fixed(memClock)).asInt32()
+	add(classConstant, gauge, "DEV_MAX_SM_CLOCK", "Maximum SM clock (MHz).", fixed(smClockMax)).asInt32()
+	add(classConstant, gauge, "DEV_MAX_MEM_CLOCK", "Maximum memory clock (MHz).", fixed(memClock)).asInt32()
 	add(classState, gauge, "DEV_CLOCKS_EVENT_REASONS", "Clock throttle reasons (bit mask).",
-		func(g *reading) float64 { return float64(g.throttle) })
+		func(g *gpuReading) float64 { return float64(g.throttleReasons) })
 	add(classSmallInt, gauge, "DEV_GPU_TEMP_LIMIT", "Thermal margin before slowdown (C).",
-		func(g *reading) float64 { return 87 - g.temp }).narrow()
+		func(g *gpuReading) float64 { return 87 - g.temp }).asInt32()
 	for _, c := range []struct {
 		name, help string
 		v          float64
@@ -318,14 +319,14 @@ func fullMetrics() []*metric {
 		{"DEV_SLOWDOWN_TEMP", "Slowdown temperature (C).", 89},
 		{"DEV_SHUTDOWN_TEMP", "Shutdown temperature (C).", 94},
 	} {
-		add(classConstant, gauge, c.name, c.help, fixed(c.v)).narrow()
+		add(classConstant, gauge, c.name, c.help, fixed(c.v)).asInt32()
 	}
 	add(classMilli, gauge, "DEV_POWER_USAGE_INSTANT", "Instantaneous power draw (W).",
-		func(g *reading) float64 { return round3(g.instant) }).double()
-	limit := func(g *reading) float64 { return g.cap.watts }
+		func(g *gpuReading) float64 { return roundTo(g.instantWatts, 3) }).asDouble()
+	limit := func(g *gpuReading) float64 { return g.cap.watts }
 	for _, c := range []struct {
 		name, help string
-		read       func(g *reading) float64
+		read       func(g *gpuReading) float64
 	}{
 		{"DEV_POWER_MGMT_LIMIT", "Power limit (W).", limit},
 		{"DEV_POWER_MGMT_LIMIT_MIN", "Minimum power limit (W).", fixed(200)},
@@ -333,12 +334,12 @@ func fullMetrics() []*metric {
 		{"DEV_POWER_MGMT_LIMIT_DEF", "Default power limit (W).", fixed(powerLimit)},
 		{"DEV_ENFORCED_POWER_LIMIT", "Enforced power limit (W).", limit},
 	} {
-		add(classConstant, gauge, c.name, c.help, c.read).double()
+		add(classConstant, gauge, c.name, c.help, c.read).asDouble()
 	}
 	add(classMonotonic, counter, "DEV_POWER_VIOLATION", "Time throttled by the power limit (ns).",
-		func(g *reading) float64 { return g.capNanos })
+		func(g *gpuReading) float64 { return g.powerThrottleNanos })
 	add(classEvent, counter, "DEV_THERMAL_VIOLATION", "Time throttled by temperature (ns).",
-		func(g *reading) float64 { return g.thermalNanos })
+		func(g *gpuReading) float64 { return g.thermalThrottleNanos })
 	for _, v := range []string{
 		"SYNC_BOOST", "BOARD_LIMIT", "LOW_UTIL", "RELIABILITY", "TOTAL_APP_CLOCKS", "TOTAL_BASE_CLOCKS",
 	} {
@@ -346,17 +347,18 @@ func fullMetrics() []*metric {
 	}
 	add(classConstant, gauge, "DEV_FB_TOTAL", "Frame buffer total (MiB).", fixed(fbTotal))
 	add(classConstant, gauge, "DEV_FB_USED_PERCENT", "Fraction of the frame buffer used.",
-		func(g *reading) float64 { return ratio(g.fbUsed() / (fbTotal - fbReserved)) }).double()
+		func(g *gpuReading) float64 { return ratio(g.fbUsed() / (fbTotal - fbReserved)) }).asDouble()
 	add(classConstant, gauge, "DEV_BAR1_TOTAL", "BAR1 total (MiB).", fixed(131072))
-	add(classConstant, gauge, "DEV_BAR1_USED", "BAR1 used (MiB).", (*reading).bar1)
-	add(classConstant, gauge, "DEV_BAR1_FREE", "BAR1 free (MiB).", func(g *reading) float64 { return 131072 - g.bar1() })
-	addErrors(add)
-	addPipes(add)
+	add(classConstant, gauge, "DEV_BAR1_USED", "BAR1 used (MiB).", (*gpuReading).bar1Used)
+	add(classConstant, gauge, "DEV_BAR1_FREE", "BAR1 free (MiB).",
+		func(g *gpuReading) float64 { return 131072 - g.bar1Used() })
+	addMemoryErrorMetrics(add)
+	addPipeMetrics(add)
 	add(classNoisy, gauge, "PROF_NVLINK_TX_BYTES", "NVLink bytes sent (B/s).",
-		func(g *reading) float64 { return g.nvlinkBytes(33) })
+		func(g *gpuReading) float64 { return g.nvlinkBytes(33) })
 	add(classNoisy, gauge, "PROF_NVLINK_RX_BYTES", "NVLink bytes received (B/s).",
-		func(g *reading) float64 { return g.nvlinkBytes(34) })
-	addLinks(add)
+		func(g *gpuReading) float64 { return g.nvlinkBytes(34) })
+	addLinkMetrics(add)
 	for _, c := range []struct {
 		name string
 		v    float64
@@ -366,17 +368,17 @@ func fullMetrics() []*metric {
 	} {
 		read := fixed(c.v)
 		if c.name == "MIG_MODE" {
-			read = func(g *reading) float64 { return boolToFloat(g.node.role == roleMIG) }
+			read = func(g *gpuReading) float64 { return boolToFloat(g.node.role == roleMIG) }
 		}
 		add(classConstant, gauge, "DEV_"+c.name, "Mode or state of the device.", read)
 	}
 	return metrics
 }
 
-type adder func(class valueClass, kind, name, help string, read func(g *reading) float64) *metric
+type addMetricFunc func(class valueClass, kind, name, help string, read func(g *gpuReading) float64) *metric
 
-// addPipes adds the profiling ratios, given as means per job phase.
-func addPipes(add adder) {
+// addPipeMetrics adds the activity ratios of the GPU's execution pipelines. The table holds their means by job phase.
+func addPipeMetrics(add addMetricFunc) {
 	for i, p := range []struct {
 		name                    string
 		busy, serve, checkpoint float64
@@ -393,19 +395,19 @@ func addPipes(add adder) {
 		}
 		stream := uint64(120 + i)
 		add(class, gauge, "PROF_"+p.name, "Fraction of cycles or warps active.",
-			func(g *reading) float64 { return g.profile(stream, p.busy, p.serve, p.checkpoint) }).double()
+			func(g *gpuReading) float64 { return g.pipeActive(stream, p.busy, p.serve, p.checkpoint) }).asDouble()
 	}
 }
 
-// addErrors adds the ECC, retired-page and remapping metrics.
-func addErrors(add adder) {
+// addMemoryErrorMetrics adds the ECC, retired-page and remapping metrics.
+func addMemoryErrorMetrics(add addMetricFunc) {
 	for _, bits := range []string{"SBE", "DBE"} {
 		for _, scope := range []string{"VOL", "AGG"} {
 			for _, location := range []string{"TOTAL", "DEV", "L2", "REG", "SRM"} {
 				single, volatile := bits == "SBE", scope == "VOL"
 				name := "DEV_ECC_" + bits + "_" + scope + "_" + location
-				add(classEvent, counter, name, "ECC errors.", func(g *reading) float64 {
-					return g.ecc(single, volatile, location)
+				add(classEvent, counter, name, "ECC errors.", func(g *gpuReading) float64 {
+					return g.eccErrors(single, volatile, location)
 				})
 			}
 		}
@@ -414,39 +416,39 @@ func addErrors(add adder) {
 	add(classEvent, counter, "DEV_RETIRED_SBE", "Pages retired for single-bit errors.", zero)
 	add(classEvent, counter, "DEV_RETIRED_DBE", "Pages retired for double-bit errors.", zero)
 	add(classEvent, counter, "DEV_RETIRED_PENDING", "Pages waiting to be retired.", zero)
-	add(classState, gauge, "DEV_ROW_REMAP_PENDING", "Whether a row remapping is pending.", func(g *reading) float64 {
+	add(classState, gauge, "DEV_ROW_REMAP_PENDING", "Whether a row remapping is pending.", func(g *gpuReading) float64 {
 		return boolToFloat(g.failure.active(g.t) && g.failure.Kind == memoryError)
 	})
 	for i, level := range []string{"MAX", "HIGH", "PARTIAL", "LOW", "NONE"} {
 		add(classEvent, gauge, "DEV_BANKS_REMAP_ROWS_AVAIL_"+level, "Banks with this many spare rows.",
-			func(g *reading) float64 { return g.banks(i) })
+			func(g *gpuReading) float64 { return g.banksWithSpareRows(i) })
 	}
 }
 
-// addLinks adds the PCIe link and NVLink metrics.
-func addLinks(add adder) {
-	add(classConstant, gauge, "DEV_PCIE_LINK_GEN", "PCIe generation in use.", fixed(5)).narrow()
-	add(classConstant, gauge, "DEV_PCIE_LINK_WIDTH", "PCIe lanes in use.", func(g *reading) float64 {
+// addLinkMetrics adds the PCIe link and NVLink metrics.
+func addLinkMetrics(add addMetricFunc) {
+	add(classConstant, gauge, "DEV_PCIE_LINK_GEN", "PCIe generation in use.", fixed(5)).asInt32()
+	add(classConstant, gauge, "DEV_PCIE_LINK_WIDTH", "PCIe lanes in use.", func(g *gpuReading) float64 {
 		if g.failure.active(g.t) && g.failure.Kind == narrowLink {
 			return 8
 		}
 		return 16
-	}).narrow()
-	add(classConstant, gauge, "DEV_PCIE_MAX_LINK_GEN", "Maximum PCIe generation.", fixed(5)).narrow()
-	add(classConstant, gauge, "DEV_PCIE_MAX_LINK_WIDTH", "Maximum PCIe link width.", fixed(16)).narrow()
+	}).asInt32()
+	add(classConstant, gauge, "DEV_PCIE_MAX_LINK_GEN", "Maximum PCIe generation.", fixed(5)).asInt32()
+	add(classConstant, gauge, "DEV_PCIE_MAX_LINK_WIDTH", "Maximum PCIe link width.", fixed(16)).asInt32()
 	for i, kind := range []string{"CRC_FLIT", "CRC_DATA", "REPLAY", "RECOVERY"} {
 		add(classEvent, counter, "DEV_NVLINK_"+kind+"_ERROR_COUNT_TOTAL", "NVLink errors, all lanes.",
-			func(g *reading) float64 { return g.linkErrors(i, -1) })
+			func(g *gpuReading) float64 { return g.linkErrors(i, allLanes) })
 	}
-	for lane := range 18 {
+	for lane := range nvlinkLanes {
 		name := fmt.Sprintf("DEV_NVLINK_BANDWIDTH_L%d", lane)
-		add(classNoisy, counter, name, "NVLink bandwidth of the lane (MB/s).", func(g *reading) float64 {
-			return floorNonNeg(g.nvlinkBandwidth() / 18 * (1 + 0.03*g.sampleKey.with(100+uint64(lane)).norm()))
+		add(classNoisy, counter, name, "NVLink bandwidth of the lane (MB/s).", func(g *gpuReading) float64 {
+			return floorNonNeg(g.nvlinkBandwidth() / nvlinkLanes * (1 + 0.03*g.sampleKey.child(100+uint64(lane)).normal()))
 		})
 	}
-	for lane := range 18 {
+	for lane := range nvlinkLanes {
 		add(classEvent, counter, fmt.Sprintf("DEV_NVLINK_REPLAY_ERROR_COUNT_L%d", lane), "NVLink replays of the lane.",
-			func(g *reading) float64 { return g.linkErrors(2, lane) })
+			func(g *gpuReading) float64 { return g.linkErrors(replayErrors, lane) })
 	}
 }
 
@@ -457,27 +459,25 @@ func boolToFloat(b bool) float64 {
 	return 0
 }
 
-func round3(x float64) float64 { return math.Round(x*1000) / 1000 }
-
-// pcieReplays is nonzero for 0.5% of boards, at widely varying rates.
-func (g *reading) pcieReplays() float64 {
-	k := g.board.key.with(10)
-	if k.unit() >= 0.005 {
+// pcieReplays counts PCIe retransmissions. They occur on 0.5% of boards, at widely varying rates.
+func (g *gpuReading) pcieReplays() float64 {
+	k := g.board.key.child(10)
+	if k.uniform() >= 0.005 {
 		return 0
 	}
-	rate := math.Pow(10, k.with(1).between(-1, 2)) // per hour
-	return k.with(2).eventCount(seconds(g.t-g.driver.loaded), 3600/rate)
+	rate := math.Pow(10, k.child(1).between(-1, 2)) // per hour
+	return k.child(2).eventCount(seconds(g.t-g.driver.loadedAt), 3600/rate)
 }
 
-func (g *reading) correctableRows() float64 {
-	k := g.board.key.with(11)
-	if k.unit() >= 0.02 {
+func (g *gpuReading) correctableRows() float64 {
+	k := g.board.key.child(11)
+	if k.uniform() >= 0.02 {
 		return 0
 	}
-	return min(16, k.with(2).eventCount(seconds(g.t-g.board.installedAt), k.with(1).lognorm(90, 1)*86400))
+	return min(16, k.child(2).eventCount(seconds(g.t-g.board.installedAt), k.child(1).logNormal(90, 1)*86400))
 }
 
-func (g *reading) memCopyUtil() float64 {
+func (g *gpuReading) memCopyUtil() float64 {
 	switch g.phase {
 	case phaseBusy:
 		return percent(g.normal(11, 45, 4))
@@ -490,7 +490,7 @@ func (g *reading) memCopyUtil() float64 {
 	}
 }
 
-func (g *reading) video(stream uint64) float64 {
+func (g *gpuReading) videoUtil(stream uint64) float64 {
 	if g.phase != phaseVideo {
 		return 0
 	}
@@ -498,17 +498,17 @@ func (g *reading) video(stream uint64) float64 {
 }
 
 // fbUsed returns the frame buffer usage in MiB, which rises shortly after the job starts and then stays constant.
-func (g *reading) fbUsed() float64 {
-	if g.job.kind == jobNone || g.t < g.job.alloc {
+func (g *gpuReading) fbUsed() float64 {
+	if g.job.kind == jobNone || g.t < g.job.allocatedAt {
 		return 0
 	}
-	if g.t < g.job.alloc+g.job.loadTime/3 {
-		return math.Floor(g.job.mem * 0.07)
+	if g.t < g.job.allocatedAt+g.job.loadTime/3 {
+		return math.Floor(g.job.memoryMiB * 0.07)
 	}
-	return g.job.mem
+	return g.job.memoryMiB
 }
 
-func (g *reading) bar1() float64 {
+func (g *gpuReading) bar1Used() float64 {
 	if g.fbUsed() > 0 {
 		return 27
 	}
@@ -516,52 +516,52 @@ func (g *reading) bar1() float64 {
 }
 
 // linkFactor returns the fraction of NVLink bandwidth available.
-func (g *reading) linkFactor() float64 {
+func (g *gpuReading) linkFactor() float64 {
 	if g.failure.active(g.t) && g.failure.Kind == linkError {
 		return 0.5
 	}
 	return 1
 }
 
-func (g *reading) nvlinkBandwidth() float64 {
+func (g *gpuReading) nvlinkBandwidth() float64 {
 	switch {
-	case g.phase == phaseBusy && g.job.size > 1:
+	case g.phase == phaseBusy && g.job.numGPUs > 1:
 		return floorNonNeg(g.normal(12, 150000, 40000) * g.linkFactor())
-	case g.phase == phaseServe && g.job.size > 1:
-		return floorNonNeg(20000 * g.load * g.sampleKey.with(12).unit() * g.linkFactor())
+	case g.phase == phaseServe && g.job.numGPUs > 1:
+		return floorNonNeg(20000 * g.load * g.sampleKey.child(12).uniform() * g.linkFactor())
 	default:
 		return 0
 	}
 }
 
-func (g *reading) nvlinkBytes(stream uint64) float64 {
+func (g *gpuReading) nvlinkBytes(stream uint64) float64 {
 	switch {
-	case g.phase == phaseBusy && g.comm:
+	case g.phase == phaseBusy && g.communicating:
 		return floorNonNeg(g.normal(stream, 3.6e11, 3e10) * g.linkFactor())
 	case g.phase == phaseBusy:
 		return floorNonNeg(g.normal(stream, 1.1e11, 4e10) * g.linkFactor())
-	case g.phase == phaseServe && g.job.size > 1:
-		return floorNonNeg(4e10 * g.load * g.sampleKey.with(stream).unit() * g.linkFactor())
+	case g.phase == phaseServe && g.job.numGPUs > 1:
+		return floorNonNeg(4e10 * g.load * g.sampleKey.child(stream).uniform() * g.linkFactor())
 	default:
 		return 0
 	}
 }
 
-func (g *reading) pcieBytes(stream uint64) float64 {
-	k := g.sampleKey.with(stream)
+func (g *gpuReading) pcieBytes(stream uint64) float64 {
+	k := g.sampleKey.child(stream)
 	switch g.phase {
 	case phaseBusy:
-		return floorNonNeg(k.lognorm(2e9, 0.6))
+		return floorNonNeg(k.logNormal(2e9, 0.6))
 	case phaseServe:
-		return floorNonNeg(k.lognorm(2e8, 0.7))
+		return floorNonNeg(k.logNormal(2e8, 0.7))
 	case phaseLoad, phaseCheckpoint:
-		return floorNonNeg(k.lognorm(8e9, 0.3))
+		return floorNonNeg(k.logNormal(8e9, 0.3))
 	default:
-		return floorNonNeg(k.lognorm(7e5, 0.6))
+		return floorNonNeg(k.logNormal(7e5, 0.6))
 	}
 }
 
-func (g *reading) engineActive() float64 {
+func (g *gpuReading) engineActive() float64 {
 	switch g.phase {
 	case phaseBusy:
 		return ratio(g.normal(13, 0.97, 0.01))
@@ -577,10 +577,10 @@ func (g *reading) engineActive() float64 {
 }
 
 // tensorActive is bimodal, because a training job is either computing or communicating when sampled.
-func (g *reading) tensorActive() float64 {
+func (g *gpuReading) tensorActive() float64 {
 	switch {
-	case g.phase == phaseBusy && g.comm:
-		return ratio(0.2 * g.sampleKey.with(14).unit())
+	case g.phase == phaseBusy && g.communicating:
+		return ratio(0.2 * g.sampleKey.child(14).uniform())
 	case g.phase == phaseBusy:
 		return ratio(g.normal(14, 0.62, 0.04))
 	case g.phase == phaseServe:
@@ -592,21 +592,21 @@ func (g *reading) tensorActive() float64 {
 	}
 }
 
-func (g *reading) dramActive() float64 {
+func (g *gpuReading) dramActive() float64 {
 	switch g.phase {
 	case phaseBusy:
 		return ratio(g.normal(15, 0.45, 0.05))
 	case phaseServe:
 		return ratio(0.3 + g.load*g.normal(15, 0.45, 0.05))
 	case phaseIdle:
-		return ratio(0.0002 * g.sampleKey.with(15).unit())
+		return ratio(0.0002 * g.sampleKey.child(15).uniform())
 	default:
 		return ratio(g.normal(15, 0.06, 0.02))
 	}
 }
 
-// profile returns a noisy profiling ratio around the mean for the current phase.
-func (g *reading) profile(stream uint64, busy, serve, other float64) float64 {
+// pipeActive returns a noisy profiling ratio around the mean for the current phase.
+func (g *gpuReading) pipeActive(stream uint64, busy, serve, other float64) float64 {
 	switch g.phase {
 	case phaseBusy:
 		return ratio(busy * g.normal(stream, 1, 0.05))
@@ -619,42 +619,42 @@ func (g *reading) profile(stream uint64, busy, serve, other float64) float64 {
 	}
 }
 
-// ecc counts ECC errors since the driver was loaded or over the board's lifetime. TOTAL sums all locations.
-func (g *reading) ecc(single, sinceLoad bool, location string) float64 {
+// eccErrors counts single- or double-bit memory errors, since the driver was loaded or over the board's lifetime.
+func (g *gpuReading) eccErrors(singleBit, sinceLoad bool, location string) float64 {
 	switch location {
 	case "TOTAL":
-		return g.ecc(single, sinceLoad, "DEV") + g.ecc(single, sinceLoad, "SRM")
+		return g.eccErrors(singleBit, sinceLoad, "DEV") + g.eccErrors(singleBit, sinceLoad, "SRM")
 	case "L2", "REG":
 		return 0
 	}
-	if !single {
-		return g.doubleBit(sinceLoad, location)
+	if !singleBit {
+		return g.doubleBitErrors(sinceLoad, location)
 	}
-	k := g.board.key.with(12).with(uint64(len(location) + int(location[0])))
-	if k.unit() >= 0.015 {
+	k := g.board.key.child(12).child(uint64(len(location) + int(location[0])))
+	if k.uniform() >= 0.015 {
 		return 0
 	}
-	interval := 3600 / math.Pow(10, k.with(1).between(-1.5, 0.5))
-	n := k.with(2).eventCount(seconds(g.t-g.board.installedAt), interval)
+	interval := 3600 / math.Pow(10, k.child(1).between(-1.5, 0.5))
+	n := k.child(2).eventCount(seconds(g.t-g.board.installedAt), interval)
 	if sinceLoad {
-		n -= k.with(2).eventCount(seconds(max(g.driver.loaded, g.board.installedAt)-g.board.installedAt), interval)
+		n -= k.child(2).eventCount(seconds(max(g.driver.loadedAt, g.board.installedAt)-g.board.installedAt), interval)
 	}
 	return n
 }
 
-func (g *reading) doubleBit(sinceLoad bool, location string) float64 {
+func (g *gpuReading) doubleBitErrors(sinceLoad bool, location string) float64 {
 	if location != "DEV" {
 		return 0
 	}
 	if !sinceLoad {
-		return g.remapped
+		return g.remappedRows
 	}
 	return boolToFloat(g.failure.active(g.t) && g.failure.Kind == memoryError)
 }
 
-// banks returns the number of memory banks at the given spare row level.
-func (g *reading) banks(level int) float64 {
-	used := g.remapped + g.correctableRows()
+// banksWithSpareRows counts the memory banks by how many spare rows they have left, from level 0 (all) to 4 (none).
+func (g *gpuReading) banksWithSpareRows(level int) float64 {
+	used := g.remappedRows + g.correctableRows()
 	low := boolToFloat(used >= 8)
 	high := min(used, 4)
 	switch level {
@@ -669,29 +669,29 @@ func (g *reading) banks(level int) float64 {
 	}
 }
 
-// linkErrors counts NVLink errors since the driver was loaded. They occur on a few faulty boards and during link
-// failures. Lane -1 sums all lanes.
-func (g *reading) linkErrors(kind, lane int) float64 {
-	k := g.board.key.with(13)
-	bad := k.unit() < 0.004
+// linkErrors counts NVLink errors of one kind since the driver was loaded. They occur on a few faulty boards and during
+// link failures, always on a single lane.
+func (g *gpuReading) linkErrors(kind, lane int) float64 {
+	k := g.board.key.child(13)
+	faultyBoard := k.uniform() < 0.004
 	failing := g.failure.active(g.t) && g.failure.Kind == linkError
-	if !bad && !failing {
+	if !faultyBoard && !failing {
 		return 0
 	}
-	worst := k.with(1).pick(18)
-	if lane >= 0 && lane != worst {
+	faultyLane := k.child(1).pick(nvlinkLanes)
+	if lane != allLanes && lane != faultyLane {
 		return 0
 	}
-	if kind != 2 && !failing {
+	if kind != replayErrors && !failing {
 		return 0
 	}
 	n := 0.0
-	if bad {
-		rate := math.Pow(10, k.with(2).between(0, 3))
-		n = k.with(3).eventCount(seconds(g.t-g.driver.loaded), 3600/rate)
+	if faultyBoard {
+		rate := math.Pow(10, k.child(2).between(0, 3))
+		n = k.child(3).eventCount(seconds(g.t-g.driver.loadedAt), 3600/rate)
 	}
 	if failing {
-		n += g.failure.key.with(uint64(50+kind)).eventCount(seconds(g.t-g.failure.At), 3600/400.0)
+		n += g.failure.key.child(uint64(50+kind)).eventCount(seconds(g.t-g.failure.At), 3600/400.0)
 	}
 	return n
 }
@@ -753,8 +753,8 @@ var clockEvents = [...]struct {
 // peerStates maps DCGM_EXP_P2P_STATUS values to the link_status label.
 var peerStates = [...]string{"OK", "ChipsetNotSupported", "TopologyNotSupported", "DisabledByRegKey", "NotSupported"}
 
-// peerMissing is the index in peerStates for a link that is absent or down.
-const peerMissing = 4
+// peerNotSupported is the index in peerStates for a link that is absent or down.
+const peerNotSupported = 4
 
 // healthWatches are the subsystems of DCGM_EXP_GPU_HEALTH_STATUS.
 var healthWatches = [...]string{

@@ -78,7 +78,7 @@ func TestProfileSubset(t *testing.T) {
 	}
 	c := DefaultConfig()
 	c.Metrics = subset
-	if _, err := New(c); err == nil || !strings.Contains(err.Error(), "has 1 of the 2 metrics") {
+	if _, err := New(c); err == nil || !strings.Contains(err.Error(), "has only 1 of the 2 metrics") {
 		t.Errorf("metric outside the profile: got error %v", err)
 	}
 }
@@ -86,7 +86,7 @@ func TestProfileSubset(t *testing.T) {
 func TestProfileMetricNames(t *testing.T) {
 	defaults, all := h100Names()
 	if len(defaults) != 25 || len(all) != 147 {
-		t.Fatalf("the expected lists have %d and %d names", len(defaults), len(all))
+		t.Fatalf("the expected lists have %d and %d names, want 25 and 147", len(defaults), len(all))
 	}
 	for p, want := range map[Profile][]string{Default25: defaults, H100Full: all} {
 		f := testFleet(t, func(c *Config) { c.Profile = p })
@@ -96,7 +96,7 @@ func TestProfileMetricNames(t *testing.T) {
 		if !slices.Equal(got, want) {
 			t.Errorf("%s: got %v, want %v", p, got, want)
 		}
-		// Every GPU of a plain node exposes each name once.
+		// The first node has neither MIG nor time slicing, so each of its GPUs exposes each metric once.
 		perGPU := map[string]int{}
 		c := collect(f, NodeTarget, testTime, testTime+15*second)
 		for _, k := range c.order {
@@ -239,7 +239,7 @@ func TestTimeSlicesMatchDevice(t *testing.T) {
 	for id, vs := range slices {
 		for _, v := range vs {
 			if v != device[id] {
-				t.Errorf("%s: a slice shows %v, the device %v", id, v, device[id])
+				t.Errorf("%s: time slice reports %v, want the device's value %v", id, v, device[id])
 			}
 		}
 		if len(vs) < 2 || len(vs) > 4 {
@@ -320,7 +320,7 @@ func TestEnergyMatchesPower(t *testing.T) {
 				continue
 			}
 			integral += (ps[i].v + ps[i-1].v) / 2 * seconds(es[i].t-es[i-1].t)
-			if i-from == 240*4 { // four hours
+			if i-from == 240*4 { // four hours of 15 s scrapes
 				got := (es[i].v - es[from].v) / 1000
 				if math.Abs(got-integral) > 0.02*integral {
 					t.Errorf("%s from %d to %d: energy grew by %.0f J, want %.0f J (%.1f%%)",
@@ -335,7 +335,7 @@ func TestEnergyMatchesPower(t *testing.T) {
 		t.Errorf("only %d four-hour ranges were checked", checked)
 	}
 	if resets > len(energy)*3 {
-		t.Errorf("%d resets of %d GPUs in 21 hours", resets, len(energy))
+		t.Errorf("got %d energy resets on %d GPUs in 21 hours, want at most 3 per GPU", resets, len(energy))
 	}
 }
 
@@ -349,18 +349,18 @@ func TestCounterResets(t *testing.T) {
 	// Cover one failure and repair of each kind, and a driver upgrade.
 	seen := map[FailureKind]bool{}
 	resets := 0
-	for _, x := range f.Failures(testTime, testTime+60*day) {
-		if seen[x.Kind] || x.Until-x.At > 13*hour {
+	for _, failure := range f.Failures(testTime, testTime+60*day) {
+		if seen[failure.Kind] || failure.Until-failure.At > 13*hour {
 			continue
 		}
-		seen[x.Kind] = true
-		resets += checkResets(t, f, f.node(x.Node), x.At-hour, x.Until+2*hour)
+		seen[failure.Kind] = true
+		resets += checkResets(t, f, f.node(failure.Node), failure.At-hour, failure.Until+2*hour)
 	}
 	if len(seen) < 7 {
 		t.Errorf("got %d failure kinds, want at least 7", len(seen))
 	}
 	n := &f.nodes[0]
-	upgrade := f.driverUpgrade(n, f.upgradesBefore(n, testTime))
+	upgrade := f.driverUpgradeTime(n, f.upgradesBefore(n, testTime))
 	resets += checkResets(t, f, n, upgrade-hour, upgrade+hour)
 	if resets < 50 {
 		t.Errorf("got %d counter resets, want at least 50", resets)
@@ -375,9 +375,9 @@ func checkResets(t *testing.T, f *Fleet, n *gpuNode, from, to int64) (resets int
 	loads := map[int64]bool{}
 	for at := from; at < to; at += minute {
 		d, _ := f.driverAt(n, at)
-		loads[d.loaded] = true
+		loads[d.loadedAt] = true
 	}
-	for _, m := range f.metrics.old {
+	for _, m := range f.metrics.v48 {
 		if m.kind != counter || m.class == classNoisy {
 			continue
 		}
@@ -437,7 +437,7 @@ func TestInvalidValueRates(t *testing.T) {
 			}
 			total++
 			switch {
-			case p.v == 9223372036854775808,
+			case p.v == 9223372036854775808, // DCGM's sentinels for int64, double and int32 fields
 				p.v >= 140737488355328 && p.v <= 140737488355331,
 				p.v >= 2147483632 && p.v <= 2147483635:
 				blanks++
@@ -473,15 +473,15 @@ func TestJobChurn(t *testing.T) {
 			gpuDays += gpus * days
 			for at := testTime; at < testTime+days*day; {
 				j := f.jobAt(n, u, at)
-				if at < j.start || at >= j.end || j.alloc < j.start || j.alloc >= j.end {
-					t.Fatalf("job %d..%d..%d at %d", j.start, j.alloc, j.end, at)
+				if at < j.start || at >= j.end || j.allocatedAt < j.start || j.allocatedAt >= j.end {
+					t.Fatalf("invalid job at %d: starts at %d, allocated at %d, ends at %d", at, j.start, j.allocatedAt, j.end)
 				}
 				if j.kind != jobNone {
 					changes += 2 * int(gpus) // once at allocation and once at release
 					weights = append(weights, gpus)
-					hours = append(hours, float64(j.end-j.alloc)/float64(hour))
+					hours = append(hours, float64(j.end-j.allocatedAt)/float64(hour))
 					if n.role == roleTraining {
-						sizes[j.size] = true
+						sizes[j.numGPUs] = true
 					}
 				}
 				at = j.end
@@ -531,7 +531,7 @@ func TestMultiNodeJob(t *testing.T) {
 	for at := testTime; at < testTime+30*day; at += 6 * hour {
 		for i := range f.nodes {
 			j := f.jobAt(&f.nodes[i], 0, at)
-			for local := j.lo; local < j.lo+j.n; local++ {
+			for local := j.firstUnit; local < j.firstUnit+j.numUnits; local++ {
 				if o := f.jobAt(&f.nodes[local], 0, at); o.key != j.key || o.name != j.name || o.end != j.end {
 					t.Fatalf("nodes %d and %d should share a job, got %s and %s", i, local, j.name, o.name)
 				}
@@ -562,11 +562,11 @@ func TestStaleMarkers(t *testing.T) {
 				continue
 			}
 			if i > 0 && p.t-ps[i-1].t > 16*second && !value.IsStaleNaN(ps[i-1].v) {
-				t.Errorf("%s: a gap from %d to %d without a marker", series.LabelBytes(k), ps[i-1].t, p.t)
+				t.Errorf("%s: gap from %d to %d without a stale marker", series.LabelBytes(k), ps[i-1].t, p.t)
 			}
 		}
 		if last := ps[len(ps)-1]; last.t < testTime+80*minute-20*second && !value.IsStaleNaN(last.v) {
-			t.Errorf("%s ends at %d without a marker", series.LabelBytes(k), last.t)
+			t.Errorf("%s ends at %d without a stale marker", series.LabelBytes(k), last.t)
 		}
 		if t.Failed() {
 			return
@@ -589,7 +589,7 @@ func TestMIGInstanceIDReuse(t *testing.T) {
 		perGPU := map[string]int{}
 		power := map[string]map[float64]bool{}
 		for _, g := range src.groups() {
-			ls := series.LabelBytes(append(append(slices.Clone(g.head), g.lines[0].name...), g.tail...))
+			ls := series.LabelBytes(append(append(slices.Clone(g.head), g.plain[0].encodedName...), g.tail...))
 			gpu, id, profile := string(ls.Get("gpu")), string(ls.Get("GPU_I_ID")), string(ls.Get("GPU_I_PROFILE"))
 			k := gpu + "/" + id
 			if profiles[k] == nil {
@@ -598,10 +598,10 @@ func TestMIGInstanceIDReuse(t *testing.T) {
 			profiles[k][profile] = true
 			perGPU[gpu+" "+profile]++
 			for i := range g.len() {
-				if g.line(i).metric == "DCGM_FI_DEV_GPU_UTIL" {
+				if g.series(i).metric == "DCGM_FI_DEV_GPU_UTIL" {
 					t.Fatal("a MIG instance has GPU_UTIL")
 				}
-				if g.line(i).metric == "DCGM_FI_DEV_POWER_USAGE" {
+				if g.series(i).metric == "DCGM_FI_DEV_POWER_USAGE" {
 					if power[gpu] == nil {
 						power[gpu] = map[float64]bool{}
 					}
@@ -631,29 +631,30 @@ func TestMIGInstanceIDReuse(t *testing.T) {
 	}
 }
 
-// withFailure runs check in a subtest, on the first suitable failure of the given kind.
-func withFailure(t *testing.T, kind FailureKind, check func(t *testing.T, f *Fleet, tg *Target, x Failure)) {
+// withFailure runs check in a subtest. It picks a failure of the given kind on a busy GPU, far from any other reboot.
+func withFailure(t *testing.T, kind FailureKind, check func(t *testing.T, f *Fleet, tg *Target, failure Failure)) {
 	t.Run(kind.String(), func(t *testing.T) {
 		f := testFleet(t, func(c *Config) {
 			c.Nodes, c.Profile, c.EXP, c.Failures, c.MIG = 200, H100Full, true, 10, 0
 			c.Cooling, c.Training, c.VLLM = false, false, false
 		})
-		for _, x := range f.Failures(testTime, testTime+60*day) {
-			if x.Kind != kind {
+		for _, failure := range f.Failures(testTime, testTime+60*day) {
+			if failure.Kind != kind {
 				continue
 			}
-			n := f.node(x.Node)
-			j := f.jobAt(n, max(x.GPU, 0), x.At)
-			if j.kind != jobTraining || x.At-j.alloc < hour || j.end-x.At < 3*hour || x.Until-x.At < 40*minute {
+			n := f.node(failure.Node)
+			j := f.jobAt(n, max(failure.GPU, 0), failure.At)
+			if j.kind != jobTraining || failure.At-j.allocatedAt < hour || j.end-failure.At < 3*hour ||
+				failure.Until-failure.At < 40*minute {
 				continue // Signatures are clearest on a busy GPU.
 			}
-			if d, _ := f.driverAt(n, x.At); x.At-d.loaded < hour {
+			if d, _ := f.driverAt(n, failure.At); failure.At-d.loadedAt < hour {
 				continue
 			}
-			if u := f.driverUpgrade(n, f.upgradesBefore(n, x.At)); u < x.Until+hour {
+			if u := f.driverUpgradeTime(n, f.upgradesBefore(n, failure.At)); u < failure.Until+hour {
 				continue
 			}
-			check(t, f, f.target("/node/"+x.Node+"/metrics"), x)
+			check(t, f, f.target("/node/"+failure.Node+"/metrics"), failure)
 			return
 		}
 		t.Fatal("no suitable failure found")
@@ -706,24 +707,24 @@ func TestFailureSignatures(t *testing.T) {
 		})
 		return ups
 	}
-	withFailure(t, offTheBus, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
-		c := scrapeRange(f, tg, x.At-30*minute, x.At+20*minute)
-		before, after := splitValues(c, "DCGM_FI_DEV_GPU_TEMP", x.GPU, x.At+minute)
+	withFailure(t, offTheBus, func(t *testing.T, f *Fleet, tg *Target, failure Failure) {
+		c := scrapeRange(f, tg, failure.At-30*minute, failure.At+20*minute)
+		before, after := splitValues(c, "DCGM_FI_DEV_GPU_TEMP", failure.GPU, failure.At+minute)
 		if len(before) == 0 || len(after) != 0 {
-			t.Errorf("the GPU has %d samples before and %d after", len(before), len(after))
+			t.Errorf("got %d samples before the failure and %d after, want samples only before", len(before), len(after))
 		}
-		if _, after := splitValues(c, "DCGM_FI_DEV_GPU_TEMP", (x.GPU+1)%8, x.At+minute); len(after) < 70 {
+		if _, after := splitValues(c, "DCGM_FI_DEV_GPU_TEMP", (failure.GPU+1)%8, failure.At+minute); len(after) < 70 {
 			t.Errorf("neighboring GPU has only %d samples after the failure", len(after))
 		}
 		if slices.Contains(up(c), 0) {
-			t.Error("up is 0")
+			t.Error("up dropped to 0, but the target should stay up")
 		}
 		var early, late []float64
 		c.each("scrape_duration_seconds", func(_ series.LabelBytes, ps []point) {
 			for _, p := range ps {
-				if p.t < x.At-11*minute {
+				if p.t < failure.At-11*minute {
 					early = append(early, p.v)
-				} else if p.t < x.At {
+				} else if p.t < failure.At {
 					late = append(late, p.v)
 				}
 			}
@@ -732,45 +733,45 @@ func TestFailureSignatures(t *testing.T) {
 			t.Errorf("scrape duration went from %v s to %v s, want a 4x slowdown", mean(early), mean(late))
 		}
 	})
-	withFailure(t, memoryError, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
-		c := scrapeRange(f, tg, x.At-20*minute, x.Until+20*minute)
-		before, after := splitValues(c, "DCGM_FI_DEV_UNCORRECTABLE_REMAPPED_ROWS", x.GPU, x.At+minute)
+	withFailure(t, memoryError, func(t *testing.T, f *Fleet, tg *Target, failure Failure) {
+		c := scrapeRange(f, tg, failure.At-20*minute, failure.Until+20*minute)
+		before, after := splitValues(c, "DCGM_FI_DEV_UNCORRECTABLE_REMAPPED_ROWS", failure.GPU, failure.At+minute)
 		if after[len(after)-1] != before[0]+1 {
 			t.Errorf("remapped rows go from %v to %v, want one more", before[0], after[len(after)-1])
 		}
-		code := 0
+		foundCode, foundEvent := false, false
 		c.each("DCGM_FI_DEV_XID_ERRORS", func(ls series.LabelBytes, ps []point) {
-			if string(ls.Get("gpu")) == strconv.Itoa(x.GPU) && string(ls.Get("err_code")) == strconv.Itoa(x.XID) &&
-				ps[0].v == float64(x.XID) {
-				code++
+			if string(ls.Get("gpu")) == strconv.Itoa(failure.GPU) && string(ls.Get("err_code")) == strconv.Itoa(failure.XID) &&
+				ps[0].v == float64(failure.XID) {
+				foundCode = true
 			}
 		})
-		if code == 0 {
-			t.Errorf("no XID_ERRORS series with err_code %d", x.XID)
+		if !foundCode {
+			t.Errorf("no XID_ERRORS series with err_code %d", failure.XID)
 		}
-		_, after = splitValues(c, "DCGM_FI_DEV_XID_ERRORS", x.GPU, x.Until+rebootDuration+minute)
+		_, after = splitValues(c, "DCGM_FI_DEV_XID_ERRORS", failure.GPU, failure.Until+rebootDuration+minute)
 		if len(after) == 0 || slices.Max(after) != 0 {
 			t.Errorf("after the repair XID_ERRORS is %v, want 0", after)
 		}
 		c.each("DCGM_EXP_XID_ERRORS_COUNT", func(ls series.LabelBytes, ps []point) {
-			if string(ls.Get("gpu")) == strconv.Itoa(x.GPU) && ls.Get("xid") != nil {
-				code = -1
+			if string(ls.Get("gpu")) == strconv.Itoa(failure.GPU) && ls.Get("xid") != nil {
+				foundEvent = true
 				if n := len(ps); n < 15 || n > 25 || !value.IsStaleNaN(ps[n-1].v) {
 					t.Errorf("the event series has %d samples, want five minutes and a stale marker", n)
 				}
 			}
 		})
-		if code != -1 {
-			t.Error("no DCGM_EXP_XID_ERRORS_COUNT series with a label xid")
+		if !foundEvent {
+			t.Error("no DCGM_EXP_XID_ERRORS_COUNT series with an xid label")
 		}
 	})
-	withFailure(t, overheating, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
-		c := scrapeRange(f, tg, x.At-20*minute, min(x.Until, x.At+50*minute))
-		before, after := splitValues(c, "DCGM_FI_DEV_MEMORY_TEMP", x.GPU, x.At)
+	withFailure(t, overheating, func(t *testing.T, f *Fleet, tg *Target, failure Failure) {
+		c := scrapeRange(f, tg, failure.At-20*minute, min(failure.Until, failure.At+50*minute))
+		before, after := splitValues(c, "DCGM_FI_DEV_MEMORY_TEMP", failure.GPU, failure.At)
 		if hot := slices.Max(after); hot < 95 || hot <= slices.Max(before) {
-			t.Errorf("memory temperature goes from %v to %v", slices.Max(before), hot)
+			t.Errorf("memory temperature went from %v to %v, want a rise to at least 95", slices.Max(before), hot)
 		}
-		_, after = splitValues(c, "DCGM_FI_DEV_THERMAL_VIOLATION", x.GPU, x.At)
+		_, after = splitValues(c, "DCGM_FI_DEV_THERMAL_VIOLATION", failure.GPU, failure.At)
 		if after[len(after)-1] <= after[0] {
 			t.Error("thermal violation counter did not increase")
 		}
@@ -781,57 +782,58 @@ func TestFailureSignatures(t *testing.T) {
 		if !events["sw_thermal"] || !events["hw_thermal"] || !events["hw_slowdown"] {
 			t.Errorf("missing thermal clock events, got %v", events)
 		}
-		if _, codes := splitValues(c, "DCGM_FI_DEV_XID_ERRORS", x.GPU, x.At); slices.Max(codes) > 43 {
+		// XIDs up to 43 are caused by applications, and can occur at any time.
+		if _, codes := splitValues(c, "DCGM_FI_DEV_XID_ERRORS", failure.GPU, failure.At); slices.Max(codes) > 43 {
 			t.Errorf("unexpected XID %v", slices.Max(codes))
 		}
 	})
-	withFailure(t, linkError, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
-		c := scrapeRange(f, tg, x.At-30*minute, min(x.Until, x.At+30*minute))
-		before, after := splitValues(c, "DCGM_FI_DEV_NVLINK_BANDWIDTH_TOTAL", x.GPU, x.At+minute)
+	withFailure(t, linkError, func(t *testing.T, f *Fleet, tg *Target, failure Failure) {
+		c := scrapeRange(f, tg, failure.At-30*minute, min(failure.Until, failure.At+30*minute))
+		before, after := splitValues(c, "DCGM_FI_DEV_NVLINK_BANDWIDTH_TOTAL", failure.GPU, failure.At+minute)
 		if r := mean(after) / mean(before); r > 0.75 {
-			t.Errorf("bandwidth falls to %.2f of before, want about half", r)
+			t.Errorf("bandwidth fell to %.2f of its previous value, want about half", r)
 		}
-		_, after = splitValues(c, "DCGM_FI_DEV_NVLINK_REPLAY_ERROR_COUNT_TOTAL", x.GPU, x.At+minute)
+		_, after = splitValues(c, "DCGM_FI_DEV_NVLINK_REPLAY_ERROR_COUNT_TOTAL", failure.GPU, failure.At+minute)
 		if after[len(after)-1] == 0 {
-			t.Error("no replays are counted")
+			t.Error("NVLink replay counter did not increase")
 		}
 	})
-	withFailure(t, firmwareHang, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
-		c := scrapeRange(f, tg, x.At-20*minute, x.At+30*minute)
-		_, after := splitValues(c, "DCGM_FI_DEV_POWER_USAGE", x.GPU, x.At+minute)
+	withFailure(t, firmwareHang, func(t *testing.T, f *Fleet, tg *Target, failure Failure) {
+		c := scrapeRange(f, tg, failure.At-20*minute, failure.At+30*minute)
+		_, after := splitValues(c, "DCGM_FI_DEV_POWER_USAGE", failure.GPU, failure.At+minute)
 		if len(after) < 100 || slices.Max(after) != slices.Min(after) {
 			t.Errorf("power ranges from %v to %v, want constant", slices.Min(after), slices.Max(after))
 		}
-		_, other := splitValues(c, "DCGM_FI_DEV_POWER_USAGE", (x.GPU+1)%8, x.At+minute)
+		_, other := splitValues(c, "DCGM_FI_DEV_POWER_USAGE", (failure.GPU+1)%8, failure.At+minute)
 		if slices.Max(other) == slices.Min(other) {
 			t.Error("neighboring GPU is also frozen")
 		}
 	})
-	withFailure(t, nodeDown, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
-		c := scrapeRange(f, tg, x.At-5*minute, x.At+5*minute)
+	withFailure(t, nodeDown, func(t *testing.T, f *Fleet, tg *Target, failure Failure) {
+		c := scrapeRange(f, tg, failure.At-5*minute, failure.At+5*minute)
 		ups := up(c)
 		if ups[0] != 1 || ups[len(ups)-1] != 0 {
-			t.Errorf("up goes from %v to %v", ups[0], ups[len(ups)-1])
+			t.Errorf("up went from %v to %v, want 1 to 0", ups[0], ups[len(ups)-1])
 		}
-		if _, after := splitValues(c, "DCGM_FI_DEV_GPU_TEMP", 0, x.At+minute); len(after) != 0 {
+		if _, after := splitValues(c, "DCGM_FI_DEV_GPU_TEMP", 0, failure.At+minute); len(after) != 0 {
 			t.Errorf("got %d samples after the failure, want none", len(after))
 		}
 	})
-	withFailure(t, hostEngineHang, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
-		c := scrapeRange(f, tg, x.At-5*minute, x.At+20*minute)
+	withFailure(t, hostEngineHang, func(t *testing.T, f *Fleet, tg *Target, failure Failure) {
+		c := scrapeRange(f, tg, failure.At-5*minute, failure.At+20*minute)
 		if slices.Contains(up(c), 0) {
-			t.Error("up is 0")
+			t.Error("up dropped to 0, but the target should stay up")
 		}
 		for gpu := range 8 {
-			_, after := splitValues(c, "DCGM_FI_DEV_POWER_USAGE", gpu, x.At+minute)
+			_, after := splitValues(c, "DCGM_FI_DEV_POWER_USAGE", gpu, failure.At+minute)
 			if len(after) < 70 || slices.Max(after) != slices.Min(after) {
 				t.Errorf("GPU %d: want at least 70 constant power samples, got %d samples", gpu, len(after))
 			}
 		}
 	})
-	withFailure(t, narrowLink, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
-		c := scrapeRange(f, tg, x.At-30*minute, x.At+30*minute)
-		before, after := splitValues(c, "DCGM_FI_DEV_PCIE_LINK_WIDTH", x.GPU, x.At+minute)
+	withFailure(t, narrowLink, func(t *testing.T, f *Fleet, tg *Target, failure Failure) {
+		c := scrapeRange(f, tg, failure.At-30*minute, failure.At+30*minute)
+		before, after := splitValues(c, "DCGM_FI_DEV_PCIE_LINK_WIDTH", failure.GPU, failure.At+minute)
 		if before[0] != 16 || after[0] != 8 {
 			t.Errorf("link width went from %v to %v, want 16 to 8", before[0], after[0])
 		}
@@ -846,21 +848,21 @@ func TestCoolantLoss(t *testing.T) {
 		r := &f.racks[i]
 		first := floorDiv(testTime-epoch, coolantPeriod)
 		for period := first; period < first+4; period++ {
-			x := r.coolantLossIn(period)
-			if x == nil {
+			loss := r.coolantLossIn(period)
+			if loss == nil {
 				continue
 			}
-			at := x.At + 7*minute
+			at := loss.At + 7*minute
 			tg := f.target("/cdu/" + r.name + "/metrics")
-			c := scrapeRange(f, tg, x.At-3*minute, at+minute)
+			c := scrapeRange(f, tg, loss.At-3*minute, at+minute)
 			c.each("coolant_flow_liters_per_minute", func(_ series.LabelBytes, ps []point) {
 				if first, last := ps[0].v, ps[len(ps)-1].v; last > 0.6*first {
-					t.Errorf("flow goes from %v to %v l/min, want a loss of half", first, last)
+					t.Errorf("flow went from %v to %v L/min, want it to drop by about half", first, last)
 				}
 			})
 			hotter := 0
 			for _, n := range r.nodes {
-				c := scrapeRange(f, f.target("/node/"+n.name+"/metrics"), x.At-3*minute, at+minute)
+				c := scrapeRange(f, f.target("/node/"+n.name+"/metrics"), loss.At-3*minute, at+minute)
 				for gpu := range 8 {
 					before, after := splitValues(c, "DCGM_FI_DEV_GPU_TEMP", gpu, at)
 					if len(before) > 0 && len(after) > 0 && after[len(after)-1] > before[0]+8 {
@@ -869,7 +871,7 @@ func TestCoolantLoss(t *testing.T) {
 				}
 			}
 			if hotter < 12 {
-				t.Errorf("%d GPUs of %d got hotter", hotter, 8*len(r.nodes))
+				t.Errorf("%d of %d GPUs got hotter, want at least 12", hotter, 8*len(r.nodes))
 			}
 			return
 		}
@@ -888,14 +890,14 @@ func TestFailureRate(t *testing.T) {
 	for _, x := range f.Failures(testTime, testTime+days*day) {
 		byNode[x.Node]++
 	}
-	lemons := 0
+	proneFailures := 0
 	for i := range f.nodes {
-		if f.nodes[i].lemon {
-			lemons += byNode[f.nodes[i].name]
+		if f.nodes[i].failureProne {
+			proneFailures += byNode[f.nodes[i].name]
 		}
 	}
-	if share := float64(lemons) / float64(n); share < 0.2 || share > 0.5 {
-		t.Errorf("lemons have %.0f%% of failures, want about a third", 100*share)
+	if share := float64(proneFailures) / float64(n); share < 0.2 || share > 0.5 {
+		t.Errorf("failure-prone nodes had %.0f%% of failures, want about a third", 100*share)
 	}
 }
 
@@ -943,13 +945,13 @@ func TestHAPairOutages(t *testing.T) {
 		case gap > 9*minute && gap < 12*minute:
 			down++
 		case gap > 61*second:
-			t.Fatalf("a gap of %d ms", gap)
+			t.Fatalf("unexpected gap of %d ms between scrapes", gap)
 		}
 		last = at
 		offsets[at%15000] = true
 		maxDelay = max(maxDelay, s.SentAt()-at)
 		if s.SentAt() < at {
-			t.Fatalf("the scrape at %d is sent at %d", at, s.SentAt())
+			t.Fatalf("scrape at %d is sent earlier, at %d", at, s.SentAt())
 		}
 		s.advance() // Only the schedule matters here.
 	}
@@ -960,7 +962,7 @@ func TestHAPairOutages(t *testing.T) {
 		t.Errorf("samples are sent up to %d minutes late, want ten minutes to two hours", maxDelay/minute)
 	}
 	if len(offsets) < down {
-		t.Errorf("%d offsets after %d restarts", len(offsets), down)
+		t.Errorf("got %d distinct scrape offsets after %d restarts, want a new one after each", len(offsets), down)
 	}
 }
 
@@ -969,9 +971,9 @@ func TestExporterUpgradeUnits(t *testing.T) {
 		c.Nodes, c.Failures, c.UpgradeAt, c.MIG = 4, 0, time.UnixMilli(testTime-day), 0
 	})
 	n := &f.nodes[0]
-	at := f.cfg.UpgradeAt.UnixMilli() + int64(n.key.with(26).unit()*float64(14*day))
+	at := f.exporterUpgradeTime(n)
 	c := scrapeRange(f, f.target("/node/"+n.name+"/metrics"), at-3*minute, at+3*minute)
-	for _, x := range []struct {
+	for _, tc := range []struct {
 		old, renamed string
 		factor       float64
 	}{
@@ -979,15 +981,15 @@ func TestExporterUpgradeUnits(t *testing.T) {
 		{"DCGM_FI_DEV_FB_RESERVED", "DCGM_FI_DEV_FB_RESERVED_BYTES", 1048576},
 		{"DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", "DCGM_FI_DEV_GPU_ENERGY_JOULES_TOTAL", 1e-3},
 	} {
-		before, none := splitValues(c, x.old, 0, at)
-		newBefore, after := splitValues(c, x.renamed, 0, at)
-		if len(none) != 0 || len(newBefore) != 0 || len(before) == 0 || len(after) == 0 {
+		before, oldAfter := splitValues(c, tc.old, 0, at)
+		newBefore, after := splitValues(c, tc.renamed, 0, at)
+		if len(oldAfter) != 0 || len(newBefore) != 0 || len(before) == 0 || len(after) == 0 {
 			t.Fatalf("%s has %d samples before and %d after, %s has %d and %d",
-				x.old, len(before), len(none), x.renamed, len(newBefore), len(after))
+				tc.old, len(before), len(oldAfter), tc.renamed, len(newBefore), len(after))
 		}
-		if r := after[0] / before[len(before)-1] / x.factor; r < 0.99 || r > 1.01 {
+		if r := after[0] / before[len(before)-1] / tc.factor; r < 0.99 || r > 1.01 {
 			t.Errorf("%s ends at %v, %s begins at %v: want a factor of %v",
-				x.old, before[len(before)-1], x.renamed, after[0], x.factor)
+				tc.old, before[len(before)-1], tc.renamed, after[0], tc.factor)
 		}
 	}
 	c.each("DCGM_FI_DEV_MEMORY_CLOCK_HERTZ", func(ls series.LabelBytes, _ []point) {
@@ -1034,7 +1036,7 @@ func TestHistogramsAreCumulative(t *testing.T) {
 		for i := range set {
 			for j, p := range set[i].ps {
 				if i > 0 && p.v < set[i-1].ps[j].v {
-					t.Fatalf("%s: bucket %v has %v, the one below %v", id, set[i].le, p.v, set[i-1].ps[j].v)
+					t.Fatalf("%s: bucket %v has count %v, less than the previous bucket's %v", id, set[i].le, p.v, set[i-1].ps[j].v)
 				}
 				if j > 0 && p.v < set[i].ps[j-1].v {
 					t.Fatalf("%s: bucket %v decreased", id, set[i].le)
@@ -1048,7 +1050,7 @@ func TestHistogramsAreCumulative(t *testing.T) {
 			}
 		}
 		if strings.HasPrefix(id, "vllm:time_to_first_token_seconds") && len(set) != 23 {
-			t.Errorf("TTFT has %d buckets, want 22 and +Inf", len(set))
+			t.Errorf("time to first token has %d buckets, want 22 and +Inf", len(set))
 		}
 	}
 	for _, k := range c.order {
@@ -1065,7 +1067,7 @@ func TestHistogramsAreCumulative(t *testing.T) {
 	if c.exemplars == 0 {
 		t.Error("no exemplars")
 	}
-	if train.native == 0 {
+	if train.histograms == 0 {
 		t.Error("no native histograms")
 	}
 }

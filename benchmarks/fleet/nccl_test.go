@@ -28,7 +28,7 @@ func trainingAt(t *testing.T, f *Fleet, at, length int64) (*Target, *job) {
 			continue
 		}
 		j := f.jobAt(tg.node, 0, at)
-		if j.kind == jobTraining && at > j.alloc+j.loadTime+ncclInterval && at+length < j.end {
+		if j.kind == jobTraining && at > j.readyAt()+ncclInterval && at+length < j.end {
 			return tg, j
 		}
 	}
@@ -49,7 +49,7 @@ func TestNCCLLabels(t *testing.T) {
 		require.Equal(t, sorted, got)
 		require.Regexp(t, `^0x[0-9a-f]{14}$`, string(ls.Get("comm_id")))
 		require.Regexp(t, `^\d+\.\d\d[MG]B$`, string(ls.Get("message_size")))
-		require.Equal(t, strconv.Itoa(j.size), string(ls.Get("n_ranks")))
+		require.Equal(t, strconv.Itoa(j.numGPUs), string(ls.Get("n_ranks")))
 		at, err := time.Parse(time.RFC3339, string(ls.Get("timestamp")))
 		require.NoError(t, err)
 		require.Less(t, at.UnixMilli(), testTime+15*second)
@@ -75,7 +75,7 @@ func TestNCCLChurn(t *testing.T) {
 			require.Equal(t, ps[0].v, p.v, "%s: value changed at sample %d", ls, i)
 		}
 		if last := ps[len(ps)-1]; last.t < testTime+length-15*second {
-			require.True(t, value.IsStaleNaN(last.v), "%s ends without a marker", ls)
+			require.True(t, value.IsStaleNaN(last.v), "%s ends without a stale marker", ls)
 		}
 	}
 	// Ranks dump every 30 s, except during checkpoints.
@@ -85,20 +85,21 @@ func TestNCCLChurn(t *testing.T) {
 		require.InDelta(t, busy/30, n, 0.03*busy/30+3, "rank %s", rank)
 	}
 	perDay := float64(len(c.order)) / 8 * float64(day) / float64(length)
-	t.Logf("%.0f new series per rank and day, %.1f%% of the time busy", perDay, 100*busy/seconds(length))
-	require.InDelta(t, 3*2880*busy/seconds(length), perDay, 300)
+	t.Logf("%.0f new series per rank per day; busy %.1f%% of the time", perDay, 100*busy/seconds(length))
+	require.InDelta(t, 3*2880*busy/seconds(length), perDay, 300) // 3 series per dump, 2,880 dumps per day
 }
 
 func TestNCCLRanksAgree(t *testing.T) {
 	f := testFleet(t, func(c *Config) { onlyNCCL(c); c.Nodes = 32 })
 	tg, j := trainingAt(t, f, testTime, minute)
-	require.Greater(t, j.n, 1, "the job of %s has one node only", tg.Name)
+	require.Greater(t, j.numUnits, 1, "the job on %s must span several nodes", tg.Name)
 	ranks, collectives := map[string]bool{}, map[string]bool{}
-	for local := j.lo; local < j.lo+j.n; local++ {
-		src := f.target("/nccl/" + f.nodes[local].name + "/metrics").newSource(-1)
+	for local := j.firstUnit; local < j.firstUnit+j.numUnits; local++ {
+		src := f.target("/nccl/" + f.nodes[local].name + "/metrics").newSource(noReplica)
 		require.True(t, src.refresh(testTime))
 		for _, g := range src.groups() {
 			m := labelName.FindAllString(g.text, -1)
+			// All labels but rank (m[2]) and pid (m[4]) describe the collective, and must be equal on every rank.
 			ranks[m[2]] = true
 			collectives[strings.Join([]string{m[0], m[1], m[3], m[5], m[6], m[7], m[8]}, ",")] = true
 			bus, algorithm, duration := g.vals[0], g.vals[1], g.vals[2]
@@ -107,7 +108,7 @@ func TestNCCLRanksAgree(t *testing.T) {
 			require.True(t, duration > 10 && duration < 1e6, "duration %v", duration)
 		}
 	}
-	require.Len(t, ranks, j.size)
+	require.Len(t, ranks, j.numGPUs)
 	require.Len(t, collectives, 1)
 }
 
@@ -128,7 +129,7 @@ func TestNCCLWithoutJob(t *testing.T) {
 				require.Len(t, src.groups(), 8)
 				full++
 			}
-			if j.kind != jobTraining || at < j.alloc+j.loadTime {
+			if j.kind != jobTraining || at < j.readyAt() {
 				require.Empty(t, src.groups())
 				empty++
 			}

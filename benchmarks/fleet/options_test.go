@@ -22,15 +22,15 @@ import (
 
 func TestClockEventSeries(t *testing.T) {
 	f := testFleet(t, func(c *Config) { c.Nodes, c.Failures, c.EXP = 1, 0, true })
-	src := newDCGMSource(f, &f.targets[0], -1)
+	src := f.targets[0].newSource(noReplica).(*dcgmSource)
 	require.True(t, src.refresh(testTime))
-	g, row := &src.gpus[0], src.rows[0][len(src.rows[0])-1]
+	gpu, grp := &src.gpus[0], src.gpuGroups[0][len(src.gpuGroups[0])-1]
 	exposed := func(reasons uint64) (events []string) {
-		g.throttle = reasons
-		src.fillEXP(g, row)
-		for i := range row.len() {
-			if l := row.line(i); l.metric == "DCGM_EXP_CLOCK_EVENTS_COUNT" && !isAbsent(row.vals[i]) {
-				events = append(events, string(series.LabelBytes(l.encoded).Get("clock_event")))
+		gpu.throttleReasons = reasons
+		src.fillEXP(gpu, grp)
+		for i := range grp.len() {
+			if l := grp.series(i); l.metric == "DCGM_EXP_CLOCK_EVENTS_COUNT" && !isAbsent(grp.vals[i]) {
+				events = append(events, string(series.LabelBytes(l.encodedLabels).Get("clock_event")))
 			}
 		}
 		return events
@@ -58,8 +58,8 @@ func TestEventFamilyLabels(t *testing.T) {
 	require.Equal(t, []string{device + "peer_gpu link_status"}, sets["DCGM_EXP_P2P_STATUS"])
 }
 
-// peers returns the P2P status of each GPU pair.
-func peers(c *recorder) map[[2]int]string {
+// p2pStatuses returns the peer-to-peer status of each GPU pair.
+func p2pStatuses(c *recorder) map[[2]int]string {
 	states := map[[2]int]string{}
 	c.each("DCGM_EXP_P2P_STATUS", func(ls series.LabelBytes, ps []point) {
 		gpu, _ := strconv.Atoi(string(ls.Get("gpu")))
@@ -77,21 +77,21 @@ func TestP2PStatus(t *testing.T) {
 		if n.role == roleMIG {
 			want = "NotSupported 4"
 		}
-		states := peers(scrapeRange(f, f.target("/node/"+n.name+"/metrics"), testTime, testTime+15*second))
+		states := p2pStatuses(scrapeRange(f, f.target("/node/"+n.name+"/metrics"), testTime, testTime+15*second))
 		require.Len(t, states, 8*7)
 		for ends, state := range states {
 			require.NotEqual(t, ends[0], ends[1])
 			require.Equal(t, want, state)
 		}
 	}
-	withFailure(t, linkError, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
-		before := peers(scrapeRange(f, tg, x.At-2*minute, x.At-minute))
-		after := peers(scrapeRange(f, tg, x.At+minute, x.At+2*minute))
+	withFailure(t, linkError, func(t *testing.T, f *Fleet, tg *Target, failure Failure) {
+		before := p2pStatuses(scrapeRange(f, tg, failure.At-2*minute, failure.At-minute))
+		after := p2pStatuses(scrapeRange(f, tg, failure.At+minute, failure.At+2*minute))
 		require.Len(t, after, 8*7)
 		for ends, state := range after {
 			want := "OK 0"
 			require.Equal(t, want, before[ends])
-			if ends[0] == x.GPU || ends[1] == x.GPU {
+			if ends[0] == failure.GPU || ends[1] == failure.GPU {
 				want = "NotSupported 4"
 			}
 			require.Equal(t, want, state, "%v", ends)
@@ -109,7 +109,7 @@ func withPowerCaps(c *Config) {
 func TestPowerCapFleetWide(t *testing.T) {
 	f := testFleet(t, withPowerCaps)
 	limit := f.powerCapIn((testTime - epoch) / week)
-	require.Less(t, limit.watts, 585.0)
+	require.Less(t, limit.watts, 585.0, "the cap must be below the power draw of every training job")
 	c := collect(f, "", limit.from-10*minute, limit.from+20*minute)
 	for _, name := range []string{"DCGM_FI_DEV_POWER_MGMT_LIMIT", "DCGM_FI_DEV_ENFORCED_POWER_LIMIT"} {
 		all := byGPU(c, name)
@@ -146,7 +146,7 @@ func TestPowerCapFleetWide(t *testing.T) {
 		event := string(ls.Get("clock_event"))
 		events[event] = max(events[event], ps[len(ps)-1].t)
 	})
-	require.InDelta(t, limit.from+powerBrake, events["hw_power_brake"], float64(31*second))
+	require.InDelta(t, limit.from+powerBrakeDuration, events["hw_power_brake"], float64(31*second))
 	require.Equal(t, events["hw_power_brake"], events["hw_slowdown"])
 	require.Greater(t, events["power_cap"], limit.from+19*minute)
 }
@@ -181,6 +181,7 @@ func TestPowerCapEnergy(t *testing.T) {
 	})
 }
 
+// DCGM reports a missing value as a sentinel, called a blank, that depends on the type of the field.
 func TestBlankValuesByFieldType(t *testing.T) {
 	skipIfShort(t)
 	f := testFleet(t, func(c *Config) {
@@ -206,6 +207,7 @@ func TestBlankValuesByFieldType(t *testing.T) {
 	require.Equal(t, []float64{math.MaxInt64}, blanks("DCGM_FI_DEV_FB_USED"))
 }
 
+// Explicit timestamps from a building management system (BMS) lag the scrape, and a repeated one has the same value.
 func TestBMSTimestamps(t *testing.T) {
 	f := testFleet(t, func(c *Config) {
 		c.Nodes, c.Liquid, c.NoJitter, c.TargetSeries, c.BMSTimestamps = 80, 1, true, false, 0.5
@@ -224,11 +226,11 @@ func TestBMSTimestamps(t *testing.T) {
 				c.each("coolant_flow_liters_per_minute", func(_ series.LabelBytes, ps []point) {
 					timestamped = timestamped || ps[0].t != at
 					lag := at - ps[0].t
-					require.True(t, lag >= 0 && lag < 40*second, "%d ms late", lag)
+					require.True(t, lag >= 0 && lag < 40*second, "timestamp lags the scrape by %d ms", lag)
 					maxLag = max(maxLag, lag)
 					if v, ok := seen[ps[0].t]; ok {
 						repeated++
-						require.Equal(t, v, ps[0].v, "two values at %d", ps[0].t)
+						require.Equal(t, v, ps[0].v, "different values for timestamp %d", ps[0].t)
 					}
 					seen[ps[0].t] = ps[0].v
 				})
@@ -270,7 +272,7 @@ func TestVLLMCreated(t *testing.T) {
 	jobs, _ := f.servingJobs(tg.node, testTime)
 	started := map[string]float64{}
 	for _, j := range jobs {
-		started[j.pod(tg.node.local)] = seconds(j.alloc + j.loadTime)
+		started[j.pod(tg.node.indexInCluster)] = seconds(j.readyAt())
 	}
 	count := 0
 	c := scrapeRange(f, tg, testTime, testTime+15*second)
@@ -312,6 +314,7 @@ func TestVLLMCreated(t *testing.T) {
 	require.Greater(t, counters, 100*len(jobs))
 }
 
+// A driver error (XID) changes the labels of a few series. No other series may get a stale marker.
 func TestXIDPreservesUnrelatedSeries(t *testing.T) {
 	common := []string{
 		"DCGM_FI_DEV_XID_ERRORS", "DCGM_EXP_XID_ERRORS_COUNT",
@@ -321,8 +324,8 @@ func TestXIDPreservesUnrelatedSeries(t *testing.T) {
 		memoryError: common,
 		linkError:   append(slices.Clone(common), "DCGM_EXP_P2P_STATUS"),
 	} {
-		withFailure(t, kind, func(t *testing.T, f *Fleet, tg *Target, x Failure) {
-			c := scrapeRange(f, tg, x.At-3*minute, x.At+10*minute)
+		withFailure(t, kind, func(t *testing.T, f *Fleet, tg *Target, failure Failure) {
+			c := scrapeRange(f, tg, failure.At-3*minute, failure.At+10*minute)
 			stale := 0
 			for _, k := range c.order {
 				ls, ps := series.LabelBytes(k), c.series[k]

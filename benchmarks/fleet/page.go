@@ -6,15 +6,15 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Page is a target's exposition page. It is not safe for concurrent use.
+// Page renders the response of a target's /metrics endpoint. It is not safe for concurrent use.
 type Page struct {
 	target *Target
 	src    source
 	buf    []byte
 }
 
-// NewPage returns the page of tg.
-func (f *Fleet) NewPage(tg *Target) *Page { return &Page{target: tg, src: tg.newSource(-1)} }
+// NewPage returns a Page for the target tg.
+func (f *Fleet) NewPage(tg *Target) *Page { return &Page{target: tg, src: tg.newSource(noReplica)} }
 
 // OpenMetrics reports whether the target supports OpenMetrics. dcgm-exporter does not, because its counters lack the
 // _total suffix.

@@ -8,16 +8,16 @@ type powerCap struct {
 
 var defaultCap = powerCap{watts: powerLimit}
 
-// powerBrake is how long the hardware power brake is engaged at the start of a cap.
-const powerBrake = minute
+// powerBrakeDuration is how long the hardware forces the clocks down at the start of a cap.
+const powerBrakeDuration = minute
 
 // powerCapIn returns the cap in week w since the epoch. It is low enough to throttle training GPUs only.
 func (f *Fleet) powerCapIn(w int64) powerCap {
-	k := f.key.with(7).with(uint64(w))
-	from := epoch + w*week + int64(k.unit()*float64(week-12*hour))
+	k := f.key.child(7).child(uint64(w))
+	from := epoch + w*week + int64(k.uniform()*float64(week-12*hour))
 	return powerCap{
-		span:  span{from, from + int64(k.with(1).between(2, 12)*float64(hour))},
-		watts: [...]float64{480, 500, 520}[k.with(2).pick(3)],
+		span:  span{from, from + int64(k.child(1).between(2, 12)*float64(hour))},
+		watts: [...]float64{480, 500, 520}[k.child(2).pick(3)],
 	}
 }
 

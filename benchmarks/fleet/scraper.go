@@ -31,104 +31,103 @@ type metadataAppender interface {
 // Scraper simulates the Prometheus scrape loop for one target, including scheduling and staleness tracking. It is not
 // safe for concurrent use.
 type Scraper struct {
-	f       *Fleet
-	target  *Target
-	replica int
-	src     source
-	report  *group // up and scrape_* series
-	valid   span   // validity of the report labels
+	fleet       *Fleet
+	target      *Target
+	replica     int
+	src         source
+	report      *group // up and scrape_* series
+	reportValid span   // times for which the labels of report are valid
 
-	slot  int64 // scheduled time of the next scrape
-	next  int64 // slot plus jitter
-	prev  []*group
-	buf   []byte
-	total int
+	scheduledAt int64    // scheduled time of the next scrape
+	nextAt      int64    // scheduledAt plus jitter
+	prevGroups  []*group // groups in the previous scrape
+	buf         []byte   // scratch space for labels
+	appended    int      // samples appended by the current scrape
 
 	metaApp metadataAppender // the current appender, if it accepts metadata
 }
 
-// NewScraper returns the scrape loop of an HA replica (0 or 1) for tg. Scraping starts at from, in Unix milliseconds,
-// but no earlier than a day after Epoch.
+// NewScraper returns the scrape loop for tg in one Prometheus of an HA pair (replica 0 or 1). Scraping starts at from,
+// in Unix milliseconds, but no earlier than a day after Epoch.
 func (f *Fleet) NewScraper(tg *Target, replica int, from int64) *Scraper {
-	s := &Scraper{f: f, target: tg, replica: replica, src: tg.newSource(replica)}
+	s := &Scraper{fleet: f, target: tg, replica: replica, src: tg.newSource(replica)}
 	s.seek(max(from, epoch+day))
 	return s
 }
 
 // At returns the timestamp of the next scrape.
-func (s *Scraper) At() int64 { return s.next }
+func (s *Scraper) At() int64 { return s.nextAt }
 
 // SentAt returns the time at which the next scrape is sent. It is later than At during a network outage.
 func (s *Scraper) SentAt() int64 {
-	if !s.f.cfg.Outages {
-		return s.next
+	if !s.fleet.cfg.Outages {
+		return s.nextAt
 	}
-	if o := s.f.outageAt(s.replica, s.next); o.kind == networkDown && o.contains(s.next) {
+	if o := s.fleet.outageAt(s.replica, s.nextAt); o.kind == networkDown && o.contains(s.nextAt) {
 		return o.to
 	}
-	return s.next
+	return s.nextAt
 }
 
 // Scrape performs the next scrape and returns the number of samples appended.
 func (s *Scraper) Scrape(app Appender) int {
-	n := s.scrapeAt(s.next, app)
+	n := s.scrapeAt(s.nextAt, app)
 	s.advance()
 	return n
 }
 
 func (s *Scraper) seek(t int64) {
-	interval := s.f.cfg.ScrapeInterval.Milliseconds()
+	interval := s.fleet.cfg.ScrapeInterval.Milliseconds()
 	offset := s.offset(t)
-	s.slot = floorDiv(t-offset+interval-1, interval)*interval + offset
+	s.scheduledAt = floorDiv(t-offset+interval-1, interval)*interval + offset
 	s.skipOutage()
 }
 
 func (s *Scraper) advance() {
-	interval := s.f.cfg.ScrapeInterval.Milliseconds()
-	s.slot += interval
+	s.scheduledAt += s.fleet.cfg.ScrapeInterval.Milliseconds()
 	s.skipOutage()
 }
 
 // skipOutage postpones the next scrape while Prometheus is down. A restart changes the scrape offset and resets
 // staleness tracking.
 func (s *Scraper) skipOutage() {
-	interval := s.f.cfg.ScrapeInterval.Milliseconds()
-	for s.f.cfg.Outages {
-		o := s.f.outageAt(s.replica, s.slot)
-		if o.kind != processDown || !o.contains(s.slot) {
+	interval := s.fleet.cfg.ScrapeInterval.Milliseconds()
+	for s.fleet.cfg.Outages {
+		o := s.fleet.outageAt(s.replica, s.scheduledAt)
+		if o.kind != processDown || !o.contains(s.scheduledAt) {
 			break
 		}
 		offset := s.offset(o.to)
-		s.slot = floorDiv(o.to-offset+interval-1, interval)*interval + offset
+		s.scheduledAt = floorDiv(o.to-offset+interval-1, interval)*interval + offset
 		s.resetStaleness()
 	}
-	s.next = s.slot + s.jitter()
+	s.nextAt = s.scheduledAt + s.jitter()
 }
 
 func (s *Scraper) resetStaleness() {
-	for _, g := range s.prev {
+	for _, g := range s.prevGroups {
 		clear(g.sent)
 	}
-	s.prev = nil
+	s.prevGroups = nil
 }
 
 // offset returns the target's offset within the scrape interval, which is constant between restarts.
 func (s *Scraper) offset(t int64) int64 {
-	k := s.target.key.with(1).with(uint64(s.replica))
-	if s.f.cfg.Outages {
-		k = k.with(uint64(s.f.generation(s.replica, t)))
+	k := s.target.key.child(1).child(uint64(s.replica))
+	if s.fleet.cfg.Outages {
+		k = k.child(uint64(s.fleet.restartID(s.replica, t)))
 	}
-	return int64(k.unit() * float64(s.f.cfg.ScrapeInterval.Milliseconds()))
+	return int64(k.uniform() * float64(s.fleet.cfg.ScrapeInterval.Milliseconds()))
 }
 
-// jitter shifts 1% of timestamps by 3 to 50 ms. Prometheus aligns timestamps that deviate less.
+// jitter shifts 1% of timestamps by 3 to 50 ms. Prometheus itself removes any jitter of up to 2 ms.
 func (s *Scraper) jitter() int64 {
-	k := s.target.key.with(2).with(uint64(s.replica)).with(uint64(s.slot))
-	if s.f.cfg.NoJitter || k.unit() >= 0.01 {
+	k := s.target.key.child(2).child(uint64(s.replica)).child(uint64(s.scheduledAt))
+	if s.fleet.cfg.NoJitter || k.uniform() >= 0.01 {
 		return 0
 	}
-	j := int64(k.with(1).between(3, 51))
-	if k.with(2).unit() < 0.5 {
+	j := int64(k.child(1).between(3, 51))
+	if k.child(2).uniform() < 0.5 {
 		return -j
 	}
 	return j
@@ -153,38 +152,38 @@ const (
 // precedence while it lasts.
 func (f *Fleet) outageAt(replica int, t int64) outage {
 	const month = 30 * day
-	mk := f.key.with(110).with(uint64(t / month))
-	both := t/month*month + int64(mk.unit()*float64(month-minute))
-	if t >= both && t < both+30*second {
-		return outage{span{both, both + 30*second}, processDown}
+	monthKey := f.key.child(110).child(uint64(t / month))
+	bothDownAt := t/month*month + int64(monthKey.uniform()*float64(month-minute))
+	if t >= bothDownAt && t < bothDownAt+30*second {
+		return outage{span{bothDownAt, bothDownAt + 30*second}, processDown}
 	}
 	w := floorDiv(t, week)
-	k := f.key.with(111).with(uint64(replica)).with(uint64(w))
-	at := w*week + int64(k.unit()*float64(week-3*hour))
+	k := f.key.child(111).child(uint64(replica)).child(uint64(w))
+	at := w*week + int64(k.uniform()*float64(week-3*hour))
 	if (w+int64(replica))%2 == 0 {
 		return outage{span{at, at + 10*minute}, processDown}
 	}
-	return outage{span{at, at + int64(k.with(1).between(10, 120)*float64(minute))}, networkDown}
+	return outage{span{at, at + int64(k.child(1).between(10, 120)*float64(minute))}, networkDown}
 }
 
-// generation returns a number that changes whenever the HA replica restarts.
-func (f *Fleet) generation(replica int, t int64) int64 {
+// restartID returns a number that changes whenever the HA replica restarts.
+func (f *Fleet) restartID(replica int, t int64) int64 {
 	const month = 30 * day
 	w := floorDiv(t, week)
-	n := (w + int64(replica) + 1) / 2
+	weeklyRestarts := (w + int64(replica) + 1) / 2
 	if o := f.outageAt(replica, t); o.kind == processDown && o.to-o.from == 10*minute && t >= o.to {
-		n++
+		weeklyRestarts++
 	}
-	mk := f.key.with(110).with(uint64(t / month))
-	m := t / month
-	if t >= m*month+int64(mk.unit()*float64(month-minute)) {
-		m++
+	monthKey := f.key.child(110).child(uint64(t / month))
+	monthlyRestarts := t / month
+	if t >= monthlyRestarts*month+int64(monthKey.uniform()*float64(month-minute)) {
+		monthlyRestarts++
 	}
-	return n*1000 + m
+	return weeklyRestarts*1000 + monthlyRestarts
 }
 
 func (s *Scraper) scrapeAt(t int64, app Appender) int {
-	s.total = 0
+	s.appended = 0
 	s.metaApp, _ = app.(metadataAppender)
 	up := s.src.refresh(t)
 	scraped, added := 0, 0
@@ -192,8 +191,8 @@ func (s *Scraper) scrapeAt(t int64, app Appender) int {
 	if up {
 		current = s.src.groups()
 	}
-	if !slices.Equal(s.prev, current) {
-		for _, g := range s.prev {
+	if !slices.Equal(s.prevGroups, current) {
+		for _, g := range s.prevGroups {
 			if !slices.Contains(current, g) {
 				g.transferSent(current)
 				s.markStale(g, t, app)
@@ -204,11 +203,11 @@ func (s *Scraper) scrapeAt(t int64, app Appender) int {
 		n, newSeries := s.emit(g, t, app)
 		scraped, added = scraped+n, added+newSeries
 	}
-	s.prev = append(s.prev[:0], current...)
-	if s.f.cfg.TargetSeries {
+	s.prevGroups = append(s.prevGroups[:0], current...)
+	if s.fleet.cfg.TargetSeries {
 		s.emitReport(t, up, scraped, added, app)
 	}
-	return s.total
+	return s.appended
 }
 
 var staleNaN = math.Float64frombits(value.StaleNaN)
@@ -224,12 +223,12 @@ func (s *Scraper) emit(g *group, t int64, app Appender) (scraped, added int) {
 		if missing && !g.sent[i] {
 			continue
 		}
-		l := g.line(i)
+		desc := g.series(i)
 		ls, b = g.labels(b, i)
-		s.total++
+		s.appended++
 		if missing {
 			g.sent[i] = false
-			s.appendStale(l, ls, t, app)
+			s.appendStale(desc, ls, t, app)
 			continue
 		}
 		scraped++
@@ -245,23 +244,23 @@ func (s *Scraper) emit(g *group, t int64, app Appender) (scraped, added int) {
 
 // appendSample appends one sample with its metadata and exemplar.
 func (s *Scraper) appendSample(g *group, i int, ls []byte, t int64, v float64, app Appender) {
-	l := g.line(i)
+	desc := g.series(i)
 	if g.timestamp != 0 {
 		t = g.timestamp
 	}
 	st := int64(0)
-	if l.st {
+	if desc.cumulative {
 		st = g.start
 	}
-	if l.native != nil {
-		app.Histogram(ls, st, t, l.native)
+	if desc.native != nil {
+		app.Histogram(ls, st, t, desc.native)
 	} else {
 		app.Sample(ls, st, t, v)
 	}
-	if s.metaApp != nil && l.family.kind != "" {
-		s.metaApp.Metadata(l.family.metadata())
+	if s.metaApp != nil && desc.family.kind != "" {
+		s.metaApp.Metadata(desc.family.metadata())
 	}
-	if x := g.exemplar; x != nil && x.line == i && !x.sent {
+	if x := g.exemplar; x != nil && x.index == i && !x.sent {
 		x.sent = true // Prometheus forwards each exemplar only once.
 		app.Exemplar(x.labels, x.t, x.v)
 	}
@@ -281,14 +280,14 @@ func (s *Scraper) markStale(g *group, t int64, app Appender) {
 		}
 		g.sent[i] = false
 		ls, b = g.labels(b, i)
-		s.total++
-		s.appendStale(g.line(i), ls, t, app)
+		s.appended++
+		s.appendStale(g.series(i), ls, t, app)
 	}
 	s.buf = b
 }
 
-func (s *Scraper) appendStale(l *line, ls series.LabelBytes, t int64, app Appender) {
-	if l.native != nil {
+func (s *Scraper) appendStale(desc *seriesDesc, ls series.LabelBytes, t int64, app Appender) {
+	if desc.native != nil {
 		app.Histogram(ls, 0, t, staleHistogram)
 		return
 	}
@@ -302,31 +301,32 @@ var reportFamilies = [...]family{
 
 // emitReport appends the up and scrape_* series.
 func (s *Scraper) emitReport(t int64, up bool, scraped, added int, app Appender) {
-	if !s.valid.contains(t) {
-		s.relabel(t, app)
+	if !s.reportValid.contains(t) {
+		s.relabelReport(t, app)
 	}
-	k := s.target.key.with(3).with(uint64(t))
-	duration := 0.004 + 0.00001*float64(scraped)*k.lognorm(1, 0.3)
+	k := s.target.key.child(3).child(uint64(t))
+	duration := 0.004 + 0.00001*float64(scraped)*k.logNormal(1, 0.3)
 	if up {
 		duration *= s.src.slowdown(t)
 	} else {
-		duration = 10.0001
+		duration = 10.0001 // just over the scrape timeout
 	}
-	s.report.vals[0], s.report.vals[1] = boolToFloat(up), math.Round(duration*1e9)/1e9
-	s.report.vals[2], s.report.vals[3], s.report.vals[4] = float64(scraped), float64(scraped), float64(added)
+	copy(s.report.vals, []float64{ // in the order of reportFamilies
+		boolToFloat(up), roundTo(duration, 9), float64(scraped), float64(scraped), float64(added),
+	})
 	s.emit(s.report, t, app)
 }
 
-// relabel rebuilds the report series if the target labels have changed.
-func (s *Scraper) relabel(t int64, app Appender) {
+// relabelReport rebuilds the up and scrape_* series if the target labels have changed.
+func (s *Scraper) relabelReport(t int64, app Appender) {
 	var e exporter
-	s.valid = always
+	s.reportValid = always
 	if s.target.node != nil {
-		e, s.valid = s.f.exporterAt(s.target.node, t)
+		e, s.reportValid = s.fleet.exporterAt(s.target.node, t)
 	}
-	var extra []extraLine
+	var extra []extraSeries
 	for i := range reportFamilies {
-		extra = append(extra, extraLine{family: &reportFamilies[i], name: reportFamilies[i].name})
+		extra = append(extra, extraSeries{family: &reportFamilies[i], name: reportFamilies[i].name})
 	}
 	g := newGroup(groupSpec{target: s.target.labels(s.replica, e)}, nil, extra)
 	if s.report != nil && s.report.sameLabels(g) {

@@ -9,12 +9,12 @@ type TargetKind string
 const (
 	NodeTarget  TargetKind = "node"  // dcgm-exporter
 	cduTarget   TargetKind = "cdu"   // coolant distribution unit of a rack
-	trainTarget TargetKind = "train" // training ranks of a node
-	vllmTarget  TargetKind = "vllm"  // inference engines of a node
+	trainTarget TargetKind = "train" // training processes on a node
+	vllmTarget  TargetKind = "vllm"  // inference engines on a node
 	hostTarget  TargetKind = "host"  // node_exporter-like
 
-	ncclTarget   TargetKind = "nccl"   // NCCL Inspector's dumps of a node's ranks
-	tritonTarget TargetKind = "triton" // Triton servers of a node
+	ncclTarget   TargetKind = "nccl"   // NCCL Inspector, which profiles communication between GPUs
+	tritonTarget TargetKind = "triton" // Triton inference servers on a node
 )
 
 // Target is a scrape target.
@@ -24,10 +24,10 @@ type Target struct {
 	Name string
 	job  string
 
-	f    *Fleet
-	key  key
-	node *gpuNode
-	rack *rack
+	fleet *Fleet
+	key   randKey
+	node  *gpuNode
+	rack  *rack
 }
 
 // Path returns the URL path at which `fleetgen serve` exposes the target.
@@ -37,63 +37,65 @@ func (tg *Target) Path() string { return "/" + string(tg.Kind) + "/" + tg.Name +
 func (tg *Target) Labels(t int64) map[string]string {
 	var e exporter
 	if tg.node != nil {
-		e, _ = tg.f.exporterAt(tg.node, t)
+		e, _ = tg.fleet.exporterAt(tg.node, t)
 	}
 	ls := map[string]string{}
-	for _, p := range tg.labels(-1, e) {
+	for _, p := range tg.labels(noReplica, e) {
 		ls[p.name] = p.value
 	}
 	return ls
 }
 
-var ports = map[TargetKind]int{
+var targetPorts = map[TargetKind]int{
 	NodeTarget: 9400, cduTarget: 9500, trainTarget: 9600, vllmTarget: 8000, hostTarget: 9100,
 	ncclTarget: 9101, tritonTarget: 8002,
 }
 
-// groupSpec returns the specification of a group with the exporter labels ls, as scraped by an HA replica or, if
-// replica is negative, as exposed on a Page.
-func (tg *Target) groupSpec(replica int, e exporter, ls []pair) groupSpec {
-	return groupSpec{page: replica < 0, exporter: ls, target: tg.labels(replica, e)}
+// noReplica replaces an HA replica number to request a target's own output, rather than what Prometheus stores.
+const noReplica = -1
+
+// groupSpec returns the specification of a group with the exporter labels ls, as seen by the given HA replica.
+func (tg *Target) groupSpec(replica int, e exporter, ls []label) groupSpec {
+	return groupSpec{page: replica == noReplica, exporter: ls, target: tg.labels(replica, e)}
 }
 
-// labels returns the target labels, plus the HA replica's external labels unless replica is negative.
-func (tg *Target) labels(replica int, e exporter) []pair {
-	cfg := &tg.f.cfg
-	ls := []pair{{"job", tg.job}}
+// labels returns the target labels, plus the HA replica's external labels unless replica is noReplica.
+func (tg *Target) labels(replica int, e exporter) []label {
+	cfg := &tg.fleet.cfg
+	ls := []label{{"job", tg.job}}
 	if n := tg.node; n != nil {
 		address := e.ip
 		if tg.Kind != NodeTarget {
 			address = n.address()
 		}
-		ls = append(ls, pair{"cluster", n.cluster}, pair{"region", n.region}, pair{"node", n.name},
-			pair{"rack", n.rack}, pair{"zone", n.zone}, pair{"partition", n.partition}, pair{"team", n.team},
-			pair{"instance", fmt.Sprintf("%s:%d", address, ports[tg.Kind])})
+		ls = append(ls, label{"cluster", n.cluster}, label{"region", n.region}, label{"node", n.name},
+			label{"rack", n.rack}, label{"zone", n.zone}, label{"partition", n.partition}, label{"team", n.team},
+			label{"instance", fmt.Sprintf("%s:%d", address, targetPorts[tg.Kind])})
 		if cfg.Kubernetes && tg.Kind == NodeTarget {
-			ls = append(ls, pair{"namespace", "gpu-operator"}, pair{"pod", e.pod},
-				pair{"container", "nvidia-dcgm-exporter"}, pair{"endpoint", "gpu-metrics"},
-				pair{"service", "nvidia-dcgm-exporter"})
+			ls = append(ls, label{"namespace", "gpu-operator"}, label{"pod", e.pod},
+				label{"container", "nvidia-dcgm-exporter"}, label{"endpoint", "gpu-metrics"},
+				label{"service", "nvidia-dcgm-exporter"})
 		}
 	} else {
-		ls = append(ls, pair{"cluster", tg.rack.cluster}, pair{"region", tg.rack.region},
-			pair{"rack", tg.rack.name}, pair{"instance", fmt.Sprintf("cdu-%s:%d", tg.rack.name, ports[tg.Kind])})
+		ls = append(ls, label{"cluster", tg.rack.cluster}, label{"region", tg.rack.region},
+			label{"rack", tg.rack.name}, label{"instance", fmt.Sprintf("cdu-%s:%d", tg.rack.name, targetPorts[tg.Kind])})
 	}
-	if replica < 0 {
+	if replica == noReplica {
 		return ls
 	}
 	replicaName := fmt.Sprintf("%s%d", cfg.ReplicaPrefix, replica)
-	return append(ls, pair{"prometheus", "monitoring/k8s"}, pair{cfg.ReplicaLabel, replicaName})
+	return append(ls, label{"prometheus", "monitoring/k8s"}, label{cfg.ReplicaLabel, replicaName})
 }
 
 // address returns the node's static IP address.
 func (n *gpuNode) address() string {
-	return fmt.Sprintf("10.%d.%d.%d", 120+n.clusterIndex%100, n.local>>8&255, n.local&255)
+	return fmt.Sprintf("10.%d.%d.%d", 120+n.clusterIndex%100, n.indexInCluster>>8&255, n.indexInCluster&255)
 }
 
 func (f *Fleet) addTargets() {
 	add := func(kind TargetKind, name, job string, n *gpuNode, r *rack) {
-		k := f.key.with(100).with(uint64(len(f.targets)))
-		f.targets = append(f.targets, Target{Kind: kind, Name: name, job: job, f: f, key: k, node: n, rack: r})
+		k := f.key.child(100).child(uint64(len(f.targets)))
+		f.targets = append(f.targets, Target{Kind: kind, Name: name, job: job, fleet: f, key: k, node: n, rack: r})
 	}
 	for i := range f.nodes {
 		n := &f.nodes[i]
@@ -113,7 +115,7 @@ func (f *Fleet) addTargets() {
 			add(cduTarget, r.name, "bms", nil, r)
 		}
 	}
-	// Keys depend on the target index, so add these optional targets last to leave the others unchanged.
+	// A target's random key depends on its index. Add these last, so that enabling them does not affect other targets.
 	for i := range f.nodes {
 		n := &f.nodes[i]
 		if f.cfg.NCCL && n.role == roleTraining {
@@ -128,22 +130,23 @@ func (f *Fleet) addTargets() {
 // Targets returns all scrape targets. The caller must not modify the slice.
 func (f *Fleet) Targets() []Target { return f.targets }
 
-// newSource returns the target's source for an HA replica, or for a Page if replica is negative.
+// newSource returns the target's source for an HA replica, or for a Page if replica is noReplica.
 func (tg *Target) newSource(replica int) source {
+	base := baseSource{fleet: tg.fleet, node: tg.node, target: tg, replica: replica}
 	switch tg.Kind {
 	case NodeTarget:
-		return newDCGMSource(tg.f, tg, replica)
+		return newDCGMSource(base)
 	case cduTarget:
-		return newCoolingSource(tg.f, tg, replica)
+		return newCoolingSource(base)
 	case trainTarget:
-		return newTrainingSource(tg.f, tg, replica)
+		return &trainingSource{baseSource: base}
 	case vllmTarget:
-		return newVLLMSource(tg.f, tg, replica)
+		return &vllmSource{baseSource: base}
 	case ncclTarget:
-		return newNCCLSource(tg.f, tg, replica)
+		return &ncclSource{baseSource: base}
 	case tritonTarget:
-		return newTritonSource(tg.f, tg, replica)
+		return &tritonSource{baseSource: base}
 	default:
-		return newHostSource(tg.f, tg, replica)
+		return newHostSource(base)
 	}
 }

@@ -2,17 +2,11 @@ package fleet
 
 import "math"
 
-// tritonSource simulates a node's Triton servers, one per serving pod.
+// tritonSource simulates a node's Triton inference servers, one per serving pod.
 type tritonSource struct {
-	f       *Fleet
-	n       *gpuNode
-	target  *Target
-	replica int
-	valid   span
+	baseSource
 	servers []*tritonServer
-	g       []*group
-	last    int64
-	filled  bool
+	valid   span // times during which the servers and their GPUs do not change
 }
 
 // tritonServer is one Triton process with its models and GPUs.
@@ -73,49 +67,39 @@ var (
 	}
 )
 
-func newTritonSource(f *Fleet, tg *Target, replica int) source {
-	return &tritonSource{f: f, n: tg.node, target: tg, replica: replica}
-}
-
-func (s *tritonSource) groups() []*group       { return s.g }
-func (s *tritonSource) slowdown(int64) float64 { return 1 }
-
 func (s *tritonSource) refresh(t int64) bool {
-	if x, _ := s.f.failureAt(s.n, t); x.active(t) && x.Kind == nodeDown {
+	if s.nodeDownAt(t) {
 		return false
 	}
 	if !s.valid.contains(t) {
 		s.build(t)
 	}
-	at := floorDiv(t, second) * second
-	if s.filled && at == s.last {
-		return true
-	}
-	s.last, s.filled = at, true
-	for _, v := range s.servers {
-		v.fill(at, s.f.cfg.TritonSummaries)
+	if at := floorDiv(t, second) * second; s.startCollection(at) {
+		for _, server := range s.servers {
+			server.fill(at, s.fleet.cfg.TritonSummaries)
+		}
 	}
 	return true
 }
 
 // build updates the server list for t, reusing groups with unchanged labels.
 func (s *tritonSource) build(t int64) {
-	old := s.g
-	s.servers, s.g, s.filled = nil, nil, false
+	old := s.current
+	s.servers, s.current, s.filled = nil, nil, false
 	var jobs []*job
-	jobs, s.valid = s.f.servingJobs(s.n, t)
+	jobs, s.valid = s.fleet.servingJobs(s.node, t)
 	for _, j := range jobs {
-		v := &tritonServer{job: j}
+		server := &tritonServer{job: j}
 		for i := range tritonModels {
-			v.models = append(v.models, s.reuse(old, s.modelGroup(j, &tritonModels[i])))
+			server.models = append(server.models, s.reuse(old, s.modelGroup(j, &tritonModels[i])))
 		}
-		for gpu := j.lo; gpu < j.lo+j.size; gpu++ {
-			b, valid := s.f.boardAt(s.n, gpu, t)
+		for gpu := j.firstUnit; gpu < j.firstUnit+j.numGPUs; gpu++ {
+			b, valid := s.fleet.boardAt(s.node, gpu, t)
 			s.valid = s.valid.intersect(valid)
-			v.gpus = append(v.gpus, s.reuse(old, s.gpuGroup(j, b.uuid)))
+			server.gpus = append(server.gpus, s.reuse(old, s.gpuGroup(j, b.uuid)))
 		}
-		s.servers = append(s.servers, v)
-		s.g = append(append(s.g, v.models...), v.gpus...)
+		s.servers = append(s.servers, server)
+		s.current = append(append(s.current, server.models...), server.gpus...)
 	}
 }
 
@@ -128,23 +112,23 @@ func (s *tritonSource) reuse(old []*group, g *group) *group {
 	return g
 }
 
-func (s *tritonSource) group(j *job, ls []pair, extra []extraLine) *group {
-	ls = append(ls, pair{"namespace", j.namespace}, pair{"pod", j.pod(s.n.local)})
+func (s *tritonSource) group(j *job, ls []label, extra []extraSeries) *group {
+	ls = append(ls, label{"namespace", j.namespace}, label{"pod", j.pod(s.node.indexInCluster)})
 	spec := s.target.groupSpec(s.replica, exporter{}, ls)
-	spec.start = j.alloc + j.loadTime
+	spec.start = j.readyAt()
 	return newGroup(spec, nil, extra)
 }
 
-// modelGroup lists the lines in the order in which fillModel sets them.
+// modelGroup lists a model's series in the order in which fillModel sets them.
 func (s *tritonSource) modelGroup(j *job, m *tritonModel) *group {
-	var extra []extraLine
-	add := func(f *family, suffix string, ls ...pair) {
+	var extra []extraSeries
+	add := func(f *family, suffix string, ls ...label) {
 		cumulative := f.kind == counter || suffix != ""
-		extra = append(extra, extraLine{family: f, name: f.name + suffix, labels: ls, st: cumulative})
+		extra = append(extra, extraSeries{family: f, name: f.name + suffix, labels: ls, cumulative: cumulative})
 	}
 	add(&tritonSuccess, "")
 	for _, reason := range tritonReasons {
-		add(&tritonFailure, "", pair{"reason", reason})
+		add(&tritonFailure, "", label{"reason", reason})
 	}
 	add(&tritonCount, "")
 	add(&tritonExec, "")
@@ -153,65 +137,66 @@ func (s *tritonSource) modelGroup(j *job, m *tritonModel) *group {
 		add(&tritonDuration[i], "")
 	}
 	for i := range tritonSummary {
-		if !s.f.cfg.TritonSummaries {
+		if !s.fleet.cfg.TritonSummaries {
 			break
 		}
 		for _, q := range tritonQuantiles {
-			add(&tritonSummary[i], "", pair{"quantile", q.text})
+			add(&tritonSummary[i], "", label{"quantile", q.text})
 		}
 		add(&tritonSummary[i], "_sum")
 		add(&tritonSummary[i], "_count")
 	}
-	return s.group(j, []pair{{"model", m.name}, {"version", "1"}}, extra)
+	return s.group(j, []label{{"model", m.name}, {"version", "1"}}, extra)
 }
 
 func (s *tritonSource) gpuGroup(j *job, uuid string) *group {
-	var extra []extraLine
+	var extra []extraSeries
 	for i := range tritonGPU {
 		f := &tritonGPU[i]
-		extra = append(extra, extraLine{family: f, name: f.name, st: f.kind == counter})
+		extra = append(extra, extraSeries{family: f, name: f.name, cumulative: f.kind == counter})
 	}
-	return s.group(j, []pair{{"gpu_uuid", uuid}}, extra)
+	return s.group(j, []label{{"gpu_uuid", uuid}}, extra)
 }
 
-func (v *tritonServer) fill(t int64, summaries bool) {
-	d := v.job.key.with(230).with(uint64(t))
-	for i, g := range v.models {
-		v.job.fillModel(g.vals, &tritonModels[i], t, d.with(uint64(i)), summaries)
+func (s *tritonServer) fill(t int64, summaries bool) {
+	noise := s.job.key.child(230).child(uint64(t))
+	for i, g := range s.models {
+		s.job.fillModel(g.vals, &tritonModels[i], t, noise.child(uint64(i)), summaries)
 	}
-	for i, g := range v.gpus {
-		v.job.fillTritonGPU(g.vals, t, d.with(uint64(100+i)))
+	for i, g := range s.gpus {
+		s.job.fillTritonGPU(g.vals, t, noise.child(uint64(100+i)))
 	}
 }
 
 // fillModel sets a model's values. Every request passes through all models, and slow requests take five times as long.
-func (j *job) fillModel(vals []float64, m *tritonModel, t int64, d key, summaries bool) {
+func (j *job) fillModel(vals []float64, m *tritonModel, t int64, noise randKey, summaries bool) {
+	const success, failures, inferences, batches, pending, durations, quantiles = 0, 1, 5, 6, 7, 8, 13 // indices in vals
 	total, slow := j.requestsServed(t)
 	load := j.demand(t)
-	ok := math.Floor(total * 0.998)
-	vals[0] = ok
-	for i, share := range [...]float64{0.0006, 0.0011, 0.0002, 0.0001} {
-		vals[1+i] = math.Floor(total * share)
+	succeeded := math.Floor(total * 0.998)
+	vals[success] = succeeded
+	for i, share := range [...]float64{0.0006, 0.0011, 0.0002, 0.0001} { // parallel to tritonReasons
+		vals[failures+i] = math.Floor(total * share)
 	}
-	vals[5], vals[6] = ok, math.Floor(ok/m.batch)
-	vals[7] = floorNonNeg((load-0.7)*m.queue/1000*float64(j.size) + d.norm())
-	stages := [...]float64{0, m.queue, m.input, m.infer, m.output}
-	stages[0] = m.queue + m.input + m.infer + m.output + 35
+	vals[inferences], vals[batches] = succeeded, math.Floor(succeeded/m.batch)
+	vals[pending] = floorNonNeg((load-0.7)*m.queue/1000*float64(j.numGPUs) + noise.normal())
+	request := m.queue + m.input + m.infer + m.output + 35 // with 35 µs of overhead
+	stages := [...]float64{request, m.queue, m.input, m.infer, m.output}
 	for i, latency := range stages {
-		vals[8+i] = math.Floor(latency * (total + 4*slow))
+		vals[durations+i] = math.Floor(latency * (total + 4*slow))
 	}
 	if summaries {
-		fillSummaries(vals[13:], vals[8:13], stages[:], m.sigma, ok, load, d)
+		fillSummaries(vals[quantiles:], vals[durations:quantiles], stages[:], m.sigma, succeeded, load, noise)
 	}
 }
 
 // fillSummaries sets the sliding window quantiles, which are NaN before the first request, and the cumulative sums and
 // counts.
-func fillSummaries(vals, sums, medians []float64, sigma, count, load float64, d key) {
-	width := len(tritonQuantiles) + 2
+func fillSummaries(vals, sums, medians []float64, sigma, count, load float64, noise randKey) {
+	width := len(tritonQuantiles) + 2 // plus _sum and _count
 	for i, median := range medians {
 		v := vals[i*width:]
-		current := median * (1 + 0.4*max(0, load-0.5)) * (1 + 0.04*d.with(uint64(10+i)).norm())
+		current := median * (1 + 0.4*max(0, load-0.5)) * (1 + 0.04*noise.child(uint64(10+i)).normal())
 		for q := range tritonQuantiles {
 			v[q] = math.NaN()
 			if count > 0 {
@@ -222,11 +207,12 @@ func fillSummaries(vals, sums, medians []float64, sigma, count, load float64, d 
 	}
 }
 
-func (j *job) fillTritonGPU(vals []float64, t int64, d key) {
+// fillTritonGPU sets the values of the tritonGPU families, in order.
+func (j *job) fillTritonGPU(vals []float64, t int64, noise randKey) {
 	load := j.demand(t)
-	vals[0] = math.Round(100*min(max(load*1.15+0.12*d.norm(), 0), 1)) / 100
-	vals[1] = round3(j.watts(t) + (10+25*load)*d.with(1).norm())
+	vals[0] = roundTo(clamp01(load*1.15+0.12*noise.normal()), 2)
+	vals[1] = roundTo(j.watts(t)+(10+25*load)*noise.child(1).normal(), 3)
 	vals[2] = j.powerCap(t).watts
-	vals[3] = round3(j.joules(t) - j.joules(j.alloc+j.loadTime))
-	vals[4], vals[5] = j.mem*(1<<20), fbTotal*(1<<20)
+	vals[3] = roundTo(j.joules(t)-j.joules(j.readyAt()), 3)
+	vals[4], vals[5] = j.memoryMiB*(1<<20), fbTotal*(1<<20)
 }

@@ -51,11 +51,11 @@ func TestTritonSeries(t *testing.T) {
 		jobs, _ := f.servingJobs(tg.node, testTime)
 		gpus := 0
 		for _, j := range jobs {
-			servers, gpus = servers+1, gpus+j.size
+			servers, gpus = servers+1, gpus+j.numGPUs
 		}
-		perModel := 13
+		perModel := 13 // 7 counts, 1 gauge and 5 durations
 		if summaries {
-			perModel += 5 * 7
+			perModel += 5 * 7 // 5 summaries, each with 5 quantiles, _sum and _count
 		}
 		wantSeries := servers*len(tritonModels)*perModel + gpus*len(tritonGPU)
 		require.Len(t, scrapeRange(f, tg, testTime, testTime+15*second).order, wantSeries, name)

@@ -11,18 +11,18 @@ type skewBarrier struct {
 	mu        sync.Mutex // guards the fields below
 	cond      *sync.Cond
 	positions []int64 // sample time that each sender has reached
-	skew      int64
+	maxSkew   int64   // maximum lead over the slowest sender, in milliseconds
 	stopped   bool
 }
 
 func newSkewBarrier(senders int, skew int64) *skewBarrier {
-	b := &skewBarrier{positions: make([]int64, senders), skew: max(skew, 0)}
+	b := &skewBarrier{positions: make([]int64, senders), maxSkew: max(skew, 0)}
 	b.cond = sync.NewCond(&b.mu)
 	return b
 }
 
-// try advances sender i to t and reports whether it may proceed.
-func (b *skewBarrier) try(i int, t int64) bool {
+// tryAdvance advances sender i to t and reports whether it may proceed.
+func (b *skewBarrier) tryAdvance(i int, t int64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.advanceLocked(i, t)
@@ -42,10 +42,10 @@ func (b *skewBarrier) advanceLocked(i int, t int64) bool {
 		b.positions[i] = t
 		b.cond.Broadcast()
 	}
-	return b.stopped || t <= b.min()+b.skew
+	return b.stopped || t <= b.minLocked()+b.maxSkew
 }
 
-func (b *skewBarrier) min() int64 {
+func (b *skewBarrier) minLocked() int64 {
 	m := int64(math.MaxInt64)
 	for _, t := range b.positions {
 		m = min(m, t)
@@ -57,7 +57,7 @@ func (b *skewBarrier) min() int64 {
 func (b *skewBarrier) slowest() int64 {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if m := b.min(); m != math.MaxInt64 {
+	if m := b.minLocked(); m != math.MaxInt64 {
 		return m
 	}
 	return 0

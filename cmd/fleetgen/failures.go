@@ -27,9 +27,9 @@ func (c *failuresCommand) Run(stdout io.Writer) error {
 	if err != nil {
 		return fmt.Errorf("--to: %w", err)
 	}
-	for _, x := range f.Failures(from.UnixMilli(), to.UnixMilli()) {
+	for _, failure := range f.Failures(from.UnixMilli(), to.UnixMilli()) {
 		fmt.Fprintf(stdout, "%s %s %s gpu=%d kind=%s xid=%d\n",
-			formatMillis(x.At), formatMillis(x.Until), x.Node, x.GPU, x.Kind, x.XID)
+			formatMillis(failure.At), formatMillis(failure.Until), failure.Node, failure.GPU, failure.Kind, failure.XID)
 	}
 	return nil
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/varvedb/varve/benchmarks/fleet"
 )
 
-// fleetFlags configure the simulated fleet. Equal values yield the same fleet in every command.
+// fleetFlags configure the simulated fleet. The same flags yield the same fleet in every command.
 type fleetFlags struct {
 	Seed            uint64        `default:"1" help:"Random seed."`
 	Clusters        int           `default:"1" help:"Number of clusters."`
@@ -22,10 +22,10 @@ type fleetFlags struct {
 	Interval        time.Duration `default:"15s" help:"Scrape interval."`
 	Collect         time.Duration `default:"30s" help:"Exporter collection interval. Values repeat between collections."`
 	ExporterVersion string        `default:"4.8.3" enum:"1.7,4.8.2,4.8.3,4.9.0" help:"dcgm-exporter version, which determines names and units: ${enum}."`
-	UpgradeAt       string        `placeholder:"TIME" help:"Begin a two-week rollout of exporter 4.9.0 (RFC 3339 or -7d)."`
+	UpgradeAt       string        `placeholder:"TIME" help:"Start of a two-week rollout of exporter 4.9.0: RFC 3339, or an offset such as -7d."`
 	Inference       float64       `default:"0.3" help:"Fraction of nodes that serve inference. Unassigned nodes run training jobs."`
 	Video           float64       `default:"0.05" help:"Fraction of nodes that transcode video."`
-	MIG             float64       `default:"0.05" name:"mig" help:"Fraction of nodes with MIG-partitioned GPUs."`
+	MIG             float64       `default:"0.05" name:"mig" help:"Fraction of nodes with Multi-Instance GPU (MIG) partitions."`
 	TimeSlicing     float64       `default:"0.05" help:"Fraction of inference nodes with time-sliced GPUs."`
 	Liquid          float64       `default:"0.5" help:"Fraction of racks with liquid cooling."`
 	Failures        float64       `default:"1" help:"Failure rate multiplier; 1 is 4 failures per 1,000 node-days."`
@@ -33,13 +33,13 @@ type fleetFlags struct {
 	Rollouts        float64       `default:"1" help:"Simulate driver and exporter rollouts and GPU swaps: 1 or 0."`
 	PowerCaps       bool          `help:"Lower the power limit of all GPUs for 2 to 12 hours a week."`
 	Garbage         float64       `default:"1e-6" help:"Fraction of GPU_UTIL samples that are out of range."`
-	Sentinels       float64       `default:"0" help:"Fraction of samples that are DCGM blank values."`
+	Sentinels       float64       `default:"0" help:"Fraction of samples that hold DCGM's sentinel for a missing value."`
 	EXP             bool          `name:"exp" help:"Add the event-driven DCGM_EXP_* metrics."`
 	PodUID          bool          `name:"pod-uid" help:"Add the pod_uid label."`
 	DRA             bool          `name:"dra" help:"Add dynamic resource allocation (dra_*) labels."`
 	NVLink          bool          `name:"nvlink" help:"Add per-link NVLink metrics: 144 series per GPU."`
 	NVSwitch        bool          `name:"nvswitch" help:"Add NVSwitches and their ports: 1,340 series per node of 8 GPUs."`
-	Grace           float64       `default:"0" help:"Fraction of nodes with Grace CPUs: 886 series per node."`
+	Grace           float64       `default:"0" help:"Fraction of nodes with Grace CPUs, which add 886 series per node."`
 	NCCLInspector   bool          `name:"nccl-inspector" help:"Add NCCL Inspector targets: 3 new series per training GPU every 30s."`
 	Triton          bool          `help:"Add Triton targets on inference nodes."`
 	TritonSummaries bool          `help:"Add Triton latency summaries. Implies --triton."`

@@ -27,7 +27,7 @@ type loadCommand struct {
 	URL            string        `default:"http://127.0.0.1:9433/api/v1/write" help:"Remote-write endpoint."`
 	AllowRemote    bool          `help:"Allow a non-loopback URL."`
 	Protocol       string        `default:"1.0" enum:"1.0,2.0" help:"Remote write protocol: ${enum}."`
-	From           string        `default:"now" help:"First timestamp: now, -14d or RFC 3339. Past samples are sent as fast as possible."`
+	From           string        `default:"now" help:"First timestamp: now, an offset such as -14d, or RFC 3339. Past samples are sent as fast as possible."`
 	To             string        `placeholder:"TIME" help:"Last timestamp. By default, continue in real time."`
 	Duration       string        `placeholder:"DURATION" help:"Stop after this wall-clock duration, such as 5m."`
 	Samples        int64         `help:"Stop after about this many samples."`
@@ -185,17 +185,17 @@ func (l *load) progress(stop <-chan struct{}, start time.Time) {
 // sender scrapes a shard of the targets in time order and sends one request at a time.
 type sender struct {
 	load       *load
-	reqCtx     context.Context // canceled shutdownTimeout after ctx, which ends the run
+	reqCtx     context.Context // for HTTP requests; outlives ctx by shutdownTimeout
 	id         int
 	protocol   remotewrite.Protocol
 	queue      scrapeQueue
 	enc        remotewrite.Encoder
-	pending    int
-	batchStart time.Time // when the first pending sample was added
-	err        error     // error from a flush during a scrape
-	ctx        context.Context
+	pending    int             // samples in enc
+	batchStart time.Time       // when the first pending sample was added
+	err        error           // error from a flush during a scrape, which Appender methods cannot return
+	ctx        context.Context // canceled when the run ends; stored for those flushes
 
-	families     []series.Metadata
+	families     []series.Metadata // set only on the sender that sends remote write 1.0 metadata
 	lastMetadata time.Time
 }
 
@@ -315,7 +315,7 @@ func (s *sender) waitFor(ctx context.Context, t int64) error {
 		}
 	}
 	// Flush before blocking, so that pending samples do not fall behind those of other senders.
-	if !s.load.barrier.try(s.id, t) {
+	if !s.load.barrier.tryAdvance(s.id, t) {
 		if err := s.flush(ctx); err != nil {
 			return err
 		}

@@ -32,7 +32,7 @@ type commands struct {
 	Failures         failuresCommand   `cmd:"" help:"List the simulated failures in a time range."`
 }
 
-// errHelp unwinds run after kong has printed the help text.
+// errHelp is the panic value that makes run return, rather than exit the process, after kong prints the help text.
 var errHelp = errors.New("help was printed")
 
 func run(ctx context.Context, args []string, stdout io.Writer) (err error) {
@@ -61,15 +61,15 @@ func run(ctx context.Context, args []string, stdout io.Writer) (err error) {
 	if len(args) == 0 {
 		args = []string{"--help"}
 	}
-	kctx, err := parser.Parse(joinTimes(args))
+	kctx, err := parser.Parse(joinTimeFlags(args))
 	if err != nil {
 		return err
 	}
 	return kctx.Run()
 }
 
-// joinTimes rewrites "--from -14d" as "--from=-14d", because kong would parse -14d as a flag.
-func joinTimes(args []string) []string {
+// joinTimeFlags rewrites "--from -14d" as "--from=-14d", because kong would parse -14d as a flag.
+func joinTimeFlags(args []string) []string {
 	var out []string
 	for i := 0; i < len(args); i++ {
 		switch a := args[i]; {

@@ -35,13 +35,13 @@ func TestMain(m *testing.M) { leaks.Main(m) }
 
 // store is an in-memory remote write receiver with error injection.
 type store struct {
-	mu       sync.Mutex // guards the fields below
-	series   map[string][]int64
-	values   map[string][]uint64
-	samples  int
-	metadata map[string]string // type by family
-	sizes    []int
-	requests int
+	mu         sync.Mutex // guards the fields below
+	timestamps map[string][]int64
+	values     map[string][]uint64
+	samples    int
+	metadata   map[string]string // type by family
+	sizes      []int             // samples in each accepted request
+	requests   int
 	// respond returns the status for request n, or 0 to accept it.
 	respond func(n int) (status int, header http.Header)
 	err     error
@@ -49,7 +49,7 @@ type store struct {
 
 func newStore(t *testing.T, respond func(n int) (int, http.Header)) (*store, string) {
 	s := &store{
-		series: map[string][]int64{}, values: map[string][]uint64{}, metadata: map[string]string{}, respond: respond,
+		timestamps: map[string][]int64{}, values: map[string][]uint64{}, metadata: map[string]string{}, respond: respond,
 	}
 	srv := httptest.NewServer(s)
 	t.Cleanup(srv.Close)
@@ -141,7 +141,7 @@ func (s *store) appendV2(body []byte) error {
 
 func (s *store) add(ls labels.Labels, t int64, v float64) {
 	k := ls.String()
-	s.series[k] = append(s.series[k], t)
+	s.timestamps[k] = append(s.timestamps[k], t)
 	s.values[k] = append(s.values[k], math.Float64bits(v))
 	s.samples++
 }
@@ -152,7 +152,7 @@ func (s *store) checkOrder(t *testing.T) {
 	if s.err != nil {
 		t.Fatal(s.err)
 	}
-	for k, ts := range s.series {
+	for k, ts := range s.timestamps {
 		for i := 1; i < len(ts); i++ {
 			if ts[i] <= ts[i-1] {
 				t.Fatalf("%s: sample at %d follows one at %d", k, ts[i], ts[i-1])
@@ -257,6 +257,7 @@ func TestLoadPartialRejection(t *testing.T) {
 	})
 	r := runLoad(t.Context(), t, "--url", url, "--nodes", "2", "--from", testFrom, "--to", testTo(),
 		"--concurrency", "1", "--samples-per-send", "1000", "--no-metadata")
+	// The second request is rejected, but the response reports that 7 of its 1000 samples were written.
 	if r.Rejected != 993 || r.Accepted != r.Sent-993 || int(r.Sent) != s.samples+1000 {
 		t.Errorf("got %d rejected, %d accepted, %d sent; %d stored", r.Rejected, r.Accepted, r.Sent, s.samples)
 	}
@@ -451,8 +452,8 @@ func TestServeDiscovery(t *testing.T) {
 // stableFleet holds the flags of a fleet whose targets are always up.
 var stableFleet = []string{"--nodes", "10", "--failures", "0", "--rollouts", "0"}
 
-// optional maps each opt-in flag to a metric and job that it enables.
-var optional = map[string]struct{ metric, job string }{
+// optInMetrics maps each opt-in flag to a metric and job that it enables.
+var optInMetrics = map[string]struct{ metric, job string }{
 	"--exp":                  {"DCGM_EXP_P2P_STATUS", "dcgm-exporter"},
 	"--vllm-created":         {"vllm:prompt_tokens_created", "vllm"},
 	"--nvlink":               {"DCGM_FI_DEV_NVLINK_COUNT_TX_BYTES", "dcgm-exporter"},
@@ -468,7 +469,7 @@ func TestServeOptionalMetrics(t *testing.T) {
 	if testing.Short() {
 		t.Skip("starts two servers per flag")
 	}
-	for flag, want := range optional {
+	for flag, want := range optInMetrics {
 		t.Run(flag, func(t *testing.T) {
 			exposed := func(args ...string) map[string]bool {
 				base := startServe(t, slices.Concat(stableFleet, args)...)
@@ -523,13 +524,13 @@ func TestLoadOptionalMetrics(t *testing.T) {
 		t.Skip("sends a load for every flag and protocol")
 	}
 	args := slices.Concat(stableFleet, []string{"--from", testFrom, "--to", "2026-03-10T09:00:31Z", "--concurrency", "1"})
-	for flag, want := range optional {
+	for flag, want := range optInMetrics {
 		for _, protocol := range []string{"1.0", "2.0"} {
 			s, url := newStore(t, nil)
 			r := runLoad(t.Context(), t, append(args, "--url", url, "--protocol", protocol, flag)...)
 			s.checkOrder(t)
 			n := 0
-			for k := range s.series {
+			for k := range s.timestamps {
 				if strings.Contains(k, `__name__="`+want.metric+`"`) && strings.Contains(k, `job="`+want.job+`"`) {
 					n++
 				}
@@ -550,13 +551,13 @@ func TestServeNodeDown(t *testing.T) {
 		t.Fatal(err)
 	}
 	from := time.Date(2026, 3, 10, 0, 0, 0, 0, time.UTC)
-	for _, x := range f.Failures(from.UnixMilli(), from.AddDate(0, 1, 0).UnixMilli()) {
-		if x.Kind.String() != "node_down" {
+	for _, failure := range f.Failures(from.UnixMilli(), from.AddDate(0, 1, 0).UnixMilli()) {
+		if failure.Kind.String() != "node_down" {
 			continue
 		}
-		s := newServer(f, "127.0.0.1:1", func() time.Time { return time.UnixMilli(x.At + 60_000) })
+		s := newServer(f, "127.0.0.1:1", func() time.Time { return time.UnixMilli(failure.At + 60_000) })
 		w := httptest.NewRecorder()
-		s.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/node/"+x.Node+"/metrics", nil))
+		s.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/node/"+failure.Node+"/metrics", nil))
 		if w.Code != http.StatusServiceUnavailable {
 			t.Errorf("got status %d, want 503", w.Code)
 		}
@@ -565,7 +566,8 @@ func TestServeNodeDown(t *testing.T) {
 	t.Fatal("no node_down failure found")
 }
 
-var discovery = regexp.MustCompile(
+// sdConfigPattern matches the service discovery section of a Prometheus configuration.
+var sdConfigPattern = regexp.MustCompile(
 	`(?m)^    (http|file)_sd_configs:\n      - (url|files): .+\n        refresh_interval: 30s\n`)
 
 func TestPrometheusConfig(t *testing.T) {
@@ -580,7 +582,7 @@ func TestPrometheusConfig(t *testing.T) {
 			t.Fatal(err)
 		}
 		// The discovery packages are not linked into this test, so strip their configuration. The e2e tests cover it.
-		text := discovery.ReplaceAllString(out.String(), "    static_configs: []\n")
+		text := sdConfigPattern.ReplaceAllString(out.String(), "    static_configs: []\n")
 		if text == out.String() {
 			t.Errorf("%s: no service discovery in\n%s", name, text)
 		}
@@ -608,25 +610,25 @@ func TestFailuresCommand(t *testing.T) {
 }
 
 func TestSkewBarrier(t *testing.T) {
-	p := newSkewBarrier(2, 100)
-	if p.try(0, 1000) {
+	b := newSkewBarrier(2, 100)
+	if b.tryAdvance(0, 1000) {
 		t.Error("sender was not blocked by one that has not started")
 	}
-	if !p.try(1, 950) || !p.try(0, 1000) {
+	if !b.tryAdvance(1, 950) || !b.tryAdvance(0, 1000) {
 		t.Error("sender within the skew limit was blocked")
 	}
-	if p.try(0, 1051) {
+	if b.tryAdvance(0, 1051) {
 		t.Error("sender beyond the skew limit was not blocked")
 	}
 	done := make(chan struct{})
-	go func() { p.wait(0, 1051); close(done) }()
-	p.finish(1)
+	go func() { b.wait(0, 1051); close(done) }()
+	b.finish(1)
 	<-done
-	if got := p.slowest(); got != 1051 {
+	if got := b.slowest(); got != 1051 {
 		t.Errorf("slowest() = %d, want 1051", got)
 	}
-	p.stop()
-	p.wait(0, 1<<40)
+	b.stop()
+	b.wait(0, 1<<40)
 }
 
 func TestLoopback(t *testing.T) {

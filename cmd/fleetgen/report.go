@@ -13,11 +13,11 @@ import (
 // stats accumulates the results of all senders.
 type stats struct {
 	mu        sync.Mutex // guards the fields below
-	r         report
-	latencies map[int]int // by logarithmic bucket
+	totals    report
+	latencies map[int]int // request counts by logarithmic latency bucket
 }
 
-// report summarizes a run. Each sent sample is accepted, rejected, or unknown if the run ended during retries.
+// report summarizes a run. Each sample sent counts as accepted, rejected or, if the run ended mid-retry, unknown.
 type report struct {
 	Seconds        float64        `json:"seconds"`
 	Sent           int64          `json:"samples_sent"`
@@ -45,37 +45,37 @@ type latency struct {
 }
 
 func newStats() *stats {
-	return &stats{latencies: map[int]int{}, r: report{Statuses: map[string]int{}}}
+	return &stats{latencies: map[int]int{}, totals: report{Statuses: map[string]int{}}}
 }
 
 func (s *stats) addSent(samples, body, wire int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.r.Sent += int64(samples)
-	s.r.BodyBytes += int64(body)
-	s.r.WireBytes += int64(wire)
+	s.totals.Sent += int64(samples)
+	s.totals.BodyBytes += int64(body)
+	s.totals.WireBytes += int64(wire)
 }
 
-// latencyBase makes buckets 2% wide.
-var latencyBase = math.Log(1.02)
+// latencyBucketWidth is the width of a latency bucket on a logarithmic scale. Each is 2% wider than the previous one.
+var latencyBucketWidth = math.Log(1.02)
 
 func (s *stats) addResponse(elapsed time.Duration, status int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.r.Requests++
+	s.totals.Requests++
 	key := "no response"
 	if status != 0 {
 		key = fmt.Sprint(status)
 	}
-	s.r.Statuses[key]++
-	s.latencies[int(math.Ceil(math.Log(max(elapsed.Seconds(), 1e-6))/latencyBase))]++
-	s.r.Latency.Max = max(s.r.Latency.Max, elapsed.Seconds())
+	s.totals.Statuses[key]++
+	s.latencies[int(math.Ceil(math.Log(max(elapsed.Seconds(), 1e-6))/latencyBucketWidth))]++
+	s.totals.Latency.Max = max(s.totals.Latency.Max, elapsed.Seconds())
 }
 
 func (s *stats) addAccepted(n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.r.Accepted += int64(n)
+	s.totals.Accepted += int64(n)
 }
 
 // addRejected records a failed request of n samples that is not retried. written is the number of samples that the
@@ -84,49 +84,49 @@ func (s *stats) addRejected(n, written int, reason string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	written = min(max(written, 0), n)
-	s.r.Accepted += int64(written)
-	s.r.Rejected += int64(n - written)
-	if s.r.FirstRejection == "" {
-		s.r.FirstRejection = reason
+	s.totals.Accepted += int64(written)
+	s.totals.Rejected += int64(n - written)
+	if s.totals.FirstRejection == "" {
+		s.totals.FirstRejection = reason
 	}
 }
 
 func (s *stats) addRetry(reason string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.r.Retries++
-	s.r.LastRetry = reason
+	s.totals.Retries++
+	s.totals.LastRetry = reason
 }
 
 func (s *stats) addUnknown(n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.r.Unknown += int64(n)
+	s.totals.Unknown += int64(n)
 }
 
 // reached reports whether limit samples have been sent. Zero means no limit.
 func (s *stats) reached(limit int64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return limit > 0 && s.r.Sent >= limit
+	return limit > 0 && s.totals.Sent >= limit
 }
 
 func (s *stats) report(elapsed time.Duration) report {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	r := s.r
+	r := s.totals
 	r.Seconds = elapsed.Seconds()
 	r.PerSecond = float64(r.Sent) / max(r.Seconds, 1e-9)
-	r.Statuses = maps.Clone(s.r.Statuses)
-	r.Latency.P50, r.Latency.P90, r.Latency.P99 = s.quantile(0.5), s.quantile(0.9), s.quantile(0.99)
+	r.Statuses = maps.Clone(s.totals.Statuses)
+	r.Latency.P50, r.Latency.P90, r.Latency.P99 = s.quantileLocked(0.5), s.quantileLocked(0.9), s.quantileLocked(0.99)
 	return r
 }
 
-func (s *stats) quantile(q float64) float64 {
-	rank := int(math.Ceil(q * float64(s.r.Requests)))
+func (s *stats) quantileLocked(q float64) float64 {
+	rank := int(math.Ceil(q * float64(s.totals.Requests)))
 	for _, b := range slices.Sorted(maps.Keys(s.latencies)) {
 		if rank -= s.latencies[b]; rank <= 0 {
-			return math.Exp(float64(b) * latencyBase)
+			return math.Exp(float64(b) * latencyBucketWidth)
 		}
 	}
 	return 0
@@ -137,7 +137,7 @@ func (r report) text() string {
 	fmt.Fprintf(&b, "samples   %d sent in %.1f s (%.0f/s): %d accepted, %d rejected, %d unknown\n",
 		r.Sent, r.Seconds, r.PerSecond, r.Accepted, r.Rejected, r.Unknown)
 	fmt.Fprintf(&b, "requests  %d (%d retried)\n", r.Requests, r.Retries)
-	statuses := make([]string, 0, len(r.Statuses))
+	var statuses []string
 	for k, v := range r.Statuses {
 		statuses = append(statuses, fmt.Sprintf("%s: %d", k, v))
 	}

@@ -30,40 +30,40 @@ func (s *sender) flush(ctx context.Context) error {
 // send sends the current request, retrying on 429, 5xx and network errors. It blocks the sender in order to preserve
 // sample order, and returns an error only when the run has ended.
 func (s *sender) send(ctx context.Context) error {
-	body, n, st := s.enc.Snappy(), s.pending, s.load.stats
+	body, samples, stats := s.enc.Snappy(), s.pending, s.load.stats
 	size := s.enc.Len()
 	s.pending = 0
 	defer s.enc.Reset()
 	if l := s.load.limiter; l != nil {
-		if err := l.WaitN(ctx, min(n, l.Burst())); err != nil {
+		if err := l.WaitN(ctx, min(samples, l.Burst())); err != nil {
 			return err
 		}
 	}
-	st.addSent(n, size, len(body))
+	stats.addSent(samples, size, len(body))
 	if s.load.cmd.DryRun {
-		st.addAccepted(n)
+		stats.addAccepted(samples)
 		return nil
 	}
 	for backoff := minBackoff; ; backoff = min(2*backoff, maxBackoff) {
 		start := time.Now()
 		res, err := s.post(body)
-		st.addResponse(time.Since(start), res.status)
+		stats.addResponse(time.Since(start), res.status)
 		reason := fmt.Sprintf("%d %s", res.status, res.message)
 		if err != nil {
 			reason = err.Error()
 		}
 		switch {
 		case err == nil && res.status/100 == 2:
-			st.addAccepted(n)
+			stats.addAccepted(samples)
 			return nil
 		case err == nil && !retryable(res.status), s.load.cmd.NoRetry:
-			st.addRejected(n, res.written, reason)
+			stats.addRejected(samples, res.written, reason)
 			return nil
 		}
-		st.addRetry(reason)
+		stats.addRetry(reason)
 		select {
 		case <-ctx.Done():
-			st.addUnknown(n)
+			stats.addUnknown(samples)
 			return ctx.Err()
 		case <-time.After(max(backoff, res.retryAfter)):
 		}

@@ -84,7 +84,7 @@ func (s *server) serve(ctx context.Context, ln net.Listener, fileSD string, inte
 	defer cancel()
 	if fileSD != "" {
 		if err := s.writeFileSD(fileSD); err != nil {
-			slog.Error("failed to write service discovery file", "err", err)
+			slog.Error("failed to write service discovery file, will retry", "err", err)
 		}
 		wg.Go(func() { s.fileSDLoop(ctx, fileSD, interval) })
 	}
@@ -197,13 +197,13 @@ func (s *server) fileSDLoop(ctx context.Context, path string, interval time.Dura
 			return
 		case <-tick.C:
 			if err := s.writeFileSD(path); err != nil {
-				slog.Error("failed to write service discovery file", "err", err)
+				slog.Error("failed to write service discovery file, will retry", "err", err)
 			}
 		}
 	}
 }
 
-// writeFileSD replaces the file atomically, because Prometheus watches it.
+// writeFileSD replaces the file_sd file atomically, so that Prometheus never reads a partial one.
 func (s *server) writeFileSD(path string) error {
 	tmp, err := os.CreateTemp(filepath.Dir(path), ".fleetgen-sd-*.json")
 	if err != nil {
