@@ -52,7 +52,7 @@ soak: ## Run long versions of the SIGKILL, Prometheus, HA and overload tests.
 
 .PHONY: explore
 explore: ## Run the randomized query tests with ten new seeds. Set VARVE_SEED to reproduce a run.
-	VARVE_SOAK=1 $(GO) test -count=10 -timeout 60m -run 'TestOracle|TestWindowsAgree|TestLifeOf|Unreliable' ./querier
+	VARVE_SOAK=1 $(GO) test -count=10 -timeout 60m -run 'TestOracle|TestDownsampledMatchesReference|TestBlockLifecycle|TestFlakyBucket' ./querier
 
 .PHONY: faults
 faults: ## Inject 100 faults into a cluster in network namespaces (needs root). Set VARVE_SEED to reproduce a run.

@@ -22,7 +22,7 @@ import (
 const monthStart, monthEnd = midnight, midnight + 30*24*hour
 
 // newMonthHead returns a head with a month of data from four simulated GPUs, two training and two serving inference,
-// scraped every 15 s. It omits simulated metrics that queries does not mention.
+// scraped every 15 s. It omits simulated metrics that do not occur in the PromQL text queries.
 func newMonthHead(t *testing.T, queries string) *tsdb.Head {
 	opts := tsdb.DefaultHeadOptions()
 	opts.ChunkDirRoot, opts.ChunkRange, opts.IsolationDisabled = t.TempDir(), 1000*hour, true
@@ -135,13 +135,13 @@ func auxiliarySeries() (all []*curve) {
 		ls := labels.FromStrings(append([]string{model.MetricNameLabel, name, "cluster", "gpu-eu-01"}, pairs...)...)
 		all = append(all, &curve{labels: ls, value: value})
 	}
-	noon := func(days float64) float64 { return (1 - math.Cos(2*math.Pi*days)) / 2 } // 0 at midnight, 1 at noon
+	dailyCycle := func(days float64) float64 { return (1 - math.Cos(2*math.Pi*days)) / 2 } // 0 at midnight, 1 at noon
 	constant := func(v float64) func(float64) float64 { return func(float64) float64 { return v } }
 	for i, le := range []string{"0.1", "0.25", "0.5", "1", "2.5", "+Inf"} {
 		share := float64(i+1) / 6
 		add(func(d float64) float64 { return math.Floor(4000 * d * share) }, "vllm:time_to_first_token_seconds_bucket",
 			"model_name", "llama", "le", le)
-		add(func(d float64) float64 { return math.Round(40 * min(1, share+noon(d)/3)) }, "namespace:gpu_util:bucket",
+		add(func(d float64) float64 { return math.Round(40 * min(1, share+dailyCycle(d)/3)) }, "namespace:gpu_util:bucket",
 			"namespace", "speech", "le", []string{"5", "20", "50", "80", "100", "+Inf"}[i])
 	}
 	for i := range 3 {
@@ -154,7 +154,8 @@ func auxiliarySeries() (all []*curve) {
 		if i > 0 {
 			instance = append(instance, "pod", "notebook")
 		}
-		add(func(d float64) float64 { return math.Round(noon(d)*1e6) / 1e6 }, "DCGM_FI_PROF_GR_ENGINE_ACTIVE", instance...)
+		add(func(d float64) float64 { return math.Round(dailyCycle(d)*1e6) / 1e6 },
+			"DCGM_FI_PROF_GR_ENGINE_ACTIVE", instance...)
 	}
 	for i, node := range []string{"a", "b"} { // idle GPUs with full memory and frozen exporters
 		gpu := []string{"node", node, "UUID", "GPU-" + node, "hpc_job", "7"}
@@ -174,10 +175,10 @@ func auxiliarySeries() (all []*curve) {
 		}
 		return math.NaN()
 	}, "job_node:gpu_straggler:bool", "node", "a")
-	add(func(d float64) float64 { return math.Round(4 * noon(d)) }, "cluster:gpu_busy:count")
+	add(func(d float64) float64 { return math.Round(4 * dailyCycle(d)) }, "cluster:gpu_busy:count")
 	add(func(d float64) float64 { return math.Floor(1e7 * math.Mod(d, 11)) }, "vllm:generation_tokens_total",
 		"namespace", "speech")
-	add(func(d float64) float64 { return math.Round(1000*min(1, noon(d)*1.04)) / 1000 }, "vllm:kv_cache_usage_perc",
+	add(func(d float64) float64 { return math.Round(1000*min(1, dailyCycle(d)*1.04)) / 1000 }, "vllm:kv_cache_usage_perc",
 		"model_name", "llama")
 	add(func(d float64) float64 { return 6.1e7 * d }, "megatron_training_step_duration_ms_milliseconds_sum",
 		"run", "llm")

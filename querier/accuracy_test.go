@@ -146,7 +146,7 @@ func functionRows() (rows []*accuracyRow) {
 		if slices.Contains(f.ArgTypes, parser.ValueTypeMatrix) {
 			row.evaluation = evaluation{start: monthStart + 10*24*hour, step: 10 * 24 * time.Hour}
 		}
-		row.evaluation.startTimes = name == "start_timestamp"
+		row.evaluation.useStartTimestamps = name == "start_timestamp"
 		for _, metric := range metrics {
 			if args := functionArgs(f, metric); strings.Contains(args, metric) {
 				row.queries = append(row.queries, name+"("+args+")")
@@ -272,7 +272,7 @@ func describeError(want, got []flatResult) string {
 	switch {
 	case relative < 1e-9:
 		return "exact"
-	case relative < 0.0013:
+	case relative < 0.0013: // the rounding error of value distributions
 		return "within 0.13%"
 	}
 	return fmt.Sprintf("within %v%% of the largest value", math.Ceil(100*ofLargest))

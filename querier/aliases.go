@@ -18,7 +18,7 @@ import (
 // Metric aliases apply only to PromQL. Remote read and the series and label endpoints return the stored names. See
 // docs/design/deduplication.md.
 
-// lookupAliases returns the metric that matchers select by equality, and its aliases unless the request disables them.
+// lookupAliases returns the metric name that matchers require, and its aliases unless the request disables them.
 func (f *fanout) lookupAliases(ctx context.Context, matchers []*labels.Matcher) (metric string, aliases []alias.Alias) {
 	if requestOptions(ctx).NoAliases {
 		return "", nil
@@ -35,16 +35,16 @@ func (f *fanout) lookupAliases(ctx context.Context, matchers []*labels.Matcher) 
 }
 
 // hasAliasData reports whether an alias of the selected metric may have samples in [mint, maxt]. It checks only metric
-// names, so other series or other times in the same block cause false positives.
+// names, so the samples may belong to other series or lie elsewhere in an overlapping block.
 func (f *fanout) hasAliasData(ctx context.Context, mint, maxt int64, matchers []*labels.Matcher) bool {
 	_, aliases := f.lookupAliases(ctx, matchers)
 	if len(aliases) == 0 {
 		return false
 	}
-	stores := f.samples(mint, maxt)
-	defer stores.Close()
+	q := f.samples(mint, maxt)
+	defer q.Close()
 	names := alias.Matchers(nil, aliasNames(aliases))
-	values, _, err := stores.lazyQuerier.LabelValues(ctx, model.MetricNameLabel, nil, names...)
+	values, _, err := q.lazyQuerier.LabelValues(ctx, model.MetricNameLabel, nil, names...)
 	return err != nil || len(values) > 0 // the subsequent read will report the error
 }
 
@@ -68,7 +68,7 @@ func (f *fanout) withAliases(mint, maxt int64) *aliasQuerier {
 
 type aliasQuerier struct {
 	*sampleQuerier
-	padded []*sampleQuerier // opened by Select to merge aliases
+	padded []*sampleQuerier // opened by Select over the wider time range that merging aliases needs
 }
 
 func (q *aliasQuerier) Close() error {
@@ -110,12 +110,12 @@ type aliasSet struct {
 	names        []alias.Alias // the queried name comes first
 	start, end   int64         // query range, Unix ms
 	sorted       bool
-	selectPadded func() storage.SeriesSet // selects again with the margin that merging needs
+	selectPadded func() storage.SeriesSet // repeats the Select over the wider time range that merging needs
 
 	loaded    bool
 	series    []storage.Series
 	pos       int
-	annotated []bool // parallel to names
+	annotated []bool // whether annos already mentions names[i]
 	annos     annotations.Annotations
 }
 
@@ -181,7 +181,8 @@ func (s *aliasSet) merge() {
 	}
 }
 
-// annotate adds an annotation if the series has a non-stale sample in the query range, and reports whether it did.
+// annotate notes that the result includes the alias name, if stored has a non-stale sample in the query range. It
+// reports whether it added the annotation.
 func (s *aliasSet) annotate(name string, stored storage.Series) bool {
 	it := stored.Iterator(nil)
 	for kind := it.Seek(s.start); kind != chunkenc.ValNone && it.AtT() <= s.end; kind = it.Next() {

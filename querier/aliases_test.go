@@ -38,7 +38,7 @@ func appendUpgrade(from, to int64, params ...string) func(storage.AppenderV2) {
 		for gpu := range int64(2) {
 			upgrade := base + hour + gpu*15*minute
 			for at := from; at < to; at += 15_000 {
-				watts := float64(at-base) / 1000 * 600
+				usedJoules := float64(at-base) / 1000 * 600
 				for _, m := range []struct {
 					name, driver string
 					v            float64
@@ -46,8 +46,8 @@ func appendUpgrade(from, to int64, params ...string) func(storage.AppenderV2) {
 				}{
 					{util, "DCGM_FI_DRIVER_VERSION", 50, true},
 					{utilRatio, "DCGM_FI_SYSTEM_DRIVER_VERSION", .5, false},
-					{energy, "DCGM_FI_DRIVER_VERSION", watts * 1000, true},
-					{joules, "DCGM_FI_SYSTEM_DRIVER_VERSION", watts, false},
+					{energy, "DCGM_FI_DRIVER_VERSION", usedJoules * 1000, true},
+					{joules, "DCGM_FI_SYSTEM_DRIVER_VERSION", usedJoules, false},
 				} {
 					if m.old && at > upgrade || !m.old && at < upgrade {
 						continue
@@ -110,7 +110,7 @@ func TestAliasesAcrossRename(t *testing.T) {
 	s, _ := newUpgradeServer(t)
 	from, to := base+10*minute, base+4*hour-minute
 	for _, q := range []struct {
-		query, other string
+		query, alias string
 		series       int
 		want         float64
 	}{
@@ -137,7 +137,7 @@ func TestAliasesAcrossRename(t *testing.T) {
 			return strings.Contains(info, "might not be a counter")
 		})
 		require.Len(t, infos, 1, q.query)
-		require.Contains(t, infos[0], "samples of its alias "+q.other+",", q.query)
+		require.Contains(t, infos[0], "samples of its alias "+q.alias+",", q.query)
 	}
 	require.Equal(t, map[string]string{
 		`{DCGM_FI_SYSTEM_DRIVER_VERSION="580", __name__="DCGM_FI_DEV_GPU_UTIL", cluster="a", gpu="0"}`: "50",
@@ -184,7 +184,7 @@ func TestAliasesNotApplied(t *testing.T) {
 	require.Equal(t, map[string]string{"{}": "5"}, s.Vector("avg(busy)", at))
 }
 
-// An exporter may expose both names at once. Each GPU must still count once.
+// An exporter may expose both names at once. Each GPU must still be counted once.
 func TestAliasesOverlap(t *testing.T) {
 	s := newServer(t, nil)
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Combine(
@@ -198,7 +198,7 @@ func TestAliasesOverlap(t *testing.T) {
 	}
 }
 
-// Pushdown applies regardless of the alias under which the samples are stored.
+// Pushdown applies whichever of its names a metric is stored under.
 func TestAliasesPushdown(t *testing.T) {
 	skipIfShort(t)
 	s := newServer(t, nil)
@@ -211,7 +211,7 @@ func TestAliasesPushdown(t *testing.T) {
 		query     string
 		at        int64
 		want      string
-		pushdowns float64
+		pushdowns float64 // cumulative
 	}{
 		{"sum(count_over_time(DCGM_FI_DEV_GPU_TEMP[1h]))", base + 2*hour - 1, "120", 1},
 		{"sum(count_over_time(DCGM_FI_DEV_GPU_TEMP_CELSIUS[1h]))", base + 4*hour - 1, "120", 2},
@@ -271,8 +271,8 @@ func TestAliasesPushdownMatchesEngine(t *testing.T) {
 			}
 		}
 	}
-	if raw, downsampled := pushdownCount(t, reg, "raw"), pushdownCount(t, reg, "downsampled"); raw+downsampled < 84 {
-		t.Errorf("got %v raw and %v downsampled pushdowns, want at least 84 in total", raw, downsampled)
+	if raw, downsampled := pushdownCount(t, reg, "raw"), pushdownCount(t, reg, "downsampled"); raw+downsampled < 3*7*4 {
+		t.Errorf("got %v raw and %v downsampled pushdowns, want one for each step, query and name", raw, downsampled)
 	}
 }
 

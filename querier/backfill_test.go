@@ -20,7 +20,7 @@ import (
 
 const (
 	hoursForever = "{} raw 1d, 1h forever"
-	idleX        = "sum_over_time((x < bool 5)[2d:1m])"
+	idleMinutes  = "sum_over_time((x < bool 5)[2d:1m])"
 )
 
 func newLifecycle(t *testing.T, rules ...string) *lifecycle {
@@ -31,10 +31,10 @@ func newLifecycle(t *testing.T, rules ...string) *lifecycle {
 const (
 	nativeHistograms = -1 - iota
 	monotonic
-	zeroOneTwo
+	cycleZeroToTwo
 )
 
-// upload ships one series with the value v in [from, to), given in ms after midnight.
+// upload uploads one series with the value v in [from, to), given in ms after midnight.
 func (l *lifecycle) upload(from, to, step int64, v float64, name string, ls ...string) {
 	l.Upload(func(app storage.AppenderV2) {
 		lset := labels.FromStrings(append([]string{"__name__", name}, ls...)...)
@@ -45,7 +45,7 @@ func (l *lifecycle) upload(from, to, step int64, v float64, name string, ls ...s
 				require.NoError(l.T, err)
 			case monotonic:
 				mustAppend(l.T, app, lset, midnight+at, float64(at/step))
-			case zeroOneTwo:
+			case cycleZeroToTwo:
 				mustAppend(l.T, app, lset, midnight+at, float64(at/step%3))
 			default:
 				mustAppend(l.T, app, lset, midnight+at, v)
@@ -56,7 +56,7 @@ func (l *lifecycle) upload(from, to, step int64, v float64, name string, ls ...s
 
 // compactAll runs the compactor to completion and makes its output visible to queries.
 func (l *lifecycle) compactAll() {
-	l.compact(1<<30, 0)
+	l.compact(unlimitedUploads, 0)
 	l.setRetention(400, l.rules...)
 }
 
@@ -72,27 +72,29 @@ func (l *lifecycle) requireSum(query string, want float64) {
 	require.InDelta(l.T, want, got, tolerance, query)
 }
 
+// If a backfill overlaps expired samples in part, the value distribution can only be estimated, and queries say so.
 func TestBackfillPartialOverlap(t *testing.T) {
 	l := newLifecycle(t, hoursForever)
 	l.upload(0, 12*hour, minute, 0, "x")
 	l.compactAll()
 	l.upload(6*hour, 24*hour, minute, 0, "x")
 	l.compactAll()
-	l.requireSum(idleX, 1440)
-	require.Contains(t, l.queryAt(48*hour, idleX).Body, "is estimated")
+	l.requireSum(idleMinutes, 1440)
+	require.Contains(t, l.queryAt(48*hour, idleMinutes).Body, "is estimated")
 }
 
+// Uploading expired samples again must not count them twice.
 func TestBackfillDuplicates(t *testing.T) {
 	skipIfShort(t)
 	l := newLifecycle(t, hoursForever)
 	l.upload(0, 10*hour, minute, 0, "x")
 	l.upload(10*hour, 24*hour, minute, 100, "x")
 	l.compactAll()
-	l.requireSum(idleX, 600)
+	l.requireSum(idleMinutes, 600)
 	l.requireSum("quantile_over_time(0.5, x[2d])", 100)
 	l.upload(0, 10*hour, minute, 0, "x")
 	l.compactAll()
-	l.requireSum(idleX, 600)
+	l.requireSum(idleMinutes, 600)
 	l.requireSum("quantile_over_time(0.5, x[2d])", 100)
 }
 
@@ -107,7 +109,7 @@ func TestBackfillCountedOnceAcrossRewrites(t *testing.T) {
 	for i := range int64(3) {
 		l.upload(i*hour, i*hour+minute, minute, 1, "other")
 		l.compactAll()
-		l.requireSum(idleX, 720)
+		l.requireSum(idleMinutes, 720)
 	}
 }
 
@@ -119,7 +121,7 @@ func TestBackfillDifferentScrapeInterval(t *testing.T) {
 		l.compactAll()
 		l.upload(23*hour, to, minute, 100, "x")
 		l.compactAll()
-		l.requireSum(idleX, 1380)
+		l.requireSum(idleMinutes, 1380)
 	}
 }
 
@@ -135,7 +137,7 @@ func TestBackfillHigherPrecision(t *testing.T) {
 	l.requireSum("sum_over_time((x > bool 1)[1d:1m] offset 1d)", 720)
 	l.upload(0, 12*hour, minute, 1, "x")
 	l.compactAll()
-	l.requireSum(idleX, 1440)
+	l.requireSum(idleMinutes, 1440)
 }
 
 // Monthly blocks have no replica labels, so a tombstone on such a label cannot be matched against their series.
@@ -151,6 +153,7 @@ func TestDeleteByReplicaLabel(t *testing.T) {
 	l.requireSum("count_over_time(x[2d])", 0)
 }
 
+// A backfill while "node" is mistakenly a replica label must not merge the aggregates of different nodes.
 func TestBackfillWrongReplicaLabel(t *testing.T) {
 	skipIfShort(t)
 	l := newLifecycle(t, hoursForever)
@@ -178,6 +181,7 @@ func TestBackfillHistogramStaleMarker(t *testing.T) {
 	l.requireSum("count_over_time(x[2d])", 1440)
 }
 
+// A purge must also rewrite the downsampled blocks, so that queries no longer warn that they predate a deletion.
 func TestPurgeAfterHistogramsExpire(t *testing.T) {
 	skipIfShort(t)
 	l := newLifecycle(t, `{team="a"} raw 1d, 1h forever`)
@@ -190,10 +194,11 @@ func TestPurgeAfterHistogramsExpire(t *testing.T) {
 	require.NotContains(t, l.queryAt(48*hour, `count_over_time(h{team="a"}[2d])`).Body, "predates")
 }
 
+// Counters get no value distribution. A purge must keep team a's, although all remaining raw series look like counters.
 func TestPurgeWithOnlyMonotonicRawSeries(t *testing.T) {
 	skipIfShort(t)
 	l := newLifecycle(t, `{team="a"} raw 1d, 1h forever`)
-	l.upload(0, 24*hour, 15000, zeroOneTwo, "x", "team", "a")
+	l.upload(0, 24*hour, 15000, cycleZeroToTwo, "x", "team", "a")
 	l.upload(0, 24*hour, 15000, monotonic, "x", "team", "b")
 	l.upload(0, 24*hour, minute, 1, "secret", "team", "b")
 	l.compactAll()
@@ -203,6 +208,7 @@ func TestPurgeWithOnlyMonotonicRawSeries(t *testing.T) {
 	l.requireSum(`quantile_over_time(0.9, x{team="a"}[2d])`, 2)
 }
 
+// If the manifest of a day's only remaining block is corrupt, the compactor must keep its files and queries must fail.
 func TestBackfillCorruptDownsampledBlock(t *testing.T) {
 	skipIfShort(t)
 	l := newLifecycle(t, hoursForever)

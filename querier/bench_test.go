@@ -39,8 +39,8 @@ func (d *discard) Header() http.Header         { return d.header }
 func (d *discard) WriteHeader(code int)        { d.code = code }
 func (d *discard) Write(p []byte) (int, error) { return len(p), nil }
 
-// BenchmarkQuery compares the engine over a plain TSDB, the engine over the stores (the same TSDB and an empty bucket),
-// and the full HTTP path.
+// BenchmarkQuery compares the engine over a plain TSDB, the engine over the querier (the same TSDB and an empty
+// bucket), and the full HTTP path.
 func BenchmarkQuery(b *testing.B) {
 	s := newServer(b, nil)
 	queriertest.Fill(b, s.Ingester.DB, func(app storage.AppenderV2) { fillPower(app, base, base+hour) })
@@ -56,7 +56,7 @@ func BenchmarkQuery(b *testing.B) {
 	start, end := time.UnixMilli(base+hour/2), time.UnixMilli(base+hour-1)
 	for _, q := range queries {
 		for _, k := range kinds {
-			over := func(b *testing.B, store storage.Queryable) {
+			run := func(b *testing.B, store storage.Queryable) {
 				b.ReportAllocs()
 				for b.Loop() {
 					var query promql.Query
@@ -76,9 +76,9 @@ func BenchmarkQuery(b *testing.B) {
 				}
 			}
 			name := q.name + "/" + k.name
-			b.Run(name+"/engine over TSDB", func(b *testing.B) { over(b, s.Ingester.DB) })
-			b.Run(name+"/engine over stores", func(b *testing.B) { over(b, s.Querier.Queryable()) })
-			b.Run(name+"/HTTP over stores", func(b *testing.B) {
+			b.Run(name+"/engine over TSDB", func(b *testing.B) { run(b, s.Ingester.DB) })
+			b.Run(name+"/engine over querier", func(b *testing.B) { run(b, s.Querier.Queryable()) })
+			b.Run(name+"/HTTP over querier", func(b *testing.B) {
 				form := url.Values{"query": {q.text}, "time": {queriertest.Seconds(end.UnixMilli())}}
 				path := "/api/v1/query?"
 				if k.step > 0 {

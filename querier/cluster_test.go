@@ -73,7 +73,8 @@ func appendRandom(app storage.AppenderV2, metric string, params ...string) {
 	}
 }
 
-// All selectors of a query share one budget. Exceeding it is the query's fault, so it never yields a partial response.
+// All selectors of a query share one budget of fetched bytes. Exceeding it is the query's fault, so it never yields a
+// partial response.
 func TestMaxFetchedBytes(t *testing.T) {
 	s := newServer(t, remoteIngester(t, 0, func(c *querier.Config) { c.MaxFetchedBytes = 170_000 }))
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { appendRandom(app, "x"); appendRandom(app, "y") })
@@ -133,7 +134,7 @@ func TestMaxTotalFetchedBytes(t *testing.T) {
 	require.NoError(t, err)
 	errc := make(chan error, 1)
 	go func() {
-		for { // retry, because a probe below may be holding the budget
+		for { // retry, because one of the queries below may be holding the budget
 			response, err := http.DefaultClient.Do(request)
 			if err != nil {
 				errc <- err

@@ -50,10 +50,10 @@ type Config struct {
 	// MaxBodyBytes limits the size of a request body.
 	MaxBodyBytes int64
 	// WriteTimeout is how long a client may stall while reading a response before it is disconnected. The whole request
-	// is also limited to a multiple of Timeout, because it pins ingester data.
+	// is also limited to a multiple of Timeout, because ingesters cannot free data that it is reading.
 	WriteTimeout time.Duration
 	// BucketTimeoutRatio is the fraction of a query's remaining time that bucket reads may use. The rest is reserved
-	// for a partial response.
+	// for responding without the bucket if it hangs.
 	BucketTimeoutRatio float64
 
 	// Remote read limits: samples per non-streamed response (zero means no limit), concurrent requests, and bytes per

@@ -20,7 +20,7 @@ type point struct {
 	h      *histogram.Histogram
 	fh     *histogram.FloatHistogram
 	absent bool
-	st     int64
+	st     int64 // start timestamp
 }
 
 // fleetSeries is a series of the test fleet. point returns its sample at step i.
@@ -255,13 +255,13 @@ func (f *fleetBuilder) nativeHistograms() {
 
 func (f *fleetBuilder) edgeCases() {
 	stale := math.Float64frombits(value.StaleNaN)
-	odd := []float64{
+	specials := []float64{
 		math.NaN(), math.Inf(1), math.Inf(-1), 0, math.Copysign(0, -1), -1.5, 1 << 63, 1 << 47, stale, 5e-324,
 	}
 	for k := range 4 {
 		f.add(func(i int) point {
 			if i/10%(k+2) == 0 {
-				return point{v: odd[(i+k)%len(odd)]}
+				return point{v: specials[(i+k)%len(specials)]}
 			}
 			return point{v: float64(i), absent: i%13 == k}
 		}, "specials", "k", fmt.Sprint(k))

@@ -98,7 +98,8 @@ func TestCorpusCoversPromQL(t *testing.T) {
 	}
 }
 
-const fleetSpan = 5 * hour
+// fleetDuration is how long after base the test fleet has samples.
+const fleetDuration = 5 * hour
 
 // splitFleet spreads the fleet's samples over two blocks in the bucket and the head, each overlapping the next.
 func splitFleet(t testing.TB, s *server, data []fleetSeries) {
@@ -122,7 +123,7 @@ func splitFleet(t testing.TB, s *server, data []fleetSeries) {
 		t.Fatal(err)
 	}
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
-		appendFleet(t, app, data, 4*hour-30*60_000, fleetSpan)
+		appendFleet(t, app, data, 4*hour-30*60_000, fleetDuration)
 	})
 }
 
@@ -130,7 +131,7 @@ func splitFleet(t testing.TB, s *server, data []fleetSeries) {
 func newReference(t testing.TB, data []fleetSeries) (*promql.Engine, *tsdb.DB) {
 	t.Helper()
 	db := queriertest.OpenDB(t, chunkenc.EncXOR2)
-	queriertest.Fill(t, db, func(app storage.AppenderV2) { appendFleet(t, app, data, 0, fleetSpan) })
+	queriertest.Fill(t, db, func(app storage.AppenderV2) { appendFleet(t, app, data, 0, fleetDuration) })
 	return referenceEngine(), db
 }
 
@@ -139,14 +140,14 @@ type evaluation struct {
 	name       string
 	start, end int64 // relative to base
 	step       time.Duration
-	// startTimes lets rate and related functions use start timestamps.
-	startTimes bool
+	// useStartTimestamps lets rate and related functions use start timestamps.
+	useStartTimestamps bool
 }
 
 var evaluations = []evaluation{
 	{"overlapping blocks", 2*hour - 3*60_000, 0, 0, false},
-	{"last sample", fleetSpan - step, 0, 0, true},
-	{"full range", 10 * 60_000, fleetSpan, 7 * time.Minute, true},
+	{"last sample", fleetDuration - step, 0, 0, true},
+	{"full range", 10 * 60_000, fleetDuration, 7 * time.Minute, true},
 	{"block and head", 4*hour - 40*60_000, 4*hour + 10*60_000, 45 * time.Second, false},
 }
 
@@ -239,7 +240,7 @@ func evalExact(
 func newQuery(
 	ctx context.Context, engine promql.QueryEngine, q storage.Queryable, c corpusQuery, e evaluation,
 ) (promql.Query, error) {
-	opts := promql.NewPrometheusQueryOpts(false, 0, &e.startTimes)
+	opts := promql.NewPrometheusQueryOpts(false, 0, &e.useStartTimestamps)
 	start := time.UnixMilli(base + e.start)
 	if e.step == 0 {
 		return engine.NewInstantQuery(ctx, q, opts, c.text, start)

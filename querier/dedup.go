@@ -25,14 +25,14 @@ import (
 
 // replicaLabels returns the sorted labels to deduplicate on: the tenant's replica labels, except those that a matcher
 // requires to be present. For example, prometheus_replica="a" keeps the label and prometheus_replica=~".*" does not.
-// See markingParser for aggregations.
+// Grouping by a replica label also keeps it; see markingParser.
 func (f *fanout) replicaLabels(ctx context.Context, matchers ...[]*labels.Matcher) []string {
 	if requestOptions(ctx).NoDedup {
 		return nil
 	}
 	name, err := tenant.FromContext(ctx)
 	if err != nil {
-		return nil // opening the stores reports the error
+		return nil // openStores reports the missing tenant
 	}
 	replicaLabels := slices.Sorted(slices.Values(f.cfg.replicaLabelsFor(name)))
 	return slices.DeleteFunc(replicaLabels, func(label string) bool {
@@ -43,7 +43,7 @@ func (f *fanout) replicaLabels(ctx context.Context, matchers ...[]*labels.Matche
 }
 
 // overfetchFactor is the expected maximum number of HA replicas. A series limit applies after deduplication, so the
-// limit passed to the stores is multiplied by this factor.
+// ingesters and the bucket are asked for this many times more series.
 const overfetchFactor = 4
 
 // raiseLimit returns hints with the limit multiplied by overfetchFactor, or removed on overflow.
@@ -59,7 +59,7 @@ func raiseLimit(hints *storage.SelectHints) *storage.SelectHints {
 }
 
 // isLongRange reports whether the range is long enough to benefit from chunk-level merging, which decodes a chunk held
-// by several stores only once.
+// by both the ingesters and the bucket only once.
 func isLongRange(hints *storage.SelectHints) bool {
 	return hints != nil && hints.Func != "series" && hints.End-hints.Start > time.Hour.Milliseconds()
 }
@@ -70,19 +70,19 @@ type dedupSet struct {
 	storage.SeriesSet
 	replicaLabels []string // sorted
 	sorted        bool
-	noRetry       bool // do not read again if the result is truncated
+	noRetry       bool // if truncated, do not read again with a higher limit
 	limit         int  // after deduplication; 0 means no limit
 
 	q      *sampleQuerier
 	tenant string
-	hints  *storage.SelectHints // passed to the stores
-	padded bool                 // the input includes the margin needed to choose between HA replicas
+	hints  *storage.SelectHints // for the underlying read, with the limit raised
+	padded bool                 // the input covers the wider time range needed to choose between HA replicas
 	open   func(hints *storage.SelectHints, padded bool) storage.SeriesSet
 
 	loaded      bool
 	series      []*dedupSeries
 	hasReplicas bool // some series has more than one HA replica
-	truncated   bool // the stores hit their limit before the result reached its own
+	truncated   bool // the input hit the raised limit, but deduplication left fewer than limit series
 	pos         int
 }
 
@@ -128,12 +128,12 @@ func (s *dedupSet) load() {
 	var replica replicaID
 	var builder *labels.Builder
 	s.series = nil
-	multiple, limit, n := false, seriesLimit(s.hints), 0
+	severalReplicas, limit, n := false, seriesLimit(s.hints), 0
 	for ; (limit == 0 || n < limit) && s.SeriesSet.Next(); n++ {
 		stored := s.SeriesSet.At()
 		ls := stored.Labels()
 		changed := replica.update(ls, s.replicaLabels)
-		multiple = multiple || changed && n > 0
+		severalReplicas = severalReplicas || changed && n > 0
 		if replica.present {
 			if builder == nil {
 				builder = labels.NewBuilder(ls) // starting from empty labels would allocate a symbol table
@@ -145,7 +145,7 @@ func (s *dedupSet) load() {
 		ds.replicas = ds.buf[:]
 		s.series = append(s.series, ds)
 	}
-	if multiple { // a single HA replica cannot produce duplicates
+	if severalReplicas { // a single HA replica cannot produce duplicates
 		s.series = groupReplicas(s.series)
 	}
 	s.hasReplicas = len(s.series) < n

@@ -113,10 +113,10 @@ func TestDedupLongRange(t *testing.T) {
 	require.Len(t, data.Result[0].Values, 180)
 	for i, v := range data.Result[0].Values {
 		want := "1"
-		if i >= 111 { // at minute 170, the result depends on which staleness marker is used
+		if i >= 111 { // the series ends at minute 170, which is step 110
 			want = "0"
 		}
-		if i != 110 {
+		if i != 110 { // the result at that step depends on which HA replica's staleness marker is used
 			require.Equal(t, want, v[1], "after %d minutes", 60+i)
 		}
 	}

@@ -65,6 +65,7 @@ func TestDedup(t *testing.T) {
 	s := newHAServer(t, nil)
 	end := base + 59*minute
 	require.Equal(t, map[string]string{`{}`: "3"}, s.Vector("count(energy)", end))
+	// Grouping by a label that only resembles a replica label must not disable deduplication.
 	require.Equal(t, map[string]string{`{gpu="1"}`: "1"},
 		s.Vector(`count by (gpu, prometheus_replicas) (energy{gpu="1"})`, end))
 
@@ -82,11 +83,12 @@ func TestDedup(t *testing.T) {
 		require.Equal(t, "6000", n)
 	}
 	for _, n := range s.Vector("count_over_time(energy[10m])", base+50*minute) {
-		require.Contains(t, []string{"39", "40", "41"}, n, "b must fill the outage of a")
+		require.Contains(t, []string{"39", "40", "41"}, n, "HA replica b must fill in while a is down")
 	}
 }
 
-// Series are grouped only if there is more than one HA replica, which may first become apparent at the last series.
+// Deduplication is skipped if all series come from one HA replica. A second one must be noticed even in the last
+// series.
 func TestDedupMixedReplicaCounts(t *testing.T) {
 	queryWith := func(replicas ...string) map[string]string {
 		s := newServer(t, nil)
@@ -151,7 +153,8 @@ func TestDedupUpMetric(t *testing.T) {
 	})
 	for _, at := range []int64{base + hour + minute, base + 2*hour, base + 3*hour - 1} {
 		require.Equal(t, map[string]string{`{__name__="up"}`: "1"}, s.Vector("up", at))
-		require.Equal(t, map[string]string{`{__name__="pump_up"}`: "0"}, s.Vector("pump_up", at), "only up is special")
+		require.Equal(t, map[string]string{`{__name__="pump_up"}`: "0"}, s.Vector("pump_up", at),
+			"only the up metric may prefer 1 to 0")
 		require.Equal(t, map[string]string{`{prometheus_replica="a"}`: "0"},
 			s.Vector(`sum by (prometheus_replica) (up) == 0`, at))
 	}
@@ -199,7 +202,7 @@ func TestDedupKeepsRequestedReplicaLabels(t *testing.T) {
 	require.Equal(t, 400, bad.Code)
 	require.Contains(t, bad.Error, `must be true or false, got "perhaps"`)
 	for _, n := range s.Vector(`count_over_time(energy{prometheus_replica="a"}[10m])`, base+50*minute-1) {
-		require.Fail(t, "got samples during the outage of a", n)
+		require.Fail(t, "got samples from HA replica a while it was down", n)
 	}
 }
 
@@ -363,7 +366,7 @@ func BenchmarkDedup(b *testing.B) {
 }
 
 // BenchmarkDuplicateChunks runs the same query over 2,000 series of one HA replica. Remote ingesters do not report
-// which blocks they cover, so shipped data is read twice.
+// which blocks they cover, so uploaded data is read twice.
 func BenchmarkDuplicateChunks(b *testing.B) {
 	once, twice := newServer(b, remoteIngester(b, 0, nil)), newServer(b, remoteIngester(b, 0, nil))
 	fillHAReplica(b, once, "a", 2_000, false)

@@ -75,6 +75,7 @@ func (r response) requireValue(t *testing.T, value, annotation string) {
 
 var twoTeams = []constantSeries{{"x", "a", 1, 0, threeDays}, {"x", "b", 2, 0, threeDays}}
 
+// sumOfX is 12960 for twoTeams: 4320 minutes with the values 1 and 2.
 const sumOfX = "sum(sum_over_time(x[3d]))"
 
 // Series whose raw samples have expired remain visible on all endpoints.
@@ -122,7 +123,7 @@ func TestDownsampledOnlyInstantSelector(t *testing.T) {
 	s.queryAt(48*hour+minute, "sum(sum_over_time((x < bool (2))[1d:1m]))").requireValue(t, "603", "intervals of 1d")
 }
 
-// A backfill or tombstone that the compactor has yet to apply must not hide a downsampled-only day.
+// A backfill or tombstone that the compactor has yet to apply must not hide a day that has only downsampled data.
 func TestDownsampledOnlyPendingCompaction(t *testing.T) {
 	skipIfShort(t)
 	s, _ := newMonthServer(t, twoTeams...)
@@ -132,9 +133,9 @@ func TestDownsampledOnlyPendingCompaction(t *testing.T) {
 	s.setRetention(10, hourlyOnly)
 	s.queryAt(threeDays, sumOfX).requireValue(t, "12960", "predates a backfill")
 	team := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "team", "b")}
-	d, err := block.NewTombstone(midnight+1, midnight+2*hour, team, time.Now().Add(time.Second))
+	tombstone, err := block.NewTombstone(midnight+1, midnight+2*hour, team, time.Now().Add(time.Second))
 	require.NoError(t, err)
-	require.NoError(t, catalog.PublishTombstone(t.Context(), s.Bucket, testTenant, d))
+	require.NoError(t, catalog.PublishTombstone(t.Context(), s.Bucket, testTenant, tombstone))
 	s.setRetention(10, hourlyOnly)
 	s.queryAt(threeDays, sumOfX).requireValue(t, "12720", "deletion")
 }
@@ -142,12 +143,12 @@ func TestDownsampledOnlyPendingCompaction(t *testing.T) {
 // Corruption of a day's only remaining block must cause an error, not an incomplete result.
 func TestDownsampledOnlyCorruption(t *testing.T) {
 	skipIfShort(t)
-	for _, manifest := range []bool{false, true} {
+	for _, corruptManifest := range []bool{false, true} {
 		s, month := newMonthServer(t, twoTeams...)
 		written, err := catalog.List(t.Context(), s.Bucket, testTenant, nil)
 		require.NoError(t, err)
 		object := month.Objects(testTenant)[0]
-		if manifest {
+		if corruptManifest {
 			object = month.Name()
 		}
 		require.NoError(t, s.Bucket.Upload(t.Context(), object, strings.NewReader("corrupt")))
@@ -248,8 +249,8 @@ func TestDownsampledOnlyNewReplicaLabel(t *testing.T) {
 	require.NotContains(t, s.queryAt(threeDays, "x").Body, "instance")
 }
 
-// Grafana's days begin at the user's midnight. Such ranges are read from raw samples, or rounded to UTC days with an
-// annotation once those have expired.
+// In Grafana, days begin at midnight in the user's time zone. Such ranges are read from raw samples, or rounded to UTC
+// days with an annotation once those have expired.
 func TestIdleTimeInNonUTCDays(t *testing.T) {
 	skipIfShort(t)
 	add := func(app storage.AppenderV2, from, to int64) {
@@ -275,7 +276,7 @@ func TestIdleTimeInNonUTCDays(t *testing.T) {
 	ctx := tenant.NewContext(t.Context(), testTenant)
 	for _, rule := range []string{"{} raw 1y", hourlyOnly} {
 		s.setRetention(10, rule)
-		for text, day := range map[string]float64{
+		for text, maxValue := range map[string]float64{
 			"sum_over_time((util < bool 5)[1d:30s])": 2880, "count_over_time((util == 0)[1d:30s])": 2880,
 			"avg_over_time((util >= bool 50)[1d:30s])": 1, "sum_over_time((util != bool 90)[1d:30s])": 2880,
 		} {
@@ -290,21 +291,21 @@ func TestIdleTimeInNonUTCDays(t *testing.T) {
 					continue
 				}
 				require.Equal(t, want.keys, got.keys, text)
-				require.InDeltaSlice(t, want.values, got.values, 1e-9*day, text)
+				require.InDeltaSlice(t, want.values, got.values, 1e-9*maxValue, text)
 			}
 		}
 	}
 }
 
-// Tombstones are kept for a week. Meanwhile, blocks without matching series must remain eligible for pushdown.
+// Tombstones are kept for a week. During that time, blocks without matching series must remain eligible for pushdown.
 func TestUnrelatedTombstoneKeepsPushdown(t *testing.T) {
 	skipIfShort(t)
 	s, _ := newMonthServer(t, twoTeams...)
 	for _, team := range []string{"junk", "b"} {
 		matchers := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "team", team)}
-		d, err := block.NewTombstone(0, math.MaxInt64, matchers, time.Now().Add(time.Second))
+		tombstone, err := block.NewTombstone(0, math.MaxInt64, matchers, time.Now().Add(time.Second))
 		require.NoError(t, err)
-		require.NoError(t, catalog.PublishTombstone(t.Context(), s.Bucket, testTenant, d))
+		require.NoError(t, catalog.PublishTombstone(t.Context(), s.Bucket, testTenant, tombstone))
 		s.setRetention(10)
 		s.queryAt(threeDays, sumOfX).requireValue(t, map[string]string{"junk": "12960", "b": "4320"}[team], "")
 		require.Equal(t, team == "junk", pushdownCount(t, s.Registry, "downsampled") > 0)

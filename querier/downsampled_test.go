@@ -112,11 +112,11 @@ func generateIrregular(rng *rand.Rand, from, to int64) (all []irregularSeries) {
 		interval := []int64{15_000, 30_000, 20_000, 60_000}[rng.IntN(4)]
 		at, v := from+rng.Int64N(2)*rng.Int64N(interval), 0.
 		for ; at < to; at += interval {
-			rare := 400
+			oneIn := 400
 			if boundary := downsample.IntervalEnd(at, hour); boundary-at < interval && rng.IntN(2) == 0 {
-				at, rare = boundary, 8 // make events likelier on hour and day boundaries
+				at, oneIn = boundary, 8 // make events likelier on hour and day boundaries
 			}
-			switch rng.IntN(rare) {
+			switch rng.IntN(oneIn) {
 			case 0: // a gap, possibly ending on an interval boundary
 				at += rng.Int64N(3 * hour)
 				if rng.IntN(2) == 0 {
@@ -152,7 +152,7 @@ func generateIrregular(rng *rand.Rand, from, to int64) (all []irregularSeries) {
 				}
 			}
 			s.times, s.values = append(s.times, at), append(s.values, v)
-			if i%5 == 0 && rng.IntN(rare*rare/16+20) == 0 {
+			if i%5 == 0 && rng.IntN(oneIn*oneIn/16+20) == 0 {
 				s.outOfRange[len(s.values)-1] = 808_334_905
 			}
 		}
@@ -281,7 +281,7 @@ func aggregateQueries(rng *rand.Rand, step time.Duration) (queries []string) {
 			}
 			queries = append(queries, fmt.Sprintf(wrappers[rng.IntN(len(wrappers))], function, text))
 			op := strings.TrimSuffix(function, "_over_time")
-			if slices.Contains([]string{"count", "max", "min", "sum"}, op) { // exercise pushdown's sweep path
+			if slices.Contains([]string{"count", "max", "min", "sum"}, op) { // pushdown has a fast path for these aggregations
 				by := []string{"cluster", "gpu", "none"}[rng.IntN(3)]
 				queries = append(queries, fmt.Sprintf("%s by (%s) (%s(%s offset %dh))",
 					strings.Replace(op, "count", "sum", 1), by, function, text, rng.IntN(2)))

@@ -22,7 +22,6 @@ type engine struct {
 	maxSamples int
 }
 
-// NewInstantQuery implements promql.QueryEngine.
 func (e engine) NewInstantQuery(
 	ctx context.Context, q storage.Queryable, opts promql.QueryOpts, qs string, ts time.Time,
 ) (promql.Query, error) {
@@ -30,7 +29,6 @@ func (e engine) NewInstantQuery(
 	return e.wrapQuery(query, err, q, opts)
 }
 
-// NewRangeQuery implements promql.QueryEngine.
 func (e engine) NewRangeQuery(
 	ctx context.Context, q storage.Queryable, opts promql.QueryOpts, qs string, start, end time.Time, step time.Duration,
 ) (promql.Query, error) {
@@ -67,8 +65,8 @@ func (e engine) wrapQuery(
 // checkEvaluation rejects statements with oversized subqueries or label values.
 func checkEvaluation(s *parser.EvalStmt, maxSteps int) error {
 	// Compute this as the engine does, including the overflow for extreme timestamps.
-	span := s.End.UnixNano()/1e6 - s.Start.UnixNano()/1e6
-	if err := checkSubqueries(s.Expr, float64(max(0, span)), 0, float64(maxSteps)); err != nil {
+	rangeMillis := s.End.UnixNano()/1e6 - s.Start.UnixNano()/1e6
+	if err := checkSubqueries(s.Expr, float64(max(0, rangeMillis)), 0, float64(maxSteps)); err != nil {
 		return err
 	}
 	_, err := labelSizes(s.Expr)
@@ -76,11 +74,12 @@ func checkEvaluation(s *parser.EvalStmt, maxSteps int) error {
 }
 
 // checkSubqueries rejects nested subqueries with more than maxSteps steps in total, because the engine preallocates 16
-// bytes per step. The node is evaluated over span milliseconds, and steps is the total of the enclosing subqueries.
-func checkSubqueries(node parser.Node, span, steps, maxSteps float64) error {
+// bytes per step. rangeMillis is the length of the time range that node is evaluated over, and steps is the total of
+// the enclosing subqueries.
+func checkSubqueries(node parser.Node, rangeMillis, steps, maxSteps float64) error {
 	switch n := node.(type) {
 	case *parser.StepInvariantExpr:
-		span = 0 // evaluated once
+		rangeMillis = 0 // evaluated once
 	case *parser.SubqueryExpr:
 		step := n.Step
 		if step == 0 {
@@ -91,10 +90,10 @@ func checkSubqueries(node parser.Node, span, steps, maxSteps float64) error {
 				model.Duration(n.Range), step)
 		}
 		if n.Timestamp != nil {
-			span = 0 // every outer step uses the same range
+			rangeMillis = 0 // every outer step uses the same range
 		}
-		span += float64(n.Range.Milliseconds())
-		steps += span / float64(step.Milliseconds())
+		rangeMillis += float64(n.Range.Milliseconds())
+		steps += rangeMillis / float64(step.Milliseconds())
 		if steps > maxSteps {
 			return series.Errorf(series.Invalid,
 				"subquery [%s:%s] has %.0f steps including enclosing subqueries, limit is %.0f (--query.max-samples)",
@@ -102,7 +101,7 @@ func checkSubqueries(node parser.Node, span, steps, maxSteps float64) error {
 		}
 	}
 	for child := range parser.ChildrenIter(node) {
-		if err := checkSubqueries(child, span, steps, maxSteps); err != nil {
+		if err := checkSubqueries(child, rangeMillis, steps, maxSteps); err != nil {
 			return err
 		}
 	}
@@ -192,7 +191,7 @@ func maxReplacementBytes(template, pattern string, inputBytes int) int {
 	if err != nil {
 		return 0
 	}
-	// Count references by expanding the template with a distinct rune for each group.
+	// Count references to capture groups by expanding the template with a distinct rune for each group.
 	const first, runeBytes = '\U000F0000', 4 // Unicode private use area
 	var groups strings.Builder
 	var match []int

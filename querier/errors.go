@@ -72,12 +72,12 @@ func (e *apiError) As(target any) bool {
 	switch target := target.(type) {
 	case *promql.ErrQueryCanceled:
 		if e.errorType == "canceled" {
-			*target = "reading from the stores"
+			*target = "storage read"
 			return true
 		}
 	case *promql.ErrQueryTimeout:
 		if e.errorType == "timeout" {
-			*target = "reading from the stores"
+			*target = "storage read"
 			return true
 		}
 	case *promql.ErrStorage:
@@ -99,8 +99,8 @@ func (q classifyingQuery) Exec(ctx context.Context) *promql.Result {
 	switch err := result.Err; {
 	case err == nil:
 	case errors.Is(err, storage.ErrNotFound):
-		// Head truncation can remove an inactive series just as a query starts to read it. A retry finds it in the new
-		// block.
+		// Head truncation can remove an inactive series just as a query starts to read it. A retry finds the series in
+		// the block that was cut from the head.
 		err = series.Errorf(series.Unavailable, "head was compacted during the query, please retry: %w", err)
 		result.Err = asAPIError(ctx, err)
 	case ctx.Err() != nil, errors.Is(err, context.DeadlineExceeded), errors.As(err, &seriesErr):

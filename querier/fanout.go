@@ -23,8 +23,8 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// fanout merges the ingesters and the bucket into one Queryable. It opens the ingesters first, then reads only those
-// blocks from the bucket that the ingesters do not cover.
+// fanout merges two stores, the ingesters and the bucket, into one Queryable. It opens the ingesters first, then reads
+// only those blocks from the bucket that the ingesters do not cover.
 type fanout struct {
 	ingesters IngesterStore
 	bucket    Store // may be nil
@@ -32,17 +32,17 @@ type fanout struct {
 	now       func() time.Time
 	metrics   *metrics
 
-	localSince func() time.Time // see Options.LocalSince; may be nil
+	completeSince func() time.Time // see Options.IngestersCompleteSince; may be nil
+	pushdown      *pushdownReader  // nil if the bucket store does not support pushdown
+	aliases       *alias.Table
 
-	pushdown *pushdownReader // nil if the bucket store does not support pushdown
-	aliases  *alias.Table
-
-	// haTenants is the set of tenants seen with HA replicas. Their queries read the padded range up front.
+	// haTenants is the set of tenants seen with HA replicas. Deduplication needs samples from outside the query range,
+	// so their queries read a wider range from the start instead of reading twice.
 	haTenants sync.Map
 }
 
-// Querier implements storage.Queryable. The stores are opened lazily because the tenant is only known from the context
-// of a later call.
+// Querier implements storage.Queryable. It opens nothing yet, because the tenant is known only from the context of a
+// later call.
 func (f *fanout) Querier(mint, maxt int64) (storage.Querier, error) {
 	return f.samples(mint, maxt), nil
 }
@@ -56,16 +56,16 @@ func (f *fanout) samples(mint, maxt int64) *sampleQuerier {
 	return q
 }
 
-// sampleOpener returns a function that opens a merged querier over all stores.
+// sampleOpener returns a function that opens a merged querier over the ingesters and the bucket.
 func (f *fanout) sampleOpener(
 	mint, maxt int64, open openFunc[storage.Querier], merge storage.VerticalSeriesMergeFunc,
 ) func(context.Context) (storage.Querier, annotations.Annotations, error) {
 	return func(ctx context.Context) (storage.Querier, annotations.Annotations, error) {
-		opened, warnings, err := openStores(ctx, f, mint, maxt, open)
+		queriers, warnings, err := openStores(ctx, f, mint, maxt, open)
 		if err != nil {
 			return nil, nil, err
 		}
-		return storage.NewMergeQuerier(opened, nil, merge), warnings, nil
+		return storage.NewMergeQuerier(queriers, nil, merge), warnings, nil
 	}
 }
 
@@ -94,12 +94,12 @@ func (f *fanout) ChunkQuerier(mint, maxt int64) (storage.ChunkQuerier, error) {
 	q := &chunkQuerier{samples: f.samples(mint, maxt)}
 	q.f = f
 	q.open = func(ctx context.Context) (storage.ChunkQuerier, annotations.Annotations, error) {
-		opened, warnings, err := openStores(ctx, f, mint, maxt, openChunkQuerier)
+		queriers, warnings, err := openStores(ctx, f, mint, maxt, openChunkQuerier)
 		if err != nil {
 			return nil, nil, err
 		}
 		merge := storage.NewCompactingChunkSeriesMerger(storage.ChainedSeriesMerge)
-		return storage.NewMergeChunkQuerier(opened, nil, merge), warnings, nil
+		return storage.NewMergeChunkQuerier(queriers, nil, merge), warnings, nil
 	}
 	return q, nil
 }
@@ -138,16 +138,15 @@ func (q exemplarQuerier) Select(start, end int64, matchers ...[]*labels.Matcher)
 	return dedupExemplars(results, q.f.replicaLabels(q.ctx, matchers...)), asAPIError(q.ctx, err)
 }
 
-// openFunc opens a sample or chunk querier on a store.
 type openFunc[Q any] func(
 	ctx context.Context, s Store, tenant string, mint, maxt int64, skip series.BlockSet,
 ) (q Q, covered series.BlockSet, err error)
 
-// openStores opens a querier on each store; the caller must close them. A store failure is an error, or a warning if
-// the request allows partial responses.
+// openStores opens a querier on the ingesters and one on the bucket; the caller must close them. A failure is an error,
+// or a warning if the request allows partial responses.
 func openStores[Q storage.LabelQuerier](
 	ctx context.Context, f *fanout, mint, maxt int64, open openFunc[Q],
-) (opened []Q, warnings annotations.Annotations, err error) {
+) (queriers []Q, warnings annotations.Annotations, err error) {
 	tenantID, err := tenant.FromContext(ctx)
 	if err != nil {
 		return nil, nil, err
@@ -155,7 +154,7 @@ func openStores[Q storage.LabelQuerier](
 	q, covered, err := open(ctx, f.ingesters, tenantID, mint, maxt, nil)
 	switch {
 	case err == nil:
-		opened = append(opened, q)
+		queriers = append(queriers, q)
 	case series.PartialAllowed(ctx):
 		warnings.Add(ingesterWarning(err))
 	default:
@@ -163,36 +162,36 @@ func openStores[Q storage.LabelQuerier](
 	}
 	warnings.Merge(f.dataLossWarnings(tenantID, mint, maxt))
 	if f.bucket == nil {
-		return opened, warnings, nil
+		return queriers, warnings, nil
 	}
 	bucketCtx, cancel := f.withBucketTimeout(ctx)
 	defer cancel()
 	q, _, err = open(bucketCtx, f.bucket, tenantID, mint, maxt, covered)
-	if len(opened) > 0 {
-		opened[0] = maskQuerier(opened[0], listTombstones(f.bucket, tenantID, mint, maxt), mint, maxt)
+	if len(queriers) > 0 {
+		queriers[0] = maskQuerier(queriers[0], listTombstones(f.bucket, tenantID, mint, maxt), mint, maxt)
 	}
 	switch {
 	case err == nil:
-		opened = append(opened, q)
+		queriers = append(queriers, q)
 	case series.PartialAllowed(ctx):
 		warnings.Add(fmt.Errorf("partial response: failed to query bucket: %w", err))
 	case series.KindOf(err) == series.Unavailable && ctx.Err() == nil &&
 		!requestOptions(ctx).NoWarnings && f.ingestersCover(mint):
-		warnings.Add(fmt.Errorf("result contains ingester data only: %w", err))
+		warnings.Add(fmt.Errorf("bucket is unavailable, result contains ingester data only: %w", err))
 	default:
-		for _, q := range opened {
+		for _, q := range queriers {
 			q.Close()
 		}
 		return nil, nil, fmt.Errorf("query bucket: %w", err)
 	}
-	return opened, warnings, nil
+	return queriers, warnings, nil
 }
 
 func ingesterWarning(err error) error {
 	return fmt.Errorf("partial response: failed to query ingesters: %w", err)
 }
 
-// dataLossWarnings returns a warning for each known data loss that overlaps [mint, maxt].
+// dataLossWarnings returns a warning for each known loss of ingester data that overlaps [mint, maxt].
 func (f *fanout) dataLossWarnings(tenant string, mint, maxt int64) annotations.Annotations {
 	if reporter, ok := f.ingesters.(dataLossReporter); ok {
 		return reporter.DataLossWarnings(tenant, mint, maxt)
@@ -212,15 +211,15 @@ func (f *fanout) withBucketTimeout(ctx context.Context) (context.Context, contex
 // ingestersCover reports whether the ingesters are guaranteed to hold all samples since mint.
 func (f *fanout) ingestersCover(mint int64) bool {
 	since := f.now().Add(-f.cfg.IngesterRetention)
-	if f.localSince != nil {
-		if t := f.localSince(); t.After(since) {
+	if f.completeSince != nil {
+		if t := f.completeSince(); t.After(since) {
 			since = t
 		}
 	}
 	return f.cfg.IngesterRetention > 0 && mint > since.UnixMilli()
 }
 
-// lazyQuerier opens the stores on first use.
+// lazyQuerier opens the ingesters and the bucket on first use.
 type lazyQuerier[Q storage.LabelQuerier] struct {
 	f    *fanout
 	open func(context.Context) (Q, annotations.Annotations, error)
@@ -300,7 +299,7 @@ func (l *lazyQuerier[Q]) Close() error {
 type sampleQuerier struct {
 	lazyQuerier[storage.Querier]
 	mint, maxt, now int64                        // Unix ms
-	padded          lazyQuerier[storage.Querier] // also covers the margin that deduplication needs; seeks by chunk
+	padded          lazyQuerier[storage.Querier] // reads the wider range that deduplication needs; see seekable
 }
 
 func (s *sampleQuerier) Close() error {
@@ -410,7 +409,7 @@ func (s *sampleQuerier) selectSeries(
 	return set, deduped
 }
 
-// apiSeriesSet adds the warnings from opening the stores and classifies errors for the API.
+// apiSeriesSet adds the warnings from openStores and classifies errors for the API.
 type apiSeriesSet struct {
 	storage.SeriesSet
 	ctx          context.Context
@@ -422,7 +421,7 @@ func (a *apiSeriesSet) Next() bool { return a.ctx.Err() == nil && a.SeriesSet.Ne
 
 func (a *apiSeriesSet) Err() error { return iterationError(a.ctx, a.SeriesSet.Err()) }
 
-// iterationError reports and classifies the error that ended a series set. It falls back to ctx.Err() if err is nil.
+// iterationError passes the error that ended a series set, or else ctx.Err(), to OnError and classifies it for the API.
 func iterationError(ctx context.Context, err error) error {
 	if err = cmp.Or(err, ctx.Err()); err != nil {
 		reportError(ctx, err)
@@ -480,8 +479,7 @@ type bestEffortQuerier struct {
 	cancels []context.CancelFunc
 }
 
-// withDeadline applies the store's deadline to ctx. It defers cancellation to Close because series sets keep using the
-// context.
+// withDeadline applies b.deadline to ctx. It defers cancellation to Close because series sets keep using the context.
 func (b *bestEffortQuerier) withDeadline(ctx context.Context) context.Context {
 	if b.deadline.IsZero() {
 		return ctx
@@ -509,7 +507,7 @@ func (b *bestEffortQuerier) Select(
 	if err := set.Err(); err != nil && ctx.Err() == nil && !errors.Is(err, storerpc.ErrBudget) {
 		var warnings annotations.Annotations
 		warnings.Merge(set.Warnings())
-		return warningsOnly(warnings.Add(fmt.Errorf("partial response: failed to query store: %w", err)))
+		return warningsOnly(warnings.Add(fmt.Errorf("partial response: failed to query ingesters or bucket: %w", err)))
 	}
 	return set
 }
@@ -534,7 +532,7 @@ func errorToWarning(
 	if err == nil || ctx.Err() != nil || errors.Is(err, storerpc.ErrBudget) {
 		return values, warnings, err
 	}
-	return nil, warnings.Add(fmt.Errorf("partial response: failed to query store: %w", err)), nil
+	return nil, warnings.Add(fmt.Errorf("partial response: failed to query ingesters or bucket: %w", err)), nil
 }
 
 // peek prefetches the first series, so that errors and warnings are available before the first call to Next.
@@ -555,7 +553,6 @@ func (p *peekedSet) Next() bool {
 	return p.ok && p.SeriesSet.Next()
 }
 
-// warningsOnly is an empty series set with warnings.
 type warningsOnly annotations.Annotations
 
 func (warningsOnly) Next() bool                          { return false }

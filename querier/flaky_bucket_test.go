@@ -27,8 +27,8 @@ type flakyBucket struct {
 	faults int
 }
 
-func (u *flakyBucket) GetRange(ctx context.Context, name string, off, length int64) (io.ReadCloser, error) {
-	r, err := u.BucketReader.GetRange(ctx, name, off, length)
+func (b *flakyBucket) GetRange(ctx context.Context, name string, off, length int64) (io.ReadCloser, error) {
+	r, err := b.BucketReader.GetRange(ctx, name, off, length)
 	if err != nil {
 		return nil, err
 	}
@@ -37,19 +37,19 @@ func (u *flakyBucket) GetRange(ctx context.Context, name string, off, length int
 	if err != nil || len(body) == 0 {
 		return nil, err
 	}
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	fault := u.rng.IntN(40)
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	fault := b.rng.IntN(40)
 	if fault < 4 {
-		u.faults++
+		b.faults++
 	}
 	switch fault {
 	case 0:
 		return nil, errors.New("503 Slow Down")
 	case 1:
-		body = body[:u.rng.IntN(len(body))]
+		body = body[:b.rng.IntN(len(body))]
 	case 2, 3:
-		body[u.rng.IntN(len(body))] ^= 1 << u.rng.IntN(8)
+		body[b.rng.IntN(len(body))] ^= 1 << b.rng.IntN(8)
 	}
 	return io.NopCloser(bytes.NewReader(body)), nil
 }

@@ -40,7 +40,7 @@ func (g gapQuerier) Select(
 		return set
 	}
 	// A marker one full range later evicts all earlier samples.
-	m := markers{delay: hints.Range + 1, maxGap: hints.Range + 1}
+	m := markerOptions{delay: hints.Range + 1, maxGap: hints.Range + 1}
 	if hints.Step > hints.Range {
 		// The engine would seek past a mid-series marker and lose the preceding histogram, which it needs to detect
 		// counter resets.
@@ -49,22 +49,22 @@ func (g gapQuerier) Select(
 	return gapSet{set, m}
 }
 
-// markers controls where staleness markers are inserted. Durations are in milliseconds.
-type markers struct {
+// markerOptions controls where staleness markers are inserted. Durations are in milliseconds.
+type markerOptions struct {
 	delay  int64 // from a sample to its marker
 	maxGap int64 // longest gap that gets no marker
 }
 
 type gapSet struct {
 	storage.SeriesSet
-	markers markers
+	markers markerOptions
 }
 
 func (s gapSet) At() storage.Series { return &gapSeries{s.SeriesSet.At(), s.markers} }
 
 type gapSeries struct {
 	storage.Series
-	markers markers
+	markers markerOptions
 }
 
 func (s *gapSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
@@ -72,23 +72,23 @@ func (s *gapSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
 	if !ok {
 		g = &gapIterator{}
 	}
-	*g = gapIterator{Iterator: s.Series.Iterator(g.Iterator), markers: s.markers}
+	*g = gapIterator{Iterator: s.Series.Iterator(g.Iterator), markerOptions: s.markers}
 	return g
 }
 
 // gapIterator inserts a staleness marker after the last sample and into long gaps.
 type gapIterator struct {
 	chunkenc.Iterator
-	markers
+	markerOptions
 
-	kind   chunkenc.ValueType // current sample's type
-	t      int64              // current sample's timestamp
-	marker bool               // the current sample is a marker, and Iterator is one sample ahead
-	next   chunkenc.ValueType // type of the sample after the marker
+	kind     chunkenc.ValueType // current sample's type
+	t        int64              // current sample's timestamp
+	atMarker bool               // the current sample is an inserted marker, and Iterator is one sample ahead
+	next     chunkenc.ValueType // type of the sample after the marker
 }
 
 func (g *gapIterator) Next() chunkenc.ValueType {
-	if g.marker {
+	if g.atMarker {
 		return g.sync(g.next)
 	}
 	next := g.Iterator.Next()
@@ -97,7 +97,7 @@ func (g *gapIterator) Next() chunkenc.ValueType {
 	}
 	ended := next == chunkenc.ValNone && g.Err() == nil
 	if ended || next != chunkenc.ValNone && g.Iterator.AtT()-g.t > g.maxGap {
-		g.marker, g.next = true, next
+		g.atMarker, g.next = true, next
 		g.t += g.delay
 		return g.kind // keep the type: the engine's mixed-type buffer is slower
 	}
@@ -108,7 +108,7 @@ func (g *gapIterator) Seek(t int64) chunkenc.ValueType {
 	switch {
 	case g.kind != chunkenc.ValNone && t <= g.t:
 		return g.kind
-	case g.marker && (g.next == chunkenc.ValNone || t <= g.Iterator.AtT()):
+	case g.atMarker && (g.next == chunkenc.ValNone || t <= g.Iterator.AtT()):
 		return g.sync(g.next)
 	}
 	return g.sync(g.Iterator.Seek(t))
@@ -116,7 +116,7 @@ func (g *gapIterator) Seek(t int64) chunkenc.ValueType {
 
 // sync moves to the underlying iterator's current sample.
 func (g *gapIterator) sync(kind chunkenc.ValueType) chunkenc.ValueType {
-	g.marker, g.kind = false, kind
+	g.atMarker, g.kind = false, kind
 	if kind != chunkenc.ValNone {
 		g.t = g.Iterator.AtT()
 	}
@@ -126,7 +126,7 @@ func (g *gapIterator) sync(kind chunkenc.ValueType) chunkenc.ValueType {
 func (g *gapIterator) AtT() int64 { return g.t }
 
 func (g *gapIterator) AtST() int64 {
-	if g.marker {
+	if g.atMarker {
 		return 0
 	}
 	return g.Iterator.AtST()
@@ -135,21 +135,21 @@ func (g *gapIterator) AtST() int64 {
 var staleNaN = math.Float64frombits(value.StaleNaN)
 
 func (g *gapIterator) At() (int64, float64) {
-	if g.marker {
+	if g.atMarker {
 		return g.t, staleNaN
 	}
 	return g.Iterator.At()
 }
 
 func (g *gapIterator) AtHistogram(h *histogram.Histogram) (int64, *histogram.Histogram) {
-	if g.marker {
+	if g.atMarker {
 		return g.t, &histogram.Histogram{Sum: staleNaN}
 	}
 	return g.Iterator.AtHistogram(h)
 }
 
 func (g *gapIterator) AtFloatHistogram(h *histogram.FloatHistogram) (int64, *histogram.FloatHistogram) {
-	if g.marker {
+	if g.atMarker {
 		return g.t, &histogram.FloatHistogram{Sum: staleNaN}
 	}
 	return g.Iterator.AtFloatHistogram(h)

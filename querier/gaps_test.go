@@ -32,7 +32,7 @@ func referenceEngine() *promql.Engine {
 }
 
 // appendWithGaps appends series that repeatedly stop and resume, sometimes with a staleness marker.
-func appendWithGaps(t testing.TB, app storage.AppenderV2, rng *rand.Rand, span int64) {
+func appendWithGaps(t testing.TB, app storage.AppenderV2, rng *rand.Rand, duration int64) {
 	t.Helper()
 	const scrape = 30_000
 	stale := math.Float64frombits(value.StaleNaN)
@@ -40,9 +40,9 @@ func appendWithGaps(t testing.TB, app storage.AppenderV2, rng *rand.Rand, span i
 		kind := i % 4
 		ls := labels.FromStrings("__name__", []string{"floats", "ints", "hists", "mixed"}[kind], "i", fmt.Sprint(i))
 		var ref storage.SeriesRef
-		for at := rng.Int64N(span / 2); at < span; at += rng.Int64N(span / 3) {
+		for at := rng.Int64N(duration / 2); at < duration; at += rng.Int64N(duration / 3) {
 			reset := at
-			for end := at + rng.Int64N(span/5); at < end && at < span; at += scrape {
+			for end := at + rng.Int64N(duration/5); at < end && at < duration; at += scrape {
 				v := float64((at - reset) / 1000)
 				var h *histogram.Histogram
 				var fh *histogram.FloatHistogram
@@ -70,21 +70,21 @@ func appendWithGaps(t testing.TB, app storage.AppenderV2, rng *rand.Rand, span i
 // The staleness markers that gapQueryable inserts must not affect results or sample statistics.
 func TestGapMarkersMatchReference(t *testing.T) {
 	t.Parallel()
-	const span = 12 * hour
+	const duration = 12 * hour
 	rng := rand.New(rand.NewPCG(15, 10))
 	s := newServer(t, nil)
-	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { appendWithGaps(t, app, rng, span) })
+	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { appendWithGaps(t, app, rng, duration) })
 	reference := referenceEngine()
 	ctx := tenant.NewContext(t.Context(), testTenant)
 	pick := func(all ...string) string { return all[rng.IntN(len(all))] }
-	runs, results := 1500, 0
+	runs, nonEmpty := 1500, 0
 	if testing.Short() {
 		runs = 150
 	}
 	for range runs {
 		selector := pick("floats", "ints", "hists", "mixed", `{__name__=~".+"}`)
 		length := pick("45s", "1m", "5m", "17m", "1h", "3h")
-		at := fmt.Sprintf(" @ %d", base/1000+rng.Int64N(span/1000))
+		at := fmt.Sprintf(" @ %d", base/1000+rng.Int64N(duration/1000))
 		modifier := pick("", "", "", " offset 25m", " offset -25m", at, " @ end()")
 		window := fmt.Sprintf("%s[%s]%s", selector, length, modifier)
 		text := fmt.Sprintf(pick(
@@ -99,9 +99,9 @@ func TestGapMarkersMatchReference(t *testing.T) {
 				"rate(%s[10m] anchored)", "increase(%s[10m] smoothed)")
 			text = fmt.Sprintf(text, pick("floats", "ints"))
 		}
-		start := rng.Int64N(span)
+		start := rng.Int64N(duration)
 		steps := []time.Duration{0, 10 * time.Second, time.Minute, 6 * time.Minute, time.Hour}
-		e := evaluation{start: start, end: start + rng.Int64N(span), step: steps[rng.IntN(len(steps))]}
+		e := evaluation{start: start, end: start + rng.Int64N(duration), step: steps[rng.IntN(len(steps))]}
 		c := corpusQuery{text: text}
 		want, wantStats := evalExact(ctx, t, reference, s.Ingester.DB, c, e)
 		got, gotStats := evalExact(ctx, t, s.Querier.Engine(), s.Ingester.DB, c, e)
@@ -113,11 +113,11 @@ func TestGapMarkersMatchReference(t *testing.T) {
 				text, e.start, e.end, e.step, gotStats, wantStats)
 		}
 		if len(got.series) > 0 {
-			results++
+			nonEmpty++
 		}
 	}
-	if want := runs * 7 / 15; results < want {
-		t.Errorf("got %d non-empty results, want at least %d", results, want)
+	if want := runs * 7 / 15; nonEmpty < want {
+		t.Errorf("got %d non-empty results, want at least %d", nonEmpty, want)
 	}
 }
 

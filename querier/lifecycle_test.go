@@ -37,14 +37,14 @@ func TestBlockLifecycle(t *testing.T) {
 				for range 3 {
 					[]func(){l.backfill, l.backfill, l.deleteRandom, l.changeRules, l.crash}[l.rng.IntN(5)]()
 				}
-				l.compact(1<<30, 0)
+				l.compact(unlimitedUploads, 0)
 				l.check()
 			}
 		})
 	}
 }
 
-// lifecycle is a server with two old days of data, and a model of what they should contain.
+// lifecycle is a server with two days of old data, and a model of what they should contain.
 type lifecycle struct {
 	*server
 	rng     *rand.Rand
@@ -54,7 +54,10 @@ type lifecycle struct {
 	deleted [3]bool     // by team; a deletion may have dropped a whole day's value distribution
 }
 
-const samplesPerHour = 12
+const (
+	samplesPerHour   = 12
+	unlimitedUploads = 1 << 30
+)
 
 func (l *lifecycle) pickRange(op string) (team int, from, to int64) {
 	team, from = l.rng.IntN(len(l.present)), l.rng.Int64N(48)
@@ -85,9 +88,9 @@ func (l *lifecycle) deleteRandom() {
 // delete publishes a tombstone for the series with the given label in [mint, maxt] (Unix ms).
 func (l *lifecycle) delete(mint, maxt int64, name, value string) {
 	matchers := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, name, value)}
-	d, err := block.NewTombstone(mint, maxt, matchers, time.Now())
+	tombstone, err := block.NewTombstone(mint, maxt, matchers, time.Now())
 	require.NoError(l.T, err)
-	require.NoError(l.T, catalog.PublishTombstone(l.T.Context(), l.Bucket, testTenant, d))
+	require.NoError(l.T, catalog.PublishTombstone(l.T.Context(), l.Bucket, testTenant, tombstone))
 	time.Sleep(2 * time.Millisecond) // blocks and tombstones are ordered by their ULIDs' milliseconds
 }
 
@@ -101,18 +104,19 @@ func (l *lifecycle) changeRules() {
 	l.T.Log("rules", l.rules)
 }
 
-// crash runs a compactor that fails partway. Half of the time, backfilled blocks are still in their wait period.
+// crash runs a compactor that fails partway. Half of the time, backfilled blocks are still too recent for it to
+// compact.
 func (l *lifecycle) crash() {
 	l.compact(l.rng.Int64N(25), time.Duration(l.rng.IntN(2))*50*365*24*time.Hour)
 }
 
-// compact runs a compactor until it is idle, advancing its clock past all delays. Uploads beyond the given number fail.
-func (l *lifecycle) compact(uploads int64, waitPeriod time.Duration) {
-	l.T.Logf("compact with %d uploads, wait period %s", uploads, waitPeriod)
+// compact runs a compactor until it is idle, advancing its clock past all delays. Uploads beyond maxUploads fail.
+func (l *lifecycle) compact(maxUploads int64, waitPeriod time.Duration) {
+	l.T.Logf("compact with at most %d uploads, wait period %s", maxUploads, waitPeriod)
 	cfg, failing := compactor.DefaultConfig(2*time.Hour), &failingUploads{Bucket: l.Bucket}
 	cfg.Dir, cfg.WaitPeriod = l.T.TempDir(), max(cfg.WaitPeriod, waitPeriod)
 	cfg.MinTombstoneAge *= time.Duration(1 + 1000*l.rng.IntN(2))
-	failing.remaining.Store(uploads)
+	failing.remaining.Store(maxUploads)
 	rules, err := retention.Parse(l.rules)
 	require.NoError(l.T, err)
 	c, err := compactor.New(cfg, compactor.Options{
@@ -129,6 +133,7 @@ func (l *lifecycle) compact(uploads int64, waitPeriod time.Duration) {
 	}
 }
 
+// check compares query results with the model. It ignores team "guests", whose samples some rules expire entirely.
 func (l *lifecycle) check() {
 	l.setRetention(400, l.rules...)
 	tombstones, err := catalog.ListTombstones(l.T.Context(), l.Bucket, testTenant)

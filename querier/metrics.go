@@ -14,7 +14,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	return &metrics{
 		partial: promauto.With(reg).NewCounter(prometheus.CounterOpts{
 			Name: "varve_queries_partial_total",
-			Help: "Total number of store reads that returned a warning about possibly missing data.",
+			Help: "Total number of reads that warned that data from the ingesters or the bucket may be missing.",
 		}),
 		pushdowns: promauto.With(reg).NewCounterVec(prometheus.CounterOpts{
 			Name: "varve_query_pushdowns_total",

@@ -27,7 +27,7 @@ type oracleSeries struct {
 type sample struct {
 	at int64 // Unix ms
 	point
-	backfilled bool // shipped after the rest of its day
+	backfilled bool // uploaded after the rest of its day
 }
 
 // appendOracle appends the samples for which include returns true.
@@ -158,11 +158,10 @@ func alignedTimes(interval int64) (times []int64) {
 	return times
 }
 
-// round3 rounds v to three decimal places.
-func round3(v float64) float64 { return math.Round(v*1000) / 1000 }
+func roundToThousandths(v float64) float64 { return math.Round(v*1000) / 1000 }
 
 func (b *oracleBuilder) gauges() {
-	held := func(next func() float64) func() point { // values repeat, as in most real gauges
+	repeating := func(next func() float64) func() point { // values repeat, as in most real gauges
 		v := next()
 		return func() point {
 			if b.rng.IntN(3) == 0 {
@@ -172,10 +171,11 @@ func (b *oracleBuilder) gauges() {
 		}
 	}
 	for i, pairs := range labelSets() {
-		b.add(b.timestamps(i), held(func() float64 { return float64(b.rng.IntN(101)) }), "util", pairs...)
-		b.add(b.timestamps(i), held(func() float64 { return round3(400 + 60*b.rng.NormFloat64()) }), "power_watts", pairs...)
+		b.add(b.timestamps(i), repeating(func() float64 { return float64(b.rng.IntN(101)) }), "util", pairs...)
+		watts := func() float64 { return roundToThousandths(400 + 60*b.rng.NormFloat64()) }
+		b.add(b.timestamps(i), repeating(watts), "power_watts", pairs...)
 	}
-	b.add(b.timestamps(4), held(b.rng.NormFloat64), "drift", labelSets()[4]...)
+	b.add(b.timestamps(4), repeating(b.rng.NormFloat64), "drift", labelSets()[4]...)
 }
 
 // counter returns a generator for a counter that occasionally resets.
@@ -193,7 +193,8 @@ func (b *oracleBuilder) counters() {
 		energy := func() float64 { return float64(b.rng.IntN(40_000)) }
 		b.add(b.timestamps(i), b.counter(1e6, energy), "energy_total", pairs...)
 		if i%3 == 0 {
-			b.add(b.timestamps(i), b.counter(0, func() float64 { return round3(b.rng.Float64()) }), "busy_seconds", pairs...)
+			busy := func() float64 { return roundToThousandths(b.rng.Float64()) }
+			b.add(b.timestamps(i), b.counter(0, busy), "busy_seconds", pairs...)
 			// Sums of these values overflow an int64.
 			large := b.counter(1e16, func() float64 { return float64(2 * b.rng.IntN(1e9)) })
 			b.add(b.timestamps(i), large, "bytes_total", pairs...)

@@ -17,7 +17,7 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 )
 
-// promqlsmith registers a function that has been removed from the engine.
+// Remove a function that promqlsmith registers, although the engine no longer has it.
 func init() { delete(parser.Functions, "holt_winters") }
 
 // oracleQuery is an expression and its evaluation times in Unix ms.
@@ -62,8 +62,8 @@ func (g queryGenerator) withTimes(text string) oracleQuery {
 
 // In query templates, V stands for an instant vector, M for a range vector, and G for an optional grouping clause.
 
-// callTemplates returns a template for every PromQL function and for topk and similar aggregations. The latter must not
-// be applied to function results, whose order is nondeterministic and decides ties.
+// callTemplates returns a template for every PromQL function and for topk and similar aggregations. Those aggregations
+// must not be applied to function results, because they break ties by input order, which is random there.
 func callTemplates(t testing.TB) []string {
 	t.Helper()
 	templates := []string{

@@ -116,7 +116,7 @@ func newHeadServer(t testing.TB, data []oracleSeries) *server {
 	return s
 }
 
-// newBucketServer ships two TSDB blocks per complete day, one of them with the backfilled samples, and then calls
+// newBucketServer uploads two TSDB blocks per complete day, one of them with the backfilled samples, and then calls
 // process on the bucket if it is not nil. The remaining samples go to the ingester.
 func newBucketServer(t testing.TB, data []oracleSeries, process func(*bucket.Client)) *server {
 	s := newServer(t, nil)
@@ -277,7 +277,7 @@ func decodeData(q oracleQuery, resp apiResponse) map[string]any {
 	if series, ok := data["result"].([]any); ok && data["resultType"] == "vector" && err == nil {
 		if _, selector := expr.(*parser.VectorSelector); selector || !isOrdered(expr) {
 			labelsOf := func(one any) string { return fmt.Sprint(one.(map[string]any)["metric"]) }
-			slices.SortFunc(series, func(resp, b any) int { return strings.Compare(labelsOf(resp), labelsOf(b)) })
+			slices.SortFunc(series, func(a, b any) int { return strings.Compare(labelsOf(a), labelsOf(b)) })
 		}
 	}
 	return data
@@ -328,7 +328,8 @@ func diffJSON(path string, want, got any) string {
 	return fmt.Sprintf("%s: got\n%.1000v\nwant\n%.1000v", path, got, want)
 }
 
-// Under histogram_avg, the engine seeks a selector with an @ modifier beyond the time range in its hints.
+// Inside histogram_avg, the engine seeks a selector with an @ modifier beyond the time range in its hints. That must
+// not fail the query, even when HA replicas are deduplicated.
 func TestHistogramSeekBeyondHints(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
@@ -337,7 +338,7 @@ func TestHistogramSeekBeyondHints(t *testing.T) {
 		"histogram_avg(sin(energy_total) unless (native_custom @ 1760114002.714 * served_total @ 1760300405.972))",
 		1760225922826, 1760228202735, time.Minute,
 	}
-	s.execute(oracleQuery{text: `count({__name__=~".+"})`, start: q.start}) // enables padded reads
+	s.execute(oracleQuery{text: `count({__name__=~".+"})`, start: q.start}) // reveals the HA replicas to the querier
 	if resp := s.execute(q); resp.Status != "success" {
 		t.Errorf("%+v", resp)
 	}

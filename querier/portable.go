@@ -10,8 +10,8 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunks"
 )
 
-// portableSet re-encodes chunks that support start timestamps in the older encodings. Remote read cannot negotiate
-// encodings, and a client may fail on an unknown one or misread it.
+// portableSet converts chunks from the newer encodings, which support start timestamps, to the older, portable ones.
+// Remote read cannot negotiate encodings, and a client may fail on an unknown one or misread it.
 type portableSet struct {
 	storage.ChunkSeriesSet
 	ctx context.Context
@@ -46,30 +46,25 @@ type portableIterator struct {
 }
 
 func (it *portableIterator) Next() bool {
-	if it.recoded != nil {
-		if it.recoded.Next() {
-			return true
+	for {
+		if it.recoded != nil {
+			if it.recoded.Next() {
+				return true
+			}
+			if it.recoded.Err() != nil {
+				return false
+			}
+			it.recoded = nil
 		}
-		if it.recoded.Err() != nil {
+		if it.ctx.Err() != nil || !it.Iterator.Next() {
 			return false
 		}
-		it.recoded = nil
-	}
-	for it.ctx.Err() == nil && it.Iterator.Next() {
 		chunk := it.Iterator.At().Chunk
 		if chunk == nil || isPortable(chunk.Encoding()) {
 			return true
 		}
 		it.recoded = it.recode(chunk)
-		if it.recoded.Next() {
-			return true
-		}
-		if it.recoded.Err() != nil {
-			return false
-		}
-		it.recoded = nil
 	}
-	return false
 }
 
 func (it *portableIterator) At() chunks.Meta {

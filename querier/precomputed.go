@@ -13,9 +13,9 @@ import (
 	"github.com/varvedb/varve/querier/plan"
 )
 
-// precomputedResult returns the result of a statement that is a single pushed-down scan, optionally scaled by
-// constants. Bypassing the engine matters: its step-by-step lookup costs as much as the scan, and as much again for
-// each factor.
+// precomputedResult returns the result of a statement that pushdown has evaluated entirely, except perhaps for constant
+// factors. It bypasses the engine, which would take as long as pushdown did just to copy the values step by step, and
+// as long again for each factor.
 func precomputedResult(s *parser.EvalStmt) (parser.Value, bool) {
 	selector, scale := unwrapScaled(s.Expr)
 	if selector == nil || scale != nil && slices.ContainsFunc(selector.Series, needsEngine) {

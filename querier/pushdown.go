@@ -29,9 +29,10 @@ import (
 	"github.com/varvedb/varve/querier/pushdown"
 )
 
-// Before the engine runs, scans that overlap fully compacted blocks are evaluated directly on those blocks, with the
-// stores supplying the rest of the time range. The results replace the scans in the AST. Anything that cannot be pushed
-// down falls back to the engine, which reads raw samples.
+// A scan is a selector with the function and aggregation around it. Before the engine runs, scans are evaluated
+// directly on the fully compacted blocks they overlap, and their results replace them in the AST. Samples for the rest
+// of the time range come from the regular read path (fanout). Anything that cannot be pushed down is left to the
+// engine.
 
 // pushdownStore is a Store that gives direct access to a tenant's fully compacted blocks, deduplicated on the given
 // sorted replica labels. A nil scan.Reader disables pushdown.
@@ -117,8 +118,8 @@ func (pr *pushdownReader) rewrite(
 	}
 	remaining := int64(pr.f.cfg.MaxSamples)
 	for _, group := range plan.Group(scans) {
-		// Fetch the block list right before querying the ingesters, so that backfilled samples show up in one or the
-		// other.
+		// Fetch the block list right before querying the ingesters, so that backfilled samples cannot move from the
+		// ingesters to the bucket unnoticed.
 		blocks, err := pr.compactedBlocks(ctx, tenantID, replicaLabels)
 		if err != nil {
 			return annos, nil // the engine will report the error
@@ -234,7 +235,7 @@ type precomputedSeries struct {
 	values promql.Series
 }
 
-// evaluate plans and runs req. It reads blocks directly for the given ranges where possible, and the stores otherwise.
+// evaluate plans and runs req. It scans blocks for the given ranges where it can, and uses fanout for the rest.
 func (pr *pushdownReader) evaluate(
 	ctx context.Context, req *plan.Request, blocks catalog.Compacted, ranges []block.TimeRange,
 ) (values [][]promql.Series, annos annotations.Annotations, err error) {
@@ -245,11 +246,11 @@ func (pr *pushdownReader) evaluate(
 	}
 	mint, maxt := req.Bounds()
 	annos.Merge(pr.f.dataLossWarnings(req.Tenant, mint, maxt))
-	clean, err := pr.excludeIngesterRanges(ctx, *req, ranges, &annos)
+	compacted, err := pr.excludeIngesterRanges(ctx, *req, ranges, &annos)
 	if err != nil {
 		return nil, nil, err
 	}
-	annos.Merge(req.Plan(blocks, ranges, pr.reader.UnmaskedRanges(ctx, req.Tenant, blocks, clean, req.Matchers())))
+	annos.Merge(req.Plan(blocks, ranges, pr.reader.UnmaskedRanges(ctx, req.Tenant, blocks, compacted, req.Matchers())))
 	if len(req.Ranges) == 0 {
 		return nil, nil, pushdown.ErrUnsupported
 	}
@@ -257,9 +258,9 @@ func (pr *pushdownReader) evaluate(
 	annos.Merge(req.RetentionAnnotations(aliases))
 	seriesID := req.IDFunc()
 	for _, gap := range gaps(req.Ranges, mint, maxt) {
-		stores := pr.f.withAliases(gap[0], gap[1])
-		defer stores.Close()
-		set := stores.Select(ctx, false, &storage.SelectHints{Start: gap[0], End: gap[1]}, req.Scans[0].Matchers...)
+		q := pr.f.withAliases(gap[0], gap[1])
+		defer q.Close()
+		set := q.Select(ctx, false, &storage.SelectHints{Start: gap[0], End: gap[1]}, req.Scans[0].Matchers...)
 		for set.Next() {
 			s := set.At()
 			ls := s.Labels()
@@ -283,8 +284,8 @@ func (pr *pushdownReader) evaluate(
 	return values, annos.Merge(extra), err
 }
 
-// labelValues returns a label's values among the matching series, using the series tables of blocks entirely within
-// [mint, maxt] and the stores for the rest. It returns false if the caller must use the stores instead.
+// labelValues returns a label's values among the matching series. It reads the series tables (label sets) of blocks
+// entirely within [mint, maxt], and uses fanout for the rest. It returns false if the caller must fall back.
 func (pr *pushdownReader) labelValues(
 	ctx context.Context, name string, mint, maxt int64, matchers []*labels.Matcher,
 ) ([]string, annotations.Annotations, bool) {
@@ -302,7 +303,7 @@ func (pr *pushdownReader) labelValues(
 	}
 	var covered []block.TimeRange
 	for _, m := range blocks.Raw {
-		// Leave blocks with expired series to the stores, which also consult downsampled blocks.
+		// Leave blocks with expired series to fanout, which also consults downsampled blocks.
 		if m.From >= mint && m.To <= maxt+1 && !pr.f.ingestersCover(m.From) && m.FullyRetained() {
 			covered = append(covered, block.TimeRange{From: m.From, To: m.To})
 		}
@@ -322,18 +323,18 @@ func (pr *pushdownReader) labelValues(
 		if err != nil {
 			break
 		}
-		stores := pr.f.samples(gap[0], gap[1])
+		q := pr.f.samples(gap[0], gap[1])
 		var values []string
 		var extra annotations.Annotations
-		values, extra, err = stores.LabelValues(ctx, name, nil, matchers...)
+		values, extra, err = q.LabelValues(ctx, name, nil, matchers...)
 		annos.Merge(extra)
 		for _, value := range values {
 			found[value] = struct{}{}
 		}
-		err = errors.Join(err, stores.Close())
+		err = errors.Join(err, q.Close())
 	}
 	if err != nil || pr.f.cfg.MaxLabels > 0 && len(found) > pr.f.cfg.MaxLabels {
-		return nil, nil, false // the stores will report the error
+		return nil, nil, false // the fallback will report the error
 	}
 	return slices.Sorted(maps.Keys(found)), annos, true
 }
@@ -353,7 +354,7 @@ func gaps(ranges []scan.Range, mint, maxt int64) (gaps [][2]int64) {
 }
 
 // excludeIngesterRanges returns those of the sorted ranges in which no ingester has matching samples. Such samples were
-// backfilled or shipped recently, and may be missing from the compacted blocks.
+// backfilled or uploaded recently, and may be missing from the compacted blocks.
 func (pr *pushdownReader) excludeIngesterRanges(
 	ctx context.Context, req plan.Request, ranges []block.TimeRange, annos *annotations.Annotations,
 ) ([]block.TimeRange, error) {

@@ -94,7 +94,7 @@ func TestPushdownMatchesReference(t *testing.T) {
 				}
 			}
 			queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
-				appendFleet(t, app, data, c.head, fleetSpan)
+				appendFleet(t, app, data, c.head, fleetDuration)
 			})
 			ctx := tenant.NewContext(t.Context(), testTenant)
 			for _, q := range corpus(t) {
@@ -141,8 +141,8 @@ func TestPushdownGroupsCountAsSamples(t *testing.T) {
 	}
 }
 
-// Pushdown must not fail a query that the engine can run within the sample limit by releasing one operand before it
-// reads the next. Scans that hold one series at a time are unaffected by the limit.
+// The engine releases one operand before it reads the next, so it can stay within the sample limit where pushdown
+// cannot. Such a query must fall back instead of failing. Scans that hold one series at a time are still pushed down.
 func TestPushdownSampleLimit(t *testing.T) {
 	skipIfShort(t)
 	const series = 100
@@ -180,7 +180,7 @@ func TestPushdownSampleLimit(t *testing.T) {
 	}
 }
 
-// Label values read from the series tables of fully compacted blocks equal those from the stores.
+// Label values read from the series tables of fully compacted blocks equal those read before compaction.
 func TestPushdownLabelValues(t *testing.T) {
 	skipIfShort(t)
 	data := fleetData()
@@ -191,7 +191,7 @@ func TestPushdownLabelValues(t *testing.T) {
 			appendFleet(t, app, data, part*2*hour, (part+1)*2*hour)
 		}))
 	}
-	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { appendFleet(t, app, data, 4*hour, fleetSpan) })
+	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { appendFleet(t, app, data, 4*hour, fleetDuration) })
 	get := func(from, to int64) (all []string) {
 		for _, label := range []string{"gpu", "cluster", "pod", "nosuch", "__name__", "prometheus_replica"} {
 			for _, selector := range []string{
@@ -203,7 +203,7 @@ func TestPushdownLabelValues(t *testing.T) {
 		}
 		return all
 	}
-	ranges := [][2]int64{{-hour, fleetSpan}, {hour, fleetSpan}, {0, 4*hour - 1}, {0, hour}}
+	ranges := [][2]int64{{-hour, fleetDuration}, {hour, fleetDuration}, {0, 4*hour - 1}, {0, hour}}
 	var want [][]string
 	for _, r := range ranges {
 		want = append(want, get(r[0], r[1]))

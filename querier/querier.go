@@ -19,10 +19,10 @@ type Options struct {
 	Ingesters IngesterStore
 	// Bucket serves the blocks that the ingesters do not cover. It may be nil.
 	Bucket Store
-	// LocalSince returns the last time an ingester holding samples left the cluster. Config.IngesterRetention does not
-	// apply to older samples. It may be nil if membership never changes.
-	LocalSince func() time.Time
-	Logger     *slog.Logger
+	// IngestersCompleteSince returns the time since which the current ingesters hold every sample, within
+	// Config.IngesterRetention. It advances when an ingester leaves, for example. It is nil outside a cluster.
+	IngestersCompleteSince func() time.Time
+	Logger                 *slog.Logger
 	// Registerer registers the querier and engine metrics. It may be nil.
 	Registerer prometheus.Registerer
 	// Now defaults to time.Now.
@@ -53,11 +53,11 @@ func New(cfg Config, opts Options) (*Querier, error) {
 	}
 	q := &Querier{cfg: cfg, opts: opts, features: features.NewRegistry()}
 	q.stores = &fanout{
-		ingesters: opts.Ingesters, bucket: opts.Bucket, cfg: cfg, now: opts.Now, localSince: opts.LocalSince,
-		metrics: newMetrics(opts.Registerer), aliases: alias.NewTable(cfg.MetricAliases),
+		ingesters: opts.Ingesters, bucket: opts.Bucket, cfg: cfg, now: opts.Now, metrics: newMetrics(opts.Registerer),
+		completeSince: opts.IngestersCompleteSince, aliases: alias.NewTable(cfg.MetricAliases),
 	}
 	q.parser = parser.NewParser(parser.Options{
-		// Existing dashboards and rules may use these, and they do not affect other queries.
+		// Always enabled: existing dashboards and rules may use these features, and other queries are unaffected.
 		EnableExperimentalFunctions: true,
 		EnableBinopFillModifiers:    true,
 	})
@@ -71,7 +71,7 @@ func New(cfg Config, opts Options) (*Querier, error) {
 // Engine returns the PromQL engine. It enforces the sample limit and the timeout; the caller must limit concurrency.
 func (q *Querier) Engine() promql.QueryEngine { return q.engine }
 
-// Queryable returns a merged view of all stores. Query contexts must carry a tenant.
+// Queryable returns a merged view of the ingesters and the bucket. Query contexts must carry a tenant.
 func (q *Querier) Queryable() Queryable { return q.stores }
 
 // Queryable provides samples, chunks and exemplars.

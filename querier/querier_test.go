@@ -27,7 +27,7 @@ import (
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
-// A sample counts once, however many stores hold it.
+// A sample is counted once, even if the head and several blocks all hold it.
 func TestOverlappingHeadAndBlocks(t *testing.T) {
 	s := newServer(t, nil)
 	first := s.Upload(queriertest.Gauge("x", base, base+hour))
@@ -184,11 +184,11 @@ func TestUnreadableBlock(t *testing.T) {
 		return form
 	}
 	for _, path := range []string{"/query", "/query_range", "/series", "/labels", "/label/part/values"} {
-		for _, no := range []string{"", "false", "0"} {
-			resp := s.Get("/api/v1"+path, newForm("partial_response", no))
+		for _, disabled := range []string{"", "false", "0"} {
+			resp := s.Get("/api/v1"+path, newForm("partial_response", disabled))
 			if resp.Code != 500 || !strings.Contains(resp.Error, missing) {
 				t.Errorf("%s with partial_response=%s: got %d %s, want 500 naming %s",
-					path, no, resp.Code, resp.Body, missing)
+					path, disabled, resp.Code, resp.Body, missing)
 			}
 		}
 		for _, method := range []string{"GET", "POST"} {
@@ -215,8 +215,8 @@ func TestUnreadableBlock(t *testing.T) {
 	}
 }
 
-// Long queries read chunks, and a partial response omits only the unreadable block. Remote read cannot carry warnings
-// and fails instead.
+// Queries over more than an hour take a different path, which merges chunks. There too, a partial response must omit
+// only the unreadable block. Remote read cannot carry the warning, so it must fail.
 func TestUnreadableBlockLongRange(t *testing.T) {
 	s := newServer(t, nil)
 	dir := s.Upload(queriertest.Gauge("x", base, base+hour))
@@ -227,9 +227,9 @@ func TestUnreadableBlockLongRange(t *testing.T) {
 		require.Equal(t, map[string]string{"{}": "240"},
 			s.Vector("count_over_time(x[4h])", base+4*hour, "partial_response", "true", "dedup", dedup))
 	}
-	a := s.Query("count_over_time(x[4h])", base+4*hour, "partial_response", "true")
-	require.Len(t, a.Warnings, 1)
-	require.Contains(t, a.Warnings[0], missing)
+	resp := s.Query("count_over_time(x[4h])", base+4*hour, "partial_response", "true")
+	require.Len(t, resp.Warnings, 1)
+	require.Contains(t, resp.Warnings[0], missing)
 
 	for _, kind := range queriertest.ReadResponseTypes {
 		response, body := s.RemoteRead(base, base+4*hour, kind, "partial_response", "true")
@@ -245,7 +245,8 @@ func (lossyIngester) DataLossWarnings(string, int64, int64) (warnings annotation
 	return warnings.Add(errors.New("data loss"))
 }
 
-// Remote read cannot return warnings, but data loss on an ingester is permanent and must not fail it.
+// Samples that an ingester has lost are gone permanently, so retrying cannot help. Queries warn about the loss, and
+// remote read, which cannot carry warnings, still succeeds.
 func TestRemoteReadAfterIngesterDataLoss(t *testing.T) {
 	s := newServer(t, func(_ *querier.Config, o *querier.Options) {
 		o.Ingesters = lossyIngester{o.Ingesters.(*queriertest.Ingester)}
@@ -301,7 +302,7 @@ func TestBucketUnavailable(t *testing.T) {
 	now, lastDeparture := base+10*hour, base
 	s := newServer(t, func(c *querier.Config, o *querier.Options) {
 		c.IngesterRetention = 6 * time.Hour
-		o.LocalSince = func() time.Time { return time.UnixMilli(lastDeparture) }
+		o.IngestersCompleteSince = func() time.Time { return time.UnixMilli(lastDeparture) }
 		o.Bucket = queriertest.UnavailableStore{}
 		o.Now = func() time.Time { return time.UnixMilli(now) }
 	})
@@ -336,17 +337,17 @@ func TestExperimentalFunctionsEnabled(t *testing.T) {
 	}
 }
 
-// hangingStore simulates a bucket that never responds. It hangs when opening a querier or, if opened is set, when
+// hangingStore simulates a bucket that never responds. It hangs when opening a querier or, if hangOnRead is set, when
 // reading from one.
 type hangingStore struct {
 	querier.Store
-	opened bool
+	hangOnRead bool
 }
 
 func (h hangingStore) Querier(
 	ctx context.Context, _ string, _, _ int64, _ series.BlockSet,
 ) (storage.Querier, series.BlockSet, error) {
-	if h.opened {
+	if h.hangOnRead {
 		return hangingQuerier{storage.NoopQuerier()}, nil, nil
 	}
 	<-ctx.Done()
@@ -356,7 +357,7 @@ func (h hangingStore) Querier(
 func (h hangingStore) ChunkQuerier(
 	ctx context.Context, _ string, _, _ int64, _ series.BlockSet,
 ) (storage.ChunkQuerier, series.BlockSet, error) {
-	if h.opened {
+	if h.hangOnRead {
 		return queriertest.HangingChunkQuerier{ChunkQuerier: storage.NoopChunkedQuerier()}, nil, nil
 	}
 	<-ctx.Done()
@@ -382,7 +383,7 @@ func (hangingQuerier) LabelNames(
 // If partial responses are allowed, a hanging bucket is abandoned in time to return the ingesters' data.
 func TestBucketTimeout(t *testing.T) {
 	t.Parallel()
-	for name, bucket := range map[string]hangingStore{"on open": {}, "on read": {opened: true}} {
+	for name, bucket := range map[string]hangingStore{"on open": {}, "on read": {hangOnRead: true}} {
 		t.Run(name, func(t *testing.T) {
 			s := newServer(t, func(c *querier.Config, o *querier.Options) {
 				c.Timeout, c.BucketTimeoutRatio = time.Minute, .005

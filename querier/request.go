@@ -16,7 +16,7 @@ type RequestOptions struct {
 	NoWarnings bool
 	// MaxResolution is the coarsest resolution to read. Nil allows all resolutions; zero allows only raw samples.
 	MaxResolution *time.Duration
-	// OnError, if set, is called with each store error. It must be safe for concurrent use.
+	// OnError, if set, is called with each ingester or bucket error. It must be safe for concurrent use.
 	OnError func(context.Context, error)
 }
 

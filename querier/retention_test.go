@@ -16,14 +16,15 @@ import (
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
-// setRetention restarts the querier with the given retention rules and its clock set to days after midnight.
-func (s *server) setRetention(days int64, texts ...string) {
+// setRetention restarts the querier with the given retention rules. Its clock stands still at daysLater days after the
+// midnight constant, which determines what has expired.
+func (s *server) setRetention(daysLater int64, ruleTexts ...string) {
 	s.T.Helper()
-	rules, err := retention.Parse(texts)
+	rules, err := retention.Parse(ruleTexts)
 	if err != nil {
 		s.T.Fatal(err)
 	}
-	now := func() time.Time { return time.UnixMilli(midnight + days*24*hour) }
+	now := func() time.Time { return time.UnixMilli(midnight + daysLater*24*hour) }
 	bucketStore, err := store.Open(store.DefaultConfig(), store.Options{
 		Bucket: s.Bucket, Objects: &s.Objects, Retention: rules, Now: now,
 	})
@@ -53,25 +54,25 @@ func TestRetentionHidesExpiredSamples(t *testing.T) {
 		}
 	}))
 	s.downsampleAll()
-	get := func(query string, from int64, step string) (series int, expired bool, body string) {
+	get := func(query string, from int64, step string) (series int, annotated bool, body string) {
 		resp := s.QueryRange(query, midnight+from, midnight+20*hour, step)
 		if resp.Code != 200 {
 			t.Fatalf("%s: %s", query, resp.Body)
 		}
-		annotated := strings.Contains(resp.Body, "have expired") || strings.Contains(resp.Body, "no longer available")
+		annotated = strings.Contains(resp.Body, "have expired") || strings.Contains(resp.Body, "no longer available")
 		return strings.Count(resp.Body, `"metric"`), annotated, string(resp.Data)
 	}
 	rules := []string{`{__name__="x"} raw 7d, 1h 1y`, `{team="guests"} raw 7d`, `{} raw 1y`}
 	const hourly = "sum by (team) (sum_over_time(x[1h]))"
 	_, _, before := get(hourly, hour, "3600")
 	for _, c := range []struct {
-		query     string
-		from      int64
-		step      string
-		days      int64
-		rules     []string
-		want      int
-		annotated bool
+		query      string
+		from       int64
+		step       string
+		days       int64
+		rules      []string
+		wantSeries int
+		annotated  bool
 	}{
 		{"x", hour, "60", 7, rules, 2, false},
 		{"x", hour, "60", 8, rules, 2, true}, // the last value of each hour
@@ -91,11 +92,11 @@ func TestRetentionHidesExpiredSamples(t *testing.T) {
 	} {
 		s.setRetention(c.days, c.rules...)
 		series, annotated, body := get(c.query, c.from, c.step)
-		if series != c.want || annotated != c.annotated {
+		if series != c.wantSeries || annotated != c.annotated {
 			t.Errorf("%s after %d days: got %d series and annotated=%v, want %d and %v",
-				c.query, c.days, series, annotated, c.want, c.annotated)
+				c.query, c.days, series, annotated, c.wantSeries, c.annotated)
 		}
-		if c.query == hourly && c.want > 0 && body != before {
+		if c.query == hourly && c.wantSeries > 0 && body != before {
 			t.Errorf("%s: got %s, want %s", c.query, body, before)
 		}
 	}
@@ -105,6 +106,6 @@ func TestRetentionHidesExpiredSamples(t *testing.T) {
 		t.Errorf("got teams %v, want only home", got)
 	}
 	if got := s.Get("/api/v1/series", form); strings.Contains(got.Body, "guests") {
-		t.Errorf("got series %s, want none of team guests", got.Body)
+		t.Errorf("got series %s, want none with team=guests", got.Body)
 	}
 }

@@ -16,7 +16,6 @@ func (s *sampleQuerier) SearchLabelNames(
 	return searchResults(names, hints, warnings, err)
 }
 
-// SearchLabelValues implements storage.Searcher.
 func (s *sampleQuerier) SearchLabelValues(
 	ctx context.Context, name string, hints *storage.SearchHints, matchers ...*labels.Matcher,
 ) storage.SearchResultSet {

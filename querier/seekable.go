@@ -15,17 +15,18 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// chunkSeeker marks a Store whose iterators skip whole chunks on Seek without decoding them.
-type chunkSeeker interface{ SeeksByChunk() }
+// chunkSkipper is an optional interface for a Store whose iterators already skip chunks on Seek; see seekable.
+type chunkSkipper interface{ SeekSkipsChunks() }
 
 // seekable wraps a Store so that Seek skips whole chunks, which TSDB's iterators do not. Deduplication then decodes
-// almost nothing from the HA replicas it is not following. Iterators may return samples outside the querier's range.
+// almost nothing from the HA replicas whose samples it discards. Iterators may return samples outside the querier's
+// range.
 type seekable struct{ Store }
 
 func (s seekable) Querier(
 	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
 ) (storage.Querier, series.BlockSet, error) {
-	if _, ok := s.Store.(chunkSeeker); ok {
+	if _, ok := s.Store.(chunkSkipper); ok {
 		return s.Store.Querier(ctx, tenant, mint, maxt, skip)
 	}
 	q, covered, err := s.ChunkQuerier(ctx, tenant, mint, maxt, skip)
@@ -45,7 +46,6 @@ func (q seekableQuerier) Select(
 	return &seekableSet{ChunkSeriesSet: q.ChunkQuerier.Select(ctx, sorted, &untrimmed, matchers...)}
 }
 
-// seekableSet adapts a ChunkSeriesSet to a SeriesSet.
 type seekableSet struct {
 	storage.ChunkSeriesSet
 	it  chunks.Iterator
@@ -68,11 +68,12 @@ func (s *seekableSet) At() storage.Series { return s.cur }
 
 func (s *seekableSet) Err() error { return cmp.Or(s.err, s.ChunkSeriesSet.Err()) }
 
-// chunkedSeries is a series that exposes its chunks. Each chunk's Ref holds the number of replicas it represents.
+// chunkedSeries is a series that exposes its chunks. Each chunk's Ref holds its weight: the number of stored copies it
+// stands for. If copies disagree on a sample, the weights decide.
 type chunkedSeries interface{ Weighted() []chunks.Meta }
 
 // mergeChunks returns a merge function that decodes identical chunks only once. Duplicates are common because ingesters
-// retain data after shipping it.
+// retain data after uploading it.
 func mergeChunks(mint, maxt int64) storage.VerticalSeriesMergeFunc {
 	return func(all ...storage.Series) storage.Series {
 		metas := make([][]chunks.Meta, 0, len(all))
@@ -93,7 +94,7 @@ func mergeChunks(mint, maxt int64) storage.VerticalSeriesMergeFunc {
 	}
 }
 
-// seekableSeries holds a series as runs of non-overlapping chunks. There is usually only one run.
+// seekableSeries holds a series as runs: time-ordered lists of non-overlapping chunks. There is usually only one.
 type seekableSeries struct {
 	labels labels.Labels
 	runs   []dedup.Chunks
@@ -108,7 +109,7 @@ func (s *seekableSeries) addAll(it chunks.Iterator) error {
 
 // add appends c to the first run that it does not overlap. Chunks must be added in order of MinTime.
 func (s *seekableSeries) add(c chunks.Meta) {
-	c.Ref = 1
+	c.Ref = 1 // the weight; see chunkedSeries
 	for i, run := range s.runs {
 		if run[len(run)-1].MaxTime < c.MinTime {
 			s.runs[i] = append(run, c)

@@ -12,9 +12,13 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/pkg/replicas"
+	"github.com/varvedb/varve/querier/quorum"
 )
 
-// In a cluster, ingesters still hold chunks that are also in the bucket.
+var _ chunkSkipper = (*quorum.Store)(nil)
+
+// In a cluster, ingesters still hold chunks that are also in the bucket. Each must be returned once, weighted by its
+// number of copies.
 func TestMergeChunksDeduplicates(t *testing.T) {
 	chunk := func(from int64) chunks.Meta {
 		c := chunkenc.NewXORChunk()

@@ -38,7 +38,7 @@ type IngesterStore interface {
 	HeadStats(ctx context.Context, tenant, label string, limit int) (stats *tsdb.Stats, chunks int64, err error)
 }
 
-// dataLossReporter is a Store that returns a warning for each known data loss overlapping a time range.
+// dataLossReporter is an optional interface for an IngesterStore that can warn about samples lost in a time range.
 type dataLossReporter interface {
 	DataLossWarnings(tenant string, mint, maxt int64) annotations.Annotations
 }

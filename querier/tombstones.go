@@ -16,7 +16,7 @@ import (
 // The bucket store applies tombstones to its own blocks. Ingesters are unaware of tombstones, so their results are
 // masked here.
 
-// tombstoneStore is a Store that lists the tombstones overlapping a time range.
+// tombstoneStore is an optional interface for a Store that can list the tombstones overlapping a time range.
 type tombstoneStore interface {
 	Tombstones(tenant string, mint, maxt int64) []*block.Tombstone
 }
@@ -28,7 +28,7 @@ func listTombstones(s Store, tenant string, mint, maxt int64) []*block.Tombstone
 	return nil
 }
 
-// maskQuerier wraps q to hide tombstoned samples. Label names and values may still include those of deleted series.
+// maskQuerier wraps q to mask tombstoned samples. Label names and values may still include those of deleted series.
 func maskQuerier[Q storage.LabelQuerier](q Q, tombstones []*block.Tombstone, mint, maxt int64) Q {
 	if len(tombstones) == 0 {
 		return q
@@ -49,15 +49,15 @@ type mask struct {
 }
 
 // deletedRanges returns the tombstoned ranges of a series, and whether one of them covers the whole query range.
-func (k *mask) deletedRanges(ls labels.Labels) (gaps []block.TimeRange, covered bool) {
-	for _, t := range k.tombstones {
-		differs := func(m *labels.Matcher) bool { return !m.Matches(ls.Get(m.Name)) }
+func (m *mask) deletedRanges(ls labels.Labels) (deleted []block.TimeRange, fullyDeleted bool) {
+	for _, t := range m.tombstones {
+		differs := func(lm *labels.Matcher) bool { return !lm.Matches(ls.Get(lm.Name)) }
 		if !slices.ContainsFunc(t.Series, differs) {
-			gaps = append(gaps, block.TimeRange{From: t.From, To: t.To})
-			covered = covered || t.From <= k.queryRange.From && t.To >= k.queryRange.To
+			deleted = append(deleted, block.TimeRange{From: t.From, To: t.To})
+			fullyDeleted = fullyDeleted || t.From <= m.queryRange.From && t.To >= m.queryRange.To
 		}
 	}
-	return gaps, covered
+	return deleted, fullyDeleted
 }
 
 type maskedQuerier struct {
@@ -80,11 +80,11 @@ type maskedSet struct {
 func (s *maskedSet) Next() bool {
 	for s.SeriesSet.Next() {
 		s.cur = s.SeriesSet.At()
-		gaps, covered := s.deletedRanges(s.cur.Labels())
-		if len(gaps) > 0 {
-			s.cur = maskedSeries{s.cur, gaps}
+		deleted, fullyDeleted := s.deletedRanges(s.cur.Labels())
+		if len(deleted) > 0 {
+			s.cur = maskedSeries{s.cur, deleted}
 		}
-		if !covered {
+		if !fullyDeleted {
 			return true
 		}
 	}
@@ -95,11 +95,11 @@ func (s *maskedSet) At() storage.Series { return s.cur }
 
 type maskedSeries struct {
 	storage.Series
-	gaps []block.TimeRange
+	deleted []block.TimeRange
 }
 
 func (s maskedSeries) Iterator(chunkenc.Iterator) chunkenc.Iterator {
-	return scan.MaskIterator(s.Series.Iterator(nil), s.gaps)
+	return scan.MaskIterator(s.Series.Iterator(nil), s.deleted)
 }
 
 type maskedChunkQuerier struct {
@@ -124,13 +124,13 @@ type maskedChunkSet struct {
 func (s *maskedChunkSet) Next() bool {
 	for s.err == nil && s.ChunkSeriesSet.Next() {
 		s.cur = s.ChunkSeriesSet.At()
-		gaps, covered := s.deletedRanges(s.cur.Labels())
-		if len(gaps) > 0 {
+		deleted, fullyDeleted := s.deletedRanges(s.cur.Labels())
+		if len(deleted) > 0 {
 			samples := &seekableSeries{labels: s.cur.Labels()}
 			s.err = samples.addAll(s.cur.Iterator(nil))
-			s.cur = storage.NewSeriesToChunkEncoder(maskedSeries{samples, gaps})
+			s.cur = storage.NewSeriesToChunkEncoder(maskedSeries{samples, deleted})
 		}
-		if !covered {
+		if !fullyDeleted {
 			return s.err == nil
 		}
 	}

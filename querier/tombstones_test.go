@@ -25,9 +25,9 @@ func (s *server) enableDeletion(now func() time.Time) {
 	s.Listen(func(_ *querier.Config, o *querier.Options) {
 		o.Now = now
 		s.APIOptions.Delete = func(ctx context.Context, tenant string, mint, maxt int64, matchers []*labels.Matcher) error {
-			d, err := block.NewTombstone(mint, maxt, matchers, now())
+			tombstone, err := block.NewTombstone(mint, maxt, matchers, now())
 			if err == nil {
-				err = catalog.PublishTombstone(ctx, s.Bucket, tenant, d)
+				err = catalog.PublishTombstone(ctx, s.Bucket, tenant, tombstone)
 			}
 			if err == nil {
 				err = s.Store.Sync(ctx, tenant)
@@ -79,7 +79,7 @@ func TestDeletedSeries(t *testing.T) {
 	if len(before) != 2 || before[0] != before[1] {
 		t.Fatalf("got counts %v before deletion, want two equal ones", before)
 	}
-	remove := func(form url.Values, want int) queriertest.Response {
+	deleteSeries := func(form url.Values, want int) queriertest.Response {
 		t.Helper()
 		resp := s.Do(http.MethodPost, "/api/v1/admin/tsdb/delete_series", form)
 		if resp.Code != want {
@@ -87,15 +87,15 @@ func TestDeletedSeries(t *testing.T) {
 		}
 		return resp
 	}
-	remove(url.Values{}, 400)
-	remove(url.Values{"match[]": {`{team=~".*"}`}}, 400)
-	remove(url.Values{"match[]": {`x{team="a"}`}, "start": {queriertest.Seconds(last + hour)}}, 400)
+	deleteSeries(url.Values{}, 400)
+	deleteSeries(url.Values{"match[]": {`{team=~".*"}`}}, 400)
+	deleteSeries(url.Values{"match[]": {`x{team="a"}`}, "start": {queriertest.Seconds(last + hour)}}, 400)
 	// Delete six hours of the first day, and everything from the last hour of the second day onward.
-	remove(queriertest.RangeParams(end-40*hour, end-34*hour-1, "match[]", `x{team="a"}`), 204)
-	remove(url.Values{"match[]": {`{team="a"}`}, "start": {queriertest.Seconds(end - hour)}}, 204)
+	deleteSeries(queriertest.RangeParams(end-40*hour, end-34*hour-1, "match[]", `x{team="a"}`), 204)
+	deleteSeries(url.Values{"match[]": {`{team="a"}`}, "start": {queriertest.Seconds(end - hour)}}, 204)
 	for _, query := range queries {
 		got := count(query)
-		if want := []string{"2460", before[1]}; !slices.Equal(got, want) {
+		if want := []string{"2460", before[1]}; !slices.Equal(got, want) { // 41 of 48 hours remain
 			t.Errorf("%s: got %v, want %v", query, got, want)
 		}
 	}
@@ -115,7 +115,7 @@ func TestDeletedSeries(t *testing.T) {
 		}
 	}
 	now = now.Add(time.Hour)
-	remove(url.Values{"match[]": {`x{team="a"}`}}, 204)
+	deleteSeries(url.Values{"match[]": {`x{team="a"}`}}, 204)
 	if got := count(`count_over_time(x{team="a"}[4d])`); len(got) > 0 {
 		t.Errorf("got %v after deleting everything, want no series", got)
 	}

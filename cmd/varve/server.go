@@ -210,7 +210,7 @@ func (s *server) initQuerier() error {
 		cfg := quorum.DefaultConfig()
 		cfg.Keys = s.flags.slotKeys()
 		options.Ingesters = quorum.New(cfg, s.cluster.ReadView, s.registry)
-		options.LocalSince = s.cluster.CompleteSince
+		options.IngestersCompleteSince = s.cluster.CompleteSince
 	}
 	q, err := querier.New(s.flags.querierConfig(), options)
 	if err != nil {

@@ -20,7 +20,6 @@ func (a *API) serveAdminDisabled(w http.ResponseWriter, _ *http.Request) {
 	a.writeError(w, http.StatusForbidden, "forbidden", "admin API is disabled; enable it with --web.enable-admin-api")
 }
 
-// Delete deletes samples of the tenant in ctx.
 func (a admin) Delete(ctx context.Context, mint, maxt int64, matchers ...*labels.Matcher) error {
 	tenantID, err := tenant.FromContext(ctx)
 	if err != nil {

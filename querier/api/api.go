@@ -121,9 +121,9 @@ func (a *API) newUpstream(registry features.Collector) (*v1.API, error) {
 		func() promconfig.Config { return promconfig.DefaultConfig },
 		a.opts.Flags,
 		v1.GlobalURLOptions{},
-		func(h http.HandlerFunc) http.HandlerFunc { return h }, // the stores report their own readiness
+		func(h http.HandlerFunc) http.HandlerFunc { return h }, // an ingester that is not ready fails the read
 		admin{a.opts.Delete},
-		"",
+		"",                   // TSDB directory
 		a.opts.Delete != nil, // admin API
 		true,                 // search API
 		0,                    // search limit: Config.MaxLabels applies instead
@@ -141,8 +141,8 @@ func (a *API) newUpstream(registry features.Collector) (*v1.API, error) {
 		a.opts.Gatherer,
 		a.deps.Registerer,
 		renderStats,
-		false, // remote write
-		nil,
+		false,               // remote write
+		nil,                 // accepted remote write messages
 		false, false, false, // OTLP
 		a.cfg.LookbackDelta,
 		false, // type and unit labels

@@ -257,7 +257,7 @@ func TestTimeoutAndCancellationStatus(t *testing.T) {
 		c.Timeout, c.ReplicaLabels, o.Bucket = 100*time.Millisecond, nil, slowStore{onRead: &onRead}
 	})
 	form := url.Values{"query": {"x"}, "match[]": {"x"}, "start": {"1"}, "end": {"2"}, "step": {"1"}}
-	paths := map[string]string{ // expected errorType; fixed in Prometheus' label endpoints
+	paths := map[string]string{ // expected errorType; Prometheus' label endpoints always report "execution"
 		"/api/v1/query": "timeout", "/api/v1/query_range": "timeout", "/api/v1/series": "timeout", "/federate": "timeout",
 		"/api/v1/search/metric_names": "timeout", "/api/v1/search/label_names": "timeout",
 		"/api/v1/labels": "execution", "/api/v1/label/i/values": "execution",

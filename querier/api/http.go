@@ -118,8 +118,7 @@ func (a *API) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		name = e.name
 	}
 	defer func() {
-		// Allow time to flush buffered output.
-		dw.extend()
+		dw.extend() // allow time to flush buffered output
 		a.metrics.duration.WithLabelValues(name, strconv.Itoa(dw.code)).Observe(time.Since(start).Seconds())
 	}()
 	switch {
@@ -183,7 +182,7 @@ func (a *API) serve(w *deadlineWriter, r *http.Request, e *endpoint) {
 		defer e.gate.release()
 		a.metrics.inFlight.Inc()
 		defer a.metrics.inFlight.Dec()
-		// The engine has its own timeout, but other endpoints rely on this one. Remote read queries the stores while it
+		// The engine has its own timeout, but other endpoints rely on this one. Remote read keeps reading data while it
 		// streams the response, so it gets the longer timeout.
 		timeout, requestTimeout := a.cfg.Timeout, requestTimeoutFactor*a.cfg.Timeout
 		if e.remoteRead {
@@ -202,8 +201,8 @@ func (a *API) serve(w *deadlineWriter, r *http.Request, e *endpoint) {
 	e.handler.ServeHTTP(w, inner)
 }
 
-// rewriteReadRequest applies unwrapSet to the matchers of a remote read and validates them, because Prometheus' handler
-// reports invalid matchers as internal errors. Decoding errors are left to that handler.
+// rewriteReadRequest simplifies the matchers of a remote read with unwrapSet. It also validates them, because
+// Prometheus' handler reports invalid matchers as internal errors. Decoding errors are left to that handler.
 func rewriteReadRequest(r *http.Request, body []byte) ([]byte, error) {
 	r.Body = io.NopCloser(bytes.NewReader(body))
 	req, err := remote.DecodeReadRequest(r)

@@ -295,11 +295,11 @@ func TestLimits(t *testing.T) {
 		queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("x", base, base+hour, pairs...))
 	}
 	cases := map[string]struct {
-		path string
-		form url.Values
-		code int
-		kind string
-		text string
+		path      string
+		form      url.Values
+		code      int
+		errorType string
+		text      string
 	}{
 		"few samples": {"/query", url.Values{"query": {"x"}, "time": {queriertest.Seconds(base)}}, 200, "", ""},
 		"too many samples": {
@@ -332,8 +332,8 @@ func TestLimits(t *testing.T) {
 			method, path = "POST", after
 		}
 		resp := s.Do(method, "/api/v1"+path, c.form)
-		if resp.Code != c.code || resp.ErrorType != c.kind || !strings.Contains(resp.Error, c.text) {
-			t.Errorf("%s: got %d %s, want %d %s with %q", name, resp.Code, resp.Body, c.code, c.kind, c.text)
+		if resp.Code != c.code || resp.ErrorType != c.errorType || !strings.Contains(resp.Error, c.text) {
+			t.Errorf("%s: got %d %s, want %d %s with %q", name, resp.Code, resp.Body, c.code, c.errorType, c.text)
 		}
 	}
 }
@@ -341,11 +341,11 @@ func TestLimits(t *testing.T) {
 // infiniteReader yields an endless stream and counts the bytes read.
 type infiniteReader struct{ sent atomic.Int64 }
 
-func (e *infiniteReader) Read(p []byte) (int, error) {
+func (r *infiniteReader) Read(p []byte) (int, error) {
 	for i := range p {
 		p[i] = 'x'
 	}
-	e.sent.Add(int64(len(p)))
+	r.sent.Add(int64(len(p)))
 	return len(p), nil
 }
 
@@ -375,7 +375,7 @@ func TestMaxBodyBytes(t *testing.T) {
 	}
 }
 
-func TestDisconnectReleasesSlot(t *testing.T) {
+func TestDisconnectFreesConcurrencyLimit(t *testing.T) {
 	s := queriertest.NewServer(t, func(c *querier.Config, _ *querier.Options) {
 		c.MaxConcurrent, c.MaxWait = 1, time.Millisecond
 	})
@@ -399,10 +399,10 @@ func TestDisconnectReleasesSlot(t *testing.T) {
 	<-entered
 	resp := s.Get("/api/v1/query?query=x", nil)
 	if resp.Code != 503 || resp.ErrorType != "unavailable" || resp.Header.Get("Retry-After") == "" {
-		t.Errorf("query with no free slot: got %d %s, want 503 unavailable", resp.Code, resp.Body)
+		t.Errorf("query over the concurrency limit: got %d %s, want 503 unavailable", resp.Code, resp.Body)
 	}
 	if resp := s.Get("/api/v1/status/buildinfo", nil); resp.Code != 200 {
-		t.Errorf("ungated endpoint: got %d %s, want 200", resp.Code, resp.Body)
+		t.Errorf("endpoint without a concurrency limit: got %d %s, want 200", resp.Code, resp.Body)
 	}
 	cancel()
 	if err := <-errc; !errors.Is(err, context.Canceled) {
@@ -414,7 +414,7 @@ func TestDisconnectReleasesSlot(t *testing.T) {
 	})
 }
 
-func TestQueuedQueryAcquiresSlot(t *testing.T) {
+func TestQueuedQueryRuns(t *testing.T) {
 	s := queriertest.NewServer(t, func(c *querier.Config, _ *querier.Options) {
 		c.MaxConcurrent, c.MaxWait = 1, time.Minute
 	})
@@ -442,6 +442,7 @@ func TestQueuedQueryAcquiresSlot(t *testing.T) {
 	}
 }
 
+// A client that stops reading its response must be disconnected, so that it does not block other queries.
 func TestWriteTimeout(t *testing.T) {
 	s := queriertest.NewServer(t, func(c *querier.Config, _ *querier.Options) {
 		c.MaxConcurrent, c.MaxWait, c.WriteTimeout = 1, time.Minute, time.Second
@@ -459,7 +460,7 @@ func TestWriteTimeout(t *testing.T) {
 	defer connection.Close()
 	form := queriertest.RangeParams(base, base+10_000_000, "query", "x", "step", "1")
 	fmt.Fprintf(connection, "GET /api/v1/query_range?%s HTTP/1.1\r\nHost: x\r\n\r\n", form.Encode())
-	s.Eventually("the query holds the slot", func() bool { return s.Metric("varve_queries_in_flight") == 1 })
+	s.Eventually("the query is running", func() bool { return s.Metric("varve_queries_in_flight") == 1 })
 	if resp := s.Get("/api/v1/query?query=1", nil); resp.Code != 200 {
 		t.Errorf("next query: got %d %s, want 200", resp.Code, resp.Body)
 	}

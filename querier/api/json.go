@@ -17,7 +17,6 @@ import (
 // integers and preallocating the buffer. It delegates all other responses.
 type jsonCodec struct{ v1.JSONCodec }
 
-// Encode implements v1.Codec.
 func (c jsonCodec) Encode(r *v1.Response) ([]byte, error) {
 	data, _ := r.Data.(*v1.QueryData)
 	if data == nil || !hasFloatsOnly(data.Result) {
@@ -124,9 +123,9 @@ func appendPoint(b []byte, ts int64, v float64) []byte {
 	b = append(b, ',', '"')
 	n := int64(v)
 	switch abs := math.Abs(v); {
-	case abs < 1e15 && float64(n) == v && (n != 0 || !math.Signbit(v)):
+	case abs < 1e15 && float64(n) == v && (n != 0 || !math.Signbit(v)): // a whole number other than -0
 		b = strconv.AppendInt(b, n, 10)
-	case abs != 0 && (abs < 1e-6 || abs >= 1e21):
+	case abs != 0 && (abs < 1e-6 || abs >= 1e21): // the same thresholds as in Prometheus
 		b = strconv.AppendFloat(b, v, 'e', -1, 64)
 	default:
 		b = strconv.AppendFloat(b, v, 'f', -1, 64)

@@ -21,8 +21,8 @@ const (
 	// maxFormatCost limits terms² × bytes for format_query, which reprints a subexpression for every enclosing level.
 	// The limit corresponds to about 10 s.
 	maxFormatCost = 3e10
-	// maxRegexpBytes limits the total size of a request's regular expressions, excluding literal sets. Compiling
-	// expands them about 280-fold.
+	// maxRegexpBytes limits the total size of a request's regular expressions, excluding literal sets such as a|b. A
+	// compiled regular expression takes about 280 times the size of its text.
 	maxRegexpBytes = 2 << 20
 )
 

@@ -13,8 +13,8 @@ import (
 func TestCheckQueries(t *testing.T) {
 	const longSelector = `DCGM_FI_DEV_GPU_TEMP{UUID="GPU-f62e3e46-d5a0-4e53-8f76-0a5d9d0b3a6c"}`
 	for name, c := range map[string]struct {
-		text       string
-		ok, format bool
+		text                string
+		canParse, canFormat bool
 	}{
 		"simple query":     {`sum by (node) (rate(x{a="b"}[5m]))`, true, true},
 		"1 MB literal set": {`x{node=~"` + strings.Repeat("node-00001|", 100_000) + `"}`, true, true},
@@ -36,7 +36,7 @@ func TestCheckQueries(t *testing.T) {
 		"trailing backslash":  {`"\`, true, true},
 	} {
 		for _, parameter := range []string{"query", "match[]"} {
-			for format, ok := range map[bool]bool{false: c.ok, true: c.format} {
+			for format, ok := range map[bool]bool{false: c.canParse, true: c.canFormat} {
 				err := checkQueries(url.Values{parameter: {"up", c.text}}, format)
 				if ok {
 					require.NoError(t, err, name)

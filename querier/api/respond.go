@@ -64,7 +64,7 @@ type deadlineWriter struct {
 	timeout   time.Duration
 	end       time.Time // hard limit; zero means none
 	code      int
-	errStatus *errorStatus // set for remote read, whose handler reports every store error as 500
+	errStatus *errorStatus // set for remote read, whose handler reports every read error as 500
 }
 
 // writeSize is the number of bytes a client must read per timeout.
@@ -105,8 +105,7 @@ func (w *deadlineWriter) Write(p []byte) (int, error) {
 // Flush implements http.Flusher, which streamed remote reads need.
 func (w *deadlineWriter) Flush() {
 	w.extend()
-	// The next write reports any error.
-	_ = w.control.Flush()
+	_ = w.control.Flush() // the next write reports any error
 }
 
 // extend resets the write deadline. It has no effect on writers that do not support deadlines.
@@ -121,7 +120,7 @@ func (w *deadlineWriter) extend() {
 // Unwrap exposes the underlying writer to http.ResponseController.
 func (w *deadlineWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 
-// errorStatus holds the status code of a remote read's first store error, or 0.
+// errorStatus holds the status code of a remote read's first ingester or bucket error, or 0.
 type errorStatus struct{ atomic.Int32 }
 
 func (s *errorStatus) record(ctx context.Context, err error) {

@@ -71,7 +71,6 @@ func (mw *metadataWriter) Write(line []byte) (int, error) {
 	return len(line), nil
 }
 
-// Flush implements http.Flusher.
 func (mw *metadataWriter) Flush() { _ = mw.control.Flush() } // the next write reports any error
 
 // suffixes lists the suffixes that each metric type appends to its family name.

@@ -11,11 +11,11 @@ import (
 	"github.com/varvedb/varve/blocks/scan"
 )
 
-// DayMillis is the period that a value distribution covers: one UTC day.
+// DayMillis is one UTC day, the period over which a value distribution counts how often a series had each value.
 const DayMillis = 24 * int64(time.Hour/time.Millisecond)
 
-// maxRawRange is the longest range over which threshold and quantile scans prefer raw samples to value distributions. A
-// year of 1,000 GPUs has two billion samples per metric.
+// maxRawRange is the longest range over which threshold and quantile scans prefer raw samples to value distributions.
+// Longer ranges are too slow: a year of 1,000 GPUs has two billion samples per metric.
 const maxRawRange = 35 * DayMillis
 
 // isThreshold reports whether the scan measures time above or below a threshold over at least a day, as in

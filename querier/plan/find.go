@@ -1,5 +1,5 @@
-// Package plan finds the scans in a PromQL expression and chooses the blocks and resolutions to evaluate them on. It
-// performs no I/O; package pushdown executes the plan.
+// Package plan finds the scans in a PromQL expression, which are selectors with the function and aggregation around
+// them, and chooses the blocks and resolutions to evaluate them on. It performs no I/O; package pushdown does.
 //
 // For each time range, the planner prefers the coarsest resolution that gives the same result as the raw samples. It
 // settles for an approximation only if the raw samples have expired, or for long threshold and quantile queries.
@@ -186,9 +186,9 @@ func (o Options) call(n *parser.Call) (sc *Scan, nested []*Scan) {
 // forSubquery returns the options for the body of a subquery, which the engine evaluates at multiples of the subquery
 // step across all outer ranges. It returns false if there are no such steps or the subquery cannot be pushed down.
 func (o Options) forSubquery(n *parser.SubqueryExpr) (Options, bool) {
-	g := Steps{Step: n.Step.Milliseconds()}
-	if g.Step == 0 {
-		g.Step = o.SubqueryStep
+	steps := Steps{Step: n.Step.Milliseconds()}
+	if steps.Step == 0 {
+		steps.Step = o.SubqueryStep
 	}
 	from, to := o.Steps.Start, o.Steps.At(o.Steps.Len()-1)
 	if n.Timestamp != nil {
@@ -196,15 +196,15 @@ func (o Options) forSubquery(n *parser.SubqueryExpr) (Options, bool) {
 	}
 	offset := n.OriginalOffset.Milliseconds()
 	rangeStart := from - offset - n.Range.Milliseconds() // ranges are left-open
-	if g.Start = rangeStart / g.Step * g.Step; g.Start <= rangeStart {
-		g.Start += g.Step
+	if steps.Start = rangeStart / steps.Step * steps.Step; steps.Start <= rangeStart {
+		steps.Start += steps.Step
 	}
-	g.End = to - offset
+	steps.End = to - offset
 	// If a subquery starts at the same time as its parent, the engine shifts @ selectors inside it by the subquery's
 	// offset.
-	shifted := g.Start == o.Steps.Start && (offset != 0 || n.Timestamp != nil)
-	o.Steps, o.subquery = g, true
-	return o, g.Start <= g.End && !shifted
+	shifted := steps.Start == o.Steps.Start && (offset != 0 || n.Timestamp != nil)
+	o.Steps, o.subquery = steps, true
+	return o, steps.Start <= steps.End && !shifted
 }
 
 // inspectsSelector is the set of functions that need more than a selector's value.

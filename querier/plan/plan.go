@@ -56,14 +56,14 @@ func covering(manifests []*block.Manifest, tr block.TimeRange) *block.Manifest {
 // contains more.
 type candidates struct {
 	block.TimeRange
-	raw             *block.Manifest   // nil if expired, or if the stores must read the range
+	raw             *block.Manifest   // nil if expired, or if the regular read path must read the range
 	downsampled     []*block.Manifest // finest resolution first
 	downsampledOnly bool              // some series' raw samples have expired
 	fallback        bool              // the downsampled blocks may lack backfilled samples
 }
 
 // candidates returns the blocks usable for s. A range is clean if compacted blocks hold all of its samples and no
-// tombstone applies. Otherwise only the stores read it correctly, but they cannot read downsampled blocks.
+// tombstone applies. Otherwise only the querier's regular read path is accurate, but it reads only raw samples.
 func (req *Request) candidates(blocks catalog.Compacted, s block.TimeRange, clean bool) candidates {
 	c, selectors := candidates{TimeRange: s}, req.selectors()
 	var best *block.Manifest // the block with the most series
@@ -88,7 +88,8 @@ func (req *Request) candidates(blocks catalog.Compacted, s block.TimeRange, clea
 			m = covering(blocks.Fallback[i], s)
 			fallback = append(fallback, m)
 		}
-		// A corrupt monthly block might cover any day, but each day it does cover still has a raw manifest.
+		// A monthly block with a corrupt manifest (negative resolution) might cover any day. Ignore it for days without
+		// a raw manifest, since every day that it does cover still has one.
 		if m == nil || m.Resolution < 0 && best == nil || !slices.ContainsFunc(selectors, m.MayContain) {
 			continue
 		}
@@ -104,7 +105,7 @@ func (req *Request) candidates(blocks catalog.Compacted, s block.TimeRange, clea
 	if c.fallback = c.downsampledOnly && len(current) == 0; !c.fallback {
 		c.downsampled = current
 	}
-	// Raw samples stored under several aliases are merged by the stores.
+	// Raw samples stored under several aliases are merged by the regular read path.
 	if m := covering(blocks.Raw, s); m != nil && clean && !c.downsampledOnly && len(metricsIn(m, req.metricNames())) < 2 {
 		c.raw = m
 	}
@@ -161,7 +162,7 @@ func (req *Request) Plan(blocks catalog.Compacted, ranges, clean []block.TimeRan
 	return annos
 }
 
-// annotate describes how results from r may be inexact. Package pushdown annotates coarse ranges.
+// annotate describes how results from r may be inexact. Package pushdown adds the annotation for rounded ranges.
 func (req *Request) annotate(annos *annotations.Annotations, r scan.Range, c candidates) {
 	sc := req.Scans[0]
 	if c.fallback {
@@ -283,7 +284,7 @@ func sameMode(a, b scan.Range) bool {
 }
 
 // isExact reports whether res gives the same results as raw samples within s, and whether that requires boundary
-// samples.
+// samples: the raw samples that downsampling keeps from the end of each interval.
 func isExact(scans []*Scan, res downsample.Resolution, s block.TimeRange) (exact, needsBoundary bool) {
 	var innermost []*Scan
 	for _, sc := range scans {
@@ -397,7 +398,7 @@ func baseScans(scans []*Scan) (bases []*Scan) {
 	return bases
 }
 
-// chooseHistograms chooses a downsampled block for native histograms. Raw histograms are left to the stores.
+// chooseHistograms chooses a downsampled block for native histograms. It never chooses a raw block.
 func (req *Request) chooseHistograms(c candidates) scan.Range {
 	c.downsampled = slices.DeleteFunc(c.downsampled, func(m *block.Manifest) bool {
 		return m.Resolution > 0 && m.Kind(req.Scans[0].Metric) != block.KindHistogram

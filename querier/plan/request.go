@@ -31,7 +31,7 @@ type Request struct {
 	MaxSamples int64
 }
 
-// StoreSeries is a series read through the stores rather than directly from blocks.
+// StoreSeries is a series from the querier's regular read path, which merges the ingesters and the bucket.
 type StoreSeries struct {
 	ID      encoding.ID
 	From    int64 // Unix ms; samples outside [From, To] are ignored
@@ -113,7 +113,7 @@ func (req *Request) RetentionAnnotations(aliases []alias.Alias) annotations.Anno
 		manifests = append(manifests, p.Manifest)
 	}
 	annos := scan.RetentionAnnotations(manifests, req.Scans[0].Matchers)
-	if len(annos) == 0 && len(scan.RetentionAnnotations(manifests, req.selectorFor("any"))) == 0 {
+	if len(annos) == 0 && len(scan.RetentionAnnotations(manifests, req.selectorFor("any"))) == 0 { // arbitrary name
 		for _, o := range aliases {
 			annos.Merge(scan.RetentionAnnotations(manifests, req.selectorFor(o.Name)))
 		}

@@ -42,7 +42,7 @@ func (s *Scan) saveBase(node *parser.Expr) {
 	}
 }
 
-// sameRowType reports whether both scans can be evaluated from the same type of rows.
+// sameRowType reports whether both scans can be evaluated from the same data: raw samples, aggregates or distributions.
 func (s *Scan) sameRowType(o *Scan) bool {
 	_, quantile := s.Quantile()
 	_, other := o.Quantile()

@@ -29,7 +29,7 @@ type aggEvaluator struct {
 	min, max                    slidingExtreme
 }
 
-// summary describes a run of samples.
+// summary describes consecutive samples.
 type summary struct {
 	n                           float64 // sample count
 	sum, min, max               float64
@@ -175,8 +175,8 @@ func (s *aggEvaluator) splitsAggregate(t int64) bool {
 	return i < s.aggs.Len() && s.aggs.starts[i] < t
 }
 
-// disjoint reports whether all samples of the widened range fall before or after the requested range. This keeps
-// consecutive jobs within one interval from appearing concurrent.
+// disjoint reports whether all samples of the widened range fall before or after the requested range. This keeps two
+// series that follow each other within one downsampling interval from appearing to exist at the same time.
 func (s *aggEvaluator) disjoint(start, end int64) bool {
 	firsts, lasts := s.aggs.Columns[encoding.FirstTime], s.aggs.Columns[encoding.LastTime]
 	return len(firsts) > 0 && s.low < s.high && !prorated[s.function] && (firsts[s.low] > end || lasts[s.high-1] <= start)

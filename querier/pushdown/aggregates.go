@@ -11,9 +11,9 @@ import (
 // aggregates holds one series' aggregates in time order. Each raw sample becomes an aggregate of its own.
 type aggregates struct {
 	downsample.Aggregates
-	starts   []int64 // exclusive interval starts, Unix ms
-	boundary downsample.Samples
-	active   []encoding.Column
+	starts   []int64            // exclusive interval starts, Unix ms
+	boundary downsample.Samples // raw samples kept from the end of each interval
+	active   []encoding.Column  // the columns in use
 }
 
 func (a *aggregates) reset(active []encoding.Column) {

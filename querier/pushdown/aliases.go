@@ -15,7 +15,7 @@ import (
 	"github.com/varvedb/varve/querier/plan"
 )
 
-// This file merges the aggregates of a metric's aliases. The stores do the same for raw samples. See
+// This file merges the aggregates of a metric's aliases. Package querier does the same for raw samples. See
 // docs/design/deduplication.md.
 
 // assignIDs recomputes series IDs where HA replicas or aliases must map to the same series.
@@ -82,9 +82,9 @@ func (w *worker) dropDuplicates(start, mid int, preferred, other string) {
 		switch k += start; {
 		case !found:
 			return false
-		case counts[i] == 0: // the alias went stale while the preferred name continues
+		case counts[i] == 0: // the alias has only a staleness marker here, and the preferred name continues
 			return true
-		case counts[k] == 0: // the reverse: sort the marker first, where it has no effect
+		case counts[k] == 0: // the preferred name went stale; sort that before the alias' samples so that they count
 			firsts[k] = starts[k]
 			return false
 		}
@@ -103,8 +103,8 @@ func (w *worker) dropDuplicates(start, mid int, preferred, other string) {
 	})
 }
 
-// countDuplicates records dropped samples by metric name and the end of their interval, or of their day for
-// distributions.
+// countDuplicates records that n samples of the named metric were dropped in favor of an alias, in the interval that
+// ends at end. If the query reads value distributions, the count is kept per day instead.
 func (w *worker) countDuplicates(name string, end, n int64) {
 	if w.e.distributions {
 		end = downsample.IntervalEnd(end, plan.DayMillis)

@@ -12,7 +12,8 @@ import (
 	"github.com/varvedb/varve/querier/plan"
 )
 
-// Daily value distributions serve quantiles and threshold scans such as sum_over_time((util < bool 5)[30d:1m]).
+// A value distribution counts how often a series had each value on one day. Distributions serve quantiles and threshold
+// scans such as sum_over_time((util < bool 5)[30d:1m]).
 
 // distSeries holds a series as daily distributions where the plan uses them, and as raw samples elsewhere.
 type distSeries struct {

@@ -34,9 +34,9 @@ import (
 // ErrUnsupported indicates that the caller must fall back to the PromQL engine.
 var ErrUnsupported = errors.New("scan does not support pushdown")
 
-// Evaluate executes req and returns each scan's result series, sorted by labels. A staleness marker follows each run of
-// values. It returns promql.ErrTooManySamples if it would exceed req.MaxSamples, and ErrUnsupported if the data
-// requires the engine.
+// Evaluate executes req and returns each scan's result series, sorted by labels. Each gap in a series starts with a
+// staleness marker. It returns promql.ErrTooManySamples if it would exceed req.MaxSamples, and ErrUnsupported if the
+// data requires the engine.
 func Evaluate(
 	ctx context.Context, r *scan.Reader, req plan.Request,
 ) ([][]promql.Series, annotations.Annotations, error) {

@@ -49,16 +49,16 @@ type corruptCache struct {
 	evicted bool
 }
 
-func (f *corruptCache) At(ctx context.Context, name string, size int64) io.ReaderAt {
-	if strings.HasSuffix(name, f.name) && !f.evicted {
-		corrupt := slices.Clone(f.memObjects[f.name])
-		corrupt[f.at] ^= 1 << (f.at % 8)
+func (c *corruptCache) At(ctx context.Context, name string, size int64) io.ReaderAt {
+	if strings.HasSuffix(name, c.name) && !c.evicted {
+		corrupt := slices.Clone(c.memObjects[c.name])
+		corrupt[c.at] ^= 1 << (c.at % 8)
 		return bytes.NewReader(corrupt)
 	}
-	return f.memObjects.At(ctx, name, size)
+	return c.memObjects.At(ctx, name, size)
 }
 
-func (f *corruptCache) Evict(string, int64) { f.evicted = true }
+func (c *corruptCache) Evict(string, int64) { c.evicted = true }
 
 func TestRetryAfterCacheCorruption(t *testing.T) {
 	objects, blocks := buildBlocks(t, 2, 1)

@@ -183,16 +183,16 @@ type output struct {
 	next   int // step after the last value
 }
 
-func (o *output) add(g plan.Steps, step int, v float64) {
+func (o *output) add(steps plan.Steps, step int, v float64) {
 	if step > o.next && len(o.points) > 0 {
-		o.points = append(o.points, promql.FPoint{T: g.At(o.next), F: staleNaN})
+		o.points = append(o.points, promql.FPoint{T: steps.At(o.next), F: staleNaN})
 	}
-	o.points, o.next = append(o.points, promql.FPoint{T: g.At(step), F: v}), step+1
+	o.points, o.next = append(o.points, promql.FPoint{T: steps.At(step), F: v}), step+1
 }
 
-func (o *output) end(g plan.Steps) []promql.FPoint {
-	if len(o.points) > 0 && o.next < g.Len() {
-		o.points = append(o.points, promql.FPoint{T: g.At(o.next), F: staleNaN})
+func (o *output) end(steps plan.Steps) []promql.FPoint {
+	if len(o.points) > 0 && o.next < steps.Len() {
+		o.points = append(o.points, promql.FPoint{T: steps.At(o.next), F: staleNaN})
 	}
 	return o.points
 }

@@ -13,7 +13,7 @@ import (
 )
 
 // For native histograms, only the selector and its function are pushed down. The engine's implementation runs on the
-// samples that downsampling retained, and the result is corrected for the skipped ones.
+// samples that downsampling retained, and the result is corrected for the samples that it skipped.
 
 func (w *worker) loadPoints(rows []rowRange) (err error) {
 	w.points = w.points[:0]

@@ -21,7 +21,7 @@ func LabelValues(
 	}
 	values := map[string]struct{}{}
 	for len(found) > 0 {
-		n := 1 // length of the run from the same source
+		n := 1 // number of consecutive row ranges from the same source
 		for n < len(found) && found[n].Source == found[0].Source {
 			n++
 		}

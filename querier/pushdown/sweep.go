@@ -12,9 +12,9 @@ import (
 	"github.com/varvedb/varve/querier/plan"
 )
 
-// A sum of sums or a max of maxes does not depend on which series an aggregate belongs to. Such scans sweep each file
-// sequentially and add rows straight to their groups. A year of 10,000 GPUs has five million short series, and
-// assembling them costs more than reading them.
+// A sum of sums or a max of maxes does not depend on which series an aggregate belongs to. Such scans "sweep" each
+// file: they read it sequentially and add rows straight to their groups. A year of 10,000 GPUs has five million short
+// series, and assembling them costs more than reading them.
 
 // sweepFuncs maps each eligible function to its required aggregation and the column it reads.
 var sweepFuncs = map[string]struct {
@@ -101,7 +101,7 @@ func (w *worker) sweepRun(run rowRange, groups []*group) error {
 	return w.ctx.Err()
 }
 
-// fold appends one value for each run of rows in the same step, ignoring rows outside [first, last].
+// fold appends one value for each sequence of rows in the same step, ignoring rows outside [first, last].
 func fold(sc *plan.Scan, w *downsample.Aggregates, first, last int64, dst []stepValue) []stepValue {
 	fn, steps, unit := sweepFuncs[sc.FuncName()], sc.Steps.Len(), 1.
 	if fn.column.IsScaled() {

@@ -8,7 +8,7 @@ import (
 	"github.com/varvedb/varve/blocks/encoding"
 )
 
-// task is a batch of one metric's series. It has one list of row ranges per source, sorted by ID as in the file.
+// task is a batch of one metric's series. It has one list of row ranges per source file, sorted by ID as in the file.
 type task struct {
 	metric string
 	lists  [][]rowRange // each is non-empty
@@ -19,7 +19,7 @@ func byID(a, b rowRange) int { return cmp.Or(a.ID.Compare(b.ID), cmp.Compare(a.F
 
 // tasks partitions the series for parallel evaluation.
 func (e *evaluation) tasks(workers int) (tasks []task) {
-	lists, stored := map[string][][]rowRange{}, map[string][]rowRange{} // by metric
+	lists, fromStores := map[string][][]rowRange{}, map[string][]rowRange{} // by metric
 	canSweep := e.canSweep()
 	for _, s := range e.sources {
 		metric := e.metric(s.Series[0])
@@ -34,9 +34,9 @@ func (e *evaluation) tasks(workers int) (tasks []task) {
 	for i, ss := range e.StoreSeries {
 		s := rowRange{ID: ss.ID, From: ss.From, Source: ^int32(i)}
 		metric := e.metric(s)
-		stored[metric] = append(stored[metric], s)
+		fromStores[metric] = append(fromStores[metric], s)
 	}
-	for metric, list := range stored {
+	for metric, list := range fromStores {
 		slices.SortStableFunc(list, byID)
 		lists[metric] = append(lists[metric], list)
 	}

@@ -133,7 +133,7 @@ func (w *worker) load(rows []rowRange) error {
 	n := 0
 	for i, s := range rows {
 		n += int(s.N)
-		// Read a day's few float exceptions after its other samples.
+		// A day's few values that are not decimals are in a separate file. Read the larger file first.
 		if i > 0 && s.From == rows[i-1].From && s.N > rows[i-1].N {
 			rows[i-1], rows[i] = s, rows[i-1]
 		}

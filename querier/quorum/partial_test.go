@@ -15,8 +15,8 @@ import (
 	"github.com/varvedb/varve/pkg/storerpc"
 )
 
-// metadataCalls returns the read operations other than Select, by name.
-func (r *fixture) metadataCalls(ctx context.Context) map[string]func() (any, error) {
+// nonSelectCalls returns the read operations other than Select, by name.
+func (r *fixture) nonSelectCalls(ctx context.Context) map[string]func() (any, error) {
 	return map[string]func() (any, error){
 		"label values": func() (any, error) {
 			q, _, err := r.store.Querier(ctx, "a", 0, 100, nil)
@@ -53,7 +53,7 @@ func TestPartialResultRequiresWarnings(t *testing.T) {
 		f.err = down
 	}
 	r.fakes[0].meta = map[string][]metadata.Metadata{"m": {{Help: "one"}}}
-	calls := r.metadataCalls(series.AllowPartial(t.Context()))
+	calls := r.nonSelectCalls(series.AllowPartial(t.Context()))
 	for _, name := range []string{"label values", "label names"} {
 		_, err := calls[name]()
 		require.NoError(t, err, name)
@@ -61,7 +61,7 @@ func TestPartialResultRequiresWarnings(t *testing.T) {
 	for _, name := range []string{"exemplars", "metadata", "stats"} {
 		got, err := calls[name]()
 		require.ErrorContains(t, err, "ingester-01 (down), ingester-02 (down)", name)
-		require.ErrorIs(t, err, down, "cause must be wrapped")
+		require.ErrorIs(t, err, down, "error must wrap the ingesters' errors")
 		if name == "metadata" {
 			require.Equal(t, r.fakes[0].meta, got, "partial result must accompany the error")
 		} else {
@@ -77,7 +77,7 @@ func TestDeadlineNotAttributedToIngesters(t *testing.T) {
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
-	for name, fetch := range r.metadataCalls(ctx) {
+	for name, fetch := range r.nonSelectCalls(ctx) {
 		_, err := fetch()
 		require.ErrorIs(t, err, context.DeadlineExceeded, name)
 		require.Equal(t, series.Unavailable, series.KindOf(err), name)
@@ -85,7 +85,7 @@ func TestDeadlineNotAttributedToIngesters(t *testing.T) {
 	}
 }
 
-// Neither a remaining quorum nor partial responses may mask a budget error.
+// Neither a remaining quorum nor partial responses may hide that the query exceeded its budget of fetched bytes.
 func TestBudgetErrorAbortsQuery(t *testing.T) {
 	r := newFixture(t, 3)
 	r.addSeries("m node-1 0", []point{{1, 7}})
@@ -95,7 +95,7 @@ func TestBudgetErrorAbortsQuery(t *testing.T) {
 		_, _, err := r.query(ctx, eq("__name__", "m"))
 		require.ErrorIs(t, err, storerpc.ErrBudget)
 		require.Equal(t, series.Limited, series.KindOf(err))
-		_, err = r.metadataCalls(ctx)["label values"]()
+		_, err = r.nonSelectCalls(ctx)["label values"]()
 		require.ErrorIs(t, err, storerpc.ErrBudget)
 	}
 }
@@ -110,14 +110,14 @@ func TestExemplarsDeduplicated(t *testing.T) {
 	for i, f := range r.fakes {
 		f.exemplars = []exemplar.QueryResult{{SeriesLabels: ls, Exemplars: []exemplar.Exemplar{x(1), x(2)}[:2-i/2]}}
 	}
-	got, err := r.metadataCalls(t.Context())["exemplars"]()
+	got, err := r.nonSelectCalls(t.Context())["exemplars"]()
 	require.NoError(t, err)
 	require.Equal(t, []exemplar.QueryResult{{SeriesLabels: ls, Exemplars: []exemplar.Exemplar{x(1), x(2)}}}, got)
 }
 
 // The Prometheus API returns [], and a nil slice would encode as null.
 func TestExemplarsEmptyResult(t *testing.T) {
-	got, err := newFixture(t, 3).metadataCalls(t.Context())["exemplars"]()
+	got, err := newFixture(t, 3).nonSelectCalls(t.Context())["exemplars"]()
 	require.NoError(t, err)
 	require.Equal(t, []exemplar.QueryResult{}, got)
 }

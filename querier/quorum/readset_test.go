@@ -16,12 +16,13 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// withCurrentView enables minimal read sets, as in a healthy cluster.
+// withCurrentView lets reads query just a quorum, as in a healthy cluster. The remaining ingesters are standbys.
 func (r *fixture) withCurrentView() *fixture {
 	r.view.Current = func() bool { return true }
 	return r
 }
 
+// takeCalls returns the number of ingester reads since the previous call.
 func (r *fixture) takeCalls() (n int) {
 	for _, f := range r.fakes {
 		n += int(f.calls.Swap(0))
@@ -29,7 +30,7 @@ func (r *fixture) takeCalls() (n int) {
 	return n
 }
 
-// withZones spreads the members over n zones and reassigns the slots.
+// withZones spreads the ingesters over n zones and reassigns the slots.
 func (r *fixture) withZones(n int) *fixture {
 	var members []slots.Member
 	for i := range r.view.Members {
@@ -47,7 +48,7 @@ func seedMatcher(k int) *labels.Matcher {
 	return labels.MustNewMatcher(labels.MatchNotEqual, "also", fmt.Sprint(k))
 }
 
-// Two of three replicas cover every acknowledged sample. With zones, a whole zone stands by.
+// Two of three replicas cover every acknowledged sample. With zones, a read skips one whole zone.
 func TestMinimalReadSet(t *testing.T) {
 	cases := []struct{ members, zones, maxQueried int }{
 		{3, 1, 2}, {3, 3, 2}, {6, 3, 4}, {12, 3, 8}, {48, 3, 32}, {12, 1, 11},
@@ -88,13 +89,13 @@ func TestMinimalReadSet(t *testing.T) {
 				require.NoError(t, err)
 				for i, f := range r.fakes {
 					require.Equal(t, f.calls.Load() == 0, slices.Contains(skipped, r.view.Members[i].Name),
-						"standbys must be stable for a query")
+						"repeating a query must skip the same ingesters")
 				}
 				r.takeCalls()
 			}
 		}
 		if c.zones > 1 {
-			require.Len(t, standbySets, c.zones, "standbys must rotate across zones")
+			require.Len(t, standbySets, c.zones, "each zone must be skipped by some query")
 		}
 		_, _, err := r.query(t.Context(), eq("cluster", "c"), eq("node", "node-7"))
 		require.NoError(t, err)
@@ -161,21 +162,22 @@ func TestMinimalReadSetSingleFailure(t *testing.T) {
 		}
 		for range 3 {
 			got, warnings, err := r.query(t.Context(), eq("__name__", "m"))
-			require.NoError(t, err, "seed %d, %d", seed, mode)
+			require.NoError(t, err, "seed %d, mode %d", seed, mode)
 			require.Empty(t, warnings)
-			require.Equal(t, want, got, "seed %d, %d", seed, mode)
+			require.Equal(t, want, got, "seed %d, mode %d", seed, mode)
 		}
 		q, _, err := r.store.Querier(t.Context(), "a", 0, 100, nil)
 		require.NoError(t, err)
 		values, _, err := q.LabelValues(t.Context(), "node", nil)
 		if mode < 2 || mode > 3 { // mid-stream failures affect only Select
-			require.NoError(t, err, "seed %d, %d", seed, mode)
+			require.NoError(t, err, "seed %d, mode %d", seed, mode)
 			require.Len(t, values, 20)
 		}
 		require.NoError(t, q.Close())
 	}
 }
 
+// If the two queried replicas disagree on a sample, the third one breaks the tie.
 func TestConflictQueriesStandby(t *testing.T) {
 	for outlier := range 3 {
 		r := newFixture(t, 3).withCurrentView()
@@ -202,7 +204,7 @@ func TestConflictQueriesStandby(t *testing.T) {
 	}
 }
 
-// The acknowledged value may be a minority within the initial read set.
+// The acknowledged value may be in the minority among the ingesters that are queried first.
 func TestConflictWithFiveReplicas(t *testing.T) {
 	for outlier := range 5 {
 		r := newFixture(t, 5).withCurrentView()
@@ -223,7 +225,7 @@ func TestConflictWithFiveReplicas(t *testing.T) {
 	}
 }
 
-func TestSlowMemberAwaitedIfStandbyFails(t *testing.T) {
+func TestSlowIngesterAwaitedIfStandbyFails(t *testing.T) {
 	t.Parallel()
 	for dead := range 3 {
 		for slow := range 3 {
@@ -250,8 +252,8 @@ func TestSlowMemberAwaitedIfStandbyFails(t *testing.T) {
 	}
 }
 
-// A known slow member must not trigger hedging to standbys that share none of its slots.
-func TestKnownSlowMemberNotHedged(t *testing.T) {
+// A known slow ingester must not trigger hedging to standbys that share none of its slots.
+func TestKnownSlowIngesterNotHedged(t *testing.T) {
 	r := newFixture(t, 6).withCurrentView().withZones(3)
 	r.setTimeout(time.Hour)
 	r.addSeries("m node-1 0", []point{{1, 7}})
@@ -265,7 +267,7 @@ func TestKnownSlowMemberNotHedged(t *testing.T) {
 	require.Zero(t, testutil.ToFloat64(r.store.metrics.hedged.WithLabelValues(hedgeSlow)))
 }
 
-func TestSuspectMemberShortTimeout(t *testing.T) {
+func TestSuspectIngesterShortTimeout(t *testing.T) {
 	for i := range 3 {
 		r := newFixture(t, 3).withCurrentView()
 		r.setTimeout(time.Hour)
@@ -277,8 +279,8 @@ func TestSuspectMemberShortTimeout(t *testing.T) {
 	}
 }
 
-// Only the first query pays the hedge delay.
-func TestHungMemberHedged(t *testing.T) {
+// Only the first query waits for a hung ingester before querying the standby. Later ones query all three at once.
+func TestHungIngesterHedged(t *testing.T) {
 	r := newFixture(t, 3).withCurrentView()
 	r.setTimeout(4 * time.Minute)
 	r.addSeries("m node-1 0", []point{{1, 7}})
@@ -296,7 +298,7 @@ func TestHungMemberHedged(t *testing.T) {
 	require.EqualValues(t, 1, testutil.ToFloat64(hedges))
 	r.takeCalls()
 	fetch()
-	require.Equal(t, 3, r.takeCalls(), "a slow member must be queried in addition to a quorum")
+	require.Equal(t, 3, r.takeCalls(), "a slow ingester must be queried in addition to a quorum")
 	require.EqualValues(t, 1, testutil.ToFloat64(hedges))
 }
 

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/prometheus/prometheus/util/annotations"
@@ -14,21 +15,21 @@ import (
 	"github.com/varvedb/varve/pkg/storerpc"
 )
 
-// round sends one request to a set of members and reads their streams of T concurrently. Standby members are queried
-// only if another member fails or is slow.
+// round sends one request to a set of ingesters and reads their streams of T concurrently. The standbys, ingesters that
+// a quorum does not need, get the request only if another one fails or is slow. This is called hedging.
 type round[T any] struct {
 	q   *querier
 	ctx context.Context
-	// fetch streams one member's values until they are exhausted or yield returns false.
+	// fetch streams one ingester's values until they are exhausted or yield returns false.
 	fetch func(ctx context.Context, ing Ingester, yield func(T) bool) (annotations.Annotations, error)
-	// skipFilter, if set, returns a predicate that matches values the round has already passed. A hedged read drops
-	// them.
+	// skipFilter, if set, returns a predicate that matches values the round has already passed. A standby that joins
+	// midway skips them.
 	skipFilter func() func(T) bool
 	// allowPartial continues the round even if the result may be incomplete.
 	allowPartial bool
 
 	readers   []*reader[T]
-	standby   []int // members not queried yet
+	standby   []int // indices into View.Members; not queried yet
 	filled    bool  // fill has been called
 	tracker   *failureTracker
 	warnings  annotations.Annotations
@@ -36,9 +37,9 @@ type round[T any] struct {
 	err       error // terminal error
 }
 
-// reader buffers one member's stream.
+// reader buffers one ingester's stream.
 type reader[T any] struct {
-	member int
+	member int // index into View.Members
 	start  time.Time
 	items  chan item[T]
 
@@ -56,7 +57,7 @@ type item[T any] struct {
 
 var errEnd = errors.New("end of stream")
 
-// start queries members in the background and keeps standby for hedging.
+// start queries the given ingesters in the background, and holds the standbys in reserve.
 func (r *round[T]) start(wanted slots.Set, members, standby []int) {
 	r.tracker, r.standby = r.q.newTracker(r.ctx, wanted), standby
 	r.q.s.metrics.queried.Observe(float64(len(members)))
@@ -65,7 +66,7 @@ func (r *round[T]) start(wanted slots.Set, members, standby []int) {
 	}
 }
 
-// read starts streaming from member, discarding values that match drop.
+// read starts streaming from an ingester, discarding values that match drop.
 func (r *round[T]) read(member int, drop func(T) bool) {
 	m := &reader[T]{member: member, start: time.Now(), items: make(chan item[T], 64)}
 	r.readers = append(r.readers, m)
@@ -92,7 +93,7 @@ const (
 	hedgeConflict = "conflict"
 )
 
-// hedge queries all standby members.
+// hedge sends the request to all standbys.
 func (r *round[T]) hedge(reason string) {
 	if len(r.standby) == 0 {
 		return
@@ -182,7 +183,7 @@ func (r *round[T]) timeout(m *reader[T]) time.Duration {
 
 func (r *round[T]) name(m *reader[T]) string { return r.q.view.Members[m.member].Name }
 
-// markFailed records a member's failure and hedges if the remaining members are not a quorum.
+// markFailed records an ingester's failure and hedges if the remaining ingesters are not a quorum.
 func (r *round[T]) markFailed(m *reader[T], err error) {
 	if errors.Is(err, storerpc.ErrBudget) || r.ctx.Err() != nil {
 		r.err = cmp.Or(r.ctxErr(), err)
@@ -196,7 +197,7 @@ func (r *round[T]) markFailed(m *reader[T], err error) {
 	r.checkQuorum()
 }
 
-// checkQuorum ends the round if too many members have failed, unless partial results are allowed.
+// checkQuorum ends the round if too many ingesters have failed, unless partial results are allowed.
 func (r *round[T]) checkQuorum() {
 	r.quorumErr = r.tracker.check()
 	if r.quorumErr != nil && !r.allowPartial {
@@ -204,7 +205,7 @@ func (r *round[T]) checkQuorum() {
 	}
 }
 
-// ctxErr wraps the context's error. It takes precedence over member errors, which cancellation also causes.
+// ctxErr wraps the context's error. It takes precedence over ingester errors, which cancellation also causes.
 func (r *round[T]) ctxErr() error {
 	if r.ctx.Err() == nil {
 		return nil
@@ -212,9 +213,9 @@ func (r *round[T]) ctxErr() error {
 	return fmt.Errorf("query ingesters: %w", r.ctx.Err())
 }
 
-// handleSlow hedges or abandons the readers that have blocked the round since start. It abandons them only together,
-// once all have timed out and the result is complete without them: a member marked as slow may have recovered, and is
-// needed if another one hangs.
+// handleSlow deals with the readers that have blocked the round since start, by querying the standbys or giving up on
+// those readers. It gives up only on all of them at once, when all have timed out and the result is complete without
+// them: an ingester that was slow before may have recovered, and is needed if another one hangs.
 func (r *round[T]) handleSlow(start time.Time) {
 	var slow []*reader[T]
 	withinTimeout := false
@@ -234,7 +235,7 @@ func (r *round[T]) handleSlow(start time.Time) {
 			r.q.s.timeouts.markSlow(r.name(m))
 			r.markFailed(m, errTimeout)
 		}
-	case len(slow) == len(r.readers): // probably an expensive request, so hedge later
+	case len(slow) == len(r.readers): // all are slow, so the request is probably expensive; wait longer
 		if time.Since(start) >= r.q.s.cfg.Timeout {
 			r.hedge(hedgeSlow)
 		}
@@ -248,10 +249,7 @@ func (r *round[T]) handleSlow(start time.Time) {
 
 // activeQuorumWithout reports whether the result is complete without the given readers and without the standbys.
 func (r *round[T]) activeQuorumWithout(slow []*reader[T]) bool {
-	tracker := r.tracker.clone()
-	for _, m := range slow {
-		tracker.add(m.member, errTimeout)
-	}
+	tracker := r.assumeFailed(slow)
 	for _, i := range r.standby {
 		tracker.add(i, errTimeout)
 	}
@@ -259,17 +257,23 @@ func (r *round[T]) activeQuorumWithout(slow []*reader[T]) bool {
 	return uncovered.Empty()
 }
 
-// canAbandon reports whether the result is complete without the given readers. Once no standbys remain, it may consult
-// the bucket.
+// canAbandon reports whether the result is complete without the given readers. Once no standbys remain, it may also
+// check whether the failed ingesters have uploaded the queried data.
 func (r *round[T]) canAbandon(slow []*reader[T]) bool {
 	if len(r.standby) > 0 {
 		return r.activeQuorumWithout(slow)
 	}
-	tracker := r.tracker.clone()
+	return r.assumeFailed(slow).check() == nil
+}
+
+// assumeFailed returns a copy of the round's tracker in which the given readers have timed out.
+func (r *round[T]) assumeFailed(slow []*reader[T]) *failureTracker {
+	tracker := *r.tracker
+	tracker.failures = slices.Clone(tracker.failures)
 	for _, m := range slow {
 		tracker.add(m.member, errTimeout)
 	}
-	return tracker.check() == nil
+	return &tracker
 }
 
 var errTimeout = errors.New("timed out")

@@ -29,7 +29,8 @@ func (q *sampleQuerier) Select(
 type chunkQuerier struct{ *querier }
 
 // Select implements storage.ChunkQuerier. Series are always sorted. It queries every replica up front because results
-// are streamed, and resolving a conflict later would require buffering all series.
+// are streamed, and if two replicas disagreed on a sample, fetching the others later would require buffering all
+// series.
 func (q *chunkQuerier) Select(
 	ctx context.Context, _ bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
 ) storage.ChunkSeriesSet {
@@ -39,7 +40,7 @@ func (q *chunkQuerier) Select(
 	return storage.NewSeriesSetToChunkSet(q.selectSeries(ctx, hints, matchers, all))
 }
 
-// selectSeries starts reading from the members that choose returns.
+// selectSeries starts a read. choose returns the ingesters to query now, and the standbys to query only if needed.
 func (q *querier) selectSeries(
 	ctx context.Context, hints *storage.SelectHints, matchers []*labels.Matcher,
 	choose func(slots.Set, []*labels.Matcher) (queried, standby []int),
@@ -48,7 +49,7 @@ func (q *querier) selectSeries(
 	wanted := q.s.cfg.Keys.Matching(q.tenant, matchers)
 	ctx, _ = q.bindContext(ctx) // results stay in use until the querier is closed
 	// Request untrimmed chunks. They are usually identical across replicas, and filtering samples here is cheaper than
-	// re-encoding on every member.
+	// re-encoding on every ingester.
 	hints, from, to := storerpc.DisableTrimming(q.mint, q.maxt, hints)
 	fetch := func(ctx context.Context, ing Ingester, yield func(seriesReplica) bool) (annotations.Annotations, error) {
 		return q.streamSeries(ctx, ing, hints, matchers, yield)
@@ -68,14 +69,14 @@ func (q *querier) selectSeries(
 	return s
 }
 
-// seriesReplica is one member's replica of a series.
+// seriesReplica is one ingester's replica of a series.
 type seriesReplica struct {
 	series storage.ChunkSeries
 	bytes  series.LabelBytes // compared in encoded form, so labels are decoded once per series
 	chunks []chunks.Meta
 }
 
-// streamSeries yields a member's matching series in label order. They are valid until the querier is closed.
+// streamSeries yields an ingester's matching series in label order. They are valid until the querier is closed.
 func (q *querier) streamSeries(
 	ctx context.Context, ing Ingester, hints *storage.SelectHints, matchers []*labels.Matcher,
 	yield func(seriesReplica) bool,
@@ -91,7 +92,7 @@ func (q *querier) streamSeries(
 	set := iq.Select(ctx, true, hints, matchers...)
 	for set.Next() {
 		s := set.At()
-		metas, err := collect(s)
+		metas, err := storage.ExpandChunks(s.Iterator(nil))
 		if err != nil {
 			return nil, err
 		}
@@ -110,15 +111,7 @@ func labelBytes(s storage.ChunkSeries) series.LabelBytes {
 	return series.AppendLabels(nil, s.Labels())
 }
 
-func collect(s storage.ChunkSeries) (metas []chunks.Meta, err error) {
-	it := s.Iterator(nil)
-	for it.Next() {
-		metas = append(metas, it.At())
-	}
-	return metas, it.Err()
-}
-
-// seriesSet merges the members' streams. It implements storage.SeriesSet.
+// seriesSet merges the ingesters' streams. It implements storage.SeriesSet.
 type seriesSet struct {
 	round[seriesReplica]
 	mint int64 // inclusive sample range, Unix ms
@@ -127,7 +120,7 @@ type seriesSet struct {
 	last       series.LabelBytes // labels of current; nil before the first series
 	current    *replicas.Series
 	chunkSets  [][]chunks.Meta
-	tiebreaker standbyChunks // nil if there are no standbys
+	tiebreaker standbyChunks // consulted if replicas disagree on a sample; nil if there are no standbys
 }
 
 // skipFilter returns a predicate that matches series up to the current one, which were already read from a quorum.
@@ -170,8 +163,8 @@ func (s *seriesSet) Next() bool {
 	return true
 }
 
-// standbyChunks returns the standbys' chunks, keyed by encoded labels. The first conflict fetches all series at once:
-// conflicts are rare, but may affect every series when they occur.
+// standbyChunks returns the standbys' chunks, keyed by encoded labels. The first time replicas disagree, it fetches all
+// series at once: such conflicts are rare, but may affect every series when they occur.
 type standbyChunks func() (map[string][]chunks.Meta, error)
 
 // Chunks implements replicas.Standby.
@@ -180,8 +173,8 @@ func (load standbyChunks) Chunks(labels series.LabelBytes) ([]chunks.Meta, error
 	return all[string(labels)], err
 }
 
-// readAll returns the members' chunks, keyed by encoded labels. Failed members are ignored because the result already
-// has a quorum.
+// readAll returns the ingesters' chunks, keyed by encoded labels. Failed ingesters are ignored because the result
+// already has a quorum.
 func readAll(r *round[seriesReplica], wanted slots.Set, members []int) (map[string][]chunks.Meta, error) {
 	all := map[string][]chunks.Meta{}
 	r.start(wanted, members, nil)

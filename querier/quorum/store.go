@@ -28,12 +28,13 @@ import (
 
 // Config configures a Store.
 type Config struct {
-	Keys slots.Keys
-	// Timeout is the maximum time to wait for a member that is not needed for a quorum.
+	Keys slots.Keys // the labels that determine a series' slot
+	// Timeout is how long to wait for a slow ingester if the others can form a quorum without it. Otherwise only the
+	// query deadline applies.
 	Timeout time.Duration
 }
 
-// hedgeDelay returns how long to wait for a slow ingester before also querying the standby replicas.
+// hedgeDelay returns how long to wait for a slow ingester before querying more ingesters than a quorum needs.
 func (c *Config) hedgeDelay() time.Duration { return c.Timeout / 4 }
 
 // DefaultConfig returns the default configuration.
@@ -52,8 +53,8 @@ func New(cfg Config, view func() *View, reg prometheus.Registerer) *Store {
 	return &Store{cfg: cfg, view: view, metrics: newMetrics(reg), timeouts: newTimeouts(cfg.Timeout)}
 }
 
-// Querier implements querier.Store. No ingester is contacted until the matchers are known. The returned block set is
-// empty, so uploaded data is also read from the bucket.
+// Querier implements querier.Store. No ingester is contacted until the matchers are known. It reports no covered
+// blocks, so data that ingesters have uploaded but still hold is read from the bucket too.
 func (s *Store) Querier(
 	_ context.Context, tenant string, mint, maxt int64, _ series.BlockSet,
 ) (storage.Querier, series.BlockSet, error) {
@@ -64,8 +65,8 @@ func (s *Store) Querier(
 	return &sampleQuerier{q}, nil, nil
 }
 
-// SeeksByChunk marks the store's iterators as able to skip chunks without decoding them.
-func (s *Store) SeeksByChunk() {}
+// SeekSkipsChunks is a marker method. It tells package querier that Seek already skips chunks without decoding them.
+func (s *Store) SeekSkipsChunks() {}
 
 // ChunkQuerier implements querier.Store.
 func (s *Store) ChunkQuerier(
@@ -90,7 +91,7 @@ func (s *Store) open(tenant string, mint, maxt int64) (*querier, error) {
 	}, nil
 }
 
-// querier reads from the members of a single View.
+// querier reads from the ingesters of a single View.
 type querier struct {
 	s          *Store
 	view       *View
@@ -101,16 +102,16 @@ type querier struct {
 	stop     context.CancelFunc
 	wg       sync.WaitGroup // reader goroutines
 
-	mu       sync.Mutex // guards inBucket
-	inBucket map[string]func() bool
+	mu       sync.Mutex             // guards inBucket
+	inBucket map[string]func() bool // by ingester name; caches isUploaded
 }
 
 func (q *querier) newTracker(ctx context.Context, wanted slots.Set) *failureTracker {
 	return newFailureTracker(q.view, wanted, q.mint, func(member string) bool { return q.isUploaded(ctx, member) })
 }
 
-// isUploaded reports whether all of a member's data for this query is in the bucket. The result is cached, because the
-// query need not see samples acknowledged after it started.
+// isUploaded reports whether all of an ingester's data for this query is in the bucket. The result is cached, because
+// the query need not see samples acknowledged after it started.
 func (q *querier) isUploaded(ctx context.Context, member string) bool {
 	if q.view.InBucket == nil {
 		return false
@@ -125,9 +126,9 @@ func (q *querier) isUploaded(ctx context.Context, member string) bool {
 	return lookup()
 }
 
-// choose splits the replicas of the wanted slots into members to query and standbys. Every querier makes the same
-// choice for the same matchers and view, so an unacknowledged sample held by one ingester does not flicker between
-// queries.
+// choose splits the ingesters that hold the wanted slots into a quorum to query and standbys to query only if needed.
+// Every querier makes the same choice for the same matchers and view, so an unacknowledged sample held by one ingester
+// does not appear and disappear between queries.
 func (q *querier) choose(wanted slots.Set, matchers []*labels.Matcher) (queried, standby []int) {
 	hash := xxhash.New()
 	_, _ = hash.WriteString(q.tenant)
@@ -153,8 +154,8 @@ func (q *querier) bindContext(ctx context.Context) (context.Context, context.Can
 	return ctx, func() { unwatch(); cancel() }
 }
 
-// gather calls fetch on members concurrently and passes the responses to merge sequentially. It returns an error if the
-// result may be incomplete.
+// gather calls fetch on the given ingesters concurrently and passes the responses to merge sequentially. It returns an
+// error if the result may be incomplete.
 func gather[T any](
 	ctx context.Context, q *querier, wanted slots.Set, members, standby []int,
 	fetch func(context.Context, Ingester) (T, error), merge func(T),
@@ -295,7 +296,7 @@ func (e exemplarQuerier) Select(start, end int64, matchers ...[]*labels.Matcher)
 	return all, nil
 }
 
-// Metadata implements querier.IngesterStore. It returns the union of all members' metadata. On a quorum error it also
+// Metadata implements querier.IngesterStore. It returns the union of all ingesters' metadata. On a quorum error it also
 // returns the partial result.
 func (s *Store) Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error) {
 	q, err := s.open(tenant, 0, math.MaxInt64)
@@ -324,8 +325,8 @@ func (s *Store) Metadata(ctx context.Context, tenant, family string) (map[string
 	return all, err
 }
 
-// HeadStats implements querier.IngesterStore. It divides the sum over all members by the replica count, so the result
-// is an estimate if replicas are missing.
+// HeadStats implements querier.IngesterStore. It divides the sum over all ingesters by the replication factor, so the
+// result is an estimate if replicas are missing.
 func (s *Store) HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error) {
 	type response struct {
 		stats  *tsdb.Stats
@@ -407,7 +408,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		}, []string{"ingester"}),
 		hedged: factory.NewCounterVec(prometheus.CounterOpts{
 			Name: "varve_querier_hedged_reads_total",
-			Help: "Total number of reads extended to standby ingesters, by reason: failure, slow or conflict.",
+			Help: "Total number of reads sent to additional ingesters, by reason: failure, slow or conflict.",
 		}, []string{"reason"}),
 	}
 	for _, reason := range []string{hedgeFailure, hedgeSlow, hedgeConflict} {

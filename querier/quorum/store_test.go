@@ -193,8 +193,8 @@ func newFixture(t testing.TB, n int) *fixture {
 	return r
 }
 
-func (r *fixture) setTimeout(p time.Duration) {
-	r.store.cfg.Timeout, r.store.timeouts = p, newTimeouts(p)
+func (r *fixture) setTimeout(d time.Duration) {
+	r.store.cfg.Timeout, r.store.timeouts = d, newTimeouts(d)
 }
 
 func (r *fixture) setUnavailable(i int) {
@@ -222,7 +222,7 @@ func eq(name, value string) *labels.Matcher {
 	return labels.MustNewMatcher(labels.MatchEqual, name, value)
 }
 
-// addSeries stores a series on its slot's replicas, except those indexed by missing.
+// addSeries stores a series on the ingesters that hold its slot. missing lists those to skip, numbered from 0.
 func (r *fixture) addSeries(text string, points []point, missing ...int) {
 	ls := (&fakeIngester{}).parse(text)
 	keys := slots.DefaultKeys()
@@ -238,7 +238,7 @@ func (r *fixture) addSeries(text string, points []point, missing ...int) {
 	}
 }
 
-func TestSlowMemberAbandoned(t *testing.T) {
+func TestSlowIngesterAbandoned(t *testing.T) {
 	for i := range 3 {
 		r := newFixture(t, 3)
 		r.setTimeout(time.Hour)
@@ -260,7 +260,7 @@ func TestSlowMemberAbandoned(t *testing.T) {
 	}
 }
 
-func TestSlowMemberAwaitedIfPeerHangs(t *testing.T) {
+func TestSlowIngesterAwaitedIfPeerHangs(t *testing.T) {
 	t.Parallel()
 	for slowIdx := range 3 {
 		r := newFixture(t, 3)
@@ -280,7 +280,7 @@ func TestSlowMemberAwaitedIfPeerHangs(t *testing.T) {
 }
 
 // The outcome must not depend on the order in which readers are polled.
-func TestSlowMemberAwaitedIfPeerFails(t *testing.T) {
+func TestSlowIngesterAwaitedIfPeerFails(t *testing.T) {
 	t.Parallel()
 	for slowIdx := range 3 {
 		for _, current := range []bool{false, true} {
@@ -337,7 +337,7 @@ func TestMatchersPruneReadSet(t *testing.T) {
 	require.Equal(t, 4, r.takeCalls())
 }
 
-func TestMemberFailures(t *testing.T) {
+func TestIngesterFailures(t *testing.T) {
 	fail := errors.New("disk failure")
 	faults := map[string]func(*fixture, int){
 		"unavailable":      func(r *fixture, i int) { r.setUnavailable(i) },
@@ -435,11 +435,11 @@ func TestDataLossCountsAsFailure(t *testing.T) {
 	got, _, err := r.query(t.Context(), eq("__name__", "m"))
 	require.NoError(t, err)
 	require.Equal(t, want, got)
-	require.NotZero(t, r.fakes[2].calls.Load(), "member must be queried for newer samples")
+	require.NotZero(t, r.fakes[2].calls.Load(), "ingester must be queried for newer samples")
 
 	r.setUnavailable(2)
 	_, _, err = r.query(t.Context(), eq("__name__", "m"))
-	require.NoError(t, err, "member must count as one failure")
+	require.NoError(t, err, "an ingester that lost data and is unavailable must count as one failure")
 	r.view.Members[2].Ingester, r.view.Members[2].Reason = r.fakes[2], "data loss"
 
 	r.setUnavailable(1)
@@ -449,7 +449,7 @@ func TestDataLossCountsAsFailure(t *testing.T) {
 	require.ErrorContains(t, err, "ingester-01 (")
 }
 
-// After two of three members lose their disks and recovery finishes, reads succeed as long as the third responds.
+// After two of three ingesters lose their disks and recovery finishes, reads succeed as long as the third responds.
 func TestDataLossOnMajority(t *testing.T) {
 	r := newFixture(t, 3)
 	r.addSeries("m n 0", []point{{1, 1}})
@@ -462,14 +462,14 @@ func TestDataLossOnMajority(t *testing.T) {
 	require.ErrorContains(t, err, "ingester-00 (data loss), ingester-01 (data loss)")
 	lost[0].Recovered = true
 	_, _, err = r.query(t.Context(), eq("__name__", "m"))
-	require.Error(t, err, "second member has not recovered")
+	require.Error(t, err, "second ingester has not recovered")
 	lost[1].Recovered = true
 	got, _, err := r.query(t.Context(), eq("__name__", "m"))
 	require.NoError(t, err)
 	require.Equal(t, map[string][]point{"m n 0": {{1, 1}}}, got)
 	r.setUnavailable(2)
 	_, _, err = r.query(t.Context(), eq("__name__", "m"))
-	require.Error(t, err, "recovery upload may not be visible yet")
+	require.Error(t, err, "the third ingester is needed, because its upload may not be visible yet")
 }
 
 // An outage or data loss does not affect queries that start after Member.MaxMissingTime.

@@ -6,14 +6,14 @@ import (
 )
 
 const (
-	slowTTL      = 30 * time.Second       // how long a member stays marked as slow
-	shortTimeout = 100 * time.Millisecond // timeout for slow and suspect members
+	slowTTL      = 30 * time.Second       // how long an ingester stays marked as slow
+	shortTimeout = 100 * time.Millisecond // for ingesters that were recently slow or stopped responding to gossip
 )
 
-// timeouts tracks per-member read timeouts, which are shorter for recently slow members. It is safe for concurrent use.
+// timeouts tracks read timeouts, which are shorter for recently slow ingesters. It is safe for concurrent use.
 type timeouts struct {
 	base time.Duration
-	slow sync.Map // member name -> time.Time when it was last slow
+	slow sync.Map // ingester name -> time.Time when it was last slow
 }
 
 func newTimeouts(base time.Duration) *timeouts { return &timeouts{base: base} }
@@ -27,7 +27,7 @@ func (t *timeouts) get(name string) time.Duration {
 
 func (t *timeouts) short() time.Duration { return min(shortTimeout, t.base) }
 
-// isSlow reports whether the member was slow recently and has not responded in time since.
+// isSlow reports whether the ingester was slow recently and has not responded in time since.
 func (t *timeouts) isSlow(name string) bool {
 	at, ok := t.slow.Load(name)
 	return ok && time.Since(at.(time.Time)) < slowTTL

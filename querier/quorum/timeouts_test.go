@@ -8,16 +8,16 @@ import (
 )
 
 func TestTimeoutShortenedForSlowIngester(t *testing.T) {
-	p := newTimeouts(time.Hour)
-	require.Equal(t, time.Hour, p.get("a"))
-	p.markSlow("a")
-	require.Less(t, p.get("a"), time.Second)
-	require.Equal(t, time.Hour, p.get("b"))
-	p.markHealthy("b")
-	p.markHealthy("a")
-	require.Equal(t, time.Hour, p.get("a"))
+	long := newTimeouts(time.Hour)
+	require.Equal(t, time.Hour, long.get("a"))
+	long.markSlow("a")
+	require.Less(t, long.get("a"), time.Second)
+	require.Equal(t, time.Hour, long.get("b"))
+	long.markHealthy("b")
+	long.markHealthy("a")
+	require.Equal(t, time.Hour, long.get("a"))
 
 	short := newTimeouts(time.Millisecond)
 	short.markSlow("a")
-	require.Equal(t, time.Millisecond, short.get("a"), "must not exceed the base timeout")
+	require.Equal(t, time.Millisecond, short.get("a"), "the shortened timeout must not exceed the base timeout")
 }

@@ -1,7 +1,8 @@
 // Package quorum reads recent data from a cluster's ingesters and presents them to the querier as a single store.
 //
-// A write is acknowledged by RF/2+1 replicas, so a read sees every acknowledged sample as long as at most RF/2 replicas
-// of each slot are missing. Otherwise the read fails, or returns a warning if partial responses are allowed. See
+// Series are sharded into slots, and each slot is replicated to RF (the replication factor) ingesters. A write is
+// acknowledged by RF/2+1 of them, so a read sees every acknowledged sample as long as at most RF/2 replicas of each
+// slot are missing. Otherwise the read fails, or returns a warning if partial responses are allowed. See
 // docs/design/replication.md.
 package quorum
 
@@ -38,23 +39,23 @@ type Ingester interface {
 type Member struct {
 	Name string
 	Zone string
-	// Held is the set of slots for which the member may have unshipped samples: the slots it advertises or owns, or its
-	// last known slots if it is unreachable.
+	// Held is the set of slots for which the ingester may have samples that are not yet uploaded: the slots it
+	// advertises or owns, or its last known slots if it is unreachable.
 	Held slots.Set
-	// Lost is the set of slots affected by data loss. The member is still queried for newer samples, but does not count
-	// toward the quorum of these slots.
+	// Lost is the set of slots for which the ingester has lost acknowledged samples, for example with its disk. It is
+	// still queried for newer samples, but does not count toward the quorum of these slots.
 	Lost slots.Set
-	// Recovered is set once all surviving replicas of the lost data are in the bucket or on reachable members. A read
-	// is then complete if all those members respond, however many have lost data. They are required because not every
-	// querier sees the upload yet.
+	// Recovered is set once all surviving replicas of the lost samples are in the bucket or on reachable ingesters.
+	// However many ingesters have lost data, a read is then complete if all the others respond. Those must still be
+	// queried, because not every querier may see their uploads yet.
 	Recovered bool
 	// MaxMissingTime, if nonzero, is the timestamp (Unix ms) of the newest sample that may be missing because of
 	// unavailability or data loss.
 	MaxMissingTime int64
-	// Ingester is nil while the member is unavailable. Reason describes the unavailability or data loss.
+	// Ingester is nil while the ingester is unavailable. Reason describes the unavailability or data loss.
 	Ingester Ingester
 	Reason   string
-	// Suspect is set if the member recently stopped responding to gossip. It is still queried.
+	// Suspect is set if the ingester recently stopped responding to gossip. It is still queried.
 	Suspect bool
 }
 
@@ -66,11 +67,11 @@ type View struct {
 	ReplicationFactor int
 	// Err is non-nil if Members may be incomplete.
 	Err error
-	// InBucket, if set, reports whether every sample the member has acknowledged with a timestamp up to upTo (Unix ms)
-	// is visible in the bucket to all queriers. It may block.
+	// InBucket, if set, reports whether every sample the ingester has acknowledged with a timestamp up to upTo (Unix
+	// ms) is visible in the bucket to all queriers. It may block.
 	InBucket func(ctx context.Context, member string, upTo int64) bool
-	// Current, if set, reports whether Members accounts for every sample acknowledged so far. Only then is a minimal
-	// read set safe.
+	// Current, if set, reports whether Members accounts for every sample acknowledged so far. Only then is it safe to
+	// query just a quorum instead of all replicas.
 	Current func() bool
 }
 
@@ -88,8 +89,8 @@ func (v *View) validate() error {
 	return nil
 }
 
-// readSet returns the indices of the members that may hold the wanted slots. If any of them is unavailable, it returns
-// all reachable members, because there is less redundancy to compensate for stale slot information.
+// readSet returns the indices of the ingesters that may hold the wanted slots. If any of them is unavailable, it
+// returns all reachable ingesters, because Held may be out of date and no replica is left to spare.
 func (v *View) readSet(wanted slots.Set) []int {
 	var matching, reachable []int
 	failed := false
@@ -111,8 +112,8 @@ func (v *View) readSet(wanted slots.Set) []int {
 	return matching
 }
 
-// minimalReadSet splits the read set into members to query and standbys. Each slot gets at most maxFailures standbys,
-// minus its failed and unreliable replicas. The seed selects among equivalent splits.
+// minimalReadSet splits the result of readSet into ingesters to query and standbys, which a quorum does not need. Each
+// slot gets at most maxFailures standbys, minus its failed and unreliable replicas. The seed picks among equal splits.
 func (v *View) minimalReadSet(
 	wanted slots.Set, tracker *failureTracker, seed uint64, reliable func(i int) bool,
 ) (queried, standby []int) {
@@ -128,20 +129,20 @@ func (v *View) minimalReadSet(
 		}
 	}
 	type candidate struct {
-		member     int
-		holds      slots.Set
-		zone, name uint64
+		member             int
+		holds              slots.Set
+		zoneHash, nameHash uint64
 	}
 	var order []candidate
 	for _, i := range queried {
 		m := &v.Members[i]
-		h := candidate{i, m.Held.Intersection(wanted), seededHash(m.Zone, seed), seededHash(m.Name, seed)}
-		if h.holds.Empty() {
+		c := candidate{i, m.Held.Intersection(wanted), seededHash(m.Zone, seed), seededHash(m.Name, seed)}
+		if c.holds.Empty() {
 			continue
 		}
-		order = append(order, h)
+		order = append(order, c)
 		unreliable := !reliable(i)
-		for slot := range h.holds.Slots() {
+		for slot := range c.holds.Slots() {
 			if !m.Lost.Has(slot) {
 				available[slot]++
 			}
@@ -150,25 +151,25 @@ func (v *View) minimalReadSet(
 			}
 		}
 	}
-	// Members of a zone usually share no slots, so sorting by zone lets a whole zone stand by.
+	// Ingesters in one zone usually share no slots, so sorting by zone lets all of them be standbys at once.
 	slices.SortFunc(order, func(a, b candidate) int {
-		return cmp.Or(cmp.Compare(a.zone, b.zone), cmp.Compare(a.name, b.name))
+		return cmp.Or(cmp.Compare(a.zoneHash, b.zoneHash), cmp.Compare(a.nameHash, b.nameHash))
 	})
 	queried = queried[:0]
-	for _, h := range order {
+	for _, c := range order {
 		redundant := true
-		for slot := range h.holds.Slots() {
+		for slot := range c.holds.Slots() {
 			if int(failed[slot]) >= v.maxFailures() || int(available[slot]) <= v.ReplicationFactor-v.maxFailures() {
 				redundant = false
 				break
 			}
 		}
 		if !redundant {
-			queried = append(queried, h.member)
+			queried = append(queried, c.member)
 			continue
 		}
-		standby = append(standby, h.member)
-		for slot := range h.holds.Slots() {
+		standby = append(standby, c.member)
+		for slot := range c.holds.Slots() {
 			failed[slot]++
 			available[slot]--
 		}
@@ -180,12 +181,12 @@ func seededHash(name string, seed uint64) uint64 {
 	return xxhash.Sum64(binary.LittleEndian.AppendUint64(append(make([]byte, 0, 64), name...), seed))
 }
 
-// failureTracker records failed members and decides whether the rest form a quorum.
+// failureTracker records failed ingesters and decides whether the rest form a quorum.
 type failureTracker struct {
 	view     *View
 	wanted   slots.Set
 	failures []failure
-	// isUploaded reports whether the bucket has all of a member's data for the query.
+	// isUploaded reports whether the bucket has all of an ingester's data for the query.
 	isUploaded func(member string) bool
 }
 
@@ -199,83 +200,77 @@ type failure struct {
 // newFailureTracker returns a tracker seeded with the outages and data losses in v that affect samples at or after mint
 // (Unix ms).
 func newFailureTracker(v *View, wanted slots.Set, mint int64, isUploaded func(member string) bool) *failureTracker {
-	s := &failureTracker{view: v, wanted: wanted, isUploaded: isUploaded}
+	t := &failureTracker{view: v, wanted: wanted, isUploaded: isUploaded}
 	for i, m := range v.Members {
 		switch {
 		case m.MaxMissingTime != 0 && m.MaxMissingTime < mint:
 		case m.Ingester == nil:
-			s.add(i, errors.New(m.Reason))
+			t.add(i, errors.New(m.Reason))
 		case !m.Lost.Empty():
-			s.failures = append(s.failures, failure{i, m.Lost, errors.New(m.Reason), m.Recovered})
+			t.failures = append(t.failures, failure{i, m.Lost, errors.New(m.Reason), m.Recovered})
 		}
 	}
-	return s
+	return t
 }
 
-// add records a failure for all of the member's slots.
-func (s *failureTracker) add(member int, err error) {
-	m := &s.view.Members[member]
-	s.failures = slices.DeleteFunc(s.failures, func(f failure) bool { return f.member == member })
-	s.failures = append(s.failures, failure{member: member, slots: m.Held.Union(m.Lost), err: err})
+// add records a failure for all of the ingester's slots.
+func (t *failureTracker) add(member int, err error) {
+	m := &t.view.Members[member]
+	t.failures = slices.DeleteFunc(t.failures, func(f failure) bool { return f.member == member })
+	t.failures = append(t.failures, failure{member: member, slots: m.Held.Union(m.Lost), err: err})
 }
 
-func (s *failureTracker) clone() *failureTracker {
-	c := *s
-	c.failures = slices.Clone(s.failures)
-	return &c
-}
-
-// check returns an error naming the failed members if an acknowledged sample could be missing.
-func (s *failureTracker) check() error {
-	uncovered := s.uncovered()
+// check returns an error naming the failed ingesters if an acknowledged sample could be missing.
+func (t *failureTracker) check() error {
+	uncovered := t.uncovered()
 	if !uncovered.Empty() {
-		s.dropUploaded(uncovered)
-		uncovered = s.uncovered()
+		t.dropUploaded(uncovered)
+		uncovered = t.uncovered()
 	}
 	if uncovered.Empty() {
 		return nil
 	}
 	var failed multiError
-	for _, f := range s.failures {
+	for _, f := range t.failures {
 		if common := f.slots.Intersection(uncovered); !common.Empty() {
-			failed = append(failed, fmt.Errorf("%s (%w)", s.view.Members[f.member].Name, f.err))
+			failed = append(failed, fmt.Errorf("%s (%w)", t.view.Members[f.member].Name, f.err))
 		}
 	}
 	slices.SortFunc(failed, func(a, b error) int { return strings.Compare(a.Error(), b.Error()) })
 	kind := series.Unavailable
-	for _, f := range s.failures {
+	for _, f := range t.failures {
 		if k := series.KindOf(f.err); k == series.Corrupt || k == series.Invalid || k == series.Limited {
 			kind = k
 		}
 	}
 	return series.Errorf(kind, "no read quorum for %d of %d slots (at most %d of %d replicas may be missing): %w",
-		uncovered.Len(), s.wanted.Len(), s.view.maxFailures(), s.view.ReplicationFactor, failed)
+		uncovered.Len(), t.wanted.Len(), t.view.maxFailures(), t.view.ReplicationFactor, failed)
 }
 
-// dropUploaded discards failures in the affected slots if the member's data is already in the bucket.
-func (s *failureTracker) dropUploaded(affected slots.Set) {
-	isUploaded := make([]bool, len(s.failures))
+// dropUploaded forgets failures in the affected slots if the failed ingester has uploaded all the queried data.
+func (t *failureTracker) dropUploaded(affected slots.Set) {
+	isUploaded := make([]bool, len(t.failures))
 	var wg sync.WaitGroup
-	for i, f := range s.failures {
+	for i, f := range t.failures {
 		if common := f.slots.Intersection(affected); !common.Empty() {
-			wg.Go(func() { isUploaded[i] = s.isUploaded(s.view.Members[f.member].Name) })
+			wg.Go(func() { isUploaded[i] = t.isUploaded(t.view.Members[f.member].Name) })
 		}
 	}
 	wg.Wait()
 	var remaining []failure
-	for i, f := range s.failures {
+	for i, f := range t.failures {
 		if !isUploaded[i] {
 			remaining = append(remaining, f)
 		}
 	}
-	s.failures = remaining
+	t.failures = remaining
 }
 
-// uncovered returns the slots in which an acknowledged sample may exist only on failed members.
-func (s *failureTracker) uncovered() (uncovered slots.Set) {
+// uncovered returns the slots in which an acknowledged sample may exist only on failed ingesters.
+func (t *failureTracker) uncovered() (uncovered slots.Set) {
 	var missing, failed [slots.Count]uint8
-	for _, f := range s.failures {
-		holds := f.slots.Intersection(s.wanted)
+	for _, f := range t.failures {
+		holds := f.slots.Intersection(t.wanted)
 		for slot := range holds.Slots() {
 			missing[slot]++
 			if !f.recovered {
@@ -284,7 +279,7 @@ func (s *failureTracker) uncovered() (uncovered slots.Set) {
 		}
 	}
 	for slot := range slots.Slot(slots.Count) {
-		if failed[slot] > 0 && int(missing[slot]) > s.view.maxFailures() {
+		if failed[slot] > 0 && int(missing[slot]) > t.view.maxFailures() {
 			uncovered.Add(slot)
 		}
 	}
@@ -294,12 +289,12 @@ func (s *failureTracker) uncovered() (uncovered slots.Set) {
 // multiError is like errors.Join, but formats as a single line.
 type multiError []error
 
-func (c multiError) Error() string {
-	texts := make([]string, 0, len(c))
-	for _, err := range c {
+func (e multiError) Error() string {
+	texts := make([]string, 0, len(e))
+	for _, err := range e {
 		texts = append(texts, err.Error())
 	}
 	return strings.Join(texts, ", ")
 }
 
-func (c multiError) Unwrap() []error { return c }
+func (e multiError) Unwrap() []error { return e }

@@ -10,8 +10,9 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A failed member is not needed below its upload watermark, which is looked up only if there is no quorum.
-func TestUploadedMemberNotRequired(t *testing.T) {
+// An ingester's watermark is the time before which it has uploaded all its samples. A query that ends before it does
+// not need that ingester. Watermarks are looked up only if there is no quorum.
+func TestUploadedIngesterNotRequired(t *testing.T) {
 	t.Parallel()
 	for name, inject := range map[string]func(r *fixture, i int){
 		"unavailable": func(r *fixture, i int) { r.setUnavailable(i) },
@@ -41,8 +42,8 @@ func TestUploadedMemberNotRequired(t *testing.T) {
 				got, warnings, err := r.query(ctx, eq("__name__", "m"))
 				require.Empty(t, warnings)
 				if err == nil {
-					require.Len(t, got, 1, "remaining member must be queried")
-					_, err = r.metadataCalls(ctx)["label values"]()
+					require.Len(t, got, 1, "remaining ingester must be queried")
+					_, err = r.nonSelectCalls(ctx)["label values"]()
 					require.NoError(t, err)
 				}
 				return err
@@ -50,21 +51,21 @@ func TestUploadedMemberNotRequired(t *testing.T) {
 			watermarks["ingester-00"], watermarks["ingester-01"] = 100, 100
 			short, cancel := context.WithTimeout(t.Context(), time.Second) // hung members block until the deadline
 			defer cancel()
-			require.Error(t, query(short), "watermark must exceed maxt")
-			require.LessOrEqual(t, lookups.Load(), int64(2), "expected one lookup per member")
+			require.Error(t, query(short), "a watermark equal to maxt must not be enough")
+			require.LessOrEqual(t, lookups.Load(), int64(2), "expected one lookup per ingester")
 			watermarks["ingester-01"] = 101
-			require.NoError(t, query(t.Context()), "only one replica is missing")
+			require.NoError(t, query(t.Context()), "only one ingester has samples that are not uploaded")
 		})
 	}
 }
 
-// Exemplars, metadata and head statistics exist only on ingesters.
+// Exemplars, metadata and head statistics are never uploaded, so reading them always needs a quorum of ingesters.
 func TestWatermarkCoversOnlySamples(t *testing.T) {
 	r := newFixture(t, 3)
 	r.setUnavailable(0)
 	r.setUnavailable(1)
 	r.view.InBucket = func(_ context.Context, _ string, upTo int64) bool { return upTo <= 100 }
-	calls := r.metadataCalls(t.Context())
+	calls := r.nonSelectCalls(t.Context())
 	for name, want := range map[string]bool{
 		"label values": true, "label names": true, "exemplars": false, "metadata": false, "stats": false,
 	} {

@@ -75,7 +75,8 @@ func NewServer(t testing.TB, configure func(*querier.Config, *querier.Options)) 
 	return s
 }
 
-// Listen starts a new querier over the same stores and directs subsequent requests to it. configure may be nil.
+// Listen starts a new querier over the same ingester and bucket and directs subsequent requests to it. configure may be
+// nil.
 func (s *Server) Listen(configure func(*querier.Config, *querier.Options)) {
 	s.T.Helper()
 	cfg := querier.DefaultConfig()
@@ -97,7 +98,7 @@ func (s *Server) Listen(configure func(*querier.Config, *querier.Options)) {
 	s.URL = web.URL
 }
 
-// Upload writes the samples that f appends to a TSDB block and ships it with UploadDir. It returns the block's
+// Upload writes the samples that f appends to a TSDB block and uploads it with UploadDir. It returns the block's
 // directory.
 func (s *Server) Upload(f func(storage.AppenderV2)) string {
 	s.T.Helper()
@@ -106,7 +107,7 @@ func (s *Server) Upload(f func(storage.AppenderV2)) string {
 	return dir
 }
 
-// UploadDir ships a TSDB block to the bucket as an ingester would, and syncs the bucket store.
+// UploadDir uploads a TSDB block to the bucket as an ingester would, and syncs the bucket store.
 func (s *Server) UploadDir(dir string) {
 	s.T.Helper()
 	buildtest.Upload(s.T, s.Bucket, Tenant, dir, querier.DefaultConfig().ReplicaLabels...)
@@ -115,8 +116,8 @@ func (s *Server) UploadDir(dir string) {
 	}
 }
 
-// DeleteObject deletes one object of the block that was shipped from dir, leaving its manifest in place. It returns the
-// object's name.
+// DeleteObject deletes one object of the block that was uploaded from dir, leaving its manifest in place. It returns
+// the object's name.
 func (s *Server) DeleteObject(dir string) string {
 	s.T.Helper()
 	manifests, err := catalog.List(s.T.Context(), s.Bucket, Tenant, nil)

@@ -26,8 +26,8 @@ type Ingester struct {
 	Hang atomic.Pointer[chan struct{}]
 }
 
-func (r *Ingester) ready(ctx context.Context) error {
-	if entered := r.Hang.Load(); entered != nil {
+func (ing *Ingester) ready(ctx context.Context) error {
+	if entered := ing.Hang.Load(); entered != nil {
 		select {
 		case *entered <- struct{}{}:
 		case <-ctx.Done():
@@ -35,82 +35,82 @@ func (r *Ingester) ready(ctx context.Context) error {
 		<-ctx.Done()
 		return ctx.Err()
 	}
-	if err := r.err.Load(); err != nil {
+	if err := ing.err.Load(); err != nil {
 		return *err
 	}
 	return nil
 }
 
 // FailWith makes all subsequent calls return err.
-func (r *Ingester) FailWith(err error) { r.err.Store(&err) }
+func (ing *Ingester) FailWith(err error) { ing.err.Store(&err) }
 
-func (r *Ingester) blockSet() series.BlockSet {
+func (ing *Ingester) blockSet() series.BlockSet {
 	set := series.BlockSet{}
-	for _, b := range r.DB.Blocks() {
+	for _, b := range ing.DB.Blocks() {
 		set[b.Meta().ULID] = struct{}{}
 	}
 	return set
 }
 
 // Querier implements querier.Store.
-func (r *Ingester) Querier(
+func (ing *Ingester) Querier(
 	ctx context.Context, tenant string, mint, maxt int64, _ series.BlockSet,
 ) (storage.Querier, series.BlockSet, error) {
-	if err := r.ready(ctx); err != nil {
+	if err := ing.ready(ctx); err != nil {
 		return nil, nil, err
 	}
-	if tenant != Tenant || r.DB == nil {
+	if tenant != Tenant || ing.DB == nil {
 		return storage.NoopQuerier(), nil, nil
 	}
-	q, err := r.DB.Querier(mint, maxt)
-	return q, r.blockSet(), err
+	q, err := ing.DB.Querier(mint, maxt)
+	return q, ing.blockSet(), err
 }
 
 // ChunkQuerier implements querier.Store.
-func (r *Ingester) ChunkQuerier(
+func (ing *Ingester) ChunkQuerier(
 	ctx context.Context, tenant string, mint, maxt int64, _ series.BlockSet,
 ) (storage.ChunkQuerier, series.BlockSet, error) {
-	if err := r.ready(ctx); err != nil {
+	if err := ing.ready(ctx); err != nil {
 		return nil, nil, err
 	}
-	if tenant != Tenant || r.DB == nil {
+	if tenant != Tenant || ing.DB == nil {
 		return storage.NoopChunkedQuerier(), nil, nil
 	}
-	q, err := r.DB.ChunkQuerier(mint, maxt)
-	return q, r.blockSet(), err
+	q, err := ing.DB.ChunkQuerier(mint, maxt)
+	return q, ing.blockSet(), err
 }
 
 // ExemplarQuerier implements querier.IngesterStore.
-func (r *Ingester) ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error) {
-	if err := r.ready(ctx); err != nil {
+func (ing *Ingester) ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error) {
+	if err := ing.ready(ctx); err != nil {
 		return nil, err
 	}
 	if tenant != Tenant {
 		return noExemplars{}, nil
 	}
-	return r.DB.ExemplarQuerier(ctx)
+	return ing.DB.ExemplarQuerier(ctx)
 }
 
 // Metadata implements querier.IngesterStore.
-func (r *Ingester) Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error) {
-	if err := r.ready(ctx); err != nil || tenant != Tenant {
+func (ing *Ingester) Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error) {
+	if err := ing.ready(ctx); err != nil || tenant != Tenant {
 		return nil, err
 	}
 	if family == "" {
-		return r.Families, nil
+		return ing.Families, nil
 	}
-	if m, ok := r.Families[family]; ok {
+	if m, ok := ing.Families[family]; ok {
 		return map[string][]metadata.Metadata{family: m}, nil
 	}
 	return nil, nil
 }
 
 // HeadStats implements querier.IngesterStore. It always reports 42 chunks.
-func (r *Ingester) HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error) {
-	if err := r.ready(ctx); err != nil || tenant != Tenant {
+func (ing *Ingester) HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error) {
+	if err := ing.ready(ctx); err != nil || tenant != Tenant {
 		return nil, 0, err
 	}
-	return r.DB.Head().Stats(label, limit), 42, nil
+	return ing.DB.Head().Stats(label, limit), 42, nil
 }
 
 // noExemplars is the exemplar querier for unknown tenants.
@@ -144,9 +144,9 @@ type Objects struct {
 }
 
 // At opens an object.
-func (f *Objects) At(ctx context.Context, name string, size int64) io.ReaderAt {
-	f.Opens.Add(1)
-	return scan.Dir(filepath.Join(f.dir, filepath.Dir(name))).At(ctx, name, size)
+func (o *Objects) At(ctx context.Context, name string, size int64) io.ReaderAt {
+	o.Opens.Add(1)
+	return scan.Dir(filepath.Join(o.dir, filepath.Dir(name))).At(ctx, name, size)
 }
 
 // Prefetch does nothing.
