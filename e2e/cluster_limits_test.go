@@ -103,7 +103,7 @@ func TestClusterSeriesLimit(t *testing.T) {
 			rejected, text := s.write(limit, 2*limit)
 			t.Logf("accepted %d series above the limit of %d: %s", limit-rejected, limit, text)
 			require.LessOrEqual(t, limit-rejected, tolerance)
-			require.Contains(t, text, "per-tenant limit of 20000 active series reached (about ")
+			require.Contains(t, text, "per-tenant series limit of 20000 exceeded (cluster-wide, about ")
 			require.Contains(t, text, `pod="pod-`)
 			mustAccept(0, limit)
 

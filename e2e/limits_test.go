@@ -76,7 +76,7 @@ func driverUpgrade(t *testing.T, s *server, now time.Time) func(*testing.T, *ser
 		code, text := send(s, append(gpus("2", 2000, second, 1), gpus(other, 1500, second, 1)...))
 		require.Equal(t, 400, code, text)
 		require.Contains(t, text, "rejected 500 in total (series_limit: 500)")
-		require.Contains(t, text, "per-tenant limit of 3000 active series reached")
+		require.Contains(t, text, "per-tenant series limit of 3000 exceeded")
 		got := s.instant("count by (driver) (x)", now.Add(time.Duration(second)*time.Second))
 		require.Len(t, got, 2)
 		for _, p := range got {

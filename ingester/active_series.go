@@ -28,10 +28,9 @@ import (
 // seriesIdleTimeout is how long a series stays active after its last sample. It matches PromQL's default lookback.
 const seriesIdleTimeout = 5 * time.Minute
 
-// idleCountTTL is how long the result of a scan is used.
+// idleCountTTL is how long the result of a scan for idle series is cached.
 const idleCountTTL = time.Minute
 
-// idleCountCache holds the result of the last scan for idle series.
 type idleCountCache struct {
 	scanMu sync.Mutex // Held during a scan.
 	count  atomic.Pointer[idleCount]
@@ -39,7 +38,7 @@ type idleCountCache struct {
 
 // idleCount is the number of idle series that are not also stale.
 type idleCount struct {
-	n       uint64
+	series  uint64
 	expires time.Time
 }
 
@@ -47,7 +46,7 @@ type idleCount struct {
 func (t *tenantDB) countSeries(head *tsdb.Head) (total, active uint64) {
 	total, inactive := head.NumSeries(), head.NumStaleSeries()
 	if s := t.idleCache.count.Load(); s != nil && t.ing.now().Before(s.expires) {
-		inactive += s.n
+		inactive += s.series
 	}
 	return total, total - min(total, inactive)
 }
@@ -65,14 +64,14 @@ func (t *tenantDB) updateIdleCount(ctx context.Context, b *series.Batch) error {
 	stale := head.NumStaleSeries()
 	since := t.idleCutoff(max(head.MaxTime(), batchMaxTime(b)))
 	owned := slots.All()
-	if t.bySlot != nil {
-		owned = t.ing.opts.OwnedSlots() // Series in slots that moved away look idle here, but are active elsewhere.
+	if t.seriesBySlot != nil {
+		owned = t.ing.opts.OwnedSlots() // Series that moved to another ingester look idle here, so skip them.
 	}
 	total, idle := uint64(0), uint64(0)
 	recent := tsdb.NewRangeHead(head, since, math.MaxInt64)
 	var recentChunks []chunks.Meta
 	err := forEachSeries(ctx, recent, &recentChunks, func(_ storage.SeriesRef, ls labels.Labels) error {
-		if t.bySlot != nil && !owned.Has(t.slotOf(ls)) {
+		if t.seriesBySlot != nil && !owned.Has(t.slotOf(ls)) {
 			return nil
 		}
 		total++
@@ -85,7 +84,7 @@ func (t *tenantDB) updateIdleCount(ctx context.Context, b *series.Batch) error {
 		return series.Errorf(series.Unavailable, "count idle series of tenant %s: %w", t.name, err)
 	}
 	if total > 0 {
-		idle = idle * head.NumSeries() / total // Extrapolate to the whole head, which is what stale refers to.
+		idle = idle * head.NumSeries() / total // Extrapolate to the whole head, to be comparable with stale.
 	}
 	// A series can be both stale and idle. Assume that all stale series are, to avoid counting any twice.
 	s.count.Store(&idleCount{idle - min(idle, stale), now.Add(idleCountTTL)})

@@ -36,10 +36,10 @@ func (ti *testIngester) appendLimited(b *batch) int {
 func TestInactiveSeriesDoNotCountTowardLimit(t *testing.T) {
 	second := time.Second
 	for name, upgrade := range map[string]func(ti *testIngester){
-		"markers first": func(ti *testIngester) {
+		"staleness markers first": func(ti *testIngester) {
 			require.Zero(t, ti.appendLimited(new(batch).gpus("1", 0, 20, second, true).gpus("2", 0, 20, second, false)))
 		},
-		"markers last, as in a scrape": func(ti *testIngester) {
+		"staleness markers last, as in a scrape": func(ti *testIngester) {
 			require.Zero(t, ti.appendLimited(new(batch).gpus("2", 0, 20, second, false).gpus("1", 0, 20, second, true)))
 		},
 		"mixed": func(ti *testIngester) {
@@ -54,12 +54,12 @@ func TestInactiveSeriesDoNotCountTowardLimit(t *testing.T) {
 			require.Zero(t, ti.appendLimited(new(batch).gpus("1", 10, 20, second, true)))
 			require.Zero(t, ti.appendLimited(new(batch).gpus("2", 10, 20, second, false)))
 		},
-		"duplicate and out-of-order markers": func(ti *testIngester) {
+		"duplicate and out-of-order staleness markers": func(ti *testIngester) {
 			require.Zero(t, ti.appendLimited(new(batch).gpus("1", 0, 20, second, true)))
 			require.Zero(t, ti.appendLimited(new(batch).gpus("2", 0, 20, second, false).gpus("1", 0, 20, second, true)))
 			require.Zero(t, ti.appendLimited(new(batch).gpus("2", 0, 20, -second, true)), "series stay active")
 		},
-		"without markers": func(ti *testIngester) {
+		"without staleness markers": func(ti *testIngester) {
 			require.Equal(t, 10, ti.appendLimited(new(batch).gpus("2", 0, 20, second, false)))
 			require.Zero(t, ti.appendLimited(new(batch).gpus("2", 0, 10, seriesIdleTimeout, false)))
 			b := new(batch).gpus("2", 10, 20, seriesIdleTimeout, false)
@@ -75,16 +75,16 @@ func TestInactiveSeriesDoNotCountTowardLimit(t *testing.T) {
 			require.Zero(t, ti.appendLimited(new(batch).gpus("1", 0, 20, 0, false)))
 			upgrade(ti)
 			require.EqualValues(t, 40, ti.headSeries())
-			full := func() {
+			checkAtLimit := func() {
 				t.Helper()
 				later += second
 				require.Zero(t, ti.appendLimited(new(batch).gpus("2", 0, 30, later, false)))
 				b := new(batch).gpus("3", 0, 5, later, false).gpus("2", 0, 30, later+1, false)
 				require.Equal(t, 5, ti.appendLimited(b), "existing series are accepted")
 			}
-			full()
+			checkAtLimit()
 			ti.restart()
-			full()
+			checkAtLimit()
 		})
 	}
 }
@@ -144,7 +144,7 @@ func TestIdleSeriesEvictedUnderChurn(t *testing.T) {
 	ti.runEviction(t.Context())
 	require.Len(t, ti.tenants["a"].db.Blocks(), blocks, "active series are not evicted")
 	b := new(batch).gpus("new", 0, limit, (rounds-1)*interval, false)
-	require.Equal(t, limit, ti.appendLimited(b), "limit applies")
+	require.Equal(t, limit, ti.appendLimited(b), "the limit still applies to active series")
 
 	last := scrape(rounds - 2)
 	require.Zero(t, ti.appendLimited(last), "resend")
@@ -179,7 +179,7 @@ func TestInactiveSeriesDoNotCountTowardGlobalLimit(t *testing.T) {
 		require.Equal(t, active, ti.appendLimited(new(batch).gpus("4", 0, active, seriesIdleTimeout+time.Second, false)))
 		f.clock.advance(idleCountTTL)
 		b := new(batch).gpus("4", 0, active, seriesIdleTimeout+2*time.Second, false)
-		require.Zero(t, ti.appendLimited(b), "others are idle")
+		require.Zero(t, ti.appendLimited(b), "the earlier series are idle by now, so they do not count")
 	}
 }
 

@@ -9,18 +9,18 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// announcement records the slots that queriers know this ingester may hold. A querier only contacts ingesters that it
-// expects to have data, so samples in an unannounced slot would silently be missing from results. The first series of a
-// slot is therefore rejected until the announcement has had time to reach every querier.
+// announcement is the set of slots (shards of series) that this ingester has published to queriers. A querier only
+// contacts ingesters that it expects to have data, so samples in an unannounced slot would silently be missing from
+// results. New series in a slot are therefore rejected until its announcement has had time to reach every querier.
 type announcement struct {
-	current slots.Set // In effect before from.
-	next    slots.Set // In effect starting at from.
-	from    time.Time
+	current  slots.Set // In effect before nextFrom.
+	next     slots.Set // In effect starting at nextFrom.
+	nextFrom time.Time
 }
 
 // at returns the slots in effect at the given time.
 func (a *announcement) at(now time.Time) slots.Set {
-	if now.Before(a.from) {
+	if now.Before(a.nextFrom) {
 		return a.current
 	}
 	return a.next
@@ -29,23 +29,23 @@ func (a *announcement) at(now time.Time) slots.Set {
 // AnnounceSlots sets the slots in which series may be created. Additions take effect at from, and removals immediately.
 // New series in other slots are rejected with a retryable error. Before the first call, all slots are allowed.
 //
-// To publish a smaller set, call AnnounceSlots first and then read HeldSlots, which at that point covers every series
-// that was admitted.
+// To publish a smaller set safely, call AnnounceSlots first and then read HeldSlots. The result includes the slot of
+// every series that was created under the previous announcement.
 func (i *Ingester) AnnounceSlots(s slots.Set, from time.Time) {
 	current := slots.All()
 	if a := i.announced.Load(); a != nil {
 		current = a.at(i.now())
-		if added := s.Without(a.next); added.Empty() && a.from.Before(from) {
-			from = a.from // Nothing was added, so the earlier time still applies.
+		if added := s.Without(a.next); added.Empty() && a.nextFrom.Before(from) {
+			from = a.nextFrom // Nothing was added, so the earlier time still applies.
 		}
 	}
-	i.announced.Store(&announcement{current: current.Intersection(s), next: s, from: from})
+	i.announced.Store(&announcement{current: current.Intersection(s), next: s, nextFrom: from})
 }
 
 // AnnouncementDelay returns the time until all announced slots are in effect. It is zero or negative if they are.
 func (i *Ingester) AnnouncementDelay() time.Duration {
-	if a := i.announced.Load(); a != nil && !a.from.IsZero() {
-		return a.from.Sub(i.now())
+	if a := i.announced.Load(); a != nil && !a.nextFrom.IsZero() {
+		return a.nextFrom.Sub(i.now())
 	}
 	return 0
 }
@@ -64,14 +64,14 @@ func (e *unannouncedError) Error() string {
 	return fmt.Sprintf("slot %d is new to this ingester and not yet announced in the cluster registry", e.slot)
 }
 
-// claimSlot marks the slot of a series that is about to be created as held, and returns an error if the slot has not
-// been announced. It never fails during WAL replay.
+// claimSlot is called before a series is created. It adds the series' slot to HeldSlots, and returns an error if the
+// slot has not been announced. It never fails during WAL replay.
 func (t *tenantDB) claimSlot(ls labels.Labels) error {
 	if t.ing.held.keys == nil {
 		return nil
 	}
 	slot := t.slotOf(ls)
-	t.ing.held.add(slot) // Must precede the load; see AnnounceSlots.
+	t.ing.held.add(slot) // Must come before reading the announcement; see AnnounceSlots.
 	a := t.ing.announced.Load()
 	if a == nil || t.head.Load() == nil {
 		return nil

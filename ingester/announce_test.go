@@ -10,13 +10,14 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// New series are shed until their slot is announced. The rest of the request is stored.
-func TestSeriesInUnannouncedSlotsAreShed(t *testing.T) {
+// New series get a retryable error until queriers know that this ingester may have data for their slot (shard). The
+// rest of the request is stored.
+func TestSeriesInUnannouncedSlotsAreRejected(t *testing.T) {
 	f := newTestCluster(t, 1, 0, 1)
 	ti := f.ingesters["ingester-0"]
 	pods := pods(0, 3)
 	slotOf := func(k int) slots.Slot { return f.keys.Slot("a", metric("m", "pod", pods[k])) }
-	write := func(second int) (stored, shed int) {
+	write := func(second int) (stored, rejected int) {
 		b := new(batch)
 		for _, pod := range pods {
 			b.floats(metric("m", "pod", pod), sampleAt(time.Duration(second)*time.Second, 1))
@@ -30,26 +31,26 @@ func TestSeriesInUnannouncedSlotsAreShed(t *testing.T) {
 		require.Zero(t, res.Rejected.Total())
 		return res.Samples, res.Shed
 	}
-	both := func(stored, shed int) []int { return []int{stored, shed} }
+	counts := func(stored, rejected int) []int { return []int{stored, rejected} }
 
 	ti.AnnounceSlots(slots.Of(slotOf(0)), time.Time{})
-	require.Equal(t, []int{1, 2}, both(write(0)))
-	require.Equal(t, slots.Of(slotOf(0), slotOf(1), slotOf(2)), ti.HeldSlots(), "shed slots are held")
+	require.Equal(t, []int{1, 2}, counts(write(0)))
+	require.Equal(t, slots.Of(slotOf(0), slotOf(1), slotOf(2)), ti.HeldSlots(), "includes the slots of rejected series")
 	ti.AnnounceSlots(slots.Of(slotOf(0), slotOf(1)), f.clock.now().Add(time.Minute))
 	require.Equal(t, slots.Of(slotOf(0), slotOf(1)), ti.AnnouncedSlots())
-	require.Equal(t, []int{1, 2}, both(write(1)), "announcement is not in effect yet")
+	require.Equal(t, []int{1, 2}, counts(write(1)), "announcement is not in effect yet")
 	f.clock.advance(time.Minute - time.Second)
 	ti.AnnounceSlots(slots.Of(slotOf(0), slotOf(1)), f.clock.now().Add(time.Minute))
 	f.clock.advance(time.Second)
-	require.Equal(t, []int{2, 1}, both(write(2)), "repeating an announcement does not delay it")
+	require.Equal(t, []int{2, 1}, counts(write(2)), "repeating an announcement does not delay it")
 	ti.AnnounceSlots(slots.Set{}, time.Time{})
-	require.Equal(t, []int{2, 1}, both(write(3)), "existing series are accepted")
+	require.Equal(t, []int{2, 1}, counts(write(3)), "existing series are accepted")
 
 	require.NoError(t, ti.Close())
 	f.start("ingester-0", ti.cfg.Dir)
 	ti = f.ingesters["ingester-0"]
 	ti.AnnounceSlots(slots.Set{}, time.Time{})
-	require.Equal(t, []int{2, 1}, both(write(4)), "after a restart")
+	require.Equal(t, []int{2, 1}, counts(write(4)), "after a restart")
 	ti.AnnounceSlots(slots.All(), time.Time{})
-	require.Equal(t, []int{3, 0}, both(write(5)))
+	require.Equal(t, []int{3, 0}, counts(write(5)))
 }

@@ -40,8 +40,8 @@ func (i *Ingester) Append(ctx context.Context, tenant string, b *series.Batch, r
 	return t.append(ctx, b, res)
 }
 
-// errLeaving is returned to distributors that have not yet learned of the departure. Either the other replicas form a
-// quorum, or the client retries.
+// errLeaving is returned to distributors that do not know yet that this ingester is leaving. The write still succeeds
+// if the other ingesters form a quorum. Otherwise the client retries.
 var errLeaving = series.Errorf(series.Unavailable, "ingester is leaving the cluster")
 
 // StopWrites rejects new writes and waits for those in flight. After it returns, no samples are added until
@@ -89,7 +89,7 @@ func (t *tenantDB) append(ctx context.Context, b *series.Batch, res *series.Appe
 		return err
 	}
 	if !t.writeGate.TryRLock() {
-		return series.Errorf(series.Unavailable, "tenant %s: head is being flushed", t.name)
+		return series.Errorf(series.Unavailable, "tenant %s: head is being flushed to blocks; retry later", t.name)
 	}
 	defer t.writeGate.RUnlock()
 	t.appendBarrier.RLock()
@@ -116,19 +116,20 @@ func (t *tenantDB) append(ctx context.Context, b *series.Batch, res *series.Appe
 	return nil
 }
 
-// batchAppender holds the state of one Append call. Instances are pooled.
+// batchAppender holds the state of one Append call. Instances are pooled. A batch consists of entries, each with the
+// samples and exemplars of one series.
 type batchAppender struct {
-	ctx context.Context
-	t   *tenantDB
-	b   *series.Batch
-	res *series.AppendResult
-	now int64 // Arrival time of the request, in Unix ms.
-	app storage.AppenderV2
+	ctx    context.Context
+	tenant *tenantDB
+	batch  *series.Batch
+	res    *series.AppendResult
+	now    int64 // Arrival time of the request, in Unix ms.
+	app    storage.AppenderV2
 
 	// pending holds the series with uncommitted samples in app. TSDB checks a sample only against committed data, so if
 	// a series appears twice in a batch, the first occurrence is committed before the second is appended.
 	pending refSet
-	// holdsCreateMu is set while this request holds t.createMu.
+	// holdsCreateMu is set while this request holds the tenant's createMu.
 	holdsCreateMu bool
 	// minTime is the oldest timestamp appended so far, in Unix ms.
 	minTime int64
@@ -149,12 +150,12 @@ type batchAppender struct {
 	rejectedSymbols *labels.SymbolTable
 	scratch         []byte // Buffer for the labels method.
 	exemplars       []exemplar.Exemplar
-	sent            []sentExemplar
+	sentExemplars   []sentExemplar
 	finder          sampleFinder
 }
 
 func (a *batchAppender) start(ctx context.Context, t *tenantDB, b *series.Batch, res *series.AppendResult, now int64) {
-	a.ctx, a.t, a.b, a.res, a.now = ctx, t, b, res, now
+	a.ctx, a.tenant, a.batch, a.res, a.now = ctx, t, b, res, now
 	a.app = t.db.AppenderV2(ctx)
 	symbols := t.symbols.Load()
 	a.builder.SetSymbolTable(symbols)
@@ -171,10 +172,10 @@ const maxPooledSymbols = 4 << 10
 // recycle returns a to the pool. It must run even after a panic: an open appender would stall TSDB, and a held createMu
 // would block other requests.
 func (a *batchAppender) recycle() {
-	ing := a.t.ing
+	ing := a.tenant.ing
 	_ = a.rollback() // A no-op unless the request panicked.
 	a.finder.close()
-	a.ctx, a.t, a.b, a.res, a.app = nil, nil, nil, nil, nil
+	a.ctx, a.tenant, a.batch, a.res, a.app = nil, nil, nil, nil, nil
 	a.lset = labels.EmptyLabels()
 	if a.rejectedSymbols != nil && a.rejectedSymbols.Len() > maxPooledSymbols {
 		a.rejectedSymbols, a.rejectedBuilder = nil, labels.ScratchBuilder{}
@@ -187,20 +188,20 @@ func (a *batchAppender) recycle() {
 // a replay would not restore, so the tenant then rejects writes until it is reopened.
 func (a *batchAppender) commit() error {
 	defer a.unlockCreate()
-	if err := a.t.ing.watermark.lowerTo(a.ctx, a.minTime); err != nil {
+	if err := a.tenant.ing.watermark.lowerTo(a.ctx, a.minTime); err != nil {
 		return errors.Join(err, a.rollback())
 	}
 	var err error
 	if a.holdsCreateMu {
-		err = a.t.backup.write(a.app.(storage.GetRef))
+		err = a.tenant.backup.write(a.app.(storage.GetRef))
 	}
 	err = errors.Join(err, a.app.Commit())
 	a.app = nil
 	if err != nil {
-		a.t.failWrites(err)
+		a.tenant.failWrites(err)
 	}
 	// Also fail if another request's write failed, because these samples may refer to its series records.
-	return a.t.writeErr()
+	return a.tenant.writeErr()
 }
 
 // rollback discards the pending samples. TSDB still logs the series that were created.
@@ -219,29 +220,29 @@ func (a *batchAppender) flush() error {
 	if err := a.commit(); err != nil {
 		return err
 	}
-	a.app = a.t.db.AppenderV2(a.ctx)
-	a.pending.reset(len(a.b.Entries))
+	a.app = a.tenant.db.AppenderV2(a.ctx)
+	a.pending.reset(len(a.batch.Entries))
 	return nil
 }
 
-// lockCreate acquires t.createMu until the next commit or rollback. It thereby waits for other requests that have
+// lockCreate acquires createMu until the next commit or rollback. It thereby waits for other requests that have
 // uncommitted new series or out-of-order samples. Requests with only known references and in-order samples never need
 // the lock, because references are returned only after the commit.
 func (a *batchAppender) lockCreate() error {
 	if a.holdsCreateMu {
 		return nil
 	}
-	if err := a.t.createMu.lock(a.ctx); err != nil {
+	if err := a.tenant.createMu.lock(a.ctx); err != nil {
 		return err
 	}
 	a.holdsCreateMu = true
-	return a.t.writeErr()
+	return a.tenant.writeErr()
 }
 
 func (a *batchAppender) unlockCreate() {
 	if a.holdsCreateMu {
 		a.holdsCreateMu = false
-		a.t.createMu.unlock()
+		a.tenant.createMu.unlock()
 	}
 }
 
@@ -269,8 +270,8 @@ func (a *batchAppender) appendDeferred() error {
 	if err := a.flush(); err != nil { // TSDB counts stale series on commit.
 		return err
 	}
-	if (seriesLifecycle{a.t}).checkLimit() != nil {
-		if err := a.t.updateIdleCount(a.ctx, a.b); err != nil {
+	if (seriesLifecycle{a.tenant}).checkLimit() != nil {
+		if err := a.tenant.updateIdleCount(a.ctx, a.batch); err != nil {
 			return err
 		}
 	}
@@ -283,16 +284,16 @@ func (a *batchAppender) appendDeferred() error {
 	return nil
 }
 
-// errDeferred means that an entry was skipped, before any of its samples were processed, because of the series limit.
+// errDeferred means that the series limit was reached, so a batch entry was left untouched for appendDeferred to retry.
 var errDeferred = errors.New("new series exceeds the tenant's limit")
 
-// errUnknownRef means that an entry has no labels and a reference that the head does not know.
+// errUnknownRef means that a batch entry identifies its series only by a reference, which the head does not know.
 var errUnknownRef = errors.New("unknown series reference without labels")
 
 // appendEntry appends the i-th entry of the batch. An error fails the request; rejected samples are counted in res.
 func (a *batchAppender) appendEntry(i int) error {
 	a.entryIdx, a.sampleIdx = i, 0
-	e := &a.b.Entries[i]
+	e := &a.batch.Entries[i]
 	samples, histograms := a.res.Samples, a.res.Histograms
 	err := a.appendSeries(e)
 	switch {
@@ -325,15 +326,16 @@ func (a *batchAppender) appendSeries(e *series.Entry) error {
 		return nil
 	}
 	a.pending.add(uint64(a.ref))
-	e.Ref = series.Ref{Epoch: a.t.epoch, ID: uint64(a.ref)}
+	e.Ref = series.Ref{Epoch: a.tenant.epoch, ID: uint64(a.ref)}
 	return nil
 }
 
-// resolveRef sets a.ref from the reference cached by the caller or, if that is from another epoch, from the labels.
+// resolveRef sets a.ref to the reference cached by the caller. If there is none, or the TSDB has been reopened since it
+// was issued (the epoch differs), it looks the series up by its labels.
 func (a *batchAppender) resolveRef(e *series.Entry) error {
 	a.lset = labels.EmptyLabels()
 	a.ref = 0
-	if e.Ref.Epoch == a.t.epoch && e.Ref.ID != 0 {
+	if e.Ref.Epoch == a.tenant.epoch && e.Ref.ID != 0 {
 		a.ref = storage.SeriesRef(e.Ref.ID)
 		return a.flushIfPending()
 	}
@@ -350,7 +352,7 @@ func (a *batchAppender) resolveByLabels() error {
 	}
 	a.lset = ls.Labels(a.labelBuilder())
 	a.ref, _ = a.app.(storage.GetRef).GetRef(a.lset, a.lset.Hash())
-	if a.ref == 0 && a.sampleIdx == 0 && !a.finalPass && (seriesLifecycle{a.t}).checkLimit() != nil {
+	if a.ref == 0 && a.sampleIdx == 0 && !a.finalPass && (seriesLifecycle{a.tenant}).checkLimit() != nil {
 		return errDeferred
 	}
 	return a.flushIfPending()
@@ -359,7 +361,7 @@ func (a *batchAppender) resolveByLabels() error {
 // labelBuilder returns the builder for the current series. Strings stay in the tenant's symbol table for hours, and the
 // number of rejected series is unbounded, so a temporary table is used while new series are being rejected.
 func (a *batchAppender) labelBuilder() *labels.ScratchBuilder {
-	if (seriesLifecycle{a.t}).check() == nil {
+	if (seriesLifecycle{a.tenant}).checkCapacity() == nil {
 		return &a.builder
 	}
 	if a.rejectedSymbols == nil {
@@ -372,10 +374,10 @@ func (a *batchAppender) labelBuilder() *labels.ScratchBuilder {
 // labels returns the labels of the current series, or nil if the entry has only an unknown reference. The result is
 // valid until the next call.
 func (a *batchAppender) labels() series.LabelBytes {
-	if ls := a.b.Labels(a.entryIdx); ls != nil || a.ref == 0 {
+	if ls := a.batch.Labels(a.entryIdx); ls != nil || a.ref == 0 {
 		return ls
 	}
-	index, err := a.t.db.Head().Index()
+	index, err := a.tenant.db.Head().Index()
 	if err != nil {
 		return nil
 	}
@@ -396,7 +398,7 @@ func (a *batchAppender) flushIfPending() error {
 }
 
 func (a *batchAppender) appendFloats(e *series.Entry) error {
-	samples := a.b.SamplesOf(e)
+	samples := a.batch.SamplesOf(e)
 	if !slices.IsSortedFunc(samples, byTime) {
 		slices.SortStableFunc(samples, byTime) // Stable, so that the first of several duplicates wins.
 	}
@@ -427,7 +429,7 @@ func (a *batchAppender) appendFloats(e *series.Entry) error {
 func byTime(a, b series.Sample) int { return cmp.Compare(a.T, b.T) }
 
 func (a *batchAppender) appendHistograms(e *series.Entry) error {
-	samples := a.b.HistogramsOf(e)
+	samples := a.batch.HistogramsOf(e)
 	if len(samples) > 0 && e.Samples.Len() > 0 {
 		// Commit the floats, so that a histogram with the same timestamp is detected as a conflict.
 		if err := a.flush(); err != nil {
@@ -503,7 +505,7 @@ func zeroThreshold(h *histogram.Histogram, fh *histogram.FloatHistogram) (thresh
 func (a *batchAppender) tryAppend(
 	st, at int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram, inOrder bool,
 ) error {
-	if inOrder && a.t.maybeEvicted(a.ref, at) {
+	if inOrder && a.tenant.maybeEvicted(a.ref, at) {
 		return errMaybeEvicted
 	}
 	opts := storage.AOptions{RejectOutOfOrder: inOrder}
@@ -512,14 +514,14 @@ func (a *batchAppender) tryAppend(
 		if err := a.resolveByLabels(); err != nil {
 			return err
 		}
-		if inOrder && a.t.maybeEvicted(a.ref, at) {
+		if inOrder && a.tenant.maybeEvicted(a.ref, at) {
 			return errMaybeEvicted
 		}
 		ref, err = a.app.Append(a.ref, a.lset, st, at, v, h, fh, opts)
 	}
 	if err == nil {
 		if a.ref == 0 {
-			a.t.trackNewSeries(ref)
+			a.tenant.trackNewSeries(ref)
 		}
 		a.ref = ref
 		a.minTime = min(a.minTime, at)
@@ -534,13 +536,13 @@ var errMaybeEvicted = errors.New("sample may already exist in a block")
 func (a *batchAppender) appendOOO(
 	st, at int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram,
 ) (stored bool, err error) {
-	if at < a.t.minOOOTime(a.now) {
+	if at < a.tenant.minOOOTime(a.now) {
 		a.rejectTooOld(at)
 		return false, nil
 	}
 	stored, err = a.appendIfAbsent(st, at, v, h, fh)
 	if stored {
-		a.t.ing.metrics.oooSamples.Inc()
+		a.tenant.ing.metrics.oooSamples.Inc()
 	}
 	return stored, err
 }
@@ -550,21 +552,21 @@ func (a *batchAppender) appendOOO(
 func (a *batchAppender) appendIfAbsent(
 	st, at int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram,
 ) (stored bool, err error) {
-	if err := a.finder.wait(a.ctx); err != nil { // Wait before taking the lock, not while holding it.
+	if err := a.finder.wait(a.ctx); err != nil { // Do this first, to avoid holding createMu while blocked.
 		return false, err
 	}
-	// Hold the lock from the lookup to the commit. Otherwise, two requests could both find the timestamp unused and
+	// Hold createMu from the lookup to the commit. Otherwise, two requests could both find the timestamp unused and
 	// both be acknowledged.
 	if err := a.lockCreate(); err != nil {
 		return false, err
 	}
 	if a.ref == 0 || a.lset.IsEmpty() {
-		// Either the first attempt created the series, or the reference may be stale.
+		// The rejected in-order append may have created the series, or the caller's cached reference may be outdated.
 		if err := a.resolveByLabels(); err != nil {
 			return false, err
 		}
 	}
-	old, found, err := a.finder.find(a.ctx, a.t.db, a.ref, a.lset, at)
+	old, found, err := a.finder.find(a.ctx, a.tenant.db, a.ref, a.lset, at)
 	if err != nil {
 		return false, series.Errorf(series.KindOf(err), "look up %s at %s: %w", a.labels(), formatTime(at), err)
 	}
@@ -591,14 +593,14 @@ func (a *batchAppender) handleAppendErr(at int64, err error) error {
 	case errors.Is(err, errUnknownRef), errors.Is(err, errDeferred):
 		return err
 	case errors.As(err, &memory):
-		a.t.ing.metrics.shed.Inc()
+		a.tenant.ing.metrics.memoryRejections.Inc()
 		if memory.permanent { // A client that keeps retrying would delay its existing series.
 			a.reject(series.ReasonMemoryFull, memory.Error)
 		} else {
-			a.shed(memory)
+			a.rejectRetryable(memory)
 		}
 	case errors.As(err, &unannounced):
-		a.shed(unannounced)
+		a.rejectRetryable(unannounced)
 	case errors.Is(err, storage.ErrDuplicateSampleForTimestamp):
 		a.reject(series.ReasonConflict, err.Error)
 	case errors.Is(err, storage.ErrTooOldSample), errors.Is(err, storage.ErrOutOfBounds),
@@ -616,8 +618,8 @@ func (a *batchAppender) handleAppendErr(at int64, err error) error {
 	return nil
 }
 
-// shed rejects a sample of a new series with a retryable error.
-func (a *batchAppender) shed(err error) {
+// rejectRetryable rejects the current sample, whose series cannot be created yet, and asks the client to retry.
+func (a *batchAppender) rejectRetryable(err error) {
 	a.res.Shed++
 	if a.res.OnShed != nil {
 		a.res.OnShed(a.entryIdx, a.sampleIdx)
@@ -629,13 +631,13 @@ func (a *batchAppender) shed(err error) {
 
 func (a *batchAppender) rejectTooOld(at int64) {
 	a.reject(series.ReasonTooOld, func() string {
-		newest, from := a.t.referenceTime(a.now), "the tenant's newest sample"
+		newest, from := a.tenant.referenceTime(a.now), "the tenant's newest sample"
 		if newest == a.now {
 			from = "the current time"
 		}
 		behind := time.Duration(newest-at) * time.Millisecond
 		return fmt.Sprintf("timestamp %s is %s behind %s, outside the out-of-order time window of %s",
-			formatTime(at), behind, from, a.t.ing.cfg.OutOfOrderTimeWindow)
+			formatTime(at), behind, from, a.tenant.ing.cfg.OutOfOrderTimeWindow)
 	})
 }
 
@@ -653,6 +655,5 @@ func (a *batchAppender) reject(reason series.Reason, message func() string) {
 	}
 	a.res.Rejected.Add(reason, 1, func() string { return a.labels().String() + ": " + message() })
 }
-func formatTime(ms int64) string {
-	return time.UnixMilli(ms).UTC().Format("2006-01-02T15:04:05.000Z")
-}
+
+func formatTime(ms int64) string { return time.UnixMilli(ms).UTC().Format("2006-01-02T15:04:05.000Z") }

@@ -158,21 +158,21 @@ func BenchmarkStages(b *testing.B) {
 		x, at := ti.nth(n)
 		x.setTime(at)
 		var res series.AppendResult
-		q := ti.appenders.Get().(*batchAppender)
+		app := ti.appenders.Get().(*batchAppender)
 		start := time.Now()
-		q.start(context.Background(), t, &x.Batch, &res, at)
+		app.start(context.Background(), t, &x.Batch, &res, at)
 		for e := range x.Entries {
-			if err := q.appendEntry(e); err != nil {
+			if err := app.appendEntry(e); err != nil {
 				b.Fatal(err)
 			}
 		}
 		appended := time.Now()
-		if err := q.commit(); err != nil || res.Samples != benchPerRequest {
+		if err := app.commit(); err != nil || res.Samples != benchPerRequest {
 			b.Fatal(err, res.Samples)
 		}
 		committing += time.Since(appended)
 		appending += appended.Sub(start)
-		q.recycle()
+		app.recycle()
 	}
 	reportPerSample(b, appending, "append-ns/sample")
 	reportPerSample(b, committing, "commit-ns/sample")

@@ -7,9 +7,9 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// adjustForSkew widens TSDB's out-of-order window by the distance that the newest sample lies in the future, and
-// narrows it again as time catches up. A clock that was once ahead leaves such samples behind. TSDB measures its window
-// from the newest sample, so it would otherwise reject all current samples as too old.
+// adjustForSkew handles a head whose newest sample is in the future, as happens after a clock was set too far ahead.
+// TSDB measures its out-of-order window from the newest sample, so it would reject all current samples as too old. To
+// prevent that, the window is widened by the skew, and narrowed again as time catches up.
 func (t *tenantDB) adjustForSkew(now time.Time) error {
 	latest := now.Add(t.ing.cfg.CreationGracePeriod).UnixMilli()
 	if t.db.Head().MaxTime() <= latest && t.skew.Load() == 0 {
@@ -79,7 +79,7 @@ const maxClockSkew = time.Minute
 // which may be slightly in the future, so it includes enough slack for minOOOTime to be the deciding check.
 func (c *Config) tsdbOOOWindow() int64 {
 	if c.OutOfOrderTimeWindow == 0 {
-		return 0 // Disables the WBL.
+		return 0 // Disables out-of-order ingestion.
 	}
 	return (c.OutOfOrderTimeWindow + c.CreationGracePeriod + maxClockSkew).Milliseconds()
 }

@@ -12,7 +12,7 @@ import (
 
 // A sample from a clock that was ahead must not cause current samples to be rejected.
 func TestAppendAfterFutureSample(t *testing.T) {
-	for name, between := range map[string]func(ti *testIngester){
+	for name, interrupt := range map[string]func(ti *testIngester){
 		"immediately":     func(*testIngester) {},
 		"after a restart": func(ti *testIngester) { ti.restart() },
 		"after a flush":   func(ti *testIngester) { require.NoError(ti.t, ti.Flush(t.Context())) },
@@ -22,14 +22,14 @@ func TestAppendAfterFutureSample(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			ti := newTestIngester(t, func(c *Config) { c.LocalRetention = 1000 * time.Hour }) // Keep shipped blocks on disk.
+			ti := newTestIngester(t, func(c *Config) { c.LocalRetention = 1000 * time.Hour }) // Keep all blocks on disk.
 			x, y := metric("x"), metric("y")
 			ti.clock.advance(26 * time.Hour)
 			ti.append("a", new(batch).floats(x, sampleAt(29*time.Hour, 1)))
 			ti.clock.advance(-26 * time.Hour)
 			want := 1
 			for i := range 3 {
-				between(ti)
+				interrupt(ti)
 				now := 3*time.Hour + time.Duration(i)*time.Minute
 				res := ti.append("a", new(batch).floats(x, sampleAt(now, 2)).floats(y, sampleAt(now, 2)))
 				require.Equal(t, 2, res.Samples, res.Rejected.First)
@@ -44,7 +44,7 @@ func TestAppendAfterFutureSample(t *testing.T) {
 			ti.clock.advance(27 * time.Hour)
 			require.Equal(t, 1, ti.append("a", new(batch).floats(x, sampleAt(30*time.Hour, 3))).Samples)
 			res = ti.append("a", new(batch).floats(x, sampleAt(4*time.Hour, 3)))
-			require.Equal(t, map[series.Reason]int{series.ReasonTooOld: 1}, countByReason(&res.Rejected), "caught up")
+			require.Equal(t, map[series.Reason]int{series.ReasonTooOld: 1}, countByReason(&res.Rejected), "clock caught up")
 			ti.restart()
 			require.Len(t, ti.readSeries("a", "y"), 3)
 		})
@@ -91,7 +91,7 @@ func TestFutureSampleDoesNotShortenOOOWindow(t *testing.T) {
 	}
 }
 
-// Samples that follow a future sample are shipped on schedule, without waiting for the clock to catch up.
+// Samples that follow a future sample are uploaded on schedule, without waiting for the clock to catch up.
 func TestCompactionAfterFutureSample(t *testing.T) {
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(100*time.Hour, 1)))

@@ -22,8 +22,7 @@ import (
 // dayMillis is the width of historical blocks. It matches the bucket's daily blocks, which are aligned to UTC.
 const dayMillis = int64(24 * time.Hour / time.Millisecond)
 
-// isHistorical reports whether end is more than a day before now, so that shipping it is not urgent. Both are in Unix
-// ms.
+// isHistorical reports whether end is more than a day before now, so its upload is not urgent. Times are in Unix ms.
 func isHistorical(end, now int64) bool { return now-end > dayMillis }
 
 // maxDailyBlockSeries is the head size from which daily blocks are no longer used. At that size the per-series cost
@@ -98,7 +97,7 @@ func (t *tenantDB) compactOOO(ctx context.Context) error {
 	t.compactMu.Lock()
 	defer t.compactMu.Unlock()
 	if t.headDirsDeleted() {
-		return nil // The samples are left for salvage.
+		return nil // tenantDB.salvage saves the samples instead.
 	}
 	return t.compactOOOLocked(ctx)
 }
@@ -124,7 +123,7 @@ func (t *tenantDB) compactNextBlock() (compacted bool, err error) {
 	return true, nil
 }
 
-// Limits on how far a backfill may run ahead of compaction and shipping. They bound memory, WAL and disk usage.
+// Limits on how far a backfill may run ahead of compaction and uploads. They bound memory, WAL and disk usage.
 const (
 	// maxHeadBlockRanges allows for one block being compacted, one being filled, and one in between.
 	maxHeadBlockRanges = 3
@@ -133,7 +132,7 @@ const (
 	maxLocalBlocks = 1000
 )
 
-// backlogged reports whether backfill must wait for compaction or shipping.
+// backlogged reports whether backfill must wait for compaction or uploads to catch up.
 func (t *tenantDB) backlogged() bool {
 	oldest, newest := t.db.Head().MinTime(), t.db.Head().MaxTime()
 	headTooWide := newest > oldest && newest-oldest > maxHeadBlockRanges*t.blockWidth(oldest)
@@ -160,7 +159,8 @@ func (t *tenantDB) throttleBackfill(ctx context.Context, b *series.Batch, now in
 	for deadline := time.Now().Add(backfillTimeout); t.backlogged(); time.Sleep(backfillPollInterval) {
 		if ctx.Err() != nil || time.Now().After(deadline) {
 			return series.Errorf(series.Unavailable,
-				"tenant %s: backfill is outpacing compaction and upload (head starts at %s, %d local blocks)",
+				"tenant %s: backfill is outpacing compaction and upload (head starts at %s, %d local blocks); "+
+					"send more slowly, and check the ingester's log for errors if this persists",
 				t.name, formatTime(t.db.Head().MinTime()), len(t.db.Blocks()))
 		}
 		t.triggerCompaction()
@@ -184,7 +184,7 @@ func batchMaxTime(b *series.Batch) int64 {
 }
 
 // compactHead compacts the entire head, including out-of-order samples, into aligned blocks. Writes fail while it runs.
-// The caller must hold a reference.
+// The caller must hold a reference to the tenant (see retain).
 func (t *tenantDB) compactHead(ctx context.Context) error {
 	t.compactMu.Lock()
 	defer t.compactMu.Unlock()
@@ -221,11 +221,11 @@ func firstBlockRange(mint, maxt, width int64) (from, to int64) {
 // then drop that sample. TSDB only does this itself if isolation is enabled.
 type barrierCompactor struct {
 	tsdb.Compactor
-	t *tenantDB
+	tenant *tenantDB
 }
 
 // maxChunkSegmentSize limits the size of a block's chunk files. TSDB preallocates each file, and its default of 512 MiB
-// exceeds the default Config.MinFreeDisk, so a nearly full disk could accept writes but never compact and ship them.
+// exceeds the default Config.MinFreeDisk, so a nearly full disk could accept writes but never compact or upload them.
 const maxChunkSegmentSize = 128 << 20
 
 // newCompactor returns a barrierCompactor that wraps the equivalent of TSDB's default compactor. It forwards only the
@@ -245,20 +245,19 @@ func (t *tenantDB) newCompactor(
 	return barrierCompactor{c, t}, nil
 }
 
-// Write implements tsdb.Compactor.
 func (c barrierCompactor) Write(
 	dest string, b tsdb.BlockReader, mint, maxt int64, base *tsdb.BlockMeta,
 ) ([]ulid.ULID, error) {
-	c.t.writingBlock.Store(true)
-	defer c.t.writingBlock.Store(false)
-	c.t.waitForAppends()
+	c.tenant.writingBlock.Store(true)
+	defer c.tenant.writingBlock.Store(false)
+	c.tenant.waitForAppends()
 	if base == nil || !isEvictionBlock(base) {
 		return c.Compactor.Write(dest, b, mint, maxt, base)
 	}
-	c.t.eviction.beginWrite(c.t.referenceTime(c.t.ing.now().UnixMilli()))
+	c.tenant.eviction.beginWrite(c.tenant.referenceTime(c.tenant.ing.now().UnixMilli()))
 	ids, err := c.Compactor.Write(dest, b, mint, maxt, base)
 	if err == nil {
-		c.t.eviction.endWrite(c.t.ing.now())
+		c.tenant.eviction.endWrite(c.tenant.ing.now())
 	}
 	return ids, err
 }

@@ -18,8 +18,8 @@ type Config struct {
 	// LocalRetention is how long an uploaded block is kept on disk, measured from its newest sample, so that queries
 	// for recent data do not need the bucket. A block is never deleted before it has been uploaded.
 	LocalRetention time.Duration
-	// VisibleAfter is the minimum time between uploading a block and deleting it locally. It must exceed the time that
-	// queriers take to discover the block.
+	// VisibleAfter is how long after its upload a block is assumed to be visible to all queriers, so it must exceed the
+	// time that they take to discover it. Until then, the local copy is kept.
 	VisibleAfter time.Duration
 	// MaintenanceInterval is how often blocks are uploaded and idle tenants are closed.
 	MaintenanceInterval time.Duration
@@ -30,8 +30,8 @@ type Config struct {
 	// not counting replicas. Only new series are rejected. Including inactive series, a tenant can have at most twice
 	// as many. 0 means no limit.
 	MaxSeries int
-	// SeriesLimitGracePeriod is how long after a slot moves to this ingester its series may exceed MaxSeries, up to
-	// twice the limit. They look new here, but may already exist in the cluster.
+	// SeriesLimitGracePeriod is how long MaxSeries is doubled for a slot (a shard of series) after it moves to this
+	// ingester. Its series look new here, but may already exist in the cluster.
 	SeriesLimitGracePeriod time.Duration
 	// MaxTenants limits the tenants with local samples or metadata. Writes from further tenants are rejected. An open
 	// tenant with a single series was measured at 0.97 MB of resident memory.
@@ -48,7 +48,7 @@ type Config struct {
 	// with a retryable error. Existing series are unaffected. 0 means no limit.
 	MemoryLimit int64
 	// memoryFullTimeout is how long new series are rejected with a retryable error when memory is full. After that the
-	// error is permanent, because Prometheus sends nothing else from a shard while it retries.
+	// error is permanent, because retries block all other series in a Prometheus remote write shard.
 	memoryFullTimeout time.Duration
 	// CreationGracePeriod is how far a timestamp may be ahead of the local clock. Newer exemplars are dropped, and
 	// newer samples in the head are treated as clock skew.
@@ -83,27 +83,29 @@ func (c Config) Validate() error {
 	case c.Dir == "":
 		return errors.New("ingester: storage directory is not set")
 	case c.BlockDuration < time.Second:
-		return fmt.Errorf("ingester: block duration %s is below 1s", c.BlockDuration)
+		return fmt.Errorf("ingester: block duration must be at least 1s, got %s", c.BlockDuration)
 	case c.OutOfOrderTimeWindow < 0:
-		return fmt.Errorf("ingester: out-of-order time window %s is negative", c.OutOfOrderTimeWindow)
+		return fmt.Errorf("ingester: out-of-order time window must not be negative, got %s", c.OutOfOrderTimeWindow)
 	case c.LocalRetention < 0:
-		return fmt.Errorf("ingester: local retention %s is negative", c.LocalRetention)
+		return fmt.Errorf("ingester: local retention must not be negative, got %s", c.LocalRetention)
 	case c.VisibleAfter < 0:
-		return fmt.Errorf("ingester: visible-after %s is negative", c.VisibleAfter)
+		return fmt.Errorf("ingester: visible-after must not be negative, got %s", c.VisibleAfter)
 	case c.MaintenanceInterval <= 0:
-		return fmt.Errorf("ingester: maintenance interval %s is not positive", c.MaintenanceInterval)
+		return fmt.Errorf("ingester: maintenance interval must be positive, got %s", c.MaintenanceInterval)
 	case c.IdleTimeout < 0:
-		return fmt.Errorf("ingester: idle timeout %s is negative", c.IdleTimeout)
+		return fmt.Errorf("ingester: idle timeout must not be negative, got %s", c.IdleTimeout)
 	case c.SeriesLimitGracePeriod < 0:
-		return fmt.Errorf("ingester: series limit grace period %s is negative", c.SeriesLimitGracePeriod)
+		return fmt.Errorf("ingester: series limit grace period must not be negative, got %s", c.SeriesLimitGracePeriod)
 	case c.MaxTenants < 1:
-		return fmt.Errorf("ingester: max tenants %d is below 1", c.MaxTenants)
-	case c.MaxSeries < 0, c.MaxExemplars < 0:
-		return fmt.Errorf("ingester: max series %d or max exemplars %d is negative", c.MaxSeries, c.MaxExemplars)
+		return fmt.Errorf("ingester: max tenants must be at least 1, got %d", c.MaxTenants)
+	case c.MaxSeries < 0:
+		return fmt.Errorf("ingester: max series must not be negative, got %d", c.MaxSeries)
+	case c.MaxExemplars < 0:
+		return fmt.Errorf("ingester: max exemplars must not be negative, got %d", c.MaxExemplars)
 	case c.MemoryLimit < 0:
-		return fmt.Errorf("ingester: memory limit %d is negative", c.MemoryLimit)
+		return fmt.Errorf("ingester: memory limit must not be negative, got %d", c.MemoryLimit)
 	case c.HeadStripes < 0 || c.HeadStripes&(c.HeadStripes-1) != 0:
-		return fmt.Errorf("ingester: head stripe count %d is not a power of two", c.HeadStripes)
+		return fmt.Errorf("ingester: head stripe count must be a power of two, got %d", c.HeadStripes)
 	}
 	return nil
 }

@@ -17,17 +17,15 @@ import (
 )
 
 // This file handles corruption that is discovered while a local block is open. A query that hits it fails and marks the
-// block as suspect, and maintenance then verifies the block. If the block has been shipped, it is deleted so that
-// queries read it from the bucket. If corruption instead makes the upload fail, the readable part is rescued into a new
-// block.
+// block as suspect, and maintenance then verifies it. A corrupt block that was already uploaded is deleted, so that
+// queries read it from the bucket. If the corruption prevents the upload, the readable part is copied to a new block.
 
 // monitoredBlock marks its block as suspect when a chunk is corrupt.
 type monitoredBlock struct {
 	tsdb.BlockReader
-	t *tenantDB
+	tenant *tenantDB
 }
 
-// Chunks implements tsdb.BlockReader.
 func (b monitoredBlock) Chunks() (tsdb.ChunkReader, error) {
 	r, err := b.BlockReader.Chunks()
 	if err != nil {
@@ -41,11 +39,10 @@ type monitoredChunkReader struct {
 	block monitoredBlock
 }
 
-// ChunkOrIterable implements tsdb.ChunkReader.
 func (c monitoredChunkReader) ChunkOrIterable(meta chunks.Meta) (chunkenc.Chunk, chunkenc.Iterable, error) {
 	chunk, iterable, err := c.ChunkReader.ChunkOrIterable(meta)
 	if bucket.Classify(err) == bucket.Corrupt {
-		c.block.t.suspectBlocks.Store(c.block.Meta().ULID, true)
+		c.block.tenant.suspectBlocks.Store(c.block.Meta().ULID, true)
 	}
 	return chunk, iterable, err
 }
@@ -86,8 +83,9 @@ func (t *tenantDB) verifySuspectBlocks() {
 	}
 }
 
-// replaceable reports whether a block is corrupt and its upload, at the given Unix ms, is visible to all queriers.
-func (t *tenantDB) replaceable(id ulid.ULID, uploaded int64) bool {
+// corruptButVisible reports whether a local block is corrupt, but was uploaded (at the given Unix ms) long enough ago
+// for all queriers to read it from the bucket instead.
+func (t *tenantDB) corruptButVisible(id ulid.ULID, uploaded int64) bool {
 	_, corrupt := t.corruptBlocks.Load(id)
 	return corrupt && t.ing.now().UnixMilli()-uploaded >= t.ing.cfg.VisibleAfter.Milliseconds()
 }
@@ -98,8 +96,8 @@ type rescuedBlock struct {
 	cause        error
 }
 
-// shipRescued uploads the readable part of a corrupt block that was never shipped. The rest is lost on this replica.
-func (t *tenantDB) shipRescued(ctx context.Context, b *tsdb.Block, corruption error) error {
+// uploadRescued uploads the readable part of a corrupt block that was never uploaded. This ingester loses the rest.
+func (t *tenantDB) uploadRescued(ctx context.Context, b *tsdb.Block, corruption error) error {
 	id := b.Meta().ULID
 	r, done := t.rescuedBlocks.Load(id)
 	if !done {
@@ -122,7 +120,7 @@ func (t *tenantDB) shipRescued(ctx context.Context, b *tsdb.Block, corruption er
 // rescue reports data loss and writes the readable part of a corrupt block to a new block, whose ID it returns.
 func (t *tenantDB) rescue(ctx context.Context, b *tsdb.Block, corruption error) (ids []ulid.ULID, err error) {
 	meta := b.Meta()
-	t.log.Error("unshipped local block is corrupt, rescuing readable data", "block", meta.ULID, "err", corruption)
+	t.log.Error("block was corrupted before upload, rescuing readable data", "block", meta.ULID, "err", corruption)
 	if err := t.reportLoss(lossRange{meta.MinTime, meta.MaxTime - 1}); err != nil {
 		return nil, err
 	}
@@ -135,7 +133,7 @@ func (t *tenantDB) rescue(ctx context.Context, b *tsdb.Block, corruption error) 
 			err = fmt.Errorf("read index: %v", p)
 		}
 		if bucket.Classify(err) == bucket.Corrupt {
-			t.log.Error("corrupt block has no readable data", "block", meta.ULID, "err", err)
+			t.log.Error("corrupt block has no readable data, this ingester lost it", "block", meta.ULID, "err", err)
 			err = nil
 		}
 	}()
@@ -145,7 +143,6 @@ func (t *tenantDB) rescue(ctx context.Context, b *tsdb.Block, corruption error) 
 // readableBlock is a view of a block that omits corrupt series and chunks.
 type readableBlock struct{ *tsdb.Block }
 
-// Index implements tsdb.BlockReader.
 func (b readableBlock) Index() (tsdb.IndexReader, error) {
 	chunkReader, err := b.Chunks()
 	if err != nil {
@@ -172,7 +169,6 @@ type readableIndex struct {
 	chunks tsdb.ChunkReader
 }
 
-// Close implements tsdb.IndexReader.
 func (i readableIndex) Close() error { return errors.Join(i.filteredIndex.Close(), i.chunks.Close()) }
 
 // blocksToDelete implements tsdb.Options.BlocksToDelete. Rescued blocks are first moved to quarantine, so that TSDB

@@ -18,12 +18,12 @@ import (
 	"github.com/varvedb/varve/pkg/rangecache"
 )
 
-// If a block is corrupted before its upload, the readable part is uploaded and shipping continues.
-func TestCorruptUnshippedBlockIsRescued(t *testing.T) {
+// If a block is corrupted before its upload, the readable part is uploaded and so are later blocks.
+func TestBlockCorruptedBeforeUploadIsRescued(t *testing.T) {
 	for name, c := range map[string]struct {
-		file string
-		harm func([]byte)
-		rest bool
+		file      string
+		corrupt   func([]byte)
+		xSurvives bool // Series x is still readable.
 	}{
 		"chunk": {"chunks/000001", func(b []byte) { b[len(b)-6] ^= 1 }, true},
 		"index": {"index", func(b []byte) { clear(b[:len(b)/2]) }, false},
@@ -42,7 +42,7 @@ func TestCorruptUnshippedBlockIsRescued(t *testing.T) {
 				ti.append("a", new(batch).floats(metric("z"), sampleAt(time.Hour, 1)))
 				tenant := ti.tenants["a"]
 				corrupt := blockDirs(tenant.dir)[0]
-				ti.corruptInPlace(filepath.Join(corrupt, c.file), c.harm)
+				ti.corruptInPlace(filepath.Join(corrupt, c.file), c.corrupt)
 
 				require.Error(t, ti.UploadSnapshot(t.Context()), "the bucket is down")
 				bkt.down = false
@@ -50,7 +50,7 @@ func TestCorruptUnshippedBlockIsRescued(t *testing.T) {
 					require.NoError(t, ti.UploadSnapshot(t.Context()))
 				}
 				want := map[string][]string{`{__name__="z"}`: {"3600:1"}}
-				if c.rest {
+				if c.xSurvives {
 					want[`{__name__="x"}`] = []string{"0:1"}
 				}
 				require.Equal(t, want, ti.readBucket())
@@ -96,7 +96,7 @@ func (ti *testIngester) readBucket() map[string][]string {
 }
 
 // If a block is corrupted after its upload, queries that need it fail until it is served from the bucket.
-func TestCorruptShippedBlockIsDeleted(t *testing.T) {
+func TestBlockCorruptedAfterUploadIsDeleted(t *testing.T) {
 	skipIfShort(t)
 	ti := newTestIngester(t, func(c *Config) { c.MaintenanceInterval = time.Second })
 	for i := range 10 {

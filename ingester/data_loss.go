@@ -36,7 +36,7 @@ func (l lossRange) union(o lossRange) lossRange {
 }
 
 // walLossRange returns the time range affected by the faults in r. No accepted sample is more than window ms older than
-// the newest, so the samples on either side of a gap bound its contents.
+// the newest, so the timestamps logged just before and after a corrupt region bound the ones inside it.
 func walLossRange(r walrepair.Report, window, now int64) lossRange {
 	total := lossRange{math.MaxInt64, math.MinInt64}
 	for _, f := range r.Faults {
@@ -89,15 +89,15 @@ func (t *tenantDB) recordLoss(l lossRange) error {
 	return nil
 }
 
-// reportDeletedBlocks reports data loss after directories were deleted. A cluster is always notified. Without one, it
-// records the ranges of the deleted blocks that are not visible in the bucket.
+// reportDeletedBlocks is called when directories were deleted while in use. In a cluster, it always reports data loss.
+// Otherwise it records the time ranges of the deleted blocks that queriers cannot read from the bucket yet.
 func (t *tenantDB) reportDeletedBlocks() error {
 	if t.ing.opts.OnDataLoss != nil {
 		return t.ing.opts.OnDataLoss()
 	}
 	var errs []error
 	for _, b := range t.db.Blocks() {
-		if _, err := os.Stat(b.Dir()); errors.Is(err, fs.ErrNotExist) && !t.visible(b.Meta().ULID) {
+		if _, err := os.Stat(b.Dir()); errors.Is(err, fs.ErrNotExist) && !t.visibleInBucket(b.Meta().ULID) {
 			errs = append(errs, t.recordLoss(lossRange{b.MinTime(), b.MaxTime()}))
 		}
 	}
@@ -136,7 +136,8 @@ func (i *Ingester) DataLossWarnings(tenant string, mint, maxt int64) (warnings a
 	}
 	for _, l := range readLossRanges(t.dir) {
 		if l.overlaps(lossRange{mint, maxt}) {
-			warnings.Add(fmt.Errorf("samples from %s to %s may be missing due to data loss on the ingester's disk (%s)",
+			warnings.Add(fmt.Errorf("samples from %s to %s may be missing due to data loss on the ingester's disk; "+
+				"to dismiss this warning, delete %s from the tenant's directory",
 				formatTime(l.MinTime), formatTime(l.MaxTime), dataLossFile))
 		}
 	}

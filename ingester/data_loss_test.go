@@ -63,15 +63,16 @@ func (ti *testIngester) writeHour() {
 
 const firstSegment = "wal/00000000"
 
-// recordOffsets returns the offsets of the records in a WAL segment. It assumes that none are fragmented.
-func recordOffsets(t *testing.T, path string) (at []int) {
+// recordOffsets returns the offsets of the records in a WAL segment. It assumes that none are fragmented. A record has
+// a 7-byte header: type and flags (1), length (2) and checksum (4).
+func recordOffsets(t *testing.T, path string) (offsets []int) {
 	t.Helper()
 	content, err := os.ReadFile(path)
 	require.NoError(t, err)
 	for i := 0; i < len(content) && content[i] != 0; i += 7 + int(binary.BigEndian.Uint16(content[i+1:])) {
-		at = append(at, i)
+		offsets = append(offsets, i)
 	}
-	return at
+	return offsets
 }
 
 // No samples are lost to a corrupt series record, because the series backup has a copy.
@@ -84,16 +85,16 @@ func TestCorruptSeriesRecord(t *testing.T) {
 	ti.kill()
 	intact := t.TempDir()
 	require.NoError(t, os.CopyFS(intact, os.DirFS(ti.cfg.Dir)))
-	at := recordOffsets(t, filepath.Join(ti.cfg.Dir, "a", firstSegment))
+	offsets := recordOffsets(t, filepath.Join(ti.cfg.Dir, "a", firstSegment))
 	for name, c := range map[string]struct {
 		change   func([]byte)
 		reported bool // Loss can only be ruled out if the header still identifies the record.
 	}{
-		"one bit":            {func(b []byte) { b[at[0]+20] ^= 1 }, false},
-		"half of the record": {func(b []byte) { clear(b[at[0]+7+(at[1]-at[0])/2 : at[1]]) }, false},
-		"checksum":           {func(b []byte) { b[at[0]+3] ^= 1 }, true},
-		"compression flag":   {func(b []byte) { b[at[0]] &= 7 }, true},
-		"entire record":      {func(b []byte) { clear(b[at[0]:at[1]]) }, true},
+		"one bit":            {func(b []byte) { b[offsets[0]+20] ^= 1 }, false},
+		"half of the record": {func(b []byte) { clear(b[offsets[0]+7+(offsets[1]-offsets[0])/2 : offsets[1]]) }, false},
+		"checksum":           {func(b []byte) { b[offsets[0]+3] ^= 1 }, true},
+		"compression flag":   {func(b []byte) { b[offsets[0]] &= 7 }, true},
+		"entire record":      {func(b []byte) { clear(b[offsets[0]:offsets[1]]) }, true},
 	} {
 		ti.restoreDir(intact)
 		ti.corrupt(firstSegment, c.change)
@@ -193,7 +194,7 @@ func TestSeriesBackupRewrite(t *testing.T) {
 	require.Equal(t, want, ti.read("a", byName("x")))
 }
 
-// Quarantining an unshipped block causes warnings for its time range.
+// If a block is quarantined before it was uploaded, queries for its time range return a warning.
 func TestQuarantinedBlockCausesWarning(t *testing.T) {
 	ti := newTestIngester(t, nil)
 	ti.standalone = true

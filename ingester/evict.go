@@ -134,7 +134,7 @@ type evictionState struct {
 	// maxTime is the newest timestamp, in Unix ms, at which blocks may have samples that the head lacks.
 	maxTime atomic.Int64
 	// lastRefAtEviction is the value of lastRef when the last eviction finished. Series with higher references may have
-	// been evicted and recreated. It is 0, which covers all series, during an eviction and after startup.
+	// been evicted and recreated. During an eviction and after startup it is 0, so that this applies to every series.
 	lastRefAtEviction atomic.Uint64
 	// retained holds the series whose samples were evicted, but which stay in the head for their exemplars.
 	retained atomic.Pointer[map[storage.SeriesRef]struct{}]
@@ -142,10 +142,10 @@ type evictionState struct {
 	lastRef atomic.Uint64
 	// overLimitSince is when the head reached hardLimitFactor, in Unix ms, or 0 if it is below.
 	overLimitSince atomic.Int64
-	// droppingSince is when TSDB started removing evicted series from the head, in Unix ms, or 0 if it is not doing so.
+	// removingSince is when TSDB started removing evicted series from the head, in Unix ms, or 0 if it is not doing so.
 	// No series may be created in that phase: TSDB logs the deletions last, so a replay would apply one to a series
 	// that was recreated in the meantime.
-	droppingSince atomic.Int64
+	removingSince atomic.Int64
 }
 
 // init restores the state from db's eviction blocks. Such a block ends at a block boundary, which may be in the future,
@@ -165,21 +165,21 @@ func (e *evictionState) init(db *tsdb.DB, now time.Time) {
 	e.staleRemaining = 0
 }
 
-// beginWrite is called before an eviction block is written. newest is the tenant's referenceTime. It excludes
-// timestamps in the future, which would force every append to check the blocks until that time.
+// beginWrite is called before an eviction block is written. newest is the tenant's newest timestamp, capped at
+// now: a timestamp in the future would force every append to check the blocks until that time.
 func (e *evictionState) beginWrite(newest int64) {
-	e.droppingSince.Store(0)
+	e.removingSince.Store(0)
 	e.lastRefAtEviction.Store(0)
 	e.maxTime.Store(max(e.maxTime.Load(), newest))
 }
 
 // endWrite is called after an eviction block was written or turned out to be empty. Next, TSDB either writes another
 // block or removes the series.
-func (e *evictionState) endWrite(now time.Time) { e.droppingSince.Store(now.UnixMilli()) }
+func (e *evictionState) endWrite(now time.Time) { e.removingSince.Store(now.UnixMilli()) }
 
 // finish is called after TSDB has removed the evicted series.
 func (e *evictionState) finish(head *tsdb.Head) error {
-	defer e.droppingSince.Store(0)
+	defer e.removingSince.Store(0)
 	retained := map[storage.SeriesRef]struct{}{}
 	var metas []chunks.Meta
 	err := forEachSeries(context.Background(), head, &metas, func(ref storage.SeriesRef, _ labels.Labels) error {
@@ -196,7 +196,7 @@ func (e *evictionState) finish(head *tsdb.Head) error {
 	return nil
 }
 
-// trackNewSeries raises lastRef to ref.
+// trackNewSeries records the reference of a newly created series in eviction.lastRef.
 func (t *tenantDB) trackNewSeries(ref storage.SeriesRef) {
 	last := &t.eviction.lastRef
 	for old := last.Load(); uint64(ref) > old; old = last.Load() {

@@ -13,7 +13,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// newWithStaleSeries returns an ingester with 20 stale series and one named "active".
+// newWithStaleSeries returns an ingester with 20 stale series and one named "active". Its memory limit is 1000 bytes,
+// so memory is full once setHeap reports more than 800 in use.
 func newWithStaleSeries(t *testing.T, change func(*Config)) *testIngester {
 	ti := newTestIngester(t, func(c *Config) {
 		c.MemoryLimit = 1000
@@ -111,16 +112,16 @@ func TestEvictedSeriesWithExemplars(t *testing.T) {
 // After an eviction, a lagging series that stayed in the head is still in order and takes the fast path.
 func TestEvictionDoesNotAffectActiveSeries(t *testing.T) {
 	ti := newWithStaleSeries(t, func(c *Config) { c.OutOfOrderTimeWindow = 5 * time.Second })
-	lags := new(batch).floats(metric("lags"), sampleAt(2*time.Second, 1))
-	ti.append("a", lags)
+	lagging := new(batch).floats(metric("lags"), sampleAt(2*time.Second, 1))
+	ti.append("a", lagging)
 	ti.setHeap(790, 801)
 	ti.runEviction(t.Context())
 	ti.setHeap(0, 0)
 	require.EqualValues(t, 2, ti.headSeries())
 	tenant := ti.sortedTenants()[0]
-	require.False(t, tenant.maybeEvicted(storage.SeriesRef(lags.Entries[0].Ref.ID), at(3*time.Second)))
-	lags.Samples[0] = sampleAt(3*time.Second, 2)
-	require.Equal(t, 1, ti.append("a", lags).Samples, "16s behind the head, but in order")
+	require.False(t, tenant.maybeEvicted(storage.SeriesRef(lagging.Entries[0].Ref.ID), at(3*time.Second)))
+	lagging.Samples[0] = sampleAt(3*time.Second, 2)
+	require.Equal(t, 1, ti.append("a", lagging).Samples, "16s behind the head, but in order")
 	fresh := new(batch).floats(metric("fresh"), sampleAt(3*time.Second, 2))
 	require.Equal(t, 1, ti.append("a", fresh).Samples)
 	freshRef := storage.SeriesRef(fresh.Entries[0].Ref.ID)
@@ -128,8 +129,8 @@ func TestEvictionDoesNotAffectActiveSeries(t *testing.T) {
 	fresh.Samples[0] = sampleAt(4*time.Second, 2)
 	require.Equal(t, 1, ti.append("a", fresh).Samples, "checked against blocks, and in order")
 	ti.restart()
-	lags.Samples[0] = sampleAt(4*time.Second, 2)
-	require.Equal(t, 1, ti.append("a", lags).Samples)
+	lagging.Samples[0] = sampleAt(4*time.Second, 2)
+	require.Equal(t, 1, ti.append("a", lagging).Samples)
 }
 
 // Series that an eviction could not remove do not trigger another one.
@@ -139,7 +140,7 @@ func TestEvictionNotRepeatedForRetainedSeries(t *testing.T) {
 	for i := range 20 { // Out-of-order samples pin the series.
 		ti.append("a", new(batch).floats(metric(staleName(i)), sampleAt(-time.Minute, 1)))
 	}
-	x := metric("exemplary")
+	x := metric("with_exemplar")
 	b := new(batch).floats(x, sampleAt(2*time.Second, 1))
 	b.exemplars(x, traceExemplar("1", 2*time.Second))
 	ti.append("a", b)
@@ -189,9 +190,9 @@ func TestOOOAppendDuringEviction(t *testing.T) {
 	done := make(chan struct{})
 	go func() { defer close(done); ti.runEviction(t.Context()) }()
 	tenant := ti.sortedTenants()[0]
-	dropping := func() bool { return tenant.eviction.droppingSince.Load() != 0 }
-	require.Eventually(t, dropping, time.Minute, time.Millisecond)
-	tenant.readerGate.close() // Simulate the longest hold.
+	removing := func() bool { return tenant.eviction.removingSince.Load() != 0 }
+	require.Eventually(t, removing, time.Minute, time.Millisecond)
+	tenant.readerGate.close() // Simulate an eviction that blocks readers for a long time.
 	require.Equal(t, 1, ti.append("a", new(batch).floats(metric("active"), sampleAt(500*time.Millisecond, 1))).Samples)
 	require.NoError(t, q.Close())
 	<-done
@@ -259,7 +260,7 @@ func TestEvictionIsIndependentPerTenant(t *testing.T) {
 	require.EqualValues(t, 2, ti.headSeries())
 }
 
-// No series may be created while evicted ones are being removed, because a replay would apply the deletion to it.
+// No series may be created while evicted ones are being removed, because WAL replay could delete the new series.
 func TestNoSeriesCreatedDuringEviction(t *testing.T) {
 	ti := newWithStaleSeries(t, nil)
 	later := 2*time.Hour + time.Minute // The head's last block range has no stale series.
@@ -270,8 +271,8 @@ func TestNoSeriesCreatedDuringEviction(t *testing.T) {
 	done := make(chan struct{})
 	go func() { defer close(done); ti.runEviction(t.Context()) }()
 	tenant := ti.sortedTenants()[0]
-	dropping := func() bool { return tenant.eviction.droppingSince.Load() != 0 }
-	require.Eventually(t, dropping, time.Minute, time.Millisecond)
+	removing := func() bool { return tenant.eviction.removingSince.Load() != 0 }
+	require.Eventually(t, removing, time.Minute, time.Millisecond)
 	ti.setHeap(0, 0)
 	var b *batch
 	tries := 0

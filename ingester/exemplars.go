@@ -17,7 +17,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// exemplarsFile exists once the tenant has sent an exemplar.
+// exemplarsFile is an empty file that records that the tenant has sent an exemplar.
 const exemplarsFile = "has-exemplars"
 
 // minExemplarCapacity is the buffer size until a tenant sends an exemplar. Most never do, and TSDB allocates the whole
@@ -53,19 +53,19 @@ func (t *tenantDB) growExemplarStorage() error {
 	return nil
 }
 
-// sentExemplar maps an exemplar's position in its entry to an index in batchAppender.exemplars. Duplicates share an
-// index.
-type sentExemplar struct{ pos, stored int }
+// sentExemplar maps an exemplar's position in its batch entry (counting floats, then histograms, then exemplars) to its
+// index in batchAppender.exemplars. Duplicates share an index.
+type sentExemplar struct{ pos, index int }
 
 // appendExemplars stores the valid exemplars of e. Invalid ones are counted as dropped and never affect the samples.
 func (a *batchAppender) appendExemplars(e *series.Entry) {
-	sent := a.b.ExemplarsOf(e)
+	sent := a.batch.ExemplarsOf(e)
 	if len(sent) == 0 {
 		return
 	}
 	first := e.Samples.Len() + e.Histograms.Len()
 	switch {
-	case a.t.ing.cfg.MaxExemplars == 0:
+	case a.tenant.ing.cfg.MaxExemplars == 0:
 		for k := range sent {
 			a.dropExemplar(first+k, series.ReasonExemplarsDisabled, "exemplar storage is disabled")
 		}
@@ -81,8 +81,8 @@ func (a *batchAppender) appendExemplars(e *series.Entry) {
 		return
 	}
 	errs := a.storeExemplars()
-	for _, x := range a.sent {
-		if err := errs[x.stored]; err != nil {
+	for _, x := range a.sentExemplars {
+		if err := errs[x.index]; err != nil {
 			a.dropExemplar(x.pos, exemplarReason(err), err.Error())
 			continue
 		}
@@ -91,12 +91,12 @@ func (a *batchAppender) appendExemplars(e *series.Entry) {
 }
 
 // collectExemplars validates, sorts and deduplicates sent into a.exemplars. first is the position of sent[0] in its
-// entry.
+// batch entry.
 func (a *batchAppender) collectExemplars(sent []series.Exemplar, first int) {
-	latest := a.t.ing.now().Add(a.t.ing.cfg.CreationGracePeriod).UnixMilli()
+	latest := a.tenant.ing.now().Add(a.tenant.ing.cfg.CreationGracePeriod).UnixMilli()
 	slices.SortStableFunc(sent, func(a, b series.Exemplar) int { return cmp.Compare(a.T, b.T) })
-	a.exemplars, a.sent = a.exemplars[:0], a.sent[:0]
-	builder, done := a.t.exemplarSymbols.builder()
+	a.exemplars, a.sentExemplars = a.exemplars[:0], a.sentExemplars[:0]
+	builder, done := a.tenant.exemplarSymbols.builder()
 	defer done()
 	for k, x := range sent {
 		switch {
@@ -111,17 +111,17 @@ func (a *batchAppender) collectExemplars(sent []series.Exemplar, first int) {
 		if n := len(a.exemplars); n == 0 || !a.exemplars[n-1].Equals(next) {
 			a.exemplars = append(a.exemplars, next)
 		}
-		a.sent = append(a.sent, sentExemplar{pos: first + k, stored: len(a.exemplars) - 1})
+		a.sentExemplars = append(a.sentExemplars, sentExemplar{pos: first + k, index: len(a.exemplars) - 1})
 	}
 }
 
 // storeExemplars appends a.exemplars and returns the errors of those that failed, by index.
 func (a *batchAppender) storeExemplars() map[int]error {
-	err := a.t.growExemplarStorage()
+	err := a.tenant.growExemplarStorage()
 	if err == nil {
-		a.t.symbolRebuildMu.RLock()
+		a.tenant.symbolRebuildMu.RLock()
 		_, err = a.app.(storage.ExemplarAppenderV2).AppendExemplars(a.ref, a.lset, a.exemplars)
-		a.t.symbolRebuildMu.RUnlock()
+		a.tenant.symbolRebuildMu.RUnlock()
 	}
 	if err == nil {
 		return nil
@@ -167,19 +167,18 @@ func exemplarReason(err error) series.Reason {
 // alive. Using the series' table would make that grow without bound, while a table per exemplar would be wasteful, so
 // exemplars share a table that is replaced when full.
 type exemplarSymbols struct {
-	mu    sync.Mutex
-	table *labels.SymbolTable
-	b     labels.ScratchBuilder
+	mu      sync.Mutex
+	table   *labels.SymbolTable
+	scratch labels.ScratchBuilder
 }
 
 // maxExemplarSymbols is the size at which the table is replaced.
 const maxExemplarSymbols = 8 << 10
 
-// reset releases the table.
 func (s *exemplarSymbols) reset() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.table, s.b = nil, labels.ScratchBuilder{}
+	s.table, s.scratch = nil, labels.ScratchBuilder{}
 }
 
 // builder returns a builder for the caller's exclusive use until it calls done.
@@ -187,7 +186,7 @@ func (s *exemplarSymbols) builder() (b *labels.ScratchBuilder, done func()) {
 	s.mu.Lock()
 	if s.table == nil || s.table.Len() >= maxExemplarSymbols {
 		s.table = labels.NewSymbolTable()
-		s.b.SetSymbolTable(s.table)
+		s.scratch.SetSymbolTable(s.table)
 	}
-	return &s.b, s.mu.Unlock
+	return &s.scratch, s.mu.Unlock
 }

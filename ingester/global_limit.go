@@ -12,9 +12,9 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// In a cluster, the series limit applies to a tenant's series on all ingesters. Each ingester counts the series in the
-// slots that it owns and extrapolates to the rest. Series in slots that moved away stay in the head until it is
-// compacted, but only the new owner counts them.
+// In a cluster, the series limit applies to a tenant's series on all ingesters. Series are hashed into shards called
+// slots. Each ingester counts the series in the slots that it owns and extrapolates to the rest. When a slot moves to
+// another ingester, its series stay in the old owner's head until it is compacted, but only the new owner counts them.
 
 // slotCounts holds the number of series in a tenant's head, by slot.
 type slotCounts [slots.Count]atomic.Int32
@@ -23,16 +23,16 @@ func (c *slotCounts) get(slot slots.Slot) int { return int(c[slot].Load()) }
 
 // resetSlotCounts must be called before the head is opened.
 func (t *tenantDB) resetSlotCounts() {
-	t.bySlot = nil
+	t.seriesBySlot = nil
 	if t.ing.opts.OwnedSlots != nil && t.ing.held.keys != nil && t.ing.cfg.MaxSeries > 0 {
-		t.bySlot = new(slotCounts)
+		t.seriesBySlot = new(slotCounts)
 	}
 }
 
 // addSlotCount adds delta to the series count of the slot that ls belongs to.
 func (t *tenantDB) addSlotCount(ls labels.Labels, delta int32) {
-	if t.bySlot != nil {
-		t.bySlot[t.slotOf(ls)].Add(delta)
+	if t.seriesBySlot != nil {
+		t.seriesBySlot[t.slotOf(ls)].Add(delta)
 	}
 }
 
@@ -78,7 +78,7 @@ func (t *tenantDB) estimateGlobal(inHead uint64, limit float64) *seriesEstimate 
 	if float64(inHead)*slots.Count < limit*float64(owned.Len()) {
 		return nil // Fast path: this runs for every new series.
 	}
-	return new(estimateSeries(t.bySlot.get, owned))
+	return new(estimateSeries(t.seriesBySlot.get, owned))
 }
 
 // checkGlobalLimit returns an error if the tenant has reached its cluster-wide limit, given the total and active series
@@ -98,7 +98,7 @@ func (t *tenantDB) checkGlobalLimit(inHead, active uint64) *seriesLimitError {
 	return nil
 }
 
-// handoverLimitFactor is the multiple of the limit that applies to recently gained slots.
+// handoverLimitFactor multiplies the series limit for slots that recently moved to this ingester.
 const handoverLimitFactor = 2
 
 // limitApplies reports whether limitErr applies to a series that is new to this ingester.
@@ -123,7 +123,7 @@ func (t *tenantDB) limitApplies(ls labels.Labels, limitErr *seriesLimitError) bo
 type ownershipTracker struct {
 	mu          sync.Mutex // Guards the fields below.
 	owned       slots.Set
-	initialized bool       // Ownership has been observed. Until then, owned is the set held at startup.
+	initialized bool       // This ingester has owned a slot since startup. Until then, owned is as set by init.
 	gains       []slotGain // Oldest first.
 }
 
@@ -136,7 +136,7 @@ type slotGain struct {
 // gainMergeWindow bounds the number of gains: those closer together than this are merged.
 const gainMergeWindow = time.Minute
 
-// init sets the slots held at startup. Their series are already in the head, so they do not count as gained.
+// init sets the slots that had local data at startup. Their series are not new here, so they do not count as gained.
 func (o *ownershipTracker) init(held slots.Set) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -144,7 +144,7 @@ func (o *ownershipTracker) init(held slots.Set) {
 }
 
 // update records the currently owned slots, and returns those that were gained less than grace ago. A slot only counts
-// as gained if it was in peerSlots. Otherwise, as in a new cluster, it has no existing series to allow for.
+// as gained if another ingester has data for it. Otherwise, as in a new cluster, all of its series really are new.
 func (o *ownershipTracker) update(
 	owned slots.Set, peerSlots func() slots.Set, now time.Time, grace time.Duration,
 ) (recent slots.Set) {
@@ -172,8 +172,8 @@ func (o *ownershipTracker) update(
 	return recent.Intersection(owned)
 }
 
-// OwnershipChanged must be called when the result of Options.OwnedSlots changes, before peers can receive samples for
-// slots that are new to the whole cluster.
+// OwnershipChanged must be called promptly when the result of Options.OwnedSlots changes. If peers receive a slot's
+// first samples before the call, the slot looks as if it had moved here, and its series limit is temporarily doubled.
 func (i *Ingester) OwnershipChanged() {
 	if i.opts.OwnedSlots != nil && i.ready.Load() {
 		i.ownership.update(i.opts.OwnedSlots(), i.opts.PeerSlots, i.now(), i.cfg.SeriesLimitGracePeriod)

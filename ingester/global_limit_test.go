@@ -57,11 +57,11 @@ func TestEstimateSeries(t *testing.T) {
 
 // The lower bound never exceeds the true count, and is close to it on average if the series span many slots.
 func TestEstimateSeriesBounds(t *testing.T) {
-	spread := func(rng *rand.Rand, n, size int) (at [slots.Count]int) { // n nodes with size series each.
+	spread := func(rng *rand.Rand, n, size int) (perSlot [slots.Count]int) { // n nodes with size series each.
 		for range n {
-			at[rng.IntN(slots.Count)] += size
+			perSlot[rng.IntN(slots.Count)] += size
 		}
-		return at
+		return perSlot
 	}
 	for name, c := range map[string]struct {
 		nodes, size  int
@@ -81,10 +81,10 @@ func TestEstimateSeriesBounds(t *testing.T) {
 				}
 				owned := slots.Assign(members, rf).Slots()
 				for seed := range uint64(20) {
-					at := spread(rand.New(rand.NewPCG(seed, 0)), c.nodes, c.size)
+					perSlot := spread(rand.New(rand.NewPCG(seed, 0)), c.nodes, c.size)
 					truth, mean := float64(c.nodes*c.size), 0.0
 					for i := range members {
-						e := estimateSeries(func(s slots.Slot) int { return at[s] }, owned[i])
+						e := estimateSeries(func(s slots.Slot) int { return perSlot[s] }, owned[i])
 						require.LessOrEqual(t, e.lowerBound, truth, "%s, %d ingesters, rf %d", name, n, rf)
 						mean += e.lowerBound / float64(n)
 						if owned[i] == slots.All() {
@@ -247,25 +247,25 @@ func TestGlobalLimitAcrossResizes(t *testing.T) {
 			f := newTestCluster(t, rf, limit, 3)
 			require.Zero(t, numRejected(f.write(0, pods(0, active)...)))
 			f.resize(6)
-			inactive := 0
-			for second := 1; second <= 5; second++ { // All within one head block.
-				inactive += churn
-				rejected, msg := f.write(second, pods(inactive, inactive+active)...)
-				require.Zero(t, rejected, "second %d, %d series: %s", second, inactive+active, msg)
+			replaced := 0
+			for second := 1; second <= 5; second++ { // Too soon for the replaced series to count as idle.
+				replaced += churn
+				rejected, msg := f.write(second, pods(replaced, replaced+active)...)
+				require.Zero(t, rejected, "second %d, %d series: %s", second, replaced+active, msg)
 			}
 			f.expireGracePeriod()
-			all := inactive + active // 29,900
+			all := replaced + active // 29,900
 			rejected, msg := f.write(31, pods(all, all+more)...)
 			accepted := more - rejected
 			t.Logf("accepted %d series, %.1f%% above the limit", all+accepted, 100*float64(all+accepted-limit)/limit)
 			require.GreaterOrEqual(t, all+accepted, limit)
-			// Allow 6% for the confidence margin, plus the series that had stopped before their slots moved, which no
-			// ingester counts.
+			// Allow 10%: 6% for the confidence margin, and the rest for series that had stopped before their slots
+			// moved, which no ingester counts.
 			require.Less(t, all+accepted, limit*110/100)
-			require.Contains(t, msg, "limit of 30000 active series reached (about 3")
+			require.Contains(t, msg, "series limit of 30000 exceeded (cluster-wide, about 3")
 			require.Contains(t, msg, `m{pod="pod-`)
 
-			known := pods(inactive, inactive+active)
+			known := pods(replaced, replaced+active)
 			require.Zero(t, numRejected(f.write(32, known...)))
 			f.resize(5) // The removed ingester's series are new to the others.
 			require.Zero(t, numRejected(f.write(33, known...)))
@@ -298,17 +298,17 @@ func TestGlobalLimitInNewCluster(t *testing.T) {
 }
 
 func TestOwnershipTracker(t *testing.T) {
-	var h ownershipTracker
-	h.init(slots.Of(1, 2))
+	var tracker ownershipTracker
+	tracker.init(slots.Of(1, 2))
 	peerSlots := slots.All()
 	update := func(at time.Duration, owned ...slots.Slot) slots.Set {
-		return h.update(slots.Of(owned...), func() slots.Set { return peerSlots }, base.Add(at), time.Hour)
+		return tracker.update(slots.Of(owned...), func() slots.Set { return peerSlots }, base.Add(at), time.Hour)
 	}
 	require.Equal(t, slots.Set{}, update(0), "cluster not joined yet")
 	require.Equal(t, slots.Set{}, update(0, 1, 2), "slots held at startup")
 	require.Equal(t, slots.Of(3), update(time.Minute, 2, 3))
 	require.Equal(t, slots.Of(1, 3), update(10*time.Minute, 1, 2, 3), "slot regained")
-	require.Equal(t, slots.Of(1), update(11*time.Minute, 1, 2), "slot lost")
+	require.Equal(t, slots.Of(1), update(11*time.Minute, 1, 2), "slot 3 moved away")
 	require.Equal(t, slots.Of(1), update(62*time.Minute, 1, 2), "grace period of slot 3 expired")
 	require.Equal(t, slots.Set{}, update(71*time.Minute, 1, 2))
 	peerSlots = slots.Of(5)
@@ -318,7 +318,7 @@ func TestOwnershipTracker(t *testing.T) {
 	for i := range 200 {
 		update(72*time.Minute+time.Duration(i)*time.Second, slots.Slot(i))
 	}
-	require.LessOrEqual(t, len(h.gains), 4)
+	require.LessOrEqual(t, len(tracker.gains), 4)
 }
 
 func numRejected(rejected int, _ string) int { return rejected }
@@ -328,7 +328,7 @@ func TestSlotCounts(t *testing.T) {
 	f := newTestCluster(t, 1, 1_000_000, 1)
 	counted := func(ti *testIngester) (n int) {
 		for slot := range slots.Slot(slots.Count) {
-			n += ti.sortedTenants()[0].bySlot.get(slot)
+			n += ti.sortedTenants()[0].seriesBySlot.get(slot)
 		}
 		return n
 	}

@@ -15,9 +15,10 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// heldSlots tracks the slots for which this ingester has samples that may not be visible in the bucket yet.
+// heldSlots tracks the slots (shards of series) for which this ingester has samples that queriers may not be able to
+// read from the bucket yet. It can include slots that the ingester no longer owns.
 //
-// The set must err on the large side. An extra slot costs an unnecessary request, and can fail a query if this ingester
+// When in doubt, a slot is included. An extra slot costs an unnecessary request, and can fail a query if this ingester
 // and another are both down. A missing slot makes results silently incomplete.
 type heldSlots struct {
 	keys    *slots.Keys // Nil without a cluster.
@@ -129,7 +130,7 @@ func (t *tenantDB) collectHeldSlots(next *atomicSlotSet) error {
 		return series.Errorf(series.Unavailable, "tenant %s is not open", t.name)
 	}
 	defer t.release()
-	t.waitForAppends() // In-flight appends may not have seen next.
+	t.waitForAppends() // In-flight appends may have added their slots only to the old set.
 	// Scan the head first. Samples are in a block before they leave the head, so none are missed.
 	if err := t.addSlots(t.db.Head(), add); err != nil {
 		return fmt.Errorf("read head of tenant %s: %w", t.name, err)
@@ -137,8 +138,8 @@ func (t *tenantDB) collectHeldSlots(next *atomicSlotSet) error {
 	return t.addBlockSlots(t.db.Blocks(), add)
 }
 
-// recordOpenResult updates heldSlots.unknown after an attempt to open the tenant. Once it has been opened, its slots
-// stay known. The caller must hold mu.
+// recordOpenResult updates heldSlots.unknown after an attempt to open the tenant. After the first successful attempt,
+// the tenant's slots are known, even if reopening it fails later. The caller must hold mu.
 func (t *tenantDB) recordOpenResult(opened bool) {
 	h := &t.ing.held
 	switch {
@@ -158,7 +159,7 @@ func (t *tenantDB) addBlockSlots(blocks []*tsdb.Block, add func(slots.Slot)) err
 		return nil
 	}
 	for _, b := range blocks {
-		if t.visible(b.Meta().ULID) {
+		if t.visibleInBucket(b.Meta().ULID) {
 			continue
 		}
 		if err := t.addSlots(b, add); err != nil {
@@ -181,8 +182,8 @@ func (t *tenantDB) slotOf(ls labels.Labels) slots.Slot {
 	return t.ing.held.keys.SlotForLabels(t.name, ls)
 }
 
-// visible reports whether a block was uploaded long enough ago for every querier to have discovered it.
-func (t *tenantDB) visible(id ulid.ULID) bool {
-	uploaded, ok := t.shipped.uploadTime(id)
+// visibleInBucket reports whether a block was uploaded long enough ago for every querier to have discovered it.
+func (t *tenantDB) visibleInBucket(id ulid.ULID) bool {
+	uploaded, ok := t.uploads.uploadTime(id)
 	return ok && uploaded <= t.ing.now().Add(-t.ing.cfg.VisibleAfter).UnixMilli()
 }

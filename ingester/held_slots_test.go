@@ -17,8 +17,9 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// A slot that moved away is held only until its local samples are visible in the bucket. Otherwise, long after a
-// scale-up, queries would fail whenever two ingesters that once shared a slot were both down.
+// After a slot (a shard of series) moves to another ingester, it stays in HeldSlots only until queriers can read its
+// samples from the bucket. Otherwise, long after a scale-up, queries would fail whenever two ingesters that once shared
+// a slot were both down.
 func TestMovedSlotsAreReleased(t *testing.T) {
 	ti := newTestIngester(t, func(c *Config) { c.IdleTimeout = 0 })
 	require.NoError(t, ti.Close())
@@ -30,7 +31,7 @@ func TestMovedSlotsAreReleased(t *testing.T) {
 	ti.startWith(Options{Bucket: bkt, SlotKeys: &keys, OwnedSlots: func() slots.Set { return *owned.Load() }})
 	moved, stays := metric("x", "node", "n1"), metric("x", "node", "n2")
 	both, one := slots.Of(keys.Slot("t", moved), keys.Slot("t", stays)), slots.Of(keys.Slot("t", stays))
-	later := func(d time.Duration) slots.Set {
+	heldAfter := func(d time.Duration) slots.Set {
 		ti.clock.advance(d)
 		ti.runMaintenance(t.Context())
 		return ti.HeldSlots()
@@ -38,13 +39,13 @@ func TestMovedSlotsAreReleased(t *testing.T) {
 
 	ti.append("t", new(batch).floats(moved, sampleAt(0, 1)).floats(stays, sampleAt(0, 1)))
 	own(one)
-	require.Equal(t, both, later(heldSlotsRefreshInterval), "samples are in the head")
+	require.Equal(t, both, heldAfter(heldSlotsRefreshInterval), "samples are in the head")
 	require.Error(t, ti.Flush(t.Context()))
 	ti.append("t", new(batch).floats(stays, sampleAt(time.Hour, 1)))
-	require.Equal(t, both, later(heldSlotsRefreshInterval), "block is not uploaded")
+	require.Equal(t, both, heldAfter(heldSlotsRefreshInterval), "block is not uploaded")
 	bkt.down = false
-	require.Equal(t, both, later(heldSlotsRefreshInterval), "upload is not visible yet")
-	require.Equal(t, one, later(heldSlotsRefreshInterval))
+	require.Equal(t, both, heldAfter(heldSlotsRefreshInterval), "upload is not visible yet")
+	require.Equal(t, one, heldAfter(heldSlotsRefreshInterval))
 	require.Equal(t, []string{"0:1"}, ti.read("t", byName("x"))[`{__name__="x", node="n1"}`], "block is still on disk")
 
 	ti.append("t", new(batch).floats(moved, sampleAt(time.Hour, 1)))

@@ -194,8 +194,9 @@ func sampleAt(offset time.Duration, v float64) series.Sample {
 	return series.Sample{T: at(offset), V: v}
 }
 
-func (ti *testIngester) setHeap(active, used int64) {
-	ti.heap.Store(&heapStats{live: active, used: used})
+// setHeap sets the fake heap's size in bytes. Memory is full if used exceeds 80% of Config.MemoryLimit.
+func (ti *testIngester) setHeap(live, used int64) {
+	ti.heap.Store(&heapStats{live: live, used: used})
 	ti.checkMemory()
 }
 
@@ -288,11 +289,11 @@ func (ti *testIngester) startInCluster(onSlotAdded func()) {
 	ti.startWith(Options{Bucket: ti.bkt, SlotKeys: &keys, OnSlotAdded: onSlotAdded})
 }
 
-// minUnshippedTime returns the minimum of tenantDB.minUnshippedTime over all tenants.
-func (ti *testIngester) minUnshippedTime() int64 {
+// minLocalOnlyTime returns the minimum of tenantDB.minLocalOnlyTime over all tenants.
+func (ti *testIngester) minLocalOnlyTime() int64 {
 	oldest := int64(math.MaxInt64)
 	for _, t := range ti.sortedTenants() {
-		oldest = min(oldest, t.minUnshippedTime())
+		oldest = min(oldest, t.minLocalOnlyTime())
 	}
 	return oldest
 }

@@ -1,4 +1,4 @@
-// Package ingester stores recent samples in one Prometheus TSDB per tenant, serves queries from them, and ships the
+// Package ingester stores recent samples in one Prometheus TSDB per tenant, serves queries from them, and uploads the
 // resulting TSDB blocks to the bucket as Parquet blocks. It contains no networking: package remote provides the gRPC
 // API, and the cluster is reached only through the callbacks in Options.
 //
@@ -7,9 +7,10 @@
 //   - A sample is in the WAL (or the WBL, the log of out-of-order samples) before it is acknowledged.
 //   - A series has one value per timestamp. Resending it succeeds; sending a different value is a conflict.
 //   - An intact local block is deleted only after its upload has been verified and is visible to all queriers.
-//   - Data loss is reported before the evidence is repaired or quarantined.
+//   - Data loss is reported before the corrupt files are repaired or quarantined, so that a crash cannot hide it.
 //   - Reading a tenant whose data is unavailable returns an error, never an empty result.
-//   - Series are created only in announced slots, and the watermark is lowered before older samples are acknowledged.
+//   - A series is created only once queriers know that this ingester may have data for its slot (shard).
+//   - All samples older than the published watermark are in the bucket. It is lowered before an older one is stored.
 package ingester
 
 import (
@@ -57,10 +58,9 @@ type Options struct {
 	SlotKeys *slots.Keys
 	// OnSlotAdded is called when HeldSlots grows. It must not block.
 	OnSlotAdded func()
-	// OnDataLoss is called when acknowledged samples that may not be in the bucket are found to be lost, before the
-	// evidence is repaired. If it fails, the disk is left untouched, the tenant stays unavailable, and both steps are
-	// retried. If it is nil, there are no other replicas: the loss is recorded locally and surfaces through
-	// DataLossWarnings.
+	// OnDataLoss is called when acknowledged samples that may not be in the bucket are found to be lost, before any
+	// files are repaired. If it fails, the disk is left untouched, the tenant stays unavailable, and both steps are
+	// retried. If it is nil, as without a cluster, the loss is recorded locally and reported by DataLossWarnings.
 	OnDataLoss func() error
 	// LowerWatermark is called before a sample older than Ingester.Watermark is stored, with that sample's timestamp in
 	// Unix ms. It returns nil once no querier relies on the higher watermark. Until the first call to SetWatermark
@@ -98,9 +98,9 @@ type Ingester struct {
 	stopping      atomic.Bool
 	leaving       atomic.Bool  // Set by StopWrites.
 	appendMu      sync.RWMutex // Read-locked by each Append, so that StopWrites can wait for them.
-	uploads       atomic.Int64 // Blocks uploaded by this process.
+	numUploads    atomic.Int64 // Blocks uploaded by this process.
 	tenantsFound  atomic.Int64 // Tenant directories found at startup.
-	tenantsOpened atomic.Int64 // How many of those have been processed.
+	tenantsOpened atomic.Int64 // How many of those Start has tried to open.
 
 	diskErr      atomic.Pointer[error] // Why the disk is not writable, or nil. Set by checkDisk.
 	freeBytes    atomic.Int64          // Set by checkDisk.
@@ -112,7 +112,7 @@ type Ingester struct {
 
 	mu      sync.RWMutex // Guards tenants and stripes.
 	tenants map[string]*tenantDB
-	stripes int // Total over all open heads.
+	stripes int // Series map stripes used by all open heads. See stripesFor.
 
 	ctx    context.Context // Canceled by Close, or if Start is canceled.
 	cancel context.CancelFunc
@@ -246,7 +246,7 @@ func (i *Ingester) openAll() error {
 		switch {
 		case e.Name() == lockFile:
 		case !e.IsDir() || tenant.Validate(e.Name()) != nil:
-			i.log.Warn("ignoring entry that is not a tenant directory", "path", e.Name())
+			i.log.Warn("ignoring unexpected file or directory in storage directory", "path", e.Name())
 		default:
 			names = append(names, e.Name())
 		}
@@ -314,16 +314,15 @@ func (i *Ingester) startupProgress() string {
 	return strings.Join(steps, "; ")
 }
 
-// acquire returns the tenant with a reference held on its open TSDB. The caller must release it. If create is false,
-// acquire returns nil for a tenant without local samples.
+// acquire returns the tenant, and takes a reference that keeps its TSDB open until the caller calls release. If create
+// is false, acquire returns nil for a tenant without local samples.
 func (i *Ingester) acquire(name string, create bool) (*tenantDB, error) {
 	t, err := i.tenant(name, create)
 	if t == nil || err != nil {
 		return nil, err
 	}
 	if create {
-		// Check before taking a reference, so that rejected writes do not delay reopen, which waits for references to
-		// drain.
+		// Fail before taking a reference, because reopen waits until there are none.
 		if err := t.writeErr(); err != nil {
 			return nil, err
 		}
@@ -404,7 +403,7 @@ func (i *Ingester) runMaintenance(ctx context.Context) {
 			return
 		}
 		if err := i.maintainTenant(ctx, t); err != nil && ctx.Err() == nil {
-			t.log.Error("tenant maintenance failed", "err", err)
+			t.log.Error("tenant maintenance failed, will retry", "err", err)
 		}
 	}
 	if err := i.refreshHeldSlots(); err != nil && ctx.Err() == nil {
@@ -438,7 +437,7 @@ func (i *Ingester) maintainTenant(ctx context.Context, t *tenantDB) error {
 		}
 		t.verifySuspectBlocks()
 		t.maybeRewriteSeriesBackup()
-		return t.ship(ctx, false)
+		return t.uploadPending(ctx, false)
 	}()
 	if err != nil || !idle {
 		return err
@@ -448,7 +447,7 @@ func (i *Ingester) maintainTenant(ctx context.Context, t *tenantDB) error {
 
 // Flush compacts every tenant's head and uploads all pending blocks. If it returns nil, every sample acknowledged
 // before the call is in the bucket, except for quarantined data. Otherwise the error names the tenants that may still
-// have unshipped samples.
+// have samples that were not uploaded.
 func (i *Ingester) Flush(ctx context.Context) error {
 	if err := i.Ready(); err != nil {
 		return err
@@ -460,8 +459,8 @@ func (i *Ingester) Flush(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// flush implements Flush for one tenant. A closed tenant has nothing to ship. A failed or reopening tenant may have, so
-// it yields an error.
+// flush implements Flush for one tenant. A closed tenant has nothing to upload. A tenant that failed to open or is
+// being reopened might, so it returns an error.
 func (t *tenantDB) flush(ctx context.Context) error {
 	ok, err := t.retain(false)
 	if !ok {
@@ -471,11 +470,11 @@ func (t *tenantDB) flush(ctx context.Context) error {
 	if err := t.compactHead(ctx); err != nil {
 		return err
 	}
-	return t.ship(ctx, true)
+	return t.uploadPending(ctx, true)
 }
 
-// Uploads returns the number of TSDB blocks that this process has shipped, not counting snapshots.
-func (i *Ingester) Uploads() int64 { return i.uploads.Load() }
+// Uploads returns the number of TSDB blocks that this process has uploaded, not counting head snapshots.
+func (i *Ingester) Uploads() int64 { return i.numUploads.Load() }
 
 // Quarantined returns the tenants' quarantine directories, including those created by earlier processes. Their contents
 // are never uploaded.
@@ -487,8 +486,8 @@ func (i *Ingester) Quarantined() ([]string, error) {
 	return dirs, err
 }
 
-// Close stops accepting writes, waits for in-flight writes and open queries, and closes every tenant. Unshipped data
-// stays on disk and is uploaded after the next start.
+// Close stops accepting writes, waits for in-flight writes and open queries, and closes every tenant. Data that has not
+// been uploaded stays on disk, and is uploaded after the next start.
 func (i *Ingester) Close() error {
 	i.stopping.Store(true)
 	i.cancel()
@@ -496,7 +495,7 @@ func (i *Ingester) Close() error {
 	i.forEachOpen((*tenantDB).checkHeadDirs)
 	for _, t := range i.sortedTenants() {
 		if err := t.salvage(context.Background()); err != nil {
-			t.log.Error("failed to salvage head after its WAL was deleted", "err", err)
+			t.log.Error("WAL was deleted and saving the head failed, recent samples may be lost", "err", err)
 		}
 	}
 	return i.closeAll()

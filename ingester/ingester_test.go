@@ -23,6 +23,7 @@ import (
 func TestMain(m *testing.M) {
 	leaks.Main(m)
 }
+
 func TestDirectoryLock(t *testing.T) {
 	ti := newTestIngester(t, nil)
 	second, err := New(ti.cfg, Options{Bucket: ti.bkt, Logger: slog.New(slog.DiscardHandler)})

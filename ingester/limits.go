@@ -10,7 +10,7 @@ import (
 // Thresholds on the number of series in the head, including inactive ones, as multiples of the series limit.
 const (
 	evictionThreshold = 1.5 // The next eviction run removes inactive series.
-	hardLimitFactor   = 2.0 // New series are rejected until it has.
+	hardLimitFactor   = 2.0 // New series are rejected until inactive ones have been evicted.
 )
 
 // headExceeds reports whether the tenant's active and inactive series together reach factor times its limit.
@@ -19,7 +19,7 @@ func (t *tenantDB) headExceeds(factor float64) bool {
 	switch {
 	case head == nil || limit == 0:
 		return false
-	case t.bySlot != nil:
+	case t.seriesBySlot != nil:
 		est := t.estimateGlobal(head.NumSeries(), limit)
 		return est != nil && est.lowerBound >= limit
 	}
@@ -27,14 +27,14 @@ func (t *tenantDB) headExceeds(factor float64) bool {
 }
 
 // seriesLifecycle implements tsdb.SeriesLifecycleCallback. It rejects new series if the tenant is at its limit, memory
-// is full, or their slot has not been announced. It rejects nothing during WAL replay.
-type seriesLifecycle struct{ t *tenantDB }
+// is full, or claimSlot fails. It rejects nothing during WAL replay.
+type seriesLifecycle struct{ tenant *tenantDB }
 
 // memoryFullError rejects a new series because of memory pressure.
 type memoryFullError struct {
 	limit         int64
 	permanent     bool // The condition has outlasted memoryFullTimeout, so the client should not retry.
-	dropping      bool // Evicted series are being removed from the head.
+	evicting      bool // Evicted series are being removed from the head.
 	overHardLimit bool // The head has reached hardLimitFactor.
 }
 
@@ -43,7 +43,7 @@ func (e *memoryFullError) Error() string {
 	case e.overHardLimit:
 		return "tenant has twice as many series in memory as its limit, most of them inactive; " +
 			"new series are rejected until those are evicted"
-	case e.dropping:
+	case e.evicting:
 		return "inactive series are being evicted to free memory; new series are rejected until that completes"
 	}
 	return fmt.Sprintf("memory is full (limit %d bytes); new series are rejected until memory is freed", e.limit)
@@ -56,24 +56,24 @@ type seriesLimitError struct {
 
 func (e *seriesLimitError) Error() string {
 	if e.estimate == nil {
-		return fmt.Sprintf("per-tenant limit of %d active series reached", e.limit)
+		return fmt.Sprintf("per-tenant series limit of %d exceeded", e.limit)
 	}
-	return fmt.Sprintf("per-tenant limit of %d active series reached (about %d in the cluster, "+
-		"estimated from this ingester's slots)", e.limit, int(e.estimate.expected))
+	return fmt.Sprintf("per-tenant series limit of %d exceeded (cluster-wide, about %d active series)",
+		e.limit, int(e.estimate.expected))
 }
 
 func (s seriesLifecycle) PreCreation(ls labels.Labels) error {
-	if err := s.checkLimit(); err != nil && s.t.limitApplies(ls, err) {
+	if err := s.checkLimit(); err != nil && s.tenant.limitApplies(ls, err) {
 		return err
 	}
 	if err := s.checkMemory(); err != nil {
 		return err
 	}
-	return s.t.claimSlot(ls)
+	return s.tenant.claimSlot(ls)
 }
 
-// check returns an error if the series limit or memory pressure currently prevents the creation of series.
-func (s seriesLifecycle) check() error {
+// checkCapacity returns an error if the series limit or memory pressure currently prevents the creation of series.
+func (s seriesLifecycle) checkCapacity() error {
 	if err := s.checkLimit(); err != nil {
 		return err
 	}
@@ -82,14 +82,14 @@ func (s seriesLifecycle) check() error {
 
 // checkLimit returns an error if the tenant has reached its limit of active series.
 func (s seriesLifecycle) checkLimit() *seriesLimitError {
-	head, limit := s.t.head.Load(), s.t.ing.cfg.MaxSeries
+	head, limit := s.tenant.head.Load(), s.tenant.ing.cfg.MaxSeries
 	if head == nil || limit == 0 {
 		return nil
 	}
-	total, active := s.t.countSeries(head)
+	total, active := s.tenant.countSeries(head)
 	switch {
-	case s.t.bySlot != nil:
-		return s.t.checkGlobalLimit(total, active)
+	case s.tenant.seriesBySlot != nil:
+		return s.tenant.checkGlobalLimit(total, active)
 	case active >= uint64(limit):
 		return &seriesLimitError{limit: limit}
 	}
@@ -98,15 +98,15 @@ func (s seriesLifecycle) checkLimit() *seriesLimitError {
 
 // checkMemory returns an error if the process is short of memory, or the tenant's head is too large.
 func (s seriesLifecycle) checkMemory() error {
-	i, cfg, e := s.t.ing, &s.t.ing.cfg, &s.t.eviction
+	i, cfg, e := s.tenant.ing, &s.tenant.ing.cfg, &s.tenant.eviction
 	switch {
-	case s.t.head.Load() == nil:
+	case s.tenant.head.Load() == nil:
 	case i.memFull.Load():
 		return &memoryFullError{limit: cfg.MemoryLimit, permanent: i.memoryTimeoutExpired(i.memFullSince.Load())}
-	case e.droppingSince.Load() != 0:
-		permanent := i.memoryTimeoutExpired(e.droppingSince.Load())
-		return &memoryFullError{limit: cfg.MemoryLimit, permanent: permanent, dropping: true}
-	case s.t.headExceeds(hardLimitFactor):
+	case e.removingSince.Load() != 0:
+		permanent := i.memoryTimeoutExpired(e.removingSince.Load())
+		return &memoryFullError{limit: cfg.MemoryLimit, permanent: permanent, evicting: true}
+	case s.tenant.headExceeds(hardLimitFactor):
 		e.overLimitSince.CompareAndSwap(0, i.now().UnixMilli())
 		i.notifyEviction()
 		permanent := i.memoryTimeoutExpired(e.overLimitSince.Load())
@@ -123,14 +123,14 @@ func (i *Ingester) memoryTimeoutExpired(since int64) bool {
 }
 
 func (s seriesLifecycle) PostCreation(ls labels.Labels) {
-	s.t.addSlotCount(ls, 1)
-	if s.t.head.Load() != nil { // Not during WAL replay.
-		s.t.backup.add(ls)
+	s.tenant.addSlotCount(ls, 1)
+	if s.tenant.head.Load() != nil { // Not during WAL replay.
+		s.tenant.backup.add(ls)
 	}
 }
 
 func (s seriesLifecycle) PostDeletion(deleted map[chunks.HeadSeriesRef]labels.Labels) {
 	for _, ls := range deleted {
-		s.t.addSlotCount(ls, -1)
+		s.tenant.addSlotCount(ls, -1)
 	}
 }

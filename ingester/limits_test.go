@@ -41,7 +41,7 @@ func TestFullDiskRejectsWritesButServesReads(t *testing.T) {
 	require.Equal(t, 1, ti.append("a", new(batch).floats(x, sampleAt(time.Second, 2))).Samples)
 }
 
-// While memory is full, new series are shed and existing series in the same request are stored.
+// While memory is full, new series get a retryable error, and existing series in the same request are stored.
 func TestFullMemoryRejectsOnlyNewSeries(t *testing.T) {
 	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit, c.memoryFullTimeout = 1000, time.Minute })
 	known, fresh := metric("known"), metric("new")
@@ -49,11 +49,11 @@ func TestFullMemoryRejectsOnlyNewSeries(t *testing.T) {
 	ti.setHeap(790, 801)
 	sample := sampleAt(time.Second, 2)
 	b := new(batch).floats(fresh, sample).floats(known, sample).floats(metric("new too"), sample)
-	shed := func() series.AppendResult { return ti.append("a", b) }
-	res := shed()
+	send := func() series.AppendResult { return ti.append("a", b) }
+	res := send()
 	require.Equal(t, series.Unavailable, series.KindOf(res.ShedErr))
 	require.ErrorContains(t, res.ShedErr, "memory is full")
-	require.ErrorContains(t, res.ShedErr, "create series new{}", "error names the first shed series")
+	require.ErrorContains(t, res.ShedErr, "create series new{}", "error names the first rejected series")
 	require.Equal(t, []int{1, 2}, []int{res.Samples, res.Shed}, "each sample is accounted for")
 	require.Equal(t, []string{"0:1", "1:2"}, ti.readSeries("a", "known"))
 	require.Empty(t, ti.read("a", byName("new")))
@@ -61,13 +61,13 @@ func TestFullMemoryRejectsOnlyNewSeries(t *testing.T) {
 	ti.restart() // WAL replay ignores the limit.
 	require.Len(t, ti.readSeries("a", "known"), 3)
 	ti.checkMemory()
-	require.Equal(t, 2, shed().Shed)
+	require.Equal(t, 2, send().Shed)
 
 	// After the timeout the error becomes permanent, so that retries do not delay existing series.
 	ti.clock.advance(59 * time.Second)
-	require.Equal(t, 2, shed().Shed)
+	require.Equal(t, 2, send().Shed)
 	ti.clock.advance(time.Second)
-	res = shed()
+	res = send()
 	require.NoError(t, res.ShedErr)
 	require.Equal(t, map[series.Reason]int{series.ReasonMemoryFull: 2}, countByReason(&res.Rejected))
 
@@ -76,7 +76,7 @@ func TestFullMemoryRejectsOnlyNewSeries(t *testing.T) {
 	require.Equal(t, []string{"1:2"}, ti.readSeries("a", "new"))
 	ti.setHeap(790, 801)
 	b = new(batch).floats(metric("new again"), sampleAt(time.Second, 2))
-	require.Equal(t, 1, shed().Shed, "the timeout restarts")
+	require.Equal(t, 1, send().Shed, "the timeout restarts")
 }
 
 // The label strings of rejected series and of exemplars are unbounded, so they must not accumulate in memory.

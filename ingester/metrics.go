@@ -10,15 +10,15 @@ import (
 
 // metrics holds the ingester's own counters. TSDB's metrics are exposed by Ingester.Gather.
 type metrics struct {
-	oooSamples     prometheus.Counter
-	shed           prometheus.Counter
-	uploads        prometheus.Counter
-	uploadFailures prometheus.Counter
-	missingBlocks  prometheus.Counter
-	corruptBlocks  prometheus.Counter
-	quarantined    prometheus.Counter
-	walCorruptions *prometheus.CounterVec
-	walLostBytes   *prometheus.CounterVec
+	oooSamples       prometheus.Counter
+	memoryRejections prometheus.Counter
+	uploads          prometheus.Counter
+	uploadFailures   prometheus.Counter
+	missingBlocks    prometheus.Counter
+	corruptBlocks    prometheus.Counter
+	quarantined      prometheus.Counter
+	walCorruptions   *prometheus.CounterVec
+	walLostBytes     *prometheus.CounterVec
 }
 
 func newMetrics(reg prometheus.Registerer, i *Ingester) *metrics {
@@ -29,7 +29,7 @@ func newMetrics(reg prometheus.Registerer, i *Ingester) *metrics {
 	m := &metrics{
 		oooSamples: counter("varve_ingester_out_of_order_samples_appended_total",
 			"Total number of out-of-order samples accepted."),
-		shed: counter("varve_ingester_shed_series_total",
+		memoryRejections: counter("varve_ingester_shed_series_total",
 			"Total number of samples of new series rejected because memory was full."),
 		uploads: counter("varve_ingester_shipper_uploads_total",
 			"Total number of TSDB blocks uploaded to the bucket."),
@@ -75,7 +75,7 @@ func (i *Ingester) PendingUploads() (blocks int) {
 }
 
 // stateCollector computes the ingester's gauges at scrape time.
-type stateCollector struct{ i *Ingester }
+type stateCollector struct{ ing *Ingester }
 
 var (
 	descTenants = prometheus.NewDesc("varve_ingester_tenants",
@@ -92,19 +92,17 @@ var (
 		"Whether new series are being rejected because memory is full.", nil, nil)
 )
 
-// Describe implements prometheus.Collector.
 func (s *stateCollector) Describe(ch chan<- *prometheus.Desc) { prometheus.DescribeByCollect(s, ch) }
 
-// Collect implements prometheus.Collector.
 func (s *stateCollector) Collect(ch chan<- prometheus.Metric) {
 	var open, pending, failed int
 	var numSeries uint64
-	s.i.forEachOpen(func(t *tenantDB) {
+	s.ing.forEachOpen(func(t *tenantDB) {
 		open++
 		numSeries += t.db.Head().NumSeries()
 		pending += t.pendingUploads()
 	})
-	tenants := s.i.sortedTenants()
+	tenants := s.ing.sortedTenants()
 	for _, t := range tenants {
 		if t.needsReopen() {
 			failed++
@@ -118,8 +116,8 @@ func (s *stateCollector) Collect(ch chan<- prometheus.Metric) {
 	gauge(descSeries, float64(numSeries))
 	gauge(descPending, float64(pending))
 	gauge(descFailed, float64(failed))
-	gauge(descDiskFull, boolToFloat(s.i.diskErr.Load() != nil))
-	gauge(descMemoryFull, boolToFloat(s.i.memFull.Load()))
+	gauge(descDiskFull, boolToFloat(s.ing.diskErr.Load() != nil))
+	gauge(descMemoryFull, boolToFloat(s.ing.memFull.Load()))
 }
 
 func boolToFloat(b bool) float64 {

@@ -59,15 +59,15 @@ type sampleFinder struct {
 	// guard is an open querier over all time. TSDB is unaware of lookups by reference, so guard is what keeps it from
 	// truncating the head or unmapping chunk files during one.
 	guard storage.Querier
-	gate  *readerGate // The tenant's reader gate.
+	gate  *readerGate
 
 	builder labels.ScratchBuilder
 	metas   []chunks.Meta
 	it      chunkenc.Iterator
 }
 
-// readerGateTimeout is how long an out-of-order sample waits at the reader gate before it proceeds anyway. Waiting
-// longer would stall its client, and any client that creates series.
+// readerGateTimeout is how long a lookup yields to an eviction (see readerGate) before it proceeds anyway. Waiting
+// longer would stall its client and, if it holds createMu, every client that creates series.
 const readerGateTimeout = time.Second
 
 // wait yields to an eviction that is waiting for readers to drain. It fails only if ctx is done.

@@ -16,8 +16,8 @@ import (
 // Querier returns a querier for the tenant's samples in [mint, maxt] (Unix ms) in the head and the local blocks. An
 // unknown tenant has no samples.
 //
-// The returned set lists the local blocks. They stay readable until the querier is closed, so other stores can skip
-// them. The set passed in is ignored, because the ingester is always queried first.
+// The returned BlockSet lists the local blocks. They stay readable until the querier is closed, so the caller can skip
+// their copies in the bucket. The last argument, blocks to skip, is ignored because ingesters are always queried first.
 func (i *Ingester) Querier(
 	ctx context.Context, tenant string, mint, maxt int64, _ series.BlockSet,
 ) (storage.Querier, series.BlockSet, error) {
@@ -114,12 +114,12 @@ func (q *releasingChunkQuerier) Close() error {
 
 // exemplarReader holds a tenant reference only during Select, because storage.ExemplarQuerier has no Close method.
 type exemplarReader struct {
-	i      *Ingester
+	ing    *Ingester
 	tenant string
 }
 
 func (r exemplarReader) Select(start, end int64, matchers ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
-	t, err := r.i.acquireForRead(r.tenant)
+	t, err := r.ing.acquireForRead(r.tenant)
 	if t == nil || err != nil {
 		return nil, err
 	}

@@ -66,7 +66,7 @@ func (t *tenantDB) repair() (int64, error) {
 // a write that was never acknowledged.
 func losesAckedData(f walrepair.Fault) bool { return f.Kind != walrepair.TornTail && !f.Restored }
 
-// reportWALLoss reports lost log records. It must be called before the evidence is repaired. It does nothing if this
+// reportWALLoss reports lost log records. It must be called before the log is repaired. It does nothing if this
 // process has opened the tenant before: the tenant is then being reopened after a failed WAL write, and the corrupt
 // records were never acknowledged.
 func (t *tenantDB) reportWALLoss(l lossRange) error {
@@ -90,8 +90,8 @@ func (t *tenantDB) hasFile(pattern string) bool {
 	return err == nil && len(matches) > 0
 }
 
-// noWBLFile exists while the tenant has no WBL because out-of-order ingestion is disabled. It keeps the WBL from being
-// reported as missing when the feature is enabled later.
+// noWBLFile exists while the tenant has no WBL (the log of out-of-order samples) because out-of-order ingestion is
+// disabled. It keeps the WBL from being reported as missing when the feature is enabled later.
 const noWBLFile = "no-wbl"
 
 // syncNoWBLMarker creates or removes noWBLFile after the TSDB has been opened. Failures are retried on the next open.
@@ -104,7 +104,7 @@ func (t *tenantDB) syncNoWBLMarker() {
 		err = os.Remove(filepath.Join(t.dir, noWBLFile))
 	}
 	if err != nil {
-		t.log.Warn("failed to update marker file", "file", noWBLFile, "err", err)
+		t.log.Warn("failed to record whether the WBL exists, will retry on next open", "file", noWBLFile, "err", err)
 	}
 }
 
@@ -118,7 +118,7 @@ func (t *tenantDB) detectMissingLogs() (missing bool) {
 	for _, log := range []string{"wal", "wbl"} {
 		if !t.hasFile(log+"/[0-9c]*") && (log == "wal" || expectWBL) { // Segments or checkpoints.
 			t.ing.metrics.walCorruptions.WithLabelValues(string(walrepair.MissingSegment)).Inc()
-			t.log.Error("log is missing, samples not yet in blocks are lost", "dir", filepath.Join(t.dir, log))
+			t.log.Error("WAL or WBL is missing, samples not yet in blocks are lost", "dir", filepath.Join(t.dir, log))
 			missing = true
 		}
 	}
@@ -181,7 +181,7 @@ func (t *tenantDB) checkBlock(name string) error {
 	case bucket.Classify(err) == bucket.Transient:
 		return fmt.Errorf("open block %s: %w", name, err)
 	}
-	if id, parseErr := ulid.Parse(name); parseErr != nil || !t.visible(id) || !t.inBucket(id) {
+	if id, parseErr := ulid.Parse(name); parseErr != nil || !t.visibleInBucket(id) || !t.inBucket(id) {
 		t.ing.held.addUnknown() // Never removed: the block's slots cannot be determined.
 		mint, maxt, ok := t.blockTimeRange(name)
 		if !ok {

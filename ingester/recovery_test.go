@@ -35,7 +35,7 @@ func TestCorruptBlockIsQuarantined(t *testing.T) {
 func TestDataLossIsReported(t *testing.T) {
 	segment := func(dir string) string { return filepath.Join(dir, "wal", "00000000") }
 	for name, c := range map[string]struct {
-		harm     func(t *testing.T, dir string)
+		corrupt  func(t *testing.T, dir string)
 		reported bool
 	}{
 		"no corruption": {func(*testing.T, string) {}, false},
@@ -51,7 +51,7 @@ func TestDataLossIsReported(t *testing.T) {
 			require.NoError(t, os.WriteFile(segment(dir), content, 0o666))
 		}, true},
 		"missing WAL": {func(t *testing.T, dir string) { require.NoError(t, os.RemoveAll(filepath.Join(dir, "wal"))) }, true},
-		"unshipped block": {func(t *testing.T, dir string) {
+		"corrupt block that was not uploaded": {func(t *testing.T, dir string) {
 			require.NoError(t, os.Mkdir(filepath.Join(dir, "01HZZZZZZZZZZZZZZZZZZZZZZZ"), 0o777))
 		}, true},
 	} {
@@ -61,7 +61,7 @@ func TestDataLossIsReported(t *testing.T) {
 				ti.append("a", new(batch).floats(metric(fmt.Sprint("x", i)), sampleAt(0, 1)))
 			}
 			require.NoError(t, ti.Close())
-			c.harm(t, ti.tenants["a"].dir)
+			c.corrupt(t, ti.tenants["a"].dir)
 			ti.start()
 			require.Equal(t, c.reported, ti.lossReports.Load() > 0)
 			ti.lossReports.Store(0)
@@ -94,8 +94,8 @@ func TestEnablingOOOIsNotDataLoss(t *testing.T) {
 // Data loss is reported even if the repair fails, and nothing is repaired until the report has succeeded.
 func TestDataLossIsReportedBeforeRepair(t *testing.T) {
 	for name, c := range map[string]struct {
-		hinder   func(ti *testIngester, dir string) (undo func())
-		reported bool // During the first start.
+		injectFault func(ti *testIngester, dir string) (undo func())
+		reported    bool // During the first start.
 	}{
 		"WAL unreadable": {func(ti *testIngester, dir string) func() {
 			deleted := filepath.Join(dir, "wal", "00000001")
@@ -124,15 +124,15 @@ func TestDataLossIsReportedBeforeRepair(t *testing.T) {
 			require.NoError(t, err)
 			content[recordOffsets(t, segment)[1]+10] ^= 0xff // Skip the series record, which has a backup.
 			require.NoError(t, os.WriteFile(segment, content, 0o666))
-			undo := c.hinder(ti, dir)
+			undo := c.injectFault(ti, dir)
 
 			ti.start()
 			require.Equal(t, c.reported, ti.lossReports.Load() > 0)
 			_, err = ti.acquire("a", true)
 			require.Equal(t, series.Unavailable, series.KindOf(err))
-			now, err := os.ReadFile(segment)
+			after, err := os.ReadFile(segment)
 			require.NoError(t, err)
-			require.Equal(t, content, now)
+			require.Equal(t, content, after, "the segment must not be repaired yet")
 
 			undo()
 			ti.runMaintenance(t.Context())
@@ -152,7 +152,7 @@ func TestStartWithInvalidFilesAndMissingWAL(t *testing.T) {
 	ti.append("*", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	require.NoError(t, ti.Close())
 	dir := filepath.Join(ti.cfg.Dir, "a")
-	for _, name := range []string{metadataFile, shippedFile} {
+	for _, name := range []string{metadataFile, uploadStateFile} {
 		require.NoError(t, os.RemoveAll(filepath.Join(dir, name)))
 		require.NoError(t, os.MkdirAll(filepath.Join(dir, name), 0o777))
 	}

@@ -11,7 +11,7 @@ import (
 )
 
 // Series references must never be reused, whatever happens to the logs. Compacted out-of-order samples stay in the head
-// chunk files for a while, and a replay would attribute them to the new holder of their reference.
+// chunk files for a while, and a replay would attribute them to the series that reused their reference.
 func TestSeriesRefsNotReused(t *testing.T) {
 	skipIfShort(t)
 	intact := func(string) error { return nil }

@@ -1,14 +1,14 @@
 package ingester
 
 // refSet is a set of series references that can be cleared in constant time. It is updated for every series of every
-// request, so it uses open addressing, and a generation number per slot instead of zeroing.
+// request, so it uses open addressing, and a generation number per cell instead of zeroing.
 type refSet struct {
-	slots      []refSlot
+	cells      []refCell
 	mask       uint64
 	generation uint32
 }
 
-type refSlot struct {
+type refCell struct {
 	ref        uint64
 	generation uint32
 }
@@ -20,25 +20,25 @@ func (s *refSet) reset(n int) {
 		size *= 2
 	}
 	s.generation++
-	if size > len(s.slots) || s.generation == 0 {
-		s.slots = make([]refSlot, max(size, len(s.slots)))
-		s.mask = uint64(len(s.slots) - 1)
+	if size > len(s.cells) || s.generation == 0 {
+		s.cells = make([]refCell, max(size, len(s.cells)))
+		s.mask = uint64(len(s.cells) - 1)
 		s.generation = 1
 	}
 }
 
-// slot returns the slot that holds ref, or the free slot where it belongs. TSDB assigns references sequentially, so the
+// find returns the cell that holds ref, or the free cell where it belongs. TSDB assigns references sequentially, so the
 // low bits are a good hash.
-func (s *refSet) slot(ref uint64) *refSlot {
+func (s *refSet) find(ref uint64) *refCell {
 	for i := ref & s.mask; ; i = (i + 1) & s.mask {
-		slot := &s.slots[i]
-		if slot.generation != s.generation || slot.ref == ref {
-			return slot
+		cell := &s.cells[i]
+		if cell.generation != s.generation || cell.ref == ref {
+			return cell
 		}
 	}
 }
 
-func (s *refSet) has(ref uint64) bool { return s.slot(ref).generation == s.generation }
+func (s *refSet) has(ref uint64) bool { return s.find(ref).generation == s.generation }
 
 // add inserts ref. The caller must not exceed the capacity passed to reset.
-func (s *refSet) add(ref uint64) { *s.slot(ref) = refSlot{ref, s.generation} }
+func (s *refSet) add(ref uint64) { *s.find(ref) = refCell{ref, s.generation} }

@@ -22,8 +22,8 @@ func readHeapStats() heapStats {
 }
 
 // full reports whether new series must be rejected. Memory becomes full above 80% of limit, and stays full until a GC
-// cycle finds at most 65% live. cmd/varve limits heap growth between cycles to 20%, so garbage alone cannot reach the
-// upper threshold. The rest of the limit is for stacks, fragmentation and GC metadata.
+// cycle finds at most 65% live. cmd/varve limits heap growth between cycles to 20%, so garbage alone cannot take the
+// heap from 65% back to 80%. The rest of the limit is for stacks, fragmentation and GC metadata.
 func (h heapStats) full(wasFull bool, limit int64) bool {
 	if limit == 0 {
 		return false

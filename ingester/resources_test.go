@@ -10,7 +10,7 @@ func TestHeapFull(t *testing.T) {
 	const limit = 1000
 	for _, test := range []struct {
 		heapStats
-		was, want bool
+		wasFull, want bool
 	}{
 		{heapStats{live: 600, used: 720}, false, false},
 		{heapStats{live: 600, used: 801}, false, true}, // Many allocations since the last GC.
@@ -19,8 +19,8 @@ func TestHeapFull(t *testing.T) {
 		{heapStats{live: 650, used: 801}, true, true}, // Would immediately be full again.
 		{heapStats{live: 650, used: 800}, true, false},
 	} {
-		require.Equal(t, test.want, test.full(test.was, limit), "%+v", test)
-		require.False(t, test.full(test.was, 0), "no limit")
+		require.Equal(t, test.want, test.full(test.wasFull, limit), "%+v", test)
+		require.False(t, test.full(test.wasFull, 0), "no limit")
 	}
 	h := readHeapStats()
 	require.Positive(t, h.used)

@@ -13,8 +13,7 @@ import (
 )
 
 // This file handles directories that are deleted while the TSDB is open. Writes to the unlinked files keep succeeding,
-// but the data disappears when the process exits. The acknowledged samples are still in memory, so they can be
-// salvaged.
+// but the data disappears on exit. The acknowledged samples are still in memory, so salvage writes them to blocks.
 
 // checkHeadDirs stops writes if one of the head's directories is gone. TSDB creates them on open and never removes
 // them.
@@ -100,7 +99,7 @@ func (t *tenantDB) salvage(ctx context.Context) error {
 		return fmt.Errorf("salvage head: %w", err)
 	}
 	t.salvaged.Store(true)
-	t.log.Warn("salvaged head into blocks after its directories were deleted")
+	t.log.Warn("head directories were deleted while in use, saved in-memory samples to blocks")
 	t.ing.checkDisk()
 	return nil
 }

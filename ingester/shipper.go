@@ -21,12 +21,11 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// shippedFile records which local blocks have been uploaded, and when. Losing it is harmless: the blocks are uploaded
-// again.
-const shippedFile = "shipped.json"
+// uploadStateFile records which local blocks have been uploaded, and when. If it is lost, they are uploaded again.
+const uploadStateFile = "shipped.json"
 
-// shippedBlocks is the set of local blocks that have been uploaded.
-type shippedBlocks struct {
+// uploadState tracks which local blocks have been uploaded.
+type uploadState struct {
 	path string
 
 	mu       sync.Mutex          // Guards the maps.
@@ -34,14 +33,14 @@ type shippedBlocks struct {
 	verified map[ulid.ULID]int64 // When this process last saw the block in the bucket, in Unix ms.
 }
 
-type shippedJSON struct {
-	Version int                 `json:"version"`
-	Shipped map[ulid.ULID]int64 `json:"shipped"`
+type uploadStateJSON struct {
+	Version  int                 `json:"version"`
+	Uploaded map[ulid.ULID]int64 `json:"shipped"`
 }
 
-func openShipped(dir string) (*shippedBlocks, error) {
-	s := &shippedBlocks{
-		path:     filepath.Join(dir, shippedFile),
+func openUploadState(dir string) (*uploadState, error) {
+	s := &uploadState{
+		path:     filepath.Join(dir, uploadStateFile),
 		uploaded: map[ulid.ULID]int64{},
 		verified: map[ulid.ULID]int64{},
 	}
@@ -52,15 +51,15 @@ func openShipped(dir string) (*shippedBlocks, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read list of uploaded blocks: %w", err)
 	}
-	var doc shippedJSON
-	if json.Unmarshal(data, &doc) == nil && doc.Shipped != nil {
-		s.uploaded = doc.Shipped
+	var doc uploadStateJSON
+	if json.Unmarshal(data, &doc) == nil && doc.Uploaded != nil {
+		s.uploaded = doc.Uploaded
 	}
 	return s, nil
 }
 
 // uploadTime returns when the block was uploaded, in Unix ms, and whether it was.
-func (s *shippedBlocks) uploadTime(id ulid.ULID) (ms int64, ok bool) {
+func (s *uploadState) uploadTime(id ulid.ULID) (ms int64, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	ms, ok = s.uploaded[id]
@@ -68,29 +67,29 @@ func (s *shippedBlocks) uploadTime(id ulid.ULID) (ms int64, ok bool) {
 }
 
 // sinceVerified returns the time since the block was last seen in the bucket, in ms.
-func (s *shippedBlocks) sinceVerified(id ulid.ULID, now int64) int64 {
+func (s *uploadState) sinceVerified(id ulid.ULID, now int64) int64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return now - s.verified[id]
 }
 
 // setVerified records when the block was seen in the bucket. 0 means that it is missing.
-func (s *shippedBlocks) setVerified(id ulid.ULID, ms int64) {
+func (s *uploadState) setVerified(id ulid.ULID, ms int64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.verified[id] = ms
 }
 
 // remove marks a block as not uploaded, in memory only.
-func (s *shippedBlocks) remove(id ulid.ULID) {
+func (s *uploadState) remove(id ulid.ULID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.uploaded, id)
 	delete(s.verified, id)
 }
 
-// add records an upload, drops the blocks that are no longer in local, and writes shippedFile.
-func (s *shippedBlocks) add(id ulid.ULID, ms int64, local series.BlockSet) error {
+// add records an upload, drops the blocks that are no longer in local, and writes uploadStateFile.
+func (s *uploadState) add(id ulid.ULID, ms int64, local series.BlockSet) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.uploaded[id], s.verified[id] = ms, ms
@@ -100,23 +99,23 @@ func (s *shippedBlocks) add(id ulid.ULID, ms int64, local series.BlockSet) error
 			delete(s.verified, old)
 		}
 	}
-	data, err := json.Marshal(shippedJSON{Version: 1, Shipped: s.uploaded})
+	data, err := json.Marshal(uploadStateJSON{Version: 1, Uploaded: s.uploaded})
 	if err != nil {
 		return err
 	}
 	return disk.WriteFile(s.path, data)
 }
 
-// ship uploads the local blocks that are not in the bucket, oldest first. A failed block does not stop the others, and
-// is retried on the next call. The readable part of a corrupt block is rescued and uploaded. verifyAll is passed to
-// verifyShipped.
-func (t *tenantDB) ship(ctx context.Context, verifyAll bool) error {
-	t.shipMu.Lock() // Maintenance, Flush and UploadSnapshot can run concurrently.
-	defer t.shipMu.Unlock()
-	errs := []error{t.verifyShipped(ctx, verifyAll)}
+// uploadPending uploads the local blocks that are not in the bucket, oldest first. A failed block does not stop the
+// others, and is retried on the next call. Of a corrupt block, only the readable part is uploaded. If verifyAll is set,
+// all earlier uploads are verified first, not just those that are due.
+func (t *tenantDB) uploadPending(ctx context.Context, verifyAll bool) error {
+	t.uploadMu.Lock() // Maintenance, Flush and UploadSnapshot can run concurrently.
+	defer t.uploadMu.Unlock()
+	errs := []error{t.verifyUploads(ctx, verifyAll)}
 	for _, b := range t.db.Blocks() {
 		id := b.Meta().ULID
-		if _, done := t.shipped.uploadTime(id); done {
+		if _, done := t.uploads.uploadTime(id); done {
 			continue
 		}
 		if err := ctx.Err(); err != nil {
@@ -125,7 +124,7 @@ func (t *tenantDB) ship(ctx context.Context, verifyAll bool) error {
 		started := time.Now()
 		err := t.upload(ctx, b)
 		if corruption := confirmCorruption(ctx, b, err); corruption != nil {
-			if err = t.shipRescued(ctx, b, corruption); err == nil {
+			if err = t.uploadRescued(ctx, b, corruption); err == nil {
 				continue
 			}
 		}
@@ -134,12 +133,12 @@ func (t *tenantDB) ship(ctx context.Context, verifyAll bool) error {
 			errs = append(errs, fmt.Errorf("upload block %s of tenant %s: %w", id, t.name, err))
 			continue
 		}
-		if err := t.shipped.add(id, t.ing.now().UnixMilli(), t.blockSet()); err != nil {
+		if err := t.uploads.add(id, t.ing.now().UnixMilli(), t.blockSet()); err != nil {
 			errs = append(errs, fmt.Errorf("record upload of block %s: %w", id, err))
 			continue
 		}
 		t.ing.metrics.uploads.Inc()
-		t.ing.uploads.Add(1)
+		t.ing.numUploads.Add(1)
 		t.log.Info("uploaded block", "block", id, "mint", formatTime(b.MinTime()), "maxt", formatTime(b.MaxTime()),
 			"series", b.Meta().Stats.NumSeries, "samples", b.Meta().Stats.NumSamples,
 			"duration", time.Since(started).Round(time.Millisecond))
@@ -161,7 +160,7 @@ func confirmCorruption(ctx context.Context, b *tsdb.Block, uploadErr error) (err
 }
 
 // upload converts b to Parquet and uploads it. The timeout scales with the block's size, so that a slow bucket can
-// finish but a hung one does not block other uploads indefinitely. The caller must hold shipMu, which guards uploadDir.
+// finish but a hung one does not block other uploads indefinitely. The caller must hold uploadMu.
 func (t *tenantDB) upload(ctx context.Context, b *tsdb.Block) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, min(bucket.TransferTimeout(b.Size()), catalog.MaxUploadDuration))
 	defer cancel()
@@ -179,8 +178,8 @@ func (t *tenantDB) upload(ctx context.Context, b *tsdb.Block) (err error) {
 	return err
 }
 
-// The watermark and the deletion of local blocks both rely on shippedBlocks, but objects can disappear from the bucket,
-// so uploads are verified periodically.
+// Once a block is recorded as uploaded, queriers may skip this ingester and the local copy may be deleted. Objects can
+// disappear from the bucket, however, so uploads are verified periodically.
 const (
 	// verifyInterval is how often every uploaded block is verified.
 	verifyInterval = time.Hour
@@ -189,18 +188,17 @@ const (
 	maxVerifyAgeForDelete = 5 * time.Minute
 )
 
-// verifyShipped checks that the uploaded blocks are still in the bucket: all of them if force is set, and otherwise
-// those that are due. A missing block is marked as not uploaded, so ship uploads it again and its VisibleAfter period
-// restarts.
-func (t *tenantDB) verifyShipped(ctx context.Context, force bool) error {
+// verifyUploads checks that the uploaded blocks are still in the bucket: all of them if force is set, and otherwise
+// those that are due. A missing block is marked as not uploaded, so that it is uploaded again.
+func (t *tenantDB) verifyUploads(ctx context.Context, force bool) error {
 	now := t.ing.now().UnixMilli()
 	var due []*tsdb.Block
 	var metas []tsdb.BlockMeta
 	for _, b := range t.db.Blocks() {
-		if _, shipped := t.shipped.uploadTime(b.Meta().ULID); !shipped {
+		if _, uploaded := t.uploads.uploadTime(b.Meta().ULID); !uploaded {
 			continue
 		}
-		age := t.shipped.sinceVerified(b.Meta().ULID, now)
+		age := t.uploads.sinceVerified(b.Meta().ULID, now)
 		beforeDelete := age >= maxVerifyAgeForDelete.Milliseconds()/2 && t.expendable(b, now)
 		if force || age >= verifyInterval.Milliseconds() || beforeDelete {
 			due, metas = append(due, b), append(metas, b.Meta())
@@ -215,22 +213,23 @@ func (t *tenantDB) verifyShipped(ctx context.Context, force bool) error {
 	var errs []error
 	for _, b := range due {
 		if id := b.Meta().ULID; !missing.Has(id) {
-			t.shipped.setVerified(id, now)
+			t.uploads.setVerified(id, now)
 		} else {
-			t.shipped.setVerified(id, 0)
+			t.uploads.setVerified(id, 0)
 			errs = append(errs, t.markMissing(ctx, b))
 		}
 	}
 	return errors.Join(errs...)
 }
 
-// markMissing marks a block as not uploaded. It lowers the watermark first, and marks the block's slots as held.
+// markMissing marks a block as not uploaded. To make queriers read it from this ingester again, it also lowers the
+// watermark and adds the block's slots to HeldSlots.
 func (t *tenantDB) markMissing(ctx context.Context, b *tsdb.Block) error {
 	id := b.Meta().ULID
 	if err := t.ing.watermark.lowerTo(ctx, b.MinTime()); err != nil {
 		return fmt.Errorf("block %s is missing from the bucket: %w", id, err)
 	}
-	t.shipped.remove(id)
+	t.uploads.remove(id)
 	t.ing.metrics.missingBlocks.Inc()
 	t.log.Error("uploaded block is missing or incomplete in the bucket, uploading it again", "block", id)
 	return t.addBlockSlots([]*tsdb.Block{b}, t.ing.held.add)
@@ -241,17 +240,17 @@ func (t *tenantDB) deletableBlocks(blocks []*tsdb.Block) map[ulid.ULID]struct{} 
 	now := t.ing.now().UnixMilli()
 	deletable := map[ulid.ULID]struct{}{}
 	for _, b := range blocks {
-		if t.expendable(b, now) && t.shipped.sinceVerified(b.Meta().ULID, now) < maxVerifyAgeForDelete.Milliseconds() {
+		if t.expendable(b, now) && t.uploads.sinceVerified(b.Meta().ULID, now) < maxVerifyAgeForDelete.Milliseconds() {
 			deletable[b.Meta().ULID] = struct{}{}
 		}
 	}
 	return deletable
 }
 
-// expendable reports whether a block has been uploaded, and is either expired or replaceable.
+// expendable reports whether queriers can read a block from the bucket, and the local copy is expired or corrupt.
 func (t *tenantDB) expendable(b *tsdb.Block, now int64) bool {
-	uploaded, shipped := t.shipped.uploadTime(b.Meta().ULID)
-	return shipped && (expired(now, b.MaxTime(), uploaded, t.ing.cfg) || t.replaceable(b.Meta().ULID, uploaded))
+	uploaded, ok := t.uploads.uploadTime(b.Meta().ULID)
+	return ok && (expired(now, b.MaxTime(), uploaded, t.ing.cfg) || t.corruptButVisible(b.Meta().ULID, uploaded))
 }
 
 // expired reports whether an uploaded block is past the local retention and visible to all queriers. All times are in
@@ -272,7 +271,7 @@ func (t *tenantDB) blockSet() series.BlockSet {
 func (t *tenantDB) pendingUploads() int {
 	n := 0
 	for _, b := range t.db.Blocks() {
-		if _, done := t.shipped.uploadTime(b.Meta().ULID); !done {
+		if _, done := t.uploads.uploadTime(b.Meta().ULID); !done {
 			n++
 		}
 	}

@@ -40,7 +40,7 @@ func (ti *testIngester) objects() map[string][]byte {
 	return found
 }
 
-// manifests returns the live blocks of all tenants in the bucket.
+// manifests returns the manifests of all tenants' blocks in the bucket, except those superseded by compaction.
 func (ti *testIngester) manifests() (all []*block.Manifest) {
 	ti.t.Helper()
 	tenants, err := catalog.Tenants(context.Background(), ti.bkt)
@@ -53,7 +53,7 @@ func (ti *testIngester) manifests() (all []*block.Manifest) {
 	return all
 }
 
-func TestFlushShipsAlignedBlocks(t *testing.T) {
+func TestFlushUploadsAlignedBlocks(t *testing.T) {
 	ti := newTestIngester(t, nil)
 	x := metric("x")
 	for m := range 5 * 60 { // Five hours of samples.
@@ -117,7 +117,7 @@ func TestBlocksKeptDuringBucketOutage(t *testing.T) {
 	require.Error(t, ti.Flush(t.Context()))
 	ti.clock.advance(time.Hour)
 	require.NoError(t, ti.tenants["a"].db.Compact(t.Context()))
-	require.Len(t, blockDirs(ti.tenants["a"].dir), 1, "unshipped block is kept")
+	require.Len(t, blockDirs(ti.tenants["a"].dir), 1, "block is kept until it is uploaded")
 	require.NotEmpty(t, ti.read("a", byName("x")))
 
 	bkt.down = false
@@ -161,7 +161,7 @@ func TestMissingBlockIsUploadedAgain(t *testing.T) {
 			require.NoError(t, ti.Flush(ctx))
 			before := ti.objects()
 			ti.clock.advance(ti.cfg.VisibleAfter)
-			require.EqualValues(t, math.MaxInt64, ti.minUnshippedTime())
+			require.EqualValues(t, math.MaxInt64, ti.minLocalOnlyTime())
 			remove(ti, ti.manifests()[0].Objects("a"))
 
 			ti.runMaintenance(ctx)
@@ -169,7 +169,7 @@ func TestMissingBlockIsUploadedAgain(t *testing.T) {
 			require.EqualValues(t, 1, testutil.ToFloat64(ti.metrics.missingBlocks))
 			ti.reloadBlocks()
 			require.Len(t, ti.read("a", byName("x")), 1, "upload is not visible yet")
-			require.Equal(t, at(0), ti.minUnshippedTime())
+			require.Equal(t, at(0), ti.minLocalOnlyTime())
 
 			ti.clock.advance(ti.cfg.VisibleAfter)
 			ti.runMaintenance(ctx)
@@ -236,7 +236,7 @@ func TestIdleTenantClosesAndReopens(t *testing.T) {
 	entries, err := os.ReadDir(tenant.dir)
 	require.NoError(t, err)
 	for _, e := range entries {
-		require.Contains(t, []string{metadataFile, shippedFile}, e.Name())
+		require.Contains(t, []string{metadataFile, uploadStateFile}, e.Name())
 	}
 	require.Empty(t, ti.read("a", byName("x")))
 	families, err := ti.Metadata(t.Context(), "a", "x")
@@ -249,7 +249,7 @@ func TestIdleTenantClosesAndReopens(t *testing.T) {
 	require.Equal(t, []string{"10800:2"}, ti.readSeries("a", "x"))
 }
 
-func TestQuerierReturnsCoveredBlocks(t *testing.T) {
+func TestQuerierReturnsLocalBlocks(t *testing.T) {
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	require.NoError(t, ti.Flush(t.Context()))
@@ -262,41 +262,41 @@ func TestQuerierReturnsCoveredBlocks(t *testing.T) {
 	}
 }
 
-func TestMinUnshippedTime(t *testing.T) {
+func TestMinLocalOnlyTime(t *testing.T) {
 	ti := newTestIngester(t, func(c *Config) { c.LocalRetention = 0 })
-	require.EqualValues(t, math.MaxInt64, ti.minUnshippedTime())
+	require.EqualValues(t, math.MaxInt64, ti.minLocalOnlyTime())
 	x := metric("x")
 	ti.append("a", new(batch).floats(x, sampleAt(time.Hour, 1)))
-	require.Equal(t, at(time.Hour), ti.minUnshippedTime())
+	require.Equal(t, at(time.Hour), ti.minLocalOnlyTime())
 	ti.append("a", new(batch).floats(x, sampleAt(time.Minute, 1)))
-	require.Equal(t, at(time.Minute), ti.minUnshippedTime(), "out-of-order sample")
+	require.Equal(t, at(time.Minute), ti.minLocalOnlyTime(), "out-of-order sample")
 	ti.append("b", new(batch).floats(x, sampleAt(0, 1)))
-	require.Equal(t, at(0), ti.minUnshippedTime())
+	require.Equal(t, at(0), ti.minLocalOnlyTime())
 	ti.restart()
-	require.Equal(t, at(0), ti.minUnshippedTime())
+	require.Equal(t, at(0), ti.minLocalOnlyTime())
 
 	require.NoError(t, ti.Flush(t.Context()))
-	require.Equal(t, at(0), ti.minUnshippedTime(), "upload is not visible yet")
+	require.Equal(t, at(0), ti.minLocalOnlyTime(), "upload is not visible yet")
 	ti.clock.advance(ti.cfg.VisibleAfter)
-	require.EqualValues(t, math.MaxInt64, ti.minUnshippedTime())
+	require.EqualValues(t, math.MaxInt64, ti.minLocalOnlyTime())
 	ti.clock.advance(ti.cfg.IdleTimeout)
 	ti.runMaintenance(t.Context())
-	require.EqualValues(t, math.MaxInt64, ti.minUnshippedTime(), "tenants are closed")
+	require.EqualValues(t, math.MaxInt64, ti.minLocalOnlyTime(), "tenants are closed")
 	require.Equal(t, stateClosed, ti.tenants["a"].state)
 
 	ti.append("a", new(batch).floats(x, sampleAt(3*time.Hour, 1)))
-	require.Equal(t, at(3*time.Hour), ti.minUnshippedTime())
+	require.Equal(t, at(3*time.Hour), ti.minLocalOnlyTime())
 	ti.tenants["a"].mu.Lock()
 	ti.tenants["a"].state = stateFailed
 	ti.tenants["a"].mu.Unlock()
-	require.EqualValues(t, math.MinInt64, ti.minUnshippedTime(), "unknown for a failed tenant")
+	require.EqualValues(t, math.MinInt64, ti.minLocalOnlyTime(), "unknown for a failed tenant")
 	ti.tenants["a"].mu.Lock()
 	ti.tenants["a"].state = stateOpen
 	ti.tenants["a"].mu.Unlock()
 }
 
-// The oldest unshipped timestamp keeps advancing under continuous writes, including out-of-order ones.
-func TestMinUnshippedTimeAdvances(t *testing.T) {
+// The oldest timestamp that is not yet in the bucket keeps advancing under continuous writes, even out-of-order ones.
+func TestMinLocalOnlyTimeAdvances(t *testing.T) {
 	ti := newTestIngester(t, nil)
 	x := metric("x")
 	for k := range 12 * 4 { // Twelve hours in steps of 15 minutes.
@@ -308,19 +308,19 @@ func TestMinUnshippedTimeAdvances(t *testing.T) {
 		require.NoError(t, ti.tenants["a"].db.Compact(t.Context()))
 		ti.runMaintenance(t.Context())
 	}
-	require.GreaterOrEqual(t, ti.minUnshippedTime(), at(7*time.Hour), "after twelve hours")
+	require.GreaterOrEqual(t, ti.minLocalOnlyTime(), at(7*time.Hour), "after twelve hours")
 }
 
-func TestCorruptShippedFileCausesReupload(t *testing.T) {
+func TestCorruptUploadStateCausesReupload(t *testing.T) {
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	require.NoError(t, ti.Flush(t.Context()))
 	require.NoError(t, ti.Close())
-	require.NoError(t, os.WriteFile(filepath.Join(ti.tenants["a"].dir, shippedFile), []byte("{"), 0o666))
+	require.NoError(t, os.WriteFile(filepath.Join(ti.tenants["a"].dir, uploadStateFile), []byte("{"), 0o666))
 	ti.start()
 	ti.runMaintenance(t.Context())
 	require.Len(t, ti.manifests(), 1)
-	data, err := os.ReadFile(filepath.Join(ti.tenants["a"].dir, shippedFile))
+	data, err := os.ReadFile(filepath.Join(ti.tenants["a"].dir, uploadStateFile))
 	require.NoError(t, err)
 	require.True(t, json.Valid(data))
 }
@@ -351,7 +351,7 @@ func TestCrashWhileClosingIdleTenant(t *testing.T) {
 		ti.runMaintenance(t.Context())
 		ti.clock.advance(ti.cfg.VisibleAfter)
 		tenant := ti.tenants["a"]
-		require.NoError(t, tenant.verifyShipped(t.Context(), false))
+		require.NoError(t, tenant.verifyUploads(t.Context(), false))
 		closed = tenant.closeIdle(&countdownContext{t.Context(), calls}) == nil
 		if left := filepath.Join(tenant.dir, trashDir, "wal"); !closed {
 			require.NoError(t, os.RemoveAll(filepath.Join(left, "00000000")))
@@ -385,7 +385,7 @@ func TestClosingIdleTenantDoesNotBlockReaders(t *testing.T) {
 	ti.runMaintenance(t.Context())
 	ti.clock.advance(ti.cfg.VisibleAfter)
 	tenant := ti.tenants["a"]
-	require.NoError(t, tenant.verifyShipped(t.Context(), false))
+	require.NoError(t, tenant.verifyUploads(t.Context(), false))
 	written := make(chan error, 1)
 	write := sync.OnceFunc(func() {
 		go func() {
@@ -398,7 +398,7 @@ func TestClosingIdleTenantDoesNotBlockReaders(t *testing.T) {
 		calls++
 		seen := make(chan error, 1)
 		go func() {
-			ti.minUnshippedTime()
+			ti.minLocalOnlyTime()
 			_, err := tenant.retain(false)
 			seen <- err
 		}()

@@ -19,7 +19,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// UploadSnapshot uploads all unshipped samples, including those in the heads, without interrupting reads or writes. If
+// UploadSnapshot uploads all pending blocks and a copy of each tenant's head, without interrupting reads or writes. If
 // it returns nil, every sample acknowledged before the call is in the bucket, except for quarantined data. The heads
 // are left intact, so their samples are uploaded again after compaction, and the compactor removes the duplicates.
 func (i *Ingester) UploadSnapshot(ctx context.Context) error {
@@ -50,14 +50,14 @@ func (t *tenantDB) uploadSnapshot(ctx context.Context) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	t.waitForAppends() // So that the ranges cover their samples.
+	t.waitForAppends() // headRanges must include the samples of in-flight appends.
 	for _, r := range t.headRanges() {
 		r.checkSpace = t.ing.checkSnapshotSpace
 		if err := t.uploadHeadRange(ctx, dir, r); err != nil {
 			return err
 		}
 	}
-	return t.ship(ctx, true) // Last, to include samples that were compacted out of the head in the meantime.
+	return t.uploadPending(ctx, true) // Last, to include samples that were compacted out of the head in the meantime.
 }
 
 // uploadHeadRange writes a range of the head to dir, uploads it and deletes it, so that a snapshot needs disk space for
@@ -71,8 +71,8 @@ func (t *tenantDB) uploadHeadRange(ctx context.Context, dir string, r headRange)
 	if err != nil {
 		return err
 	}
-	t.shipMu.Lock()
-	defer t.shipMu.Unlock()
+	t.uploadMu.Lock()
+	defer t.uploadMu.Unlock()
 	for _, name := range blockDirs(dir) {
 		path := filepath.Join(dir, name)
 		if err := errors.Join(t.uploadBlockDir(ctx, path), os.RemoveAll(path)); err != nil {
@@ -91,7 +91,7 @@ func (i *Ingester) checkSnapshotSpace() error {
 	return nil
 }
 
-// uploadBlockDir uploads a block that TSDB has not loaded. The caller must hold shipMu.
+// uploadBlockDir uploads a block that TSDB has not loaded. The caller must hold uploadMu.
 func (t *tenantDB) uploadBlockDir(ctx context.Context, dir string) (err error) {
 	b, err := tsdb.OpenBlock(t.log, dir, nil, nil)
 	if err != nil {
@@ -153,7 +153,6 @@ type headRange struct {
 	checkSpace func() error
 }
 
-// Index implements tsdb.BlockReader.
 func (r headRange) Index() (tsdb.IndexReader, error) {
 	index := tsdb.NewHeadAndOOOIndexReader(r.head, r.mint, r.mint, r.maxt, 0)
 	if r.checkSpace == nil {
@@ -168,21 +167,16 @@ type filteredIndex struct {
 	filter func(metas *[]chunks.Meta, err error) error
 }
 
-// Series implements tsdb.IndexReader.
 func (x filteredIndex) Series(ref storage.SeriesRef, b *labels.ScratchBuilder, metas *[]chunks.Meta) error {
 	return x.filter(metas, x.IndexReader.Series(ref, b, metas))
 }
 
-// Chunks implements tsdb.BlockReader.
 func (r headRange) Chunks() (tsdb.ChunkReader, error) {
 	return tsdb.NewHeadAndOOOChunkReader(r.head, r.mint, r.maxt, nil, nil, 0), nil
 }
 
-// Tombstones implements tsdb.BlockReader.
 func (r headRange) Tombstones() (tombstones.Reader, error) { return tombstones.NewMemTombstones(), nil }
 
-// Meta implements tsdb.BlockReader.
 func (r headRange) Meta() tsdb.BlockMeta { return tsdb.BlockMeta{MinTime: r.mint, MaxTime: r.maxt + 1} }
 
-// Size implements tsdb.BlockReader.
 func (r headRange) Size() int64 { return 0 }

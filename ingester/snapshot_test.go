@@ -103,8 +103,8 @@ func TestSnapshotDuringCompaction(t *testing.T) {
 	require.NoError(t, ti.UploadSnapshot(ctx))
 }
 
-// Concurrent calls to ship upload a block only once.
-func TestConcurrentShipping(t *testing.T) {
+// Concurrent calls to uploadPending upload a block only once.
+func TestConcurrentUploads(t *testing.T) {
 	ti := newTestIngester(t, nil)
 	bkt := &countingBucket{Bucket: ti.bkt}
 	ti.bucket = bkt
@@ -113,7 +113,7 @@ func TestConcurrentShipping(t *testing.T) {
 	require.NoError(t, a.compactHead(t.Context()))
 	var all sync.WaitGroup
 	for range 4 {
-		all.Go(func() { assert.NoError(t, a.ship(t.Context(), false)) })
+		all.Go(func() { assert.NoError(t, a.uploadPending(t.Context(), false)) })
 	}
 	all.Wait()
 	require.Len(t, ti.manifests(), 1)

@@ -45,8 +45,8 @@ type tenantDB struct {
 	log  *slog.Logger
 
 	metadata *metadataLog
-	shipped  *shippedBlocks
-	shipMu   sync.Mutex // Serializes uploads.
+	uploads  *uploadState
+	uploadMu sync.Mutex // Serializes uploads and guards uploadDir.
 	trashMu  sync.Mutex // Guards trashDir.
 
 	// compactMu serializes the operations that remove samples from the head or snapshot it. It does not block writes.
@@ -74,7 +74,7 @@ type tenantDB struct {
 	lastWrite         atomic.Int64          // Unix ms.
 	walErr            atomic.Pointer[error] // If set, writes fail until the tenant is reopened.
 	walDeleted        atomic.Bool           // A head directory was deleted while the TSDB was open.
-	salvaged          atomic.Bool           // Since then, the head has been saved in blocks.
+	salvaged          atomic.Bool           // After that deletion, the head was saved to blocks.
 	writingBlock      atomic.Bool           // A block is being written from the head.
 	compacting        atomic.Bool           // The goroutine started by triggerCompaction is running.
 	skew              atomic.Int64          // How far the newest sample is in the future, in ms. See adjustForSkew.
@@ -101,7 +101,7 @@ type tenantDB struct {
 	backup            *seriesBackup
 	reg               *prometheus.Registry
 	epoch             uint64      // Random and nonzero. Invalidates series references from earlier TSDB instances.
-	bySlot            *slotCounts // Nil unless the series limit is cluster-wide.
+	seriesBySlot      *slotCounts // Nil unless the series limit is cluster-wide.
 	stripes           int
 	walMaybeTruncated bool // The host crashed, and the possible data loss has not been reported yet.
 }
@@ -118,10 +118,10 @@ type tenantState int
 
 const (
 	stateClosed    tenantState = iota // No local samples; everything is in the bucket.
-	stateOpening                      // Coming from stateClosed, so an empty result is complete.
+	stateOpening                      // Follows stateClosed, so reads correctly return nothing.
 	stateOpen                         // Serving reads and writes.
 	stateReopening                    // Reads and writes fail.
-	stateClosing                      // An empty result is complete. Writes wait.
+	stateClosing                      // Everything is in the bucket, so reads return nothing. Writes wait.
 	stateFailed                       // The TSDB could not be opened, so local samples are unreadable.
 	stateStopped                      // The ingester has shut down. This state is final.
 )
@@ -152,14 +152,14 @@ func (t *tenantDB) initDir() (err error) {
 			return fmt.Errorf("remove temporary directory: %w", err)
 		}
 	}
-	for _, name := range []string{metadataFile, shippedFile} {
+	for _, name := range []string{metadataFile, uploadStateFile} {
 		if info, err := os.Stat(filepath.Join(t.dir, name)); err == nil && !info.Mode().IsRegular() {
 			if err := t.quarantine(name, fmt.Errorf("not a regular file: mode %s", info.Mode())); err != nil {
 				return err
 			}
 		}
 	}
-	if t.shipped, err = openShipped(t.dir); err != nil {
+	if t.uploads, err = openUploadState(t.dir); err != nil {
 		return err
 	}
 	t.metadata, err = openMetadata(t.dir, t.ing.cfg.maxMetadataFamilies, t.log)
@@ -236,9 +236,9 @@ func (t *tenantDB) release() {
 	}
 }
 
-// openLocked opens the TSDB. The caller must hold mu, which is released while the tenant is in the state via.
-func (t *tenantDB) openLocked(via tenantState) {
-	t.state = via
+// openLocked opens the TSDB. The caller must hold mu, which is released meanwhile, with the state set to interim.
+func (t *tenantDB) openLocked(interim tenantState) {
+	t.state = interim
 	t.mu.Unlock()
 	db, reg, err := t.open()
 	t.mu.Lock()
@@ -266,7 +266,8 @@ func (t *tenantDB) failWrites(err error) {
 // writeErr returns an Unavailable error if failWrites has been called since the tenant was opened.
 func (t *tenantDB) writeErr() error {
 	if err := t.walErr.Load(); err != nil {
-		return series.Errorf(series.Unavailable, "tenant %s is read-only after a WAL write failure: %w", t.name, *err)
+		return series.Errorf(series.Unavailable,
+			"tenant %s rejects writes until it has been reopened automatically: WAL write failed: %w", t.name, *err)
 	}
 	return nil
 }
@@ -283,11 +284,11 @@ func (t *tenantDB) close() error {
 	return errors.Join(err, t.metadata.close())
 }
 
-// closeLocked closes the TSDB. The caller must hold mu, which is released while the tenant is in the state via. The
+// closeLocked closes the TSDB. The caller must hold mu, which is released meanwhile, with the state set to interim. The
 // caller must also ensure that refs is 0, and set the final state afterward.
-func (t *tenantDB) closeLocked(via tenantState) error {
+func (t *tenantDB) closeLocked(interim tenantState) error {
 	db := t.db
-	t.state, t.db, t.reg = via, nil, nil
+	t.state, t.db, t.reg = interim, nil, nil
 	// Let the head's memory be garbage collected.
 	t.head.Store(nil)
 	t.symbols.Store(nil)
@@ -300,7 +301,7 @@ func (t *tenantDB) closeLocked(via tenantState) error {
 	t.symbols.Store(nil) // tsdbLogHook may have replaced it in the meantime.
 	t.releaseStripes()
 	if t.walDeleted.Swap(false) && t.salvaged.Swap(false) {
-		// The remaining files hold only salvaged samples, and would look like logs whose first segments were lost.
+		// The remaining logs are redundant now, and the next open would mistake their missing segments for data loss.
 		err = errors.Join(err, t.discard(context.Background(), headFiles()))
 	}
 	t.mu.Lock()
@@ -351,7 +352,7 @@ func (t *tenantDB) closeIdle(ctx context.Context) error {
 		return nil
 	}
 	err := t.closeLocked(stateClosing)
-	t.mu.Unlock() // The disk may be slow, and updates of the cluster view wait for mu.
+	t.mu.Unlock() // Deleting files may be slow, and holding mu would block readers.
 
 	t.trashMu.Lock()
 	defer t.trashMu.Unlock()

@@ -82,25 +82,25 @@ func (t *tenantDB) openProgress() string {
 
 // tsdbLogHook intercepts two events that TSDB (as of Prometheus 3.14) exposes only through its log:
 //
-//   - A failed WBL write. Commit does not return the error, so the out-of-order samples would be acknowledged and then
-//     lost on restart.
+//   - A failed write to the WBL, the log of out-of-order samples. Commit does not return the error, so the samples
+//     would be acknowledged and then lost on restart.
 //   - A symbol table rebuild (with dedupelabels), which overwrites exemplar labels that queries may be reading.
 type tsdbLogHook struct {
 	slog.Handler
-	t *tenantDB
+	tenant *tenantDB
 }
 
 func (h *tsdbLogHook) Handle(ctx context.Context, r slog.Record) error {
 	switch {
 	case r.Level == slog.LevelError && strings.HasPrefix(r.Message, "Failed to log out of order samples"):
-		h.t.failWrites(errors.New("failed to write out-of-order samples to the WBL"))
+		h.tenant.failWrites(errors.New("failed to write out-of-order samples to the WBL"))
 	case r.Message == "Compactions disabled":
 		return nil // Misleading, because the ingester runs the compactions.
 	case r.Message == "RebuildSymbolTable starting":
-		h.t.symbolRebuildMu.Lock()
+		h.tenant.symbolRebuildMu.Lock()
 	case r.Message == "RebuildSymbolTable finished":
-		h.t.symbols.Store(labels.NewSymbolTable()) // The old table would retain the strings of deleted series.
-		h.t.symbolRebuildMu.Unlock()
+		h.tenant.symbols.Store(labels.NewSymbolTable()) // The old table would retain the strings of deleted series.
+		h.tenant.symbolRebuildMu.Unlock()
 	}
 	if !h.Handler.Enabled(ctx, r.Level) {
 		return nil
@@ -112,11 +112,11 @@ func (h *tsdbLogHook) Handle(ctx context.Context, r slog.Record) error {
 func (h *tsdbLogHook) Enabled(context.Context, slog.Level) bool { return true }
 
 func (h *tsdbLogHook) WithAttrs(attrs []slog.Attr) slog.Handler {
-	return &tsdbLogHook{h.Handler.WithAttrs(attrs), h.t}
+	return &tsdbLogHook{h.Handler.WithAttrs(attrs), h.tenant}
 }
 
 func (h *tsdbLogHook) WithGroup(name string) slog.Handler {
-	return &tsdbLogHook{h.Handler.WithGroup(name), h.t}
+	return &tsdbLogHook{h.Handler.WithGroup(name), h.tenant}
 }
 
 // tsdbOptions returns the options for a TSDB whose logs contain numSeries series. It reserves the head's stripes.

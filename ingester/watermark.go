@@ -60,9 +60,9 @@ func (i *Ingester) Watermark() int64 { return i.watermark.ts.Load() }
 // SetWatermark sets the watermark in Unix ms. It must not be below any value that queriers may rely on.
 func (i *Ingester) SetWatermark(ms int64) { i.watermark.ts.Store(ms) }
 
-// WatermarkAge is the minimum distance between the watermark and the start of Config.LocalRetention. It lets clients
-// deliver a few hours of backlog without depending on the bucket. It also ensures that there is no time range for which
-// a query could skip both the ingesters and an unavailable bucket.
+// WatermarkAge keeps the watermark at least Config.LocalRetention plus this long in the past. Clients can then deliver
+// a few hours of backlog without lowering the watermark, which requires a write to the bucket. The margin also ensures
+// that there is no time range for which a query could skip both the ingesters and an unavailable bucket.
 const WatermarkAge = 2 * time.Hour
 
 // NextWatermark returns the highest watermark that could be published now, in Unix ms and truncated to the hour. It
@@ -96,7 +96,7 @@ func (i *Ingester) TryRaiseWatermark(next int64) bool {
 // maxWatermark returns the oldest timestamp that is not yet visible in the bucket or may still arrive in normal
 // operation, in Unix ms. It returns math.MinInt64 if that is unknown.
 func (t *tenantDB) maxWatermark() int64 {
-	oldest := t.minUnshippedTime()
+	oldest := t.minLocalOnlyTime()
 	if !t.retainIfOpen() {
 		return oldest
 	}
@@ -110,9 +110,9 @@ func (t *tenantDB) maxWatermark() int64 {
 	return oldest
 }
 
-// minUnshippedTime returns the oldest timestamp that is not yet visible in the bucket, in Unix ms. It returns
+// minLocalOnlyTime returns the oldest timestamp that is not yet visible in the bucket, in Unix ms. It returns
 // math.MaxInt64 if there is none, and math.MinInt64 if it is unknown.
-func (t *tenantDB) minUnshippedTime() int64 {
+func (t *tenantDB) minLocalOnlyTime() int64 {
 	if !t.retainIfOpen() {
 		if t.currentState() == stateClosed {
 			return math.MaxInt64
@@ -126,7 +126,7 @@ func (t *tenantDB) minUnshippedTime() int64 {
 		oldest = min(head.MinTime(), head.MinOOOTime())
 	}
 	for _, b := range t.db.Blocks() {
-		if !t.visible(b.Meta().ULID) {
+		if !t.visibleInBucket(b.Meta().ULID) {
 			oldest = min(oldest, b.MinTime())
 		}
 	}

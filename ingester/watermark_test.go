@@ -31,7 +31,7 @@ func newWithWatermark(t *testing.T) (ti *testIngester, calls *[]int64, lowerErr 
 // hour returns base plus n hours, in Unix ms.
 func hour(n int) int64 { return at(time.Duration(n) * time.Hour) }
 
-// The watermark never exceeds a local sample that is not yet visible in the bucket.
+// The watermark promises that all older samples can be read from the bucket, so it never passes one that cannot.
 func TestNextWatermark(t *testing.T) {
 	ti := newTestIngester(t, func(c *Config) { c.LocalRetention = 4 * time.Hour })
 	ctx, x := t.Context(), metric("x")
@@ -89,7 +89,7 @@ func TestWatermarkLoweredBeforeOlderSamplesAreStored(t *testing.T) {
 	require.Equal(t, 3, ti.append("b", backfill()).Samples)
 	require.Equal(t, []int64{hour(-10)}, *calls)
 	require.Len(t, ti.readSeries("b", "old"), 2)
-	require.False(t, ti.TryRaiseWatermark(hour(-3)), "the samples are unshipped")
+	require.False(t, ti.TryRaiseWatermark(hour(-3)), "the samples have not been uploaded")
 	require.Equal(t, hour(-10), ti.Watermark())
 }
 
@@ -126,10 +126,10 @@ func TestRaiseWatermarkWaitsForInFlightAppends(t *testing.T) {
 func TestLoweringWatermarkDoesNotBlockOtherRequests(t *testing.T) {
 	ti, _, _ := newWithWatermark(t)
 	ti.SetWatermark(hour(-3))
-	waits, end := make(chan struct{}), make(chan struct{})
+	lowering, unblock := make(chan struct{}), make(chan struct{})
 	ti.watermark.lower = func(context.Context, int64) error {
-		close(waits)
-		<-end
+		close(lowering)
+		<-unblock
 		return errors.New("bucket timed out")
 	}
 	old := make(chan error, 1)
@@ -137,7 +137,7 @@ func TestLoweringWatermarkDoesNotBlockOtherRequests(t *testing.T) {
 		_, err := ti.tryAppend("new", new(batch).floats(metric("old"), sampleAt(-10*time.Hour, 1)))
 		old <- err
 	}()
-	<-waits
+	<-lowering
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	drained := make(chan struct{})
@@ -145,12 +145,12 @@ func TestLoweringWatermarkDoesNotBlockOtherRequests(t *testing.T) {
 	select {
 	case <-drained:
 	case <-ctx.Done():
-		close(end)
+		close(unblock)
 		t.Fatal("the waiting request holds the append barrier")
 	}
 	b := new(batch).floats(metric("x"), sampleAt(3*time.Hour, 1))
 	err := ti.Append(ctx, "new", &b.Batch, &series.AppendResult{})
-	close(end)
+	close(unblock)
 	require.NoError(t, err)
 	require.Equal(t, series.Unavailable, series.KindOf(<-old))
 }

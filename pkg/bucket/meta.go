@@ -48,8 +48,8 @@ type File struct {
 // ShardLabel is the external label that identifies a Mimir compactor shard.
 const ShardLabel = "__compactor_shard_id__"
 
-// sources returns source IDs such that blocks with equal sources contain the same samples. A block that lists none is
-// its own source. Mimir's shards share sources but contain different series, so the shard is hashed into each ID.
+// sources returns the IDs of the blocks that m was compacted from, or m's own ID if it lists none. Equal sources must
+// imply equal samples, but Mimir's shards share sources and hold different series, so the shard is hashed into each ID.
 func (m *Meta) sources() []ulid.ULID {
 	if len(m.Compaction.Sources) == 0 {
 		return []ulid.ULID{m.ULID}

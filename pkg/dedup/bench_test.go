@@ -64,13 +64,13 @@ func benchmarkPair(b *testing.B, name string, x, y []sample, consume func(chunke
 	})
 	b.Run(name+"/single", func(b *testing.B) {
 		benchmarkIterate(b, consume, func(it chunkenc.Iterator) chunkenc.Iterator {
-			return dedup.Iterate(it, pastSeries(cases[0].replicas[:1]...))
+			return dedup.Iterate(it, completeSeries(cases[0].replicas[:1]...))
 		})
 	})
 	for _, c := range cases {
 		b.Run(name+"/"+c.name, func(b *testing.B) {
 			benchmarkIterate(b, consume, func(it chunkenc.Iterator) chunkenc.Iterator {
-				return dedup.Iterate(it, pastSeries(c.replicas...))
+				return dedup.Iterate(it, completeSeries(c.replicas...))
 			})
 		})
 	}
@@ -158,7 +158,7 @@ func BenchmarkQuery(b *testing.B) {
 	}
 	baseline := func(in []dedup.Replica, it chunkenc.Iterator) chunkenc.Iterator { return in[0].Samples.Iterator(it) }
 	merged := func(in []dedup.Replica, it chunkenc.Iterator) chunkenc.Iterator {
-		return dedup.Iterate(it, pastSeries(in...))
+		return dedup.Iterate(it, completeSeries(in...))
 	}
 	b.Run("baseline", func(b *testing.B) { benchmarkQuery(b, fakeQueryable{pairs, baseline}) })
 	b.Run("pair", func(b *testing.B) { benchmarkQuery(b, fakeQueryable{pairs, merged}) })

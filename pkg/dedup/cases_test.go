@@ -12,7 +12,8 @@ import (
 	"github.com/varvedb/varve/pkg/dedup"
 )
 
-func TestCloseScrapesNoFalseReset(t *testing.T) {
+// HA replicas that scrape at nearly the same time can disagree slightly on a counter, which must not look like a reset.
+func TestNearlySimultaneousScrapesCauseNoFalseReset(t *testing.T) {
 	run := func(offsets [3]float64) {
 		at := func(i int, v float64) []sample {
 			return generate(offsets[i], 101, 20, func(at float64) float64 { return v + 6*math.Floor((at-offsets[i])/20) })
@@ -29,7 +30,7 @@ func TestCloseScrapesNoFalseReset(t *testing.T) {
 	run([3]float64{0, 5.9, 10.8})
 }
 
-func TestFailoverNoFalseReset(t *testing.T) {
+func TestFailoverCausesNoFalseReset(t *testing.T) {
 	at := func(offset, v float64) []sample {
 		return generate(offset, 1000, 20, func(at float64) float64 { return v + 6*math.Floor((at-offset)/20) })
 	}
@@ -77,20 +78,20 @@ func TestNoOldValueAfterReset(t *testing.T) {
 	a := secs(0, 46900, 15, 40, 30, 60)
 	b := secs(7, 47000, 22, 47000, 37, 47000, 52, 90, 67, 110)
 	require.Equal(t, "7:47000 22:47000 37:47000 52:90 67:110 ", format(deduplicate(t, newReplicas(t, a, b)...)))
-	// b is not used until it has also seen the reset.
+	// b's samples from before the reset must not follow a's from after it.
 	require.Equal(t, "0:46900 15:40 30:60 ", format(deduplicate(t, newReplicas(t, a, b[:3])...)))
 }
 
 func TestGapFilled(t *testing.T) {
 	a := without(generate(0, 1200, 15, linear), 300, 480)
-	var flaps []sample
+	var flapping []sample // a, but also missing every other scrape between 600s and 900s
 	for i, s := range a {
 		if s.t < 600_000 || s.t >= 900_000 || i%2 == 0 {
-			flaps = append(flaps, s)
+			flapping = append(flapping, s)
 		}
 	}
 	b := generate(7, 1200, 15, linear)
-	for _, in := range [][]dedup.Replica{newReplicas(t, flaps, b), newReplicas(t, b, flaps)} {
+	for _, in := range [][]dedup.Replica{newReplicas(t, flapping, b), newReplicas(t, b, flapping)} {
 		got := deduplicate(t, in...)
 		require.LessOrEqual(t, maxGap(got), 15.0, format(got))
 		for minute := int64(1); minute < 20; minute++ {
@@ -121,8 +122,9 @@ func TestStaleMarkerSuppressedByValue(t *testing.T) {
 	require.Equal(t, "0:1 15.5:2 ", format(got))
 	got = deduplicate(t, newReplicas(t, a[:2], secs(0, 1, 15, stale))...)
 	require.Equal(t, "0:1 15:S ", format(got))
+	// With a single sample, b's scrape interval is assumed to be an hour, so its next sample is not overdue.
 	got = deduplicate(t, newReplicas(t, a[:2], secs(5, 1))...)
-	require.Equal(t, "0:1 ", format(got), "b has not ended")
+	require.Equal(t, "0:1 ", format(got), "a's stale marker must be dropped, because the series has not ended on b")
 }
 
 func TestStaleMarkerEmittedOnce(t *testing.T) {
@@ -143,7 +145,8 @@ func TestStaleMarkerEmittedOnce(t *testing.T) {
 	require.Equal(t, int64(307_000), got[len(got)-1].t)
 }
 
-func TestStaleMarkerAtWindowStart(t *testing.T) {
+// An HA replica is selected for each hour, so the stale marker is placed at and around the start of one.
+func TestStaleMarkerAtHourBoundary(t *testing.T) {
 	flat := func(float64) float64 { return 7 }
 	for _, end := range []float64{3585, 3600, 3615, 7200} {
 		a := slices.Concat(generate(0, end, 15, flat), secs(end, stale), generate(end+15, 9000, 15, flat))
@@ -152,7 +155,7 @@ func TestStaleMarkerAtWindowStart(t *testing.T) {
 		requireSamples(t, a, deduplicate(t, newReplicas(t, a, a)...), end)
 		requireSamples(t, a, deduplicate(t, newReplicas(t, a, b)...), end)
 		for _, s := range deduplicate(t, newReplicas(t, a, generate(7, 9000, 15, flat))...) {
-			require.False(t, s.stale(), "b has no gap: %v", s)
+			require.False(t, s.stale(), "stale marker must be dropped because the other HA replica has no gap: %v", s)
 		}
 	}
 }

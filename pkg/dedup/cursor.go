@@ -6,11 +6,11 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 )
 
-// cursor reads one HA replica with two iterators: one for output and one that looks ahead for planning.
+// cursor reads one HA replica with two iterators: one for output, and one that looks ahead to find gaps.
 type cursor struct {
-	id     string
-	source chunkenc.Iterable
-	up     bool
+	id         string
+	source     chunkenc.Iterable
+	isUpMetric bool
 
 	out     chunkenc.Iterator // valid if outOpen; otherwise kept for reuse
 	outOpen bool
@@ -18,13 +18,13 @@ type cursor struct {
 	ahead      chunkenc.Iterator // valid if aheadOpen
 	aheadOpen  bool
 	typ        chunkenc.ValueType // type of ahead's current sample
-	floatsOnly bool               // the window so far has only floats without start timestamps
+	floatsOnly bool               // the points read in this hour are all floats without start timestamps
 
-	h *histogram.FloatHistogram // decoding buffer
+	histBuf *histogram.FloatHistogram // decoding buffer
 }
 
 func (c *cursor) reset(r Replica, up bool) {
-	c.id, c.source, c.up = r.ID, r.Samples, up
+	c.id, c.source, c.isUpMetric = r.ID, r.Samples, up
 	c.outOpen, c.aheadOpen = false, false
 }
 
@@ -58,12 +58,12 @@ func (c *cursor) err() error {
 	return nil
 }
 
-// read appends lookahead points with timestamps before to, until len(points) is n.
+// read appends the lookahead's samples to points, until it reaches the timestamp to (exclusive) or len(points) is n.
 func (c *cursor) read(points []point, to int64, n int) []point {
 	c.floatsOnly = c.floatsOnly || len(points) == 0
 	for it := inner(c.ahead); len(points) < n && c.typ != chunkenc.ValNone; {
 		var p point
-		if c.typ == chunkenc.ValFloat && !c.up { // fast path
+		if c.typ == chunkenc.ValFloat && !c.isUpMetric { // fast path
 			p.t, p.v = it.At()
 		} else {
 			p = c.point(it, c.typ)
@@ -81,24 +81,24 @@ func (c *cursor) read(points []point, to int64, n int) []point {
 	return points
 }
 
-// readRun is like read, but stops after the first batch that contains a gap or stale marker.
-func (c *cursor) readRun(points []point, to int64) []point {
+// readUntilGap is like read, but reads in batches and stops after the first one that contains a gap or stale marker.
+func (c *cursor) readUntilGap(points []point, to int64) []point {
 	interval := estimateInterval(points)
 	for n := len(points); ; n = len(points) {
-		points = c.read(points, to, n+runBatchSize)
+		points = c.read(points, to, n+gapCheckBatchSize)
 		for i := max(n, 1); i < len(points); i++ {
 			if points[i].missing() || points[i].t-points[i-1].t > interval+interval/2 {
 				return points
 			}
 		}
-		if len(points) < n+runBatchSize {
+		if len(points) < n+gapCheckBatchSize {
 			return points
 		}
 	}
 }
 
-// runBatchSize is the number of points readRun reads between gap checks.
-const runBatchSize = 60
+// gapCheckBatchSize is the number of points that readUntilGap reads at a time.
+const gapCheckBatchSize = 60
 
 // wrappingIterator is an optional interface for iterators that delegate to per-chunk iterators. It saves one call per
 // sample.
@@ -116,8 +116,8 @@ func inner(it chunkenc.Iterator) chunkenc.Iterator {
 	return it
 }
 
-// between appends the points in [from, to] using a new iterator, since the lookahead may be past them.
-func (c *cursor) between(points []point, from, to int64) []point {
+// decodeBetween appends the points in [from, to] using a new iterator, since the lookahead may be past them.
+func (c *cursor) decodeBetween(points []point, from, to int64) []point {
 	it := c.source.Iterator(nil)
 	for typ := it.Seek(from); typ != chunkenc.ValNone; typ = it.Next() {
 		p := c.point(it, typ)
@@ -132,15 +132,15 @@ func (c *cursor) between(points []point, from, to int64) []point {
 func (c *cursor) point(it chunkenc.Iterator, typ chunkenc.ValueType) (p point) {
 	if typ == chunkenc.ValFloat {
 		p.t, p.v = it.At()
-		if c.up && p.v == 0 {
+		if c.isUpMetric && p.v == 0 {
 			p.v = noValue
 		}
 		return p
 	}
-	if c.h == nil {
-		c.h = &histogram.FloatHistogram{}
+	if c.histBuf == nil {
+		c.histBuf = &histogram.FloatHistogram{}
 	}
-	t, h := it.AtFloatHistogram(c.h)
+	t, h := it.AtFloatHistogram(c.histBuf)
 	if value.IsStaleNaN(h.Sum) {
 		return point{t, noValue}
 	}

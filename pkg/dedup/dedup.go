@@ -1,9 +1,12 @@
 // Package dedup merges the series of HA replicas: independent Prometheus servers that scrape the same targets and
 // differ only in an external label.
 //
-// For each hour it selects one HA replica without gaps, and switches within the hour only if all have gaps. Timestamps
-// and values are never altered, and the result does not depend on the query range. The package does no I/O and reads no
-// clock. Ingester replicas must be merged first, by package replicas. See docs/design/deduplication.md.
+// Time is divided into windows of one hour. The output is a sequence of runs: consecutive samples from one HA replica,
+// without gaps. Each window normally consists of a single run. Only if every HA replica has gaps does the output switch
+// between them within a window.
+//
+// Timestamps and values are never altered, and the result does not depend on the query range. The package does no I/O
+// and reads no clock. Package replicas must merge the ingesters' copies first. See docs/design/deduplication.md.
 package dedup
 
 import (
@@ -65,12 +68,12 @@ func windowEnd(from, now int64) int64 {
 // queries.
 func ReadRange(mint, maxt, now int64) (from, to int64) {
 	if maxt < math.MaxInt64-maxSkew {
-		maxt += maxSkew // a switch may drop the samples just before it
+		maxt += maxSkew // a switch between HA replicas just after maxt may drop samples before it
 	}
 	return windowStart(max(mint, earliest), now), windowEnd(windowStart(maxt, now), now) - 1
 }
 
-// Iterate returns an iterator over the deduplicated samples. It reuses it if that came from an earlier call.
+// Iterate returns an iterator over the deduplicated samples. To save allocations, pass one from an earlier call as it.
 func Iterate(it chunkenc.Iterator, in Series) chunkenc.Iterator {
 	s, ok := it.(*iterator)
 	if !ok {
@@ -82,25 +85,25 @@ func Iterate(it chunkenc.Iterator, in Series) chunkenc.Iterator {
 	}
 	slices.SortFunc(s.replicas, func(a, b cursor) int { return cmp.Compare(a.id, b.id) })
 	s.clearPlan()
-	s.release(s.run.points)
-	s.now, s.to, s.from = in.Now, in.To, math.MinInt64
+	s.releaseBuffer(s.run.points)
+	s.now, s.to, s.planFrom = in.Now, in.To, math.MinInt64
 	_, s.readEnd = ReadRange(in.From, in.To, in.Now)
 	s.run, s.rest = run{replica: -1, to: max(in.From, earliest) - 1}, nil
 	s.typ, s.err = chunkenc.ValNone, nil
 	return s
 }
 
-// iterator is a chunkenc.Iterator that plans runs one window at a time.
+// iterator is a chunkenc.Iterator. It plans one window at a time by selecting its runs, and then emits their samples.
 type iterator struct {
 	replicas []cursor // sorted by ID
 	now      int64
 	to       int64 // inclusive end of the output
 	readEnd  int64 // end of ReadRange; later input may be incomplete
 
-	from int64        // start of the first unplanned window, or never
-	runs []run        // planned but not started
-	win  windowPoints // window being planned
-	free [][]point
+	planFrom    int64        // start of the first unplanned window, or never
+	planned     []run        // planned but not started
+	win         windowPoints // window being planned
+	freeBuffers [][]point
 
 	run  run               // current run
 	rest []point           // its remaining points, if buffered
@@ -161,7 +164,7 @@ func (s *iterator) load(typ chunkenc.ValueType) chunkenc.ValueType {
 	case chunkenc.ValNone:
 		if s.fail(s.it.Err()); s.err == nil {
 			id := s.replicas[s.run.replica].id
-			s.fail(series.Errorf(series.Internal, "deduplicate: HA replica %q ended before %d", id, s.run.to))
+			s.fail(series.Errorf(series.Internal, "deduplicate: HA replica %q ended early, before timestamp %d", id, s.run.to))
 		}
 	default:
 		s.t = s.it.AtT()
@@ -181,28 +184,28 @@ func (s *iterator) fail(err error) {
 
 // nextRun advances to the next run that ends at or after t.
 func (s *iterator) nextRun(t int64) bool {
-	s.release(s.run.points)
+	s.releaseBuffer(s.run.points)
 	s.run.points, s.rest = nil, nil
 	if t > s.to {
 		return false
 	}
-	if t > 0 && s.from < windowStart(t, s.now) {
+	if t > 0 && s.planFrom < windowStart(t, s.now) {
 		s.clearPlan()
-		s.from = windowStart(t, s.now)
+		s.planFrom = windowStart(t, s.now)
 	}
 	for {
 		// Plan ahead, because a switch shortly after a run can truncate it.
-		for s.err == nil && s.from < never &&
-			(len(s.runs) == 0 || s.runs[0].to > s.from-switchMargin(s.runs[0].interval)) {
+		for s.err == nil && s.planFrom < never &&
+			(len(s.planned) == 0 || s.planned[0].to > s.planFrom-switchMargin(s.planned[0].interval)) {
 			s.plan()
 		}
-		if len(s.runs) == 0 || s.err != nil {
+		if len(s.planned) == 0 || s.err != nil {
 			return false
 		}
-		r := s.runs[0]
-		s.runs = slices.Delete(s.runs, 0, 1)
+		r := s.planned[0]
+		s.planned = slices.Delete(s.planned, 0, 1)
 		if r.to < t {
-			s.release(r.points)
+			s.releaseBuffer(r.points)
 			continue
 		}
 		if r.from > s.to {
@@ -220,16 +223,15 @@ func (s *iterator) nextRun(t int64) bool {
 }
 
 func (s *iterator) clearPlan() {
-	for _, r := range s.runs {
-		s.release(r.points)
+	for _, r := range s.planned {
+		s.releaseBuffer(r.points)
 	}
-	s.runs = s.runs[:0]
+	s.planned = s.planned[:0]
 }
 
-// release returns a buffer to the free list.
-func (s *iterator) release(points []point) {
+func (s *iterator) releaseBuffer(points []point) {
 	if points != nil {
-		s.free = append(s.free, points[:0])
+		s.freeBuffers = append(s.freeBuffers, points[:0])
 	}
 }
 
@@ -237,37 +239,37 @@ func (s *iterator) release(points []point) {
 func (s *iterator) plan() {
 	first := int64(never)
 	for i := range s.replicas {
-		first = min(first, s.replicas[i].seek(s.from))
+		first = min(first, s.replicas[i].seek(s.planFrom))
 		s.fail(s.replicas[i].err())
 	}
 	if first > s.readEnd || s.err != nil {
-		s.from = never
+		s.planFrom = never
 		return
 	}
-	s.from = max(s.from, windowStart(first, s.now))
-	to := windowEnd(s.from, s.now)
-	s.choose(to, min(to, s.now))
-	s.from = to
+	s.planFrom = max(s.planFrom, windowStart(first, s.now))
+	to := windowEnd(s.planFrom, s.now)
+	s.selectRuns(to, min(to, s.now))
+	s.planFrom = to
 }
 
-// choose selects the runs of the window that ends at to; no samples are expected at or after end. If one HA replica has
-// no gaps, the others are decoded only far enough to estimate their scrape interval.
-func (s *iterator) choose(to, end int64) {
+// selectRuns selects the runs of the window that ends at to; no samples are expected at or after end. If one HA replica
+// has no gaps, the others are decoded only far enough to estimate their scrape interval.
+func (s *iterator) selectRuns(to, end int64) {
 	w := &s.win
-	w.start, w.end = s.from, end
+	w.start, w.end = s.planFrom, end
 	w.points = slices.Grow(w.points[:0], len(s.replicas))[:len(s.replicas)]
 	for i := range s.replicas {
 		w.points[i] = w.points[i][:0]
 		s.read(i, to, probeSamples)
 	}
 	for _, r := range w.candidates(math.MinInt64) {
-		w.points[r.replica] = s.replicas[r.replica].readRun(w.points[r.replica], to)
+		w.points[r.replica] = s.replicas[r.replica].readUntilGap(w.points[r.replica], to)
 		s.fail(s.replicas[r.replica].err())
 		if r, _ := w.runAfter(r.replica, math.MinInt64); r.reaches(end) {
-			if _, ok := w.markers(run{replica: -1, to: math.MinInt64}, r.from); ok {
+			if _, ok := w.staleMarkers(run{replica: -1, to: math.MinInt64}, r.from); ok {
 				break // the window starts with a stale marker that must be emitted
 			}
-			s.add(s.withPoints(r))
+			s.addRun(s.withPoints(r))
 			return
 		}
 	}
@@ -275,7 +277,7 @@ func (s *iterator) choose(to, end int64) {
 		s.read(i, to, math.MaxInt)
 	}
 	for _, r := range w.cover() {
-		s.add(r)
+		s.addRun(r)
 	}
 }
 
@@ -290,23 +292,23 @@ func (s *iterator) withPoints(r run) run {
 	if s.replicas[r.replica].floatsOnly {
 		r.points = s.win.points[r.replica]
 		s.win.points[r.replica] = nil
-		if n := len(s.free); n > 0 {
-			s.win.points[r.replica], s.free = s.free[n-1], s.free[:n-1]
+		if n := len(s.freeBuffers); n > 0 {
+			s.win.points[r.replica], s.freeBuffers = s.freeBuffers[n-1], s.freeBuffers[:n-1]
 		}
 	}
 	return r
 }
 
-// add appends a run to the plan. Switching HA replicas may truncate or remove earlier runs.
-func (s *iterator) add(next run) {
-	for n := len(s.runs); n > 0 && s.runs[n-1].replica != next.replica; n-- {
-		if s.splice(&s.runs[n-1], &next) {
+// addRun appends a run to the plan. Switching HA replicas may truncate or remove earlier runs.
+func (s *iterator) addRun(next run) {
+	for n := len(s.planned); n > 0 && s.planned[n-1].replica != next.replica; n-- {
+		if s.splice(&s.planned[n-1], &next) {
 			break
 		}
-		s.release(s.runs[n-1].points)
-		s.runs = s.runs[:n-1]
+		s.releaseBuffer(s.planned[n-1].points)
+		s.planned = s.planned[:n-1]
 	}
-	s.runs = append(s.runs, next)
+	s.planned = append(s.planned, next)
 }
 
 // splice adjusts the boundary between runs of different HA replicas and reports whether any of r remains.
@@ -346,7 +348,7 @@ func (s *iterator) pointsBetween(replica int, points []point, from, to int64) []
 		points = s.win.points[replica]
 	}
 	if points == nil {
-		return s.replicas[replica].between(nil, from, to)
+		return s.replicas[replica].decodeBetween(nil, from, to)
 	}
 	return points[search(points, from):search(points, to+1)]
 }

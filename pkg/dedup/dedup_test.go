@@ -44,7 +44,7 @@ func TestUnselectedReplicaNotDecoded(t *testing.T) {
 	in := newReplicas(t, generate(0, hours*3600, 15, linear), generate(7, hours*3600, 15, linear))
 	read := &countingIterable{in: in[1].Samples}
 	in[1].Samples = read
-	require.Equal(t, hours*240, drain(dedup.Iterate(nil, pastSeries(in...))))
+	require.Equal(t, hours*240, drain(dedup.Iterate(nil, completeSeries(in...))))
 	require.LessOrEqual(t, read.samples, hours*5+1, "expected one seek and four probe samples per hour")
 }
 
@@ -222,12 +222,12 @@ func TestErrorsPropagated(t *testing.T) {
 		return w
 	}
 	for _, in := range [][]dedup.Replica{{bad(a, 20), b}, {bad(a, 0), b}, {a, bad(b, 2)}} {
-		it := dedup.Iterate(nil, pastSeries(in...))
+		it := dedup.Iterate(nil, completeSeries(in...))
 		drain(it)
 		require.ErrorIs(t, it.Err(), broken)
 		require.Equal(t, chunkenc.ValNone, it.Next())
 		require.Equal(t, chunkenc.ValNone, it.Seek(0))
-		it = dedup.Iterate(it, pastSeries(a, b)) // reuse clears the error
+		it = dedup.Iterate(it, completeSeries(a, b)) // reuse clears the error
 		require.Len(t, read(t, it), 67)
 	}
 }
@@ -272,7 +272,7 @@ func (f *failingIterator) Err() error {
 }
 
 func TestSeekBackward(t *testing.T) {
-	it := dedup.Iterate(nil, pastSeries(newReplicas(t, secs(0, 1, 15, 2, 30, 3), secs(7, 1))...))
+	it := dedup.Iterate(nil, completeSeries(newReplicas(t, secs(0, 1, 15, 2, 30, 3), secs(7, 1))...))
 	require.Equal(t, chunkenc.ValFloat, it.Seek(15_000))
 	require.Equal(t, chunkenc.ValFloat, it.Seek(3_000))
 	require.Equal(t, int64(15_000), it.AtT())
@@ -280,7 +280,7 @@ func TestSeekBackward(t *testing.T) {
 	require.Equal(t, chunkenc.ValNone, it.Seek(31_000))
 	require.Equal(t, chunkenc.ValNone, it.Next())
 	require.Equal(t, chunkenc.ValNone, it.Seek(0))
-	bounded := pastSeries(newReplicas(t, secs(0, 1, 15, 2, 30, 3), secs(7, 1))...)
+	bounded := completeSeries(newReplicas(t, secs(0, 1, 15, 2, 30, 3), secs(7, 1))...)
 	bounded.From, bounded.To = 10_000, 20_000
 	it = dedup.Iterate(it, bounded)
 	require.Equal(t, chunkenc.ValFloat, it.Seek(0))
@@ -293,7 +293,7 @@ func TestSeekBackward(t *testing.T) {
 
 func TestUnboundedRange(t *testing.T) {
 	a := generate(3, 3000, 15, linear)
-	all := pastSeries(newReplicas(t, a, generate(7, 3000, 15, linear))...)
+	all := completeSeries(newReplicas(t, a, generate(7, 3000, 15, linear))...)
 	all.From, all.To = math.MinInt64, math.MaxInt64
 	requireSamples(t, a, read(t, dedup.Iterate(nil, all)))
 	from, to := dedup.ReadRange(all.From, all.To, all.Now)
@@ -325,7 +325,7 @@ func TestSeekSkipsChunks(t *testing.T) {
 	require.NoError(t, it.Err())
 }
 
-// Stores return whole chunks, so only some replicas may have samples beyond the read range.
+// Storage returns whole chunks, so only some replicas may have samples beyond the read range.
 func TestSamplesBeyondReadRangeIgnored(t *testing.T) {
 	const hour, from, to = 3600., 6000, 6600
 	a := generate(0, 2*hour, 60, linear)

@@ -148,8 +148,8 @@ func sampleAt(it chunkenc.Iterator, typ chunkenc.ValueType) sample {
 	return s
 }
 
-// pastSeries returns a series whose samples have all arrived.
-func pastSeries(in ...dedup.Replica) dedup.Series { return seriesAt(math.MaxInt64/2, in...) }
+// completeSeries returns a series that is queried so far in the future that all of its samples have arrived.
+func completeSeries(in ...dedup.Replica) dedup.Series { return seriesAt(math.MaxInt64/2, in...) }
 
 // seriesAt returns a series queried at now (Unix ms).
 func seriesAt(now int64, in ...dedup.Replica) dedup.Series {
@@ -158,7 +158,7 @@ func seriesAt(now int64, in ...dedup.Replica) dedup.Series {
 
 // deduplicate returns the deduplicated samples and checks that replica order does not affect them.
 func deduplicate(t testing.TB, in ...dedup.Replica) []sample {
-	return deduplicateAt(t, pastSeries().Now, in...)
+	return deduplicateAt(t, completeSeries().Now, in...)
 }
 
 func deduplicateAt(t testing.TB, now int64, in ...dedup.Replica) []sample {
@@ -189,6 +189,7 @@ func requireSamples(t testing.TB, want, got []sample, msgAndArgs ...any) {
 	}
 }
 
+// format prints samples as "seconds:value". A stale marker's value is S, and a histogram's is "count/reset hint".
 func format(all []sample) string {
 	var out strings.Builder
 	for _, s := range all {

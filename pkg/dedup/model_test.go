@@ -14,7 +14,7 @@ type kind int
 const (
 	counter kind = iota
 	gauge
-	native // a native histogram
+	nativeHistogram
 )
 
 func (k kind) String() string { return [...]string{"counter", "gauge", "histogram"}[k] }
@@ -24,22 +24,22 @@ type span struct{ from, to int64 }
 
 func (s span) has(t int64) bool { return t >= s.from && t < s.to }
 
-// process is a simulated target, with a ground-truth value for each second.
-type process struct {
-	kind     kind
-	from, to int64 // ms
-	collect  int64 // collection interval, ms
-	values   []float64
-	buckets  []bucketCounts
-	resets   []int64
-	down     []span // target outages
-	maxRate  float64
+// target is a simulated scrape target, with a ground-truth value for each second.
+type target struct {
+	kind            kind
+	from, to        int64 // ms
+	refreshInterval int64 // how often the exporter refreshes its value, ms
+	values          []float64
+	buckets         []bucketCounts
+	resets          []int64
+	down            []span // target outages
+	maxRate         float64
 }
 
-// newProcess generates a random four-hour process.
-func newProcess(rng *rand.Rand, k kind, base int64) *process {
+// newTarget generates a random target that runs for four hours.
+func newTarget(rng *rand.Rand, k kind, base int64) *target {
 	const seconds = 4 * 3600
-	p := &process{kind: k, from: base, to: base + seconds*1000, collect: []int64{1000, 5000, 30000}[rng.IntN(3)]}
+	p := &target{kind: k, from: base, to: base + seconds*1000, refreshInterval: []int64{1000, 5000, 30000}[rng.IntN(3)]}
 	for at := int64(0); ; {
 		at += int64(120+rng.ExpFloat64()*7200) * 1000
 		if at >= seconds*1000-120_000 || k == gauge {
@@ -55,7 +55,7 @@ func newProcess(rng *rand.Rand, k kind, base int64) *process {
 		p.genCounter(rng, seconds)
 	case gauge:
 		p.genGauge(rng, seconds)
-	case native:
+	case nativeHistogram:
 		p.genHistogram(rng, seconds)
 	}
 	p.resets = slices.DeleteFunc(p.resets, func(r int64) bool { return !p.decreasesAt(int((r - p.from) / 1000)) })
@@ -64,14 +64,14 @@ func newProcess(rng *rand.Rand, k kind, base int64) *process {
 
 // restartsAt reports whether the counter resets at the given second. It skips resets from values low enough to be
 // regained within two minutes, which a scraper could miss.
-func (p *process) restartsAt(second int, v float64) bool {
-	return slices.Contains(p.resets, p.from+int64(second)*1000) && v > 120*52
+func (p *target) restartsAt(second int, v float64) bool {
+	return slices.Contains(p.resets, p.from+int64(second)*1000) && v > 120*52 // counters grow by less than 52 per second
 }
 
-func (p *process) decreasesAt(second int) bool { return p.values[second-1] > p.values[second] }
+func (p *target) decreasesAt(second int) bool { return p.values[second-1] > p.values[second] }
 
 // genCounter generates a counter with a varying rate and long idle periods.
-func (p *process) genCounter(rng *rand.Rand, seconds int) {
+func (p *target) genCounter(rng *rand.Rand, seconds int) {
 	v, rate := math.Floor(1e6*rng.Float64()*rng.Float64()), 0.0
 	for s := range seconds {
 		if s%600 == 0 {
@@ -90,7 +90,7 @@ func (p *process) genCounter(rng *rand.Rand, seconds int) {
 }
 
 // genGauge generates noise around a level that occasionally jumps.
-func (p *process) genGauge(rng *rand.Rand, seconds int) {
+func (p *target) genGauge(rng *rand.Rand, seconds int) {
 	level, noise := 100*rng.Float64(), []float64{0, 0.3, 35}[rng.IntN(3)]
 	for range seconds {
 		if rng.IntN(300) == 0 {
@@ -101,7 +101,7 @@ func (p *process) genGauge(rng *rand.Rand, seconds int) {
 }
 
 // genHistogram generates up to three observations per second.
-func (p *process) genHistogram(rng *rand.Rand, seconds int) {
+func (p *target) genHistogram(rng *rand.Rand, seconds int) {
 	var o bucketCounts
 	n := 0.0
 	for s := range seconds {
@@ -119,9 +119,9 @@ func (p *process) genHistogram(rng *rand.Rand, seconds int) {
 }
 
 // at returns the index of the value at t.
-func (p *process) at(t int64) int {
-	tick := t / p.collect * p.collect
-	for _, r := range p.resets { // a restarted process collects immediately
+func (p *target) at(t int64) int {
+	tick := t / p.refreshInterval * p.refreshInterval
+	for _, r := range p.resets { // a restarted target refreshes its value immediately
 		if r <= t {
 			tick = max(tick, r)
 		}
@@ -129,25 +129,25 @@ func (p *process) at(t int64) int {
 	return min(max(int((tick-p.from)/1000), 0), len(p.values)-1)
 }
 
-func (p *process) up(t int64) bool {
+func (p *target) up(t int64) bool {
 	return !slices.ContainsFunc(p.down, func(s span) bool { return s.has(t) })
 }
 
 // scraper is a simulated Prometheus server.
 type scraper struct {
-	interval    int64
-	offset      int64
-	skew        int64   // clock skew, ms
-	jitter      bool    // shift 1% of timestamps by 3 to 50 ms
-	failRate    float64 // probability of a failed scrape, which writes a stale marker
-	outages     []span  // periods without samples or markers
-	shiftOffset bool    // pick a new offset after each outage
-	cached      int     // number of scrapes after a reset that return the old value
-	maxDelay    int64   // maximum delay between the timestamp and reading the value, ms
+	interval      int64
+	offset        int64
+	skew          int64   // clock skew, ms
+	jitter        bool    // shift 1% of timestamps by 3 to 50 ms
+	failRate      float64 // probability of a failed scrape, which writes a stale marker
+	outages       []span  // periods without samples or stale markers
+	shiftOffset   bool    // pick a new offset after each outage
+	cachedScrapes int     // number of scrapes after a reset that return the old value
+	maxDelay      int64   // maximum delay between the timestamp and reading the value, ms
 }
 
 // scrape returns the stored samples and the number of random scrape failures.
-func (c scraper) scrape(rng *rand.Rand, p *process) (all []sample, failed int) {
+func (c scraper) scrape(rng *rand.Rand, p *target) (all []sample, failed int) {
 	offset, alive, inOutage := c.offset, false, false
 	for tick := p.from; tick < p.to; tick += c.interval {
 		at := tick + offset
@@ -172,7 +172,7 @@ func (c scraper) scrape(rng *rand.Rand, p *process) (all []sample, failed int) {
 		}
 		if scrapeFailed || !p.up(at) {
 			if alive {
-				all = append(all, p.marker(stamp))
+				all = append(all, p.staleMarker(stamp))
 			}
 			alive = false
 			continue
@@ -182,7 +182,7 @@ func (c scraper) scrape(rng *rand.Rand, p *process) (all []sample, failed int) {
 			value += rng.Int64N(c.maxDelay)
 		}
 		for _, r := range p.resets {
-			if c.cached > 0 && value >= r && at < r+int64(c.cached)*c.interval {
+			if c.cachedScrapes > 0 && value >= r && at < r+int64(c.cachedScrapes)*c.interval {
 				value = r - 1000
 			}
 		}
@@ -192,29 +192,29 @@ func (c scraper) scrape(rng *rand.Rand, p *process) (all []sample, failed int) {
 	return all, failed
 }
 
-func (p *process) marker(t int64) sample {
-	if p.kind == native {
+func (p *target) staleMarker(t int64) sample {
+	if p.kind == nativeHistogram {
 		return sample{t: t, v: stale, h: &histogram.Histogram{Sum: stale}}
 	}
 	return sample{t: t, v: stale}
 }
 
-func (p *process) sample(t, valueAt int64) sample {
+func (p *target) sample(t, valueAt int64) sample {
 	i := p.at(valueAt)
-	if p.kind == native {
+	if p.kind == nativeHistogram {
 		return sample{t: t, v: p.values[i], h: p.buckets[i].histogram()}
 	}
 	return sample{t: t, v: p.values[i]}
 }
 
-// scenario is a process and the HA replicas that scrape it.
+// scenario is a target and the HA replicas that scrape it.
 type scenario struct {
-	*process
+	*target
 	interval int64
 	replicas [][]sample
 	outages  int // across all replicas, including failed scrapes
 	skew     int64
-	baseline []sample
+	baseline []sample // from a scraper that never fails
 }
 
 // newScenario generates HA replicas with outages that occasionally overlap. The first replica's clock is off by skew
@@ -223,7 +223,7 @@ func newScenario(seed uint64, k kind, skew int64) *scenario {
 	rng := rand.New(rand.NewPCG(seed, uint64(k)))
 	const window = 2 * 3600 * 1000
 	base := int64(200_000)*window + rng.Int64N(window)/1000*1000
-	s := &scenario{skew: skew, process: newProcess(rng, k, base)}
+	s := &scenario{skew: skew, target: newTarget(rng, k, base)}
 	s.interval = []int64{5000, 15000, 30000, 60_000, 120_000}[rng.IntN(5)]
 	n := 2 + rng.IntN(2)
 	cursor := base
@@ -249,22 +249,22 @@ func newScenario(seed uint64, k kind, skew int64) *scenario {
 			maxDelay: []int64{0, 1000, 2000}[rng.IntN(3)],
 		}
 		if len(s.down) == 0 && rng.IntN(3) == 0 {
-			c.cached = rng.IntN(3)
+			c.cachedScrapes = rng.IntN(3)
 		}
 		if i == 0 {
 			c.skew += skew
 		}
-		samples, failed := c.scrape(rng, s.process)
+		samples, failed := c.scrape(rng, s.target)
 		s.replicas = append(s.replicas, samples)
 		s.outages += failed
 	}
-	s.baseline, _ = scraper{interval: s.interval}.scrape(rng, s.process)
+	s.baseline, _ = scraper{interval: s.interval}.scrape(rng, s.target)
 	return s
 }
 
 // observable returns the baseline values that are within one interval of any replica's value.
 func (s *scenario) observable() []sample {
-	return slices.DeleteFunc(values(s.baseline), func(a sample) bool {
+	return slices.DeleteFunc(withoutStaleMarkers(s.baseline), func(a sample) bool {
 		has := func(in []sample) bool {
 			i, _ := slices.BinarySearchFunc(in, a.t-s.interval, func(x sample, t int64) int { return int(x.t - t) })
 			for ; i < len(in) && in[i].t <= a.t+s.interval; i++ {

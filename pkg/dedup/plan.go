@@ -8,7 +8,7 @@ import (
 	"github.com/prometheus/prometheus/model/value"
 )
 
-// point is the planner's view of a sample.
+// point is a sample reduced to what is needed to detect gaps and counter resets.
 type point struct {
 	t int64 // Unix ms
 	// v is the float value or histogram count. It is noValue for a stale marker or an `up` of 0.
@@ -19,19 +19,19 @@ var noValue = math.Float64frombits(value.StaleNaN)
 
 func (p point) missing() bool { return p.v != p.v && value.IsStaleNaN(p.v) }
 
-// run is a gap-free sequence of values, or a sequence of stale markers, from one HA replica.
+// run is a sequence of consecutive samples from one HA replica: either values without a gap, or only stale markers.
 type run struct {
-	replica  int
-	from, to int64 // first and last timestamp, Unix ms
-	interval int64 // scrape interval, ms
-	stale    bool  // followed by a stale marker
-	firstT   int64 // counter reset hints up to this timestamp are unreliable
+	replica   int
+	from, to  int64 // first and last timestamp, Unix ms
+	interval  int64 // scrape interval, ms
+	endsStale bool  // followed by a stale marker
+	firstT    int64 // counter reset hints up to this timestamp are unreliable
 
 	points []point // optional buffer; only for floats without start timestamps
 }
 
 // reaches reports whether r continues to end without a gap.
-func (r run) reaches(end int64) bool { return !r.stale && withinInterval(end-r.to, r.interval) }
+func (r run) reaches(end int64) bool { return !r.endsStale && withinInterval(end-r.to, r.interval) }
 
 // withinInterval reports whether elapsed is at most 1.1 intervals, the extrapolation threshold of PromQL's rate.
 func withinInterval(elapsed, interval int64) bool { return elapsed <= interval+interval/10 }
@@ -40,7 +40,7 @@ func withinInterval(elapsed, interval int64) bool { return elapsed <= interval+i
 const probeSamples = 4
 
 // estimateInterval returns the median of the first three steps, which tolerates one missed scrape or scraper restart.
-// With fewer than two points it returns window.
+// With fewer than two points it returns one hour.
 func estimateInterval(points []point) int64 {
 	n := min(len(points), probeSamples) - 1
 	if n < 1 {
@@ -54,7 +54,7 @@ func estimateInterval(points []point) int64 {
 	return steps[(n-1)/2]
 }
 
-// windowPoints holds every HA replica's points for one window.
+// windowPoints holds every HA replica's points for one window, the hour for which runs are being selected.
 type windowPoints struct {
 	points [][]point // indexed by replica
 	start  int64     // Unix ms
@@ -77,12 +77,13 @@ func (s *windowPoints) runAfter(replica int, t int64) (run, bool) {
 	for i++; i < len(points) && !points[i].missing() && points[i].t-r.to <= r.interval+r.interval/2; i++ {
 		r.to = points[i].t
 	}
-	r.stale = i < len(points) && points[i].missing()
+	r.endsStale = i < len(points) && points[i].missing()
 	return r, true
 }
 
-// candidates returns, in replica order, the runs after t that leave no avoidable gap and have about the shortest scrape
-// interval. Pass math.MinInt64 for the start of the window. The result is valid until the next call.
+// candidates returns the runs that could continue the output after t, in replica order. It excludes a run that starts
+// late enough to leave a gap that another would fill, or whose scrape interval is over 25% longer than the shortest.
+// Pass math.MinInt64 for the start of the window. The result is valid until the next call.
 func (s *windowPoints) candidates(t int64) []run {
 	s.runs = s.runs[:0]
 	first, fastest := int64(math.MaxInt64), int64(math.MaxInt64)
@@ -104,9 +105,9 @@ func (s *windowPoints) candidates(t int64) []run {
 	return slices.DeleteFunc(s.runs, func(r run) bool { return r.interval-fastest > fastest/4 })
 }
 
-// longest returns the candidate after t that extends furthest. Runs tie if they end within one interval of each other
-// or both reach the end; the first wins.
-func (s *windowPoints) longest(t int64) (best run, ok bool) {
+// longestRun returns the candidate after t that extends furthest. Runs tie if they end within one interval of each
+// other or both reach the end; the first wins.
+func (s *windowPoints) longestRun(t int64) (best run, ok bool) {
 	for _, r := range s.candidates(t) {
 		if r.reaches(s.end) {
 			return r, true
@@ -122,16 +123,16 @@ func (s *windowPoints) longest(t int64) (best run, ok bool) {
 func (s *windowPoints) cover() (selected []run) {
 	last := run{replica: -1, to: math.MinInt64}
 	for {
-		next, ok := s.longest(last.to)
+		next, ok := s.longestRun(last.to)
 		if ok && last.replica >= 0 && next.replica != last.replica && next.to-last.to <= last.interval &&
-			(next.stale || len(s.candidates(last.to+last.interval)) == 0) {
+			(next.endsStale || len(s.candidates(last.to+last.interval)) == 0) {
 			last.to = next.to // the series ended, and this replica merely scraped it last
 			continue
 		}
 		if !ok {
 			next.from = math.MaxInt64
 		}
-		if m, ok := s.markers(last, next.from); ok {
+		if m, ok := s.staleMarkers(last, next.from); ok {
 			selected = append(selected, m)
 		}
 		if !ok {
@@ -141,24 +142,23 @@ func (s *windowPoints) cover() (selected []run) {
 	}
 }
 
-// markers returns the stale markers to emit between last and until, preferring those of last's replica.
-func (s *windowPoints) markers(last run, until int64) (m run, ok bool) {
+// staleMarkers returns the stale markers to emit after the run last and before until. It prefers last's HA replica.
+func (s *windowPoints) staleMarkers(last run, until int64) (m run, ok bool) {
 	if last.replica >= 0 {
-		if m, ok = s.replicaMarkers(last.replica, last.to, until); ok {
+		if m, ok = s.staleMarkersOf(last.replica, last.to, until); ok {
 			return m, true
 		}
 	}
 	for replica := range s.points {
-		if m, ok = s.replicaMarkers(replica, last.to, until); ok {
+		if m, ok = s.staleMarkersOf(replica, last.to, until); ok {
 			return m, true
 		}
 	}
 	return m, false
 }
 
-// replicaMarkers returns a replica's stale markers in (after, until), ignoring those for which another replica has a
-// value.
-func (s *windowPoints) replicaMarkers(replica int, after, until int64) (m run, ok bool) {
+// staleMarkersOf returns a replica's stale markers in (after, until), except where another replica has a value.
+func (s *windowPoints) staleMarkersOf(replica int, after, until int64) (m run, ok bool) {
 	for _, p := range s.points[replica][search(s.points[replica], after+1):] {
 		if p.t >= until {
 			break
@@ -198,14 +198,14 @@ func search(points []point, t int64) int {
 	return i
 }
 
-// maxSkew is the largest clock skew, in ms, that a switch compensates for.
+// maxSkew is the largest clock skew between HA replicas, in ms, that is compensated for when switching between them.
 const maxSkew = 5 * 60 * 1000
 
 // switchMargin returns how far, in ms, to look on each side of a switch.
 func switchMargin(interval int64) int64 { return max(maxSkew, 3*interval) }
 
-// switchPoint returns the indices of the last outgoing point to emit (-1 if none) and the first incoming one, given a
-// planned switch at incoming[from]. Both slices include surrounding points to allow for clock skew.
+// switchPoint refines a switch between two HA replicas that is planned at incoming[from]. It returns the indices of the
+// last outgoing point to emit (-1 if none) and the first incoming one. Both slices include points around the switch.
 //
 // It aims for a step of 1/3 to 4/3 intervals, because a shorter step makes rate underestimate the interval and
 // extrapolate too little. It drops further outgoing points if a counter would otherwise decrease. A series that
@@ -220,17 +220,17 @@ func switchPoint(outgoing, incoming []point, from int, interval int64) (last, fi
 	if last < 0 || outgoing[last].missing() || next.missing() {
 		return last, from
 	}
-	drops, reset := countDecreases(outgoing[:last+1])
-	dropsBefore, incomingReset := countDecreases(incoming[:from+1])
-	dropsAfter, _ := countDecreases(incoming[from:])
-	if drops > 1 || dropsBefore > 1 || dropsAfter > 1 {
+	decreasesOut, reset := countDecreases(outgoing[:last+1])
+	decreasesBefore, incomingReset := countDecreases(incoming[:from+1])
+	decreasesAfter, _ := countDecreases(incoming[from:])
+	if decreasesOut > 1 || decreasesBefore > 1 || decreasesAfter > 1 {
 		return last, from
 	}
 	i, low := last, reset // outgoing[low:i+1] has no reset between it and next
 	switch {
-	case drops == 1 && dropsAfter == 1 && next.v > (outgoing[reset-1].v+outgoing[last].v)/2:
+	case decreasesOut == 1 && decreasesAfter == 1 && next.v > (outgoing[reset-1].v+outgoing[last].v)/2:
 		i, low = reset-1, 0 // only the outgoing replica has seen the reset
-	case dropsBefore == 1 && outgoing[last].v > incoming[incomingReset-1].v/2:
+	case decreasesBefore == 1 && outgoing[last].v > incoming[incomingReset-1].v/2:
 		return last, from // only the incoming replica has seen the reset
 	}
 	for ; i >= low; i-- {

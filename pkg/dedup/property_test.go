@@ -40,22 +40,22 @@ func (d *deviation) updateMax(other deviation) {
 	d.increase, d.gap = max(d.increase, other.increase), max(d.gap, other.gap)
 }
 
-func values(all []sample) []sample {
+func withoutStaleMarkers(all []sample) []sample {
 	return slices.DeleteFunc(slices.Clone(all), sample.stale)
 }
 
 func (s *scenario) compare(out []sample) deviation {
-	got, want := values(out), s.observable()
+	got, want := withoutStaleMarkers(out), s.observable()
 	var d deviation
 	d.count = math.Abs(float64(len(got) - len(want)))
 	if s.kind != gauge {
 		increase, resets := counterStats(got)
 		trueIncrease, trueResets := counterStats(want)
 		d.resets = math.Abs(float64(resets - trueResets))
-		d.increase = math.Abs(increase-trueIncrease) / (s.maxRate * float64(max(s.interval, s.collect)) / 1000)
+		d.increase = math.Abs(increase-trueIncrease) / (s.maxRate * float64(max(s.interval, s.refreshInterval)) / 1000)
 	}
 	for _, in := range s.replicas {
-		for _, x := range values(in) {
+		for _, x := range withoutStaleMarkers(in) {
 			if x.t > s.to-2*s.interval {
 				continue // the newest samples may be withheld
 			}
@@ -74,7 +74,7 @@ func (s *scenario) compare(out []sample) deviation {
 }
 
 func TestOutputMatchesIdealScraper(t *testing.T) {
-	for _, k := range []kind{counter, gauge, native} {
+	for _, k := range []kind{counter, gauge, nativeHistogram} {
 		t.Run(k.String(), func(t *testing.T) {
 			var worst deviation
 			outages, samples := 0, 0
@@ -128,14 +128,14 @@ func requireValidHints(t *testing.T, all []sample, name string) {
 
 func TestSeekMatchesNext(t *testing.T) {
 	for seed := range seeds() {
-		for _, k := range []kind{counter, gauge, native} {
+		for _, k := range []kind{counter, gauge, nativeHistogram} {
 			s := newScenario(seed, k, 0)
 			in := newReplicas(t, s.replicas...)
-			want := read(t, dedup.Iterate(nil, pastSeries(in...)))
+			want := read(t, dedup.Iterate(nil, completeSeries(in...)))
 			rng := rand.New(rand.NewPCG(seed, 7))
 			var it chunkenc.Iterator
 			for range 10 {
-				it = dedup.Iterate(it, pastSeries(in...))
+				it = dedup.Iterate(it, completeSeries(in...))
 				at := s.from - 1000
 				for {
 					at += int64(rng.ExpFloat64() * 3600_000 * rng.Float64())
@@ -163,7 +163,7 @@ func TestChunkBoundaryIndependence(t *testing.T) {
 			s := newScenario(seed, k, 0)
 			rng := rand.New(rand.NewPCG(seed, 9))
 			in := newReplicas(t, s.replicas...)
-			want := read(t, dedup.Iterate(nil, pastSeries(in...)))
+			want := read(t, dedup.Iterate(nil, completeSeries(in...)))
 			for i, samples := range s.replicas {
 				var c dedup.Chunks
 				for len(samples) > 0 {
@@ -173,14 +173,14 @@ func TestChunkBoundaryIndependence(t *testing.T) {
 				}
 				in[i].Samples = &c
 			}
-			requireSamples(t, want, read(t, dedup.Iterate(nil, pastSeries(in...))), "seed %d, %v", seed, k)
+			requireSamples(t, want, read(t, dedup.Iterate(nil, completeSeries(in...))), "seed %d, %v", seed, k)
 		}
 	}
 }
 
 func TestQueryRangeIndependence(t *testing.T) {
 	for seed := range seeds() {
-		for _, k := range []kind{counter, gauge, native} {
+		for _, k := range []kind{counter, gauge, nativeHistogram} {
 			s := newScenario(seed, k, 0)
 			rng := rand.New(rand.NewPCG(seed, 8))
 			now := s.to - rng.Int64N(2)*rng.Int64N(s.to-s.from)
@@ -212,10 +212,11 @@ func within(mint, maxt int64, all []sample) (out []sample) {
 	return out
 }
 
-// With minutes of clock skew, a counter stalls or jumps at a switch instead of decreasing. A real reset near a short
-// run can still be counted twice.
+// If the clocks of HA replicas differ by minutes, a switch between them must not make a counter decrease, although it
+// may leave a gap or a jump. A real reset can still be counted twice if the output switches again soon afterward, so
+// up to a quarter of the scenarios may have a wrong reset count.
 func TestLargeClockSkew(t *testing.T) {
-	for _, k := range []kind{counter, native} {
+	for _, k := range []kind{counter, nativeHistogram} {
 		wrong := uint64(0)
 		for seed := range seeds() {
 			s := skewedScenario(seed, k)
@@ -255,11 +256,11 @@ func TestGaugeFreshness(t *testing.T) {
 			for _, in := range s.replicas {
 				in = slices.DeleteFunc(slices.Clone(in), func(x sample) bool { return x.t > now })
 				arrived = append(arrived, in)
-				if vs := values(in); len(vs) > 0 {
+				if vs := withoutStaleMarkers(in); len(vs) > 0 {
 					newest = max(newest, vs[len(vs)-1].t)
 				}
 			}
-			got := values(deduplicateAt(t, now, newReplicas(t, arrived...)...))
+			got := withoutStaleMarkers(deduplicateAt(t, now, newReplicas(t, arrived...)...))
 			if newest == math.MinInt64 {
 				continue
 			}

@@ -75,7 +75,7 @@ func TestRatesMatchHealthyReplica(t *testing.T) {
 					now := int64((to + 1) * 1000)
 					want := evalRange(t, query, from+300, to, 15, now, newReplicas(t, healthy)...)
 					got := evalRange(t, query, from+300, to, 15, now, in...)
-					require.Zero(t, maxRelativeError(want, got), "%s, b %v s later, a misses %s", query, offset, name)
+					require.Zero(t, maxRelativeError(want, got), "%s, scrape offset %vs, missing: %s", query, offset, name)
 				}
 			}
 		}
@@ -94,7 +94,7 @@ func dropFunc(all []sample, drop func(int) bool) (kept []sample) {
 // A random replica has an outage every 5 to 20 minutes. docs/design/deduplication.md explains the remaining error.
 func TestRatesAcrossSwitches(t *testing.T) {
 	from, to := 100*hour, 103*hour
-	steps, off, worst := map[string]int{}, map[string]int{}, map[string]float64{}
+	steps, inaccurate, worst := map[string]int{}, map[string]int{}, map[string]float64{}
 	for seed := range seeds() {
 		rng := rand.New(rand.NewPCG(seed, 11))
 		offset := 15 * rng.Float64()
@@ -115,16 +115,16 @@ func TestRatesAcrossSwitches(t *testing.T) {
 				relErr := math.Abs(got[at]/v - 1)
 				worst[query] = max(worst[query], relErr)
 				if steps[query]++; relErr > 0.05 {
-					off[query]++
+					inaccurate[query]++
 				}
 			}
 		}
 	}
 	for _, query := range rates {
 		t.Logf("%s: %d of %d steps are off by more than 5%%, the worst by %.0f%%",
-			query, off[query], steps[query], 100*worst[query])
-		require.LessOrEqual(t, off[query], steps[query]/200, query)
+			query, inaccurate[query], steps[query], 100*worst[query])
+		require.LessOrEqual(t, inaccurate[query], steps[query]/200, query)
 		require.LessOrEqual(t, worst[query], 0.4, query)
 	}
-	require.Zero(t, off["irate(x[1m])"])
+	require.Zero(t, inaccurate["irate(x[1m])"])
 }

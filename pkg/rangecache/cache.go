@@ -15,8 +15,8 @@ import (
 	"sync"
 )
 
-// cache is an on-disk LRU cache of segments. The file "segments" is an array of segmentSize slots, and "index" has one
-// record per slot. Neither is synced; checksums detect torn writes after a crash.
+// cache is an on-disk LRU cache of segments, the fixed-size pieces of objects. The file "segments" is an array of slots
+// that hold one each, and "index" has a record per slot. Neither is synced; checksums detect torn writes after a crash.
 type cache struct {
 	segments, index *os.File
 	numSlots        int64
@@ -209,7 +209,7 @@ func (c *cache) write(k key, data []byte) {
 		c.free = append(c.free, r.Slot)
 		c.metrics.writeFailures.Inc()
 		if !c.failing {
-			c.log.Warn("failed to write to range cache", "file", c.segments.Name(), "err", err)
+			c.log.Warn("failed to write to range cache, queries may be slower", "file", c.segments.Name(), "err", err)
 		}
 	}
 	c.failing = err != nil

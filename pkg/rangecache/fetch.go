@@ -11,7 +11,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// flight is a request for the segments [first, end) of an object, shared by all readers that need them.
+// flight is an in-flight request for the segments [first, end) of an object, shared by all readers that need them.
 type flight struct {
 	first, end int64
 	done       chan struct{} // closed once the fields below are set
@@ -23,7 +23,7 @@ type flight struct {
 // fetch waits for a flight that includes segment first. If there is none, it starts one that also covers the adjacent
 // missing segments before end.
 func (o *object) fetch(first, end int64) (*flight, error) {
-	r := o.r
+	r := o.reader
 	for {
 		r.mu.Lock()
 		fl := r.inflight[o.key(first)]
@@ -60,21 +60,21 @@ func (o *object) fetch(first, end int64) (*flight, error) {
 // execute downloads a flight's segments and wakes its waiters.
 func (o *object) execute(fl *flight) {
 	defer func() {
-		o.r.mu.Lock()
+		o.reader.mu.Lock()
 		for segment := fl.first; segment < fl.end; segment++ {
-			delete(o.r.inflight, o.key(segment))
+			delete(o.reader.inflight, o.key(segment))
 		}
-		o.r.mu.Unlock()
+		o.reader.mu.Unlock()
 		close(fl.done)
 	}()
 	select {
-	case o.r.requests <- struct{}{}:
-		defer func() { <-o.r.requests }()
+	case o.reader.requestSem <- struct{}{}:
+		defer func() { <-o.reader.requestSem }()
 	case <-o.ctx.Done():
 		fl.err = o.ctx.Err()
 		return
 	}
-	dl := &download{o: o, off: fl.first * segmentSize, end: min(fl.end*segmentSize, o.size)}
+	dl := &download{obj: o, off: fl.first * segmentSize, end: min(fl.end*segmentSize, o.size)}
 	dl.data = make([]byte, min(dl.end-dl.off, maxReadSegments*segmentSize))
 	fl.err = o.get(dl)
 	fl.abandoned = o.ctx.Err() != nil && fl.err != nil
@@ -85,22 +85,22 @@ func (o *object) execute(fl *flight) {
 
 // download tracks a flight's progress across retries and caches each completed segment.
 type download struct {
-	o        *object
+	obj      *object
 	off, end int64  // remaining byte range of the object
 	data     []byte // reused as a ring buffer beyond maxReadSegments
-	used     int64  // offset of the current segment in data
+	dataOff  int64  // offset of the current segment in data
 }
 
 // readSegment reads the rest of the current segment.
 func (d *download) readSegment(body io.Reader) error {
 	idx := d.off / segmentSize
-	segment := d.data[d.used:][:d.o.segmentLen(idx)]
+	segment := d.data[d.dataOff:][:d.obj.segmentLen(idx)]
 	n, err := io.ReadFull(body, segment[d.off%segmentSize:])
 	d.off += int64(n)
-	d.o.countFetched(n)
+	d.obj.countFetched(n)
 	if err == nil {
-		d.o.r.cache.write(d.o.key(idx), segment)
-		d.used = (d.used + segmentSize) % (maxReadSegments * segmentSize)
+		d.obj.reader.cache.write(d.obj.key(idx), segment)
+		d.dataOff = (d.dataOff + segmentSize) % (maxReadSegments * segmentSize)
 	}
 	return err
 }
@@ -110,7 +110,7 @@ const maxAttempts = 4
 // get completes a download. After a stall or truncated response it requests the remainder and doubles the timeout.
 // Provider clients already retry requests that fail immediately.
 func (o *object) get(dl *download) error {
-	for attempts, stallTimeout := 1, o.r.stallTimeout; ; attempts, stallTimeout = attempts+1, 2*stallTimeout {
+	for attempts, stallTimeout := 1, o.reader.stallTimeout; ; attempts, stallTimeout = attempts+1, 2*stallTimeout {
 		err := o.attempt(dl, stallTimeout)
 		switch {
 		case err == nil:
@@ -118,8 +118,8 @@ func (o *object) get(dl *download) error {
 		case o.ctx.Err() != nil:
 			return o.ctx.Err()
 		}
-		o.r.metrics.failures.Inc()
-		if attempts == maxAttempts || o.r.bkt.IsObjNotFoundErr(err) || bucket.IsRejection(err) {
+		o.reader.metrics.failures.Inc()
+		if attempts == maxAttempts || o.reader.bkt.IsObjNotFoundErr(err) || bucket.IsRejection(err) {
 			return o.readError(err, dl.off)
 		}
 	}
@@ -132,7 +132,7 @@ func (o *object) attempt(dl *download, stallTimeout time.Duration) error {
 	timer := time.AfterFunc(stallTimeout, func() { cancel(fmt.Errorf("download stalled for %s", stallTimeout)) })
 	defer timer.Stop()
 	o.countRequest()
-	body, err := o.r.bkt.GetRange(ctx, o.name, dl.off, dl.end-dl.off)
+	body, err := o.reader.bkt.GetRange(ctx, o.name, dl.off, dl.end-dl.off)
 	if err == nil {
 		defer body.Close()
 	}
@@ -149,11 +149,11 @@ func (o *object) attempt(dl *download, stallTimeout time.Duration) error {
 // readError classifies a failed read. A missing object or a size mismatch is series.Corrupt, because retrying cannot
 // help.
 func (o *object) readError(err error, from int64) error {
-	if o.r.bkt.IsObjNotFoundErr(err) {
+	if o.reader.bkt.IsObjNotFoundErr(err) {
 		return series.Errorf(series.Corrupt, "read %s: %w", o.name, err)
 	}
 	if bucket.IsRejection(err) || errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-		if attrs, err := o.r.bkt.Attributes(o.ctx, o.name); err == nil && attrs.Size != o.size {
+		if attrs, err := o.reader.bkt.Attributes(o.ctx, o.name); err == nil && attrs.Size != o.size {
 			return series.Errorf(series.Corrupt, "read %s: size is %d bytes, expected %d", o.name, attrs.Size, o.size)
 		}
 	}

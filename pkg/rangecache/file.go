@@ -17,7 +17,7 @@ const maxOpenFiles = 512
 // file is an object in a filesystem bucket.
 type file struct {
 	*object
-	handle func() (*os.File, error) // returns nil if too many files are open
+	handle func() (*os.File, error) // returns the file kept open for this query, or nil if too many are open
 }
 
 func (f *file) ReadAt(p []byte, off int64) (n int, err error) {
@@ -37,7 +37,7 @@ func (f *file) ReadAt(p []byte, off int64) (n int, err error) {
 		return n, f.ctx.Err() // cancellation closes the file
 	case err == io.EOF && end < f.size:
 		return n, series.Errorf(series.Corrupt, "read %s: truncated at byte %d of %d", f.name, end, f.size)
-	case f.r.bkt.IsObjNotFoundErr(err):
+	case f.reader.bkt.IsObjNotFoundErr(err):
 		return n, series.Errorf(series.Corrupt, "read %s: %w", f.name, err)
 	case err != nil && err != io.EOF:
 		return n, series.Errorf(series.Unavailable, "read %s: %w", f.name, err)
@@ -47,7 +47,7 @@ func (f *file) ReadAt(p []byte, off int64) (n int, err error) {
 
 // open unwraps the *os.File that a filesystem bucket returns from Get.
 func (o *object) open() (*os.File, error) {
-	r, err := o.r.bkt.Get(o.ctx, o.name)
+	r, err := o.reader.bkt.Get(o.ctx, o.name)
 	if err != nil {
 		return nil, err
 	}
@@ -63,18 +63,18 @@ func (o *object) open() (*os.File, error) {
 
 // keepOpen opens the file until the query ends. Holding it longer would pin the disk space of deleted files.
 func (o *object) keepOpen() (*os.File, error) {
-	if o.r.files.Add(1) > maxOpenFiles {
-		o.r.files.Add(-1)
+	if o.reader.openFiles.Add(1) > maxOpenFiles {
+		o.reader.openFiles.Add(-1)
 		return nil, nil
 	}
 	f, err := o.open()
 	if err != nil {
-		o.r.files.Add(-1)
+		o.reader.openFiles.Add(-1)
 		return nil, err
 	}
 	context.AfterFunc(o.ctx, func() {
 		f.Close() // read-only, so the error is irrelevant
-		o.r.files.Add(-1)
+		o.reader.openFiles.Add(-1)
 	})
 	return f, nil
 }

@@ -45,11 +45,11 @@ type Config struct {
 type Reader struct {
 	bkt          objstore.BucketReader
 	local        bool         // filesystem bucket
-	files        atomic.Int64 // files held open by queries
+	openFiles    atomic.Int64 // files held open by queries
 	cache        *cache
 	metrics      *metrics
 	stallTimeout time.Duration // see object.get
-	requests     chan struct{} // semaphore for bucket requests
+	requestSem   chan struct{} // semaphore for bucket requests
 
 	mu       sync.Mutex // guards inflight
 	inflight map[key]*flight
@@ -64,7 +64,7 @@ func New(cfg Config, bkt objstore.BucketReader, logger *slog.Logger, reg prometh
 	r := &Reader{
 		bkt: bkt, local: provider != nil && provider.Provider() == objstore.FILESYSTEM,
 		metrics: newMetrics(reg), stallTimeout: 2 * time.Second,
-		requests: make(chan struct{}, maxRequests), inflight: map[key]*flight{},
+		requestSem: make(chan struct{}, maxRequests), inflight: map[key]*flight{},
 	}
 	if r.local || cfg.Dir == "" {
 		cfg.Bytes = 0
@@ -122,16 +122,16 @@ func (r *Reader) Prefetch(ctx context.Context, name string, size, from, to int64
 
 // object is an io.ReaderAt bound to one query.
 type object struct {
-	r     *Reader
-	ctx   context.Context
-	stats *Stats
-	name  string
-	size  int64
-	id    [16]byte // cache key prefix
+	reader *Reader
+	ctx    context.Context
+	stats  *Stats
+	name   string
+	size   int64
+	id     [16]byte // cache key prefix
 }
 
 func (r *Reader) object(ctx context.Context, name string, size int64) *object {
-	o := &object{r: r, ctx: ctx, stats: StatsFromContext(ctx), name: name, size: size}
+	o := &object{reader: r, ctx: ctx, stats: StatsFromContext(ctx), name: name, size: size}
 	hash := sha256.Sum256(fmt.Appendf(nil, "%d %s", size, name))
 	copy(o.id[:], hash[:])
 	return o
@@ -156,7 +156,7 @@ func (o *object) ReadAt(p []byte, off int64) (n int, err error) {
 		}
 		segment, from := (off+int64(n))/segmentSize, (off+int64(n))%segmentSize
 		dst := p[n:min(int64(len(p)), int64(n)+segmentSize-from)]
-		if o.r.cache.read(o.key(segment), dst, from, o.segmentLen(segment)) {
+		if o.reader.cache.read(o.key(segment), dst, from, o.segmentLen(segment)) {
 			o.countCached(len(dst))
 			n += len(dst)
 			continue

@@ -34,17 +34,17 @@ func StatsFromContext(ctx context.Context) *Stats {
 
 func (o *object) countRequest() {
 	o.stats.Requests.Add(1)
-	o.r.metrics.requests.Inc()
+	o.reader.metrics.requests.Inc()
 }
 
 func (o *object) countFetched(bytes int) {
 	o.stats.Bytes.Add(int64(bytes))
-	o.r.metrics.bytes.Add(float64(bytes))
+	o.reader.metrics.bytes.Add(float64(bytes))
 }
 
 func (o *object) countCached(bytes int) {
 	o.stats.CacheBytes.Add(int64(bytes))
-	o.r.metrics.cacheBytes.Add(float64(bytes))
+	o.reader.metrics.cacheBytes.Add(float64(bytes))
 }
 
 type metrics struct{ requests, failures, bytes, cacheBytes, corruptions, writeFailures prometheus.Counter }

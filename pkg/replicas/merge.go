@@ -1,6 +1,6 @@
-// Package replicas merges the ingester replicas of a series. The result is the union of their samples, with one sample
-// per timestamp. Identical chunks are collapsed without decoding, and conflicting values are resolved by majority.
-// Package dedup handles HA replicas.
+// Package replicas merges the replicas of a series: its copies on different ingesters. The result is the union of their
+// samples, with one sample per timestamp. Identical chunks are collapsed without decoding, and conflicting values are
+// resolved by majority. Package dedup handles HA replicas, which come from different Prometheus servers.
 package replicas
 
 import (
@@ -21,38 +21,38 @@ import (
 // Series is a storage.Series backed by the chunks of several replicas.
 type Series struct {
 	labels      labels.Labels
-	chunks      []chunks.Meta // INVARIANT: sorted by MinTime, without duplicates; Ref holds the weight
+	chunks      []chunks.Meta // INVARIANT: sorted by MinTime, without duplicates; Ref counts the chunk's replicas
 	numReplicas int
 	mint        int64 // inclusive sample range
 	maxt        int64
 
-	standby Standby // nil if all replicas were read
-	bytes   series.LabelBytes
+	standby    Standby // nil if all replicas were read
+	labelBytes series.LabelBytes
 }
 
-// Standby provides the replicas that a quorum read skipped.
+// Standby provides the replicas that were not read because the others form a quorum. They break ties between values.
 type Standby interface {
 	// Chunks returns the standby replicas' chunks for a series. It must be safe for concurrent use.
 	Chunks(labels series.LabelBytes) ([]chunks.Meta, error)
 }
 
-// SetStandby sets the replicas to consult if values conflict. bytes is the series' encoded label set.
-func (r *Series) SetStandby(standby Standby, bytes series.LabelBytes) {
-	r.standby, r.bytes = standby, bytes
+// SetStandby sets the replicas to consult if values conflict. labelBytes is the series' encoded label set.
+func (r *Series) SetStandby(standby Standby, labelBytes series.LabelBytes) {
+	r.standby, r.labelBytes = standby, labelBytes
 }
 
 // InheritStandby copies the standby of o, if it has one.
 func (r *Series) InheritStandby(o *Series) {
 	if o.standby != nil {
-		r.standby, r.bytes = o.standby, o.bytes
+		r.standby, r.labelBytes = o.standby, o.labelBytes
 	}
 }
 
 // withStandby returns a new series that includes the standby replicas.
 func (r *Series) withStandby() (*Series, error) {
-	metas, err := r.standby.Chunks(r.bytes)
+	metas, err := r.standby.Chunks(r.labelBytes)
 	if err != nil {
-		return nil, fmt.Errorf("read standby replicas to resolve conflict: %w", err)
+		return nil, fmt.Errorf("query remaining ingesters to break a tie between conflicting sample values: %w", err)
 	}
 	metas = slices.Clone(metas)
 	for i := range metas {
@@ -74,7 +74,7 @@ func Merge(ls labels.Labels, sets [][]chunks.Meta, mint, maxt int64) *Series {
 	return MergeWeighted(ls, sets, mint, maxt)
 }
 
-// MergeWeighted is like Merge, but takes each chunk's Ref as the number of replicas that the chunk represents.
+// MergeWeighted is like Merge, but takes each chunk's Ref as its weight: the number of replicas that have the chunk.
 func MergeWeighted(ls labels.Labels, sets [][]chunks.Meta, mint, maxt int64) *Series {
 	r := &Series{labels: ls, numReplicas: len(sets), mint: mint, maxt: maxt}
 	if len(sets) == 1 {

@@ -80,7 +80,7 @@ func TestMerge(t *testing.T) {
 			var inOrder, ooo []point
 			for _, p := range all {
 				switch rapid.IntRange(0, 9).Draw(t, "outcome") {
-				case 0:
+				case 0: // this replica missed the sample
 				case 1:
 					ooo = append(ooo, p)
 				default:

@@ -17,7 +17,7 @@ type Pool struct {
 	used int64
 }
 
-// NewPool returns a pool of limit bytes. Its errors cite the given flag.
+// NewPool returns a pool of limit bytes. flag is the command-line flag that its errors name.
 func NewPool(limit int64, flag string) *Pool { return &Pool{limit: limit, flag: flag} }
 
 // Used returns the number of bytes held by in-flight queries.
@@ -37,7 +37,7 @@ type Budget struct {
 	released bool
 }
 
-// NewBudget returns a budget of limit bytes, which the caller must Release. Its errors cite the given flag.
+// NewBudget returns a budget of limit bytes, which the caller must Release. Its errors name the command-line flag.
 func (p *Pool) NewBudget(limit int64, flag string) *Budget {
 	return &Budget{limit: limit, flag: flag, pool: p}
 }
@@ -67,9 +67,9 @@ func budgetFromContext(ctx context.Context) *Budget {
 	return b
 }
 
-// A query that uses at most 1/smallShare of the pool may continue when the pool is exhausted, so that a few large
-// queries cannot starve the rest.
-const smallShare = 200
+// A query that uses at most 1/smallQueryDivisor of the pool may continue when the pool is exhausted, so that a few
+// large queries cannot starve the rest.
+const smallQueryDivisor = 200
 
 func (b *Budget) charge(bytes int) error {
 	if b == nil {
@@ -81,7 +81,7 @@ func (b *Budget) charge(bytes int) error {
 		return series.Errorf(series.Limited,
 			"%w: query fetched %d bytes, limit is %d (%s); select fewer series or a shorter range",
 			ErrBudget, used, b.limit, b.flag)
-	case poolUsed > p.limit && used > p.limit/smallShare:
+	case poolUsed > p.limit && used > p.limit/smallQueryDivisor:
 		return series.Errorf(series.Unavailable,
 			"%w: in-flight queries fetched %d bytes, limit is %d (%s); retry later",
 			ErrBudget, poolUsed, p.limit, p.flag)

@@ -15,16 +15,16 @@ import (
 
 // A budget accumulates across all of a query's requests.
 func TestBudget(t *testing.T) {
-	l := &fakeReader{}
+	fake := &fakeReader{}
 	size := 0
 	for i := range 2000 {
 		chunk, err := chunkenc.FromData(chunkenc.EncXOR, make([]byte, 1000))
 		require.NoError(t, err)
 		ls := labels.FromStrings("n", fmt.Sprintf("%09d", i))
-		l.series = append(l.series, newSeries(ls, chunks.Meta{Chunk: chunk}))
+		fake.series = append(fake.series, newSeries(ls, chunks.Meta{Chunk: chunk}))
 		size += 1000 + len(series.AppendLabels(nil, ls))
 	}
-	c := dialStore(t, newServer(l))
+	c := dialStore(t, newServer(fake))
 	read := func(b *Budget) (n int, err error) {
 		set := selectAll(WithBudget(t.Context(), b), c)
 		defer set.stop()
@@ -57,7 +57,7 @@ func TestBudget(t *testing.T) {
 
 func TestBudgetLabelValues(t *testing.T) {
 	i := newIngester(t)
-	fill(t, i)
+	appendFixture(t, i)
 	c := dialStore(t, newServer(i))
 	q, _, err := c.ChunkQuerier(t.Context(), "a", at(0), at(1e9), nil)
 	require.NoError(t, err)

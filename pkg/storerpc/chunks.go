@@ -21,7 +21,7 @@ import (
 // chunkSet decodes a Select stream into a sorted storage.ChunkSeriesSet, one frame at a time. gRPC flow control bounds
 // the buffered frames. It is not safe for concurrent use.
 type chunkSet struct {
-	c       *Client
+	client  *Client
 	ctx     context.Context
 	stop    func() // cancels the stream, releasing the ingester's resources
 	stream  grpc.ServerStreamingClient[storepb.SelectFrame]
@@ -63,21 +63,21 @@ func (s *chunkSet) Err() error { return s.err }
 // Warnings is complete only after Next has returned false.
 func (s *chunkSet) Warnings() annotations.Annotations { return s.warnings }
 
-// step decodes one series entry and reports whether that completed the pending series.
+// step decodes the frame's next series, or the continuation of the pending one. It reports whether cur is now set.
 func (s *chunkSet) step() bool {
 	f := &s.frame
 	if f.continued() {
 		if s.pending == nil {
-			return s.fail(s.c.invalidResponse(errors.New("continuation frame without a preceding series")))
+			return s.fail(s.client.invalidResponse(errors.New("continuation frame without a preceding series")))
 		}
 		if err := f.readChunks(s.pending); err != nil {
-			return s.fail(s.c.invalidResponse(err))
+			return s.fail(s.client.invalidResponse(err))
 		}
 		return false
 	}
 	next, err := f.next(s)
 	if err != nil {
-		return s.fail(s.c.invalidResponse(err))
+		return s.fail(s.client.invalidResponse(err))
 	}
 	s.cur, s.pending = s.pending, next
 	return s.cur != nil
@@ -91,16 +91,16 @@ func (s *chunkSet) receive() {
 		s.stop()
 		return
 	case err != nil:
-		s.fail(s.c.rpcError(s.ctx, err))
+		s.fail(s.client.rpcError(s.ctx, err))
 		return
 	}
 	if err := s.budget.charge(len(in.GetLabels()) + len(in.GetData())); err != nil {
 		s.fail(err)
 		return
 	}
-	s.warnings.Merge(s.c.warnings(in.GetWarnings()))
+	s.warnings.Merge(s.client.warnings(in.GetWarnings()))
 	if err := s.frame.reset(in); err != nil {
-		s.fail(s.c.invalidResponse(err))
+		s.fail(s.client.invalidResponse(err))
 	}
 }
 
@@ -110,13 +110,13 @@ func (s *chunkSet) fail(err error) bool {
 	return false
 }
 
-// frame is a position in a SelectFrame.
+// frame decodes a SelectFrame, one message of the stream, and tracks the position within it.
 type frame struct {
-	in            *storepb.SelectFrame
-	series, chunk int   // next indices to decode
-	labelSets     int   // next index in LabelSizes
-	label, data   int   // byte offsets in Labels and Data
-	start         int64 // MinTime of the previous chunk
+	in                  *storepb.SelectFrame
+	seriesIdx, chunkIdx int   // next indices to decode
+	labelSetIdx         int   // next index in LabelSizes
+	labelOff, dataOff   int   // byte offsets in Labels and Data
+	prevMinTime         int64 // MinTime of the previous chunk
 
 	prev series.LabelBytes // previous series, possibly from an earlier frame
 
@@ -139,8 +139,9 @@ func (f *frame) reset(in *storepb.SelectFrame) error {
 	chunkSum, dataSum, labelSum := sum(in.GetChunkCounts()), sum(in.GetSizes()), sum(in.GetLabelSizes())
 	if chunkSum != uint64(n) || dataSum != uint64(len(in.GetData())) ||
 		labelSum != uint64(len(in.GetLabels())) || labelSets != len(in.GetLabelSizes()) {
-		return fmt.Errorf("inconsistent frame: %d/%d chunks, %d/%d chunk bytes, %d/%d label bytes, %d/%d label sets",
-			chunkSum, n, dataSum, len(in.GetData()), labelSum, len(in.GetLabels()), len(in.GetLabelSizes()), labelSets)
+		return fmt.Errorf("inconsistent frame (declared/actual): "+
+			"%d/%d chunks, %d/%d chunk bytes, %d/%d label bytes, %d/%d label sets",
+			chunkSum, n, dataSum, len(in.GetData()), labelSum, len(in.GetLabels()), labelSets, len(in.GetLabelSizes()))
 	}
 	*f = frame{in: in, prev: f.prev}
 	return nil
@@ -153,16 +154,16 @@ func sum(counts []uint32) (total uint64) {
 	return total
 }
 
-func (f *frame) hasNext() bool { return f.in != nil && f.series < len(f.in.ChunkCounts) }
+func (f *frame) hasNext() bool { return f.in != nil && f.seriesIdx < len(f.in.ChunkCounts) }
 
-// continued reports whether the next entry continues the previous frame's last series.
-func (f *frame) continued() bool { return f.series == 0 && f.in.Continuation }
+// continued reports whether the next chunks belong to the previous frame's last series.
+func (f *frame) continued() bool { return f.seriesIdx == 0 && f.in.Continuation }
 
 func (f *frame) next(s *chunkSet) (*chunkSeries, error) {
-	size := int(f.in.LabelSizes[f.labelSets])
-	encoded := series.LabelBytes(f.in.Labels[f.label : f.label+size : f.label+size])
-	f.labelSets++
-	f.label += size
+	size := int(f.in.LabelSizes[f.labelSetIdx])
+	encoded := series.LabelBytes(f.in.Labels[f.labelOff : f.labelOff+size : f.labelOff+size])
+	f.labelSetIdx++
+	f.labelOff += size
 	if err := encoded.Validate(); err != nil {
 		return nil, fmt.Errorf("invalid series labels: %w", err)
 	}
@@ -171,47 +172,47 @@ func (f *frame) next(s *chunkSet) (*chunkSeries, error) {
 	}
 	f.prev = encoded
 	cs := f.alloc()
-	cs.bytes, cs.builder = encoded, s.builder
+	cs.labelBytes, cs.builder = encoded, s.builder
 	return cs, f.readChunks(cs)
 }
 
 func (f *frame) alloc() *chunkSeries {
 	if f.slab == nil {
 		f.slab = make([]chunkSeries, len(f.in.LabelSizes))
-		f.metas = make([]chunks.Meta, len(f.in.Sizes)-f.chunk)
+		f.metas = make([]chunks.Meta, len(f.in.Sizes)-f.chunkIdx)
 	}
 	cs := &f.slab[0]
 	f.slab = f.slab[1:]
-	n := int(f.in.ChunkCounts[f.series])
+	n := int(f.in.ChunkCounts[f.seriesIdx])
 	cs.chunks, f.metas = f.metas[:0:n], f.metas[n:]
 	return cs
 }
 
-// readChunks appends the next entry's chunks to s.
+// readChunks appends the chunks of the frame's next series to s.
 func (f *frame) readChunks(s *chunkSeries) error {
 	in := f.in
-	for range in.ChunkCounts[f.series] {
-		i, size := f.chunk, int(in.Sizes[f.chunk])
+	for range in.ChunkCounts[f.seriesIdx] {
+		i, size := f.chunkIdx, int(in.Sizes[f.chunkIdx])
 		enc := in.Encodings[i]
 		if enc > 255 || size < headerBytes(chunkenc.Encoding(enc)) {
 			return fmt.Errorf("chunk %d of series %s: invalid encoding %d or size %d",
-				len(s.chunks), s.bytes, enc, size)
+				len(s.chunks), s.labelBytes, enc, size)
 		}
-		c, err := chunkenc.FromData(chunkenc.Encoding(enc), in.Data[f.data:f.data+size:f.data+size])
+		c, err := chunkenc.FromData(chunkenc.Encoding(enc), in.Data[f.dataOff:f.dataOff+size:f.dataOff+size])
 		if err != nil {
-			return fmt.Errorf("chunk %d of series %s: %w", len(s.chunks), s.bytes, err)
+			return fmt.Errorf("chunk %d of series %s: %w", len(s.chunks), s.labelBytes, err)
 		}
-		f.start += in.MinTimes[i]
-		f.data += size
-		f.chunk++
-		m := chunks.Meta{MinTime: f.start, MaxTime: f.start + in.Durations[i], Chunk: c}
+		f.prevMinTime += in.MinTimes[i]
+		f.dataOff += size
+		f.chunkIdx++
+		m := chunks.Meta{MinTime: f.prevMinTime, MaxTime: f.prevMinTime + in.Durations[i], Chunk: c}
 		if n := len(s.chunks); m.MaxTime < m.MinTime || n > 0 && m.MinTime < s.chunks[n-1].MinTime {
 			return fmt.Errorf("chunk %d of series %s: range [%d, %d] is inverted or out of order",
-				n, s.bytes, m.MinTime, m.MaxTime)
+				n, s.labelBytes, m.MinTime, m.MaxTime)
 		}
 		s.chunks = append(s.chunks, m)
 	}
-	f.series++
+	f.seriesIdx++
 	return nil
 }
 
@@ -231,23 +232,23 @@ type labelBuilder struct {
 }
 
 type chunkSeries struct {
-	bytes   series.LabelBytes
-	labels  labels.Labels // decoded lazily
-	builder *labelBuilder
-	chunks  []chunks.Meta
+	labelBytes series.LabelBytes
+	labels     labels.Labels // decoded lazily
+	builder    *labelBuilder
+	chunks     []chunks.Meta
 }
 
 func (s *chunkSeries) Labels() labels.Labels {
 	s.builder.mu.Lock()
 	defer s.builder.mu.Unlock()
 	if s.labels.IsEmpty() {
-		s.labels = s.bytes.Labels(&s.builder.builder)
+		s.labels = s.labelBytes.Labels(&s.builder.builder)
 	}
 	return s.labels
 }
 
 // LabelBytes returns the encoded labels for cheap comparison. The caller must not modify them.
-func (s *chunkSeries) LabelBytes() series.LabelBytes { return s.bytes }
+func (s *chunkSeries) LabelBytes() series.LabelBytes { return s.labelBytes }
 
 func (s *chunkSeries) Iterator(chunks.Iterator) chunks.Iterator {
 	return storage.NewListChunkSeriesIterator(s.chunks...)

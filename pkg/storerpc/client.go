@@ -50,12 +50,12 @@ func (c *Client) ChunkQuerier(
 	_ context.Context, tenant string, mint, maxt int64, _ series.BlockSet,
 ) (storage.ChunkQuerier, series.BlockSet, error) {
 	lifetime, stop := context.WithCancel(context.Background())
-	return &querier{c: c, tenant: tenant, mint: mint, maxt: maxt, lifetime: lifetime, stop: stop}, nil, nil
+	return &querier{client: c, tenant: tenant, mint: mint, maxt: maxt, lifetime: lifetime, stop: stop}, nil, nil
 }
 
 // querier is a remote storage.ChunkQuerier.
 type querier struct {
-	c          *Client
+	client     *Client
 	tenant     string
 	mint, maxt int64
 
@@ -87,13 +87,13 @@ func DisableTrimming(mint, maxt int64, hints *storage.SelectHints) (untrimmed *s
 func (r *querier) LabelNames(
 	ctx context.Context, hints *storage.LabelHints, matchers ...*labels.Matcher,
 ) ([]string, annotations.Annotations, error) {
-	return r.labels(ctx, r.c.rpc.LabelNames, "", hints, matchers)
+	return r.labels(ctx, r.client.rpc.LabelNames, "", hints, matchers)
 }
 
 func (r *querier) LabelValues(
 	ctx context.Context, name string, hints *storage.LabelHints, matchers ...*labels.Matcher,
 ) ([]string, annotations.Annotations, error) {
-	return r.labels(ctx, r.c.rpc.LabelValues, name, hints, matchers)
+	return r.labels(ctx, r.client.rpc.LabelValues, name, hints, matchers)
 }
 
 // labelsCall abstracts over the LabelNames and LabelValues RPCs.
@@ -121,12 +121,12 @@ func (r *querier) labels(
 			return nil, nil, err
 		}
 		if values, err = appendStrings(values, f); err != nil {
-			return nil, nil, r.c.invalidResponse(err)
+			return nil, nil, r.client.invalidResponse(err)
 		}
-		warnings.Merge(r.c.warnings(f.GetWarnings()))
+		warnings.Merge(r.client.warnings(f.GetWarnings()))
 	}
 	if !errors.Is(err, io.EOF) {
-		return nil, nil, r.c.rpcError(ctx, err)
+		return nil, nil, r.client.rpcError(ctx, err)
 	}
 	return values, warnings, nil
 }
@@ -161,16 +161,16 @@ func (r *querier) Select(
 	ctx, cancel := context.WithCancel(ctx)
 	unwatch := context.AfterFunc(r.lifetime, cancel)
 	s := &chunkSet{
-		c: r.c, ctx: ctx, stop: func() { unwatch(); cancel() },
+		client: r.client, ctx: ctx, stop: func() { unwatch(); cancel() },
 		budget: budgetFromContext(ctx), builder: &labelBuilder{builder: labels.NewScratchBuilder(16)},
 	}
 	var err error
-	s.stream, err = r.c.rpc.Select(ctx, &storepb.SelectRequest{
+	s.stream, err = r.client.rpc.Select(ctx, &storepb.SelectRequest{
 		Tenant: r.tenant, Mint: r.mint, Maxt: r.maxt, Matchers: toMatchers(matchers), Hints: toHints(hints),
 		LabelsOnly: hints != nil && hints.Func == "series",
 	})
 	if err != nil {
-		s.fail(r.c.rpcError(ctx, err))
+		s.fail(r.client.rpcError(ctx, err))
 	}
 	return s
 }
@@ -200,7 +200,7 @@ func (c *Client) ExemplarQuerier(ctx context.Context, tenant string) (storage.Ex
 }
 
 type exemplarQuerier struct {
-	c      *Client
+	client *Client
 	ctx    context.Context
 	tenant string
 }
@@ -210,15 +210,15 @@ func (r exemplarQuerier) Select(start, end int64, sets ...[]*labels.Matcher) ([]
 	for _, matchers := range sets {
 		in.Selectors = append(in.Selectors, &storepb.LabelMatchers{Matchers: toMatchers(matchers)})
 	}
-	out, err := r.c.rpc.Exemplars(r.ctx, in)
+	out, err := r.client.rpc.Exemplars(r.ctx, in)
 	if err != nil {
-		return nil, r.c.rpcError(r.ctx, err)
+		return nil, r.client.rpcError(r.ctx, err)
 	}
 	b := labels.NewScratchBuilder(8)
 	parse := func(encoded []byte) (labels.Labels, error) {
 		// Exemplar labels may be empty.
 		if err := series.LabelBytes(encoded).Validate(); err != nil && len(encoded) > 0 {
-			return labels.EmptyLabels(), r.c.invalidResponse(fmt.Errorf("invalid exemplar labels: %w", err))
+			return labels.EmptyLabels(), r.client.invalidResponse(fmt.Errorf("invalid exemplar labels: %w", err))
 		}
 		return series.LabelBytes(encoded).Labels(&b), nil
 	}

@@ -75,7 +75,7 @@ func (w *frameWriter) writeAll(ctx context.Context, labelsOnly bool) error {
 	var it chunks.Iterator
 	for w.set.Next() {
 		if err := ctx.Err(); err != nil {
-			return transport.ToStatus(err) // not every store checks the context
+			return transport.ToStatus(err) // not every series set checks the context
 		}
 		cur := w.set.At()
 		if err := w.addSeries(cur.Labels()); err != nil {
@@ -110,12 +110,12 @@ func parseRequest(limit int64, matchers []*storepb.LabelMatcher) ([]*labels.Matc
 
 // frameWriter encodes a series set into frames. Send errors are returned unwrapped.
 type frameWriter struct {
-	set    storage.ChunkSeriesSet
-	stream grpc.ServerStreamingServer[storepb.SelectFrame]
-	frame  *storepb.SelectFrame
-	start  int64 // MinTime of the frame's last chunk
-	sent   bool  // at least one frame has been sent
-	warned annotations.Annotations
+	set         storage.ChunkSeriesSet
+	stream      grpc.ServerStreamingServer[storepb.SelectFrame]
+	frame       *storepb.SelectFrame
+	prevMinTime int64 // MinTime of the frame's last chunk
+	sent        bool  // at least one frame has been sent
+	warned      annotations.Annotations
 }
 
 func (s *storeServer) getFrame() *storepb.SelectFrame {
@@ -167,11 +167,11 @@ func (w *frameWriter) addChunk(m chunks.Meta) error {
 	}
 	f.ChunkCounts[len(f.ChunkCounts)-1]++
 	f.Encodings = append(f.Encodings, uint32(m.Chunk.Encoding()))
-	f.MinTimes = append(f.MinTimes, m.MinTime-w.start)
+	f.MinTimes = append(f.MinTimes, m.MinTime-w.prevMinTime)
 	f.Durations = append(f.Durations, m.MaxTime-m.MinTime)
 	f.Sizes = append(f.Sizes, uint32(len(data)))
 	f.Data = append(f.Data, data...)
-	w.start = m.MinTime
+	w.prevMinTime = m.MinTime
 	return nil
 }
 
@@ -192,7 +192,7 @@ func (w *frameWriter) flush() error {
 		return err
 	}
 	resetFrame(w.frame)
-	w.sent, w.start = true, 0
+	w.sent, w.prevMinTime = true, 0
 	return nil
 }
 

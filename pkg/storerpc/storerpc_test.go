@@ -105,8 +105,8 @@ var matchAll = labels.MustNewMatcher(labels.MatchRegexp, "__name__", ".+")
 
 const fixtureSeries = 10_008
 
-// fill appends every kind of sample, plus exemplars and metadata.
-func fill(t testing.TB, r *ingester.Ingester) {
+// appendFixture appends every kind of sample, plus exemplars and metadata.
+func appendFixture(t testing.TB, r *ingester.Ingester) {
 	b := &series.Batch{}
 	put := func(e series.Entry, pairs ...string) {
 		e.Labels = series.FromStrings(pairs...)
@@ -186,7 +186,7 @@ var matchSpecial = labels.MustNewMatcher(labels.MatchNotRegexp, "__name__", "man
 
 func TestClientMatchesIngester(t *testing.T) {
 	r := newIngester(t)
-	fill(t, r)
+	appendFixture(t, r)
 	c := dialStore(t, newServer(r))
 	ranges := map[string]*storage.SelectHints{
 		"none": nil,
@@ -306,7 +306,7 @@ func selectAll(ctx context.Context, c *Client) *chunkSet {
 
 func TestCloseCancelsSelect(t *testing.T) {
 	r := newIngester(t)
-	fill(t, r)
+	appendFixture(t, r)
 	q, _, err := dialStore(t, newServer(r)).ChunkQuerier(t.Context(), "a", math.MinInt64, math.MaxInt64, nil)
 	require.NoError(t, err)
 	set := q.Select(t.Context(), true, nil, matchAll)
@@ -326,22 +326,22 @@ type fakeReader struct {
 	open     atomic.Int64
 }
 
-func (l *fakeReader) ChunkQuerier(
+func (fake *fakeReader) ChunkQuerier(
 	context.Context, string, int64, int64, series.BlockSet,
 ) (storage.ChunkQuerier, series.BlockSet, error) {
-	l.open.Add(1)
-	return &fakeQuerier{storage.NoopChunkedQuerier(), l}, nil, nil
+	fake.open.Add(1)
+	return &fakeQuerier{storage.NoopChunkedQuerier(), fake}, nil, nil
 }
 
 type fakeQuerier struct {
 	storage.ChunkQuerier
-	l *fakeReader
+	reader *fakeReader
 }
 
-func (q *fakeQuerier) Close() error { q.l.open.Add(-1); return nil }
+func (q *fakeQuerier) Close() error { q.reader.open.Add(-1); return nil }
 
 func (q *fakeQuerier) Select(context.Context, bool, *storage.SelectHints, ...*labels.Matcher) storage.ChunkSeriesSet {
-	return &fakeSet{l: q.l, n: -1}
+	return &fakeSet{reader: q.reader, n: -1}
 }
 
 func newSeries(ls labels.Labels, all ...chunks.Meta) storage.ChunkSeries {
@@ -351,16 +351,16 @@ func newSeries(ls labels.Labels, all ...chunks.Meta) storage.ChunkSeries {
 }
 
 type fakeSet struct {
-	l *fakeReader
-	n int
+	reader *fakeReader
+	n      int
 }
 
-func (s *fakeSet) Next() bool              { s.n++; return s.n < len(s.l.series) }
-func (s *fakeSet) At() storage.ChunkSeries { return s.l.series[s.n] }
-func (s *fakeSet) Err() error              { return s.l.err }
+func (s *fakeSet) Next() bool              { s.n++; return s.n < len(s.reader.series) }
+func (s *fakeSet) At() storage.ChunkSeries { return s.reader.series[s.n] }
+func (s *fakeSet) Err() error              { return s.reader.err }
 func (s *fakeSet) Warnings() (w annotations.Annotations) {
-	for i, text := range s.l.warnings {
-		if i == 0 || s.n >= len(s.l.series) {
+	for i, text := range s.reader.warnings {
+		if i == 0 || s.n >= len(s.reader.series) {
 			w.Add(errors.New(text))
 		}
 	}
@@ -394,7 +394,7 @@ func TestSelectAllEncodings(t *testing.T) {
 	slices.SortStableFunc(want, func(a, b chunks.Meta) int { return int(a.MinTime - b.MinTime) })
 	large, err := chunkenc.FromData(chunkenc.EncXOR, make([]byte, 3*frameBytes))
 	require.NoError(t, err)
-	l := &fakeReader{series: []storage.ChunkSeries{
+	fake := &fakeReader{series: []storage.ChunkSeries{
 		newSeries(labels.FromStrings("a", "b"), want...),
 		newSeries(labels.FromStrings("a", "c")),
 		newSeries(labels.FromStrings("a", "d"), chunks.Meta{Chunk: large}, chunks.Meta{Chunk: large}),
@@ -402,10 +402,10 @@ func TestSelectAllEncodings(t *testing.T) {
 		newSeries(labels.FromStrings("b", "a"),
 			chunks.Meta{MinTime: math.MinInt64, MaxTime: math.MaxInt64, Chunk: large}),
 	}}
-	c := dialStore(t, newServer(l))
-	require.Equal(t, readRaw(t, l, nil, matchAll), readRaw(t, c, nil, matchAll))
+	c := dialStore(t, newServer(fake))
+	require.Equal(t, readRaw(t, fake, nil, matchAll), readRaw(t, c, nil, matchAll))
 
-	require.Eventually(t, func() bool { return l.open.Load() == 0 }, time.Minute, time.Millisecond)
+	require.Eventually(t, func() bool { return fake.open.Load() == 0 }, time.Minute, time.Millisecond)
 }
 
 var errorKinds = []series.Kind{series.Invalid, series.Limited, series.Unavailable, series.Corrupt, series.Internal}
@@ -416,14 +416,14 @@ func TestSelectMidStreamError(t *testing.T) {
 		kinds = kinds[:1]
 	}
 	for _, kind := range kinds {
-		l := &fakeReader{err: series.Errorf(kind, "injected error")}
+		fake := &fakeReader{err: series.Errorf(kind, "injected error")}
 		chunk, err := chunkenc.FromData(chunkenc.EncXOR, make([]byte, 1000))
 		require.NoError(t, err)
 		for i := range 2000 {
 			ls := labels.FromStrings("n", fmt.Sprintf("%09d", i))
-			l.series = append(l.series, newSeries(ls, chunks.Meta{Chunk: chunk}))
+			fake.series = append(fake.series, newSeries(ls, chunks.Meta{Chunk: chunk}))
 		}
-		c := dialStore(t, newServer(l))
+		c := dialStore(t, newServer(fake))
 		set := selectAll(t.Context(), c)
 		n := 0
 		for set.Next() {
@@ -433,17 +433,17 @@ func TestSelectMidStreamError(t *testing.T) {
 		require.Equal(t, kind, series.KindOf(set.Err()))
 		require.ErrorContains(t, set.Err(), "ingester ingester-1: injected error")
 		set.stop()
-		require.Zero(t, l.open.Load())
+		require.Zero(t, fake.open.Load())
 	}
 }
 
 func TestSelectWarnings(t *testing.T) {
 	for n := range 4 {
-		l := &fakeReader{warnings: []string{"early", "late \xff"}[:min(n, 2)]}
+		fake := &fakeReader{warnings: []string{"early", "late \xff"}[:min(n, 2)]}
 		if n == 3 {
-			l.series = []storage.ChunkSeries{newSeries(labels.FromStrings("a", "b"))}
+			fake.series = []storage.ChunkSeries{newSeries(labels.FromStrings("a", "b"))}
 		}
-		set := selectAll(t.Context(), dialStore(t, newServer(l)))
+		set := selectAll(t.Context(), dialStore(t, newServer(fake)))
 		for set.Next() {
 		}
 		require.NoError(t, set.Err())
@@ -528,25 +528,25 @@ func (e *endlessReader) ChunkQuerier(
 
 type endlessQuerier struct {
 	storage.ChunkQuerier
-	e *endlessReader
+	reader *endlessReader
 }
 
-func (q endlessQuerier) Close() error { close(q.e.closed); return nil }
+func (q endlessQuerier) Close() error { close(q.reader.closed); return nil }
 
 func (q endlessQuerier) Select(
 	ctx context.Context, _ bool, _ *storage.SelectHints, _ ...*labels.Matcher,
 ) storage.ChunkSeriesSet {
-	return &endlessSet{storage.EmptyChunkSeriesSet(), ctx, 0, q.e}
+	return &endlessSet{storage.EmptyChunkSeriesSet(), ctx, 0, q.reader}
 }
 
 type endlessSet struct {
 	storage.ChunkSeriesSet
-	ctx context.Context
-	n   int
-	e   *endlessReader
+	ctx    context.Context
+	n      int
+	reader *endlessReader
 }
 
-func (s *endlessSet) Next() bool { s.n++; s.e.read.Add(1); return s.ctx.Err() == nil }
+func (s *endlessSet) Next() bool { s.n++; s.reader.read.Add(1); return s.ctx.Err() == nil }
 func (s *endlessSet) At() storage.ChunkSeries {
 	c := chunkenc.NewXORChunk()
 	app, _ := c.Appender()
@@ -613,7 +613,7 @@ func FuzzFrame(f *testing.F) {
 				in.Sizes = append(in.Sizes, uint32(n))
 			}
 		}
-		set := &chunkSet{c: &Client{}, builder: &labelBuilder{}, stop: func() {}, eof: true}
+		set := &chunkSet{client: &Client{}, builder: &labelBuilder{}, stop: func() {}, eof: true}
 		if continued {
 			set.pending = &chunkSeries{}
 		}
@@ -635,12 +635,12 @@ type cannedServer struct {
 	labels *storepb.LabelsFrame
 }
 
-func (l cannedServer) LabelNames(_ *storepb.LabelsRequest, stream labelsStream) error {
-	return stream.Send(l.labels)
+func (s cannedServer) LabelNames(_ *storepb.LabelsRequest, stream labelsStream) error {
+	return stream.Send(s.labels)
 }
 
-func (l cannedServer) Select(_ *storepb.SelectRequest, stream grpc.ServerStreamingServer[storepb.SelectFrame]) error {
-	for _, f := range l.frames {
+func (s cannedServer) Select(_ *storepb.SelectRequest, stream grpc.ServerStreamingServer[storepb.SelectFrame]) error {
+	for _, f := range s.frames {
 		if err := stream.Send(f); err != nil {
 			return err
 		}

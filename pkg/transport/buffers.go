@@ -5,7 +5,6 @@ import (
 	"sync"
 
 	"google.golang.org/grpc/experimental"
-	"google.golang.org/grpc/mem"
 )
 
 // gRPC's codec uses only the default pool, which must be set during initialization.
@@ -18,8 +17,8 @@ const (
 )
 
 // bufferPool has one tier per power of two and does not zero buffers, so callers must write before reading. gRPC's
-// default pool has no tier between 32 KiB and 1 MiB and zeroes whole buffers, so a 40 KiB message clears 1 MiB on each
-// side.
+// default pool has no tier between 32 KiB and 1 MiB and zeroes whole buffers, so a 40 KiB message makes both the sender
+// and the receiver zero 1 MiB.
 type bufferPool struct {
 	pools [maxBufferShift + 1]sync.Pool // of *[]byte with a capacity of at least 1<<i
 }
@@ -43,5 +42,3 @@ func (b *bufferPool) Put(buf *[]byte) {
 		b.pools[shift].Put(buf)
 	}
 }
-
-var _ mem.BufferPool = &bufferPool{}

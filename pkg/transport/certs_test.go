@@ -41,7 +41,7 @@ func newAuthority(t *testing.T, name string) *authority {
 	return a
 }
 
-// member returns a config with a new certificate for 127.0.0.1 and names.
+// member returns the TLS configuration of a cluster member, with a new certificate for 127.0.0.1 and names.
 func (a *authority) member(names ...string) TLS {
 	dir := a.t.TempDir()
 	m := TLS{CertFile: filepath.Join(dir, "tls.crt"), KeyFile: filepath.Join(dir, "tls.key"), CAFile: a.file}

@@ -18,7 +18,8 @@ const (
 	processKey = "varve-process"
 )
 
-// ForMember returns dial options that address every call to the given member and process. A process of 0 matches any.
+// ForMember returns dial options that address every call to the named cluster member. process is an ID that changes
+// whenever the member restarts; 0 matches any.
 func ForMember(name string, process uint64) []grpc.DialOption {
 	headers := []string{memberKey, name}
 	if process != 0 {
@@ -53,7 +54,7 @@ func AsMember(name string, process uint64) []grpc.ServerOption {
 		}
 		for _, recipient := range metadata.ValueFromIncomingContext(ctx, processKey) {
 			if recipient != self {
-				return status.Errorf(codes.Unavailable, "%s has restarted", name)
+				return status.Errorf(codes.Unavailable, "%s has restarted since the caller discovered it", name)
 			}
 		}
 		return nil

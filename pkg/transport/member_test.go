@@ -15,20 +15,20 @@ import (
 )
 
 func TestMemberIdentityCheck(t *testing.T) {
-	secure, err := ServerOptions(TLS{})
+	serverOpts, err := ServerOptions(TLS{})
 	require.NoError(t, err)
-	dial, err := DialOptions(TLS{})
+	dialOpts, err := DialOptions(TLS{})
 	require.NoError(t, err)
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
-	server := grpc.NewServer(append(secure, AsMember("ingester dé", 7)...)...)
+	server := grpc.NewServer(append(serverOpts, AsMember("ingester dé", 7)...)...)
 	healthpb.RegisterHealthServer(server, health.NewServer())
 	done := make(chan error, 1)
 	go func() { done <- server.Serve(l) }()
 	defer func() { server.Stop(); require.NoError(t, <-done) }()
 
 	probe := func(options ...grpc.DialOption) (unary, stream error) {
-		conn, err := grpc.NewClient(l.Addr().String(), append(options, dial...)...)
+		conn, err := grpc.NewClient(l.Addr().String(), append(options, dialOpts...)...)
 		require.NoError(t, err)
 		defer conn.Close()
 		ctx, cancel := context.WithTimeout(context.Background(), time.Minute)

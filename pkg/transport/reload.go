@@ -13,8 +13,8 @@ import (
 	"time"
 )
 
-// reloadInterval is the minimum time between checks for changed files. Handshakes come in bursts after a restart, and
-// certificates are renewed days before they expire.
+// reloadInterval is the minimum time between checks for changed files, so that a burst of handshakes does not stat them
+// over and over. The delay is harmless, because certificates are renewed well before they expire.
 const reloadInterval = time.Second
 
 // reloader caches the last valid configuration loaded from the TLS files.

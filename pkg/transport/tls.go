@@ -45,7 +45,7 @@ func (t TLS) Validate() error {
 func (t TLS) enabled() bool { return t.CertFile != "" || t.CAFile != "" }
 
 func (t TLS) serverCredentials() (credentials.TransportCredentials, error) {
-	f, err := t.open()
+	f, err := t.newReloader()
 	if err != nil {
 		return nil, err
 	}
@@ -59,7 +59,7 @@ func (t TLS) serverCredentials() (credentials.TransportCredentials, error) {
 }
 
 func (t TLS) clientCredentials() (credentials.TransportCredentials, error) {
-	f, err := t.open()
+	f, err := t.newReloader()
 	if err != nil {
 		return nil, err
 	}
@@ -69,8 +69,8 @@ func (t TLS) clientCredentials() (credentials.TransportCredentials, error) {
 	return &clientCredentials{files: f, name: t.ServerName}, nil
 }
 
-// open returns nil for plaintext.
-func (t TLS) open() (*reloader, error) {
+// newReloader validates t and loads its files. It returns nil for plaintext.
+func (t TLS) newReloader() (*reloader, error) {
 	if err := t.Validate(); err != nil {
 		return nil, err
 	}

@@ -16,9 +16,9 @@ const (
 	// MaxMessage is the maximum message size in bytes. A batch of series or chunks can exceed gRPC's 4 MiB default.
 	MaxMessage = 64 << 20
 
-	// Throughput is limited to window/RTT: 4 GB/s for 2 MiB at 0.5 ms. Fixed windows disable gRPC's estimator, which
-	// starts each connection at 64 KiB. Only the stream window costs memory with a slow reader; the connection window
-	// is replenished on receipt.
+	// HTTP/2 flow control limits throughput to window/RTT: 4 GB/s for 2 MiB at 0.5 ms. Fixed windows disable gRPC's
+	// auto-tuning, which starts each connection at 64 KiB. Only the stream window costs memory with a slow reader; the
+	// connection window is replenished on receipt.
 	streamWindow     = 2 << 20
 	connectionWindow = 8 << 20
 
@@ -38,7 +38,7 @@ func ServerOptions(t TLS) ([]grpc.ServerOption, error) {
 	}
 	return []grpc.ServerOption{
 		grpc.Creds(creds),
-		experimental.BufferPool(mem.DefaultBufferPool()), // gRPC captured its default before init replaced it
+		experimental.BufferPool(mem.DefaultBufferPool()), // gRPC would otherwise use the pool that init replaced
 		grpc.MaxRecvMsgSize(MaxMessage),
 		grpc.MaxSendMsgSize(MaxMessage),
 		grpc.InitialWindowSize(streamWindow),
