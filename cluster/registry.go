@@ -107,10 +107,14 @@ func (c *Cluster) forget(ctx context.Context, name string) error {
 		return series.Errorf(series.Unavailable, "member is starting: registry has not been read yet")
 	}
 	m := c.gossip.Snapshot().Get(name)
+	var loss *localLoss // Loaded once, because recovery may clear it concurrently.
+	if name == c.cfg.NodeName && c.registration != nil {
+		loss = c.registration.loss.Load()
+	}
 	switch {
-	case m != nil && m.Alive && name == c.cfg.NodeName && c.registration != nil && c.registration.loss.Load() != nil:
+	case m != nil && m.Alive && loss != nil:
 		c.log.Warn("abandoning data loss recovery at operator request, queries may miss the lost samples")
-		if err := c.cfg.markUnderReplicated(ctx, c.bucket, name, c.registration.loss.Load().slots); err != nil {
+		if err := c.cfg.markUnderReplicated(ctx, c.bucket, name, loss.slots); err != nil {
 			return err
 		}
 		if err := sleep(ctx, c.cfg.propagationDelay()); err != nil { // Queriers must see the marker first.
