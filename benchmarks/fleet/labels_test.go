@@ -18,8 +18,10 @@ func TestTargetLabels(t *testing.T) {
 		ls := series.LabelBytes(k)
 		get := func(name string) string { return string(ls.Get(name)) }
 		require.NotEmpty(t, get("region"), "%s", ls)
+		if region, ok := regions[get("cluster")]; ok {
+			require.Equal(t, region, get("region"), "a cluster must be in one region")
+		}
 		regions[get("cluster")] = get("region")
-		require.Equal(t, regions[get("cluster")], get("region"))
 		if get("job") == "bms" {
 			continue
 		}

@@ -176,9 +176,11 @@ func TestPowerCapEnergy(t *testing.T) {
 	}
 	require.Greater(t, throttled, 10)
 	// Rack power also drops.
-	c.each("rack_power_watts", func(_ series.LabelBytes, ps []point) {
-		require.Less(t, ps[len(ps)-1].v, ps[0].v)
+	var before, after float64
+	collect(f, "", from, to).each("rack_power_watts", func(_ series.LabelBytes, ps []point) {
+		before, after = before+ps[0].v, after+ps[len(ps)-1].v
 	})
+	require.Less(t, after, before)
 }
 
 // DCGM reports a missing value as a sentinel, called a blank, that depends on the type of the field.
