@@ -48,7 +48,7 @@ race: ## Run the tests, and the binaries they start, with the race detector.
 
 .PHONY: soak
 soak: ## Run long versions of the SIGKILL, Prometheus, HA and overload tests.
-	VARVE_SOAK=1 $(GO) test -count=1 -timeout 60m -v -run 'TestKill|TestEndToEnd|TestOverload|TestTwins' ./e2e
+	VARVE_SOAK=1 $(GO) test -count=1 -timeout 60m -v -run 'TestKill|TestEndToEnd|TestOverload|TestHADeduplication' ./e2e
 
 .PHONY: explore
 explore: ## Run the randomized query tests with ten new seeds. Set VARVE_SEED to reproduce a run.
