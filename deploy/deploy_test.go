@@ -26,7 +26,6 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// readFile returns the contents of a file.
 func readFile(t *testing.T, path string) []byte {
 	t.Helper()
 	b, err := os.ReadFile(path)
@@ -486,7 +485,7 @@ func TestDashboardCardinality(t *testing.T) {
 }
 
 // outerLabels returns the grouping labels of the outermost aggregations in expr. It ignores topk and bottomk, which
-// bound the number of series.
+// bound the number of series. A selector that is not aggregated counts as grouped by UUID, that is, by GPU.
 func outerLabels(expr parser.Expr) []string {
 	switch e := expr.(type) {
 	case *parser.AggregateExpr:

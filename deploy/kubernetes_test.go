@@ -91,10 +91,10 @@ func TestKubernetes(t *testing.T) {
 		checkRestricted(t, component, pod.Spec, user)
 	}
 	for _, s := range services {
-		component, selective := s.Spec.Selector["app.kubernetes.io/component"]
+		component, hasComponent := s.Spec.Selector["app.kubernetes.io/component"]
 		for _, p := range s.Spec.Ports {
 			for name, pod := range pods {
-				if selective && name != component {
+				if hasComponent && name != component {
 					continue
 				}
 				matches := func(c corev1.ContainerPort) bool { return c.ContainerPort == p.Port }

@@ -41,7 +41,7 @@ func TestCitedPagesExist(t *testing.T) {
 	for _, name := range findFiles(t, ".go", ".yml", ".yaml", ".sh", ".sql", ".proto", ".service", "Makefile") {
 		for _, match := range citationRE.FindAllStringSubmatch(readFile(t, name), -1) {
 			_, err := fs.Stat(repo, match[1])
-			assert.NoError(t, err, "%s cites a missing page", name)
+			assert.NoError(t, err, "%s refers to a missing documentation page", name)
 		}
 	}
 }

@@ -60,7 +60,7 @@ func TestAnalytics(t *testing.T) {
 		require.NoError(t, err)
 		return len(manifests) > 2*days
 	})
-	varve.interrupt() // A restarted process syncs all blocks before it serves a query.
+	varve.interrupt() // Restart, so that the queries below are sure to see the new blocks.
 	varve = startVarve(t, dir)
 	page, err := os.ReadFile("../docs/guides/analytics.md")
 	require.NoError(t, err)
@@ -91,8 +91,8 @@ func TestAnalytics(t *testing.T) {
 	varve.interrupt()
 }
 
-// TestAnalyticsBlockSelection checks that the SQL selects blocks without counting any sample twice. See parseManifest
-// for the notation of the test cases.
+// TestAnalyticsBlockSelection checks that docs/guides/analytics.sql selects blocks without counting any sample twice.
+// See parseManifest for the notation of the test cases. A monthly block is selected once for each day that it supplies.
 func TestAnalyticsBlockSelection(t *testing.T) {
 	t.Parallel()
 	const (
@@ -117,6 +117,7 @@ func TestAnalyticsBlockSelection(t *testing.T) {
 			name, data := parseManifest(t, spec)
 			require.NoError(t, os.WriteFile(filepath.Join(dir, "1970-01-01"+name+".json"), data, 0o666))
 		}
+		// The slice removes the date from the file name.
 		const query = "SELECT parse_filename(name, true)[11:] AS name FROM chosen ORDER BY 1"
 		names := []any{}
 		for _, row := range queryDuckDB(t, bucket, query) {
@@ -127,7 +128,8 @@ func TestAnalyticsBlockSelection(t *testing.T) {
 }
 
 // parseManifest converts "NAME RESOLUTION FROM TO SOURCES [ha]" to a JSON manifest. FROM and TO are in hours. SOURCES
-// has one letter per source; "x/y" describes a monthly block of two days. "ha" marks a block that is not deduplicated.
+// has one letter for each TSDB block that the block was built from. "x/y" describes a monthly block with source x on
+// the first day and y on the second. "ha" marks a block that is not deduplicated.
 func parseManifest(t *testing.T, spec string) (name string, data []byte) {
 	var resolution, sources, ha string
 	var from, to int64
@@ -194,11 +196,11 @@ func (s *server) queryYear(query string, byDay bool) valuesByLabels {
 			"query": {query}, "start": {"2025-01-02T00:00:00Z"}, "end": {"2026-01-01T00:00:00Z"}, "step": {"1d"},
 		}
 	}
-	a := s.get(path, params)
-	require.Equal(s.t, "success", a.Status, "%s: %s", query, a.Error)
-	require.Empty(s.t, a.Warnings)
+	resp := s.get(path, params)
+	require.Equal(s.t, "success", resp.Status, "%s: %s", query, resp.Error)
+	require.Empty(s.t, resp.Warnings)
 	values := valuesByLabels{}
-	for _, p := range a.result(s.t) {
+	for _, p := range resp.result(s.t) {
 		if !byDay {
 			p.Values = [][2]json.RawMessage{p.Value}
 		}
@@ -231,19 +233,19 @@ func writeFleetBlock(t *testing.T, from, to time.Time) (dir string) {
 	f, err := fleet.New(cfg)
 	require.NoError(t, err)
 	return blocktest.Write(t, func(app storage.AppenderV2) {
-		h := &scrapeSink{t, app, map[string]storage.SeriesRef{}, labels.NewScratchBuilder(30)}
+		sink := &scrapeSink{t, app, map[string]storage.SeriesRef{}, labels.NewScratchBuilder(30)}
 		for i := range f.Targets() {
 			for replica := range 2 {
 				for s := f.NewScraper(&f.Targets()[i], replica, from.UnixMilli()); s.At() < to.UnixMilli(); {
-					s.Scrape(h)
+					s.Scrape(sink)
 				}
 			}
 		}
-		odd := labels.FromStrings("__name__", cfg.Metrics[3], "namespace", "odd", "pod", "odd", "Hostname", "a",
+		counter := labels.FromStrings("__name__", cfg.Metrics[3], "namespace", "odd", "pod", "odd", "Hostname", "a",
 			"count", "b", "day", "c", "level", "d", "series", "e", "time", "f", "value", "g")
 		for i := range int(to.Sub(from) / (15 * time.Second)) {
 			at := from.Add(time.Duration(i) * 15 * time.Second)
-			_, err := app.Append(0, odd, 0, at.UnixMilli(), float64(1+i%997)*1e6, nil, nil, storage.AppendV2Options{})
+			_, err := app.Append(0, counter, 0, at.UnixMilli(), float64(1+i%997)*1e6, nil, nil, storage.AppendV2Options{})
 			require.NoError(t, err)
 		}
 	})
@@ -257,10 +259,10 @@ type scrapeSink struct {
 	b    labels.ScratchBuilder
 }
 
-func (h *scrapeSink) Sample(ls series.LabelBytes, _, t int64, v float64) {
-	ref, err := h.app.Append(h.refs[string(ls)], ls.Labels(&h.b), 0, t, v, nil, nil, storage.AppendV2Options{})
-	require.NoError(h.t, err)
-	h.refs[string(ls)] = ref
+func (s *scrapeSink) Sample(ls series.LabelBytes, _, t int64, v float64) {
+	ref, err := s.app.Append(s.refs[string(ls)], ls.Labels(&s.b), 0, t, v, nil, nil, storage.AppendV2Options{})
+	require.NoError(s.t, err)
+	s.refs[string(ls)] = ref
 }
 func (*scrapeSink) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
 func (*scrapeSink) Exemplar(series.LabelBytes, int64, float64)                      {}

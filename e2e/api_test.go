@@ -19,16 +19,16 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// rw1 encodes an uncompressed remote write 1.0 request without sorting or validating labels.
-func rw1(t *testing.T, list ...prompb.TimeSeries) []byte {
+// encodeV1 encodes an uncompressed remote write 1.0 request without sorting or validating labels.
+func encodeV1(t *testing.T, list ...prompb.TimeSeries) []byte {
 	t.Helper()
 	body, err := (&prompb.WriteRequest{Timeseries: list}).Marshal()
 	require.NoError(t, err)
 	return body
 }
 
-// ts returns a series with one sample and the given label name-value pairs, in order.
-func ts(at time.Time, v float64, pairs ...string) prompb.TimeSeries {
+// newSeries returns a series with one sample and the given label name-value pairs, in order.
+func newSeries(at time.Time, v float64, pairs ...string) prompb.TimeSeries {
 	s := prompb.TimeSeries{Samples: []prompb.Sample{{Timestamp: at.UnixMilli(), Value: v}}}
 	for i := 0; i < len(pairs); i += 2 {
 		s.Labels = append(s.Labels, prompb.Label{Name: pairs[i], Value: pairs[i+1]})
@@ -36,8 +36,8 @@ func ts(at time.Time, v float64, pairs ...string) prompb.TimeSeries {
 	return s
 }
 
-// rw2 encodes an uncompressed remote write 2.0 request.
-func rw2(t *testing.T, symbols []string, list ...writev2.TimeSeries) []byte {
+// encodeV2 encodes an uncompressed remote write 2.0 request.
+func encodeV2(t *testing.T, symbols []string, list ...writev2.TimeSeries) []byte {
 	t.Helper()
 	body, err := (&writev2.Request{Symbols: symbols, Timeseries: list}).Marshal()
 	require.NoError(t, err)
@@ -53,7 +53,7 @@ const (
 // write sends the series in a remote write 1.0 request and returns the response status and body.
 func (s *server) write(list ...prompb.TimeSeries) (int, string) {
 	s.t.Helper()
-	code, text, _ := s.sendProto(contentTypeV1, rw1(s.t, list...))
+	code, text, _ := s.sendProto(contentTypeV1, encodeV1(s.t, list...))
 	return code, text
 }
 
@@ -90,9 +90,9 @@ func TestInvalidWrites(t *testing.T) {
 	varve := startVarve(t, t.TempDir())
 	now := time.Now().Add(-time.Minute).Truncate(time.Second)
 	const v1, v2 = contentTypeV1, contentTypeV2
-	good := func(id string) prompb.TimeSeries { return ts(now, 1, "__name__", "good", "case", id) }
+	good := func(id string) prompb.TimeSeries { return newSeries(now, 1, "__name__", "good", "case", id) }
 	bad := func(pairs ...string) prompb.TimeSeries {
-		return ts(now, 1, append([]string{"__name__", "bad"}, pairs...)...)
+		return newSeries(now, 1, append([]string{"__name__", "bad"}, pairs...)...)
 	}
 	badAt := func(timestamp int64) prompb.TimeSeries {
 		s := bad()
@@ -115,10 +115,10 @@ func TestInvalidWrites(t *testing.T) {
 		{"sample 24h old", badAt(now.Add(-24 * time.Hour).UnixMilli()), "too_old", "2h0m0s"},
 		{"300 labels", bad(manyLabels...), "too_many_labels", "bad"},
 		{"empty label name", bad("", "x"), "empty_label_name", "bad"},
-		{"missing metric name", ts(now, 1, "a", "b"), "missing_metric_name", "a="},
-		{"empty metric name", ts(now, 1, "__name__", "", "a", "b"), "missing_metric_name", "a="},
+		{"missing metric name", newSeries(now, 1, "a", "b"), "missing_metric_name", "a="},
+		{"empty metric name", newSeries(now, 1, "__name__", "", "a", "b"), "missing_metric_name", "a="},
 		{"invalid UTF-8 in label value", bad("a", "\xff\xfe"), "invalid_utf8", "bad"},
-		{"invalid UTF-8 in metric name", ts(now, 1, "__name__", "\xff"), "invalid_utf8", `\xff`},
+		{"invalid UTF-8 in metric name", newSeries(now, 1, "__name__", "\xff"), "invalid_utf8", `\xff`},
 		{"100 KiB label value", bad("a", strings.Repeat("x", 100<<10)), "label_too_long", "bad"},
 		{"sample 2h in the future", badAt(now.Add(2 * time.Hour).UnixMilli()), "too_far_in_future", "bad"},
 		{"timestamp in nanoseconds", badAt(now.UnixNano()), "too_far_in_future", "nanoseconds"},
@@ -144,13 +144,13 @@ func TestInvalidWrites(t *testing.T) {
 	}
 
 	t.Run("rejected future samples do not affect later writes", func(t *testing.T) {
-		code, text := varve.write(ts(time.Now(), 1, "__name__", "y"))
+		code, text := varve.write(newSeries(time.Now(), 1, "__name__", "y"))
 		require.Equal(t, 204, code, text)
 	})
 	t.Run("empty labels and label order do not change series identity", func(t *testing.T) {
 		code, text := varve.write(
-			ts(now, 1, "__name__", "u", "UUID", "GPU-1", "pod", ""),
-			ts(now.Add(time.Second), 2, "UUID", "GPU-1", "__name__", "u"),
+			newSeries(now, 1, "__name__", "u", "UUID", "GPU-1", "pod", ""),
+			newSeries(now.Add(time.Second), 2, "UUID", "GPU-1", "__name__", "u"),
 		)
 		require.Equal(t, 204, code, text)
 		got := varve.instant(`u{pod=""}[1m]`, now.Add(10*time.Second))
@@ -158,12 +158,15 @@ func TestInvalidWrites(t *testing.T) {
 		require.Len(t, got[0].Values, 2)
 	})
 	t.Run("label sets with equal concatenations are distinct", func(t *testing.T) {
-		code, text := varve.write(ts(now, 1, "__name__", "m", "a", "bc"), ts(now, 2, "__name__", "m", "ab", "c"))
+		code, text := varve.write(
+			newSeries(now, 1, "__name__", "m", "a", "bc"),
+			newSeries(now, 2, "__name__", "m", "ab", "c"),
+		)
 		require.Equal(t, 204, code, text)
 		require.Len(t, varve.instant(`m`, now), 2)
 	})
 	t.Run("UTF-8 names", func(t *testing.T) {
-		code, text := varve.write(ts(now, 7, "__name__", "gpu.util.🔥", "host.name", "n1"))
+		code, text := varve.write(newSeries(now, 7, "__name__", "gpu.util.🔥", "host.name", "n1"))
 		require.Equal(t, 204, code, text)
 		require.Len(t, varve.instant(`{"gpu.util.🔥", "host.name"="n1"}`, now), 1)
 	})
@@ -171,9 +174,9 @@ func TestInvalidWrites(t *testing.T) {
 	symbols := []string{"", "__name__", "two"}
 	sample := []writev2.Sample{{Timestamp: now.UnixMilli(), Value: 1}}
 	withRefs := func(symbols []string, refs ...uint32) []byte {
-		return snappy.Encode(nil, rw2(t, symbols, writev2.TimeSeries{LabelsRefs: refs, Samples: sample}))
+		return snappy.Encode(nil, encodeV2(t, symbols, writev2.TimeSeries{LabelsRefs: refs, Samples: sample}))
 	}
-	messageV1 := rw1(t, good("envelope"))
+	messageV1 := encodeV1(t, good("envelope"))
 	bodyV1, bodyV2 := snappy.Encode(nil, messageV1), withRefs(symbols, 1, 2)
 	for _, c := range []struct {
 		name     string
@@ -219,7 +222,8 @@ func TestInvalidWrites(t *testing.T) {
 	t.Run("series limit returns 400 and rate limit returns 429", func(t *testing.T) {
 		limited := startVarve(t, t.TempDir(), "--limits.max-global-series-per-tenant=2",
 			"--limits.ingestion-rate=1", "--limits.ingestion-burst-size=3")
-		message := rw1(t, ts(now, 1, "__name__", "a"), ts(now, 1, "__name__", "b"), ts(now, 1, "__name__", "c"))
+		message := encodeV1(t,
+			newSeries(now, 1, "__name__", "a"), newSeries(now, 1, "__name__", "b"), newSeries(now, 1, "__name__", "c"))
 		code, text, _ := limited.sendProto(v1, message)
 		require.Equal(t, 400, code, text)
 		require.Contains(t, text, "series_limit: 1")
@@ -238,7 +242,8 @@ func TestGrafanaRequests(t *testing.T) {
 	t.Parallel()
 	varve := startVarve(t, t.TempDir())
 	now := time.Now().Add(-10 * time.Second)
-	message := rw1(t, ts(now, 1, "__name__", "up", "job", "x"), ts(now, 2, "__name__", "up", "job", "y"))
+	message := encodeV1(t,
+		newSeries(now, 1, "__name__", "up", "job", "x"), newSeries(now, 2, "__name__", "up", "job", "y"))
 	code, text, _ := varve.send("/api/v1/write", snappy.Encode(nil, message), "Content-Encoding", "snappy")
 	require.Equal(t, 204, code, text)
 
@@ -270,17 +275,17 @@ func TestGrafanaRequests(t *testing.T) {
 				require.NoError(t, err)
 				resp.Body.Close()
 				require.Equal(t, 200, resp.StatusCode, "%s %s: %s", method, path, body)
-				var a apiResponse
-				require.NoError(t, json.Unmarshal(body, &a))
-				require.Equal(t, "success", a.Status)
+				var decoded apiResponse
+				require.NoError(t, json.Unmarshal(body, &decoded))
+				require.Equal(t, "success", decoded.Status)
 			}
 		}
 		for _, path := range []string{
 			"/label/job/values", "/label/__name__/values", "/metadata", "/rules", "/alerts", "/alertmanagers",
 			"/targets", "/status/flags", "/status/config", "/status/tsdb", "/status/runtimeinfo",
 		} {
-			a := varve.get(prefix+"/api/v1"+path, nil)
-			require.Equal(t, "success", a.Status, path)
+			decoded := varve.get(prefix+"/api/v1"+path, nil)
+			require.Equal(t, "success", decoded.Status, path)
 		}
 	}
 	var values []string
@@ -311,12 +316,12 @@ func TestFullDisk(t *testing.T) {
 	dir := t.TempDir()
 	varve := startVarve(t, dir)
 	now := time.Now().Add(-time.Minute).Truncate(time.Second)
-	code, text := varve.write(ts(now, 1, "__name__", "x"))
+	code, text := varve.write(newSeries(now, 1, "__name__", "x"))
 	require.Equal(t, 204, code, text)
 	varve.interrupt()
 
 	varve = startVarve(t, dir, "--ingester.min-free-disk=1EiB")
-	body := snappy.Encode(nil, rw1(t, ts(now.Add(time.Second), 2, "__name__", "x")))
+	body := snappy.Encode(nil, encodeV1(t, newSeries(now.Add(time.Second), 2, "__name__", "x")))
 	code, text, header := varve.send("/api/v1/write", body)
 	require.Equal(t, 503, code, text)
 	require.Contains(t, text, "disk")

@@ -24,7 +24,7 @@ func TestBackfillTwoMonths(t *testing.T) {
 	write := func(from time.Time, minutes int) {
 		list := make([]prompb.TimeSeries, numSeries)
 		for i := range list {
-			list[i] = ts(from, 0, "__name__", "x", "i", strconv.Itoa(i))
+			list[i] = newSeries(from, 0, "__name__", "x", "i", strconv.Itoa(i))
 			for m := 1; m < minutes; m++ {
 				at := from.Add(time.Duration(m) * time.Minute)
 				list[i].Samples = append(list[i].Samples, prompb.Sample{Timestamp: at.UnixMilli(), Value: float64(m)})
@@ -39,7 +39,7 @@ func TestBackfillTwoMonths(t *testing.T) {
 	}
 	for h := range days*24 - 1 {
 		write(start.Add(time.Duration(h)*time.Hour), 60)
-		if h%290 == 289 {
+		if h%290 == 289 { // About every 12 days.
 			require.Equal(t, fmt.Sprintf("%q", strconv.Itoa(sent)), count(), "hour %d", h)
 			varve.kill()
 			varve = startVarve(t, dir)

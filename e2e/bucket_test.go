@@ -16,28 +16,28 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// TestBlockShipping backfills two days so that the ingester cuts and uploads blocks, and queries across the head, local
+// TestBlockUpload backfills two days so that the ingester cuts and uploads blocks, and queries across the head, local
 // TSDB blocks and the bucket. It then checks that an object deleted from the bucket is uploaded again, and that the
 // uploaded data is still queryable after the ingester's disk is wiped.
-func TestBlockShipping(t *testing.T) {
+func TestBlockUpload(t *testing.T) {
 	t.Parallel()
 	t.Run("filesystem", func(t *testing.T) {
 		dir := t.TempDir()
 		bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
 		require.NoError(t, err)
-		testBlockShipping(t, dir, bkt)
+		testBlockUpload(t, dir, bkt)
 	})
 	t.Run("S3", func(t *testing.T) {
 		s3 := blocktest.NewS3(t)
 		config := filepath.Join(t.TempDir(), "bucket.yml")
 		require.NoError(t, os.WriteFile(config, s3.Config, 0o600))
 		s3.TruncateResponses(".parquet", 3) // Readers must retry truncated responses.
-		testBlockShipping(t, t.TempDir(), s3.Client, "--objstore.config-file="+config)
+		testBlockUpload(t, t.TempDir(), s3.Client, "--objstore.config-file="+config)
 		require.Zero(t, s3.PendingTruncations(".parquet"))
 	})
 }
 
-func testBlockShipping(t *testing.T, dir string, bkt *bucket.Client, args ...string) {
+func testBlockUpload(t *testing.T, dir string, bkt *bucket.Client, args ...string) {
 	args = append(args, "--ingester.maintenance-interval=200ms")
 	varve := startVarve(t, dir, args...)
 	const (
@@ -112,7 +112,7 @@ func (s *server) countHistory(start time.Time, step time.Duration, steps int) ap
 	return s.query(fmt.Sprintf("sum(count_over_time(history[%ds]))", int(span.Seconds())), start.Add(span-step))
 }
 
-// sumBetween returns the sum of one historyRequest series over the offsets (from, to].
+// sumBetween returns the sum of the values that historyRequest writes to one series in (start+from, start+to].
 func sumBetween(from, to, step time.Duration) int {
 	sum := 0
 	for k := int(from/step) + 1; k <= int(to/step); k++ {

@@ -13,7 +13,7 @@ import (
 	"github.com/varvedb/varve/pkg/remotewrite"
 )
 
-// The compactor merges two days of blocks from two ingesters and deletes the sources. Query results must not
+// The compactor merges two days of blocks from two ingesters and deletes the originals. Query results must not
 // change. The compactor is killed partway through, and ingesters may take over its jobs until it is back.
 func TestClusterCompactsReplicas(t *testing.T) {
 	t.Parallel()
@@ -37,7 +37,7 @@ func TestClusterCompactsReplicas(t *testing.T) {
 	require.NoError(t, err)
 	numBlocks := func() int {
 		blocks, err := catalog.List(t.Context(), bkt, "anonymous", nil)
-		if err != nil { // A block was deleted during the listing.
+		if err != nil { // A block was deleted during the listing. Return a high count so that the caller retries.
 			return 1000
 		}
 		return len(blocks)
@@ -50,14 +50,14 @@ func TestClusterCompactsReplicas(t *testing.T) {
 	}
 	killed := false
 	waitFor(t, "the blocks are compacted", func() bool {
-		a := querier.countHistory(start, step, steps)
+		resp := querier.countHistory(start, step, steps)
 		// The query timeout is short so that superseded blocks are deleted sooner. A slow machine may exceed it.
-		if a.ErrorType == "timeout" {
+		if resp.ErrorType == "timeout" {
 			return false
 		}
-		require.Equal(t, "success", a.Status, a.Error)
-		require.Empty(t, a.Warnings)
-		require.Contains(t, string(a.Data), fmt.Sprintf(`"%d"`, steps*series))
+		require.Equal(t, "success", resp.Status, resp.Error)
+		require.Empty(t, resp.Warnings)
+		require.Contains(t, string(resp.Data), fmt.Sprintf(`"%d"`, steps*series))
 		if !killed && blocksWritten() > 0 {
 			killed = true
 			compactor.kill()

@@ -10,8 +10,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestClusterDeletesSeries deletes samples that are still on ingesters through one querier, and checks that another
-// querier soon masks them too. Samples outside the deleted range must remain.
+// TestClusterDeletesSeries asks one querier to delete samples that are still on the ingesters, and checks that another
+// querier soon stops returning them too. Samples outside the deleted range must remain.
 func TestClusterDeletesSeries(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)

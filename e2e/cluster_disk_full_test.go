@@ -7,7 +7,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// An ingester whose disk stays full loses its slots to other ingesters, so the cluster can tolerate another failure.
+// If an ingester's disk stays full, its slots (shards of the series) are reassigned to other ingesters, so that the
+// cluster can tolerate another failure.
 func TestClusterReassignsSlotsOfFullDisk(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)

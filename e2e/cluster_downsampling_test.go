@@ -30,14 +30,14 @@ func TestClusterQueriesMonthlyBlock(t *testing.T) {
 	require.NoError(t, os.WriteFile(c.bucketConfig, s3.Config, 0o666))
 	start := time.Date(2025, 6, 3, 0, 0, 0, 0, time.UTC)
 	blk := blocktest.Write(t, func(app storage.AppenderV2) {
-		for i := range int64(3 * 5760) {
+		for i := range int64(3 * 5760) { // Three days at 15s intervals.
 			for name, v := range map[string]int64{"energy_total": i % 997, "coolant_celsius": 30, "latency": 0} {
 				h := tsdbutil.GenerateTestHistogram(i % 1000)
 				if name != "latency" {
 					h = nil
 				}
 				if name == "coolant_celsius" && i == 7000 {
-					v = 6553
+					v = 6553 // A sensor glitch, outside --compactor.valid-ranges.
 				}
 				ls, at := labels.FromStrings("__name__", name, "cluster", "eu"), start.UnixMilli()+i*15_000
 				_, err := app.Append(0, ls, 0, at, float64(v), h, nil, storage.AppendV2Options{})
@@ -56,19 +56,19 @@ func TestClusterQueriesMonthlyBlock(t *testing.T) {
 	full, hourly := c.start("full", "querier"), c.start("hourly", "querier", "--retention={} raw 30d, 1h forever")
 	c.waitSettled(1)
 	queryRange := func(n *node, query, resolution string) apiResponse {
-		a := n.get("/api/v1/query_range", url.Values{
+		resp := n.get("/api/v1/query_range", url.Values{
 			"query": {"round(" + query + ", 1e-6)"}, "start": {"2025-06-03T02:00:00Z"}, "end": {"2025-06-06T00:00:00Z"},
 			"step": {"1h"}, "max_source_resolution": {resolution},
 		})
-		require.Equal(t, "success", a.Status, a.Error)
-		return a
+		require.Equal(t, "success", resp.Status, resp.Error)
+		return resp
 	}
 	for _, query := range []string{
 		"sum by (cluster) (rate(energy_total[1h15s]))", "energy_total", "resets(energy_total[1d])",
 		"histogram_quantile(0.9, sum(rate(latency[1h15s])))", "histogram_count(increase(latency[6h]))",
 	} {
 		want := queryRange(full, query, "0s")
-		require.Greater(t, strings.Count(string(want.Data), "["), 70, query)
+		require.Greater(t, strings.Count(string(want.Data), "["), 70, query) // There are 71 steps.
 		for _, n := range []*node{full, hourly} {
 			const pushdowns = `varve_query_pushdowns_total{source="downsampled"}`
 			before := metricValue(t, n.server, pushdowns)

@@ -55,10 +55,10 @@ type chaos struct {
 	nextIngester int
 	tmpfs        bool // Whether ingesters have size-limited disks that can be filled.
 	bucketDown   atomic.Bool
-	s3           bool
+	s3           bool // Whether the bucket is S3 rather than a directory.
 
 	stats   map[string]*faultStats // Keyed by fault kind.
-	current *faultStats
+	current *faultStats            // Statistics of the active fault.
 }
 
 // faultStats summarizes the writes and queries during all faults of one kind, including recovery.
@@ -197,8 +197,8 @@ func (c *chaos) pickReady(role string) *node {
 	return nil
 }
 
-// work writes and queries for a number of rounds, and fails the test if g is violated.
-func (c *chaos) work(rounds int, g guarantee) {
+// exercise writes and queries for a number of rounds. It fails the test if a request that g guarantees fails.
+func (c *chaos) exercise(rounds int, g guarantee) {
 	c.t.Helper()
 	for range rounds {
 		for _, l := range c.ledgers {
@@ -240,14 +240,14 @@ func (c *chaos) query(l *ledger, mustSucceed bool) {
 	}
 }
 
-// sustain keeps working for a few rounds while a fault is active. One time in four it continues long enough for all
-// members to detect the fault and reassign slots.
+// sustain writes and queries for a few rounds while a fault is active. One time in four, it continues long enough for
+// all members to detect the fault and reassign the affected series to other ingesters.
 func (c *chaos) sustain(g guarantee) {
 	c.t.Helper()
-	c.work(2+c.rng.IntN(6), g)
+	c.exercise(2+c.rng.IntN(6), g)
 	if c.rng.IntN(4) == 0 {
 		for start := time.Now(); time.Since(start) < 12*time.Second; time.Sleep(300 * time.Millisecond) {
-			c.work(1, g)
+			c.exercise(1, g)
 		}
 	}
 }
@@ -355,7 +355,7 @@ func (c *chaos) skewClock(after time.Duration) func() (heal func()) {
 		c.start(n.name, n.role)
 		c.waitSettled(c.ingesters())
 		for start := time.Now(); time.Since(start) < after; time.Sleep(200 * time.Millisecond) {
-			c.work(1, fullyAvailable)
+			c.exercise(1, fullyAvailable)
 		}
 		return func() {
 			n.skew, n.skewDelay = 0, 0
@@ -376,7 +376,7 @@ func (c *chaos) join() {
 // replace adds an ingester and removes another.
 func (c *chaos) replace() (heal func()) {
 	c.join()
-	c.work(5, fullyAvailable)
+	c.exercise(5, fullyAvailable)
 	c.waitSettled(c.ingesters())
 	leaver := c.pick("ingester")
 	c.logf("removing %s", leaver.name)
@@ -391,7 +391,7 @@ func (c *chaos) breakBucket() (heal func()) {
 		c.bucketDown.Store(true)
 		return func() {
 			c.bucketDown.Store(false)
-			c.waitReconnect(writesAvailable) // A failed bucket is retried after 5s.
+			c.waitReconnect(writesAvailable) // Varve waits 5s before it retries a failed bucket.
 		}
 	}
 	c.logf("unmounting the bucket directory")
@@ -444,7 +444,7 @@ func (c *chaos) leave(n *node) {
 	c.t.Helper()
 	n.requestLeave()
 	for left := false; !left; left = n.exitsWithin(100 * time.Millisecond) {
-		c.work(1, fullyAvailable)
+		c.exercise(1, fullyAvailable)
 	}
 }
 
@@ -500,16 +500,16 @@ func (c *chaos) cutOff(n *node, others func(*node) bool) (heal func()) {
 	}
 }
 
-// waitReconnect keeps working after a link or the bucket is restored. Broken connections take a few seconds to be
-// detected and reestablished, and a fault injected before then would overlap with this one.
+// waitReconnect keeps writing and querying after a link or the bucket is restored. Broken connections take a few
+// seconds to be detected and reestablished, and a fault injected before then would overlap with this one.
 func (c *chaos) waitReconnect(g guarantee) {
 	for healed := time.Now(); time.Since(healed) < 6*time.Second; time.Sleep(200 * time.Millisecond) {
-		c.work(1, g)
+		c.exercise(1, g)
 	}
 }
 
-// waitSlotsHealthy waits until all distributors can write to every slot owner, so that the next fault does not overlap
-// with this one. An ingester whose disk was full takes 10s to announce that it accepts writes again.
+// waitSlotsHealthy waits until all distributors can write every replica of every slot (shard), so that the next fault
+// does not overlap with this one. An ingester whose disk was full takes 10s to announce that it accepts writes again.
 func (c *chaos) waitSlotsHealthy() {
 	c.t.Helper()
 	for _, n := range c.running("distributor") {
@@ -519,8 +519,8 @@ func (c *chaos) waitSlotsHealthy() {
 
 func (c *chaos) ingesters() int { return len(c.running("ingester")) }
 
-// flush uploads all ingester data to the bucket by making each ingester leave and rejoin in turn. An ingester with data
-// loss must be passed in last, because it cannot leave until the others have uploaded their replicas.
+// flush uploads all ingester data to the bucket by making each ingester leave and rejoin in turn. The ingesters in last
+// go last. Pass any that has lost data, because it cannot leave until the others have uploaded their replicas.
 func (c *chaos) flush(last ...*node) {
 	c.t.Helper()
 	first := slices.DeleteFunc(c.running("ingester"), func(n *node) bool { return slices.Contains(last, n) })
@@ -528,7 +528,7 @@ func (c *chaos) flush(last ...*node) {
 		c.leave(n)
 		c.start(n.name, n.role)
 		c.waitSettled(c.ingesters())
-		c.work(1, fullyAvailable)
+		c.exercise(1, fullyAvailable)
 	}
 }
 
@@ -607,7 +607,7 @@ func TestClusterFaults(t *testing.T) {
 	})
 	c.beginStats("no fault")
 	c.startCluster()
-	c.work(3, fullyAvailable)
+	c.exercise(3, fullyAvailable)
 	for k := range faultCount(t) {
 		f := c.nextFault()
 		c.beginStats(f.kind)
@@ -616,10 +616,10 @@ func TestClusterFaults(t *testing.T) {
 		heal()
 		c.waitSettled(c.ingesters())
 		c.waitSlotsHealthy()
-		c.work(2, fullyAvailable)
+		c.exercise(2, fullyAvailable)
 		c.logf("recovered from fault %d", k+1)
 	}
 	c.beginStats("final flush")
 	c.flush()
-	c.work(2, fullyAvailable)
+	c.exercise(2, fullyAvailable)
 }

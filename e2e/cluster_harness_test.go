@@ -39,13 +39,13 @@ type node struct {
 	c         *cluster
 	name      string
 	role      string
-	http      string
+	http      string // Listen address, as are gossip and grpc.
 	gossip    string
 	grpc      string
 	args      []string
 	skew      time.Duration // Offset of the node's clock.
 	skewDelay time.Duration // Time after startup at which skew takes effect.
-	startedAt time.Time     // Start of the current process, by its own clock.
+	startedAt time.Time     // Start time of the current process, according to its skewed clock.
 	host      *netHost      // Nil on loopback.
 }
 
@@ -140,7 +140,8 @@ func (n *node) status() (s clusterStatus, err error) {
 	return s, json.NewDecoder(resp.Body).Decode(&s)
 }
 
-// waitStatus waits until the node's cluster status satisfies cond. The description follows the node's name.
+// waitStatus waits until the node's cluster status satisfies cond. The description is a verb phrase, such as "is
+// ready", for the timeout message.
 func (n *node) waitStatus(description string, cond func(clusterStatus) bool) {
 	n.t.Helper()
 	waitFor(n.t, n.name+" "+description, func() bool {
@@ -179,7 +180,7 @@ func (c *cluster) waitSettled(ingesters int) {
 	}
 }
 
-// requestLeave asks an ingester to leave the cluster permanently. It does not wait for the handover.
+// requestLeave asks an ingester to leave the cluster permanently. It does not wait until the ingester has left.
 func (n *node) requestLeave() {
 	n.t.Helper()
 	require.Equal(n.t, http.StatusAccepted, postCode(n.url+"/cluster/leave"))
@@ -201,11 +202,11 @@ type ledger struct {
 	t        *testing.T
 	tenant   string // Empty for the default tenant.
 	start    time.Time
-	series   int
+	series   int // Number of series in each request.
 	encoder  remotewrite.Encoder
-	acked    []int // Acknowledged requests.
-	rejected []int // Failed requests that resend will retry.
-	next     int
+	acked    []int // Numbers of the acknowledged requests.
+	rejected []int // Numbers of the failed requests, which resend will retry.
+	next     int   // Number of the next request.
 }
 
 func newLedger(t *testing.T, series int) *ledger {
@@ -272,14 +273,14 @@ func (l *ledger) check(from *node) error {
 		return err
 	}
 	defer resp.Body.Close()
-	var a apiResponse
-	require.NoError(l.t, json.NewDecoder(resp.Body).Decode(&a))
-	if a.Status != "success" {
-		return fmt.Errorf("%d: %s", resp.StatusCode, a.Error)
+	var decoded apiResponse
+	require.NoError(l.t, json.NewDecoder(resp.Body).Decode(&decoded))
+	if decoded.Status != "success" {
+		return fmt.Errorf("%d: %s", resp.StatusCode, decoded.Error)
 	}
-	require.Empty(l.t, a.Warnings)
+	require.Empty(l.t, decoded.Warnings)
 	got := map[string]map[int]string{}
-	for _, p := range a.result(l.t) {
+	for _, p := range decoded.result(l.t) {
 		values := map[int]string{}
 		for _, v := range p.Values {
 			at, err := strconv.ParseFloat(string(v[0]), 64) // This loop is hot, so it avoids testify.

@@ -18,7 +18,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// A distributor with a stale view keeps writing to a leaving ingester until it exits. The ingester must upload
+// A distributor that has not yet learned that an ingester is leaving keeps writing to it. The ingester must upload
 // everything it acknowledges, and reject later writes with a retryable error so that they go to other ingesters.
 func TestClusterLeaveUploadsAcknowledgedWrites(t *testing.T) {
 	t.Parallel()
@@ -31,7 +31,7 @@ func TestClusterLeaveUploadsAcknowledgedWrites(t *testing.T) {
 	conn, err := grpc.NewClient("passthrough:///"+leaver.grpc, creds)
 	require.NoError(t, err)
 	defer conn.Close()
-	stale := remote.NewClient(leaver.name, conn)
+	staleClient := remote.NewClient(leaver.name, conn)
 	write := func(k int) error {
 		b := &series.Batch{Samples: []series.Sample{{T: l.at(k).UnixMilli(), V: 1}}}
 		lset := series.FromStrings("__name__", "stale", "k", fmt.Sprint(k))
@@ -39,7 +39,7 @@ func TestClusterLeaveUploadsAcknowledgedWrites(t *testing.T) {
 		var res series.AppendResult
 		ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 		defer cancel()
-		err := stale.Append(ctx, "anonymous", b, &res)
+		err := staleClient.Append(ctx, "anonymous", b, &res)
 		if err == nil {
 			require.Equal(t, 1, res.Samples)
 		}
@@ -67,11 +67,11 @@ func TestClusterLeaveUploadsAcknowledgedWrites(t *testing.T) {
 	t.Logf("the ingester accepted %d writes while leaving", acked-1)
 	require.True(t, strings.HasSuffix(rejection, leaving), rejection)
 	waitFor(t, fmt.Sprintf("the %d unreplicated samples are in the bucket", acked), func() bool {
-		a := querier.query(`count(count_over_time(stale[2h]))`, l.at(acked+l.next))
-		if a.Status != "success" {
+		resp := querier.query(`count(count_over_time(stale[2h]))`, l.at(acked+l.next))
+		if resp.Status != "success" {
 			return false
 		}
-		result := a.result(t)
+		result := resp.result(t)
 		if len(result) != 1 {
 			return false
 		}
@@ -135,8 +135,8 @@ func TestClusterSequentialStartup(t *testing.T) {
 	require.NoError(t, l.check(querier))
 }
 
-// With wait=true, an ingester that has left keeps running, because Kubernetes would restart it and it would rejoin. Its
-// status reports when it is safe to stop.
+// With wait=true, an ingester that has left keeps running. If it exited, Kubernetes would restart it and it would
+// rejoin. Its status reports when it is safe to stop.
 func TestClusterLeaveWaitsForSignal(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
@@ -160,8 +160,8 @@ func TestClusterLeaveWaitsForSignal(t *testing.T) {
 	require.NoError(t, l.check(querier), "queries should not depend on the ingester that left")
 }
 
-// An ingester with data loss must not leave, which would remove the record of the loss, until the others have uploaded
-// their replicas. Some samples may have only one replica left.
+// An ingester that has lost data must not leave until the others have uploaded their replicas. Leaving removes the
+// record of the data loss, which queriers need while some samples have only one replica left.
 func TestClusterLeaveWaitsForRecovery(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
@@ -183,7 +183,7 @@ func TestClusterLeaveWaitsForRecovery(t *testing.T) {
 
 	lost.requestLeave()
 	lost.waitLog("waiting for data loss recovery before leaving")
-	require.False(t, lost.exited(), "the unavailable ingester may hold the last replicas")
+	require.False(t, lost.exited(), "must not leave while an ingester that may have the last replicas is down")
 	c.start(down.name, down.role)
 	waitFor(t, "the ingester leaves", lost.exited)
 	lost.requireSuccess()

@@ -14,7 +14,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// sender writes one sample per series in each request, advancing by one second per request.
+// sender writes one sample per series in each request. Timestamps advance by one second per request.
 type sender struct {
 	t       *testing.T
 	to      *node
@@ -60,9 +60,12 @@ func TestClusterSeriesLimit(t *testing.T) {
 			}
 			const (
 				limit = 20_000
-				grace = 15 * time.Second // For series that move to another ingester.
-				// With four ingesters, a replication factor of 1 and series without a node label, an ingester's
-				// estimate of the total is uncertain by about 5%. That shrinks if each ingester owns more slots.
+				// grace is how long a new ingester may exceed the limit. The series that it takes over from other
+				// ingesters look new to it, but must not be rejected.
+				grace = 15 * time.Second
+				// tolerance is how many series may be accepted above the limit. Each ingester extrapolates the
+				// tenant's total from its own series. With four ingesters and no replication, it sees only a quarter
+				// of them, and its estimate can be off by about 5%.
 				tolerance = limit * 8 / 100
 			)
 			c := newCluster(t,

@@ -18,8 +18,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// waitHandover waits until no ingester is registered for more than maxSlots slots, that is, until the slots they owned
-// before the other ingesters joined have expired from the registry.
+// waitHandover waits until no ingester's registry entry lists more than maxSlots slots (shards of the series). The
+// first ingesters to start own more than their share, and those slots stay listed for a while after others join.
 func (c *cluster) waitHandover(maxSlots int) {
 	c.t.Helper()
 	bucket, err := filesystem.NewBucket(filepath.Join(c.dir, "bucket"))
@@ -45,26 +45,26 @@ func (c *cluster) blockableBucket() (flag string, block, unblock func()) {
 }
 
 // During a network partition, two ingesters on the distributor's side take over the slots of the other three. The
-// querier on the other side can still reach all previous owners of some slots, but must learn from the registry that
-// they no longer have all the data. While the two ingesters cannot reach the bucket to register the takeover, they must
-// accept writes only for slots they have already registered.
+// querier on the other side can still reach all previous owners of some slots, but must learn from the registry in the
+// bucket that they no longer have all the data. As long as the two ingesters cannot reach the bucket to register their
+// new slots, they must accept writes only for the slots that they registered earlier.
 func TestClusterNetworkPartition(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
 	c.net = newNetwork(t)
 	bucketFlag, block, unblock := c.blockableBucket()
-	var writing, reading []*node
+	var distributorSide, querierSide []*node
 	for i := range 5 {
 		if i < 2 {
-			writing = append(writing, c.start(fmt.Sprintf("ingester-%d", i), "ingester", bucketFlag))
+			distributorSide = append(distributorSide, c.start(fmt.Sprintf("ingester-%d", i), "ingester", bucketFlag))
 		} else {
-			reading = append(reading, c.start(fmt.Sprintf("ingester-%d", i), "ingester"))
+			querierSide = append(querierSide, c.start(fmt.Sprintf("ingester-%d", i), "ingester"))
 		}
 	}
 	distributor, querier := c.start("distributor", "distributor", bucketFlag), c.start("querier", "querier")
-	writing, reading = append(writing, distributor), append(reading, querier)
+	distributorSide, querierSide = append(distributorSide, distributor), append(querierSide, querier)
 	c.waitSettled(5)
-	const nodes = 30
+	const nodes = 30 // Simulated GPU nodes, not cluster members.
 	start, round, acked := time.Now().Add(-10*time.Minute).Truncate(time.Second), 0, [nodes]int{}
 	name := func(i int) string { return fmt.Sprintf("node-%d", i) }
 	// write sends the next sample of each node in its own request and returns the number of successful requests.
@@ -91,11 +91,11 @@ func TestClusterNetworkPartition(t *testing.T) {
 		t.Helper()
 		for i := range nodes {
 			at := start.Add(time.Duration(round) * time.Second)
-			a := querier.query(fmt.Sprintf(`max(m{cluster="c",node="%s"})`, name(i)), at)
-			if a.Status != "success" {
+			resp := querier.query(fmt.Sprintf(`max(m{cluster="c",node="%s"})`, name(i)), at)
+			if resp.Status != "success" {
 				continue
 			}
-			result := a.result(t)
+			result := resp.result(t)
 			require.Len(t, result, 1)
 			last, err := strconv.Atoi(strings.Trim(string(result[0].Value[1]), `"`))
 			require.NoError(t, err)
@@ -109,8 +109,8 @@ func TestClusterNetworkPartition(t *testing.T) {
 	require.Equal(t, nodes, query())
 
 	block()
-	for _, a := range writing {
-		for _, b := range reading {
+	for _, a := range distributorSide {
+		for _, b := range querierSide {
 			a.host.cut(b.host)
 		}
 	}
@@ -137,5 +137,5 @@ func TestClusterNetworkPartition(t *testing.T) {
 		query()
 		return n == nodes
 	})
-	require.Zero(t, query())
+	require.Zero(t, query(), "queries should fail, because the latest samples are on the other side of the partition")
 }

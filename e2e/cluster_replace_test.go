@@ -28,10 +28,10 @@ func TestClusterReplaceIngestersWithoutCompactor(t *testing.T) {
 	live := newLedger(t, 10)
 	check := func(when string) {
 		t.Helper()
-		a := querier.countHistory(start, step, steps)
-		require.Equal(t, "success", a.Status, "%s: %s", when, a.Error)
-		require.Empty(t, a.Warnings, when)
-		require.Contains(t, string(a.Data), fmt.Sprintf(`"%d"`, steps*series), when)
+		resp := querier.countHistory(start, step, steps)
+		require.Equal(t, "success", resp.Status, "%s: %s", when, resp.Error)
+		require.Empty(t, resp.Warnings, when)
+		require.Contains(t, string(resp.Data), fmt.Sprintf(`"%d"`, steps*series), when)
 		require.Equal(t, 204, live.write(distributor), when)
 		require.NoError(t, live.check(querier), when)
 	}

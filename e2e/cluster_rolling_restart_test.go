@@ -141,7 +141,7 @@ func rollingRestart(t *testing.T, roles []string) {
 		series = 20
 	)
 	start := time.Now().Add(-steps * step).Truncate(time.Hour)
-	past, pastWriter := c.balance(queriers...).withTenant("past"), c.balance(distributors...).withTenant("past")
+	pastReader, pastWriter := c.balance(queriers...).withTenant("past"), c.balance(distributors...).withTenant("past")
 	for from := 0; from < steps; from += 24 {
 		pastWriter.writeWithRetry(remotewrite.Protocol1, historyRequest(series, start, step, from, from+24))
 	}
@@ -194,10 +194,10 @@ func rollingRestart(t *testing.T, roles []string) {
 		})
 	}
 	repeat("historical query", func() error {
-		a := past.countHistory(start, step, steps)
+		resp := pastReader.countHistory(start, step, steps)
 		want := fmt.Sprintf(`"%d"`, steps*series)
-		if a.Status != "success" || len(a.Warnings) > 0 || !strings.Contains(string(a.Data), want) {
-			return fmt.Errorf("%s %s %v %s", a.Status, a.Error, a.Warnings, a.Data)
+		if resp.Status != "success" || len(resp.Warnings) > 0 || !strings.Contains(string(resp.Data), want) {
+			return fmt.Errorf("%s %s %v %s", resp.Status, resp.Error, resp.Warnings, resp.Data)
 		}
 		return nil
 	})

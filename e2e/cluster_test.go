@@ -31,7 +31,7 @@ func TestClusterToleratesOneIngesterFailure(t *testing.T) {
 	}
 	write(5)
 	require.NoError(t, l.check(querier))
-	// A query for one node is routed only to the replicas of its slot, which here are all three ingesters.
+	// A query for one GPU node goes only to the ingesters that store its series, which here are all three.
 	got := querier.instant(`count(m{cluster="c",node="node-7"})`, l.at(4))
 	require.Equal(t, `"4"`, string(got[0].Value[1]))
 
@@ -80,12 +80,12 @@ func TestClusterToleratesOneIngesterFailure(t *testing.T) {
 	fresh := c.start("querier-2", "querier")
 	fresh.waitStatus("has read the registry", func(s clusterStatus) bool { return s.NotReady == "" })
 	waitFor(t, "the error names both ingesters", namesBoth(fresh))
-	a := fresh.get("/api/v1/query", url.Values{
+	resp := fresh.get("/api/v1/query", url.Values{
 		"query": {"count(m)"}, "time": {formatTime(l.at(4))}, "partial_response": {"true"},
 	})
-	require.Equal(t, "success", a.Status, a.Error)
-	require.Len(t, a.Warnings, 1)
-	require.Contains(t, a.Warnings[0], "result may be incomplete")
+	require.Equal(t, "success", resp.Status, resp.Error)
+	require.Len(t, resp.Warnings, 1)
+	require.Contains(t, resp.Warnings[0], "result may be incomplete")
 
 	t.Log("restarting both ingesters")
 	c.start("ingester-1", "ingester")
@@ -96,8 +96,8 @@ func TestClusterToleratesOneIngesterFailure(t *testing.T) {
 	require.NoError(t, l.check(fresh))
 }
 
-// The first ingester becomes ready without any peers. A process of another cluster that uses the same bucket must not,
-// or a rollout would let it replace a working process.
+// The first ingester becomes ready without any peers. A process that has the same bucket but a different cluster name
+// must not become ready, or a rollout would replace working processes with misconfigured ones.
 func TestClusterNotReadyWithForeignBucket(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
@@ -138,7 +138,7 @@ func TestClusterScaleUpAndDown(t *testing.T) {
 		require.NoError(t, err)
 		for _, m := range s.Members {
 			if m.Name == "ingester-3" {
-				require.InDelta(t, 768, m.SlotsOwned, 80, "it should own a replica of three quarters of the slots")
+				require.InDelta(t, 768, m.SlotsOwned, 80, "with 3 replicas on 4 ingesters, each owns 3/4 of the 1,024 slots")
 				return m.SlotsHeld > 0
 			}
 		}
@@ -167,7 +167,7 @@ func TestClusterScaleUpAndDown(t *testing.T) {
 // An ingester whose WAL was corrupt must not count toward the read quorum for the affected data.
 func TestClusterDataLossAfterWALCorruption(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, "--ingester.visible-after=1h") // Keeps the data loss from being recovered.
+	c := newCluster(t, "--ingester.visible-after=1h") // Delays data loss recovery beyond the end of the test.
 	distributor, querier := c.startDefault()
 	l := newLedger(t, 40)
 	corrupt, healthy, down := c.nodes["ingester-0"], c.nodes["ingester-1"], c.nodes["ingester-2"]
@@ -208,8 +208,8 @@ func TestClusterServesDuringShutdownDelay(t *testing.T) {
 	require.True(t, resp.Close, "the server should close the connection so that the client reconnects elsewhere")
 }
 
-// When two of three disks are lost, the third ingester immediately uploads its data. Queries recover without operator
-// action, and soon no longer depend on that ingester.
+// When two of three ingesters lose their disks, the third immediately uploads its data. Queries recover without
+// operator action, and soon no longer depend on that ingester.
 func TestClusterRecoversFromTwoLostDisks(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
@@ -247,7 +247,7 @@ func TestClusterRecoversFromTwoLostDisks(t *testing.T) {
 // data is recovered, a second unavailable ingester must make queries fail instead of returning incomplete results.
 func TestClusterDataLossAfterDiskLoss(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, "--ingester.visible-after=1h") // Keeps the data loss from being recovered.
+	c := newCluster(t, "--ingester.visible-after=1h") // Delays data loss recovery beyond the end of the test.
 	distributor, querier := c.startDefault()
 	l := newLedger(t, 40)
 	for range 3 {
@@ -269,7 +269,7 @@ func TestClusterDataLossAfterDiskLoss(t *testing.T) {
 	querier.kill()
 	c.start(querier.name, querier.role)
 	c.waitSettled(2)
-	require.ErrorContains(t, l.check(querier), "ingester-0 (data loss", "a new querier learns of it from the registry")
+	require.ErrorContains(t, l.check(querier), "ingester-0 (data loss", "a new querier should learn of the data loss")
 
 	// The data loss is remembered across restarts of this and other ingesters.
 	c.start(healthy.name, healthy.role)
@@ -280,7 +280,7 @@ func TestClusterDataLossAfterDiskLoss(t *testing.T) {
 	require.NoError(t, l.check(querier))
 	l.requireQueryFailsWithout(healthy, querier)
 
-	// An operator can accept the data loss.
+	// An operator can abandon the recovery and accept the data loss.
 	forget := func(at *node) (int, string) {
 		resp, err := http.PostForm(at.url+"/cluster/forget", url.Values{"name": {lost.name}})
 		require.NoError(t, err)
@@ -303,11 +303,12 @@ func TestClusterDataLossAfterDiskLoss(t *testing.T) {
 	c.start(healthy.name, healthy.role)
 	c.waitSettled(3)
 	require.NoError(t, l.check(querier))
-	// Only one ingester has the samples that the second missed and the third lost, so every query must include it.
+	// Some samples are now only on the healthy ingester, so every query must read it. The extra matcher matches all
+	// series. It only makes the queries differ, so that the querier may choose different ingesters for each.
 	for k := range 12 {
 		got := querier.instant(fmt.Sprintf(`sum(count_over_time(m{also!="%d"}[1h]))`, k), l.at(l.next))
 		require.Equal(t, fmt.Sprintf("%q", fmt.Sprint(len(l.acked)*l.series)), string(got[0].Value[1]))
-		time.Sleep(300 * time.Millisecond) // Spans the time after which the querier starts using minimal read sets.
+		time.Sleep(300 * time.Millisecond) // Continue until the querier may read from only a quorum of ingesters.
 	}
 }
 
@@ -315,7 +316,7 @@ func TestClusterDataLossAfterDiskLoss(t *testing.T) {
 // loss when it is restarted because it missed the writes that the other process acknowledged.
 func TestClusterNodeNameConflict(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, "--ingester.visible-after=1h") // Keeps the data loss from being recovered.
+	c := newCluster(t, "--ingester.visible-after=1h") // Delays data loss recovery beyond the end of the test.
 	distributor, querier := c.startDefault()
 	l := newLedger(t, 40)
 	for range 3 {
@@ -343,7 +344,7 @@ func TestClusterNodeNameConflict(t *testing.T) {
 // An ingester whose disk was restored from an older snapshot must not count toward the read quorum for later data.
 func TestClusterDataLossAfterDiskRestore(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, "--ingester.visible-after=1h") // Keeps the data loss from being recovered.
+	c := newCluster(t, "--ingester.visible-after=1h") // Delays data loss recovery beyond the end of the test.
 	distributor, querier := c.startDefault()
 	l := newLedger(t, 40)
 	for range 3 {

@@ -16,7 +16,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// waitWatermarks waits until the upload watermarks of all three ingesters in the registry are later than upTo.
+// waitWatermarks waits until the watermarks of all three ingesters are later than upTo. An ingester's watermark is the
+// time before which all of its samples are in the bucket.
 func (c *cluster) waitWatermarks(upTo time.Time) {
 	c.t.Helper()
 	config, err := os.ReadFile(c.bucketConfig)
@@ -34,8 +35,8 @@ func (c *cluster) waitWatermarks(upTo time.Time) {
 	}
 }
 
-// Queries below the upload watermarks succeed with two of three ingesters down, even on a querier that has never seen
-// them. Queries for data that may not be in the bucket fail, however old the data is.
+// Queries that end before the ingesters' watermarks succeed with two of three ingesters down, even on a querier that
+// has never seen them. Queries for data that may not be in the bucket fail, however old the data is.
 func TestClusterQueriesBelowWatermarkWithoutQuorum(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, "--ingester.idle-timeout=1s")
@@ -84,12 +85,12 @@ func TestClusterQueriesBelowWatermarkWithoutQuorum(t *testing.T) {
 	c.start("ingester-0", "ingester")
 	c.waitSettled(3)
 	at := url.Values{"query": {"late"}, "time": {fmt.Sprint(old.start.Unix())}}
-	a := querier.withTenant("new").get("/api/v1/query", at)
-	require.Equal(t, "success", a.Status, a.Error)
-	require.Contains(t, string(a.Data), `"late"`)
+	resp := querier.withTenant("new").get("/api/v1/query", at)
+	require.Equal(t, "success", resp.Status, resp.Error)
+	require.Contains(t, string(resp.Data), `"late"`)
 	one.kill()
 	two.kill()
-	a = querier.withTenant("new").get("/api/v1/query", at)
-	require.Equal(t, "error", a.Status, "no available ingester has the sample")
-	require.True(t, namesBoth(a.Error), a.Error)
+	resp = querier.withTenant("new").get("/api/v1/query", at)
+	require.Equal(t, "error", resp.Status, "no available ingester has the sample")
+	require.True(t, namesBoth(resp.Error), resp.Error)
 }

@@ -11,8 +11,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// With six ingesters in three zones and a custom node label, a query for one node reads only the replicas of its slot,
-// and the cluster tolerates the loss of a whole zone.
+// With six ingesters in three zones and a custom node label, a query for one GPU node reads only the ingesters that own
+// the node's slot (shard), and the cluster tolerates the loss of a whole zone.
 func TestClusterZones(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, "--slots.node-labels=machine,node")
@@ -41,12 +41,12 @@ func TestClusterZones(t *testing.T) {
 		query := fmt.Sprintf("sum(sum_over_time(z{%s}[10m]))", selector)
 		// On a slow machine, gossip may wrongly declare ingesters dead. Slots then move, and more than one zone is
 		// briefly unavailable.
-		var a apiResponse
+		var resp apiResponse
 		waitFor(t, "the query succeeds", func() bool {
-			a = querier.query(query, start.Add(time.Duration(round)*time.Second))
-			return a.Status == "success"
+			resp = querier.query(query, start.Add(time.Duration(round)*time.Second))
+			return resp.Status == "success"
 		})
-		result := a.result(t)
+		result := resp.result(t)
 		require.Len(t, result, 1)
 		return string(result[0].Value[1])
 	}
@@ -64,7 +64,7 @@ func TestClusterZones(t *testing.T) {
 		write()
 	}
 	require.Equal(t, fmt.Sprintf(`"%d"`, 5*nodes), sum(""))
-	// Former slot owners are also read until the 30s handover period ends.
+	// For 30s after a slot has moved, queries also read its former owners.
 	waitFor(t, "single-node queries read two of three replicas", func() bool {
 		for i := range nodes {
 			if fanout(fmt.Sprintf(`cluster="c",machine="m-%d"`, i)) != 2 {
@@ -78,7 +78,7 @@ func TestClusterZones(t *testing.T) {
 	// The machine label takes precedence, so a matcher on the node label does not identify a slot.
 	waitFor(t, "a query by node reads two zones", func() bool { return fanout(`cluster="c",node="pod"`) == 4 })
 
-	c.waitHandover(600)
+	c.waitHandover(600) // Each ingester owns about half of the 1,024 slots.
 	t.Log("killing one zone")
 	c.nodes["ingester-2"].kill()
 	c.nodes["ingester-3"].kill()

@@ -14,8 +14,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// mayBeEmpty lists the panels for faults that need not occur in a short simulation of a small fleet. It maps each title
-// to a query for the series that the panel depends on.
+// mayBeEmpty lists the panels that show faults, which a short simulation of a small fleet may not produce. It maps each
+// title to a query for the panel's input series, which must exist even if the panel is empty.
 var mayBeEmpty = map[string]string{
 	"Thermal throttling over the range": "DCGM_FI_DEV_THERMAL_VIOLATION",
 	"Nodes with missing GPUs":           "DCGM_FI_DEV_GPU_TEMP",
@@ -49,7 +49,7 @@ func maxValue(t *testing.T, data json.RawMessage) float64 {
 func TestDashboard(t *testing.T) {
 	t.Parallel()
 	varve := startVarve(t, t.TempDir())
-	end := time.Date(2026, 11, 2, 12, 0, 0, 0, time.UTC) // Fixed for determinism. An empty store accepts any age.
+	end := time.Date(2026, 11, 2, 12, 0, 0, 0, time.UTC) // Fixed for determinism. An empty store accepts old samples.
 	load := exec.Command(filepath.Join(binDir, "fleetgen"), "load", "--url="+varve.url+"/api/v1/write",
 		"--nodes=24", "--gpus-per-node=8", "--profile=h100-147", "--interval=1m",
 		"--failures=300", "--churn=20", "--mig=0.2", "--exp", "--garbage=1e-3",
@@ -87,15 +87,15 @@ func TestDashboard(t *testing.T) {
 				params.Set("end", formatTime(end))
 				params.Set("step", "300")
 			}
-			a := varve.get(path, params)
-			require.Equal(t, "success", a.Status, "panel %q: %s: %s", panel.Title, target.Expr, a.Error)
-			require.Empty(t, a.Warnings, "panel %q: %s", panel.Title, target.Expr)
-			if _, n := canonical(t, a.Data, false); n > 0 {
+			resp := varve.get(path, params)
+			require.Equal(t, "success", resp.Status, "panel %q: %s: %s", panel.Title, target.Expr, resp.Error)
+			require.Empty(t, resp.Warnings, "panel %q: %s", panel.Title, target.Expr)
+			if _, n := canonicalResults(t, resp.Data, false); n > 0 {
 				shown = true
 			}
 			isUtilization := strings.Contains(strings.ToLower(panel.Title), "utilization")
 			if isUtilization && !strings.Contains(target.Expr, "count(") {
-				require.LessOrEqual(t, maxValue(t, a.Data), 100.0, "panel %q shows out-of-range values", panel.Title)
+				require.LessOrEqual(t, maxValue(t, resp.Data), 100.0, "panel %q shows out-of-range values", panel.Title)
 			}
 		}
 		switch base := mayBeEmpty[panel.Title]; {

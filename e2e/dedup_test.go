@@ -24,7 +24,7 @@ type haReplica struct {
 // used as the replica label.
 func startHAReplica(t *testing.T, name, fleetAddr, varveAddr, tenant string) *haReplica {
 	t.Helper()
-	w := &haReplica{name: name, dir: t.TempDir(), address: freeAddress(t)}
+	r := &haReplica{name: name, dir: t.TempDir(), address: freeAddress(t)}
 	replica := ""
 	if name != "" {
 		replica = ", prometheus_replica: " + name
@@ -40,22 +40,22 @@ remote_write:
     queue_config: {batch_send_deadline: 200ms, max_backoff: 500ms}
     protobuf_message: io.prometheus.write.v2.Request
 `, replica, fleetAddr, varveAddr, tenant)
-	require.NoError(t, os.WriteFile(filepath.Join(w.dir, "prometheus.yml"), []byte(config), 0o666))
-	w.start(t)
-	return w
+	require.NoError(t, os.WriteFile(filepath.Join(r.dir, "prometheus.yml"), []byte(config), 0o666))
+	r.start(t)
+	return r
 }
 
 // matcher returns a selector for the series that this replica writes.
-func (w *haReplica) matcher() string { return fmt.Sprintf("{prometheus_replica=%q}", w.name) }
+func (r *haReplica) matcher() string { return fmt.Sprintf("{prometheus_replica=%q}", r.name) }
 
-func (w *haReplica) start(t *testing.T) {
-	w.server = &server{url: "http://" + w.address}
-	w.process = startProcess(t, toolPath(t, "prometheus-3"),
-		"--config.file="+filepath.Join(w.dir, "prometheus.yml"),
-		"--storage.tsdb.path="+filepath.Join(w.dir, "data"),
-		"--web.listen-address="+w.address,
+func (r *haReplica) start(t *testing.T) {
+	r.server = &server{url: "http://" + r.address}
+	r.process = startProcess(t, toolPath(t, "prometheus-3"),
+		"--config.file="+filepath.Join(r.dir, "prometheus.yml"),
+		"--storage.tsdb.path="+filepath.Join(r.dir, "data"),
+		"--web.listen-address="+r.address,
 		"--scrape.discovery-reload-interval=100ms") // Starts scraping after 1s instead of 5s.
-	w.waitReady()
+	r.waitReady()
 }
 
 // TestHADeduplication randomly kills and restarts the replicas of a Prometheus HA pair. The deduplicated series must
@@ -86,9 +86,9 @@ func TestHADeduplicationInCluster(t *testing.T) {
 	})
 }
 
-// failoverDelays lists the metrics to compare, with the number of samples that a failover may skip for each. A counter
-// waits for a value that is not below the last one returned, which matters if scrapes are slow. A nearly constant gauge
-// may be mistaken for an idle counter and wait for its last value. See docs/design/deduplication.md.
+// failoverDelays maps each metric to compare to the number of extra samples that deduplication may skip when it
+// switches HA replicas. For a counter, it skips the new replica's samples until they reach the last value returned, to
+// avoid a false reset. A nearly constant gauge may be mistaken for a counter. See docs/design/deduplication.md.
 var failoverDelays = map[string]int{
 	"up":                                   0,
 	"DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION": 1,
@@ -96,7 +96,8 @@ var failoverDelays = map[string]int{
 	"DCGM_FI_DEV_POWER_USAGE":              3,
 }
 
-// waitWritten waits until every series selected by matcher has a sample later than at, and hence all earlier samples.
+// waitWritten waits until every series selected by matcher has a sample later than at. Remote write sends a series'
+// samples in order, so all earlier ones have then arrived too.
 func waitWritten(t *testing.T, varve *server, matcher string, at time.Time) {
 	t.Helper()
 	for name := range failoverDelays {
@@ -122,12 +123,12 @@ func testHAFailover(t *testing.T, duration time.Duration, varveAddr string, varv
 		startHAReplica(t, "b", fleetAddr, varveAddr, "pair"),
 	}
 	startHAReplica(t, "", fleetAddr, varveAddr, "truth")
-	pair, truth := varve.withTenant("pair"), varve.withTenant("truth")
+	pair, reference := varve.withTenant("pair"), varve.withTenant("truth")
 	allWritten := func(at time.Time) {
 		t.Helper()
-		waitWritten(t, truth, "", at)
-		for _, w := range replicas {
-			waitWritten(t, pair, w.matcher(), at)
+		waitWritten(t, reference, "", at)
+		for _, replica := range replicas {
+			waitWritten(t, pair, replica.matcher(), at)
 		}
 	}
 
@@ -135,13 +136,13 @@ func testHAFailover(t *testing.T, duration time.Duration, varveAddr string, varv
 	allWritten(start)
 	outages := 0
 	for time.Since(start) < duration {
-		w := replicas[rng.IntN(2)]
-		w.kill()
+		replica := replicas[rng.IntN(2)]
+		replica.kill()
 		outages++
 		onOutage(outages)
 		time.Sleep(time.Duration(rng.IntN(6000)) * time.Millisecond)
-		w.start(t)
-		waitWritten(t, pair, w.matcher(), time.Now()) // One replica must be up at all times.
+		replica.start(t)
+		waitWritten(t, pair, replica.matcher(), time.Now()) // One replica must be up at all times.
 		time.Sleep(time.Duration(rng.IntN(2000)) * time.Millisecond)
 	}
 	end := time.Now().Truncate(time.Second)
@@ -153,20 +154,20 @@ func testHAFailover(t *testing.T, duration time.Duration, varveAddr string, varv
 	irregular := 0
 	for name, delay := range failoverDelays {
 		raw := fmt.Sprintf("%s[%ds]", name, window)
-		want, got := sampleTimes(t, truth, raw, end), sampleTimes(t, pair, raw, end)
+		want, got := sampleTimes(t, reference, raw, end), sampleTimes(t, pair, raw, end)
 		require.Equal(t, len(want), len(got), "%s: number of deduplicated series", name)
 		byReplica := map[string]map[string][]float64{}
-		for _, w := range replicas {
-			byReplica[w.name] = sampleTimes(t, pair, fmt.Sprintf("%s%s[%ds]", name, w.matcher(), window), end)
+		for _, replica := range replicas {
+			byReplica[replica.name] = sampleTimes(t, pair, fmt.Sprintf("%s%s[%ds]", name, replica.matcher(), window), end)
 		}
 		for ls, times := range got {
 			require.Contains(t, want, ls)
 			a, b := byReplica["a"][ls], byReplica["b"][ls]
-			steps := unevenSteps(a) + unevenSteps(b)
-			irregular = max(irregular, steps+unevenSteps(want[ls]))
+			gaps := unevenSteps(a) + unevenSteps(b)
+			irregular = max(irregular, gaps+unevenSteps(want[ls]))
 			switches, skipped := analyzeFailovers(t, times, a, b)
 			// Deduplication may switch replicas only at a gap or at an hour boundary.
-			require.LessOrEqual(t, switches, steps+1, "%s: too many failovers: got %v from %v and %v", ls, times, a, b)
+			require.LessOrEqual(t, switches, gaps+1, "%s: too many failovers: got %v from %v and %v", ls, times, a, b)
 			require.LessOrEqual(t, skipped, 2+delay, "%s: gap too long: got %v from %v and %v", ls, times, a, b)
 		}
 	}
@@ -175,13 +176,13 @@ func testHAFailover(t *testing.T, duration time.Duration, varveAddr string, varv
 		"increase(%s[%ds])": .02 + float64(outages+irregular)/float64(window),
 	} {
 		query = fmt.Sprintf(query, "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", window)
-		want, got := instantValues(t, truth, query, end), instantValues(t, pair, query, end)
+		want, got := instantValues(t, reference, query, end), instantValues(t, pair, query, end)
 		require.Equal(t, len(want), len(got))
 		for ls, v := range got {
 			require.InDelta(t, want[ls], v, tolerance*math.Abs(want[ls]), "%s for %s", query, ls)
 		}
 	}
-	require.Equal(t, pair.instant("count(up)", end)[0].Value, truth.instant("count(up)", end)[0].Value)
+	require.Equal(t, pair.instant("count(up)", end)[0].Value, reference.instant("count(up)", end)[0].Value)
 	t.Logf("%d outages in %ds, up to %d irregular intervals per series", outages, window, irregular)
 }
 

@@ -244,7 +244,8 @@ func (p *process) interrupt() {
 	p.requireSuccess()
 }
 
-// waitFor polls f until it returns true, and fails the test with the given condition if that takes too long.
+// waitFor polls f until it returns true, and fails the test if that takes too long. The failure message
+// includes condition.
 func waitFor(t *testing.T, condition string, f func() bool) {
 	t.Helper()
 	deadline := time.Now().Add(4 * time.Minute)
@@ -309,10 +310,10 @@ type apiResponse struct {
 }
 
 // result decodes the series of a vector or matrix response.
-func (a apiResponse) result(t *testing.T) []resultSeries {
+func (resp apiResponse) result(t *testing.T) []resultSeries {
 	t.Helper()
 	var data struct{ Result []resultSeries }
-	mustUnmarshal(t, a.Data, &data)
+	mustUnmarshal(t, resp.Data, &data)
 	return data.Result
 }
 
@@ -329,9 +330,9 @@ func (s *server) get(path string, params url.Values) apiResponse {
 	defer resp.Body.Close()
 	body, err := io.ReadAll(resp.Body)
 	require.NoError(s.t, err)
-	a := apiResponse{code: resp.StatusCode, header: resp.Header}
-	require.NoError(s.t, json.Unmarshal(body, &a), "%s returned %d: %.300s", path, resp.StatusCode, body)
-	return a
+	decoded := apiResponse{code: resp.StatusCode, header: resp.Header}
+	require.NoError(s.t, json.Unmarshal(body, &decoded), "%s returned %d: %.300s", path, resp.StatusCode, body)
+	return decoded
 }
 
 // query runs an instant query without checking the response status.
@@ -343,9 +344,9 @@ func (s *server) query(query string, at time.Time) apiResponse {
 // instant runs an instant query that must succeed and returns its result.
 func (s *server) instant(query string, at time.Time) []resultSeries {
 	s.t.Helper()
-	a := s.query(query, at)
-	require.Equal(s.t, "success", a.Status, "%s: %s", query, a.Error)
-	return a.result(s.t)
+	resp := s.query(query, at)
+	require.Equal(s.t, "success", resp.Status, "%s: %s", query, resp.Error)
+	return resp.result(s.t)
 }
 
 // resultSeries is one series of an instant vector or a matrix.
@@ -395,7 +396,7 @@ func mustUnmarshal(t *testing.T, data []byte, v any) {
 }
 
 // metricValue scrapes s and returns the sum of the series that match name, or 0 if there are none. The name may include
-// labels, which must be the leading labels of the series.
+// labels, as in m{a="1"}. It is matched as a text prefix, so they must be the first labels of the series.
 func metricValue(t *testing.T, s *server, name string) float64 {
 	t.Helper()
 	resp, err := http.Get(s.url + "/metrics")

@@ -40,7 +40,7 @@ func TestImport(t *testing.T) {
 }
 
 func testImport(t *testing.T, dir string, bkt *bucket.Client, args ...string) {
-	const blocks, width, step = 9, 20 * time.Hour, time.Minute // Eight days.
+	const blocks, width, step = 9, 20 * time.Hour, time.Minute // The blocks span eight calendar days.
 	start := time.Now().UTC().Truncate(24*time.Hour).AddDate(0, 0, -20)
 	source, options := t.TempDir(), storage.AppendV2Options{}
 	for i := range blocks {
@@ -87,11 +87,11 @@ func testImport(t *testing.T, dir string, bkt *bucket.Client, args ...string) {
 		value, err := json.Marshal(map[string]any{"resultType": "matrix", "result": result.Value})
 		require.NoError(t, err)
 		params := url.Values{"query": {query}, "start": {formatTime(start)}, "end": {formatTime(end)}, "step": {"3600"}}
-		a := varve.get("/api/v1/query_range", params)
-		require.Equal(t, "success", a.Status, a.Error)
-		require.Empty(t, a.Warnings)
-		want, n := canonical(t, value, false)
-		got, _ := canonical(t, a.Data, false)
+		resp := varve.get("/api/v1/query_range", params)
+		require.Equal(t, "success", resp.Status, resp.Error)
+		require.Empty(t, resp.Warnings)
+		want, n := canonicalResults(t, value, false)
+		got, _ := canonicalResults(t, resp.Data, false)
 		require.NotZero(t, n)
 		require.True(t, slices.EqualFunc(want, got, nearlyEqual), "%s: got %.500q, want %.500q", query, got, want)
 	}

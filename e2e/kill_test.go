@@ -82,10 +82,10 @@ type killWriter struct {
 	protocol remotewrite.Protocol
 	start    time.Time
 
-	next         int
-	delayed      []int
-	sent         map[int]bool // Includes unacknowledged requests.
-	acked        map[int]bool
+	next         int          // Number of the next request.
+	delayed      []int        // Numbers of the requests that are being held back.
+	sent         map[int]bool // Keyed by k. Includes unacknowledged samples.
+	acked        map[int]bool // Keyed by k.
 	ackedSamples int
 }
 

@@ -12,8 +12,8 @@ import (
 )
 
 // Valid writes must not be rejected because of other data in the tenant: inactive series do not count toward the series
-// limit, and a sample from a fast clock does not shrink the out-of-order window. Both must also hold after kill -9.
-func TestNoCollateralRejections(t *testing.T) {
+// limit, and a future timestamp does not shrink the out-of-order window. Both must also hold after kill -9.
+func TestValidWritesUnaffectedByOtherSeries(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	varve := startVarve(t, dir, "--limits.max-global-series-per-tenant=3000")
@@ -26,11 +26,11 @@ func TestNoCollateralRejections(t *testing.T) {
 	checkUpgrade(t, varve.withTenant("upgrade"))
 }
 
-// outOfOrderWithFutureSample writes a sample almost at the end of the creation grace period, followed by one almost at
-// the start of the out-of-order window. It returns the check to run after a restart.
+// outOfOrderWithFutureSample writes a sample almost 10m in the future, followed by one almost 2h in the past. Both are
+// just within the default limits. It returns the check to run after a restart.
 func outOfOrderWithFutureSample(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
 	write := func(s *server, name string, offset time.Duration) (int, string) {
-		return s.write(ts(time.Now().Add(offset), 1, "__name__", name))
+		return s.write(newSeries(time.Now().Add(offset), 1, "__name__", name))
 	}
 	for _, x := range []struct {
 		name   string
@@ -63,7 +63,7 @@ func driverUpgrade(t *testing.T, s *server, now time.Time) func(*testing.T, *ser
 	gpus := func(driver string, n int, second int, v float64) (list []prompb.TimeSeries) {
 		at := now.Add(time.Duration(second) * time.Second)
 		for i := range n {
-			list = append(list, ts(at, v, "__name__", "x", "driver", driver, "gpu", fmt.Sprint(i)))
+			list = append(list, newSeries(at, v, "__name__", "x", "driver", driver, "gpu", fmt.Sprint(i)))
 		}
 		return list
 	}

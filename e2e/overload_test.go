@@ -39,17 +39,17 @@ func TestOverload(t *testing.T) {
 	varve := startVarve(t, dir, args...)
 	start := time.Now().Add(-time.Hour).Truncate(time.Second)
 
-	known := make([]*overloader, 16)
-	fresh := make([]*overloader, 16)
+	existing := make([]*overloader, 16)
+	churning := make([]*overloader, 16)
 	var stop atomic.Bool
 	var wg sync.WaitGroup
-	for i := range known {
-		known[i] = newOverloader(fmt.Sprintf("known_%d", i), remotewrite.Protocol(1+i%2), start, false)
-		fresh[i] = newOverloader(fmt.Sprintf("fresh_%d", i), remotewrite.Protocol(1+i%2), start, true)
-		require.Equal(t, 204, known[i].send(varve))
+	for i := range existing {
+		existing[i] = newOverloader(fmt.Sprintf("known_%d", i), remotewrite.Protocol(1+i%2), start, false)
+		churning[i] = newOverloader(fmt.Sprintf("fresh_%d", i), remotewrite.Protocol(1+i%2), start, true)
+		require.Equal(t, 204, existing[i].send(varve))
 	}
-	for i := range known {
-		for _, o := range []*overloader{known[i], fresh[i]} {
+	for i := range existing {
+		for _, o := range []*overloader{existing[i], churning[i]} {
 			wg.Go(func() {
 				for !stop.Load() {
 					o.send(varve)
@@ -62,7 +62,7 @@ func TestOverload(t *testing.T) {
 	loadStart := time.Now()
 	full := func() bool { return metricValue(t, varve, "varve_ingester_memory_full") == 1 }
 	overloaded := func() bool {
-		return totalRejected(fresh) > 0 && acceptedBefore >= 0 && totalAccepted(known) > acceptedBefore && full()
+		return totalRejected(churning) > 0 && acceptedBefore >= 0 && totalAccepted(existing) > acceptedBefore && full()
 	}
 	// A slow machine gets extra time to fill the memory.
 	for time.Since(loadStart) < duration || time.Since(loadStart) < duration+4*time.Minute && !overloaded() {
@@ -70,47 +70,47 @@ func TestOverload(t *testing.T) {
 		queries++
 		peak = max(peak, residentMemory(t, varve))
 		if acceptedBefore < 0 && full() {
-			acceptedBefore = totalAccepted(known)
+			acceptedBefore = totalAccepted(existing)
 		}
 		time.Sleep(500 * time.Millisecond)
 	}
 	wasFull := full()
 	stop.Store(true)
 	wg.Wait()
-	acceptedWhileFull := totalAccepted(known) - acceptedBefore
-	t.Logf("existing series: accepted %d requests, %d while memory was full", totalAccepted(known), acceptedWhileFull)
-	t.Logf("new series: accepted %d requests, rejected %d", totalAccepted(fresh), totalRejected(fresh))
+	acceptedWhileFull := totalAccepted(existing) - acceptedBefore
+	t.Logf("existing series: accepted %d requests, %d while memory was full", totalAccepted(existing), acceptedWhileFull)
+	t.Logf("new series: accepted %d requests, rejected %d", totalAccepted(churning), totalRejected(churning))
 	t.Logf("%d queries, peak memory %d MiB", queries, peak>>20)
 	require.True(t, wasFull && acceptedBefore >= 0, "memory was never full")
 	require.Positive(t, acceptedWhileFull, "existing series should be accepted")
-	require.Positive(t, totalRejected(fresh), "new series should be rejected")
+	require.Positive(t, totalRejected(churning), "new series should be rejected")
 	require.Less(t, peak, limit*11/10, "peak memory")
 
 	varve.kill()
 	varve = startVarve(t, dir, args...)
-	for _, o := range append(known, fresh...) {
+	for _, o := range append(existing, churning...) {
 		o.check(t, varve)
 	}
 }
 
-// TestRecoveryFromMemoryPressure fills memory until every sender of new series is rejected. The senders then retry at
-// 80% of the load, while existing series advance faster than real time so that the head is compacted. All rejected
-// requests must eventually succeed without operator action.
+// TestRecoveryFromMemoryPressure fills memory until every sender of new series is rejected. The senders then keep
+// retrying, while the timestamps of existing series advance faster than real time so that the head is compacted. All
+// rejected requests must eventually succeed without operator action.
 func TestRecoveryFromMemoryPressure(t *testing.T) {
 	varve := startVarve(t, t.TempDir(), "--memory.limit=128MiB", "--ingester.block-duration=1m",
 		"--write.max-body=2MiB", "--write.max-decoded=4MiB", "--write.max-inflight-bytes=32MiB")
 	start := time.Now().Add(-time.Hour).Truncate(time.Minute)
-	known := newOverloader("known", remotewrite.Protocol2, start, false)
-	known.step = 5 * time.Second
-	fresh := make([]*overloader, 8)
-	for i := range fresh {
-		fresh[i] = newOverloader(fmt.Sprintf("fresh_%d", i), remotewrite.Protocol2, start, true)
-		fresh[i].retry = true
+	existing := newOverloader("known", remotewrite.Protocol2, start, false)
+	existing.step = 5 * time.Second
+	churning := make([]*overloader, 8)
+	for i := range churning {
+		churning[i] = newOverloader(fmt.Sprintf("fresh_%d", i), remotewrite.Protocol2, start, true)
+		churning[i].retry = true
 	}
-	require.Equal(t, 204, known.send(varve))
+	require.Equal(t, 204, existing.send(varve))
 	var wg sync.WaitGroup
 	waitFor(t, "memory is full and all senders are rejected", func() bool {
-		for _, o := range fresh {
+		for _, o := range churning {
 			wg.Go(func() {
 				for code := 204; code == 204; {
 					code = o.send(varve)
@@ -121,36 +121,37 @@ func TestRecoveryFromMemoryPressure(t *testing.T) {
 		return metricValue(t, varve, "varve_ingester_memory_full") == 1
 	})
 
-	atMost80Percent := func(o *overloader) int {
+	// sendAndPause keeps a sender idle for 20% of the time.
+	sendAndPause := func(o *overloader) int {
 		start := time.Now()
 		defer func() { time.Sleep(time.Since(start) / 4) }()
 		return o.send(varve)
 	}
 	var recovered atomic.Int64
-	for _, o := range fresh {
+	for _, o := range churning {
 		wg.Go(func() {
 			for code := 0; code != 204; {
-				code = atMost80Percent(o)
+				code = sendAndPause(o)
 			}
 			recovered.Add(1)
 		})
 	}
 	waitFor(t, "all rejected requests succeed", func() bool {
-		if known.at(known.next).Before(time.Now()) {
-			require.Equal(t, 204, atMost80Percent(known), "existing series should be accepted")
+		if existing.at(existing.next).Before(time.Now()) {
+			require.Equal(t, 204, sendAndPause(existing), "existing series should be accepted")
 		}
-		return recovered.Load() == int64(len(fresh))
+		return recovered.Load() == int64(len(churning))
 	})
 	wg.Wait()
-	t.Logf("recovered after %d rejected requests", totalRejected(fresh))
-	for _, o := range append(fresh, known) {
+	t.Logf("recovered after %d rejected requests", totalRejected(churning))
+	for _, o := range append(churning, existing) {
 		o.check(t, varve)
 	}
 }
 
 const overloadSeries = 1000
 
-// overloader sends back-to-back requests, each with one sample for overloadSeries series.
+// overloader sends back-to-back requests, each with one sample for each of overloadSeries series.
 type overloader struct {
 	name     string
 	protocol remotewrite.Protocol

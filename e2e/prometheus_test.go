@@ -43,14 +43,14 @@ func TestEndToEndPrometheus(t *testing.T) {
 
 	// Prometheus 2.42 does not send the configured headers, so it writes to the default tenant.
 	trainer := startTrainer(t)
-	p2 := startPrometheus(t, old, fleetAddr, trainer, varveAddr, "anonymous", "", "",
+	prom2 := startPrometheus(t, old, fleetAddr, trainer, varveAddr, "anonymous", "", "",
 		"--enable-feature=exemplar-storage,native-histograms")
-	p3 := startPrometheus(t, current, fleetAddr, trainer, varveAddr, "current",
+	prom3 := startPrometheus(t, current, fleetAddr, trainer, varveAddr, "current",
 		"protobuf_message: io.prometheus.write.v2.Request", "scrape_native_histograms: true",
 		"--enable-feature=promql-experimental-functions,promql-binop-fill-modifiers",
 		"--enable-feature=metadata-wal-records,exemplar-storage")
 
-	for _, p := range []*server{p2, p3} {
+	for _, p := range []*server{prom2, prom3} {
 		waitFor(t, "the first scrape completes", func() bool { return len(p.instant("up", time.Now())) > 0 })
 	}
 	start := time.Now()
@@ -70,7 +70,7 @@ func TestEndToEndPrometheus(t *testing.T) {
 	for _, side := range []struct {
 		reference *server
 		tenant    string
-	}{{p2, "anonymous"}, {p3, "current"}} {
+	}{{prom2, "anonymous"}, {prom3, "current"}} {
 		reference, actual := side.reference, varve.withTenant(side.tenant)
 		waitFor(t, "all scrapes in the compared range complete", func() bool {
 			return len(reference.instant("up", time.Now())) > 0 &&
@@ -89,7 +89,7 @@ func TestEndToEndPrometheus(t *testing.T) {
 		compareResponses(t, reference, actual, "/api/v1/series", rangeParams(matchers))
 		t.Logf("%s: compared %d samples", side.tenant, want)
 		histograms := actual.instant(fmt.Sprintf(`step_seconds[%ds]`, window), end)
-		require.NotZero(t, countHistograms(histograms), "native histograms")
+		require.NotZero(t, countHistograms(histograms), "no native histograms were stored")
 
 		exemplars := rangeParams(url.Values{"query": {"steps_total"}})
 		waitFor(t, "the exemplars of tenant "+side.tenant+" arrive", func() bool {
@@ -102,10 +102,10 @@ func TestEndToEndPrometheus(t *testing.T) {
 
 	queries, nonEmpty := corpus(t), 0
 	for _, query := range queries {
-		n := compareResponses(t, p3, varve.withTenant("current"), "/api/v1/query", instantParams(query.text))
+		n := compareResponses(t, prom3, varve.withTenant("current"), "/api/v1/query", instantParams(query.text))
 		if !query.instant {
 			params := rangeParams(url.Values{"query": {query.text}, "step": {"3"}})
-			n += compareResponses(t, p3, varve.withTenant("current"), "/api/v1/query_range", params)
+			n += compareResponses(t, prom3, varve.withTenant("current"), "/api/v1/query_range", params)
 		}
 		if n > 0 {
 			nonEmpty++
@@ -118,8 +118,8 @@ func TestEndToEndPrometheus(t *testing.T) {
 	for _, tenant := range []string{"anonymous", "current"} {
 		var metadata map[string][]map[string]string
 		waitFor(t, "the metadata of tenant "+tenant+" arrives", func() bool {
-			a := varve.withTenant(tenant).get("/api/v1/metadata", url.Values{"metric": {"DCGM_FI_DEV_GPU_TEMP"}})
-			mustUnmarshal(t, a.Data, &metadata)
+			resp := varve.withTenant(tenant).get("/api/v1/metadata", url.Values{"metric": {"DCGM_FI_DEV_GPU_TEMP"}})
+			mustUnmarshal(t, resp.Data, &metadata)
 			return len(metadata["DCGM_FI_DEV_GPU_TEMP"]) > 0
 		})
 		require.Equal(t, "gauge", metadata["DCGM_FI_DEV_GPU_TEMP"][0]["type"], tenant)
@@ -127,7 +127,8 @@ func TestEndToEndPrometheus(t *testing.T) {
 	varve.interrupt()
 }
 
-// startTrainer serves a native histogram and a counter with exemplars, which the fleet's exporters do not have.
+// startTrainer simulates a training job. It exposes a native histogram and a counter with exemplars, which the fleet's
+// exporters do not have.
 func startTrainer(t *testing.T) (addr string) {
 	registry := prometheus.NewRegistry()
 	steps := promauto.With(registry).NewCounter(prometheus.CounterOpts{Name: "steps_total"})
@@ -147,7 +148,7 @@ func startTrainer(t *testing.T) (addr string) {
 }
 
 // startPrometheus starts a Prometheus that scrapes the fleet and the trainer and writes to Varve. write and scrape are
-// additional YAML lines for the remote write configuration and the trainer's scrape job.
+// additional YAML lines for the remote write configuration and the trainer's scrape job, respectively.
 func startPrometheus(
 	t *testing.T, binary, fleetAddr, trainerAddr, varveAddr, tenant, write, scrape string, args ...string,
 ) *server {
@@ -196,8 +197,8 @@ func compareResponses(t *testing.T, reference, actual *server, path string, para
 		return 0 // Both returned the same error.
 	}
 	ordered := strings.HasPrefix(params.Get("query"), "sort")
-	wantList, n := canonical(t, want.Data, ordered)
-	gotList, _ := canonical(t, got.Data, ordered)
+	wantList, n := canonicalResults(t, want.Data, ordered)
+	gotList, _ := canonicalResults(t, got.Data, ordered)
 	if !slices.EqualFunc(wantList, gotList, nearlyEqual) {
 		i := 0
 		for i < min(len(wantList), len(gotList)) && nearlyEqual(wantList[i], gotList[i]) {
@@ -237,9 +238,9 @@ func element(list []string, i int) string {
 	return list[i][:min(len(list[i]), 400)]
 }
 
-// canonical converts response data to a comparable list with one string per result, and returns the number of results.
-// The list is sorted unless ordered is set.
-func canonical(t *testing.T, data json.RawMessage, ordered bool) (list []string, n int) {
+// canonicalResults converts response data to a comparable list with one string per result, and returns the number of
+// results. The list is sorted unless ordered is set.
+func canonicalResults(t *testing.T, data json.RawMessage, ordered bool) (list []string, n int) {
 	t.Helper()
 	var results []json.RawMessage
 	if json.Unmarshal(data, &results) != nil {
@@ -276,9 +277,10 @@ func vectorValue(t *testing.T, result json.RawMessage) string {
 
 type corpusQuery struct {
 	text    string
-	instant bool
+	instant bool // Whether to run it only as an instant query.
 }
 
+// corpus returns the PromQL queries in querier/testdata/queries.txt.
 func corpus(t *testing.T) []corpusQuery {
 	t.Helper()
 	f, err := os.Open(filepath.Join("..", "querier", "testdata", "queries.txt"))
@@ -316,10 +318,10 @@ func countHistograms(matrix []resultSeries) (n int) {
 	return n
 }
 
-func countExemplars(t *testing.T, a apiResponse) (n int) {
+func countExemplars(t *testing.T, resp apiResponse) (n int) {
 	t.Helper()
 	var list []struct{ Exemplars []json.RawMessage }
-	mustUnmarshal(t, a.Data, &list)
+	mustUnmarshal(t, resp.Data, &list)
 	for _, s := range list {
 		n += len(s.Exemplars)
 	}

@@ -113,10 +113,10 @@ func testPushdown(t *testing.T, args ...string) {
 	}
 	runQueries := func() (results []string) {
 		for _, q := range queries {
-			a := varve.get("/api/v1/query_range", q)
-			require.Equal(t, "success", a.Status, "%s: %s", q, a.Error)
-			require.Empty(t, a.Warnings)
-			results = append(results, string(a.Data))
+			resp := varve.get("/api/v1/query_range", q)
+			require.Equal(t, "success", resp.Status, "%s: %s", q, resp.Error)
+			require.Empty(t, resp.Warnings)
+			results = append(results, string(resp.Data))
 		}
 		return results
 	}

@@ -54,7 +54,7 @@ func TestWriteFaultsAcrossRestart(t *testing.T) {
 	}
 	varve.kill()
 	tearWAL(t, filepath.Join(dir, "ingester", "torn", "wal"))
-	// Corrupt the series record and the samples of the second request.
+	// Record 0 defines the series, and record 2 holds the samples of the second request.
 	corruptWAL(t, filepath.Join(dir, "ingester", "corrupt", "wal"), 0, 2)
 	varve = start()
 	for i, f := range faults {
@@ -87,7 +87,7 @@ func (s *server) samples(selector string, until time.Time) map[string][]string {
 
 // minuteSeries returns a series with the value m at m minutes after start, for each m in [from, to].
 func minuteSeries(name string, start time.Time, from, to int) prompb.TimeSeries {
-	s := ts(start, 0, "__name__", name)
+	s := newSeries(start, 0, "__name__", name)
 	s.Samples = s.Samples[:0]
 	for m := from; m <= to; m++ {
 		at := start.Add(time.Duration(m) * time.Minute)
@@ -106,7 +106,7 @@ func waitForBlocks(t *testing.T, s *server) {
 func futureSamples(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
 	requireRejected := func(t *testing.T, s *server) {
 		for _, at := range []int64{now.Add(2 * time.Hour).UnixMilli(), now.UnixNano(), math.MaxInt64} {
-			x := ts(now, 1, "__name__", "x")
+			x := newSeries(now, 1, "__name__", "x")
 			x.Samples[0].Timestamp = at
 			code, text := s.write(x)
 			require.Equal(t, 400, code, text)
@@ -119,7 +119,7 @@ func futureSamples(t *testing.T, s *server, now time.Time) func(*testing.T, *ser
 	waitForBlocks(t, s)
 	return func(t *testing.T, s *server) {
 		requireRejected(t, s)
-		code, text := s.write(ts(now.Add(time.Second), 61, "__name__", "y"))
+		code, text := s.write(newSeries(now.Add(time.Second), 61, "__name__", "y"))
 		require.Equal(t, 204, code, text)
 		require.Len(t, s.samples("y", now.Add(time.Second))[`{__name__="y"}`], 62)
 		maxTime := metricValue(t, s, `prometheus_tsdb_head_max_time{tenant="future"}`)
@@ -128,7 +128,7 @@ func futureSamples(t *testing.T, s *server, now time.Time) func(*testing.T, *ser
 }
 
 func oneBadAmongMany(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
-	code, text := s.write(ts(now, 1, "__name__", "newest"))
+	code, text := s.write(newSeries(now, 1, "__name__", "newest"))
 	require.Equal(t, 204, code, text)
 	var checks []func(*testing.T, *server)
 	for _, position := range []int{0, 250, 499} {
@@ -138,17 +138,17 @@ func oneBadAmongMany(t *testing.T, s *server, now time.Time) func(*testing.T, *s
 			bad          prompb.TimeSeries
 			stored       string
 		}{
-			{"conflict_" + at, "conflicting_value", ts(now, 99, "__name__", "conflict_"+at, "i", at), `"500"`},
-			{"old_" + at, "too_old", ts(now.Add(-5*time.Hour), 1, "__name__", "old_"+at, "i", at), `"499"`},
-			{"empty_" + at, "empty_label_name", ts(now, 1, "__name__", "empty_"+at, "i", at, "", "x"), `"499"`},
+			{"conflict_" + at, "conflicting_value", newSeries(now, 99, "__name__", "conflict_"+at, "i", at), `"500"`},
+			{"old_" + at, "too_old", newSeries(now.Add(-5*time.Hour), 1, "__name__", "old_"+at, "i", at), `"499"`},
+			{"empty_" + at, "empty_label_name", newSeries(now, 1, "__name__", "empty_"+at, "i", at, "", "x"), `"499"`},
 		} {
 			if c.reason == "conflicting_value" {
-				code, text := s.write(ts(now, 1, "__name__", c.name, "i", at))
+				code, text := s.write(newSeries(now, 1, "__name__", c.name, "i", at))
 				require.Equal(t, 204, code, text)
 			}
 			var list []prompb.TimeSeries
 			for i := range 500 {
-				list = append(list, ts(now, 1, "__name__", c.name, "i", fmt.Sprint(i)))
+				list = append(list, newSeries(now, 1, "__name__", c.name, "i", fmt.Sprint(i)))
 			}
 			list[position] = c.bad
 			check := func(t *testing.T, s *server) {
@@ -245,10 +245,10 @@ func backlog(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
 	catchUp(t, s, 35, 95)
 	return func(t *testing.T, s *server) {
 		catchUp(t, s, 85, 150)
-		code, text := s.write(ts(start.Add(40*time.Minute), 7, "__name__", "a"))
+		code, text := s.write(newSeries(start.Add(40*time.Minute), 7, "__name__", "a"))
 		require.Equal(t, 400, code, text)
-		require.Contains(t, text, "conflicting_value: 1", "the original sample is in a block")
-		code, text = s.write(ts(start.Add(-24*time.Hour), 7, "__name__", "a"))
+		require.Contains(t, text, "conflicting_value: 1", "conflicts should also be detected with samples in blocks")
+		code, text = s.write(newSeries(start.Add(-24*time.Hour), 7, "__name__", "a"))
 		require.Equal(t, 400, code, text)
 		require.Contains(t, text, "26h30m0s behind")
 		require.Contains(t, text, "2h0m0s")
@@ -280,7 +280,7 @@ func badExemplars(t *testing.T, s *server, now time.Time) func(*testing.T, *serv
 	orphan := writev2.TimeSeries{LabelsRefs: refs("__name__", "no_samples"), Exemplars: []writev2.Exemplar{good}}
 	send := func(t *testing.T, s *server, written string, list ...writev2.TimeSeries) {
 		t.Helper()
-		code, text, header := s.sendProto(contentTypeV2, rw2(t, symbols.Symbols(), list...))
+		code, text, header := s.sendProto(contentTypeV2, encodeV2(t, symbols.Symbols(), list...))
 		require.Equal(t, 204, code, text)
 		require.Equal(t, written, header.Get("X-Prometheus-Remote-Write-Exemplars-Written"))
 	}
@@ -301,7 +301,7 @@ func badExemplars(t *testing.T, s *server, now time.Time) func(*testing.T, *serv
 
 func duplicateSeries(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
 	entry := func(pairs []string, samples ...prompb.Sample) prompb.TimeSeries {
-		x := ts(now, 0, pairs...)
+		x := newSeries(now, 0, pairs...)
 		x.Samples = samples
 		return x
 	}
@@ -336,9 +336,9 @@ func hashCollision(t *testing.T, s *server, now time.Time) func(*testing.T, *ser
 	var batch []prompb.TimeSeries
 	want := map[string][]string{}
 	for i, p := range slices.Concat(pairs[0][:], pairs[1][:]) {
-		code, text := s.write(ts(now, float64(i), p...))
+		code, text := s.write(newSeries(now, float64(i), p...))
 		require.Equal(t, 204, code, text)
-		batch = append(batch, ts(now.Add(time.Second), float64(i+10), p...))
+		batch = append(batch, newSeries(now.Add(time.Second), float64(i+10), p...))
 		want[labels.FromStrings(p...).String()] = []string{fmt.Sprint(i), fmt.Sprint(i + 10)}
 	}
 	check := func(t *testing.T, s *server) {
@@ -358,7 +358,7 @@ func hashCollision(t *testing.T, s *server, now time.Time) func(*testing.T, *ser
 
 func tornRecord(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
 	for i := range 3 {
-		code, text := s.write(ts(now.Add(time.Duration(i)*time.Second), float64(i), "__name__", "x"))
+		code, text := s.write(newSeries(now.Add(time.Duration(i)*time.Second), float64(i), "__name__", "x"))
 		require.Equal(t, 204, code, text)
 	}
 	return func(t *testing.T, s *server) {
@@ -370,7 +370,7 @@ func tornRecord(t *testing.T, s *server, now time.Time) func(*testing.T, *server
 		require.Equal(t, map[string]float64{"torn tail": 1, "corruption": 2, "missing segment": 0}, got)
 		values := s.samples("x", now.Add(time.Minute))[`{__name__="x"}`]
 		require.Equal(t, []string{"0", "1"}, values, "only the torn record should be lost")
-		code, text := s.write(ts(now.Add(2*time.Second), 2, "__name__", "x"))
+		code, text := s.write(newSeries(now.Add(2*time.Second), 2, "__name__", "x"))
 		require.Equal(t, 204, code, text)
 	}
 }
@@ -393,7 +393,7 @@ func corruptRecords(t *testing.T, s *server, now time.Time) func(*testing.T, *se
 	for i := range 4 {
 		at := now.Add(time.Duration(i) * time.Second)
 		v := float64(i)
-		code, text := s.write(ts(at, v, "__name__", "x", "i", "1"), ts(at, v, "__name__", "x", "i", "2"))
+		code, text := s.write(newSeries(at, v, "__name__", "x", "i", "1"), newSeries(at, v, "__name__", "x", "i", "2"))
 		require.Equal(t, 204, code, text)
 	}
 	return func(t *testing.T, s *server) {
@@ -417,7 +417,7 @@ func TestPowerLoss(t *testing.T) {
 		t.Skip("power loss detection requires Linux")
 	}
 	varve := startVarve(t, dir)
-	code, text := varve.write(ts(now, 1, "__name__", "x"))
+	code, text := varve.write(newSeries(now, 1, "__name__", "x"))
 	require.Equal(t, 204, code, text)
 	warnings := func(at time.Time) []string {
 		return varve.get("/api/v1/query", url.Values{"query": {"x"}, "time": {fmt.Sprint(at.Unix())}}).Warnings
@@ -433,7 +433,7 @@ func TestPowerLoss(t *testing.T) {
 	require.Contains(t, warnings(now.Add(time.Second))[0], "may be missing")
 	require.Empty(t, warnings(now.Add(-12*time.Hour)))
 	varve.interrupt()
-	require.NoFileExists(t, boot, "a graceful shutdown should remove the marker")
+	require.NoFileExists(t, boot, "a graceful shutdown should remove the boot ID file")
 }
 
 // corruptWAL flips a bit in the records with the given indexes in the first WAL segment. Each record must fit in a
@@ -443,6 +443,7 @@ func corruptWAL(t *testing.T, dir string, indexes ...int) {
 	file := filepath.Join(dir, "00000000")
 	content, err := os.ReadFile(file)
 	require.NoError(t, err)
+	// A record has a 7-byte header: type (1 byte), length (2) and checksum (4).
 	for i, at := 0, 0; i <= slices.Max(indexes); i++ {
 		length := int(binary.BigEndian.Uint16(content[at+1:]))
 		if slices.Contains(indexes, i) {

@@ -22,8 +22,8 @@ import (
 type bucketCmd struct {
 	Ls               bucketLsCmd         `cmd:"" help:"List tenants, or the blocks of one tenant."`
 	Inspect          bucketInspectCmd    `cmd:"" help:"Show storage usage by metric."`
-	Verify           bucketVerifyCmd     `cmd:"" help:"Verify the checksums of all live blocks."`
-	Tombstones       bucketTombstonesCmd `cmd:"" help:"List tombstones and the progress of purging them."`
+	Verify           bucketVerifyCmd     `cmd:"" help:"Verify the checksums of all blocks that have not been superseded."`
+	Tombstones       bucketTombstonesCmd `cmd:"" help:"List tombstones (series deletion requests) and their progress."`
 	RetentionPreview bucketRetentionCmd  `cmd:"" help:"Show what retention rules would delete, and when."`
 
 	JSON bool `name:"json" help:"Print JSON instead of a table."`
@@ -43,7 +43,7 @@ Examples:
 	varve bucket retention-preview --retention='{} raw 90d, 1h 5y'`
 }
 
-// bucketEnv is the environment of the bucket subcommands.
+// bucketEnv holds the open bucket and the other state that the bucket subcommands share.
 type bucketEnv struct {
 	env
 	flags    *bucketCmd
@@ -56,7 +56,7 @@ type bucketEnv struct {
 func (c *bucketCmd) run(e env, f func(*bucketEnv) error) error {
 	// openBucket would create the directory, and a mistyped path would then verify successfully.
 	if _, err := os.Stat(filepath.Join(c.StoragePath, "bucket")); err != nil && c.ObjstoreConfigFile == "" {
-		return fmt.Errorf("no bucket under --storage.path: %w", err)
+		return fmt.Errorf("no bucket found in --storage.path: %w", err)
 	}
 	bkt, err := c.openBucket(e.ctx)
 	if err != nil {
@@ -160,7 +160,7 @@ func (c *bucketInspectCmd) inspect(e *bucketEnv) error {
 	return printRows(e, inventory.UsageHeaders, rows)
 }
 
-// selectPeriods filters the available days (2026-12-20) and months (2026-12) by the flags.
+// selectPeriods returns the days (2026-12-20) and months (2026-12) among periods that --day and --metric select.
 func (c *bucketInspectCmd) selectPeriods(periods []string) ([]string, error) {
 	switch {
 	case c.Day != "":
@@ -265,7 +265,7 @@ func (c *bucketRetentionCmd) preview(e *bucketEnv) error {
 	e.progress.End()
 	for _, r := range rules {
 		if c.Tenant == "" && r.Tenant != "" && !slices.Contains(tenants, r.Tenant) {
-			fmt.Fprintf(e.stderr, "warning: a rule names tenant %s, which has no blocks\n", r.Tenant)
+			fmt.Fprintf(e.stderr, "warning: a retention rule refers to tenant %s, which has no blocks\n", r.Tenant)
 		}
 	}
 	fmt.Fprintln(e.stderr, "preview only: nothing was deleted")
@@ -276,7 +276,7 @@ func (c *bucketRetentionCmd) preview(e *bucketEnv) error {
 	return printRows(e, inventory.ExpiryHeaders, rows)
 }
 
-// expired returns a tenant's expired data. Rules that no server has recorded yet are assumed to take effect now.
+// expired returns a tenant's expired data. If no server has used these rules yet, they are assumed to take effect now.
 func (e *bucketEnv) expired(name string, rules retention.Rules) ([]inventory.Expiry, error) {
 	if len(rules) == 0 {
 		return nil, nil

@@ -22,8 +22,8 @@ import (
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
-// cells splits a table into lines and collapses the padding between columns.
-func cells(table string) (lines []string) {
+// tableLines splits a table into lines and collapses the padding between columns.
+func tableLines(table string) (lines []string) {
 	for line := range strings.Lines(table) {
 		lines = append(lines, strings.Join(strings.Fields(line), " "))
 	}
@@ -38,10 +38,10 @@ func TestBucketLsAndInspect(t *testing.T) {
 		require.NoError(t, err)
 		return out
 	}
-	tenants := cells(runBucket("ls"))
+	tenants := tableLines(runBucket("ls"))
 	require.Len(t, tenants, 2)
 	require.Regexp(t, `^acme 2026-12-20 14:00 2026-12-20 16:00 1 480 \d.* KiB$`, tenants[1])
-	blocks := cells(runBucket("ls", "--tenant=acme"))
+	blocks := tableLines(runBucket("ls", "--tenant=acme"))
 	require.Len(t, blocks, 2)
 	require.Regexp(t, `^2026-12-20 14:00 2026-12-20 16:00 raw 2 480 \d.* separate live$`, blocks[1])
 	var rows []inventory.Block
@@ -49,9 +49,9 @@ func TestBucketLsAndInspect(t *testing.T) {
 	require.Len(t, rows, 1)
 	require.EqualValues(t, 480, rows[0].Samples)
 
-	require.Len(t, cells(runBucket("inspect", "--tenant=acme")), 3)
-	require.Len(t, cells(runBucket("inspect", "--tenant=acme", "--top=1")), 2)
-	require.Regexp(t, `^2026-12-20 up 2 240 \d+ B \d`, cells(runBucket("inspect", "--tenant=acme", "--metric=up"))[1])
+	require.Len(t, tableLines(runBucket("inspect", "--tenant=acme")), 3)
+	require.Len(t, tableLines(runBucket("inspect", "--tenant=acme", "--top=1")), 2)
+	require.Regexp(t, `^2026-12-20 up 2 240 \d+ B \d`, tableLines(runBucket("inspect", "--tenant=acme", "--metric=up"))[1])
 	require.Equal(t, "[]\n", runBucket("inspect", "--tenant=acme", "--day=2026-12-21", "--json"))
 
 	_, err := execute(t, "bucket", "--storage.path", dir, "ls", "--tenant=other")
@@ -60,7 +60,7 @@ func TestBucketLsAndInspect(t *testing.T) {
 	require.ErrorContains(t, err, "expected a date")
 }
 
-// Rules that no server has recorded yet are previewed as if they took effect now.
+// Rules that no server has used yet are previewed as if they took effect now.
 func TestBucketRetentionPreview(t *testing.T) {
 	from := time.Now().UTC().Add(-72 * time.Hour).Truncate(24 * time.Hour)
 	dir := testStore(t, from)
@@ -87,7 +87,7 @@ func TestBucketRetentionPreview(t *testing.T) {
 	}
 	out, err := execute(t, "bucket", "--storage.path", dir, "retention-preview", "--retention={} raw 1d")
 	require.NoError(t, err)
-	require.Regexp(t, `^acme \{\} raw 1d raw `, cells(out)[1])
+	require.Regexp(t, `^acme \{\} raw 1d raw `, tableLines(out)[1])
 }
 
 func TestBucketVerify(t *testing.T) {
@@ -123,7 +123,7 @@ func TestBucketResolutionsAndTombstones(t *testing.T) {
 		t.Helper()
 		out, err := execute(t, append(append([]string{"bucket", "--storage.path", dir}, args...), "--tenant=acme")...)
 		require.NoError(t, err)
-		return cells(out)
+		return tableLines(out)
 	}
 	bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
 	require.NoError(t, err)
@@ -136,7 +136,7 @@ func TestBucketResolutionsAndTombstones(t *testing.T) {
 	cfg.Dir = t.TempDir()
 	c, err := compactor.New(cfg, compactor.Options{Bucket: bkt, Now: func() time.Time { return now }})
 	require.NoError(t, err)
-	compact := func() {
+	compact := func() { // Two passes a day apart, so that the second deletes the blocks that the first superseded.
 		for range 2 {
 			for now = now.Add(24 * time.Hour); c.RunOnce(t.Context()); {
 			}

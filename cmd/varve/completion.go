@@ -38,7 +38,7 @@ func completeCommandLine(stdout io.Writer) (bool, error) {
 	if err != nil {
 		return false, err
 	}
-	cmd.Flags = cmd.Sub["serve"].GlobalFlags // The default command needs no name.
+	cmd.Flags = cmd.Sub["serve"].GlobalFlags // Offer the server's flags even if "serve" is omitted.
 	completer := complete.New("varve", cmd)
 	completer.Out = stdout
 	return completer.Complete(), nil

@@ -22,7 +22,7 @@ import (
 
 type configCheckCmd struct {
 	File  string   `arg:"" help:"Configuration file to check."`
-	Flags []string `arg:"" optional:"" passthrough:"all" help:"Further flags that the server is started with."`
+	Flags []string `arg:"" optional:"" passthrough:"all" help:"Additional command-line flags of the server."`
 }
 
 func (*configCheckCmd) Help() string {
@@ -46,7 +46,7 @@ func (c *configCheckCmd) Run(e env) error {
 	return err
 }
 
-// validateComponents runs the checks that the components of the configured roles run at startup.
+// validateComponents validates the configuration of every enabled component without creating the component.
 func (f *serveCmd) validateComponents() error {
 	var errs []error
 	if f.roles.Has(gossip.Distributor) {
@@ -74,14 +74,14 @@ func (f *serveCmd) validateComponents() error {
 	return errors.Join(errs...)
 }
 
-// compacts reports whether the process may run compactions, as ingesters do in a cluster without compactors.
+// compacts reports whether the process may run compactions. Ingesters do so if the cluster has no compactor.
 func (f *serveCmd) compacts() bool {
 	return f.roles.Has(gossip.Compactor) || f.roles.Has(gossip.Ingester)
 }
 
 func (f *serveCmd) logger(w io.Writer) *slog.Logger {
 	var level slog.Level
-	_ = level.UnmarshalText([]byte(f.Log.Level)) // The flag is an enum.
+	_ = level.UnmarshalText([]byte(f.Log.Level)) // Cannot fail: the flag accepts only valid levels.
 	options := &slog.HandlerOptions{Level: level}
 	if f.Log.Format == "json" {
 		return slog.New(slog.NewJSONHandler(w, options))
@@ -89,7 +89,7 @@ func (f *serveCmd) logger(w io.Writer) *slog.Logger {
 	return slog.New(slog.NewTextHandler(w, options))
 }
 
-// now is the clock used by all components.
+// now is the clock used by all components. Tests offset it with --clock-skew.
 func (f *serveCmd) now() time.Time {
 	now := time.Now()
 	if f.ClockSkew == 0 || now.UnixMilli() < f.ClockSkewFrom {
@@ -174,7 +174,7 @@ func (f *serveCmd) compactorConfig() compactor.Config {
 	c.ValidRanges = f.validRanges
 	c.HAReplicaRetention = f.Compactor.HAReplicaRetention
 	c.MinTombstoneAge = max(c.MinTombstoneAge, f.Ingester.LocalRetention+24*time.Hour)
-	// Superseded blocks must outlive the oldest usable catalog snapshot plus the longest query.
+	// Superseded blocks must be kept until even the longest query on the oldest usable block list has finished.
 	c.DeletionDelay = max(f.Compactor.DeletionDelay, f.bucketStoreConfig().MaxSnapshotAge+f.Query.Timeout)
 	// Leave headroom so that compaction never makes an ingester on the same disk reject writes.
 	c.MinFreeDisk = 2 * int64(f.Ingester.MinFreeDisk)
@@ -189,10 +189,10 @@ func (f *serveCmd) distributorConfig() distributor.Config {
 	c.MaxDecodedBytes = int(f.Write.MaxDecoded)
 	c.MaxInflightBytes = int64(f.Write.MaxInflightBytes)
 	c.ClampRequestLimits()
-	// The label cache accounts for about a tenth of a series' memory.
+	// A series' label cache entry is about a tenth of its total memory, so an eighth of the limit is enough.
 	c.CacheBytes = min(c.CacheBytes, max(int64(f.MemoryLimit)/8, 1<<20))
 	if f.clustered() {
-		c.CacheBytes -= c.CacheBytes / 3 // The replicator adds 40 bytes to each cached series' 80 or more.
+		c.CacheBytes -= c.CacheBytes / 3 // Reserved for the replicator: 40 bytes per cache entry of 80 or more.
 	}
 	c.CreationGracePeriod = f.Limits.CreationGracePeriod
 	c.PromoteResourceAttributes = f.PromoteResourceAttributes
@@ -229,7 +229,7 @@ func (f *serveCmd) querierConfig() querier.Config {
 func (f *serveCmd) bucketStoreConfig() store.Config {
 	c := store.DefaultConfig()
 	c.SyncInterval = f.BucketStore.SyncInterval
-	// Queriers must see an uploaded block before the ingester may delete its local copy.
+	// Ingesters assume that queriers see an uploaded block after VisibleAfter, so older block lists must not be used.
 	c.MaxSnapshotAge = max(f.Ingester.VisibleAfter-c.SyncInterval, c.SyncInterval)
 	return c
 }

@@ -95,7 +95,7 @@ func (c *configFile) flatten(key string, n *yaml.Node) error {
 
 func (c *configFile) set(key string, line int, value any) error {
 	if key == "" {
-		return c.errorf(line, "expected a mapping")
+		return c.errorf(line, "expected a mapping of flag names to values")
 	}
 	if prev, ok := c.values[key]; ok {
 		return c.errorf(line, "key %s is already set on line %d", key, prev.line)
@@ -125,7 +125,7 @@ func (c *configFile) Resolve(_ *kong.Context, _ *kong.Path, flag *kong.Flag) (an
 	return c.values[flag.Name].value, nil
 }
 
-// annotate adds the position in the file to an error about a flag that the file sets.
+// annotate prefixes err with the file name and line number if err is about a flag that the file sets.
 func (c *configFile) annotate(err error) error {
 	for key, v := range c.values {
 		if err != nil && strings.HasPrefix(err.Error(), "--"+key+":") {

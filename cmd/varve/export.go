@@ -24,7 +24,7 @@ type exportCmd struct {
 	Tenant  string   `required:"" placeholder:"NAME" help:"Tenant to export."`
 	MinTime string   `placeholder:"TIME" help:"Start of the time range, inclusive: an RFC 3339 timestamp, a date, Unix seconds, or a duration relative to now such as -7d. Defaults to the oldest sample."`
 	MaxTime string   `placeholder:"TIME" help:"End of the time range, exclusive, in the same formats. Defaults to all uploaded samples."`
-	Match   []string `sep:"none" placeholder:"SELECTOR" help:"Series selector, such as '{cluster=\"eu-1\"}'. Can be repeated to export the union."`
+	Match   []string `sep:"none" placeholder:"SELECTOR" help:"Series selector, such as '{cluster=\"eu-1\"}'. Can be repeated to export the series that match any selector."`
 	Format  string   `enum:"blocks,openmetrics" default:"blocks" help:"Output format. One of: ${enum}."`
 	Dedup   bool     `default:"true" negatable:"" help:"Deduplicate HA replicas, as queries do."`
 
@@ -66,7 +66,7 @@ func (c *exportCmd) Run(e env) error {
 	return errors.Join(exportOpenMetrics(e.ctx, cfg, file), file.Close())
 }
 
-// exportOpenMetrics writes the EOF marker only if the export ran to the end, even if it skipped corrupt blocks.
+// exportOpenMetrics ends the output with "# EOF" unless the export was aborted. Corrupt blocks do not abort it.
 func exportOpenMetrics(ctx context.Context, cfg exporter.Config, w io.Writer) error {
 	target := exporter.NewOpenMetricsTarget(w)
 	err := exporter.Run(ctx, cfg, target)

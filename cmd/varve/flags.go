@@ -26,7 +26,7 @@ type serveCmd struct {
 		ConfigFile     string `name:"config.file" type:"path" placeholder:"FILE" help:"Configuration file for TLS and basic authentication, in Prometheus' format."`
 		EnableAdminAPI bool   `name:"enable-admin-api" help:"Enable POST /api/v1/admin/tsdb/delete_series."`
 	} `embed:"" prefix:"web." group:"Server"`
-	ShutdownDelay time.Duration `default:"5s" group:"Server" help:"Time for which a clustered distributor or querier keeps serving after SIGTERM while reporting not ready, so that load balancers can remove it."`
+	ShutdownDelay time.Duration `default:"5s" group:"Server" help:"How long a distributor or querier in a cluster keeps serving after SIGTERM while reporting not ready, so that load balancers can remove it."`
 	Log           struct {
 		Level  string `enum:"debug,info,warn,error" default:"info" help:"Only log messages with this severity or above. One of: ${enum}."`
 		Format string `enum:"logfmt,json" default:"logfmt" help:"Output format of log messages. One of: ${enum}."`
@@ -35,7 +35,7 @@ type serveCmd struct {
 		Default  string `default:"anonymous" placeholder:"NAME" help:"Tenant of requests without an X-Scope-OrgID header."`
 		Required bool   `help:"Reject requests without an X-Scope-OrgID header."`
 	} `embed:"" prefix:"tenant." group:"Server"`
-	MemoryLimit   units.Base2Bytes `name:"memory.limit" placeholder:"SIZE" group:"Server" help:"Memory limit of the process, such as 16GiB. Above 80% of it, new series are rejected with 503 while existing series are still accepted. Defaults to GOMEMLIMIT, or else 90% of the cgroup's or host's memory."`
+	MemoryLimit   units.Base2Bytes `name:"memory.limit" placeholder:"SIZE" group:"Server" help:"Memory limit of the process, such as 16GiB. Above 80% of the limit, new series are rejected with 503 while existing series are still accepted. Defaults to GOMEMLIMIT, or else 90% of the cgroup's or host's memory."`
 	ClockSkew     time.Duration    `hidden:"" group:"Server" help:"Offset added to the clock. For tests."`
 	ClockSkewFrom int64            `hidden:"" group:"Server" help:"Time (Unix ms) from which --clock-skew applies. For tests."`
 
@@ -53,7 +53,7 @@ type serveCmd struct {
 	} `embed:"" prefix:"ingester." group:"Ingester"`
 
 	Compactor struct {
-		DeletionDelay      time.Duration `default:"2h" help:"Time before superseded blocks are deleted from the bucket."`
+		DeletionDelay      time.Duration `default:"2h" help:"How long to keep blocks in the bucket after compaction has replaced them."`
 		HAReplicaRetention time.Duration `name:"ha-replica-retention" default:"720h" help:"How long to keep the samples of every HA replica, counted from the end of their day. After that, only deduplicated series remain."`
 		ValidRanges        []string      `default:"dcgm" placeholder:"METRIC=MIN..MAX" help:"Valid ranges of metrics, such as dcgm,coolant_*_celsius=0..90. Out-of-range samples stay in raw data but are excluded from downsampled aggregates. The first matching entry applies, and dcgm stands for the built-in DCGM ranges. Empty to disable."`
 		Interval           time.Duration `default:"5m" hidden:"" help:"Interval between compaction runs. For tests."`
@@ -69,8 +69,8 @@ type serveCmd struct {
 
 	Limits struct {
 		MaxGlobalSeriesPerTenant int           `default:"0" help:"Maximum number of active series per tenant across the cluster, before replication. Further series are rejected with 400. 0 to disable."`
-		SeriesGrace              time.Duration `default:"1h" hidden:"" help:"How long an ingester may exceed the series limit after taking over slots. For tests."`
-		SeriesRetry              bool          `help:"Respond with 429 instead of 400 at the series limit. Senders that retry on 429 then keep the rejected samples, but their other samples are delayed too."`
+		SeriesGrace              time.Duration `default:"1h" hidden:"" help:"How long an ingester may exceed the series limit after taking over series from another ingester. For tests."`
+		SeriesRetry              bool          `help:"Respond with 429 instead of 400 when the series limit is reached. Senders that retry on 429 then do not drop the rejected samples, but the retries delay their other samples."`
 		IngestionRate            float64       `default:"0" help:"Per-tenant ingestion rate limit in samples per second. Requests above it are rejected with 429. The limit is divided evenly among distributors, so requests must be balanced across them. 0 to disable."`
 		IngestionBurstSize       int           `default:"1000000" help:"Per-tenant ingestion burst size in samples."`
 		CreationGracePeriod      time.Duration `default:"10m" help:"How far into the future a sample's timestamp may be."`
@@ -78,7 +78,7 @@ type serveCmd struct {
 		MaxLabelNameLength       int           `default:"1024" help:"Maximum length of a label name in bytes."`
 		MaxLabelValueLength      int           `default:"8192" help:"Maximum length of a label value in bytes."`
 		MaxExemplars             int           `default:"20000" help:"Maximum number of exemplars kept in memory per tenant. 0 to disable exemplars."`
-		MaxTenants               int           `default:"1000" help:"Maximum number of tenants per ingester. Writes for further tenants are rejected with 400. An open tenant takes about 1 MB of memory."`
+		MaxTenants               int           `default:"1000" help:"Maximum number of tenants per ingester. Writes for further tenants are rejected with 400. Each tenant with an open TSDB uses about 1 MB of memory."`
 	} `embed:"" prefix:"limits." group:"Limits"`
 
 	Query struct {
@@ -100,7 +100,7 @@ type serveCmd struct {
 		Join             []string      `placeholder:"ADDRESS" help:"Gossip addresses of members to join. DNS names are resolved periodically."`
 		Name             string        `default:"varve" help:"Name of the cluster. Must be the same on all members."`
 		AdvertiseAddress string        `placeholder:"IP" help:"IP address to advertise to other members. Defaults to the listen address, or else a private address of this host."`
-		RestartTimeout   time.Duration `default:"10m" help:"Maximum time to wait for an unreachable ingester before reassigning its slots."`
+		RestartTimeout   time.Duration `default:"10m" help:"How long to wait for an unreachable ingester to return before assigning its series to other ingesters."`
 	} `embed:"" prefix:"cluster." group:"Cluster"`
 	ReplicationFactor int `default:"3" group:"Cluster" help:"Number of ingesters that store each series. A write is acknowledged once a quorum of them has stored it."`
 	Node              struct {
@@ -109,8 +109,8 @@ type serveCmd struct {
 		Host string `placeholder:"NAME" help:"Machine that this member runs on. Replicas of a series are never placed on the same host. Defaults to the hostname, so set it in containers."`
 	} `embed:"" prefix:"node." group:"Cluster"`
 	Gossip struct {
-		ListenAddress string `placeholder:"ADDRESS" help:"Address to listen on for gossip (UDP and TCP). Setting it, --cluster.join or a --target other than all enables clustering. Defaults to :9435 in a cluster."`
-		KeyFile       string `type:"path" placeholder:"FILE" help:"File of base64 gossip encryption keys, one per line. The first key encrypts, and all keys decrypt."`
+		ListenAddress string `placeholder:"ADDRESS" help:"Address to listen on for gossip (UDP and TCP). Clustering is enabled if this flag or --cluster.join is set, or if --target is not all. Defaults to :9435 in a cluster."`
+		KeyFile       string `type:"path" placeholder:"FILE" help:"File of base64 gossip encryption keys, one per line. Messages are encrypted with the first key and can be decrypted with any."`
 		Fast          bool   `hidden:"" help:"Detect failures faster. For tests on one host."`
 	} `embed:"" prefix:"gossip." group:"Cluster"`
 	GRPC struct {
@@ -125,7 +125,7 @@ type serveCmd struct {
 		NodeLabels    []string `default:"node,Hostname,hostname,kubernetes_node" placeholder:"LABEL" help:"Labels that identify the node of a series. See --slots.cluster-labels."`
 	} `embed:"" prefix:"slots." group:"Cluster"`
 
-	// Set by complete.
+	// Derived from the flags by the complete method.
 	roles         gossip.Role
 	aliases       []alias.Pair
 	validRanges   downsample.ValidRanges
@@ -135,9 +135,9 @@ type serveCmd struct {
 	configYAML    string            // For /api/v1/status/config.
 }
 
-// storageFlags locate the data. They are shared by all commands that access the bucket.
+// storageFlags select the data directory and the bucket. They are shared by all commands that access the bucket.
 type storageFlags struct {
-	ConfigFile         string `name:"config.file" type:"path" placeholder:"FILE" group:"Storage" help:"YAML file of server flags. Each flag name is a key path: query.timeout is the key timeout under query. Command-line flags take precedence, and unknown keys are rejected."`
+	ConfigFile         string `name:"config.file" type:"path" placeholder:"FILE" group:"Storage" help:"YAML file of server flags. Dots in flag names become nested keys, so --query.timeout=3m is written as query: {timeout: 3m}. Command-line flags take precedence, and unknown keys are rejected."`
 	StoragePath        string `name:"storage.path" default:"data" type:"path" placeholder:"DIR" group:"Storage" help:"Base directory for local data."`
 	ObjstoreConfigFile string `name:"objstore.config-file" type:"path" placeholder:"FILE" group:"Storage" help:"Object store configuration in Thanos' format, of type FILESYSTEM, S3, GCS or AZURE. Defaults to a directory under --storage.path."`
 }
@@ -155,7 +155,7 @@ func (f *dedupFlags) replicaLabels(tenant string) []string {
 }
 
 type retentionFlags struct {
-	Retention []string `sep:"none" placeholder:"RULE" group:"Storage" help:"Retention rule, such as '{__name__=~\"vllm:.+\"} raw 7d, 1h 1y', optionally prefixed with a tenant name. Repeat the flag for several rules; the first that matches a series applies. 5m data is kept only if the rule names it, and 1h data at least as long as any other resolution. Series that match no rule are kept indefinitely."`
+	Retention []string `sep:"none" placeholder:"RULE" group:"Storage" help:"Retention rule, such as '{__name__=~\"vllm:.+\"} raw 7d, 1h 1y', optionally prefixed with a tenant name. Repeat the flag for several rules; the first that matches a series applies. The 5m resolution is kept only if the rule lists it. The 1h resolution is kept at least as long as any other. Series that match no rule are kept indefinitely."`
 }
 
 func (f *retentionFlags) parseRules() (retention.Rules, error) {

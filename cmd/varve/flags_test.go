@@ -109,7 +109,8 @@ func TestInvalidFlags(t *testing.T) {
 	}
 }
 
-// The per-request memory limit shrinks to fit the in-flight limit, down to what one maximal request needs.
+// The per-request memory limit is lowered to fit --write.max-inflight-bytes. If the largest allowed request still does
+// not fit, the configuration is invalid.
 func TestRequestLimitFitsInflightLimit(t *testing.T) {
 	for _, arg := range []string{
 		"--write.max-decoded=200MiB", "--write.max-inflight-bytes=128MiB", "--write.max-decoded=1MiB",
@@ -122,7 +123,7 @@ func TestRequestLimitFitsInflightLimit(t *testing.T) {
 	}
 	f, err := parseServe(t, "", "--write.max-inflight-bytes=64MiB")
 	require.NoError(t, err)
-	require.Regexp(t, `in-flight bytes.*67108864.*126877696`, f.validateComponents())
+	require.Regexp(t, `in-flight bytes.*67108864.*126877696`, f.validateComponents()) // 64 MiB given, 121 MiB needed.
 }
 
 func TestTenantReplicaLabels(t *testing.T) {

@@ -40,8 +40,8 @@ func (s *server) newHTTPServer() *http.Server {
 	}
 }
 
-// closeWhenStopping disables keep-alive once shutdown has begun. Behind a connection-level load balancer, clients would
-// otherwise stay connected to the end, and their last request would race with the close.
+// closeWhenStopping disables keep-alive once shutdown has begun. Behind a TCP load balancer, clients would otherwise
+// stay connected until the server exits, and their last request could fail.
 func (s *server) closeWhenStopping(h http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if s.stopping.Load() {
@@ -77,7 +77,7 @@ func (s *server) registerOperational(mux *http.ServeMux) {
 
 func (s *server) serveReady(w http.ResponseWriter, r *http.Request) {
 	check := s.ready
-	// Without a load balancer in front, the only purpose of readiness is to pace rolling restarts.
+	// If no load balancer routes to this process, readiness only paces rolling restarts, so use the stricter check.
 	if r.FormValue("next") == "true" || !s.loadBalanced() {
 		check = s.readyForNext
 	}

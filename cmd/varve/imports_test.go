@@ -25,7 +25,7 @@ var layerings = []string{
 	"pkg > pkg/series",
 }
 
-// restricted lists the only packages that may import a dependency, so that replacing it touches few places.
+// restricted maps a dependency to the only packages that may import it, which keeps it easy to replace.
 var restricted = map[string]string{
 	module + "benchmarks": "benchmarks cmd/fleetgen",
 
@@ -68,7 +68,7 @@ func importAllowed(pkg, imported string) bool {
 		return true
 	}
 	if within(pkg, "benchmarks") && !within(target, "benchmarks") {
-		return within(target, "blocks") || within(target, "pkg") // Servers are driven only over HTTP.
+		return within(target, "blocks") || within(target, "pkg") // Benchmarks must use the server over HTTP.
 	}
 	for _, layering := range layerings {
 		from, fromLayer := locate(layering, pkg)
@@ -100,7 +100,7 @@ func TestImports(t *testing.T) {
 	}
 }
 
-func TestImportsRulesRejectViolations(t *testing.T) {
+func TestImportRulesRejectViolations(t *testing.T) {
 	for _, c := range [][2]string{
 		{"querier/api", module + "ingester"},
 		{"distributor", module + "cluster/gossip"},

@@ -59,9 +59,9 @@ func (s *server) run(ctx context.Context) error {
 }
 
 // start starts the stateful components. Gossip starts before the WAL replay, so that peers wait for this ingester
-// instead of reassigning its slots.
+// instead of assigning its series to others.
 func (s *server) start(ctx context.Context) error {
-	// Lock before gossiping: otherwise a running process with the same directory and name would yield to this one.
+	// Lock the data directory first. If another process is using it, gossiping the same name would make that one exit.
 	if s.ingester != nil {
 		if err := s.ingester.Lock(); err != nil {
 			return err
@@ -107,7 +107,7 @@ func (s *server) ready() error {
 }
 
 // readyForNext returns the reason why a rolling restart must not proceed to the next member, or nil. It is stricter
-// than ready, because a process can serve requests while it still relies on other replicas.
+// than ready: it also fails while the ingester is recovering from data loss or rejecting writes.
 func (s *server) readyForNext() error {
 	if err := s.ready(); err != nil || s.cluster == nil {
 		return err
@@ -161,7 +161,7 @@ func (s *server) stop() error {
 }
 
 // shutdownTimeout returns how long to wait for in-flight requests at shutdown. A cluster member waits for the full
-// query timeout, because a query that lost a replica at each step of a rolling restart would fail.
+// query timeout. Otherwise a long query could lose one ingester after another during a rolling restart, and fail.
 func (f *serveCmd) shutdownTimeout() time.Duration {
 	const minTimeout = 30 * time.Second
 	if f.clustered() {

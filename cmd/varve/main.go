@@ -38,7 +38,7 @@ const description = `Varve is a long-term metrics store for GPU fleets.
 Without arguments, it runs a complete store on 127.0.0.1:9433 and keeps its data in ./data. Run "varve serve --help"
 for the server's flags.`
 
-// env is the environment in which a command runs.
+// env holds the context and output streams that are passed to a command's Run method.
 type env struct {
 	ctx            context.Context
 	stdout, stderr io.Writer
@@ -53,7 +53,6 @@ func main() {
 	}
 }
 
-// run executes a command line.
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) error {
 	if done, err := completeCommandLine(stdout); done || err != nil {
 		return err
@@ -101,7 +100,7 @@ func newParser(c *cli, options ...kong.Option) *kong.Kong {
 	)...)
 }
 
-// flagHelp appends the default value to a flag's help, where a placeholder takes its usual place.
+// flagHelp appends the default value to the help of a flag that has a placeholder. Kong omits it for such flags.
 func flagHelp(v *kong.Value) string {
 	if v.Flag != nil && v.Flag.PlaceHolder != "" && v.HasDefault {
 		return v.Help + " Default: " + v.Default

@@ -44,7 +44,7 @@ func TestHelp(t *testing.T) {
 		for _, text := range want {
 			require.Contains(t, out, text, command)
 		}
-		require.NotContains(t, out, "block-duration", "flags for tests must be hidden")
+		require.NotContains(t, out, "block-duration", "test-only flags must be hidden")
 		for line := range strings.Lines(out) {
 			require.LessOrEqual(t, len(line), 121, line)
 		}

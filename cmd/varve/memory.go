@@ -37,7 +37,7 @@ const (
 	maxGCPercent    = 100      // Go's default
 )
 
-// gcPercent returns the GOGC value for a live heap size in bytes.
+// gcPercent returns the GOGC value to use when the live heap has the given size in bytes.
 func gcPercent(live uint64) int {
 	headroom := max(minHeadroom, live*headroomPercent/100)
 	if live == 0 || headroom >= live*maxGCPercent/100 {
@@ -71,7 +71,7 @@ func tuneGC(ctx context.Context) {
 // nextCollection returns a channel that is closed after the next garbage collection.
 func nextCollection() <-chan struct{} {
 	collected := make(chan struct{})
-	garbage := new(*byte) // A pointer type keeps it out of the tiny allocator, which batches objects.
+	garbage := new(*byte) // A pointer type avoids the tiny allocator, which could delay the cleanup indefinitely.
 	runtime.AddCleanup(garbage, func(c chan struct{}) { close(c) }, collected)
 	return collected
 }

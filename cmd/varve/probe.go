@@ -20,27 +20,27 @@ const (
 )
 
 // bucketProbe checks access to the bucket at startup. If the bucket rejects the probe, the process is not ready, which
-// exposes a wrong bucket name or wrong credentials at deployment. The check is waived for a bucket that has worked
-// before, because ingesters must keep accepting samples through a bucket outage.
+// exposes a wrong bucket name or wrong credentials during deployment. Readiness ignores the probe if the same bucket
+// has passed before, because ingesters must keep accepting samples during a bucket outage.
 //
 // A nil *bucketProbe is always ready.
 type bucketProbe struct {
 	bucket       *bucket.Client
 	log          *slog.Logger
-	write        bool   // Whether the process needs write access.
-	markerFile   string // Records the location of the last bucket that passed.
+	needsWrite   bool
+	markerFile   string // Records the location of the last bucket that passed the probe.
 	passedBefore bool
 	result       atomic.Pointer[error] // Nil until the first attempt finishes.
 }
 
-// newBucketProbe returns nil for a filesystem bucket, which is checked when it is opened, and for a pure distributor,
-// which can work without the bucket.
+// newBucketProbe returns nil for a filesystem bucket, which is checked when it is opened, and for a process that is
+// only a distributor, which can work without the bucket.
 func newBucketProbe(bkt *bucket.Client, roles gossip.Role, dir string, log *slog.Logger) *bucketProbe {
 	if bkt.LocalDir != "" || roles == gossip.Distributor {
 		return nil
 	}
 	p := &bucketProbe{bucket: bkt, log: log, markerFile: filepath.Join(dir, "bucket-probed")}
-	p.write = roles.Has(gossip.Ingester) || roles.Has(gossip.Compactor)
+	p.needsWrite = roles.Has(gossip.Ingester) || roles.Has(gossip.Compactor)
 	location, _ := os.ReadFile(p.markerFile) // An unreadable marker counts as absent.
 	p.passedBefore = string(location) == bkt.Location
 	return p
@@ -72,7 +72,7 @@ func (p *bucketProbe) run(ctx context.Context) {
 func (p *bucketProbe) try(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	err := p.bucket.Probe(ctx, p.write)
+	err := p.bucket.Probe(ctx, p.needsWrite)
 	if err == nil && !p.passedBefore {
 		err = disk.WriteFile(p.markerFile, []byte(p.bucket.Location))
 	}

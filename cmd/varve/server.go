@@ -79,7 +79,7 @@ type server struct {
 	background errgroup.Group
 	stopping   atomic.Bool
 	shutdown   context.CancelFunc // Makes run return.
-	bootMarker cluster.BootMarker // Removed after a clean shutdown; zero without an ingester.
+	bootMarker cluster.BootMarker // File that reveals a host crash at the next start. Zero without an ingester.
 }
 
 // newServer wires the components without starting them. It opens the listener first, so that a port conflict is
@@ -154,7 +154,7 @@ func (s *server) initIngester() (err error) {
 		cluster.SetIngesterHooks(&options, func() *cluster.Cluster { return s.cluster })
 	} else {
 		crashed, err := cluster.NewBootMarker(s.flags.StoragePath).HostCrashed()
-		options.HostCrashed = crashed || err != nil // Assume the worst if the marker is unreadable.
+		options.HostCrashed = crashed || err != nil // Assume a crash if the boot marker is unreadable.
 	}
 	s.ingester, err = ingester.New(s.flags.ingesterConfig(), options)
 	return err
@@ -162,7 +162,7 @@ func (s *server) initIngester() (err error) {
 
 func (s *server) initCluster() (err error) {
 	if s.ingester != nil {
-		s.bootMarker = cluster.NewBootMarker(s.flags.StoragePath) // The cluster sets it on activation.
+		s.bootMarker = cluster.NewBootMarker(s.flags.StoragePath) // Cluster.Activate writes the file.
 		if s.flags.hostDefaulted && os.Getenv("KUBERNETES_SERVICE_HOST") != "" {
 			s.log.Warn("--node.host defaults to the pod name, so replicas may share a machine; set it to spec.nodeName",
 				"host", s.flags.Node.Host)
@@ -247,20 +247,20 @@ func (s *server) deleteSeries(ctx context.Context, tenant string, mint, maxt int
 	return nil
 }
 
-// The distributor discovers this interface by a type assertion.
+// The distributor detects this optional interface with a type assertion, so a mismatch would otherwise go unnoticed.
 var _ distributor.Admitter = (*ingester.Ingester)(nil)
 
 func (s *server) initDistributor() (err error) {
 	cfg := s.flags.distributorConfig()
 	var appender distributor.Appender = s.ingester
 	if s.cluster != nil {
-		rcfg := replicate.DefaultConfig()
-		rcfg.Keys = s.flags.slotKeys()
-		rcfg.ReplicationFactor = s.flags.ReplicationFactor
-		rcfg.RestartTimeout, rcfg.Now = s.flags.Cluster.RestartTimeout, s.flags.now
-		rcfg.QueueBytes = cfg.MaxInflightBytes / 8
-		rcfg.MaxSeries = 2 * cfg.MaxCachedSeries() // In-flight requests may refer to series that are not cached.
-		if s.replicator, err = replicate.New(rcfg, s.cluster.WriteView, s.registry); err != nil {
+		replicationCfg := replicate.DefaultConfig()
+		replicationCfg.Keys = s.flags.slotKeys()
+		replicationCfg.ReplicationFactor = s.flags.ReplicationFactor
+		replicationCfg.RestartTimeout, replicationCfg.Now = s.flags.Cluster.RestartTimeout, s.flags.now
+		replicationCfg.QueueBytes = cfg.MaxInflightBytes / 8
+		replicationCfg.MaxSeries = 2 * cfg.MaxCachedSeries() // In-flight requests may refer to series that are not cached.
+		if s.replicator, err = replicate.New(replicationCfg, s.cluster.WriteView, s.registry); err != nil {
 			return err
 		}
 		appender = s.cluster.GuardClockSkew(s.replicator)

@@ -22,9 +22,7 @@ func (versionCmd) Run(e env) error {
 func buildInfo() api.BuildInfo {
 	b := api.BuildInfo{Version: version}
 	if info, ok := debug.ReadBuildInfo(); ok {
-		if b.Version == "" {
-			b.Version = info.Main.Version
-		}
+		b.Version = cmp.Or(b.Version, info.Main.Version)
 		for _, s := range info.Settings {
 			switch s.Key {
 			case "vcs.revision":

@@ -65,7 +65,7 @@ groups:
         annotations:
           summary: An ingester cannot open or write to a tenant's TSDB.
           description: >-
-            {{ $value }} tenants have failed on {{ $labels.instance }}. See its log for the cause.
+            The TSDBs of {{ $value }} tenants have failed on {{ $labels.instance }}. See its log for the cause.
       - alert: VarveIngesterCorruption
         expr: |
           increase(varve_ingester_wal_corruptions_total{kind!="torn tail"}[1h]) > 0
@@ -124,8 +124,8 @@ groups:
         annotations:
           summary: Ingesters are unreachable.
           description: >-
-            {{ $value }} ingesters stopped responding without leaving the cluster. If another owner of the same slots
-            fails, writes and queries will fail.
+            {{ $value }} ingesters stopped responding without leaving the cluster. If another ingester with the same
+            series fails, writes and queries will fail.
       - alert: VarveIngesterDataLoss
         expr: max(varve_cluster_ingesters_with_data_loss) > 0
         for: 5m
@@ -133,8 +133,8 @@ groups:
         annotations:
           summary: Ingesters have lost data.
           description: >-
-            {{ $value }} ingesters have lost acknowledged samples. Do not restart other ingesters until they have
-            uploaded their replicas to the bucket.
+            {{ $value }} ingesters have lost acknowledged samples. The other ingesters are uploading their copies to
+            the bucket. Do not restart them until this alert resolves.
       - alert: VarveReplicationFailing
         expr: |
           sum by (ingester) (rate(varve_distributor_ingester_append_failures_total[5m])

@@ -1,4 +1,4 @@
-# Each key path is a flag name: web.listen-address sets --web.listen-address. See `varve serve --help`.
+# Nested keys correspond to dotted flag names, such as --web.listen-address. See `varve serve --help`.
 web:
   listen-address: 127.0.0.1:9433
 storage:

@@ -47,7 +47,7 @@ config:
 
 // While blocks are cut, uploaded and removed from the ingesters' disks, every querier must return each sample exactly
 // once.
-func TestClusterQueriesDuringShipping(t *testing.T) {
+func TestClusterQueriesDuringUploads(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, "--replication-factor=2", "--ingester.out-of-order-time-window=3h")
 	c.useS3(nil)
