@@ -17,14 +17,18 @@ import (
 // Quorum reads are only correct if queriers know every ingester that may have data for a slot (a shard of the series),
 // even when gossip is delayed. An ingester therefore first announces the slot by listing it in its registry entry, and
 // accepts the slot's first series only after queriers have had time to read the entry (the propagation delay). In a
-// stable cluster, all owned slots are already announced, so writes continue during a bucket outage.
+// stable cluster, all owned slots are already announced, so writes continue during a bucket outage. The sets are:
+//
+//   - Held: the slots in which the ingester has samples that are not yet visible in the bucket.
+//   - Required: the held slots plus those for which it may receive writes. The entry must list them all.
+//   - Announced: the slots known to be in the entry. New series are rejected in all others.
 
 // announcedFile stores the announced slots, so that the ingester can restart during a bucket outage. They are always a
 // subset of the slots in the registry entry.
 func (r *registration) announcedFile() string { return filepath.Join(r.cfg.Dir, "announced-slots") }
 
 // prepareSlots returns the slots for the next version of the entry and stops accepting new series for all other slots.
-// Before the ingester is active, it may hold any slot. The caller must hold writeLock.
+// Until the ingester is active, its held slots are unknown, so it lists them all. The caller must hold writeLock.
 func (r *registration) prepareSlots(active bool) (slots.Set, error) {
 	if !active {
 		return slots.All(), nil
@@ -39,17 +43,17 @@ func (r *registration) prepareSlots(active bool) (slots.Set, error) {
 	if err := r.announce(announced.Intersection(held)); err != nil {
 		return held, err
 	}
-	// The ingester may have accepted a series for a dropped slot just before the call to announce.
+	// Read the required slots again, since a dropped slot may have received a series just before the call to announce.
 	return held.Union(r.requiredSlots()), nil
 }
 
-// announce limits new series to the slots in s, which must already be registered. Added slots take effect after the
-// propagation delay.
+// announce limits new series to the slots in s, which must already be in the registry entry, and saves s to disk.
+// Removed slots take effect immediately, and added ones after the propagation delay.
 func (r *registration) announce(s slots.Set) error {
 	if stored, err := readAnnounced(r.announcedFile()); err != nil || stored != s {
 		text, _ := s.MarshalText()
 		if err := disk.WriteFile(r.announcedFile(), text); err != nil {
-			return fmt.Errorf("persist announced slots: %w", err)
+			return fmt.Errorf("save the list of registered slots to disk: %w", err)
 		}
 	}
 	r.ingester.AnnounceSlots(s, r.cfg.Now().Add(r.cfg.propagationDelay()))
@@ -65,7 +69,7 @@ func (r *registration) awaitPropagation(ctx context.Context) error {
 func (r *registration) restoreAnnounced() {
 	stored, err := readAnnounced(r.announcedFile())
 	if err != nil {
-		r.log.Warn("failed to read announced slots, rejecting new series until the next registry write", "err", err)
+		r.log.Warn("failed to load registered slots, rejecting new series until the registry is updated", "err", err)
 	}
 	from := r.cfg.Now()
 	if info, err := os.Stat(r.announcedFile()); err == nil { // Wait for what remains of the propagation delay.

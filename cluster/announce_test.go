@@ -14,6 +14,7 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
+// setOwned sets the slots (shards) assigned to the member, and whether it suspects a network partition.
 func (c *testMember) setOwned(partitioned bool, owned slots.Set) {
 	v := *c.current.Load()
 	v.Owned, v.PartitionedSince = map[string]slots.Set{"i": owned}, time.Time{}
@@ -98,7 +99,7 @@ func TestSlotDroppedAndReadded(t *testing.T) {
 	t.Parallel()
 	c, ctx := newMember(t), t.Context()
 	require.NoError(t, c.ensureRegistered(ctx))
-	c.activeSince.Store(new(time.Time))
+	c.activeSince.Store(new(time.Time)) // Active for long enough to drop slots.
 	c.setOwned(false, slots.Set{})
 	c.bucket.Bucket = failingBucket{c.bucket.Bucket}
 	require.Error(t, c.registration.syncEntry(ctx))
@@ -133,6 +134,8 @@ func TestPartitionWithStaleRegistry(t *testing.T) {
 		}
 		return s
 	}
+	// heldSlots advances the clock by after, marks the first numDown ingesters as dead, and returns the number of slots
+	// for which the querier assumes that ingester "a" has data.
 	heldSlots := func(numDown int, after time.Duration) int {
 		c.clockOffset += after
 		c.updateViews(snapshot(numDown))
@@ -142,8 +145,8 @@ func TestPartitionWithStaleRegistry(t *testing.T) {
 	require.Less(t, heldSlots(1, time.Minute), slots.Count, "one unreachable ingester cannot form a quorum")
 	require.Less(t, heldSlots(2, 0), slots.Count, "partition just started")
 	const margin = 3 * time.Second
-	require.Less(t, heldSlots(2, c.cfg.propagationDelay()-margin), slots.Count)
+	require.Less(t, heldSlots(2, c.cfg.propagationDelay()-margin), slots.Count, "within the propagation delay")
 	require.Equal(t, slots.Count, heldSlots(2, margin))
 	c.lastRegistryRead.Store(&registrySnapshot{entries, c.cfg.Now()})
-	require.Less(t, heldSlots(2, time.Second), slots.Count)
+	require.Less(t, heldSlots(2, time.Second), slots.Count, "the registry is fresh again")
 }

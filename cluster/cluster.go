@@ -80,7 +80,7 @@ type Cluster struct {
 type lifecycle struct {
 	activeSince  atomic.Pointer[time.Time]   // Nil while starting.
 	deregistered atomic.Bool                 // The member is leaving and must not write to the registry again.
-	successor    atomic.Pointer[gossip.Meta] // The newer process with the same node name, if any.
+	successor    atomic.Pointer[gossip.Meta] // Set if a newer process has taken over this member's name.
 }
 
 func (s *lifecycle) isActive() bool { return s.activeSince.Load() != nil }
@@ -227,8 +227,8 @@ func advertisedAddr(a net.Addr, host string) string {
 	return net.JoinHostPort(host, fmt.Sprint(addr.Port()))
 }
 
-// markActive gossips the active state and the held slots in one update, because peers trust the slots that an active
-// member reports.
+// markActive gossips the active state. The same update lists the slots for which the ingester has data, because peers
+// assume that this list is complete as soon as the member is active.
 func (c *Cluster) markActive() error {
 	err := c.updateMeta(func(s *gossip.Meta) {
 		if s.State < gossip.Active {
@@ -303,7 +303,7 @@ func (c *Cluster) Close(ctx context.Context) error {
 		return nil
 	}
 	var errs []error
-	// A superseded process must not announce a departure, because the name now belongs to its successor.
+	// If a newer process has taken over the node name, announcing a departure would tell peers that the name has left.
 	permanent := (c.deregistered.Load() || c.ingester == nil) && c.successor.Load() == nil
 	if permanent {
 		errs = append(errs, c.gossip.Leave(ctx))

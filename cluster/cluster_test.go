@@ -350,6 +350,7 @@ func TestReregisterAfterPause(t *testing.T) {
 	require.NotNil(t, c.lookup(t, "i"), "a long pause triggers a write")
 }
 
+// A slot (shard) that has moved to another ingester is removed from the registry entry after state.HandoverPeriod.
 func TestStaleSlotsUnregistered(t *testing.T) {
 	t.Parallel()
 	c, ctx := newMember(t), t.Context()
@@ -393,6 +394,7 @@ func TestSlotsRegisteredBeforeTakeover(t *testing.T) {
 	require.NoError(t, c.registration.syncEntry(ctx))
 	c.clockOffset = 10 * time.Second // Long enough for the peers to count as down.
 	c.updateViews(partitioned)
+	// With a, b and c down, i and j own every slot. The entry lists them already, although it was last written earlier.
 	require.Equal(t, slots.All(), owned())
 	require.Equal(t, slots.All(), c.entry(t).Held)
 	require.False(t, c.registration.needsWrite())

@@ -114,7 +114,7 @@ func (cfg *Config) registryPollInterval(partitioned bool) time.Duration {
 	return 5 * time.Second
 }
 
-// maxWriteDelay is how long a write can remain in flight to one ingester after another has acknowledged it.
+// maxWriteDelay is how long a sample can remain in flight to one ingester after another has acknowledged it.
 func (cfg *Config) maxWriteDelay() time.Duration {
 	if cfg.FastGossip {
 		return time.Second

@@ -27,9 +27,9 @@ type localLoss struct {
 	watermark  int64     // Samples before this time (Unix ms) had been uploaded and are safe; 0 if unknown.
 }
 
-// closeOpenEnded gives an open-ended loss its end time, and returns any other loss unchanged. A loss is open-ended if
-// another process took over the node name: this disk misses every write to that process until it is used again. Those
-// writes went to the slots in the registry entry e, or to any slot if e is nil.
+// closeOpenEnded ends an open-ended loss at now, and returns any other loss unchanged. A loss is open-ended if a newer
+// process took over the node name, because this disk then misses every sample sent to that process until an ingester
+// starts on the disk again. Those samples went to the slots in the registry entry e, or to any slot if e is nil.
 func (l *localLoss) closeOpenEnded(now time.Time, e *registry.Entry) *localLoss {
 	if l == nil || !l.detectedAt.IsZero() {
 		return l
@@ -60,7 +60,7 @@ type lossRecord struct {
 	Watermark int64      `json:"lost_watermark,omitempty"`
 }
 
-// save writes l to file, or an empty file if l is nil.
+// writeRegisteredFile writes l to file (see registration.registeredFile). If l is nil, it writes an empty file.
 func (l *localLoss) save(file string) error {
 	var content []byte
 	if l != nil {
@@ -72,7 +72,7 @@ func (l *localLoss) save(file string) error {
 	return disk.WriteFile(file, content)
 }
 
-// readLoss reads a file written by save. It returns nil if the file is empty.
+// readLoss reads a file written by writeRegisteredFile. It returns nil if the file is empty.
 func readLoss(file string) (*localLoss, error) {
 	content, err := os.ReadFile(file)
 	if err != nil || len(content) == 0 {
@@ -139,7 +139,7 @@ func (r *registration) recordLoss(reason string) error {
 	r.log.Error("data loss detected", "reason", reason, "slots", lost.slots.Len())
 	if r.registered() {
 		if r.successor.Load() != nil {
-			lost = &localLoss{slots: lost.slots} // Save it without a time; see closeOpenEnded.
+			lost = &localLoss{slots: lost.slots} // The loss continues after this process exits; see closeOpenEnded.
 		}
 		if err := lost.save(r.registeredFile()); err != nil {
 			return series.Errorf(series.Unavailable, "persist data loss in %d slots: %w", lost.slots.Len(), err)
@@ -182,7 +182,7 @@ func combineLosses(e *registry.Entry, stored, detected *localLoss) *localLoss {
 }
 
 // resumeEntry restores state from the registry entry that the previous process wrote, and updates the disk generation
-// in it. It returns the entry, or nil if there is none or the bucket is unavailable.
+// in it (see generationFile). It returns the entry, or nil if there is none or the bucket is unavailable.
 func (r *registration) resumeEntry(ctx context.Context) (*registry.Entry, error) {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
@@ -206,7 +206,7 @@ func (r *registration) resumeEntry(ctx context.Context) (*registry.Entry, error)
 	if e.DiskGeneration < r.diskGeneration && r.conflictErr() == nil {
 		e.DiskGeneration, e.Cluster = r.diskGeneration, r.cfg.clusterID()
 		if err := r.writer.Write(ctx, r.bucket, *e, r.cfg.Now()); err != nil {
-			r.log.Warn("failed to write disk generation to registry, will retry", "err", err)
+			r.log.Warn("failed to register the counter that detects restored disks, will retry", "err", err)
 		} else if err := r.announce(e.Held); err != nil {
 			return nil, err
 		}
@@ -238,11 +238,11 @@ func (r *registration) initGeneration(e *registry.Entry) error {
 		last = e.DiskGeneration
 	}
 	r.diskGeneration, r.diskGenerationAt = last, r.cfg.Now()
-	if err == nil { // If the loss could not be saved, leave the disk behind so that the next start detects it again.
+	if err == nil { // If the loss could not be saved, keep the old generation on disk so the next start detects it again.
 		err = r.incrementGeneration()
 	}
 	if err != nil {
-		r.log.Warn("failed to increment disk generation", "err", err)
+		r.log.Warn("failed to save data loss or disk generation, check that the data directory is writable", "err", err)
 	}
 	return nil
 }

@@ -44,6 +44,8 @@ func TestDataLossWithFullDisk(t *testing.T) {
 }
 
 func TestCombineLosses(t *testing.T) {
+	// The fields of a localLoss are the slots, the time of detection and the upload watermark. A combined loss has the
+	// union of the slots, the latest time and the lowest watermark.
 	stored, detected := &localLoss{slots.Of(1), noon, 3}, &localLoss{slots.Of(2), noon.Add(time.Hour), 4}
 	entry := &registry.Entry{Held: slots.Of(3), Lost: slots.Of(4), LostAt: noon.Add(time.Minute), LostWatermark: 2}
 	require.Nil(t, combineLosses(nil, nil, nil))
@@ -80,7 +82,7 @@ func TestDataLossAfterYieldingName(t *testing.T) {
 	c.yieldName(gossip.Meta{Name: "i", Process: 2, Started: noon})
 	require.True(t, stopped)
 	require.ErrorContains(t, c.conflictErr(), "has the same node name")
-	require.ErrorContains(t, c.registration.writeEntry(ctx), "has the same node name", "the successor owns the entry")
+	require.ErrorContains(t, c.registration.writeEntry(ctx), "has the same node name", "entry is the newer process's")
 	require.Error(t, c.write(), "writes are stopped")
 
 	c.put(t, registry.Entry{Name: "i", Held: slots.Of(2, 3)})
@@ -119,16 +121,17 @@ func TestRestoredDiskDetected(t *testing.T) {
 	restart()
 	require.NoError(t, c.ensureRegistered(ctx))
 	require.Nil(t, c.registration.loss.Load())
-	require.Equal(t, uint64(5), entry().DiskGeneration)
+	require.Equal(t, uint64(5), entry().DiskGeneration, "five starts, including the one that crashed")
 
 	restart()
+	// Restore an older disk: its generation is 4, but the registry has 5.
 	require.NoError(t, os.WriteFile(c.registration.generationFile(), []byte("4"), 0o666))
 	require.NoError(t, c.registration.initGeneration(entry())) // Crash after detecting the loss.
 	restart()
 	require.NoError(t, c.ensureRegistered(ctx))
 	require.NotNil(t, c.registration.loss.Load(), "the loss detected before the crash must be read back from disk")
 	require.Equal(t, slots.Of(1, 2), c.registration.loss.Load().slots)
-	require.Equal(t, uint64(7), entry().DiskGeneration)
+	require.Equal(t, uint64(7), entry().DiskGeneration, "two more starts, counted from the registry's 5")
 
 	// If the bucket is unavailable at startup, the next registry write detects the restore.
 	restart()

@@ -146,7 +146,7 @@ func (c *Cluster) serveLeave(w http.ResponseWriter, r *http.Request) {
 		}
 		c.deregistered.Store(true)
 		if wait {
-			c.log.Info("left the cluster, waiting to be stopped")
+			c.log.Info("left the cluster with wait=true, the process keeps running until it is stopped")
 			return
 		}
 		close(c.left)

@@ -27,8 +27,8 @@ func (c *Cluster) Activate(ctx context.Context) error {
 	return c.markActive()
 }
 
-// ensureRegistered blocks until the ingester is in the registry and queriers have had time to see it. It must complete
-// before the ingester accepts samples.
+// ensureRegistered blocks until the ingester has an entry in the registry (a directory in the bucket) and queriers have
+// had time to see it. Otherwise the ingester could accept samples that no querier would ask it for.
 func (c *Cluster) ensureRegistered(ctx context.Context) error {
 	c.registration.restoreAnnounced()
 	if !c.registration.registered() {
@@ -100,7 +100,7 @@ func clusterNotFoundError(others []string) error {
 }
 
 // isAlone reports whether this ingester has waited long enough to conclude that no other is running. After a full
-// outage, the first ingester must become ready on its own, because an ordered rollout starts the others only then.
+// outage, the first ingester must become ready on its own, because a StatefulSet starts the others only then.
 func (c *Cluster) isAlone() bool {
 	wait := time.Minute // Long enough to be found, since running members contact missing peers about every 15 s.
 	if c.cfg.FastGossip {
@@ -118,7 +118,7 @@ const gossipDelay = time.Second
 // Ready returns nil if the member can serve requests and all its peers know that it is active.
 func (c *Cluster) Ready() error {
 	if c.deregistered.Load() {
-		return series.Errorf(series.Unavailable, "left the cluster, waiting to be stopped")
+		return series.Errorf(series.Unavailable, "left the cluster on request, waiting for the process to be stopped")
 	}
 	if !c.isActive() {
 		if err := c.checkDiscovery(); err != nil {

@@ -51,9 +51,9 @@ func (c *Cluster) leave(ctx context.Context, force bool) error {
 	return nil
 }
 
-// checkCanLeave returns an error if leaving would break a write quorum, taking into account other ingesters that
-// started leaving at the same time. So that only as many abort as necessary, they take turns in reverse name order:
-// each waits one gossipDelay for every ingester ahead of it, in case that one returns to service.
+// checkCanLeave returns an error if leaving would break a write quorum. If several ingesters start leaving at once, one
+// that aborts may restore the quorum for the rest. They therefore give up in reverse name order: each retries the check
+// once, after gossipDelay, for every leaving ingester whose name sorts after its own.
 func (c *Cluster) checkCanLeave(ctx context.Context) error {
 	for rounds := state.CountLeavingAfter(c.current.Load().Gossip, c.cfg.NodeName); ; rounds-- {
 		err := c.checkQuorumWithoutSelf()

@@ -35,7 +35,7 @@ func (c *Cluster) yieldName(to gossip.Meta) {
 		}
 	}
 	if c.ingester != nil && c.isActive() {
-		c.gossip.Yield(to) // Makes the successor record data loss.
+		c.gossip.Yield(to) // Tells the newer process to record data loss, since it lacks the samples accepted here.
 	}
 	c.shutdown()
 }

@@ -28,8 +28,8 @@ type peer struct {
 	store *storerpc.Client
 }
 
-// connect updates c.peers to hold one connection per reachable ingester. Each is bound to a process ID, because a
-// restarted ingester may have lost its disk and must only serve clients that have learned of that through gossip.
+// connect updates c.peers to hold one connection per reachable ingester. Each is bound to a process ID, so a restarted
+// ingester rejects it until gossip has told this member about the new process, and thus about any data that it lost.
 func (c *Cluster) connect(s *gossip.Snapshot, replicas []state.Replica) {
 	wanted := map[string]endpoint{}
 	for _, r := range replicas {

@@ -48,7 +48,7 @@ func (c *Cluster) pendingLosses() (losses []state.Loss) {
 		return nil
 	}
 	for _, l := range v.Losses {
-		uploaded := c.registration.recoveryUploads()[l.Name] >= l.Time // May be newer than v.Entries.
+		uploaded := c.registration.recoveryUploads()[l.Name] >= l.Time // v.Entries may not show the upload yet.
 		if !uploaded && slices.Contains(l.PendingUploaders(v.Entries), c.cfg.NodeName) {
 			losses = append(losses, l)
 		}
@@ -58,7 +58,7 @@ func (c *Cluster) pendingLosses() (losses []state.Loss) {
 
 // uploadForRecovery uploads all local data and schedules a registry write that records the upload for each loss.
 func (c *Cluster) uploadForRecovery(ctx context.Context, losses []state.Loss) error {
-	// A write that the peer acknowledged before its loss may still be in flight to this ingester.
+	// Wait for samples that the peer acknowledged before its loss, since this ingester's copy may still be in flight.
 	if err := sleep(ctx, c.cfg.maxWriteDelay()); err != nil {
 		return err
 	}
@@ -106,8 +106,8 @@ func (c *Cluster) resolveLosses(ctx context.Context) {
 	}
 }
 
-// resolveLoss removes l from the registry. Any ingester may delete the entry of an abandoned ingester or an
-// under-replication marker, but a running ingester's entry is updated only by that ingester.
+// resolveLoss removes l from the registry. If no running ingester maintains the entry (l.RemoveEntry), any ingester may
+// delete it. Otherwise only the ingester that lost the data clears the loss, by rewriting its own entry.
 func (c *Cluster) resolveLoss(ctx context.Context, l state.Loss) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()

@@ -20,15 +20,17 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// registration maintains the local ingester's registry.Entry, which tells queriers what data the ingester may have, and
-// the related files on disk. Only this process writes the entry, but peers may remove it. Updates are ordered so that
-// the entry remains correct after a crash at any point:
+// registration maintains the local ingester's entry in the registry (a directory in the bucket), which tells queriers
+// what data the ingester may have, and the related files on disk. Only this process writes the entry, but peers may
+// remove it. Updates are ordered so that the entry remains correct after a crash at any point:
 //
 //   - Queriers get time to see a slot (shard) in the entry before its first series is accepted, and new series are
-//     rejected before the slot is removed; see announce.go.
-//   - The upload watermark is lowered in the entry before older samples are accepted, and raised in the entry only
-//     after the ingester enforces the higher value; see watermark.go.
-//   - The disk generation, which detects restored disks, is incremented on disk first; see dataloss.go.
+//     rejected before the slot is removed. See announce.go, which also defines the held, required and announced slots.
+//   - The upload watermark (the time before which all samples are in the bucket) is lowered in the entry before older
+//     samples are accepted, and raised in the entry only after the ingester enforces the higher value; see
+//     watermark.go.
+//   - The disk generation, a counter, is incremented on disk before it is copied to the entry, so a lower value on disk
+//     means that the disk was restored from an older copy; see dataloss.go.
 //   - Data loss stays recorded on disk or in the entry until recovery completes.
 //
 // Lock order: writeLock, then lossMu.
@@ -42,13 +44,13 @@ type registration struct {
 	wakeViewLoop chan struct{} // Wakes viewLoop, which gossips the data loss flag.
 	bootMarker   BootMarker
 
-	writeLock        *semaphore.Weighted       // A cancelable mutex, since a write can block for a minute.
+	writeLock        *semaphore.Weighted       // A cancelable mutex, since registry writes can take a minute.
 	writer           registry.Writer           // Guarded by writeLock, as are the next three fields.
 	entryWrittenAt   time.Time                 // When entrySlots was last set.
 	diskGeneration   uint64                    // 0 until loaded.
 	diskGenerationAt time.Time                 // When diskGeneration was last incremented.
 	entrySlots       atomic.Pointer[slots.Set] // Slots in the entry; nil forces a rewrite.
-	watermark        atomic.Int64              // Watermark for the next write. Modified under writeLock.
+	watermark        atomic.Int64              // Repeated in later entries. Modified under writeLock.
 
 	uploadedForLoss atomic.Pointer[map[string]int64] // See registry.Entry.RecoveryUploads.
 
@@ -91,8 +93,8 @@ func (r *registration) needsWrite() bool {
 	return !missing.Empty()
 }
 
-// hasStaleSlots reports whether the entry lists slots that the ingester no longer holds. Stale slots reduce
-// availability, because they count against the read quorum if the ingester becomes unreachable.
+// hasStaleSlots reports whether the entry lists slots that are no longer required. Stale slots reduce availability,
+// because queriers must assume that the ingester has samples in them if it becomes unreachable.
 func (r *registration) hasStaleSlots() bool {
 	if !r.writeLock.TryAcquire(1) {
 		return false // A write is in progress.
@@ -127,7 +129,7 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 		return nil
 	}
 	if err := r.conflictErr(); err != nil {
-		return err // The entry belongs to the successor.
+		return err // A newer process has taken over this node name, and with it the entry.
 	}
 	cfg := r.cfg
 	active := r.isActive()
@@ -164,7 +166,7 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 		return errors.New("registry entry is out of date: data loss was detected or cleared while writing it")
 	}
 	if err := lost.save(r.registeredFile()); err != nil {
-		return fmt.Errorf("persist registration: %w", err)
+		return fmt.Errorf("write registration file: %w", err)
 	}
 	if err := r.announce(held); err != nil {
 		return err
@@ -185,7 +187,7 @@ func (r *registration) recoveryUploads() map[string]int64 {
 	return nil
 }
 
-// registeredFile exists once the ingester is in the registry. It is empty or holds a lossRecord.
+// registeredFile exists once the ingester is in the registry. It is empty unless there is data loss; see lossRecord.
 func (r *registration) registeredFile() string {
 	return filepath.Join(r.cfg.Dir, "registered")
 }
@@ -201,7 +203,9 @@ func (r *registration) deregister(ctx context.Context) error {
 		return err
 	}
 	r.deregistered.Store(true)
-	err := r.announce(slots.Set{}) // Even if the removal fails and leaving is aborted, the entry may be gone.
+	// Stop accepting new series in every slot first. A removal that reports an error may still have deleted the entry,
+	// and if leaving is then aborted, the ingester must not accept series that queriers would not know about.
+	err := r.announce(slots.Set{})
 	r.writeLock.Release(1)
 	if err != nil {
 		return err
@@ -213,7 +217,7 @@ func (r *registration) deregister(ctx context.Context) error {
 		return err
 	}
 	if err := os.Remove(r.registeredFile()); err != nil && !errors.Is(err, os.ErrNotExist) {
-		r.log.Warn("failed to remove registration file, do not reuse this data directory", "err", err)
+		r.log.Warn("data directory is still marked as registered after leaving, wipe it before reuse", "err", err)
 	}
 	return nil
 }

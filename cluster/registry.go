@@ -84,7 +84,7 @@ func (c *Cluster) registryWriteLoop(ctx context.Context) {
 		} else if err := c.registration.raiseWatermark(ctx); err != nil && ctx.Err() == nil {
 			c.log.Warn("failed to raise upload watermark, will retry", "err", err)
 		} else if err := c.registration.advanceDiskGeneration(ctx); err != nil && ctx.Err() == nil {
-			c.log.Warn("failed to advance disk generation, will retry", "err", err)
+			c.log.Warn("failed to update the counter that detects restored disks, will retry", "err", err)
 		}
 		c.resolveLosses(ctx)
 		if c.isActive() { // Retry the host crash report in case it failed in Activate.
@@ -104,7 +104,7 @@ func (c *Cluster) registryWriteLoop(ctx context.Context) {
 // makes queriers read every remaining replica of those samples.
 func (c *Cluster) forget(ctx context.Context, name string) error {
 	if c.lastRegistryRead.Load().readAt.IsZero() {
-		return series.Errorf(series.Unavailable, "member is starting: registry has not been read yet")
+		return series.Errorf(series.Unavailable, "member is starting: still loading the ingester registry from the bucket")
 	}
 	m := c.gossip.Snapshot().Get(name)
 	var loss *localLoss // Loaded once, because recovery may clear it concurrently.

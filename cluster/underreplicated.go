@@ -14,7 +14,7 @@ func markerName(name string) string { return name + " (under-replicated)" }
 
 // markUnderReplicated adds a marker to the registry to say that the named ingester may be missing samples in the held
 // slots (shards), after a host crash or /cluster/forget. A quorum read could miss a sample's only remaining replica, so
-// queriers read all replicas while the marker exists. It is removed by the recovery described in recovery.go.
+// queriers read all replicas until the remaining ones are uploaded and the marker is removed; see recovery.go.
 func (cfg *Config) markUnderReplicated(ctx context.Context, bkt objstore.Bucket, name string, held slots.Set) error {
 	if cfg.ReplicationFactor < 2 || held.Empty() {
 		return nil

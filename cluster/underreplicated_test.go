@@ -23,6 +23,7 @@ func TestUnderReplicatedAfterHostCrash(t *testing.T) {
 		_, markers := state.SplitMarkers(entries)
 		return markers
 	}
+	// start simulates starting the ingester. A different boot ID, named after a weekday, means that the host rebooted.
 	start := func(bootID string) {
 		c.registration.bootMarker.bootID = []byte(bootID)
 		c.registration.reportHostCrash(ctx)

@@ -24,8 +24,8 @@ func (c *Cluster) WriteView() *replicate.View { return c.current.Load().write }
 // ReadView returns the ingesters that may hold samples not yet visible in the bucket, for queriers.
 func (c *Cluster) ReadView() *quorum.View { return c.current.Load().read }
 
-// CompleteSince returns the time since which the current ingesters hold every acknowledged sample, subject to their
-// local retention. Earlier samples may exist only in the bucket.
+// CompleteSince returns a time such that every acknowledged sample after it is on the current ingesters, unless it is
+// older than their local retention. Earlier samples may exist only in the bucket, for example if an ingester has left.
 func (c *Cluster) CompleteSince() time.Time { return c.current.Load().CompleteSince }
 
 // OwnsCompaction reports whether the compaction job with the given key is assigned to this member. While members' views
@@ -117,7 +117,7 @@ func (c *Cluster) buildReadView(s *state.State) *quorum.View {
 		Current:           func() bool { return s.AllowsMinimalReads(cfg, c.cfg.Now()) },
 	}
 	if s.RegistryReadAt.IsZero() {
-		v.Err = errors.New("registry has not been read yet")
+		v.Err = errors.New("still loading the ingester registry from the bucket")
 	}
 	for _, r := range s.Replicas {
 		m := quorum.Member{
@@ -136,7 +136,7 @@ func (c *Cluster) buildReadView(s *state.State) *quorum.View {
 			m.Reason = "no valid gRPC address"
 		}
 		if m.Ingester == nil && !r.Unreachable {
-			m.MaxMissingTime = 0 // The ingester is alive and may accept samples at any time.
+			m.MaxMissingTime = 0 // No upper bound: the ingester cannot be queried, but may still accept samples.
 		}
 		v.Members = append(v.Members, m)
 	}

@@ -11,10 +11,11 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// An ingester's upload watermark is the time before which all of its samples are visible in the bucket. It lets queries
-// for old data succeed regardless of how many ingesters are unavailable. An ingester lowers its watermark in the
-// registry before accepting an older sample, so an entry read after a query started covers every sample acknowledged
-// before the query.
+// An ingester's upload watermark is the time before which all of its samples are visible in the bucket, so queries for
+// older data do not need the ingester. Queriers read the published watermark from the ingester's registry entry. The
+// ingester itself checks samples against the enforced watermark, which is never below the published one, and lowers
+// both before it accepts an older sample. An entry read after a query started is therefore correct for every sample
+// acknowledged before the query.
 
 // restoreWatermark adopts the watermark that the previous process published in its registry entry e, which is nil if
 // the entry is missing or unreadable. The caller must hold writeLock.
@@ -23,9 +24,10 @@ func (r *registration) restoreWatermark(e *registry.Entry) {
 	if e != nil {
 		published = e.Watermark
 	}
-	// If the disk was swapped, it may hold older samples that are not yet uploaded, so never publish more than it allows.
+	// Publish less than before if this disk has older samples that are not yet uploaded, as a swapped disk may.
 	r.watermark.Store(max(0, min(published, r.ingester.NextWatermark())))
-	// The previous process's last write may still be in flight, so enforce the highest watermark it could contain.
+	// A registry write by the previous process may still complete and publish a watermark of up to now - WatermarkAge.
+	// Enforce that bound until the next registry write supersedes it.
 	r.ingester.SetWatermark(max(published, r.cfg.Now().Add(-ingester.WatermarkAge).UnixMilli()))
 }
 
@@ -42,7 +44,7 @@ func (r *registration) raiseWatermark(ctx context.Context) error {
 		return err
 	}
 	defer r.writeLock.Release(1)
-	return r.writeLocked(ctx, min(next, r.ingester.Watermark())) // It may have been lowered concurrently.
+	return r.writeLocked(ctx, min(next, r.ingester.Watermark())) // lowerWatermark may have run meanwhile.
 }
 
 const lowerWatermarkTimeout = 10 * time.Second

@@ -19,6 +19,10 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
+// The upload watermark is the time before which all of an ingester's samples are in the bucket. The ingester publishes
+// it in its registry entry, and enforces it (Ingester.Watermark) by lowering the published value before it accepts an
+// older sample. Old samples are written to new tenants, because an existing tenant would reject them as too old.
+
 // lookup returns the named registry entry, or nil if it does not exist.
 func (c *testMember) lookup(t *testing.T, name string) *registry.Entry {
 	t.Helper()
@@ -46,7 +50,7 @@ func (c *testMember) put(t *testing.T, e registry.Entry) {
 func TestWatermarkLoweredBeforeOldSample(t *testing.T) {
 	t.Parallel()
 	c, ctx := newMember(t), t.Context()
-	c.ingester.SetWatermark(1 << 62)
+	c.ingester.SetWatermark(1 << 62) // Unknown after a start, so every sample counts as older.
 	require.ErrorContains(t, c.writeAt("a", time.Now()), "joining", "the previous watermark is not loaded yet")
 	require.NoError(t, c.ensureRegistered(ctx))
 	require.NoError(t, c.markActive())
@@ -141,6 +145,7 @@ func TestWatermarkDelayedWrite(t *testing.T) {
 		require.NoError(t, pending[0]())
 		require.LessOrEqual(t, c.entry(t).Watermark, old.UnixMilli())
 
+		// Simulate a restart, and make the next old sample lower the watermark again.
 		c.registration.writer = registry.Writer{}
 		c.registration.diskGeneration = 0
 		require.NoError(t, c.ensureRegistered(ctx))

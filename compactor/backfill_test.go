@@ -18,6 +18,11 @@ import (
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
+// In these tests, a series written as "util/home" is util{team="home"}; see uploadSeries. Each series has one sample
+// per minute, or 1440 per day. Time ranges are in hours. A retention rule such as "{} raw 1d, 1h forever" keeps the raw
+// samples of all series for a day and their 1h aggregates forever. newMonthEnv starts with three series (teams home,
+// guests and secret) for two days, which is 6 "series-days".
+
 // retained returns the downsampled blocks that have the given resolution (in milliseconds) and are not superseded.
 func (env *testEnv) retained(resolution int64) []*block.Manifest {
 	return slices.DeleteFunc(retainedDownsampled(env.downsampledBlocks(), nil), func(m *block.Manifest) bool {
@@ -35,7 +40,7 @@ func TestBackfillRewrittenBeforeMerge(t *testing.T) {
 	env.uploadSeries(int(env.startHour), 24, "util/imported")
 	env.c.cfg.WaitPeriod = century
 	env.compactAt(env.c, env.now)
-	require.Len(t, env.liveBlocks(), 3)
+	require.Len(t, env.liveBlocks(), 3, "want two daily blocks and the unmerged backfill")
 	require.False(t, slices.ContainsFunc(env.liveBlocks(), (*block.Manifest).FullyRetained),
 		"retention must have rewritten the backfilled block")
 	env.c.cfg.WaitPeriod = time.Minute
@@ -53,15 +58,18 @@ func TestBackfillAfterRuleReverted(t *testing.T) {
 	require.Equal(t, []string{"util/home"}, env.seriesIn(env.liveBlocks()))
 	env.applyRules("{} raw 1d, 1h forever")
 	require.Empty(t, env.seriesIn(env.liveBlocks()))
-	require.Equal(t, 2., env.seriesDays())
+	require.Equal(t, 2., env.seriesDays(), "only the two backfilled days must remain")
 }
 
+// A series that is backfilled in two steps, afternoon first, keeps the aggregates of both.
 func TestBackfillInTwoHalves(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1d, 1h forever")
 	for _, from := range []int{12, 0} {
 		env.uploadSeries(int(env.startHour)+from, 12, "util/imported")
 		env.advance()
 	}
+	// Want the 6 initial series-days plus the imported one, less one sample: each half has an aggregate that ends at
+	// noon, and only one of the two is kept.
 	require.EqualValues(t, 7*1440-1, env.compactMonth(env.c, env.now).Samples,
 		"want 7 series-days less one sample, because both halves have an aggregate that ends at noon and only one is kept")
 }

@@ -54,8 +54,8 @@ func (c *Compactor) recheckUnreadable(ctx context.Context, tenant string, unread
 	}
 }
 
-// retainedRaw returns the raw blocks to keep. A block with the series of both HA replicas is returned in expired
-// instead if it is older than haRetention and has a deduplicated version.
+// retainedRaw returns the raw (not downsampled) blocks to keep. A block with the series of both HA replicas is returned
+// in expired instead if it is older than haRetention and has a deduplicated version.
 func (t *tenantView) retainedRaw(haRetention time.Duration, now time.Time) (kept, expired []*block.Manifest) {
 	compacted := catalog.FullyCompacted(t.raw.Intact, t.raw.Live, t.replicaLabels)
 	for _, m := range t.raw.Live {
@@ -101,14 +101,14 @@ func (c *Compactor) cleanup(ctx context.Context, t *tenantView) error {
 
 	unreadable := slices.Concat(t.raw.Unreadable, t.unrecoverable)
 	referenced := objectNames(t.name, slices.Concat(keptRaw, keptDownsampled, unreadable))
-	// No other block supersedes an expired non-deduplicated block, so queriers read it until its manifest is gone.
-	// Delete only the manifest now. The files then become orphans and are deleted after another delay.
+	// Queriers keep reading an expired block with both HA replicas until its manifest is gone, because the deduplicated
+	// version does not supersede it. Delete only the manifest now, so that the files get a deletion delay of their own.
 	for _, m := range expired {
 		for _, name := range m.Objects(t.name) {
 			referenced[name] = referenced[name] || name != m.Name()
 		}
 	}
-	hasRules := len(c.retention.ForTenant(t.name)) > 0 // If not, the stored copy of the old rules is obsolete.
+	hasRules := len(c.retention.ForTenant(t.name)) > 0 // If not, delete the bucket's record of former retention rules.
 	maps.DeleteFunc(objects, func(name string, _ time.Time) bool {
 		dir := path.Dir(name)
 		return referenced[name] || block.MayBelongToCorrupt(unreadable, t.name, name) ||
@@ -176,8 +176,8 @@ func (c *Compactor) dueForDeletion(t *tenantView, unreferenced map[string]time.T
 	return toDelete
 }
 
-// cancelUnsafeDeletions removes a block's objects from toDelete if its replacements fail verification, or if it was
-// marked corrupt but another compactor has since rewritten it.
+// cancelUnsafeDeletions removes a block's objects from toDelete if the kept blocks that replace it fail verification,
+// or if it was marked corrupt but is now intact, because another compactor has rebuilt it under the same name.
 func (c *Compactor) cancelUnsafeDeletions(
 	ctx context.Context, tenant string, blocks, kept []*block.Manifest, toDelete map[string]bool,
 ) error {

@@ -61,7 +61,7 @@ type Compactor struct {
 type tenantState struct {
 	raw, downsampled   []*block.Manifest            // As last listed, including corrupt blocks.
 	deletionCandidates map[string]deletionCandidate // By object name.
-	unaffected         map[string]bool              // By block and tombstone; set if it masks nothing in the block.
+	unaffected         map[string]bool              // Block and tombstone pairs known to have no data in common.
 }
 
 // tenantView is a tenant's blocks at the time that its jobs are planned.
@@ -250,7 +250,6 @@ func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, er
 		}
 	}
 	jobs = append(jobs, planDownsampling(t, c.cfg.BlockRanges)...)
-	// Pending merges and downsampling still need the tombstones, so only delete old tombstones if there are none.
 	purges, purgeErr := c.planPurges(ctx, t, len(jobs) == 0)
 	expired, retentionErr := c.planRetention(ctx, t)
 	rewrites := slices.Concat(purges, expired)
@@ -260,7 +259,8 @@ func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, er
 		}
 	}
 	usable := t.queryableDownsampled()
-	// Days that are not deduplicated get their own monthly block, to keep HA replica labels out of the main one.
+	// Days that still have the series of both HA replicas get a separate monthly block, because they would otherwise
+	// add replica labels to the block of the deduplicated days.
 	for _, deduplicated := range []bool{true, false} {
 		include := func(m *block.Manifest) bool { return m.Deduplicated(t.replicaLabels) == deduplicated }
 		jobs = append(jobs, planMonths(t.raw.Live, usable, include, rewrites, c.now())...)

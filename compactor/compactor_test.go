@@ -224,7 +224,7 @@ func TestCrashRecovery(t *testing.T) {
 		env.requireSamples()
 	}
 	c := env.newCompactor(afterWait)
-	for step := 0; env.countRawObjects() > 4; step++ {
+	for step := 0; env.countRawObjects() > 4; step++ { // Until only the four objects of the daily block remain.
 		require.Less(t, step, 300)
 		c.now = func() time.Time { return afterWait.Add(time.Duration(step) * 3 * time.Hour) }
 		c.bucket = &bucket.Client{Bucket: &crashingBucket{Bucket: healthy, remaining: step % 4}}
@@ -255,6 +255,7 @@ func TestSkipsUnownedJobs(t *testing.T) {
 	c.owns = func(key string) bool { keys = append(keys, key); return false }
 	require.False(t, c.RunOnce(t.Context()))
 	require.Len(t, env.liveBlocks(), 3*numRanges)
+	// The compactor asks about the tenant's cleanup, and about the merge job, whose key is <duration>/<start> in ms.
 	require.Equal(t, []string{tenant, fmt.Sprintf("%s/86400000/%d", tenant, testDay.UnixMilli())}, keys)
 }
 

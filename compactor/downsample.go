@@ -41,7 +41,7 @@ func alignedResolutions(m *block.Manifest) (aligned []downsample.Resolution) {
 }
 
 // planDownsampling returns a job for each fully compacted day that is missing a resolution, newest first. It skips days
-// with an unrecoverable downsampled block, because a new block would supersede it without containing the expired data.
+// with a corrupt downsampled block whose raw data has expired, because a new block would replace it with less data.
 func planDownsampling(t *tenantView, ranges block.Ranges) (jobs []job) {
 	compacted := catalog.NewCompacted(t.raw.Intact, t.raw.Live, t.downsampled, t.replicaLabels)
 	current := slices.Concat(compacted.Downsampled...)
@@ -50,7 +50,9 @@ func planDownsampling(t *tenantView, ranges block.Ranges) (jobs []job) {
 			continue
 		}
 		acceptable := current
-		if !m.FullyRetained() { // Expired data cannot be deduplicated again, so accept any replica labels.
+		// If some raw data has expired, the day cannot be rebuilt with the current replica labels, so a block that was
+		// deduplicated by other labels also counts.
+		if !m.FullyRetained() {
 			acceptable = t.downsampled
 		}
 		exists := func(res downsample.Resolution) bool {
@@ -121,8 +123,8 @@ func downsampledForDay(blocks []*block.Manifest, day *block.Manifest, resolution
 // hasCorruptManifest reports whether m stands in for a downsampled block whose manifest could not be parsed.
 func hasCorruptManifest(m *block.Manifest) bool { return m.Resolution < 0 }
 
-// unrecoverable returns the downsampled blocks that are not readable and cannot be rebuilt from the intact raw blocks,
-// because their raw data has expired. They are preserved so that an operator can restore them.
+// unrecoverable returns the downsampled blocks that are in blocks but not in readable, and that cannot be rebuilt from
+// the intact raw blocks because their raw data has expired. They are preserved so that an operator can restore them.
 func unrecoverable(blocks, readable, intact []*block.Manifest) (unreadable []*block.Manifest) {
 	for _, m := range blocks {
 		if slices.Contains(readable, m) || hasCorruptManifest(m) && m.InMonth() && !anyOverlaps(intact, m.From, m.To) {
@@ -131,7 +133,8 @@ func unrecoverable(blocks, readable, intact []*block.Manifest) (unreadable []*bl
 		canRebuild := func(o *block.Manifest) bool {
 			return o.FullyRetained() && o.From <= m.From && o.To >= m.To && (hasCorruptManifest(m) || o.Supersedes(m))
 		}
-		// A corrupt manifest has no source list, so canRebuild could mistake a later backfill for the day's full data.
+		// A corrupt manifest has no source list, so canRebuild could mistake a block of backfilled samples for the
+		// day's full data. Assume that such a day cannot be rebuilt if any of its raw data has expired.
 		expired := func(o *block.Manifest) bool {
 			return hasCorruptManifest(m) && !o.FullyRetained() && o.From < m.To && o.To > m.From
 		}

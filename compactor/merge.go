@@ -24,8 +24,8 @@ func newDirReader(dir string) *scan.Reader {
 	return scan.NewReader(scan.Dir(dir), tableCacheBytes, nil)
 }
 
-// run combines the inputs into one block that preserves HA replicas. For a daily block, it then derives a deduplicated
-// version if needed and downsamples the result.
+// run combines the inputs into one block that keeps the series of both HA replicas, unless they are already merged or
+// one of them is deduplicated. For a daily block, it then derives a deduplicated version if needed and downsamples.
 func (j mergeJob) run(ctx context.Context, c *Compactor, t *tenantView, dir string) (err error) {
 	tenant, replicaLabels, reader := t.name, t.replicaLabels, newDirReader(dir)
 	in := build.Input{From: j.From, To: j.To, Now: c.now().UnixMilli()}
@@ -86,7 +86,7 @@ func (c *Compactor) download(
 	return inputs, nil
 }
 
-// fetch calls catalog.Fetch with a timeout and records corruption. If dir is empty, it only verifies the block.
+// fetch calls catalog.Fetch with a timeout and records corruption. If dir is "", it only verifies the block.
 func (c *Compactor) fetch(ctx context.Context, tenant, dir string, m *block.Manifest) error {
 	ctx, cancel := context.WithTimeout(ctx, bucket.TransferTimeout(m.Bytes()))
 	defer cancel()

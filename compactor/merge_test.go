@@ -24,6 +24,9 @@ import (
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
+// A block in these tests consists of three objects, including its manifest, so countRawObjects returns 3 per block.
+// uploadRange writes 24 samples.
+
 // uploadRange uploads one series for the given 2h range of testDay.
 func (env *testEnv) uploadRange(rangeIdx int, gpu string) {
 	ls := labels.FromStrings("__name__", "util", "gpu", gpu)
@@ -149,7 +152,7 @@ func TestHAReplicaRetention(t *testing.T) {
 	env.compactAt(c, testDay.Add(24*time.Hour+c.cfg.HAReplicaRetention+6*time.Hour))
 	require.Equal(t, deduplicated, env.dailyBlock("other", "replica"))
 	require.Equal(t, 9, env.countRawObjects())
-	c.replicaLabels = func(string) []string { return []string{"other"} } // No effect once the HA replicas are deleted.
+	c.replicaLabels = func(string) []string { return []string{"other"} } // Too late: the original block is deleted.
 	env.compactAt(c, testDay.Add(24*time.Hour+c.cfg.HAReplicaRetention+7*time.Hour))
 	require.Equal(t, 9, env.countRawObjects())
 }
@@ -190,6 +193,7 @@ func (env *testEnv) compactWithBackfill(c *Compactor, now time.Time) (first, sec
 	return first, second
 }
 
+// If a new daily block is corrupt, the blocks that it replaced are kept and merged again.
 func TestCorruptBlockDoesNotSupersede(t *testing.T) {
 	for name, corrupt := range map[string]func(env *testEnv, object string){
 		"missing": func(env *testEnv, object string) { require.NoError(env.t, env.bucket.Delete(env.t.Context(), object)) },
@@ -246,6 +250,7 @@ func TestCleanupKeepsFilesOfCorruptManifest(t *testing.T) {
 	require.EqualValues(t, 4*24, env.dailyBlock().Samples)
 }
 
+// A block with a missing file is kept if no other block has its data, and is merged once the file is restored.
 func TestRestoredFileIsReused(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	now := time.Now().Add(time.Hour)
@@ -281,6 +286,7 @@ func TestBlockRepairedByPeer(t *testing.T) {
 	}))
 	now := time.Now().Add(time.Hour)
 	cleaner, writer := env.newCompactor(now), env.newCompactor(now)
+	// The owner of the bare tenant key runs the cleanup. All other keys belong to jobs that write blocks.
 	cleaner.owns = func(key string) bool { return key == tenant }
 	writer.owns = func(key string) bool { return key != tenant }
 	replicaLabels := func(string) []string { return []string{"replica"} }

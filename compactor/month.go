@@ -55,9 +55,9 @@ func (j monthJob) inputSizes() map[string]int64 {
 // monthWaitPeriod is how long to wait for backfill after a month ends. Later backfill rewrites the whole block.
 const monthWaitPeriod = 48 * time.Hour
 
-// planMonths returns jobs, newest first, for the completed months that span several blocks and for the monthly blocks
-// from which rewrites removes data. live lists the raw blocks and usable the downsampled ones, both sorted by time.
-// include selects the days that may share a block.
+// planMonths returns jobs, newest first, for two kinds of month: one that has ended but is still split across several
+// blocks, and one whose monthly block has a day in rewrites, the pending purge and retention jobs. live lists the raw
+// blocks and usable the downsampled ones, both sorted by time. include selects the days that may share a block.
 func planMonths(
 	live, usable []*block.Manifest, include func(*block.Manifest) bool, rewrites []rewriteJob, now time.Time,
 ) (jobs []job) {
@@ -75,7 +75,8 @@ func planMonths(
 			if !include(d) {
 				continue
 			}
-			// Applying tombstones here would drop whole aggregates. Purging and downsampling the raw block is exact.
+			// Ignore tombstones unless a rewrite is planned. Applying one here drops every aggregate that it overlaps,
+			// whereas purging the raw block and downsampling it again removes only the deleted samples.
 			input := d.WithoutTombstones()
 			if i := slices.IndexFunc(rewrites, func(r rewriteJob) bool { return r.original == d }); i >= 0 {
 				input, dropsData = rewrites[i].Manifest, dropsData || d.InMonth()

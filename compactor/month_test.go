@@ -11,6 +11,11 @@ import (
 	"github.com/varvedb/varve/blocks/retention"
 )
 
+// In these tests, a series written as "util/home" is util{team="home"}; see uploadSeries. Each series has one sample
+// per minute, or 1440 per day. Time ranges are in hours. A retention rule such as "{} raw 1d, 1h forever" keeps the raw
+// samples of all series for a day and their 1h aggregates forever. newMonthEnv starts with three series (teams home,
+// guests and secret) for two days, which is 6 "series-days".
+
 // compactMonth runs c until superseded blocks are deleted and returns the single remaining 1h block.
 func (env *testEnv) compactMonth(c *Compactor, now time.Time) *block.Manifest {
 	env.t.Helper()
@@ -48,7 +53,7 @@ func TestMonthlyBlock(t *testing.T) {
 	m = env.compactMonth(c, after(4))
 	require.EqualValues(t, 9*1440+60-180, m.Samples, "exactly 3 hours of one series must be purged")
 
-	require.NoError(t, env.bucket.Delete(t.Context(), m.Objects(tenant)[1]))
+	require.NoError(t, env.bucket.Delete(t.Context(), m.Objects(tenant)[1])) // Corrupts the block by deleting a file.
 	env.compactAt(c, after(5))
 	m = env.compactMonth(c, after(6))
 	require.NoError(t, catalog.Fetch(t.Context(), env.bucket, tenant, "", m), "corrupt monthly block must be rebuilt")
@@ -112,7 +117,8 @@ func (env *monthEnv) seriesDays() float64 {
 	return float64(env.compactMonth(env.c, env.now).Samples) / 1440
 }
 
-// A new rule must not delete raw data in favor of a resolution that the previous rule has already deleted.
+// A new rule must not delete raw data in favor of a resolution that the previous rule has already deleted. The first
+// rule here keeps no 5m aggregates, but it does keep 1h aggregates for as long as the raw data.
 func TestRetentionRuleChange(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1y")
 	env.applyRules("{} raw 30d, 5m 2y")
@@ -131,7 +137,7 @@ func TestBackfillAfterPurge(t *testing.T) {
 		require.Zero(t, env.countTombstones())
 		env.uploadSeries(int(env.startHour), 24, "other/imported")
 		env.advance()
-		require.EqualValues(t, 5-2*i, env.seriesDays())
+		require.EqualValues(t, 5-2*i, env.seriesDays()) // 6 initially, plus 1 imported, less 2 per deleted team.
 	}
 }
 
@@ -149,9 +155,10 @@ func TestMonthlyBlockRestored(t *testing.T) {
 	env.advance()
 	require.NoError(t, env.bucket.Upload(t.Context(), object, saved))
 	env.advance()
-	require.Equal(t, 5., env.seriesDays())
+	require.Equal(t, 5., env.seriesDays()) // 6 initially, plus 1 imported, less 2 deleted.
 }
 
+// Aggregates whose raw data has expired cannot be deduplicated by a new replica label. They are kept as they are.
 func TestReplicaLabelChangeAfterExpiry(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1d, 1h forever")
 	env.c.replicaLabels = func(string) []string { return []string{"team"} }

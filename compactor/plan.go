@@ -71,8 +71,8 @@ func planOpenDay(blocks []*block.Manifest, cfg Config, now time.Time) (jobs []me
 	return jobs
 }
 
-// waitElapsed reports whether the newest block is old enough to merge. Small backfills wait longer so that they can be
-// batched, because each merge rewrites the whole range.
+// waitElapsed reports whether the newest block was created long enough ago to merge. A backfill of under 10% of the
+// largest block waits longer, so that more can be batched with it, because each merge rewrites the whole range.
 func waitElapsed(blocks []*block.Manifest, cfg Config, now time.Time) bool {
 	newest, total, largest := int64(0), int64(0), int64(0)
 	for _, m := range blocks {

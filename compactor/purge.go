@@ -14,8 +14,9 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// planPurges returns jobs that remove deleted data from daily and monthly blocks. Shorter blocks need none, because
-// merging applies tombstones. If idle is set, it also deletes old tombstones that no longer mask anything.
+// planPurges returns jobs that remove tombstoned data from daily and monthly blocks. Shorter blocks need none, because
+// merging applies tombstones. It also deletes old tombstones that no longer mask anything, but only if noPendingJobs is
+// set, meaning that no merge or downsampling job is planned: those jobs still need the tombstones.
 func (c *Compactor) planPurges(ctx context.Context, t *tenantView, idle bool) (jobs []rewriteJob, err error) {
 	tombstones, err := catalog.ListTombstones(ctx, c.bucket, t.name)
 	if err != nil && series.KindOf(err) != series.Corrupt || len(tombstones) == 0 {
@@ -34,7 +35,7 @@ func (c *Compactor) planPurges(ctx context.Context, t *tenantView, idle bool) (j
 	}
 	for _, m := range slices.Concat(t.raw.Live, t.raw.Unreadable, retainedDownsampled(t.downsampled, t.replicaLabels)) {
 		if m.Resolution > 0 && !t.rawExpired(m) {
-			continue // It will be rebuilt from the purged raw block.
+			continue // This downsampled block will be rebuilt from its raw block once that is purged.
 		}
 		ids, err := t.matchingTombstones(ctx, reader, m)
 		if err != nil {

@@ -14,6 +14,10 @@ import (
 	"github.com/varvedb/varve/blocks/retention"
 )
 
+// In these tests, a series written as "util/home" is util{team="home"}; see uploadSeries. Each series has one sample
+// per minute, or 1440 per day. Time ranges are in hours. A retention rule such as "{} raw 1d, 1h forever" keeps the raw
+// samples of all series for a day and their 1h aggregates forever.
+
 // deleteTeam publishes a tombstone for a team's series in [from, to), in hours since testDay.
 func (env *testEnv) deleteTeam(team string, from, to int64, now time.Time) {
 	env.t.Helper()
@@ -60,7 +64,7 @@ func TestPurge(t *testing.T) {
 	require.EqualValues(t, 3*1440, raw)
 	compactAfter(1)
 	raw, downsampled := env.sampleCounts()
-	require.EqualValues(t, 3*1440-2*180, raw)
+	require.EqualValues(t, 3*1440-2*180, raw, "3 hours of both guests series must be purged")
 	require.Equal(t, []int64{raw, raw}, downsampled)
 	require.Equal(t, 2, env.countTombstones(), "tombstones are newer than MinTombstoneAge")
 
@@ -93,7 +97,7 @@ func TestPurgeDownsampledOnly(t *testing.T) {
 	compactAfter(9)
 	raw, downsampled := env.sampleCounts()
 	require.Zero(t, raw)
-	require.Equal(t, []int64{0, 2 * 1440}, downsampled)
+	require.Equal(t, []int64{0, 2 * 1440}, downsampled, "only the 1h aggregates must remain")
 	env.deleteTeam("guests", 2, 5, now.Add(9*24*time.Hour))
 	compactAfter(9)
 	raw, downsampled = env.sampleCounts()
@@ -105,7 +109,8 @@ func TestPurgeDownsampledOnly(t *testing.T) {
 	require.Zero(t, env.countTombstones())
 }
 
-// Tombstones and retention apply to both the deduplicated and the non-deduplicated block.
+// Tombstones and retention apply to both the deduplicated and the non-deduplicated block. The team label serves as the
+// HA replica label here, so util/a and util/b are two replicas of one series.
 func TestPurgeHAReplicas(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	env.uploadSeries(0, 24, "util/a", "util/b", "debug/a")
@@ -138,11 +143,11 @@ func TestPurgeHAReplicas(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, catalog.PublishTombstone(t.Context(), env.bucket, tenant, tomb))
 	compactAfter(2)
-	check(3*1440-2*360, 2*1440-360)
+	check(3*1440-2*360, 2*1440-360) // The first 6 hours of util are purged.
 	compactAfter(9)
-	check(2*1080, 1080)
-	compactAfter(40)
-	compactAfter(41) // Past the deletion delay.
+	check(2*1080, 1080) // The debug series has expired, and 18 hours of each util series remain.
+	compactAfter(40)    // Past HAReplicaRetention, so only the deduplicated block is kept.
+	compactAfter(41)    // Past the deletion delay.
 	require.Equal(t, []string{"team"}, env.liveBlocks()[0].ReplicaLabels)
 	require.EqualValues(t, 1080, env.liveBlocks()[0].Samples)
 }

@@ -22,7 +22,7 @@ func (j rewriteJob) describe() string { return "rewrite block " + j.original.Nam
 func (j rewriteJob) diskBytes() int64 { return 2 * j.Bytes() }
 
 func (j rewriteJob) run(ctx context.Context, c *Compactor, t *tenantView, dir string) error {
-	if j.forRetention { // The coarser blocks are about to hold the only copy of the dropped data.
+	if j.forRetention { // Verify the coarser resolutions first, since they will be all that remains of the dropped data.
 		coarser := slices.DeleteFunc(retainedDownsampled(t.downsampled, j.ReplicaLabels), func(m *block.Manifest) bool {
 			return m.Resolution <= j.Resolution
 		})

@@ -18,7 +18,8 @@ import (
 	"github.com/varvedb/varve/pkg/rangecache"
 )
 
-// uploadSeries uploads one sample per minute for each "metric/team" series. from is in hours since testDay.
+// uploadSeries uploads one sample per minute for each series, for the given number of hours. from is in hours since
+// testDay. A series is written as "metric/team", so "util/home" is util{team="home"}.
 func (env *testEnv) uploadSeries(from, hours int, series ...string) {
 	env.t.Helper()
 	buildtest.Upload(env.t, env.bucket, tenant, blocktest.Write(env.t, func(app storage.AppenderV2) {
@@ -64,7 +65,8 @@ func (env *testEnv) seriesByResolution() map[time.Duration][]string {
 	return got
 }
 
-// Expired data is deleted after a grace period of 7 days. Its aggregates survive a later backfill of the same day.
+// Expired data is deleted after a grace period of 7 days. Its aggregates survive a later backfill of the same day. Each
+// rule is a selector followed by how long to keep the raw samples and the 5m and 1h aggregates.
 func TestRetention(t *testing.T) {
 	rules, err := retention.Parse([]string{
 		`{__name__="debug"} raw 7d, 1h 1y`, `{team="guests"} raw 30d`, `{} raw 1y, 5m 2y, 1h forever`,

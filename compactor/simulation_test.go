@@ -44,8 +44,8 @@ type chaosBucket struct {
 	mu         sync.Mutex // Guards the fields below.
 	calls      map[string]uint64
 	writes     int
-	crashAfter int // Number of writes.
-	onWrite    map[int]func()
+	crashAfter int            // Number of uploads and deletions after which all requests fail.
+	onWrite    map[int]func() // Called before the nth upload or deletion.
 }
 
 // roll returns a pseudo-random number in [0, sides). It depends only on the seed, the name and the number of earlier
@@ -68,7 +68,7 @@ func (b *chaosBucket) readFault(name string) error {
 	case crashed:
 		return errInjected
 	case b.failReads && b.roll(name, 50) == 0:
-		_, err := b.Bucket.Attributes(context.Background(), "nonexistent")
+		_, err := b.Bucket.Attributes(context.Background(), "nonexistent") // Yields a genuine not-found error.
 		return err
 	case b.failReads && b.roll(name, 50) == 0:
 		return errInjected
@@ -96,7 +96,7 @@ func (b *chaosBucket) mutate(name string, op func() error) error {
 		if err := op(); err != nil {
 			return err
 		}
-		return errInjected
+		return errInjected // The operation took effect, but its response was lost.
 	}
 	return op()
 }

@@ -13,8 +13,8 @@ import (
 // result of validating them and to the Appender's series reference. It is bounded and safe for concurrent use.
 //
 // Senders write their series in a stable order, so each entry points to the entry that followed it last time, and a
-// lookup tries that prediction first. Comparing bytes costs a third as much as hashing them and taking CPU cache misses
-// in a hash table. Hash lookups also compare the bytes, so collisions are harmless.
+// lookup tries that prediction first. Confirming it by comparing bytes costs a third as much as a hash table lookup
+// with its CPU cache misses. Hash lookups also compare the bytes, so collisions are harmless.
 //
 // A GPU has about a hundred series that differ only in the metric name. An entry therefore consists of two interned
 // fragments, the name and the remaining labels. This cuts memory use to a quarter and keeps the compared bytes in the
@@ -67,12 +67,13 @@ func (u *unusedRefs) close() {
 type cacheEntry struct {
 	name         *fragment     // The __name__ label field. Empty if there is none.
 	rest         *fragment     // All other label fields.
-	nonCanonical *nonCanonical // Nil if the raw labels are valid and canonical.
+	nonCanonical *nonCanonical // Nil if the raw labels are valid and canonical (sorted, without empty values).
 
 	next  atomic.Pointer[cacheEntry] // The entry that followed this one last time.
 	flags atomic.Uint32
 
-	// The series reference, protected by a seqlock: writers hold the shard's lock, and version is odd during a write.
+	// epoch and id are the fields of the Appender's series.Ref. A seqlock lets readers load both without locking:
+	// writers hold the shard's lock, and version is odd during a write.
 	version   atomic.Uint32
 	epoch, id atomic.Uint64
 
@@ -81,7 +82,7 @@ type cacheEntry struct {
 
 // Bits of cacheEntry.flags.
 const (
-	flagReferenced uint32 = 1 << iota // Used since the clock hand last passed.
+	flagReferenced uint32 = 1 << iota // Used since cacheShard.hand last passed the entry.
 	flagEvicted                       // Removed from the cache, or never admitted to it.
 )
 
@@ -94,8 +95,8 @@ type nonCanonical struct {
 	labels  series.LabelBytes // The canonical form.
 }
 
-// cacheShard is an open-addressing hash table with linear probing and CLOCK eviction. The hand skips entries that were
-// used since its previous pass, so regularly written series survive any amount of churn.
+// cacheShard is an open-addressing hash table with linear probing and CLOCK eviction: a hand cycles through the table
+// and spares the entries that were used since its previous pass, so regularly written series survive churn.
 type cacheShard struct {
 	mu     sync.Mutex
 	slots  []*cacheEntry // INVARIANT: The length is zero or a power of two.
@@ -186,7 +187,7 @@ func (e *cacheEntry) prefetchNext() {
 	}
 }
 
-// link records that next followed prev.
+// link records that next followed prev, so that predict(prev) returns next.
 func link(prev, next *cacheEntry) {
 	if prev != nil && prev.next.Load() != next && !prev.evicted() && !next.evicted() {
 		prev.next.Store(next)
@@ -340,7 +341,7 @@ func (s *cacheShard) grow() {
 	}
 }
 
-// remove empties slot i and shifts later entries back, so that each stays reachable from its home slot.
+// remove empties slot i and shifts later entries back, because a lookup stops probing at the first empty slot.
 func (s *cacheShard) remove(i int) {
 	mask := len(s.slots) - 1
 	for j := s.nextSlot(i); s.slots[j] != nil; j = s.nextSlot(j) {
@@ -375,8 +376,8 @@ func (c *labelCache) store(s *cacheShard, e *cacheEntry) bool {
 	return true
 }
 
-// evict advances the clock hand to the first unreferenced entry and removes it. Concurrent requests keep marking
-// entries as referenced, so after one full rotation it removes the next entry regardless.
+// evict advances s.hand to the first entry without flagReferenced and removes it, clearing the flag on the way.
+// Concurrent requests could set the flags again forever, so after one full rotation it removes the next entry anyway.
 func (c *labelCache) evict(s *cacheShard) {
 	for skipped := 0; ; s.hand = s.nextSlot(s.hand) {
 		e := s.slots[s.hand]

@@ -17,7 +17,7 @@ func seededHash() func([]byte) uint64 {
 	return func(b []byte) uint64 { return maphash.Bytes(seed, b) }
 }
 
-// predictedEntry returns the entry predicted to follow prev if it matches raw, and otherwise nil.
+// predictedEntry returns the entry that followed prev last time if its labels are raw, and otherwise nil.
 func predictedEntry(prev *cacheEntry, raw []byte) *cacheEntry {
 	if e := predict(prev); e != nil && e.matches(raw) && !e.evicted() {
 		e.touch()

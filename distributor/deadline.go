@@ -13,8 +13,9 @@ import (
 const (
 	// bodyReadTimeout limits the total time spent reading a request body.
 	bodyReadTimeout = 2 * time.Minute
-	// A body is stalled unless it grows by 1/minGrowthDivisor of its current size within each stall timeout. At any
-	// constant rate, it does so for 32 stall timeouts, which is longer than bodyReadTimeout.
+	// A body is stalled unless it grows by 1/minGrowthDivisor of its current size within each stall timeout (10s).
+	// A slow but steady sender passes: after n stall timeouts, its body grows by 1/n in the next one, and
+	// bodyReadTimeout expires long before n reaches 32.
 	minGrowthDivisor = 32
 )
 

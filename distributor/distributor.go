@@ -16,8 +16,8 @@ import (
 // Appender stores validated batches. It is a local ingester or, in a cluster, a replicate.Replicator.
 type Appender interface {
 	// Append stores b for the tenant. Entries are in request order, and a series may appear in several of them. Append
-	// counts every sample in res, which is initially empty, as stored, rejected or shed. It sets each Entry.Ref to the
-	// reference that the caller should pass for that series next time.
+	// counts every sample in res, which is initially empty, as stored, rejected (permanently) or shed (to be retried).
+	// It sets each Entry.Ref to the series reference that the caller should pass for that series next time.
 	//
 	// An error means that none of b is acknowledged. Its series.Kind determines the HTTP status: Unavailable and
 	// Limited make the sender retry the whole request.
@@ -32,7 +32,7 @@ type Admitter interface {
 	Admit() error
 }
 
-// Forgetter is optionally implemented by an Appender that holds state for each reference it returns.
+// Forgetter is optionally implemented by an Appender that holds state for each series reference it returns.
 type Forgetter interface {
 	// Forget releases references that are no longer in use. It must tolerate unknown and repeated references.
 	Forget(tenant string, refs []series.Ref)

@@ -10,7 +10,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// refTracker is a Forgetter that holds a record for each reference, like replicate.Replicator.
+// refTracker is an Appender and Forgetter. Like replicate.Replicator, it holds a record for each series reference that
+// it has returned, which leaks unless the distributor tells it to forget the reference.
 type refTracker struct {
 	mu       sync.Mutex
 	last     uint64

@@ -10,7 +10,8 @@ import (
 	"github.com/varvedb/varve/pkg/remotewrite"
 )
 
-// fragment is a piece of raw labels that many series share: either the __name__ field or all other label fields.
+// fragment is a piece of a series' raw (protobuf-encoded) labels that many series share: either the __name__ field or
+// all other label fields. Each labelCache entry consists of one of each.
 type fragment struct {
 	raw        []byte
 	nameOffset int    // Offset in raw from which the __name__ field was cut. Unused in name fragments.

@@ -155,8 +155,8 @@ func tooLarge(size int64, limit int) error {
 	return series.Errorf(series.Invalid, "body has %d bytes, limit is %d: %w", size, limit, remotewrite.ErrTooLarge)
 }
 
-// Bounds on the initial size of a body buffer, in bytes. Content-Length is untrusted, so no more memory is reserved
-// until the data arrives.
+// Bounds on the initial size of a body buffer, in bytes. Content-Length is untrusted, so memory beyond maxRead is only
+// reserved as the data arrives.
 const (
 	minRead = 16 << 10
 	maxRead = 128 << 10
@@ -196,8 +196,8 @@ func readAll(r io.Reader, buf []byte, hint, limit int, grow func(int) error) ([]
 	}
 }
 
-// bodyError classifies a read error, unless the reader has already done so. Timeouts are retryable, because the network
-// may be at fault.
+// bodyError gives a read error the series.Kind that determines its HTTP status, unless it already has one. Timeouts are
+// retryable, because the network may be at fault.
 func bodyError(n int, err error) error {
 	var classified *series.Error
 	var timeout net.Error
@@ -227,8 +227,8 @@ func (d *Distributor) decompress(req *request) error {
 	return nil
 }
 
-// setWrittenHeaders reports how much was written. Deliberately dropped exemplars count as written. Otherwise Prometheus
-// would log an error that its operator cannot act on for every such request.
+// setWrittenHeaders reports how much was written. Deliberately dropped exemplars count as written, because Prometheus
+// logs an error for every response that reports less than it sent, and its operator could not act on that error.
 func setWrittenHeaders(h http.Header, res *series.AppendResult) {
 	exemplars := res.Exemplars
 	res.Dropped.Each(func(reason series.Reason, n int) {

@@ -40,7 +40,8 @@ func (r *reservation) release() {
 }
 
 // rateLimiter is a token bucket for a tenant's samples. Requests are admitted while the balance is positive and charged
-// afterward, even into the negative. Thus they can be rejected without decoding, and none is too large to succeed.
+// afterward, even if that makes it negative. A request can therefore be rejected before it is decoded, and one with
+// more samples than the burst size can still succeed.
 type rateLimiter struct {
 	rate      float64 // Cluster-wide samples per second, or 0 for no limit.
 	burst     float64

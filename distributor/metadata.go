@@ -25,7 +25,7 @@ const (
 	maxHelpBytes     = 1024      // Longer help texts are truncated, and metadata with longer units is dropped.
 )
 
-// due reports whether f should be forwarded now and, if so, marks it as forwarded, so that only one caller does it.
+// markIfDue reports whether f should be forwarded now and, if so, marks it as forwarded, so that only one caller does.
 func (f *family) due(now int64) bool {
 	last := f.lastForwarded.Load()
 	return now-last >= metadataInterval && f.lastForwarded.CompareAndSwap(last, now)
@@ -41,7 +41,7 @@ type metadataCache struct {
 	lastSweep int64 // Unix milliseconds.
 }
 
-// cachedFamily returns the family that matches m if it was recently seen with this metric name, or nil.
+// cachedFamily returns the family that matches m if it was recently seen with the metric name that f holds, or nil.
 func (f *fragment) cachedFamily(m *remotewrite.Metadata) *family {
 	for i := range f.families {
 		fam := f.families[i].Load()

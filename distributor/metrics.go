@@ -100,7 +100,7 @@ func (m *metrics) countAppended(res *series.AppendResult) {
 	m.histograms.Add(float64(res.Histograms))
 	m.exemplars.Add(float64(res.Exemplars))
 	if res.ShedErr != nil {
-		return // The sender will retry the whole request, so counting its rejections now would count them twice.
+		return // The sender will retry the whole request, and its rejections are counted then.
 	}
 	res.Rejected.Each(func(reason series.Reason, n int) {
 		m.discardedSamples.WithLabelValues(string(reason)).Add(float64(n))

@@ -105,8 +105,8 @@ type otlpResponder struct {
 	media string
 }
 
-// succeed responds with 200 and reports rejections as a partial success. Each sample rejected after translation counts
-// as one data point. A classic histogram translates to several samples, so the count is capped at points.
+// succeed responds with 200 and reports rejections as a partial success. OTLP counts rejected data points, but res
+// counts samples, and a classic histogram point yields several. The count is therefore capped at the points received.
 func (o otlpResponder) succeed(res *series.AppendResult, points int) {
 	resp := pmetricotlp.NewExportResponse()
 	if n := res.Rejected.Total(); n > 0 {

@@ -77,8 +77,8 @@ func (d *Distributor) unzstd(req *request) ([]byte, error) {
 	return readAll(z, req.decoded, 8*len(req.body), d.cfg.MaxDecodedBytes, req.memory.grow)
 }
 
-// parseOTLP unmarshals an export request. It first estimates and reserves the memory required, because the decoder has
-// no nesting limit and can expand two bytes of input into a 200-byte struct.
+// parseOTLP unmarshals an export request. It first checks the nesting depth, which the decoder does not limit, and
+// reserves an estimate of the memory required, because two bytes of input can expand into a 200-byte struct.
 func (d *Distributor) parseOTLP(req *request, media string, body []byte) (pmetricotlp.ExportRequest, error) {
 	export := pmetricotlp.NewExportRequest()
 	estimate, unmarshal := estimateProtoSize, export.UnmarshalProto

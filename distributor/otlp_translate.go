@@ -28,7 +28,8 @@ func (d *Distributor) translate(ctx context.Context, t *tenantState, req *reques
 		return func(p point) (series.Reason, string) { return req.validatePoint(m, p) }
 	})
 	normalizeStalePoints(md)
-	// Keep the rejections so far separate from those of the conversion, which may have to be undone.
+	// Set aside the rejections so far (req.received counts only rejected points yet). If the conversion has to be
+	// repeated, its own rejections are discarded so that they are not counted twice, but these must be kept.
 	prechecks, rejected := req.local, req.received
 	req.local = series.AppendResult{}
 
@@ -204,7 +205,8 @@ func (a *otlpAppender) reserve(n int) error {
 		return nil
 	}
 	if a.usedBytes > a.d.cfg.MaxRequestBytes {
-		return series.Errorf(series.Invalid, "translate OTLP metrics: samples need more than %d bytes of memory: %w",
+		return series.Errorf(series.Invalid,
+			"translate OTLP metrics: samples exceed the per-request memory limit of %d bytes, send smaller batches: %w",
 			a.d.cfg.MaxRequestBytes, remotewrite.ErrTooLarge)
 	}
 	const step = 256 << 10
@@ -223,7 +225,7 @@ func (a *otlpAppender) addExemplar(x *exemplar.Exemplar) {
 	req.batch.Exemplars = append(req.batch.Exemplars, e)
 }
 
-// Commit implements storage.AppenderV2. It does nothing, because the distributor commits the batch itself.
+// Commit implements storage.AppenderV2. It does nothing, because Distributor.commit stores the batch.
 func (a *otlpAppender) Commit() error { return nil }
 
 // Rollback implements storage.AppenderV2.
@@ -344,9 +346,9 @@ func removePoints(m pmetric.Metric, remove func(point) bool) {
 	}
 }
 
-// validatePoint rejects data points that the converter would misinterpret or that would affect other points: those with
-// a non-cumulative temporality, an invalid timestamp (which would stretch the range of target_info) or no value. It
-// also drops exemplars without a value, which would make the converter skip their metric.
+// validatePoint rejects data points with a non-cumulative temporality, no value or an invalid timestamp. Timestamps are
+// checked before conversion because the converter emits target_info samples from a resource's first point to its last.
+// It also removes exemplars without a value from p, because they would make the converter skip their metric.
 func (req *request) validatePoint(m pmetric.Metric, p point) (series.Reason, string) {
 	if t := temporality(m); t != pmetric.AggregationTemporalityCumulative {
 		return series.ReasonDeltaTemporality, fmt.Sprintf("aggregation temporality is %s, must be cumulative", t)

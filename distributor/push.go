@@ -14,7 +14,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// request holds the state and buffers of one write request. Requests are pooled.
+// request holds the state and buffers of one write request. Requests are pooled. Each series is looked up in the
+// tenant's labelCache, starting with a prediction: the cache entry that followed the previous series last time.
 type request struct {
 	body    []byte // Compressed.
 	decoded []byte
@@ -36,12 +37,12 @@ type request struct {
 	maxTime  int64 // Highest valid sample timestamp.
 	protocol remotewrite.Protocol
 
-	local         series.AppendResult // Data rejected or dropped by the distributor, as opposed to the appender.
+	local         series.AppendResult // What the distributor itself rejected or dropped, before calling the appender.
 	received      int                 // Samples and histograms, including invalid ones.
-	predictedHits int
+	predictedHits int                 // This and the next two fields count label cache lookups by outcome.
 	hashHits      int
 	misses        int
-	droppedStarts int
+	droppedStarts int // Invalid start timestamps.
 }
 
 // Buffers above these sizes are not returned to the pool.
@@ -93,7 +94,7 @@ func (req *request) resetBatch() {
 	req.received, req.droppedStarts = 0, 0
 }
 
-// unmarkForwarded undoes family.due for a batch that was not stored, so that the next request forwards its metadata.
+// unmarkForwarded undoes family.markIfDue for a batch that was not stored, so that its metadata is forwarded again.
 func (req *request) unmarkForwarded() {
 	for _, f := range req.forwarded {
 		f.lastForwarded.Store(0)
@@ -208,7 +209,8 @@ func (req *request) labelsOf(i int) series.LabelBytes {
 	return req.scratch
 }
 
-// lookup returns the cache entry for the labels of s, creating it if necessary.
+// lookup returns the cache entry for the labels of s, creating it if necessary. The prediction is confirmed by
+// s.Expected in remote write 1.0, and by the symbol references s.Refs in 2.0, which avoids resolving the labels.
 func (d *Distributor) lookup(t *tenantState, req *request, s *remotewrite.Series) (*cacheEntry, error) {
 	e := req.prediction
 	if e != nil && (s.Expected || len(s.Refs) > 0 && req.symbols.matches(e, s.Refs)) && !e.evicted() {
@@ -307,7 +309,6 @@ func (req *request) filterSamples(s *remotewrite.Series, e *cacheEntry) {
 	req.batch.Samples = req.batch.Samples[:s.Samples.To]
 }
 
-// filterHistograms removes the histograms of s that are invalid or have invalid timestamps.
 func (req *request) filterHistograms(s *remotewrite.Series, e *cacheEntry) {
 	histograms := req.batch.Histograms[s.Histograms.From:s.Histograms.To]
 	kept := histograms[:0]
@@ -468,7 +469,7 @@ func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, 
 		if err := d.appender.Append(ctx, t.name, &req.batch, res); err != nil {
 			req.unmarkForwarded()
 			res.Reset()
-			// Refund the tokens. Otherwise retries of a 503 would end in a 429, which senders do not retry by default.
+			// Refund the rate limiter. Otherwise retries of a 503 would end in a 429, which is not retried by default.
 			t.limiter.charge(d.now(), -req.received)
 			return err
 		}
@@ -478,13 +479,13 @@ func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, 
 			}
 		}
 	}
-	// Refund the samples that the sender must retry, so that they are not charged twice.
+	// Refund the shed (temporarily rejected) samples, because they are charged again when the sender retries them.
 	t.limiter.charge(d.now(), -res.Shed)
 	if got := res.Samples + res.Histograms + res.Rejected.Total() + res.Shed; got != sent {
 		d.metrics.unaccounted.Add(float64(max(got-sent, sent-got)))
 		d.logger.Error("BUG: appender miscounted samples", "tenant", t.name, "sent", sent, "accounted", got)
 	}
-	// Merge so that the error message describes the distributor's own first rejection, if there is one.
+	// Merge keeps its receiver's message. Merge into req.local and swap, so that the distributor's own message wins.
 	req.local.Rejected.Merge(&res.Rejected)
 	req.local.Dropped.Merge(&res.Dropped)
 	res.Rejected, req.local.Rejected = req.local.Rejected, res.Rejected
@@ -493,8 +494,8 @@ func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, 
 	return res.ShedErr
 }
 
-// forgetUnused tells the appender which of the tenant's references have left the cache. It must run after every Append,
-// because an Append for a concurrently dropped tenant recreates that tenant's state in the appender.
+// forgetUnused tells the appender to release the series references of evicted cache entries. It must run after every
+// Append: if the tenant was dropped during the request, Append recreates its state in the appender, which would leak.
 func (d *Distributor) forgetUnused(t *tenantState) {
 	if d.forgetter == nil {
 		return

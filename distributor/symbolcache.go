@@ -7,10 +7,11 @@ import (
 )
 
 // symbolCache maps label fragments to the symbol references that encode them in the current remote write 2.0 request.
+// Each labelCache entry consists of two fragments that many series share: the metric name, and all other labels.
 //
-// Every request has its own symbol table, but within a request equal labels have equal references. After a fragment has
-// been compared byte by byte once, a predicted labelCache entry can be verified by comparing about two dozen
-// integers, without resolving the series' labels.
+// Every request has its own symbol table, but within a request equal references mean equal labels. Once both fragments
+// of an entry have been seen in the request, checking whether a series has that entry's labels only takes comparing
+// about two dozen integers, without resolving the references to strings.
 type symbolCache struct {
 	generation  uint32 // Incremented for each request. Table elements of other generations count as empty.
 	names       [symbolCacheSlots]nameRefs
@@ -30,7 +31,7 @@ type nameRefs struct {
 type restRefs struct {
 	generation, fragmentID uint32
 	from, to               uint32 // Range in symbolCache.refs.
-	nameIndex              uint32 // Index in that range at which the __name__ pair belongs.
+	nameIndex              uint32 // Offset in that range from which the two references of __name__ were cut.
 }
 
 func (c *symbolCache) reset() {
@@ -54,7 +55,8 @@ func (c *symbolCache) matches(e *cacheEntry, refs []uint32) bool {
 		slices.Equal(refs[:at], known[:at]) && slices.Equal(refs[at+2:], known[at:])
 }
 
-// add records that refs encode the labels of e, which the caller has verified. symbol resolves a reference.
+// add records that refs encode the labels of e. The caller must have verified that they do. symbol resolves a
+// reference. If e is not in the labelCache, its fragments may have no IDs, in which case nothing is recorded.
 func (c *symbolCache) add(e *cacheEntry, refs []uint32, symbol func(uint32) []byte) {
 	if e.name.id == 0 || e.rest.id == 0 || len(c.refs)+len(refs) > maxPooledElements {
 		return

@@ -18,6 +18,8 @@ func TestSymbolCache(t *testing.T) {
 		return c.insert(c.hash(k), k, k, nil)
 	}
 	c := newLabelCache(100, 1<<20, seededHash())
+	// Each list holds alternating label names and values as indexes into symbols. For example, power0 is
+	// {UUID="u", __name__="power", gpu="0"}.
 	power0, power1 := []uint32{7, 8, 1, 2, 4, 5}, []uint32{7, 8, 1, 2, 4, 6}
 	temperature1 := []uint32{7, 8, 1, 3, 4, 6}
 	temperature0 := []uint32{7, 8, 1, 3, 4, 5}
@@ -44,7 +46,7 @@ func TestSymbolCache(t *testing.T) {
 		}
 	}
 
-	// If two fragments collide, the later one wins.
+	// If the IDs of two fragments map to the same table element, the one added later replaces the other.
 	colliding := entry(c, 7, 6, 1, 2, 4, 5)
 	colliding.rest.id = e0.rest.id + symbolCacheSlots
 	sc.add(colliding, []uint32{7, 6, 1, 2, 4, 5}, symbol)

@@ -258,7 +258,7 @@ func TestLabelWithoutValueField(t *testing.T) {
 	var ts []byte
 	ts = append(ts, rawLabels("__name__", "u")...)
 	ts = append(ts, 0x0a, 5, 0x0a, 3, 'p', 'o', 'd') // This is how gogo encodes pod="".
-	ts = append(ts, 0x12, 7, 0x10)
+	ts = append(ts, 0x12, 7, 0x10)                   // A 7-byte sample with only a timestamp field, whose value follows.
 	ts = binary.AppendUvarint(ts, uint64(ms(testNow)))
 	body := append([]byte{0x0a, byte(len(ts))}, ts...)
 	want204(t, srv.post(v1, snappy.Encode(nil, body)))
@@ -589,7 +589,7 @@ func TestShedSeries(t *testing.T) {
 		t.Errorf("got %v written samples, want 3", n)
 	}
 	srv.store.shedEntries = 0
-	// Four samples were charged against a burst size of three.
+	// The three stored samples and the invalid one were charged, which exceeds the burst size of three.
 	if resp := srv.post(v2, e.Snappy()); resp.code != 429 || resp.header.Get("Retry-After") != "2" {
 		t.Errorf("got status %d, Retry-After %q, want 429 and 2: %s",
 			resp.code, resp.header.Get("Retry-After"), resp.body)
@@ -920,7 +920,8 @@ func TestLabelCacheLookupCounts(t *testing.T) {
 		testutil.ToFloat64(srv.metrics.hashHits),
 		testutil.ToFloat64(srv.metrics.misses),
 	}
-	// The first request misses. In the other three, only the first series has no predecessor to predict it.
+	// The counts are predicted hits, hash hits and misses. All 100 series miss in the first request. In each of the
+	// other three, the first series is found by hash, and the other 99 are predicted from the series before them.
 	if want := [3]float64{3 * 99, 3, 100}; got != want {
 		t.Errorf("got predicted, hashed and missed lookups %v, want %v", got, want)
 	}

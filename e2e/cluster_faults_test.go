@@ -322,7 +322,7 @@ func (c *chaos) loseDisk() (heal func()) {
 	return func() {
 		c.start(n.name, n.role)
 		c.waitSettled(c.ingesters())
-		// The lost data has only two replicas left. Upload it before the next fault can destroy another.
+		// The wiped samples have at most two replicas left. Upload them before the next fault destroys another.
 		c.logf("uploading the remaining replicas of the data that %s lost", n.name)
 		c.flush(n)
 	}
@@ -519,8 +519,9 @@ func (c *chaos) waitSlotsHealthy() {
 
 func (c *chaos) ingesters() int { return len(c.running("ingester")) }
 
-// flush uploads all ingester data to the bucket by making each ingester leave and rejoin in turn. The ingesters in last
-// go last. Pass any that has lost data, because it cannot leave until the others have uploaded their replicas.
+// flush uploads all ingester data to the bucket by making each ingester leave the cluster and rejoin in turn. The
+// ingesters in last leave after all others. An ingester that has lost data must be among them, because it cannot leave
+// until the others have uploaded their replicas of that data.
 func (c *chaos) flush(last ...*node) {
 	c.t.Helper()
 	first := slices.DeleteFunc(c.running("ingester"), func(n *node) bool { return slices.Contains(last, n) })

@@ -33,7 +33,8 @@ type cluster struct {
 	beforeStart func(*node) // If set, called before each node's first start.
 }
 
-// node is a cluster member. It keeps its addresses and data directory across restarts.
+// node is a cluster member: a Varve process, as opposed to a GPU server in the "node" label of a series. It keeps its
+// addresses and data directory across restarts.
 type node struct {
 	*server
 	c         *cluster
@@ -159,8 +160,8 @@ func (n *node) waitNotReady(reason string) {
 	})
 }
 
-// waitSettled waits until every running node is ready and sees exactly the given number of active ingesters. Gossip
-// state left by an earlier process with the same name does not count.
+// waitSettled waits until every running node is ready and sees exactly the given number of active ingesters. A
+// restarted ingester only counts once the node sees its new process, rather than stale gossip about the previous one.
 func (c *cluster) waitSettled(ingesters int) {
 	c.t.Helper()
 	for _, n := range c.nodes {
@@ -209,6 +210,7 @@ type ledger struct {
 	next     int   // Number of the next request.
 }
 
+// newLedger returns a ledger that writes the given number of series in each request, starting 30 minutes ago.
 func newLedger(t *testing.T, series int) *ledger {
 	start := time.Now().Add(-30 * time.Minute).Truncate(time.Second)
 	return &ledger{t: t, start: start, series: series, encoder: remotewrite.NewEncoder(remotewrite.Protocol2)}

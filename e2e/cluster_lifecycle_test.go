@@ -108,7 +108,8 @@ func TestClusterReadinessGatesNextRestart(t *testing.T) {
 			require.NoError(t, l.check(querier))
 		}
 	}
-	// An ingester announces itself 1s before it reports ready. Allow one stall of the test machine to exceed that.
+	// An ingester gossips that it is active 1s before it reports ready. A stall of the test machine can delay the gossip
+	// for longer than that, so tolerate one such case.
 	require.LessOrEqual(t, premature, 1)
 }
 
@@ -135,8 +136,8 @@ func TestClusterSequentialStartup(t *testing.T) {
 	require.NoError(t, l.check(querier))
 }
 
-// With wait=true, an ingester that has left keeps running. If it exited, Kubernetes would restart it and it would
-// rejoin. Its status reports when it is safe to stop.
+// If the leave request has wait=true, the ingester keeps running after it has left the cluster. If it exited,
+// Kubernetes would restart it and it would rejoin. Its status reports when it is safe to stop.
 func TestClusterLeaveWaitsForSignal(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
@@ -148,7 +149,7 @@ func TestClusterLeaveWaitsForSignal(t *testing.T) {
 	waitFor(t, "the ingester has left", func() bool {
 		s, err := leaver.status()
 		require.NoError(t, err)
-		return s.NotReady == "left the cluster, waiting to be stopped"
+		return s.NotReady == "left the cluster on request, waiting for the process to be stopped"
 	})
 	require.Equal(t, 204, l.write(distributor))
 	require.NoError(t, l.check(querier))
@@ -160,8 +161,9 @@ func TestClusterLeaveWaitsForSignal(t *testing.T) {
 	require.NoError(t, l.check(querier), "queries should not depend on the ingester that left")
 }
 
-// An ingester that has lost data must not leave until the others have uploaded their replicas. Leaving removes the
-// record of the data loss, which queriers need while some samples have only one replica left.
+// An ingester that has lost data must not leave the cluster until the others have uploaded their replicas of that data.
+// Leaving removes its entry from the ingester registry in the bucket, which is how queriers know about the loss. They
+// could then skip the only ingester that still has some of the samples, and return incomplete results.
 func TestClusterLeaveWaitsForRecovery(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)

@@ -60,7 +60,7 @@ func TestClusterSeriesLimit(t *testing.T) {
 			}
 			const (
 				limit = 20_000
-				// grace is how long a new ingester may exceed the limit. The series that it takes over from other
+				// grace is how long a new ingester may exceed the limit, because the series that it takes over from other
 				// ingesters look new to it, but must not be rejected.
 				grace = 15 * time.Second
 				// tolerance is how many series may be accepted above the limit. Each ingester extrapolates the

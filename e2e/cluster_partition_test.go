@@ -18,8 +18,9 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// waitHandover waits until no ingester's registry entry lists more than maxSlots slots (shards of the series). The
-// first ingesters to start own more than their share, and those slots stay listed for a while after others join.
+// waitHandover waits until no ingester lists more than maxSlots slots (shards of the series) in the registry, a
+// directory in the bucket that tells queriers which ingesters have data for which slots. The first ingesters to start
+// own more than their share, and those slots stay listed for a while after others join.
 func (c *cluster) waitHandover(maxSlots int) {
 	c.t.Helper()
 	bucket, err := filesystem.NewBucket(filepath.Join(c.dir, "bucket"))
@@ -44,10 +45,12 @@ func (c *cluster) blockableBucket() (flag string, block, unblock func()) {
 	return "--objstore.config-file=" + config, block, unblock
 }
 
-// During a network partition, two ingesters on the distributor's side take over the slots of the other three. The
-// querier on the other side can still reach all previous owners of some slots, but must learn from the registry in the
-// bucket that they no longer have all the data. As long as the two ingesters cannot reach the bucket to register their
-// new slots, they must accept writes only for the slots that they registered earlier.
+// A network partition separates the distributor and two ingesters from the querier and the other three. The two
+// ingesters take over the slots of the three. For some slots, the querier can still reach all previous owners, so it
+// must learn from the registry that they no longer have all the data. Otherwise it would return stale results.
+//
+// For the same reason, while the two ingesters cannot reach the bucket to register their new slots, they must accept
+// writes only for the slots that they registered earlier.
 func TestClusterNetworkPartition(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)

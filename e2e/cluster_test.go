@@ -65,8 +65,8 @@ func TestClusterToleratesOneIngesterFailure(t *testing.T) {
 	t.Log("killing two ingesters")
 	c.nodes["ingester-1"].kill()
 	c.nodes["ingester-2"].kill()
-	// Because ingester-0 lost data, queries fail as soon as one ingester is unresponsive. The error names the second one
-	// only once that is detected as down.
+	// ingester-0 lost data and does not count toward the read quorum, so a query fails as soon as either killed ingester
+	// fails to respond. The error is only certain to name both once they have been detected as down.
 	namesBoth := func(q *node) func() bool {
 		return func() bool {
 			err := l.check(q)
@@ -165,6 +165,9 @@ func TestClusterScaleUpAndDown(t *testing.T) {
 }
 
 // An ingester whose WAL was corrupt must not count toward the read quorum for the affected data.
+//
+// In this and the other data loss tests, the cluster would recover by itself once the remaining replicas are uploaded
+// and visible to all queriers. A long --ingester.visible-after keeps that from happening during the test.
 func TestClusterDataLossAfterWALCorruption(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, "--ingester.visible-after=1h") // Delays data loss recovery beyond the end of the test.
@@ -280,7 +283,8 @@ func TestClusterDataLossAfterDiskLoss(t *testing.T) {
 	require.NoError(t, l.check(querier))
 	l.requireQueryFailsWithout(healthy, querier)
 
-	// An operator can abandon the recovery and accept the data loss.
+	// With /cluster/forget, an operator can accept the data loss instead of waiting for the other ingesters to upload
+	// their replicas. A running ingester must receive that request itself.
 	forget := func(at *node) (int, string) {
 		resp, err := http.PostForm(at.url+"/cluster/forget", url.Values{"name": {lost.name}})
 		require.NoError(t, err)

@@ -36,7 +36,8 @@ func (c *cluster) waitWatermarks(upTo time.Time) {
 }
 
 // Queries that end before the ingesters' watermarks succeed with two of three ingesters down, even on a querier that
-// has never seen them. Queries for data that may not be in the bucket fail, however old the data is.
+// has never seen them. Queries for samples that may not be in the bucket must fail. That includes a sample that is
+// written late, with a timestamp below the watermarks at that time.
 func TestClusterQueriesBelowWatermarkWithoutQuorum(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, "--ingester.idle-timeout=1s")
@@ -70,7 +71,7 @@ func TestClusterQueriesBelowWatermarkWithoutQuorum(t *testing.T) {
 	}
 
 	t.Log("writing an equally old sample for a new tenant to only two ingesters")
-	c.args = nil // Without the idle timeout, the sample stays in the head.
+	c.args = nil // Restart without --ingester.idle-timeout, so that the sample is not uploaded.
 	c.start(one.name, one.role)
 	c.start(two.name, two.role)
 	c.waitSettled(3)

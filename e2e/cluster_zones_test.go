@@ -39,8 +39,8 @@ func TestClusterZones(t *testing.T) {
 	sum := func(selector string) string {
 		t.Helper()
 		query := fmt.Sprintf("sum(sum_over_time(z{%s}[10m]))", selector)
-		// On a slow machine, gossip may wrongly declare ingesters dead. Slots then move, and more than one zone is
-		// briefly unavailable.
+		// Retry, because on a slow machine gossip may wrongly declare ingesters dead. Slots then move, and the query
+		// fails while more than one zone is unavailable.
 		var resp apiResponse
 		waitFor(t, "the query succeeds", func() bool {
 			resp = querier.query(query, start.Add(time.Duration(round)*time.Second))
@@ -75,7 +75,8 @@ func TestClusterZones(t *testing.T) {
 	})
 	waitFor(t, "unrestricted queries read two of three zones", func() bool { return fanout("") == 4 })
 	require.Equal(t, `"5"`, sum(`cluster="c",machine="m-7"`))
-	// The machine label takes precedence, so a matcher on the node label does not identify a slot.
+	// Series are sharded by machine, which comes first in --slots.node-labels. A matcher on the node label therefore does
+	// not identify a slot, and the query must read two whole zones of two ingesters each.
 	waitFor(t, "a query by node reads two zones", func() bool { return fanout(`cluster="c",node="pod"`) == 4 })
 
 	c.waitHandover(600) // Each ingester owns about half of the 1,024 slots.

@@ -49,7 +49,9 @@ func maxValue(t *testing.T, data json.RawMessage) float64 {
 func TestDashboard(t *testing.T) {
 	t.Parallel()
 	varve := startVarve(t, t.TempDir())
-	end := time.Date(2026, 11, 2, 12, 0, 0, 0, time.UTC) // Fixed for determinism. An empty store accepts old samples.
+	// The time is fixed for determinism. The samples are not rejected as too old, because the out-of-order window is
+	// measured from the tenant's newest sample rather than from the current time.
+	end := time.Date(2026, 11, 2, 12, 0, 0, 0, time.UTC)
 	load := exec.Command(filepath.Join(binDir, "fleetgen"), "load", "--url="+varve.url+"/api/v1/write",
 		"--nodes=24", "--gpus-per-node=8", "--profile=h100-147", "--interval=1m",
 		"--failures=300", "--churn=20", "--mig=0.2", "--exp", "--garbage=1e-3",

@@ -86,9 +86,10 @@ func TestHADeduplicationInCluster(t *testing.T) {
 	})
 }
 
-// failoverDelays maps each metric to compare to the number of extra samples that deduplication may skip when it
-// switches HA replicas. For a counter, it skips the new replica's samples until they reach the last value returned, to
-// avoid a false reset. A nearly constant gauge may be mistaken for a counter. See docs/design/deduplication.md.
+// failoverDelays lists the metrics that the test compares. Each value is the number of extra samples that deduplication
+// may skip when it switches HA replicas. For a counter, it skips the new replica's samples until they reach the last
+// value returned, to avoid a false reset. A nearly constant gauge may be mistaken for a counter and delayed too. See
+// docs/design/deduplication.md.
 var failoverDelays = map[string]int{
 	"up":                                   0,
 	"DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION": 1,
@@ -166,7 +167,7 @@ func testHAFailover(t *testing.T, duration time.Duration, varveAddr string, varv
 			gaps := unevenSteps(a) + unevenSteps(b)
 			irregular = max(irregular, gaps+unevenSteps(want[ls]))
 			switches, skipped := analyzeFailovers(t, times, a, b)
-			// Deduplication may switch replicas only at a gap or at an hour boundary.
+			// Deduplication may switch replicas only at a gap or at an hour boundary, which accounts for the +1.
 			require.LessOrEqual(t, switches, gaps+1, "%s: too many failovers: got %v from %v and %v", ls, times, a, b)
 			require.LessOrEqual(t, skipped, 2+delay, "%s: gap too long: got %v from %v and %v", ls, times, a, b)
 		}

@@ -189,7 +189,7 @@ func duplicateTimestamps(t *testing.T, s *server, now time.Time) func(*testing.T
 		{"+Inf twice", math.Inf(1), math.Inf(1), 204},
 		{"+Inf, then -Inf", math.Inf(1), math.Inf(-1), 400},
 	}
-	// Use Varve's encoder because Prometheus' encodes -0 as 0.
+	// Use Varve's remote write encoder, because the one in Prometheus turns -0 into 0.
 	write := func(s *server, at time.Time, v float64, name, place string) (int, string) {
 		e := remotewrite.NewEncoder(remotewrite.Protocol1)
 		e.Series(series.FromStrings("__name__", "x", "case", name, "place", place))
@@ -436,8 +436,8 @@ func TestPowerLoss(t *testing.T) {
 	require.NoFileExists(t, boot, "a graceful shutdown should remove the boot ID file")
 }
 
-// corruptWAL flips a bit in the records with the given indexes in the first WAL segment. Each record must fit in a
-// single fragment.
+// corruptWAL flips a bit in the records with the given indexes in the first WAL segment. The records up to the last
+// index must not be split across WAL pages.
 func corruptWAL(t *testing.T, dir string, indexes ...int) {
 	t.Helper()
 	file := filepath.Join(dir, "00000000")

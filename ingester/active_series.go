@@ -60,7 +60,8 @@ func (t *tenantDB) updateIdleCount(ctx context.Context, b *series.Batch) error {
 		return nil
 	}
 	head := t.db.Head()
-	// Read before the scan, so that a staleness marker that arrives during the scan takes effect immediately.
+	// stale is subtracted from the idle count below. Read it before the scan, because a staleness marker that arrives
+	// during the scan would otherwise lower the idle count and free no capacity until the next scan.
 	stale := head.NumStaleSeries()
 	since := t.idleCutoff(max(head.MaxTime(), batchMaxTime(b)))
 	owned := slots.All()

@@ -32,7 +32,8 @@ func (ti *testIngester) appendLimited(b *batch) int {
 	return res.Rejected.Total()
 }
 
-// A driver upgrade replaces every series of a fleet with a new one.
+// A driver upgrade replaces 20 series (driver "1") with 20 new ones (driver "2") under a limit of 30. The old series
+// stop counting once they are stale (end in a staleness marker) or idle (have no sample for seriesIdleTimeout).
 func TestInactiveSeriesDoNotCountTowardLimit(t *testing.T) {
 	second := time.Second
 	for name, upgrade := range map[string]func(ti *testIngester){
@@ -75,6 +76,7 @@ func TestInactiveSeriesDoNotCountTowardLimit(t *testing.T) {
 			require.Zero(t, ti.appendLimited(new(batch).gpus("1", 0, 20, 0, false)))
 			upgrade(ti)
 			require.EqualValues(t, 40, ti.headSeries())
+			// checkAtLimit grows driver "2" to exactly the limit, and checks that only further new series are rejected.
 			checkAtLimit := func() {
 				t.Helper()
 				later += second
@@ -122,6 +124,7 @@ func TestStaleSeriesEvictedUnderChurn(t *testing.T) {
 	for minute := range 13 {
 		got := ti.read("a", byName("m"))[fmt.Sprintf(`{__name__="m", driver="%d", gpu="7"}`, minute)]
 		want := []string{fmt.Sprint(60*minute, ":1"), fmt.Sprint(60*(minute+1), ":stale")}
+		// The last driver, 12, was never replaced, so it has no staleness marker.
 		require.Equal(t, want[:min(2, 13-minute)], got, "driver %d", minute)
 	}
 }
@@ -170,6 +173,7 @@ func TestInactiveSeriesDoNotCountTowardGlobalLimit(t *testing.T) {
 		require.Zero(t, ti.appendLimited(new(batch).gpus("1", 0, active, 0, false)))
 		b := new(batch).gpus("2", 0, active, time.Second, false).gpus("1", 0, active, time.Second, true)
 		require.Zero(t, ti.appendLimited(b))
+		// Only limit-active = 1,000 of these 3,000 series fit, so 2,000 are rejected.
 		require.Equal(t, active, ti.appendLimited(new(batch).gpus("3", 0, limit, time.Second, false)))
 	}
 	for _, ti := range f.ingesters {

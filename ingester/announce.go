@@ -29,8 +29,8 @@ func (a *announcement) at(now time.Time) slots.Set {
 // AnnounceSlots sets the slots in which series may be created. Additions take effect at from, and removals immediately.
 // New series in other slots are rejected with a retryable error. Before the first call, all slots are allowed.
 //
-// To publish a smaller set safely, call AnnounceSlots first and then read HeldSlots. The result includes the slot of
-// every series that was created under the previous announcement.
+// Before publishing a smaller set to queriers, call AnnounceSlots and then add HeldSlots, the slots that have local
+// samples. In that order, a concurrently created series is either rejected or has its slot in HeldSlots.
 func (i *Ingester) AnnounceSlots(s slots.Set, from time.Time) {
 	current := slots.All()
 	if a := i.announced.Load(); a != nil {

@@ -33,6 +33,7 @@ func TestSeriesInUnannouncedSlotsAreRejected(t *testing.T) {
 	}
 	counts := func(stored, rejected int) []int { return []int{stored, rejected} }
 
+	// Announcing a slot tells queriers about it. The second argument is when that takes effect; zero means at once.
 	ti.AnnounceSlots(slots.Of(slotOf(0)), time.Time{})
 	require.Equal(t, []int{1, 2}, counts(write(0)))
 	require.Equal(t, slots.Of(slotOf(0), slotOf(1), slotOf(2)), ti.HeldSlots(), "includes the slots of rejected series")

@@ -20,7 +20,7 @@ import (
 )
 
 // Append stores b for tenant and records the outcome of each sample in res. If it returns nil, every sample that res
-// counts as stored is in the WAL, even if res.ShedErr asks the client to retry.
+// counts as stored is in the WAL, even if other samples were shed, that is, rejected with the retryable res.ShedErr.
 //
 // An error fails the whole request, although some of it may have been stored. Retrying is safe because samples that are
 // already stored are recognized as duplicates.
@@ -215,7 +215,7 @@ func (a *batchAppender) rollback() error {
 	return app.Rollback()
 }
 
-// flush commits the pending samples and starts a new appender.
+// commitPending commits the pending samples and starts a new appender for the rest of the batch.
 func (a *batchAppender) flush() error {
 	if err := a.commit(); err != nil {
 		return err
@@ -226,8 +226,8 @@ func (a *batchAppender) flush() error {
 }
 
 // lockCreate acquires createMu until the next commit or rollback. It thereby waits for other requests that have
-// uncommitted new series or out-of-order samples. Requests with only known references and in-order samples never need
-// the lock, because references are returned only after the commit.
+// uncommitted new series or out-of-order samples. In-order samples that come with a cached series reference need no
+// lock: a caller only learns a reference after the commit that wrote the series record to the WAL.
 func (a *batchAppender) lockCreate() error {
 	if a.holdsCreateMu {
 		return nil
@@ -261,8 +261,8 @@ func (c ctxMutex) lock(ctx context.Context) error {
 
 func (c ctxMutex) unlock() { <-c }
 
-// appendDeferred retries the series that exceeded the limit. When labels change, as after a driver upgrade, a scrape
-// contains the new series first and the staleness markers of the old ones last.
+// appendDeferred retries the new series that exceeded the series limit, which may have room by now. When labels change,
+// as after a driver upgrade, a scrape has the new series first and the staleness markers of the old ones last.
 func (a *batchAppender) appendDeferred() error {
 	if len(a.deferred) == 0 {
 		return nil
@@ -389,7 +389,6 @@ func (a *batchAppender) labels() series.LabelBytes {
 	return a.scratch
 }
 
-// flushIfPending commits if the current series has uncommitted samples.
 func (a *batchAppender) flushIfPending() error {
 	if a.ref != 0 && a.pending.has(uint64(a.ref)) {
 		return a.flush()
@@ -529,7 +528,8 @@ func (a *batchAppender) tryAppend(
 	return err
 }
 
-// errMaybeEvicted means that a sample must be checked against the local blocks before it is stored.
+// errMaybeEvicted means that the series may have been moved from the head to a block early (see evict.go), so the
+// sample must be checked for a duplicate in the local blocks.
 var errMaybeEvicted = errors.New("sample may already exist in a block")
 
 // appendOOO appends a sample that is not newer than the latest sample of its series.
@@ -594,7 +594,7 @@ func (a *batchAppender) handleAppendErr(at int64, err error) error {
 		return err
 	case errors.As(err, &memory):
 		a.tenant.ing.metrics.memoryRejections.Inc()
-		if memory.permanent { // A client that keeps retrying would delay its existing series.
+		if memory.permanent { // Memory has been full for a while, and more retries would hold up existing series.
 			a.reject(series.ReasonMemoryFull, memory.Error)
 		} else {
 			a.rejectRetryable(memory)

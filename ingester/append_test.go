@@ -207,6 +207,7 @@ func TestCachedReferences(t *testing.T) {
 	ti.append("a", next)
 	require.Equal(t, ref, next.Entries[0].Ref)
 
+	// The epoch identifies one opening of the TSDB, so a restart changes it.
 	t.Run("reference from another epoch is ignored", func(t *testing.T) {
 		ti.restart()
 		other := new(batch).floats(metric("other"), sampleAt(2*time.Second, 3))

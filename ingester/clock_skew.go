@@ -47,8 +47,8 @@ func (t *tenantDB) compactOOOIfSkewed(ctx context.Context, now time.Time) error 
 	return nil
 }
 
-// futureSkew returns how far newest exceeds latest, rounded up to whole hours so that it rarely changes. All values are
-// in ms.
+// futureSkew returns how far the newest sample is beyond latest, the highest acceptable timestamp. It rounds up to
+// whole hours, so that TSDB rarely needs to be reconfigured. All values are in ms.
 func futureSkew(newest, latest int64) int64 {
 	if newest <= latest {
 		return 0
@@ -76,7 +76,7 @@ func (t *tenantDB) minOOOTime(now int64) int64 {
 const maxClockSkew = time.Minute
 
 // tsdbOOOWindow returns the out-of-order window to configure in TSDB, in ms. TSDB measures it from the newest sample,
-// which may be slightly in the future, so it includes enough slack for minOOOTime to be the deciding check.
+// which may be slightly in the future. It is padded by that much, so that TSDB never rejects what minOOOTime allows.
 func (c *Config) tsdbOOOWindow() int64 {
 	if c.OutOfOrderTimeWindow == 0 {
 		return 0 // Disables out-of-order ingestion.

@@ -24,6 +24,7 @@ func TestAppendAfterFutureSample(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			ti := newTestIngester(t, func(c *Config) { c.LocalRetention = 1000 * time.Hour }) // Keep all blocks on disk.
 			x, y := metric("x"), metric("y")
+			// The clock starts at base+3h. Set it 26 hours ahead for one sample, and then correct it.
 			ti.clock.advance(26 * time.Hour)
 			ti.append("a", new(batch).floats(x, sampleAt(29*time.Hour, 1)))
 			ti.clock.advance(-26 * time.Hour)
@@ -71,6 +72,7 @@ func TestFutureSampleDoesNotShortenOOOWindow(t *testing.T) {
 				appendAt := func(name string, at time.Duration) series.AppendResult {
 					return ti.append("a", new(batch).floats(metric(name, "l", label), sampleAt(at, 1)))
 				}
+				// The first timestamp, 1h55m ago, would be too old if the window were measured from a future sample.
 				for _, at := range []time.Duration{now - 6900*time.Second, oldest + time.Millisecond, oldest} {
 					res := appendAt(fmt.Sprint("c", at), at)
 					require.Equal(t, 1, res.Samples, "%s: %s", at, res.Rejected.First)

@@ -42,8 +42,8 @@ func (t *tenantDB) blockWidth(from int64) int64 {
 	return blockWidth(from, t.ing.now().UnixMilli(), t.ing.cfg.BlockDuration.Milliseconds(), t.db.Head().NumSeries())
 }
 
-// nextBlock returns the inclusive time range of the head's oldest block. It is due once it can no longer receive
-// in-order samples.
+// nextBlock returns the inclusive time range of the next block to cut from the head. The block is due for compaction
+// once that range can no longer receive in-order samples.
 func (t *tenantDB) nextBlock() (from, to int64, due bool) {
 	oldest, newest := t.db.Head().MinTime(), t.db.Head().MaxTime()
 	if oldest > newest {
@@ -127,8 +127,8 @@ func (t *tenantDB) compactNextBlock() (compacted bool, err error) {
 const (
 	// maxHeadBlockRanges allows for one block being compacted, one being filled, and one in between.
 	maxHeadBlockRanges = 3
-	// maxLocalBlocks is needed because blocks are kept until they are visible in the bucket, and TSDB examines all of
-	// them after each compaction.
+	// maxLocalBlocks bounds the blocks that wait on disk until queriers have discovered their uploads. TSDB examines
+	// all of them after each compaction.
 	maxLocalBlocks = 1000
 )
 

@@ -74,7 +74,8 @@ func TestCompactionKeepsUpWithBackfill(t *testing.T) {
 	}
 }
 
-// While compaction is stalled, historical samples are throttled and current ones are not.
+// While compaction is stalled, historical samples are throttled and current ones are not. The test stalls it by setting
+// the compacting flag, which keeps a real compaction from starting.
 func TestOnlyBackfillIsThrottled(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
@@ -126,6 +127,7 @@ func TestCompactionWaitsForInFlightAppends(t *testing.T) {
 	ti.append("a", new(batch).floats(other, sampleAt(10*time.Second, 1)))
 	tenant := ti.sortedTenants()[0]
 
+	// This request appends a sample of known, and then pauses in LabelsOf, before its commit.
 	slow := new(batch)
 	slow.Samples = []series.Sample{sampleAt(5*time.Second, 2), sampleAt(20*time.Second, 2)}
 	slow.Entries = []series.Entry{

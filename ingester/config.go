@@ -26,9 +26,9 @@ type Config struct {
 	// IdleTimeout is how long a tenant may go without writes before its head is compacted and uploaded, and its TSDB
 	// closed to free memory. 0 keeps tenants open indefinitely.
 	IdleTimeout time.Duration
-	// MaxSeries limits a tenant's active series: in this ingester or, if Options.OwnedSlots is set, across the cluster,
-	// not counting replicas. Only new series are rejected. Including inactive series, a tenant can have at most twice
-	// as many. 0 means no limit.
+	// MaxSeries limits a tenant's active series, those that still receive samples. It applies to this ingester or, if
+	// Options.OwnedSlots is set, to the whole cluster, counting replicated series once. Only new series are rejected.
+	// Active and inactive series together are limited to twice this number. 0 means no limit.
 	MaxSeries int
 	// SeriesLimitGracePeriod is how long MaxSeries is doubled for a slot (a shard of series) after it moves to this
 	// ingester. Its series look new here, but may already exist in the cluster.

@@ -171,8 +171,8 @@ type readableIndex struct {
 
 func (i readableIndex) Close() error { return errors.Join(i.filteredIndex.Close(), i.chunks.Close()) }
 
-// blocksToDelete implements tsdb.Options.BlocksToDelete. Rescued blocks are first moved to quarantine, so that TSDB
-// closes them but finds nothing to delete.
+// blocksToDelete implements tsdb.Options.BlocksToDelete. It includes the corrupt originals of rescued blocks, so that
+// TSDB unloads them, but first moves their files to quarantine, so that TSDB does not delete them.
 func (t *tenantDB) blocksToDelete(blocks []*tsdb.Block) map[ulid.ULID]struct{} {
 	drop := t.deletableBlocks(blocks)
 	for _, b := range blocks {

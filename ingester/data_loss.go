@@ -35,8 +35,9 @@ func (l lossRange) union(o lossRange) lossRange {
 	return lossRange{min(l.MinTime, o.MinTime), max(l.MaxTime, o.MaxTime)}
 }
 
-// walLossRange returns the time range affected by the faults in r. No accepted sample is more than window ms older than
-// the newest, so the timestamps logged just before and after a corrupt region bound the ones inside it.
+// walLossRange returns the time range in which the faults in r may have lost samples. Samples are logged at most window
+// ms out of order, so the lost ones lie within window of those logged just before and after a fault. If a series record
+// was lost, so are all later samples of its series (they are orphaned), and the range extends to now.
 func walLossRange(r walrepair.Report, window, now int64) lossRange {
 	total := lossRange{math.MaxInt64, math.MinInt64}
 	for _, f := range r.Faults {

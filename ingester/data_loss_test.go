@@ -75,7 +75,8 @@ func recordOffsets(t *testing.T, path string) (offsets []int) {
 	return offsets
 }
 
-// No samples are lost to a corrupt series record, because the series backup has a copy.
+// No samples are lost to a corrupt series record in the WAL, because the ingester keeps a second copy of those records
+// (the series backup).
 func TestCorruptSeriesRecord(t *testing.T) {
 	ti := newTestIngester(t, nil)
 	ti.standalone = true
@@ -88,7 +89,7 @@ func TestCorruptSeriesRecord(t *testing.T) {
 	offsets := recordOffsets(t, filepath.Join(ti.cfg.Dir, "a", firstSegment))
 	for name, c := range map[string]struct {
 		change   func([]byte)
-		reported bool // Loss can only be ruled out if the header still identifies the record.
+		reported bool // Possible loss is reported unless the header is intact and matches a backup record.
 	}{
 		"one bit":            {func(b []byte) { b[offsets[0]+20] ^= 1 }, false},
 		"half of the record": {func(b []byte) { clear(b[offsets[0]+7+(offsets[1]-offsets[0])/2 : offsets[1]]) }, false},

@@ -15,9 +15,9 @@ import (
 )
 
 // When memory is full or a tenant has too many series, inactive series are evicted: they are written to a block of
-// their own and removed from the head ahead of the regular compaction.
+// their own and removed from the head ahead of the regular compaction. A series is inactive if it is stale (it ends in
+// a staleness marker) or idle (it has had no sample for seriesIdleTimeout).
 
-// notifyEviction wakes evictionLoop.
 func (i *Ingester) notifyEviction() {
 	select {
 	case i.evictCh <- struct{}{}:
@@ -116,7 +116,7 @@ func (t *tenantDB) evict(ctx context.Context, compact func() error) error {
 	before := head.NumSeries()
 	err := t.readerGate.run(ctx, &t.writingBlock, compact)
 	if err := t.eviction.finish(head); err != nil {
-		return fmt.Errorf("find retained series of tenant %s: %w", t.name, err)
+		return fmt.Errorf("scan head of tenant %s after eviction: %w", t.name, err)
 	}
 	if err != nil {
 		return fmt.Errorf("evict series of tenant %s: %w", t.name, err)
@@ -126,21 +126,21 @@ func (t *tenantDB) evict(ctx context.Context, compact func() error) error {
 	return nil
 }
 
-// evictionState tracks which samples may have been evicted. TSDB assumes that blocks only hold samples older than the
-// head, so it does not check them for duplicates when an evicted series returns.
+// evictionState tracks which samples may have been evicted. When an evicted series returns, TSDB would accept a second
+// value for one of its timestamps, because it never checks blocks. maybeEvicted tells appends when to do so.
 type evictionState struct {
 	staleRemaining uint64 // Stale series left by the last eviction. Guarded by Ingester.evictMu.
 
 	// maxTime is the newest timestamp, in Unix ms, at which blocks may have samples that the head lacks.
 	maxTime atomic.Int64
-	// lastRefAtEviction is the value of lastRef when the last eviction finished. Series with higher references may have
-	// been evicted and recreated. During an eviction and after startup it is 0, so that this applies to every series.
+	// lastRefAtEviction is lastRef as of the end of the last eviction. A series with a higher reference was created
+	// since, so it may be an evicted one that returned. It is 0 during an eviction and after startup, when any may be.
 	lastRefAtEviction atomic.Uint64
-	// retained holds the series whose samples were evicted, but which stay in the head for their exemplars.
+	// emptied holds the series whose samples were evicted, but which TSDB keeps in the head for their exemplars.
 	retained atomic.Pointer[map[storage.SeriesRef]struct{}]
 	// lastRef is the highest reference assigned to a new series.
 	lastRef atomic.Uint64
-	// overLimitSince is when the head reached hardLimitFactor, in Unix ms, or 0 if it is below.
+	// overLimitSince is when the head reached hardLimitFactor times the series limit, in Unix ms, or 0 if it is below.
 	overLimitSince atomic.Int64
 	// removingSince is when TSDB started removing evicted series from the head, in Unix ms, or 0 if it is not doing so.
 	// No series may be created in that phase: TSDB logs the deletions last, so a replay would apply one to a series
@@ -196,7 +196,6 @@ func (e *evictionState) finish(head *tsdb.Head) error {
 	return nil
 }
 
-// trackNewSeries records the reference of a newly created series in eviction.lastRef.
 func (t *tenantDB) trackNewSeries(ref storage.SeriesRef) {
 	last := &t.eviction.lastRef
 	for old := last.Load(); uint64(ref) > old; old = last.Load() {
@@ -216,7 +215,7 @@ func (t *tenantDB) maybeEvicted(ref storage.SeriesRef, at int64) bool {
 	return ref == 0 || uint64(ref) > e.lastRefAtEviction.Load() || e.isRetained(ref)
 }
 
-// isRetained reports whether the last eviction left the series in the head without its samples.
+// isEmptied reports whether the last eviction left the series in the head without its samples.
 func (e *evictionState) isRetained(ref storage.SeriesRef) bool {
 	retained := e.retained.Load()
 	if retained == nil {
@@ -226,7 +225,6 @@ func (e *evictionState) isRetained(ref storage.SeriesRef) bool {
 	return ok
 }
 
-// isEvictionBlock reports whether a block was written by an eviction.
 func isEvictionBlock(b *tsdb.BlockMeta) bool {
 	return b.Compaction.FromStaleSeries() || b.Compaction.FromSelectedSeries()
 }

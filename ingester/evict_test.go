@@ -13,8 +13,9 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// newWithStaleSeries returns an ingester with 20 stale series and one named "active". Its memory limit is 1000 bytes,
-// so memory is full once setHeap reports more than 800 in use.
+// newWithStaleSeries returns an ingester with 20 stale series and one named "active", whose last sample is at 19s. Its
+// memory limit is 1000 bytes, so setHeap(790, 801) makes memory full (over 80% used), and setHeap(0, 0) frees it. Full
+// memory triggers eviction, which moves stale series from the head to a block.
 func newWithStaleSeries(t *testing.T, change func(*Config)) *testIngester {
 	ti := newTestIngester(t, func(c *Config) {
 		c.MemoryLimit = 1000
@@ -109,7 +110,8 @@ func TestEvictedSeriesWithExemplars(t *testing.T) {
 	require.Equal(t, []string{"0:1", "1:stale", "2:1", "3:stale"}, ti.readSeries("a", staleName(3)))
 }
 
-// After an eviction, a lagging series that stayed in the head is still in order and takes the fast path.
+// After an eviction, a lagging series that stayed in the head is still in order, and its samples are not checked
+// against blocks.
 func TestEvictionDoesNotAffectActiveSeries(t *testing.T) {
 	ti := newWithStaleSeries(t, func(c *Config) { c.OutOfOrderTimeWindow = 5 * time.Second })
 	lagging := new(batch).floats(metric("lags"), sampleAt(2*time.Second, 1))
@@ -198,7 +200,8 @@ func TestOOOAppendDuringEviction(t *testing.T) {
 	<-done
 }
 
-// Eviction blocks extend to a block boundary, but samples newer than the head must still take the fast path.
+// A block written by an eviction extends to a block boundary. After a restart, eviction.maxTime must still be the
+// newest sample's time, or every append up to that boundary would be checked against blocks.
 func TestEvictionMaxTimeAfterRestart(t *testing.T) {
 	ti := newWithStaleSeries(t, nil)
 	ti.setHeap(790, 801)

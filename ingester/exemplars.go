@@ -163,9 +163,9 @@ func exemplarReason(err error) series.Reason {
 	}
 }
 
-// exemplarSymbols is a symbol table for exemplar labels. Trace IDs never repeat, and each label set keeps its table
-// alive. Using the series' table would make that grow without bound, while a table per exemplar would be wasteful, so
-// exemplars share a table that is replaced when full.
+// exemplarSymbols is a symbol table for exemplar labels. Trace IDs never repeat, so they would grow the table of the
+// series labels without bound. Exemplars share this table instead, and it is replaced when full. An old table is
+// garbage collected once the last exemplar that uses it has left the buffer.
 type exemplarSymbols struct {
 	mu      sync.Mutex
 	table   *labels.SymbolTable

@@ -29,7 +29,6 @@ func (t *tenantDB) resetSlotCounts() {
 	}
 }
 
-// addSlotCount adds delta to the series count of the slot that ls belongs to.
 func (t *tenantDB) addSlotCount(ls labels.Labels, delta int32) {
 	if t.seriesBySlot != nil {
 		t.seriesBySlot[t.slotOf(ls)].Add(delta)
@@ -71,8 +70,8 @@ func estimateSeries(count func(slots.Slot) int, owned slots.Set) seriesEstimate 
 	return seriesEstimate{expected: expected, lowerBound: max(sum, expected-tQuantile(k-1)*stdErr*slots.Count)}
 }
 
-// estimateGlobal estimates the tenant's cluster-wide series count. It returns nil if inHead local series are too few to
-// reach limit.
+// estimateGlobal estimates the tenant's cluster-wide series count. It returns nil if the count cannot reach limit even
+// if all numLocal series in this head are extrapolated to the cluster.
 func (t *tenantDB) estimateGlobal(inHead uint64, limit float64) *seriesEstimate {
 	owned := t.ing.opts.OwnedSlots()
 	if float64(inHead)*slots.Count < limit*float64(owned.Len()) {
@@ -89,7 +88,8 @@ func (t *tenantDB) checkGlobalLimit(inHead, active uint64) *seriesLimitError {
 	if est == nil {
 		return nil
 	}
-	// Assume the same active ratio in every slot. A series usually falls into the same slot as the one it replaces.
+	// The per-slot counts include inactive series, so scale the estimate by the head's share of active ones. That share
+	// is similar in all slots, because a series usually falls into the same slot as the one it replaces.
 	activeRatio := float64(active) / float64(inHead)
 	est.expected, est.lowerBound = est.expected*activeRatio, est.lowerBound*activeRatio
 	if est.lowerBound >= float64(limit) { // False for an empty head, where the ratio is NaN.
@@ -101,7 +101,8 @@ func (t *tenantDB) checkGlobalLimit(inHead, active uint64) *seriesLimitError {
 // handoverLimitFactor multiplies the series limit for slots that recently moved to this ingester.
 const handoverLimitFactor = 2
 
-// limitApplies reports whether limitErr applies to a series that is new to this ingester.
+// limitApplies reports whether a new series must be rejected, given that the tenant is at its limit. A series in a slot
+// that recently moved here may already exist in the cluster, so it gets a higher limit.
 func (t *tenantDB) limitApplies(ls labels.Labels, limitErr *seriesLimitError) bool {
 	if limitErr.estimate == nil {
 		return true
@@ -123,7 +124,7 @@ func (t *tenantDB) limitApplies(ls labels.Labels, limitErr *seriesLimitError) bo
 type ownershipTracker struct {
 	mu          sync.Mutex // Guards the fields below.
 	owned       slots.Set
-	initialized bool       // This ingester has owned a slot since startup. Until then, owned is as set by init.
+	initialized bool       // update has seen a non-empty set. Until then, owned keeps the value from init.
 	gains       []slotGain // Oldest first.
 }
 

@@ -27,6 +27,8 @@ func firstSlots(n int) (set slots.Set) {
 	return set
 }
 
+// Series are hashed into 1,024 slots (shards). An ingester extrapolates the counts of the slots that it owns to an
+// expected total and a lower bound, which are the two numbers in each want.
 func TestEstimateSeries(t *testing.T) {
 	even := func(slots.Slot) int { return 10 }
 	alternating := func(slot slots.Slot) int { return 20 * int(slot%2) }
@@ -57,7 +59,7 @@ func TestEstimateSeries(t *testing.T) {
 
 // The lower bound never exceeds the true count, and is close to it on average if the series span many slots.
 func TestEstimateSeriesBounds(t *testing.T) {
-	spread := func(rng *rand.Rand, n, size int) (perSlot [slots.Count]int) { // n nodes with size series each.
+	spread := func(rng *rand.Rand, n, size int) (perSlot [slots.Count]int) { // n GPU servers, size series each.
 		for range n {
 			perSlot[rng.IntN(slots.Count)] += size
 		}
@@ -124,6 +126,7 @@ func assign(members []slots.Member, rf int) *ownership {
 	return o
 }
 
+// newTestCluster starts n ingesters with replication factor rf and a cluster-wide series limit (0 for none).
 func newTestCluster(t *testing.T, rf, limit, n int) *testCluster {
 	f := &testCluster{t: t, rf: rf, limit: limit, keys: slots.DefaultKeys(), ingesters: map[string]*testIngester{}}
 	f.clock.t = base.Add(4 * time.Hour)
@@ -276,7 +279,7 @@ func TestGlobalLimitAcrossResizes(t *testing.T) {
 	}
 }
 
-// Recently gained slots are still limited, at twice the limit.
+// For a grace period after a slot moves to an ingester, its series look new there, so the limit is doubled for them.
 func TestGlobalLimitForGainedSlots(t *testing.T) {
 	const limit = 5000
 	f := newTestCluster(t, 1, limit, 3)
@@ -301,6 +304,7 @@ func TestOwnershipTracker(t *testing.T) {
 	var tracker ownershipTracker
 	tracker.init(slots.Of(1, 2))
 	peerSlots := slots.All()
+	// update sets the slots owned at the given time, and returns those taken over from a peer within the last hour.
 	update := func(at time.Duration, owned ...slots.Slot) slots.Set {
 		return tracker.update(slots.Of(owned...), func() slots.Set { return peerSlots }, base.Add(at), time.Hour)
 	}

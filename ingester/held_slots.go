@@ -42,9 +42,10 @@ func (b *atomicSlotSet) add(slot slots.Slot) bool {
 	return word.Load()&bit == 0 && word.Or(bit)&bit == 0
 }
 
-// add records the slot of a series that is about to be created or is in a block. It must load next before current. If
-// next is nil, then either the refresh has not started, and will wait for this append and find the series, or it has
-// finished, and current is already the new set.
+// add records the slot of a series that is about to be created or is in a block.
+//
+// It must load next before current, or a concurrent refreshHeldSlots could lose the slot. If next is nil, either the
+// refresh has yet to start, and its scan will find the series, or it is over, and current is already the new set.
 func (h *heldSlots) add(slot slots.Slot) {
 	if next := h.next.Load(); next != nil {
 		next.add(slot)
@@ -54,7 +55,7 @@ func (h *heldSlots) add(slot slots.Slot) {
 	}
 }
 
-// addUnknown records the presence of unreadable data.
+// addUnknown records an unreadable tenant or block, which makes HeldSlots return all slots.
 func (h *heldSlots) addUnknown() {
 	if h.unknown.Add(1) == 1 && h.onAdd != nil {
 		h.onAdd()
@@ -86,9 +87,9 @@ func (i *Ingester) HeldSlots() slots.Set {
 const heldSlotsRefreshInterval = time.Hour
 
 // refreshHeldSlots recomputes the held slots, at most once per heldSlotsRefreshInterval. Without it, slots that moved
-// to other ingesters would stay held until the process exits. Owned slots always stay held, because queriers contact
-// their owner anyway, so there is nothing to do unless slots have moved. The scan takes 0.4 s per million series and
-// does not block writes.
+// to other ingesters would stay held until the process exits. Slots that this ingester still owns (receives writes for)
+// are never dropped, because queriers contact it for them anyway, so the scan is skipped unless a slot has moved. The
+// scan takes 0.4 s per million series and does not block writes.
 func (i *Ingester) refreshHeldSlots() error {
 	h := &i.held
 	h.refreshMu.Lock()
@@ -169,7 +170,6 @@ func (t *tenantDB) addBlockSlots(blocks []*tsdb.Block, add func(slots.Slot)) err
 	return nil
 }
 
-// addSlots calls add with the slot of each series in src.
 func (t *tenantDB) addSlots(src indexSource, add func(slots.Slot)) error {
 	return forEachSeries(t.ing.ctx, src, nil, func(_ storage.SeriesRef, ls labels.Labels) error {
 		add(t.slotOf(ls))

@@ -101,6 +101,7 @@ func TestHeldSlots(t *testing.T) {
 	require.Empty(t, ti.HeldSlots(), "slots are not tracked without a cluster")
 	keys := slots.DefaultKeys()
 	var added atomic.Int64
+	// restart deletes the given entries from the tenant's directory while the ingester is stopped.
 	restart := func(without ...string) {
 		t.Helper()
 		require.NoError(t, ti.Close())
@@ -171,6 +172,7 @@ func TestHeldSlotsWithQuarantinedBlock(t *testing.T) {
 		"upload visible":         {time.Hour, slots.Set{}},
 	} {
 		t.Run(name, func(t *testing.T) {
+			// The brackets check that the path is not interpreted as a glob pattern.
 			ti := newTestIngester(t, func(c *Config) { c.Dir += "[1]" })
 			ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 			require.NoError(t, ti.Flush(t.Context()))

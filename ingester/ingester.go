@@ -9,8 +9,9 @@
 //   - An intact local block is deleted only after its upload has been verified and is visible to all queriers.
 //   - Data loss is reported before the corrupt files are repaired or quarantined, so that a crash cannot hide it.
 //   - Reading a tenant whose data is unavailable returns an error, never an empty result.
-//   - A series is created only once queriers know that this ingester may have data for its slot (shard).
-//   - All samples older than the published watermark are in the bucket. It is lowered before an older one is stored.
+//   - A series is created only after queriers have learned to query this ingester for its slot (shard of series).
+//   - All samples before the watermark, a time published to queriers, are in the bucket. The watermark is lowered
+//     before an older sample is stored.
 package ingester
 
 import (
@@ -50,8 +51,8 @@ type Options struct {
 	Now func() time.Time
 	// ReplicaLabels returns a tenant's HA replica labels. If it is nil, no tenant has any.
 	ReplicaLabels func(tenant string) []string
-	// HostCrashed indicates that the host rebooted while a previous process was using the directory. The tails of the
-	// logs may never have reached the disk, which leaves no detectable corruption, so data loss is assumed.
+	// HostCrashed indicates that the host rebooted while a previous process was using the directory. The end of the
+	// WAL may never have reached the disk, which leaves no detectable corruption, so data loss is assumed.
 	HostCrashed bool
 
 	// SlotKeys selects the labels that determine a series' slot. If it is nil, slots are not tracked.
@@ -62,9 +63,9 @@ type Options struct {
 	// files are repaired. If it fails, the disk is left untouched, the tenant stays unavailable, and both steps are
 	// retried. If it is nil, as without a cluster, the loss is recorded locally and reported by DataLossWarnings.
 	OnDataLoss func() error
-	// LowerWatermark is called before a sample older than Ingester.Watermark is stored, with that sample's timestamp in
-	// Unix ms. It returns nil once no querier relies on the higher watermark. Until the first call to SetWatermark
-	// restores the value published by the previous process, it is called for every request.
+	// LowerWatermark is called before storing a sample older than Ingester.Watermark, with its timestamp in Unix ms. It
+	// must return nil only once no querier assumes that samples of that age are all in the bucket. Until the first call
+	// to SetWatermark, it is called for every request, because the previous process's watermark is not known yet.
 	LowerWatermark func(ctx context.Context, oldest int64) error
 	// OwnedSlots returns the slots that this ingester currently owns. Setting it makes Config.MaxSeries a cluster-wide
 	// limit. It requires SlotKeys.
@@ -209,7 +210,7 @@ func (i *Ingester) ensureLock() error {
 		return nil
 	}
 	if err := i.lockDir(); err != nil {
-		return series.Errorf(series.Unavailable, "reacquire deleted directory lock: %w", err)
+		return series.Errorf(series.Unavailable, "lock file was deleted and cannot be locked again: %w", err)
 	}
 	return nil
 }
@@ -300,7 +301,6 @@ func (i *Ingester) Ready() error {
 	return nil
 }
 
-// startupProgress describes the progress of Start.
 func (i *Ingester) startupProgress() string {
 	steps := []string{fmt.Sprintf("%d of %d tenants are open", i.tenantsOpened.Load(), i.tenantsFound.Load())}
 	i.mu.RLock()
@@ -322,7 +322,7 @@ func (i *Ingester) acquire(name string, create bool) (*tenantDB, error) {
 		return nil, err
 	}
 	if create {
-		// Fail before taking a reference, because reopen waits until there are none.
+		// Reject the write before taking a reference, because reopen has to wait for all references to be released.
 		if err := t.writeErr(); err != nil {
 			return nil, err
 		}
@@ -361,7 +361,6 @@ func (i *Ingester) tenant(name string, create bool) (*tenantDB, error) {
 	return t, nil
 }
 
-// sortedTenants returns all tenants, sorted by name.
 func (i *Ingester) sortedTenants() []*tenantDB {
 	i.mu.RLock()
 	defer i.mu.RUnlock()

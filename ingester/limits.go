@@ -26,8 +26,8 @@ func (t *tenantDB) headExceeds(factor float64) bool {
 	return float64(head.NumSeries()) >= limit
 }
 
-// seriesLifecycle implements tsdb.SeriesLifecycleCallback. It rejects new series if the tenant is at its limit, memory
-// is full, or claimSlot fails. It rejects nothing during WAL replay.
+// seriesLifecycle implements tsdb.SeriesLifecycleCallback. It rejects a new series if the tenant is at its limit,
+// memory is full, or queriers do not know yet to ask this ingester for it (see claimSlot). WAL replay is exempt.
 type seriesLifecycle struct{ tenant *tenantDB }
 
 // memoryFullError rejects a new series because of memory pressure.
@@ -35,7 +35,7 @@ type memoryFullError struct {
 	limit         int64
 	permanent     bool // The condition has outlasted memoryFullTimeout, so the client should not retry.
 	evicting      bool // Evicted series are being removed from the head.
-	overHardLimit bool // The head has reached hardLimitFactor.
+	overHardLimit bool // The head has reached hardLimitFactor times the series limit.
 }
 
 func (e *memoryFullError) Error() string {

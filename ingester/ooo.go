@@ -56,8 +56,8 @@ func formatValue(v float64, h *histogram.Histogram, fh *histogram.FloatHistogram
 // sampleFinder looks up the stored value of a series at a timestamp. TSDB appends out-of-order samples without checking
 // for duplicates, so it would keep both values, and queries would return an arbitrary one.
 type sampleFinder struct {
-	// guard is an open querier over all time. TSDB is unaware of lookups by reference, so guard is what keeps it from
-	// truncating the head or unmapping chunk files during one.
+	// guard is a querier over all time that is only held open, never read. findInHead bypasses TSDB's tracking of
+	// readers, so without guard, TSDB could truncate the head or unmap chunk files during a lookup.
 	guard storage.Querier
 	gate  *readerGate
 
@@ -70,7 +70,8 @@ type sampleFinder struct {
 // longer would stall its client and, if it holds createMu, every client that creates series.
 const readerGateTimeout = time.Second
 
-// wait yields to an eviction that is waiting for readers to drain. It fails only if ctx is done.
+// wait blocks for up to readerGateTimeout while an eviction waits for the head's readers to finish. If guard is already
+// open, waiting would only delay the eviction. It fails only if ctx is done.
 func (f *sampleFinder) wait(ctx context.Context) error {
 	if f.guard != nil {
 		return nil

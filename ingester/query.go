@@ -33,8 +33,8 @@ func (i *Ingester) Querier(
 		t.release()
 		return nil, nil, series.Errorf(series.KindOf(err), "query tenant %s: %w", tenant, err)
 	}
-	// List the blocks after the querier has pinned them. A block that is deleted in between is then read twice, instead
-	// of not at all.
+	// List the blocks after the querier has pinned them. Otherwise a block that is deleted in between would be listed,
+	// and so skipped in the bucket, but not read here either. In this order, it is at worst read from both places.
 	return &releasingQuerier{q, sync.OnceFunc(t.release)}, t.blockSet(), nil
 }
 

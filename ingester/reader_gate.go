@@ -23,8 +23,9 @@ const (
 	maxGateHold = 30 * time.Second
 )
 
-// run calls f and alternately closes and opens the gate until f returns. The gate stays open while writing is set,
-// because TSDB is then writing a block and not waiting for readers.
+// run calls f, which performs the eviction. Until f returns, it alternates between closing the gate, so that readers
+// drain, and opening it, so that queries are not starved. While writing is set, TSDB is writing a block and not waiting
+// for readers, so the gate stays open.
 func (g *readerGate) run(ctx context.Context, writing *atomic.Bool, f func() error) error {
 	done := make(chan struct{})
 	var wg sync.WaitGroup

@@ -66,9 +66,9 @@ func (t *tenantDB) repair() (int64, error) {
 // a write that was never acknowledged.
 func losesAckedData(f walrepair.Fault) bool { return f.Kind != walrepair.TornTail && !f.Restored }
 
-// reportWALLoss reports lost log records. It must be called before the log is repaired. It does nothing if this
-// process has opened the tenant before: the tenant is then being reopened after a failed WAL write, and the corrupt
-// records were never acknowledged.
+// reportWALLoss reports lost log records. Call it before repairing the log, because a crash after the repair would
+// leave no evidence of the loss. It does nothing if this process has opened the tenant before: the tenant is then being
+// reopened after a failed WAL write, and the corrupt records were never acknowledged.
 func (t *tenantDB) reportWALLoss(l lossRange) error {
 	if t.everOpened { // Only the goroutine that opens the tenant writes this field.
 		return nil
@@ -108,8 +108,8 @@ func (t *tenantDB) syncNoWBLMarker() {
 	}
 }
 
-// detectMissingLogs reports whether the entire WAL or WBL is missing. TSDB would silently start a new one. It creates
-// both logs together with headChunksDir, so that directory shows that they once existed.
+// detectMissingLogs reports whether the entire WAL or WBL is missing, in which case TSDB would silently start a new
+// one. TSDB creates both logs together with headChunksDir, so that directory shows that they once existed.
 func (t *tenantDB) detectMissingLogs() (missing bool) {
 	if !t.hasFile(headChunksDir) {
 		return false
@@ -171,8 +171,8 @@ func maxSeriesRef(dir string) (maxRef uint64, err error) {
 	return maxRef, errors.Join(err, mapper.Close())
 }
 
-// checkBlock quarantines a local block if it is too corrupt to open. Unless queriers can read the block from the
-// bucket, it first reports data loss.
+// quarantineIfCorrupt quarantines a local block if it is too corrupt to open. Unless queriers can read the block from
+// the bucket, it first reports data loss.
 func (t *tenantDB) checkBlock(name string) error {
 	block, err := tsdb.OpenBlock(t.log, filepath.Join(t.dir, name), nil, nil)
 	switch {
@@ -182,7 +182,7 @@ func (t *tenantDB) checkBlock(name string) error {
 		return fmt.Errorf("open block %s: %w", name, err)
 	}
 	if id, parseErr := ulid.Parse(name); parseErr != nil || !t.visibleInBucket(id) || !t.inBucket(id) {
-		t.ing.held.addUnknown() // Never removed: the block's slots cannot be determined.
+		t.ing.held.addUnknown() // The block could hold any series, so HeldSlots returns all slots from now on.
 		mint, maxt, ok := t.blockTimeRange(name)
 		if !ok {
 			maxt = int64(id.Time()) // The block's creation time.

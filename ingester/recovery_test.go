@@ -146,6 +146,7 @@ func TestDataLossIsReportedBeforeRepair(t *testing.T) {
 }
 
 // Directories in place of files, and a missing WAL, are reported but do not prevent startup.
+// The second tenant is named "*", a valid ID that must not be interpreted as a glob pattern.
 func TestStartWithInvalidFilesAndMissingWAL(t *testing.T) {
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))

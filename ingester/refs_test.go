@@ -26,6 +26,9 @@ func TestSeriesRefsNotReused(t *testing.T) {
 	})
 }
 
+// testSeriesRefsNotReused gives series i the value i, and recreates the series in reverse order after each restart. A
+// reused reference then shows up as a sample with the wrong value. corrupt is applied once to seriesStateFile, in which
+// TSDB saves the last reference that it assigned.
 func testSeriesRefsNotReused(t *testing.T, killed bool, corrupt func(stateFile string) error) {
 	const n = 8
 	ti := newTestIngester(t, nil)

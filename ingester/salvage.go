@@ -28,9 +28,9 @@ func (t *tenantDB) checkHeadDirs() {
 	for _, dir := range dirs {
 		if _, err := os.Stat(filepath.Join(t.dir, dir)); errors.Is(err, fs.ErrNotExist) {
 			t.walDeleted.Store(true)
-			t.failWrites(fmt.Errorf("directory was deleted: %w", err))
+			t.failWrites(fmt.Errorf("directory deleted while in use, so new samples would be lost on restart: %w", err))
 			if err := t.restoreHeadChunksDir(); err != nil {
-				t.log.Error("failed to restore head chunks directory, TSDB may panic", "err", err)
+				t.log.Error("failed to recreate deleted head chunks directory, TSDB may panic on its next chunk write", "err", err)
 			}
 			return
 		}
@@ -44,9 +44,9 @@ func (t *tenantDB) headDirsDeleted() bool {
 	return t.walDeleted.Load()
 }
 
-// restoreHeadChunksDir recreates a deleted head chunks directory so that TSDB can keep writing to it. TSDB panics if it
-// cannot create the next file, or if the sequence number derived from the directory is not the one it expects, so the
-// directory gets a placeholder with the last number in use.
+// restoreHeadChunksDir recreates a deleted head chunks directory. TSDB numbers its next chunk file by listing the
+// directory, and panics if it cannot create the file or the number does not follow the last one that it has open. The
+// directory therefore gets a placeholder file with that last number.
 //
 // The placeholder is deliberately invalid. If the process is killed, the next one quarantines the incomplete directory
 // and rebuilds the chunks from the WAL.

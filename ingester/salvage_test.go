@@ -20,6 +20,7 @@ import (
 // Writes to deleted files succeed but are lost on exit. The ingester must reject writes once it notices the deletion,
 // and salvage what it has already acknowledged.
 func TestDirectoryDeletedWhileRunning(t *testing.T) {
+	// The paths are relative to the storage directory, and "a" is the tenant.
 	dirs := []string{".", "a", "a/wal", "a/wbl", "a/" + headChunksDir}
 	if testing.Short() {
 		dirs = dirs[:1]

@@ -130,9 +130,10 @@ func (b *seriesBackup) writeAll(head *tsdb.Head) error {
 	return errors.Join(err, flush())
 }
 
-// maybeRewriteSeriesBackup rewrites the backup every two block ranges, to drop deleted series. The WAL can have two
-// references for one series, of which the head keeps only one. Losing the other is safe: its samples predate this
-// process, so they are in blocks by the first rewrite.
+// maybeRewriteSeriesBackup rewrites the backup every two block ranges, to drop deleted series.
+//
+// If a series was deleted and recreated, the WAL has two references for it, and replay keeps only one. The rewrite
+// drops the other, which is safe: its samples were written before that replay, so they are in blocks by now.
 func (t *tenantDB) maybeRewriteSeriesBackup() {
 	if now := t.ing.now(); now.Sub(t.backup.lastRewrite) >= 2*t.ing.cfg.BlockDuration {
 		if err := t.backup.rewrite(t.db.Head(), now); err != nil {

@@ -88,7 +88,7 @@ func (s *uploadState) remove(id ulid.ULID) {
 	delete(s.verified, id)
 }
 
-// add records an upload, drops the blocks that are no longer in local, and writes uploadStateFile.
+// add records an upload, forgets the blocks that are not in local (the set still on disk), and writes uploadStateFile.
 func (s *uploadState) add(id ulid.ULID, ms int64, local series.BlockSet) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -253,8 +253,8 @@ func (t *tenantDB) expendable(b *tsdb.Block, now int64) bool {
 	return ok && (expired(now, b.MaxTime(), uploaded, t.ing.cfg) || t.corruptButVisible(b.Meta().ULID, uploaded))
 }
 
-// expired reports whether an uploaded block is past the local retention and visible to all queriers. All times are in
-// Unix ms.
+// expired reports whether a block's newest sample is past the local retention, and its upload is old enough for all
+// queriers to have discovered it. All times are in Unix ms.
 func expired(now, newest, uploaded int64, cfg Config) bool {
 	return now-newest >= cfg.LocalRetention.Milliseconds() && now-uploaded >= cfg.VisibleAfter.Milliseconds()
 }

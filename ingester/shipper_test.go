@@ -352,7 +352,9 @@ func TestCrashWhileClosingIdleTenant(t *testing.T) {
 		ti.clock.advance(ti.cfg.VisibleAfter)
 		tenant := ti.tenants["a"]
 		require.NoError(t, tenant.verifyUploads(t.Context(), false))
+		// closeIdle checks the context before each step, so canceling it stands in for a crash at that step.
 		closed = tenant.closeIdle(&countdownContext{t.Context(), calls}) == nil
+		// Leave a partially deleted WAL in the trash, as a crash would.
 		if left := filepath.Join(tenant.dir, trashDir, "wal"); !closed {
 			require.NoError(t, os.RemoveAll(filepath.Join(left, "00000000")))
 		}

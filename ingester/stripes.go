@@ -18,8 +18,8 @@ const (
 )
 
 // stripesFor returns the stripe count, a power of two, for a head with the given number of series, when open heads
-// already use inUse stripes. The count is fixed once a head is open, so the first tenant gets enough for a large head,
-// and each later one gets half of the remaining budget.
+// already use inUse stripes. The count cannot change once a head is open, and a new tenant may turn out to be large, so
+// each head gets at least half of what is left of initialStripeBudget.
 func stripesFor(series int64, inUse int) int {
 	needed := clampStripes(series/seriesPerStripe, maxStripes)
 	initial := clampStripes(int64(initialStripeBudget-inUse)/2, maxInitialStripes)

@@ -56,8 +56,9 @@ type tenantDB struct {
 	writeGate sync.RWMutex
 	// appendBarrier is read-locked by each append, so that waitForAppends can wait for those in flight.
 	appendBarrier sync.RWMutex
-	// createMu is held from before a request creates a series until the series record is in the WAL, and by requests
-	// that look up series by labels. A sample logged before its series record would be lost on replay.
+	// createMu is held until commit by requests that look up or create series by labels, or append out of order.
+	// Otherwise a request could find a series that another one has just created, and log a sample ahead of the series
+	// record in the WAL. Replay would drop that sample.
 	createMu ctxMutex
 	// symbolRebuildMu is locked while TSDB rebuilds its symbol table, which rewrites exemplar labels in place.
 	symbolRebuildMu sync.RWMutex
@@ -73,7 +74,7 @@ type tenantDB struct {
 
 	lastWrite         atomic.Int64          // Unix ms.
 	walErr            atomic.Pointer[error] // If set, writes fail until the tenant is reopened.
-	walDeleted        atomic.Bool           // A head directory was deleted while the TSDB was open.
+	walDeleted        atomic.Bool           // wal, wbl or chunks_head was deleted while the TSDB was open.
 	salvaged          atomic.Bool           // After that deletion, the head was saved to blocks.
 	writingBlock      atomic.Bool           // A block is being written from the head.
 	compacting        atomic.Bool           // The goroutine started by triggerCompaction is running.
@@ -94,13 +95,13 @@ type tenantDB struct {
 	openErr      error // The cause of stateFailed.
 	refs         int
 	everOpened   bool // This process has opened the TSDB, so heldSlots includes its slots.
-	slotsUnknown bool // The tenant is counted in heldSlots.unknown.
+	slotsUnknown bool // The tenant has only ever failed to open, so it is counted in heldSlots.unknown.
 
 	// Written while the TSDB is being opened or closed. Other goroutines must hold a reference to read them.
 	db                *tsdb.DB
 	backup            *seriesBackup
 	reg               *prometheus.Registry
-	epoch             uint64      // Random and nonzero. Invalidates series references from earlier TSDB instances.
+	epoch             uint64      // Random nonzero ID of this open, to detect outdated series references.
 	seriesBySlot      *slotCounts // Nil unless the series limit is cluster-wide.
 	stripes           int
 	walMaybeTruncated bool // The host crashed, and the possible data loss has not been reported yet.
@@ -118,7 +119,7 @@ type tenantState int
 
 const (
 	stateClosed    tenantState = iota // No local samples; everything is in the bucket.
-	stateOpening                      // Follows stateClosed, so reads correctly return nothing.
+	stateOpening                      // Reads return nothing, which is correct because the tenant was closed.
 	stateOpen                         // Serving reads and writes.
 	stateReopening                    // Reads and writes fail.
 	stateClosing                      // Everything is in the bucket, so reads return nothing. Writes wait.
@@ -298,7 +299,7 @@ func (t *tenantDB) closeLocked(interim tenantState) error {
 	}
 	t.mu.Unlock()
 	err := errors.Join(db.Close(), t.backup.close())
-	t.symbols.Store(nil) // tsdbLogHook may have replaced it in the meantime.
+	t.symbols.Store(nil) // Again, because tsdbLogHook may have stored a new table before Close returned.
 	t.releaseStripes()
 	if t.walDeleted.Swap(false) && t.salvaged.Swap(false) {
 		// The remaining logs are redundant now, and the next open would mistake their missing segments for data loss.
@@ -379,8 +380,8 @@ func (t *tenantDB) finishClosing(err error) {
 	t.log.Info("closed idle tenant")
 }
 
-// headFiles returns the head's files in deletion order. headChunksDir comes first because, once it is gone,
-// detectMissingLogs no longer expects the logs.
+// headFiles returns the head's files in deletion order. headChunksDir comes first, because after a crash midway,
+// detectMissingLogs would report a headChunksDir without a WAL as data loss.
 func headFiles() []string { return []string{headChunksDir, "wbl", "wal", noWBLFile} }
 
 // discard deletes entries from the tenant's directory by way of trashDir.

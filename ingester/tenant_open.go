@@ -128,11 +128,11 @@ func (t *tenantDB) tsdbOptions(numSeries int64) *tsdb.Options {
 	opts.EnableOverlappingCompaction = false
 	opts.RetentionDuration = 0
 	opts.NoLockfile = true        // The ingester locks the parent directory.
-	opts.EnableFastStartup = true // Only enabled so that TSDB maintains seriesStateFile.
+	opts.EnableFastStartup = true // Makes TSDB save its last series reference; see restoreSeriesState.
 	opts.BlocksToDelete = t.blocksToDelete
 	opts.WALCompression = compression.Snappy
-	// Queries may see a partially committed request, but series need no transaction ring. TSDB also relies on isolation
-	// to wait for appenders before it compacts the head; barrierCompactor does that instead.
+	// Disabling isolation saves a transaction ring per series, but lets queries see a partially committed request. TSDB
+	// also uses isolation to wait for appenders before compacting the head, so barrierCompactor does that instead.
 	opts.IsolationDisabled = true
 	opts.NewCompactorFunc = t.newCompactor
 	opts.BlockQuerierFunc, opts.BlockChunkQuerierFunc = t.blockQuerier, t.blockChunkQuerier

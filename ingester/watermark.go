@@ -9,13 +9,14 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// watermark is the upload watermark: all of this ingester's samples before it are visible in the bucket. The ingester
-// publishes it so that queries for older data can skip the ingester, even while it is unreachable.
+// watermark is a time before which all of this ingester's samples are visible in the bucket. Package cluster publishes
+// it in the ingester's registry entry, so that queries for older data can skip the ingester, even while it is down.
+// This type holds the enforced watermark: storing an older sample first requires lowering the published one.
 type watermark struct {
-	// ts is the watermark in Unix ms.
+	// enforced is the enforced watermark in Unix ms.
 	//
-	// INVARIANT: ts is never below a value that queriers may rely on, and the watermark is lowered before older samples
-	// are acknowledged. batchAppender.commit enforces this by calling lowerTo before it writes the WAL.
+	// INVARIANT: enforced is never below a published value that queriers may still use. Otherwise an older sample could
+	// be acknowledged while queries skip this ingester. batchAppender.commit calls lowerTo before it writes the WAL.
 	ts    atomic.Int64
 	lower func(ctx context.Context, oldest int64) error // See Options.LowerWatermark.
 }
@@ -26,7 +27,7 @@ func (w *watermark) lowerTo(ctx context.Context, oldest int64) error {
 		return nil
 	}
 	if err := w.lower(ctx, oldest); err != nil {
-		return series.Errorf(series.Unavailable, "lower upload watermark to %s: %w", formatTime(oldest), err)
+		return series.Errorf(series.Unavailable, "lower published watermark to %s: %w", formatTime(oldest), err)
 	}
 	return nil
 }
@@ -54,15 +55,15 @@ func (t *tenantDB) minExpectedTime() int64 {
 	return t.referenceTime(t.ing.now().UnixMilli()) - window.Milliseconds()
 }
 
-// Watermark returns the upload watermark in Unix ms. Options.LowerWatermark is called before an older sample is stored.
+// Watermark returns the enforced watermark in Unix ms. Storing an older sample calls Options.LowerWatermark first.
 func (i *Ingester) Watermark() int64 { return i.watermark.ts.Load() }
 
-// SetWatermark sets the watermark in Unix ms. It must not be below any value that queriers may rely on.
+// SetWatermark sets the enforced watermark in Unix ms. It must not be below a published one that queriers may use.
 func (i *Ingester) SetWatermark(ms int64) { i.watermark.ts.Store(ms) }
 
-// WatermarkAge keeps the watermark at least Config.LocalRetention plus this long in the past. Clients can then deliver
-// a few hours of backlog without lowering the watermark, which requires a write to the bucket. The margin also ensures
-// that there is no time range for which a query could skip both the ingesters and an unavailable bucket.
+// WatermarkAge is the margin by which the watermark trails now minus Config.LocalRetention. It lets clients deliver a
+// few hours of backlog without lowering the watermark, which requires a write to the bucket. Also, queries within the
+// local retention may skip an unavailable bucket, so the margin keeps them from skipping this ingester too.
 const WatermarkAge = 2 * time.Hour
 
 // NextWatermark returns the highest watermark that could be published now, in Unix ms and truncated to the hour. It
@@ -78,9 +79,9 @@ func (i *Ingester) NextWatermark() int64 {
 	return oldest - oldest%time.Hour.Milliseconds()
 }
 
-// TryRaiseWatermark sets the watermark to next (Unix ms) and reports whether it is safe to publish: all older samples
-// are visible in the bucket, and storing another will call Options.LowerWatermark first. If it is not safe, the
-// previous value is restored.
+// TryRaiseWatermark raises the enforced watermark to next (Unix ms), and then reports whether next is safe to publish
+// because all older samples are visible in the bucket. Enforcing it first keeps an older sample from slipping in after
+// the check. If next is not safe, the previous value is restored.
 func (i *Ingester) TryRaiseWatermark(next int64) bool {
 	before := i.watermark.ts.Swap(next)
 	for _, t := range i.sortedTenants() {
@@ -93,8 +94,8 @@ func (i *Ingester) TryRaiseWatermark(next int64) bool {
 	return false
 }
 
-// maxWatermark returns the oldest timestamp that is not yet visible in the bucket or may still arrive in normal
-// operation, in Unix ms. It returns math.MinInt64 if that is unknown.
+// maxWatermark returns the highest watermark that the tenant allows, in Unix ms: its oldest timestamp that is not yet
+// visible in the bucket or may still arrive in normal operation. It returns math.MinInt64 if that is unknown.
 func (t *tenantDB) maxWatermark() int64 {
 	oldest := t.minLocalOnlyTime()
 	if !t.retainIfOpen() {

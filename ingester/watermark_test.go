@@ -93,7 +93,8 @@ func TestWatermarkLoweredBeforeOlderSamplesAreStored(t *testing.T) {
 	require.Equal(t, hour(-10), ti.Watermark())
 }
 
-// TryRaiseWatermark accounts for requests that checked the watermark before it was raised.
+// TryRaiseWatermark must wait for a request that has passed the watermark check but not committed yet. Otherwise it
+// would miss that request's old sample, and approve a watermark above it.
 func TestRaiseWatermarkWaitsForInFlightAppends(t *testing.T) {
 	ti, _, _ := newWithWatermark(t)
 	ti.SetWatermark(hour(-11))
@@ -105,6 +106,7 @@ func TestRaiseWatermarkWaitsForInFlightAppends(t *testing.T) {
 		if calls++; calls == 1 {
 			return nil // The early check, before the request takes any locks.
 		}
+		// The second call comes from commit. Try to raise the watermark while the old sample is still uncommitted.
 		require.NoError(t, lower(ctx, oldest))
 		recent.Samples[0].T = at(3 * time.Hour) // Moves the out-of-order window past the old samples.
 		ti.append("a", recent)

@@ -15,8 +15,8 @@ import (
 	"github.com/varvedb/varve/pkg/alias"
 )
 
-// Metric aliases apply only to PromQL. Remote read and the series and label endpoints return the stored names. See
-// docs/design/deduplication.md.
+// Aliases are equivalent names of a metric, such as before and after an exporter upgrade. They apply only to PromQL:
+// remote read and the series and label endpoints return the stored names. See docs/design/deduplication.md.
 
 // lookupAliases returns the metric name that matchers require, and its aliases unless the request disables them.
 func (f *fanout) lookupAliases(ctx context.Context, matchers []*labels.Matcher) (metric string, aliases []alias.Alias) {
@@ -45,7 +45,7 @@ func (f *fanout) hasAliasData(ctx context.Context, mint, maxt int64, matchers []
 	defer q.Close()
 	names := alias.Matchers(nil, aliasNames(aliases))
 	values, _, err := q.lazyQuerier.LabelValues(ctx, model.MetricNameLabel, nil, names...)
-	return err != nil || len(values) > 0 // the subsequent read will report the error
+	return err != nil || len(values) > 0 // on error, assume so; reading the samples will report the error
 }
 
 func aliasNames(aliases []alias.Alias) (names []string) {
@@ -103,7 +103,7 @@ func (q *aliasQuerier) Select(
 }
 
 // aliasSet merges series that differ only in which alias they are stored under. The first call to Next reads the whole
-// input.
+// input. If it finds an alias, it reads again over a wider range, so that the merge does not depend on the query range.
 type aliasSet struct {
 	storage.SeriesSet
 	q            *aliasQuerier

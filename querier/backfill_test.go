@@ -16,11 +16,14 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 )
 
-// The tests in this file cover backfills and deletions for days whose raw samples have expired.
+// The tests in this file cover backfills and deletions for days whose raw samples have expired. Such a day has only
+// downsampled data: aggregates (sum, count and so on per interval), and a value distribution that counts how often each
+// series had each value. Distributions answer quantile and threshold queries. A purge is the compactor's rewrite of a
+// block without the deleted series. All data lies just after the midnight constant, and queries run 400 days later.
 
 const (
-	hoursForever = "{} raw 1d, 1h forever"
-	idleMinutes  = "sum_over_time((x < bool 5)[2d:1m])"
+	hoursForever = "{} raw 1d, 1h forever"              // retention: raw samples for a day, 1h aggregates forever
+	idleMinutes  = "sum_over_time((x < bool 5)[2d:1m])" // minutes in which x is below 5
 )
 
 func newLifecycle(t *testing.T, rules ...string) *lifecycle {
@@ -66,7 +69,7 @@ func (l *lifecycle) requireSum(query string, want float64) {
 	got, err := strconv.ParseFloat(l.Value("sum("+query+") or vector(0)", midnight+48*hour), 64)
 	require.NoError(l.T, err)
 	tolerance := 0.
-	if strings.Contains(query, "bool") { // the lookback delta extends each upload by five minutes
+	if strings.Contains(query, "bool") { // lookback makes a series last about five steps past each upload's end
 		tolerance = 12
 	}
 	require.InDelta(l.T, want, got, tolerance, query)
@@ -140,7 +143,8 @@ func TestBackfillHigherPrecision(t *testing.T) {
 	l.requireSum(idleMinutes, 1440)
 }
 
-// Monthly blocks have no replica labels, so a tombstone on such a label cannot be matched against their series.
+// Deleting by a replica label must hide the series even in a monthly block. Such blocks have no replica labels, so the
+// tombstone cannot be matched against their series.
 func TestDeleteByReplicaLabel(t *testing.T) {
 	skipIfShort(t)
 	l := newLifecycle(t)
@@ -194,7 +198,9 @@ func TestPurgeAfterHistogramsExpire(t *testing.T) {
 	require.NotContains(t, l.queryAt(48*hour, `count_over_time(h{team="a"}[2d])`).Body, "predates")
 }
 
-// Counters get no value distribution. A purge must keep team a's, although all remaining raw series look like counters.
+// Metrics that only increase are treated as counters and get no value distribution. Team a's series is a gauge whose
+// raw samples have expired, and team b's only increases. A purge sees only b's raw samples, but must keep a's
+// distribution.
 func TestPurgeWithOnlyMonotonicRawSeries(t *testing.T) {
 	skipIfShort(t)
 	l := newLifecycle(t, `{team="a"} raw 1d, 1h forever`)
@@ -256,7 +262,8 @@ func TestMonthlyBlockMixedDeduplication(t *testing.T) {
 	}
 }
 
-// Once the replica labels are corrected, neither day counts as deduplicated, and the monthly block must keep the node
+// The first day is compacted without "node" or "replica" as replica labels, and the second with both, "node" by
+// mistake. Once only "replica" remains, neither day counts as deduplicated, and the monthly block must keep the node
 // label.
 func TestMonthlyBlockWrongReplicaLabel(t *testing.T) {
 	skipIfShort(t)

@@ -49,8 +49,8 @@ type Config struct {
 	MaxLabels int
 	// MaxBodyBytes limits the size of a request body.
 	MaxBodyBytes int64
-	// WriteTimeout is how long a client may stall while reading a response before it is disconnected. The whole request
-	// is also limited to a multiple of Timeout, because ingesters cannot free data that it is reading.
+	// WriteTimeout is how long a client may stall while reading a response before it is disconnected. A whole request
+	// is also limited to a multiple of Timeout, because ingesters cannot free data while a request is reading it.
 	WriteTimeout time.Duration
 	// BucketTimeoutRatio is the fraction of a query's remaining time that bucket reads may use. The rest is reserved
 	// for responding without the bucket if it hangs.

@@ -25,7 +25,7 @@ import (
 
 // replicaLabels returns the sorted labels to deduplicate on: the tenant's replica labels, except those that a matcher
 // requires to be present. For example, prometheus_replica="a" keeps the label and prometheus_replica=~".*" does not.
-// Grouping by a replica label also keeps it; see markingParser.
+// Grouping by a replica label also keeps it; see replicaGroupingParser.
 func (f *fanout) replicaLabels(ctx context.Context, matchers ...[]*labels.Matcher) []string {
 	if requestOptions(ctx).NoDedup {
 		return nil
@@ -43,7 +43,7 @@ func (f *fanout) replicaLabels(ctx context.Context, matchers ...[]*labels.Matche
 }
 
 // overfetchFactor is the expected maximum number of HA replicas. A series limit applies after deduplication, so the
-// ingesters and the bucket are asked for this many times more series.
+// ingesters and the bucket are asked for the limit times this factor.
 const overfetchFactor = 4
 
 // raiseLimit returns hints with the limit multiplied by overfetchFactor, or removed on overflow.
@@ -219,7 +219,7 @@ type dedupSeries struct {
 func (s *dedupSeries) Labels() labels.Labels { return s.labels }
 
 func (s *dedupSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
-	if !s.set.padded { // only one HA replica
+	if !s.set.padded { // Next would have switched to a padded read if any series had several HA replicas
 		return s.replicas[0].Samples.Iterator(it)
 	}
 	return dedup.Iterate(it, dedup.Series{

@@ -87,8 +87,8 @@ func TestDedup(t *testing.T) {
 	}
 }
 
-// Deduplication is skipped if all series come from one HA replica. A second one must be noticed even in the last
-// series.
+// Deduplication is skipped if all series come from one HA replica. A second HA replica must be noticed even if it
+// appears only in the last series.
 func TestDedupMixedReplicaCounts(t *testing.T) {
 	queryWith := func(replicas ...string) map[string]string {
 		s := newServer(t, nil)

@@ -32,7 +32,7 @@ type constantSeries struct {
 
 const (
 	threeDays  = 72 * hour
-	hourlyOnly = "{} raw 1d, 1h 1y"
+	hourlyOnly = "{} raw 1d, 1h 1y" // retention rule: keep raw samples for a day and 1h aggregates for a year
 )
 
 // newMonthServer returns a server with three days of data, and the monthly block that holds its 1h aggregates.
@@ -81,6 +81,7 @@ const sumOfX = "sum(sum_over_time(x[3d]))"
 // Series whose raw samples have expired remain visible on all endpoints.
 func TestDownsampledOnly(t *testing.T) {
 	s, _ := newMonthServer(t, twoTeams...)
+	// Query ten days after the data starts, when all raw samples have expired.
 	s.setRetention(10, hourlyOnly)
 	s.queryAt(threeDays, sumOfX).requireValue(t, "12960", "")
 	s.queryAt(threeDays, sumOfX, "partial_response", "true").requireValue(t, "12960", "")
@@ -107,7 +108,7 @@ func TestDownsampledOnly(t *testing.T) {
 }
 
 // An instant selector finds a value anywhere in a downsampling interval, and a series that has ended is not counted
-// alongside its successor.
+// alongside the series that replaces it.
 func TestDownsampledOnlyInstantSelector(t *testing.T) {
 	skipIfShort(t)
 	handover := 34*hour + 3*minute

@@ -294,7 +294,8 @@ func aggregateQueries(rng *rand.Rand, step time.Duration) (queries []string) {
 // promDuration formats d as a PromQL duration in whole seconds.
 func promDuration(d time.Duration) string { return strconv.Itoa(int(d.Seconds())) + "s" }
 
-// Value distributions answer threshold and quantile queries after the raw blocks are gone.
+// Value distributions, which count how often a series had each value on a day, answer threshold and quantile queries
+// after the raw blocks are gone.
 func TestValueDistributions(t *testing.T) {
 	skipIfShort(t)
 	const end = midnight + 3*24*hour

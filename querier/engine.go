@@ -36,7 +36,7 @@ func (e engine) NewRangeQuery(
 	return e.wrapQuery(query, err, q, opts)
 }
 
-// wrapQueryable adds the layers that apply only to PromQL.
+// wrapQueryable adds the layers that apply only to PromQL: metric aliases and inserted staleness markers.
 func wrapQueryable(q storage.Queryable) storage.Queryable {
 	if f, ok := q.(*fanout); ok {
 		q = aliasQueryable{f}
@@ -62,7 +62,7 @@ func (e engine) wrapQuery(
 	return classifyingQuery{query}, nil
 }
 
-// checkEvaluation rejects statements with oversized subqueries or label values.
+// checkMemoryUse rejects statements whose subqueries or derived label values would allocate too much memory.
 func checkEvaluation(s *parser.EvalStmt, maxSteps int) error {
 	// Compute this as the engine does, including the overflow for extreme timestamps.
 	rangeMillis := s.End.UnixNano()/1e6 - s.Start.UnixNano()/1e6
@@ -74,8 +74,8 @@ func checkEvaluation(s *parser.EvalStmt, maxSteps int) error {
 }
 
 // checkSubqueries rejects nested subqueries with more than maxSteps steps in total, because the engine preallocates 16
-// bytes per step. rangeMillis is the length of the time range that node is evaluated over, and steps is the total of
-// the enclosing subqueries.
+// bytes per step. rangeMillis is the length of the time range that node is evaluated over, and steps is the number of
+// steps of the enclosing subqueries.
 func checkSubqueries(node parser.Node, rangeMillis, steps, maxSteps float64) error {
 	switch n := node.(type) {
 	case *parser.StepInvariantExpr:
@@ -116,7 +116,7 @@ const (
 	maxDerivedLabelBytes = 64 << 10
 )
 
-// labelSizes estimates the size in bytes of each label value that node creates.
+// labelSizes estimates the bytes of each label value that node creates. It fails if one exceeds maxDerivedLabelBytes.
 func labelSizes(node parser.Node) (map[string]int, error) {
 	sizes := map[string]int{}
 	for child := range parser.ChildrenIter(node) {
@@ -212,7 +212,7 @@ func maxReplacementBytes(template, pattern string, inputBytes int) int {
 }
 
 // maxCopies returns how many times one input byte can appear in the output, given the number of references to each
-// group. Only nested groups share bytes.
+// capture group. References add up only for nested groups, because sibling groups capture different bytes.
 func maxCopies(tree *syntax.Regexp, refs []int) int {
 	n := 0
 	for _, sub := range tree.Sub {

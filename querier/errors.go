@@ -66,8 +66,8 @@ func (e *apiError) Is(target error) bool {
 	return target == tsdb.ErrNotReady && e.errorType == "unavailable"
 }
 
-// As maps cancellations and timeouts to the engine's error types, and all errors except exceeded limits to
-// promql.ErrStorage. The API reports unmatched errors as "execution".
+// As maps cancellations and timeouts to the engine's error types, and other errors to promql.ErrStorage. Exceeded
+// limits match no type, so that Prometheus' API reports them with its default errorType, "execution".
 func (e *apiError) As(target any) bool {
 	switch target := target.(type) {
 	case *promql.ErrQueryCanceled:

@@ -23,8 +23,8 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// fanout merges two stores, the ingesters and the bucket, into one Queryable. It opens the ingesters first, then reads
-// only those blocks from the bucket that the ingesters do not cover.
+// fanout merges two stores, the ingesters and the bucket, into one Queryable. It opens the ingesters first, and then
+// the bucket, skipping the blocks that the ingesters report as covered, meaning that they serve them from local copies.
 type fanout struct {
 	ingesters IngesterStore
 	bucket    Store // may be nil
@@ -36,8 +36,8 @@ type fanout struct {
 	pushdown      *pushdownReader  // nil if the bucket store does not support pushdown
 	aliases       *alias.Table
 
-	// haTenants is the set of tenants seen with HA replicas. Deduplication needs samples from outside the query range,
-	// so their queries read a wider range from the start instead of reading twice.
+	// haTenants is the set of tenants seen with HA replicas. Deduplication needs samples from outside the query range.
+	// These tenants' queries read that wider ("padded") range at once, while others read again if they find replicas.
 	haTenants sync.Map
 }
 
@@ -69,7 +69,7 @@ func (f *fanout) sampleOpener(
 	}
 }
 
-// querier opens a querier on s. If the request allows partial responses, its errors become warnings.
+// openQuerier opens a querier on s. If the request allows partial responses, that querier's errors become warnings.
 func (f *fanout) querier(
 	ctx context.Context, s Store, tenant string, mint, maxt int64, skip series.BlockSet,
 ) (storage.Querier, series.BlockSet, error) {
@@ -81,7 +81,7 @@ func (f *fanout) querier(
 	return &bestEffortQuerier{Querier: q, deadline: deadline}, covered, nil
 }
 
-// seekableQuerier is like querier, but its iterators skip chunks without decoding them.
+// seekableQuerier is like openQuerier, but its iterators skip chunks without decoding them.
 func (f *fanout) seekableQuerier(
 	ctx context.Context, s Store, tenant string, mint, maxt int64, skip series.BlockSet,
 ) (storage.Querier, series.BlockSet, error) {
@@ -142,8 +142,9 @@ type openFunc[Q any] func(
 	ctx context.Context, s Store, tenant string, mint, maxt int64, skip series.BlockSet,
 ) (q Q, covered series.BlockSet, err error)
 
-// openStores opens a querier on the ingesters and one on the bucket; the caller must close them. A failure is an error,
-// or a warning if the request allows partial responses.
+// openStores opens a querier on the ingesters and one on the bucket; the caller must close them. A failure becomes a
+// warning if the request allows partial responses, or if only the bucket is down and the ingesters hold the whole
+// range.
 func openStores[Q storage.LabelQuerier](
 	ctx context.Context, f *fanout, mint, maxt int64, open openFunc[Q],
 ) (queriers []Q, warnings annotations.Annotations, err error) {
@@ -299,7 +300,7 @@ func (l *lazyQuerier[Q]) Close() error {
 type sampleQuerier struct {
 	lazyQuerier[storage.Querier]
 	mint, maxt, now int64                        // Unix ms
-	padded          lazyQuerier[storage.Querier] // reads the wider range that deduplication needs; see seekable
+	padded          lazyQuerier[storage.Querier] // wider range, merged by chunk; for HA replicas and long ranges
 }
 
 func (s *sampleQuerier) Close() error {
@@ -360,8 +361,9 @@ func (s *sampleQuerier) Select(
 	return set
 }
 
-// selectSeries implements Select and also returns the dedupSet, if any. With noRetry, it does not read again when
-// deduplication leaves fewer series than hints.Limit.
+// selectSeries implements Select. It also returns the dedupSet, or nil if there are no replica labels. If deduplication
+// leaves fewer than hints.Limit series although more may exist, it reads again with a higher limit. With noRetry, it
+// only sets dedupSet.truncated.
 func (s *sampleQuerier) selectSeries(
 	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers []*labels.Matcher, noRetry bool,
 ) (storage.SeriesSet, *dedupSet) {
@@ -400,7 +402,7 @@ func (s *sampleQuerier) selectSeries(
 		set = deduped
 	}
 	if series.PartialAllowed(ctx) {
-		// The series endpoint reads warnings before the first call to Next.
+		// Start reading now, because the series endpoint collects warnings before its first call to Next.
 		set = peek(set)
 	}
 	if hints != nil && hints.Func == "series" {
@@ -421,7 +423,7 @@ func (a *apiSeriesSet) Next() bool { return a.ctx.Err() == nil && a.SeriesSet.Ne
 
 func (a *apiSeriesSet) Err() error { return iterationError(a.ctx, a.SeriesSet.Err()) }
 
-// iterationError passes the error that ended a series set, or else ctx.Err(), to OnError and classifies it for the API.
+// iterationError reports err, or else ctx.Err(), to RequestOptions.OnError and classifies it for the API.
 func iterationError(ctx context.Context, err error) error {
 	if err = cmp.Or(err, ctx.Err()); err != nil {
 		reportError(ctx, err)

@@ -11,8 +11,8 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 )
 
-// gapQueryable speeds up range selectors by inserting a staleness marker after the end of each series and into long
-// gaps.
+// staleMarkerQueryable speeds up range selectors by inserting a staleness marker after the end of each series and into
+// long gaps.
 //
 // The engine evicts samples from a range selector's buffer only when a newer sample arrives, so it rescans the tail of
 // an ended series at every later step. With high churn, this dominates long queries. The marker flushes the buffer, and
@@ -33,7 +33,7 @@ func (g gapQuerier) Select(
 	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
 ) storage.SeriesSet {
 	if isPrecomputed(matchers) {
-		return storage.EmptySeriesSet()
+		return storage.EmptySeriesSet() // pushdown has already put the result into the selector
 	}
 	set := g.Querier.Select(ctx, sorted, hints, matchers...)
 	if hints == nil || hints.Range == 0 {
@@ -42,8 +42,8 @@ func (g gapQuerier) Select(
 	// A marker one full range later evicts all earlier samples.
 	m := markerOptions{delay: hints.Range + 1, maxGap: hints.Range + 1}
 	if hints.Step > hints.Range {
-		// The engine would seek past a mid-series marker and lose the preceding histogram, which it needs to detect
-		// counter resets.
+		// Add no markers within a series. When steps are further apart than the range, the engine would seek past such
+		// a marker and lose the preceding histogram, which it needs to detect counter resets.
 		m.maxGap = math.MaxInt64
 	}
 	return gapSet{set, m}
@@ -76,7 +76,7 @@ func (s *gapSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
 	return g
 }
 
-// gapIterator inserts a staleness marker after the last sample and into long gaps.
+// staleMarkerIterator inserts a staleness marker after the last sample and into long gaps.
 type gapIterator struct {
 	chunkenc.Iterator
 	markerOptions
@@ -99,7 +99,7 @@ func (g *gapIterator) Next() chunkenc.ValueType {
 	if ended || next != chunkenc.ValNone && g.Iterator.AtT()-g.t > g.maxGap {
 		g.atMarker, g.next = true, next
 		g.t += g.delay
-		return g.kind // keep the type: the engine's mixed-type buffer is slower
+		return g.kind // give the marker the previous sample's type, because the engine buffers mixed types more slowly
 	}
 	return g.sync(next)
 }

@@ -67,7 +67,7 @@ func appendWithGaps(t testing.TB, app storage.AppenderV2, rng *rand.Rand, durati
 	}
 }
 
-// The staleness markers that gapQueryable inserts must not affect results or sample statistics.
+// The staleness markers that staleMarkerQueryable inserts must not affect results or sample statistics.
 func TestGapMarkersMatchReference(t *testing.T) {
 	t.Parallel()
 	const duration = 12 * hour

@@ -7,9 +7,9 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 )
 
-// markingParser disables deduplication on replica labels that a query groups by, as in sum by (prometheus_replica)
-// (rate(x[5m])). SelectHints describe only a selector's immediate parent, so the parser marks the affected selectors
-// with an always-true matcher, which Select removes.
+// replicaGroupingParser keeps HA replicas separate if a query groups by a replica label, as in sum by
+// (prometheus_replica) (rate(x[5m])). Select cannot tell, because SelectHints describe only a selector's immediate
+// parent. The parser therefore adds a mark to the selector: an always-true matcher on that label, which Select removes.
 type markingParser struct {
 	parser.Parser
 	replicaLabels []string // union over all tenants
@@ -117,10 +117,10 @@ func subtract(a, b []string) (rest []string) {
 
 func union(a, b []string) []string { return append(subtract(a, b), b...) }
 
-// markValue is invalid UTF-8, so no label has this value.
+// markValue is invalid UTF-8, so no label has this value and a mark, label!=markValue, matches every series.
 const markValue = "\xff keep"
 
-// stripMarks separates markingParser's marks from the real matchers and returns the marked label names.
+// stripMarks separates the marks from the real matchers, and returns the labels that must not be deduplicated away.
 func stripMarks(matchers []*labels.Matcher) (rest []*labels.Matcher, keep []string) {
 	marked := func(m *labels.Matcher) bool { return m.Type == labels.MatchNotEqual && m.Value == markValue }
 	if !slices.ContainsFunc(matchers, marked) {

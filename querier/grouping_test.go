@@ -8,8 +8,9 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// The expected value lists the selectors in order, each followed by the replica labels (q and r) it must retain.
-func TestMarkingParser(t *testing.T) {
+// The expected value lists the selectors in order, each followed by the replica labels (q and r) it must retain. For
+// example, "x:qr y" means that x retains both and y is fully deduplicated.
+func TestReplicaGroupingParser(t *testing.T) {
 	p := markingParser{parser.NewParser(parser.Options{EnableExperimentalFunctions: true}), []string{"q", "r"}}
 	for text, want := range map[string]string{
 		`x`:                        `x`,

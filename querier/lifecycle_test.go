@@ -24,7 +24,8 @@ import (
 )
 
 // TestBlockLifecycle applies backfills, deletions, retention changes and compactor crashes in random order. As long as
-// the rules retain a series' 1h aggregates, queries must count each of its samples exactly once.
+// the rules retain a series' 1h aggregates, queries must count each of its samples exactly once. A rule such as
+// `{team="1"} raw 1d, 1h forever` keeps the matching series' raw samples for a day and their 1h aggregates forever.
 func TestBlockLifecycle(t *testing.T) {
 	first, runs := testSeed(t), uint64(3)
 	if testing.Short() {
@@ -51,7 +52,7 @@ type lifecycle struct {
 	now     time.Time // the compactor's clock
 	rules   []string
 	present [3][48]bool // by team and hour
-	deleted [3]bool     // by team; a deletion may have dropped a whole day's value distribution
+	deleted [3]bool     // by team; if set, check skips the query that needs the daily counts of each value
 }
 
 const (
@@ -110,7 +111,8 @@ func (l *lifecycle) crash() {
 	l.compact(l.rng.Int64N(25), time.Duration(l.rng.IntN(2))*50*365*24*time.Hour)
 }
 
-// compact runs a compactor until it is idle, advancing its clock past all delays. Uploads beyond maxUploads fail.
+// compact runs a compactor until it has no work left, advancing its clock by 11 days to pass its delays. Uploads beyond
+// maxUploads fail. Half of the time, it raises MinTombstoneAge to postpone applying deletions.
 func (l *lifecycle) compact(maxUploads int64, waitPeriod time.Duration) {
 	l.T.Logf("compact with at most %d uploads, wait period %s", maxUploads, waitPeriod)
 	cfg, failing := compactor.DefaultConfig(2*time.Hour), &failingUploads{Bucket: l.Bucket}
@@ -156,6 +158,8 @@ func (l *lifecycle) check() {
 		total += want
 		requireCount(fmt.Sprintf(`count_over_time(x{team="%d"}[2d])`, team), want)
 		if !l.deleted[team] {
+			// This query uses value distributions (daily counts of each value). With about one subquery step per
+			// sample, it must be within 10% of the sample count.
 			below := fmt.Sprintf(`count_over_time((x{team="%d"} < 5)[40d:299s])`, team)
 			requireCount(fmt.Sprintf("%s > bool %d", below, want*9/10), min(1, want))
 			requireCount(fmt.Sprintf("%s > %d", below, want*11/10), 0)

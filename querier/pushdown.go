@@ -32,7 +32,7 @@ import (
 // A scan is a selector with the function and aggregation around it. Before the engine runs, scans are evaluated
 // directly on the fully compacted blocks they overlap, and their results replace them in the AST. Samples for the rest
 // of the time range come from the regular read path (fanout). Anything that cannot be pushed down is left to the
-// engine.
+// engine, which reads only raw samples. That fallback is therefore incomplete where only downsampled data remains.
 
 // pushdownStore is a Store that gives direct access to a tenant's fully compacted blocks, deduplicated on the given
 // sorted replica labels. A nil scan.Reader disables pushdown.
@@ -118,11 +118,11 @@ func (pr *pushdownReader) rewrite(
 	}
 	remaining := int64(pr.f.cfg.MaxSamples)
 	for _, group := range plan.Group(scans) {
-		// Fetch the block list right before querying the ingesters, so that backfilled samples cannot move from the
-		// ingesters to the bucket unnoticed.
+		// Fetch the block list anew for each group, right before querying the ingesters. With an older list, the query
+		// would miss backfilled samples that have since moved from the ingesters to a block that is not listed.
 		blocks, err := pr.compactedBlocks(ctx, tenantID, replicaLabels)
 		if err != nil {
-			return annos, nil // the engine will report the error
+			return annos, nil // fall back to the engine, whose own bucket read reports any error
 		}
 		req := plan.Request{Scans: group, Tenant: tenantID, ReplicaLabels: replicaLabels, MaxSamples: remaining}
 		extra, numSamples, err := pr.replace(ctx, req, blocks)
@@ -138,8 +138,8 @@ func (pr *pushdownReader) rewrite(
 	return annos, nil
 }
 
-// errUnreadable signals a read failure that has been logged and requires falling back to the engine.
-var errUnreadable = errors.New("blocks are unreadable")
+// errUnreadable signals a read failure that has already been logged. The query falls back to the engine.
+var errUnreadable = errors.New("pushdown failed to read blocks")
 
 // replace evaluates the scans in req and substitutes the results into the AST, returning the number of samples they
 // hold. It leaves the AST unchanged on fallback. Any error other than errUnreadable fails the query.
@@ -177,7 +177,7 @@ func (pr *pushdownReader) replace(
 		return nil, 0, asAPIError(ctx, ctx.Err())
 	case errors.Is(err, storerpc.ErrBudget): // the engine would need even more memory
 		return nil, 0, asAPIError(ctx, err)
-	case errors.Is(err, pushdown.ErrUnsupported) || !req.NeedsDownsampled(blocks, ranges):
+	case errors.Is(err, pushdown.ErrUnsupported) || !req.NeedsDownsampled(blocks, ranges): // fall back below
 	case series.PartialAllowed(ctx):
 		return annos.Add(fmt.Errorf("partial response: failed to read downsampled data: %w", err)), 0, nil
 	case errors.As(err, &tooMany):
@@ -353,8 +353,8 @@ func gaps(ranges []scan.Range, mint, maxt int64) (gaps [][2]int64) {
 	return gaps
 }
 
-// excludeIngesterRanges returns those of the sorted ranges in which no ingester has matching samples. Such samples were
-// backfilled or uploaded recently, and may be missing from the compacted blocks.
+// excludeIngesterRanges returns those of the sorted ranges in which no ingester has matching samples. Samples that an
+// ingester still holds for a compacted range were backfilled or uploaded recently, so the blocks may lack them.
 func (pr *pushdownReader) excludeIngesterRanges(
 	ctx context.Context, req plan.Request, ranges []block.TimeRange, annos *annotations.Annotations,
 ) ([]block.TimeRange, error) {

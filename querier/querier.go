@@ -17,10 +17,11 @@ import (
 type Options struct {
 	// Ingesters serves recent data, from the local ingester or a quorum of remote ones.
 	Ingesters IngesterStore
-	// Bucket serves the blocks that the ingesters do not cover. It may be nil.
+	// Bucket serves the blocks that the ingesters no longer hold. It may be nil.
 	Bucket Store
-	// IngestersCompleteSince returns the time since which the current ingesters hold every sample, within
-	// Config.IngesterRetention. It advances when an ingester leaves, for example. It is nil outside a cluster.
+	// IngestersCompleteSince returns the time before which samples may exist only in the bucket, for example because
+	// the ingester that held them has left. During a bucket outage, a query must start after this time, and within
+	// Config.IngesterRetention, to be served from the ingesters alone. It is nil outside a cluster.
 	IngestersCompleteSince func() time.Time
 	Logger                 *slog.Logger
 	// Registerer registers the querier and engine metrics. It may be nil.

@@ -68,8 +68,8 @@ func (s *seekableSet) At() storage.Series { return s.cur }
 
 func (s *seekableSet) Err() error { return cmp.Or(s.err, s.ChunkSeriesSet.Err()) }
 
-// chunkedSeries is a series that exposes its chunks. Each chunk's Ref holds its weight: the number of stored copies it
-// stands for. If copies disagree on a sample, the weights decide.
+// chunkedSeries is a series that exposes its chunks. Meta.Ref is repurposed as a weight: the number of identical stored
+// copies of the chunk. If chunks disagree on a sample's value, the weights count as votes.
 type chunkedSeries interface{ Weighted() []chunks.Meta }
 
 // mergeChunks returns a merge function that decodes identical chunks only once. Duplicates are common because ingesters

@@ -13,9 +13,10 @@ import (
 
 // Store is a source of samples: the ingesters or the bucket.
 type Store interface {
-	// Querier reads the tenant's samples in [mint, maxt] (Unix ms), omitting data derived solely from the TSDB blocks
-	// in skip. It also returns the TSDB blocks it covers, which stay readable until it is closed. An unknown tenant has
-	// no samples. ctx applies only to this call. Errors carry a series.Kind.
+	// Querier reads the tenant's samples in [mint, maxt] (Unix ms). covered lists the TSDB blocks that q reads, which
+	// stay readable until q is closed. Passing that set to another Store as skip makes it omit data built solely from
+	// those blocks, so that uploaded blocks are not read twice. An unknown tenant has no samples. ctx applies only to
+	// this call. Errors carry a series.Kind.
 	Querier(
 		ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
 	) (q storage.Querier, covered series.BlockSet, err error)

@@ -45,7 +45,8 @@ func (s *Selector) UnmarshalText(text []byte) error {
 	return nil
 }
 
-// Restrict simplifies f for series known to satisfy matchers. An empty result means that f hides none of them.
+// Restrict simplifies f for series known to satisfy matchers: it drops the clauses that cannot match them and the
+// conditions that matchers already decide. An empty result means that f hides none of those series.
 func (f Filter) Restrict(matchers []*labels.Matcher) (restricted Filter) {
 	for _, c := range f {
 		undecided, disjoint := c.Series, false
@@ -162,7 +163,7 @@ func (m *Manifest) Covers(o *Manifest, matchers []*labels.Matcher) bool {
 	return allWithin(m.Missing(matchers), o.Missing(matchers))
 }
 
-// Exceeds reports whether m covers o and may retain more of the matching series.
+// Exceeds reports whether m retains at least as much of the matching series as o (see Covers), and possibly more.
 func (m *Manifest) Exceeds(o *Manifest, matchers []*labels.Matcher) bool {
 	return m.Covers(o, matchers) && (!o.Covers(m, matchers) || !allWithin(o.Hidden(matchers), m.Hidden(matchers)))
 }

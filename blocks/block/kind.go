@@ -19,7 +19,7 @@ const (
 	// KindRounded is like KindExact, but some series had so many distinct values that they were rounded.
 	KindRounded AggregateKind = "rounded"
 	// KindEstimated is like KindRounded, but the counts are estimates. Backfill arrived after the day's raw samples had
-	// expired, so duplicates could not be identified.
+	// expired, so there is no telling which backfilled samples had already been counted.
 	KindEstimated AggregateKind = "estimated"
 	// KindCounter metrics have aggregates but no value distribution.
 	KindCounter AggregateKind = "counter"

@@ -28,7 +28,7 @@ type Manifest struct {
 	// From and To are the half-open time range in Unix milliseconds.
 	//
 	// INVARIANT: the time ranges of any two blocks are nested or disjoint, because every block spans exactly one base
-	// range, day or month; see Ranges. catalog.Live relies on this: it only checks whether a block is superseded by
+	// range (normally 2h; see Ranges), day or month. catalog.Live relies on this: it only looks for superseding
 	// blocks that cover its entire range.
 	From int64 `json:"from"`
 	To   int64 `json:"to"`
@@ -39,7 +39,7 @@ type Manifest struct {
 	Sources []ulid.ULID `json:"sources,omitzero"`
 	// ReplicaLabels are the sorted labels that HA deduplication removed. If empty, series are stored as received.
 	ReplicaLabels []string `json:"replica_labels,omitempty"`
-	// SingleReplicaLabels are the sorted HA replica labels, set only if no series has a second HA replica. They are
+	// SingleReplicaLabels are the sorted HA replica labels, set only if no two series differ in them alone. They are
 	// stored but excluded from series IDs, so the block serves queries with and without deduplication.
 	SingleReplicaLabels []string `json:"single_replica_labels,omitempty"`
 	// Labels lists all label names except __name__, sorted.
@@ -54,7 +54,7 @@ type Manifest struct {
 	// Kinds holds the aggregate kind by metric name. An entry in Days lists only those that differ from its month's.
 	Kinds map[string]AggregateKind `json:"aggregate_kinds,omitempty"`
 	// ValidRanges are the value bounds applied during downsampling, and OutOfRange counts the samples they excluded, by
-	// metric. UnboundedMetrics, sorted, lists the metrics whose bounds were ignored because they excluded too much.
+	// metric. UnboundedMetrics, sorted, lists the metrics whose bounds were ignored as implausibly narrow.
 	ValidRanges      downsample.ValidRanges `json:"valid_ranges,omitempty"`
 	OutOfRange       map[string]int64       `json:"out_of_range,omitempty"`
 	UnboundedMetrics []string               `json:"unbounded_metrics,omitempty"`
@@ -216,8 +216,8 @@ func compareBlocks(a, b *Manifest) int {
 	)
 }
 
-// CompareVersions orders blocks with the same sources from newest to oldest: by most Expired filters, then by highest
-// Revision, then by name.
+// CompareVersions orders blocks with the same sources from newest to oldest. Retention adds Expired filters and monthly
+// rewrites raise Revision, so more of either means newer. The name breaks ties, so that all readers agree.
 func CompareVersions(a, b *Manifest) int {
 	return cmp.Or(cmp.Compare(len(b.Expired), len(a.Expired)), cmp.Compare(b.Revision, a.Revision),
 		strings.Compare(a.name, b.name))

@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// RootPrefix is the bucket prefix of all blocks. It cannot collide with a tenant name, because "__varve__" is invalid.
+// RootPrefix is the bucket prefix of all blocks. No tenant can be named "__varve__", so it cannot collide with one.
 const RootPrefix = "__varve__/blocks"
 
 // TenantPrefix returns the bucket prefix of a tenant's blocks.

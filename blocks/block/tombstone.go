@@ -37,10 +37,12 @@ func NewTombstone(mint, maxt int64, matchers []*labels.Matcher, now time.Time) (
 	return t, err
 }
 
-// Samples have no ingestion time, so it is inferred from when their source TSDB block was cut. But samples stay in an
-// ingester's head for hours, or longer after downtime, so a TSDB block cut after the tombstone was created may still
-// hold older ones. A tombstone therefore also applies to TSDB blocks cut up to maxCutDelay after its creation, unless
-// their data is too old to have been in the head: the block ends more than maxHeadAge before the tombstone's creation.
+// A tombstone must mask only samples that were ingested before its creation. Samples have no ingestion time, so it is
+// inferred from when their source TSDB block was cut. But samples stay in an ingester's head for hours, or longer after
+// downtime, so a TSDB block cut after the tombstone was created may still hold samples ingested before it.
+//
+// A tombstone therefore also applies to TSDB blocks cut up to maxCutDelay after its creation. The exception is a block
+// that ends maxHeadAge or more before the creation: its samples were too old to be in the head, so they are backfill.
 const (
 	maxHeadAge  = 12 * time.Hour
 	maxCutDelay = 24 * time.Hour

@@ -14,13 +14,17 @@ import (
 // downsampled block: the old one, and a new one built from the backfill. Aggregates do not reveal which samples the two
 // have in common, so for each interval the version with more samples wins, and the old version wins ties. Versions are
 // numbered by their position in Input.Blocks, where the new one comes first.
+//
+// A series may also have a distribution: one row per value, counting how often that value occurred during the whole
+// day. Those rows cannot be picked by interval, so their counts are reduced instead; see apportion. The exception is a
+// sample at exactly 00:00, which has "midnight rows" of its own, recognizable by t != downsample.RowEnd(t).
 
 // dropSupersededRows drops the old versions of a series if none of its raw samples expired, since the new version then
 // has everything. ranges must be sorted by series and version.
 func (w *rewriter) dropSupersededRows(
 	ctx context.Context, metric string, ranges []inputRange,
 ) (kept []inputRange, err error) {
-	var complete []bool // Indexed by the new version's table row; nil means all.
+	var complete []bool // Whether no raw samples expired, by row of the new version's series table. Nil means all true.
 	if i := slices.IndexFunc(ranges, func(r inputRange) bool { return r.input == 0 }); i >= 0 {
 		missing := w.in.Blocks[0].Missing(block.MetricSelector(metric))
 		if complete, err = ranges[i].source.Table.FilterRows(ctx, nil, missing); err != nil {
@@ -52,7 +56,7 @@ func (w *rewriter) mergeVersions(sections *sectionWriter, ranges []inputRange) e
 		return w.mergeHistograms(sections, ranges)
 	}
 	bufs, best := make([]*rowBuffer, len(ranges)), intervalWinners{}
-	counts := make([][]*int64, len(w.in.Blocks)) // Counts in the value distribution, by version.
+	counts := make([][]*int64, len(w.in.Blocks)) // For each version, pointers to the counts in its distribution.
 	for i, r := range ranges {
 		bufs[i] = newRowBuffer(r.source.Kind)
 		if err := r.cursor.Rows(*r.RowRange, bufs[i].columns); err != nil {
@@ -62,7 +66,7 @@ func (w *rewriter) mergeVersions(sections *sectionWriter, ranges []inputRange) e
 			best.add(r.input, bufs[i])
 		}
 		for row, t := range bufs[i].columns[0] {
-			// Skip the midnight row (see downsample.MidnightOffset), which is kept only if its aggregate is.
+			// A midnight row is not apportioned. It is kept below if its version wins the midnight aggregate.
 			if bufs[i].kind.RowType == encoding.DistributionRows && t == downsample.RowEnd(t) {
 				counts[r.input] = append(counts[r.input], &bufs[i].counts()[row])
 			}
@@ -117,9 +121,9 @@ func (iw intervalWinners) add(version int, aggs *rowBuffer) {
 	}
 }
 
-// apportion reduces each version's distribution counts so that every sample is counted once. The result is exact if one
-// version contains all samples, or if each version is kept or dropped entirely. Otherwise the counts are scaled
-// proportionally.
+// apportion reduces the distribution counts in place, so that samples that are in several versions are not counted
+// twice. Each version's counts are scaled down to add up to the number of samples in the intervals that it won. The
+// result is exact if each version's counts are either left alone or zeroed; otherwise it is an estimate.
 func (iw intervalWinners) apportion(counts [][]*int64) (exact bool) {
 	have, keep, total := make([]int64, len(counts)), make([]int64, len(counts)), int64(0)
 	for t, best := range iw {
@@ -132,6 +136,7 @@ func (iw intervalWinners) apportion(counts [][]*int64) (exact bool) {
 			have[version] += *n
 		}
 	}
+	// If one version counted as many samples as all winning intervals hold, it has the whole day, so use it alone.
 	if only := slices.Index(have, total); only >= 0 && !slices.Contains(keep, total) {
 		clear(keep)
 		keep[only] = total
@@ -140,6 +145,7 @@ func (iw intervalWinners) apportion(counts [][]*int64) (exact bool) {
 	for version, cells := range counts {
 		have, keep, before := have[version], keep[version], int64(0)
 		for i := 0; have > keep && i < len(cells); i++ {
+			// Scale the running total instead of each count, so that rounding errors do not add up.
 			after := before + *cells[i]
 			*cells[i], before, exact = after*keep/have-before*keep/have, after, exact && keep == 0
 		}

@@ -15,7 +15,7 @@ import (
 
 // Downsample writes a downsampled version of a raw block into dir and returns its manifest. The result has the same
 // sources and deduplication state, and excludes samples outside the valid ranges. previous lists earlier versions at
-// this resolution. They show whether a metric is a counter or histogram if its remaining series cannot.
+// this resolution; if some of a metric's series have expired, they tell whether it is a counter or histogram.
 func Downsample(
 	ctx context.Context, dir string, b Block, res downsample.Resolution, valid downsample.ValidRanges,
 	previous ...*block.Manifest,

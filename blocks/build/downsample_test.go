@@ -69,6 +69,7 @@ func BenchmarkDownsample(b *testing.B) {
 					}
 				}
 				b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/float64(m.Samples), "ns/sample")
+				// Each node is a server with 8 GPUs.
 				b.ReportMetric(float64(out.Bytes())*365/(8*nodes)/1e6, "MB/GPU-year")
 				b.ReportMetric(float64(out.Bytes())/float64(m.Bytes()), "size/raw")
 			})

@@ -231,8 +231,8 @@ func (w *writer) notify(desc block.File) error {
 	return w.in.onFile(desc)
 }
 
-// fileName derives a name from the content hash and the block's inputs. Blocks must not share files even if the content
-// is identical, because one block may be deleted while the other is being uploaded.
+// fileName derives a name from the content hash and the block's inputs. Including the inputs keeps different blocks
+// from sharing an identical file, because deleting one block could then remove a file that the other needs.
 func (w *writer) fileName(hash []byte) string {
 	inputs := fmt.Append(nil, w.in.ReplicaLabels, w.manifest.Resolution, w.manifest.Revision)
 	for _, d := range w.manifest.SplitDays() {

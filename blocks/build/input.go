@@ -27,8 +27,8 @@ type inputReader interface {
 	metrics(ctx context.Context) ([]string, error)
 	// selectMetric calls f for each series of a metric. The references are valid until the next call.
 	selectMetric(ctx context.Context, name string, makeKey keyFunc, f func(ref uint64, k seriesKey)) error
-	// chunks returns the chunks that overlap [from, to] for a reference from selectMetric. Each Ref holds the number of
-	// TSDB blocks merged into the chunk, which replicas.MergeWeighted uses to resolve conflicts.
+	// chunks returns the chunks that overlap [from, to] for a reference from selectMetric. Meta.Ref is repurposed as a
+	// weight: the number of TSDB blocks merged into the chunk, by which replicas.MergeWeighted resolves conflicts.
 	chunks(ref uint64, from, to int64) ([]chunks.Meta, error)
 	close() error
 }

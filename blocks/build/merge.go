@@ -165,8 +165,8 @@ func (w *writer) add(t int64, v float64, start int64, scale int) {
 	w.floats.add(t, int64(math.Float64bits(v)), start)
 }
 
-// concat is the fast path of merge. It concatenates the copies into w.joined and succeeds if each one either follows or
-// exactly repeats the previous one, as is usual for ingester replicas. It supports only floats from Parquet blocks.
+// concat is the fast path of merge, for floats from Parquet blocks. It concatenates the copies into w.joined. It
+// returns false unless each copy starts after the previous one or repeats it exactly, as ingester replicas usually do.
 func (w *writer) concat(copies []inputSeries) (ok bool, err error) {
 	w.joined.Reset()
 	last := 0 // Start of the previous copy in w.joined.

@@ -15,9 +15,9 @@ import (
 	"github.com/varvedb/varve/blocks/scan"
 )
 
-// RewriteDownsampled rewrites one day of downsampled data into dir, dropping expired and deleted data. If several
-// versions of the day are given, the first must be built from the remaining raw samples; the others supply data whose
-// raw samples have expired.
+// RewriteDownsampled rewrites one day of downsampled data into dir, dropping expired and deleted data. After backfill,
+// several versions of the day may be given (see backfill.go). The first must be built from the raw samples that still
+// exist; the others supply data whose raw samples have expired.
 func RewriteDownsampled(ctx context.Context, dir string, blocks ...Block) (*block.Manifest, error) {
 	m := mergeManifests(blocks)
 	if len(blocks) > 1 {
@@ -43,7 +43,7 @@ func droppableLabels(replicaLabels []string, blocks []Block) []string {
 	})
 }
 
-// In a monthly block, each large metric gets its own file, with a single row group for up to about 15,000 GPUs.
+// These limits give each large metric of a monthly block its own file, with one row group for up to about 15,000 GPUs.
 const (
 	monthlyFileSize     = 4 << 20
 	monthlyRowGroupRows = 12 << 20
@@ -61,7 +61,8 @@ func WriteMonth(ctx context.Context, dir string, blocks []Block) (*block.Manifes
 	var manifests []*block.Manifest
 	for _, b := range blocks {
 		day := mergeManifests([]Block{b})
-		// A lone Prometheus may change its replica label from day to day, so treat the label as deduplicated.
+		// Even without an HA pair, the replica label may change from day to day. Treat it as deduplicated, so that it
+		// does not split a series within the month.
 		day.ReplicaLabels = union(b.ReplicaLabels, b.SingleReplicaLabels)
 		day.Kinds = kindOverrides(m.Kinds, day.Kinds)
 		m.Days, m.Revision = append(m.Days, day), max(m.Revision, b.Revision+1)
@@ -94,7 +95,8 @@ func mergeManifests(blocks []Block) *block.Manifest {
 		From: first.From, To: first.To, ValidRanges: first.ValidRanges,
 		Kinds: map[string]block.AggregateKind{}, OutOfRange: map[string]int64{},
 	}
-	// Take the sources of every version, even deleted tombstones, so that the result supersedes them all.
+	// Take every version's sources, even IDs of tombstones that no longer exist, so that the result supersedes them
+	// all.
 	for _, b := range blocks {
 		m.Sources = append(m.Sources, b.Sources...)
 	}

@@ -16,9 +16,10 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
+// A TSDB block that fits in one aligned 2h range becomes one 2h block. Any other becomes one block per day.
 func TestSplit(t *testing.T) {
 	for _, c := range []struct {
-		from, to int64 // Hours.
+		from, to int64 // The TSDB block's range, in hours since the Unix epoch.
 		want     [][2]int64
 	}{
 		{0, 2, [][2]int64{{0, 2}}},
@@ -69,6 +70,7 @@ func TestMissingTSDBBlocks(t *testing.T) {
 	if err != nil || len(all) != 1 {
 		t.Fatalf("got %v, %v, want one block", all, err)
 	}
+	// Truncate the block's first data file. Object 0 is the series table.
 	if err := bkt.Upload(t.Context(), all[0].Objects("t")[1], strings.NewReader("short")); err != nil {
 		t.Fatal(err)
 	}

@@ -35,8 +35,8 @@ type Input struct {
 	Sources []ulid.ULID
 	// ReplicaLabels are the labels by which to deduplicate HA replicas. If empty, series are written unchanged.
 	ReplicaLabels []string
-	// KeepReplicaLabels are the HA replica labels of a block that is not to be deduplicated. If no series has a second
-	// HA replica, they are recorded as SingleReplicaLabels, which saves writing a deduplicated block later.
+	// KeepReplicaLabels are the HA replica labels of a block that is not to be deduplicated. If no two series differ in
+	// them alone, they are recorded as SingleReplicaLabels, which saves writing a deduplicated block later.
 	KeepReplicaLabels []string
 	Now               int64 // Unix milliseconds.
 
@@ -65,8 +65,8 @@ func Write(ctx context.Context, dir string, in Input) (m *block.Manifest, err er
 	m = &block.Manifest{Version: block.Version, From: in.From, To: in.To, Sources: slices.Clone(in.Sources)}
 	isAdjacent := func(b Block) bool { return !b.TimeRange().Overlaps(m.TimeRange()) }
 	overlapping := slices.DeleteFunc(slices.Clone(in.Blocks), isAdjacent)
-	// Tombstones count as sources. If a deduplicated block listed more of them than the block it is derived from, it
-	// would supersede that block, and the data of the individual HA replicas would be deleted early.
+	// Applied tombstones count as sources, but do not add them when first deduplicating a block. With more sources than
+	// the original, the result would supersede it, and the data of the individual HA replicas would be deleted early.
 	isDeduplicated := func(b Block) bool { return len(b.ReplicaLabels) > 0 }
 	inherit(m, overlapping, len(in.ReplicaLabels) == 0 || slices.ContainsFunc(overlapping, isDeduplicated))
 	w := newWriter(dir, m, in)

@@ -175,6 +175,7 @@ func TestWriteLossless(t *testing.T) {
 		"util":  func() float64 { return float64(rng.IntN(101)) },
 		"power": func() float64 { return math.Round(rng.Float64()*700_000) / 1000 },
 		"ratio": rng.Float64,
+		// Small integers, with a special value one time in 50.
 		"mixed": func() float64 {
 			return []float64{special[rng.IntN(len(special))], float64(rng.IntN(5))}[min(1, rng.IntN(50))]
 		},
@@ -294,9 +295,10 @@ func TestWriteMatchesTSDB(t *testing.T) {
 				if rng.IntN(100) == 0 {
 					lastStart = ts
 				}
-				start := lastStart * int64(i%2)
+				start := lastStart * int64(i%2) // Only odd series have start timestamps.
 				ls := labels.FromStrings("__name__", fmt.Sprint("metric_", i/5), "gpu", fmt.Sprint(i), "job", "x")
 				var err error
+				// Every 150 samples, a series moves to the next case: float, float, integer histogram, float histogram.
 				switch kind := (i + n/150) % 4; kind {
 				case 0, 1:
 					v := float64(rng.IntN(100))
@@ -379,6 +381,8 @@ func TestWriteSingleReplica(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+		// Days 0 and 1 have one HA replica, so they serve deduplicating queries as they are. Their series IDs omit the
+		// replica label, so only day 2 can be read directly by a query that passes no replica labels.
 		if m.Deduplicated(replicaLabels) != (day < 2) || m.Deduplicated(nil) != (day == 2) {
 			t.Errorf("day %d: only day 2 has two HA replicas and needs deduplication, got manifest %+v", day, m)
 		}
@@ -409,6 +413,7 @@ func TestWriteBackfill(t *testing.T) {
 		}
 		return s
 	}
+	// Existing samples have the value 1 and backfilled ones 2. They conflict at hour 3; hour 30 is outside the day.
 	first, dir := mustWrite(t, dayInput(createTSDBBlock(t, []testSeries{series(1, "a", 1, 3, 5)})))
 	in := dayInput(createTSDBBlock(t, []testSeries{series(2, "a", 2, 3, 6, 30), series(2, "b", 4)}))
 	in.Blocks = []Block{{first, newDirReader(dir), "t"}}
@@ -440,7 +445,7 @@ func TestWriteDeduplicates(t *testing.T) {
 		}
 	}
 	b := createTSDBBlock(t, all)
-	in := deduplicated(dayInput(b, b), "replica")
+	in := deduplicated(dayInput(b, b), "replica") // Passing b twice simulates two ingesters.
 	m, dir := mustWrite(t, in)
 	if !slices.Equal(m.ReplicaLabels, []string{"replica"}) || !slices.Equal(m.Labels, []string{"gpu"}) {
 		t.Errorf("got replica labels %v and labels %v, want [replica] and [gpu]", m.ReplicaLabels, m.Labels)
@@ -470,7 +475,7 @@ func BenchmarkWrite(b *testing.B) {
 		b.Run(name, func(b *testing.B) {
 			var all []testSeries
 			rng := rand.New(rand.NewPCG(5, 6))
-			for m := range 480 / hours / 6 {
+			for m := range 480 / hours / 6 { // 40 metrics for 2h and 3 for a day, so that the sizes are similar.
 				for gpu := range 100 {
 					s := testSeries{labels: labels.FromStrings("__name__", fmt.Sprint("DCGM_", m),
 						"cluster", "c", "node", fmt.Sprint(gpu/8), "UUID", fmt.Sprint("GPU-", gpu))}
@@ -545,8 +550,8 @@ func TestWriteUnnamedSeries(t *testing.T) {
 	}
 }
 
-// Ingesters often write identical data. Their file names must still differ, because one block may be deleted while
-// another is being uploaded.
+// Ingesters often write identical data. Their file names must still differ, because otherwise deleting one ingester's
+// block could remove a file that another's block needs.
 func TestFileNamesUniquePerBlock(t *testing.T) {
 	b := createTSDBBlock(t, []testSeries{{labels.FromStrings("__name__", "up"), []promql.FPoint{{T: from, F: 1}}}})
 	names := map[string]bool{}

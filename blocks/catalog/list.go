@@ -65,8 +65,8 @@ func listRange(
 	if err != nil && series.KindOf(err) != series.Corrupt {
 		return blocks, err
 	}
-	// List tombstones after manifests, so that a reader that sees a block written after a tombstone also sees the
-	// tombstone.
+	// List tombstones after manifests, so that a reader that sees a block published after a delete request also sees
+	// that request's tombstone. Otherwise it could return deleted samples from the block.
 	tombstones, tombstoneErr := ListTombstones(ctx, bkt, tenant)
 	if tombstoneErr != nil && series.KindOf(tombstoneErr) != series.Corrupt {
 		return blocks, tombstoneErr

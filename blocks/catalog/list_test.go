@@ -57,6 +57,7 @@ func TestListTransientError(t *testing.T) {
 		upload(date, fmt.Sprintf(`{"version": 1, "from": %d, "to": %d}`, 40-day, 41-day))
 	}
 	upload("2026-01-01", `{"version`)
+	// Reading one of the valid manifests fails, which leaves 39 valid ones and a placeholder for the corrupt one.
 	bkt := &failingBucket{Bucket: inner, failName: "/2025-06-20-"}
 	all, err := List(t.Context(), bkt, "t", nil)
 	if len(all) != 40 || err == nil || series.KindOf(err) == series.Corrupt {
@@ -86,6 +87,7 @@ func (r *replacingBucket) Get(ctx context.Context, name string) (io.ReadCloser, 
 	return r.Bucket.Get(ctx, name)
 }
 
+// If a compactor replaces a manifest after List has seen its name but before List reads it, List must start over.
 func TestListConcurrentReplacement(t *testing.T) {
 	inner := objstore.NewInMemBucket()
 	old, next := &block.Manifest{Version: 1, To: 24 * hour}, &block.Manifest{Version: 1, To: 24 * hour, Samples: 1}

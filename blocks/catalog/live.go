@@ -57,7 +57,8 @@ func NewLiveSet(blocks []*block.Manifest, isCorrupt func(*block.Manifest) bool) 
 	for _, m := range corrupt {
 		live := block.Overlapping(s.Live, m.From, m.To)
 		unavailable := func(id ulid.ULID) bool {
-			// One match suffices: within a day, a TSDB block is never split across several blocks.
+			// Any overlapping block with this source has all of its samples for m's range, because within a day a TSDB
+			// block is never split across several blocks.
 			return !slices.ContainsFunc(live, func(o *block.Manifest) bool { return o.HasSource(id) })
 		}
 		if m.Err() != nil || slices.ContainsFunc(m.Sources, unavailable) {
@@ -101,8 +102,9 @@ func containsTSDBBlock(live []*block.Manifest, b tsdb.BlockMeta) bool {
 	return true
 }
 
-// FullyCompacted selects the blocks that a query can read without merging: each is deduplicated by replicaLabels and
-// holds all live data of its time range. The inputs and the result are sorted by time; the result has no overlaps.
+// FullyCompacted selects from blocks those that a query can read without merging: each is deduplicated by replicaLabels
+// and supersedes every block in live that it overlaps. Inputs and result are sorted by time; the result has no
+// overlaps.
 func FullyCompacted(blocks, live []*block.Manifest, replicaLabels []string) (compacted []*block.Manifest) {
 	for _, m := range blocks {
 		if n := len(compacted); n > 0 && compacted[n-1].To > m.From || !m.Deduplicated(replicaLabels) {
@@ -125,13 +127,14 @@ type Compacted struct {
 
 	// Live lists all raw blocks that queries read, whether fully compacted or not.
 	Live []*block.Manifest
-	// Fallback is indexed like Downsampled. It serves days that are missing there and whose raw data has expired.
+	// Fallback holds the result of Fallbacks. Queries use it for days that Downsampled lacks and whose raw data
+	// expired.
 	Fallback [][]*block.Manifest
 }
 
 // Fallbacks returns the best available downsampled block for each resolution and day, even if it lacks samples that
 // were backfilled later. It prefers deduplicated blocks. As a last resort it returns a corrupt block, so that queries
-// for that day fail. Both inputs must be sorted by start time.
+// for that day fail. Both inputs must be sorted by start time. The result is indexed like downsample.Resolutions.
 func Fallbacks(intact, corrupt []*block.Manifest, replicaLabels []string) (byResolution [][]*block.Manifest) {
 	hasHAReplicas := func(m *block.Manifest) bool { return m.HasHAReplicas(replicaLabels) }
 	deduplicated := slices.DeleteFunc(slices.Clone(intact), hasHAReplicas)
@@ -146,8 +149,8 @@ func Fallbacks(intact, corrupt []*block.Manifest, replicaLabels []string) (byRes
 	return byResolution
 }
 
-// DownsampledOnly returns the downsampled blocks that may contain series missing from the live raw blocks, sorted by
-// start time. It prefers the coarsest resolution.
+// DownsampledOnly returns the downsampled blocks that may contain series that have expired from the live raw blocks,
+// sorted by start time. It omits a block if one of a coarser resolution has all of its series for that day.
 func DownsampledOnly(live, downsampled []*block.Manifest) (out []*block.Manifest) {
 	compacted, coarser := Compacted{Live: live}, map[int64]*block.Manifest{}
 	for _, blocks := range slices.Backward(Fallbacks(downsampled, nil, nil)) {

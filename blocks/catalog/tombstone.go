@@ -77,7 +77,7 @@ func readTombstone(ctx context.Context, bkt objstore.BucketReader, name string) 
 	}
 	t := &block.Tombstone{}
 	if err := json.Unmarshal(data, t); err != nil {
-		return nil, series.Errorf(series.Corrupt, "tombstone %s is corrupt and hides no samples: %w", name, err)
+		return nil, series.Errorf(series.Corrupt, "tombstone %s is corrupt, so its delete request is ignored: %w", name, err)
 	}
 	return t, nil
 }

@@ -14,9 +14,9 @@ type Resolution struct {
 	// Width is the length of an aggregation interval. Intervals are left-open, like PromQL ranges, and aligned to the
 	// Unix epoch.
 	Width int64
-	// BoundaryWidth is how much of the end of each interval is also kept as raw "boundary samples", except for the last
-	// sample, which is in the aggregate. Grafana's $__rate_interval exceeds the step by one scrape interval, so its
-	// ranges start just before an interval ends and need these samples.
+	// The raw samples in the last BoundaryWidth of each interval are kept as "boundary samples", except for the final
+	// one, which the aggregate already holds. Grafana's $__rate_interval exceeds the step by one scrape interval, so
+	// its ranges start just before an interval ends and need these samples.
 	BoundaryWidth int64
 	// DistributionWidth is the period over which values are counted (see Distribution), or 0 if they are not.
 	DistributionWidth int64
@@ -59,20 +59,20 @@ func IntervalEnd(t, width int64) int64 {
 }
 
 // MidnightOffset, in milliseconds, handles a sample exactly at the start of a block. Intervals are left-open, so that
-// sample belongs to the previous day's last interval, yet it is stored with its own day. It gets a separate row with
-// timestamp From+MidnightOffset. This keeps each day's rows within (From, To], so a monthly block can be split by day.
+// sample belongs to the previous day's last interval, yet it is stored with its own day. It gets a separate "midnight
+// row" with timestamp From+MidnightOffset. Each day's rows thus lie in (From, To], so a month can be split by day.
 const MidnightOffset = 1
 
-// RowEnd returns the end of a row's interval. Interval ends are even, so clearing the low bit removes MidnightOffset.
+// RowEnd returns the end of the interval of the row with timestamp t. That is t itself, except for a midnight row:
+// interval ends are even, so clearing the low bit removes MidnightOffset.
 func RowEnd(t int64) int64 { return t &^ MidnightOffset }
 
 // Aggregates holds the time-ordered aggregates of one series in columnar form.
 type Aggregates struct {
-	Scale   int // See encoding.Float.
+	Scale   int // Number of decimal places of the values, or encoding.FloatScale if they are float64 bits.
 	Columns [encoding.ColumnCount][]int64
 }
 
-// Len returns the number of aggregates.
 func (a *Aggregates) Len() int { return len(a.Columns[encoding.Time]) }
 
 // Project returns the given columns in the form that encoding.Writer accepts.
@@ -228,7 +228,7 @@ func (b *Builder) flushDistribution() {
 	}
 }
 
-// rowTime is the inverse of RowEnd.
+// rowTime returns the timestamp of the row for the interval that ends at end; see MidnightOffset.
 func (b *Builder) rowTime(end int64) int64 {
 	if end == b.From {
 		return end + MidnightOffset

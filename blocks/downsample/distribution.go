@@ -7,12 +7,12 @@ import (
 	"github.com/varvedb/varve/blocks/encoding"
 )
 
-// Distribution counts a series' samples by day and value. It serves queries such as how long a GPU was idle.
+// Distribution counts how often each value of a series occurred on each day, for queries such as "time spent idle".
 type Distribution struct {
 	Ends, Values, Counts []int64 // Each row is the end of a day, a value and its count. Sorted by Ends.
-	Intervals            []int64 // Mean duration of a sample on that day, in ms; see coverage.
-	Scale                int
-	Rounded              bool // Set by Builder if rounding changed a value.
+	Intervals            []int64 // Mean time in ms that each sample of that day stands for; see coverage.
+	Scale                int     // Number of decimal places of Values, or encoding.FloatScale.
+	Rounded              bool    // Set by Builder if rounding changed a value.
 }
 
 func (d *Distribution) reset() {
@@ -109,7 +109,7 @@ func (d *Distribution) round(start int, maxCount int64) {
 	d.Values, d.Counts = d.Values[:n], d.Counts[:n]
 }
 
-// Decimals up to exactUpTo are never rounded.
+// Decimals (values scaled to integers) up to exactUpTo are never rounded.
 const exactUpTo = 1000
 
 // roundDecimal reduces v to three or four significant digits, with an error of at most 0.13%. Round numbers stay exact,

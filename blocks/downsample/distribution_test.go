@@ -45,13 +45,14 @@ func TestDistributionRounding(t *testing.T) {
 		{numValues: 128, maxRows: 128, largest: 1e9},
 		{numValues: 100_000, maxRows: 501, tolerance: 0.0013, largest: 1e9},
 	} {
+		// Generate numValues values, descending in equal steps from largest. The step is rounded down to an integer.
 		var dist Distribution
 		var values []int64
 		for i := range c.numValues {
 			values = append(values, c.largest-i*(c.largest/(2*c.numValues)))
 		}
 		want := append([]int64(nil), values...)
-		dist.add(0, 15_000, values)
+		dist.add(0, 15_000, values) // The end of the day and the scrape interval do not matter here.
 		total := int64(0)
 		for _, n := range dist.Counts {
 			total += n
@@ -71,11 +72,12 @@ func TestDistributionRounding(t *testing.T) {
 	}
 }
 
-// A sample covers the time during which a subquery would see it.
+// A distribution (the count of each value in a day) also records how long its samples lasted. As in a PromQL subquery,
+// a sample lasts until the next sample or stale marker, but at most for the 5m lookback delta.
 func TestDistributionCoverage(t *testing.T) {
 	const day = 86_400
 	for name, c := range map[string]struct {
-		seconds []int64 // Negative for a stale marker.
+		seconds []int64 // Sample times since midnight. A negative number is a stale marker at that time.
 		want    int64   // Seconds covered by all samples together.
 	}{
 		"single job":          {[]int64{10, 25, 40, -55}, 45},

@@ -11,8 +11,8 @@ type Profile struct {
 	hasDecimals bool
 }
 
-// NormalizeScale converts a float series to the decimal scale of the metric's other series, if possible. Each scale has
-// its own file, so a series that holds only a stale marker (a NaN) would otherwise add one.
+// NormalizeScale converts a float series to the number of decimal places (scale) of the metric's other series, if that
+// is lossless. Each scale has its own file, so a series with only a stale marker (a NaN) would otherwise add a file.
 func (p *Profile) NormalizeScale(series *Samples) {
 	if p.hasDecimals && series.Scale == encoding.FloatScale && toDecimals(series.Values, p.scale) {
 		series.Scale = p.scale

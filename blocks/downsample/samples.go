@@ -13,7 +13,7 @@ import (
 // they share a scale, because integer arithmetic is exact and fast.
 type Samples struct {
 	Times  []int64 // Unix milliseconds. May be empty if timestamps are not needed.
-	Values []int64 // Encoded in Scale; see encoding.Float and StaleMarker.
+	Values []int64 // Each is the value times 10^Scale or StaleMarker; float64 bits if Scale is encoding.FloatScale.
 	Scale  int
 }
 

@@ -19,10 +19,12 @@ func TestValidRanges(t *testing.T) {
 		{"DCGM_FI_DEV_GPU_UTIL_RATIO", 1, 2},
 		{"DCGM_FI_DEV_GPU_TEMP", -20, -21},
 		{"DCGM_FI_DEV_FB_USED_BYTES", 80 << 30, -1},
+		// The next two invalid values are within bounds, but are DCGM's sentinels for "no data".
 		{"DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", 1e15, 140737488355328},
 		{"DCGM_FI_DEV_XID_ERRORS", 79, 2147483634},
 		{"coolant_supply_celsius", -300, 91},
 	} {
+		// With three decimal places, values are stored multiplied by 1000.
 		isValid := ranges.ForMetric(c.metric).Predicate(3)
 		require.True(t, isValid(c.valid*1000), c)
 		require.False(t, isValid(c.invalid*1000), c)

@@ -9,8 +9,10 @@ import (
 )
 
 // alignedDelta is a standard-conforming DELTA_BINARY_PACKED encoder that rounds bit widths up to whole bytes, because
-// zstd finds only byte-aligned repetitions. Little is lost: downsampled series have few rows, so the large delta from
-// one series to the next forces wide bit widths anyway. Alignment makes 1h-resolution blocks 25% smaller.
+// zstd finds only byte-aligned repetitions. The padding costs little: downsampled series have few rows, so the large
+// delta from one series to the next needs many bits anyway. Alignment makes 1h-resolution blocks 25% smaller.
+//
+// See https://parquet.apache.org/docs/file-format/data-pages/encodings.
 //
 // See https://parquet.apache.org/docs/file-format/data-pages/encodings.
 type alignedDelta struct{ delta.BinaryPackedEncoding }
@@ -48,8 +50,8 @@ func (a *alignedDelta) EncodeInt64(dst []byte, src []int64) ([]byte, error) {
 	return dst, nil
 }
 
-// deltaBase returns the value to subtract from a block's deltas. It is rounded so that equal deltas have the same low
-// bytes in every block.
+// deltaBase returns the value to subtract from a block's deltas. The format allows any value up to their minimum, so it
+// prefers one with zero low bytes: equal deltas then have the same low bytes in every block, which zstd can compress.
 func deltaBase(deltas []int64) int64 {
 	switch lo := slices.Min(deltas); {
 	case lo == slices.Max(deltas) || lo < -1<<54:

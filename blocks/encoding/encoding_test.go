@@ -43,6 +43,7 @@ func TestDecimalRoundTrip(t *testing.T) {
 	}
 }
 
+// The scale is the number of decimal places that represents 99% of the values exactly, or FloatScale if none does.
 func TestDetectScale(t *testing.T) {
 	mostly := func(v float64, other ...float64) []float64 {
 		return append(slices.Repeat([]float64{v}, 1000), other...)
@@ -174,6 +175,7 @@ func TestSamplesRoundTrip(t *testing.T) {
 				t.Fatal(err)
 			}
 			for row := range 40 {
+				// Odd metrics have long series that span pages. Even ones have 0 to 4 samples per series.
 				s := randomSamples(rng, uint32(row*row), rng.IntN(20_000)*(m%2)+rng.IntN(5))
 				if scale == FloatScale {
 					floats := []float64{math.Pi, math.Float64frombits(value.StaleNaN), math.Inf(1), -0.1}
@@ -182,6 +184,7 @@ func TestSamplesRoundTrip(t *testing.T) {
 					}
 				}
 				metrics[name] = append(metrics[name], s)
+				// The last argument supplies start timestamps. It is ignored unless the file has them.
 				if err := w.Write(ID{uint64(row), 1}, s.row, s.times, s.values, s.times); err != nil {
 					t.Fatal(err)
 				}
@@ -403,8 +406,9 @@ func BenchmarkWrite(b *testing.B) {
 	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(n)/1440, "ns/sample")
 }
 
-// writeGPUDay returns a file with one day of 1,500 GPUs scraped every minute: utilization, or correlated power draw if
-// scale is 3. The 8 GPUs of a node share timestamps, and one scrape in 50 is delayed.
+// writeGPUDay returns a file with one day (1,440 samples) of 1,500 GPUs scraped every minute. scale is the number of
+// decimal places: 0 gives utilization in percent, and 3 gives the correlated power draw in watts. The 8 GPUs of a
+// server share timestamps, and one scrape in 50 is delayed.
 func writeGPUDay(b *testing.B, scale int) []byte {
 	rng := rand.New(rand.NewPCG(7, 8))
 	var file bytes.Buffer

@@ -11,8 +11,8 @@ import (
 )
 
 // ID identifies a label set, excluding the metric name, and is stable across blocks. Files are sorted by ID. Locality
-// groups series by cluster, node and GPU, so that selecting one of these reads few pages. Hash covers all labels and
-// makes the ID unique.
+// groups series by their cluster, node (server) and GPU labels, so that selecting one of these reads few pages. Hash
+// covers all labels and makes the ID unique.
 type ID struct{ Locality, Hash uint64 }
 
 // Compare orders IDs by Locality, then by Hash.

@@ -31,7 +31,7 @@ type columnReader struct {
 	first, end  int64                 // The page holds rows [first, end).
 
 	decoder pageDecoder
-	row     int64 // Row of decoder.values[0].
+	row     int64 // File row of decoder.values[0].
 }
 
 func (cr *columnReader) reset(f *File, r io.ReaderAt, name string, column int) {
@@ -201,8 +201,8 @@ func (cr *columnReader) rewind() error {
 	return cr.decoder.reset(cr.page, cr.end-cr.first)
 }
 
-// DELTA_BINARY_PACKED stores values in blocks. Each value is the sum of its predecessor, the block's minimum delta and
-// a bit-packed remainder. Each miniblock has its own bit width.
+// DELTA_BINARY_PACKED stores values in blocks (unrelated to TSDB blocks). Each value is the sum of its predecessor, the
+// block's minimum delta and a bit-packed remainder. A block is split into miniblocks, each with its own bit width.
 const (
 	deltaBlockSize = 128
 	miniblocks     = 4

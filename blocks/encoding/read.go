@@ -71,7 +71,7 @@ func (f *File) MemorySize() int64 {
 	return sum
 }
 
-// Section locates the rows of a metric. It returns nil if the file does not contain the metric.
+// Section returns the location of a metric's rows, or nil if the file does not contain the metric.
 func (f *File) Section(metric string) (*Section, error) {
 	encoded, ok := f.file.Lookup(sectionKeyPrefix + metric)
 	if !ok {
@@ -118,7 +118,7 @@ func decodeSection(encoded string, rows int64) (*Section, error) {
 	from, size := binary.Varint(b)
 	b, truncated = b[max(0, size):], truncated || size <= 0
 	width := int64(next())
-	sec.Series = make([]Run, n) // Each time bound is stored as one byte, in units of width/255.
+	sec.Series = make([]Run, n) // Each time bound is one byte: its offset from "from", in units of width/255.
 	row := uint32(0)
 	for i := range sec.Series {
 		row += uint32(next())
@@ -235,8 +235,7 @@ func (c *Cursor) checksum(sec *Section) (sum checksum, err error) {
 	return sum, nil
 }
 
-// Cursor reads the numeric columns of a file and is fastest when rows are read in order. It is not safe for concurrent
-// use.
+// Cursor reads the numeric columns of a file, fastest if rows are read in order. It is not safe for concurrent use.
 type Cursor struct {
 	file    *File
 	r       io.ReaderAt

@@ -54,7 +54,7 @@ const (
 	Resets
 	Changes
 	Stale      // 1 if a stale marker follows the last sample.
-	OutOfRange // Number of samples excluded by the valid range.
+	OutOfRange // Number of samples excluded as implausible; see downsample.ValidRange.
 	Interval   // In DistributionRows, the series' mean time between samples that day, in ms.
 
 	// ColumnCount is the number of numeric columns.

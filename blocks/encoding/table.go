@@ -165,8 +165,7 @@ func (t *SeriesTable) ReadLabel(r io.ReaderAt, name string) (col *LabelColumn, e
 	return col, err
 }
 
-// open opens a Parquet file. Page indexes are loaded on demand, and the leading magic bytes are skipped to save a
-// request.
+// open opens a Parquet file. It defers loading page indexes, and skips the leading magic bytes to save a request.
 func open(r io.ReaderAt, size int64) (*parquet.File, error) {
 	return parquet.OpenFile(r, size, parquet.SkipPageIndex(true), parquet.SkipBloomFilters(true),
 		parquet.SkipMagicBytes(true), parquet.ReadBufferSize(64<<10))

@@ -12,8 +12,7 @@ import (
 
 // Writer writes a data file of one Kind, one metric at a time.
 type Writer struct {
-	// MaxRowGroupRows limits the size of a row group. Larger groups need more memory to write but fewer requests to
-	// read.
+	// MaxRowGroupRows limits a row group's size. Larger groups need more memory to write but fewer requests to read.
 	MaxRowGroupRows int64
 
 	kind          Kind
@@ -125,8 +124,8 @@ func newWriter(w io.Writer, kind Kind, schema *parquet.Schema) *Writer {
 	return out
 }
 
-// A row group with at least minRowGroupRows rows is ended at the next metric, so that reading one metric fetches little
-// data from others.
+// Once a row group has minRowGroupRows rows, the next metric starts a new one, so that reading one metric fetches
+// little data from others.
 const minRowGroupRows = 1 << 16
 
 // Begin starts the section of a metric. It must be called at most once per metric.
@@ -198,7 +197,7 @@ func (w *Writer) beginRun(id ID, run Run) *Section {
 	sec := &w.sections[len(w.sections)-1]
 	sec.Series = append(sec.Series, run)
 	w.rows += int64(run.N)
-	if len(w.ids)+16 > cap(w.ids) { // Buffered values still reference the old array.
+	if len(w.ids)+16 > cap(w.ids) { // Allocate instead of reusing w.ids, which buffered values still reference.
 		w.ids = make([]byte, 0, 16*writeBatchRows)
 	}
 	bytes := id.Bytes()

@@ -48,7 +48,7 @@ type Config struct {
 
 // Target is an export destination. See NewTSDBTarget and NewOpenMetricsTarget.
 type Target interface {
-	// newWriter starts a range of at most one day. It returns nil if the same data, by fingerprint, is already there.
+	// newWriter returns a writer for at most one day, or nil if an export with the same fingerprint is already there.
 	newWriter(ctx context.Context, timeRange block.TimeRange, fingerprint [sha256.Size]byte) (writer, error)
 	// concurrency returns how many days may be written in parallel. If it is 1, days arrive in order.
 	concurrency() int

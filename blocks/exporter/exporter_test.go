@@ -69,7 +69,7 @@ func newFixture(t *testing.T) *fixture {
 
 func newFixtureWithBucket(t *testing.T, bkt *bucket.Client) *fixture {
 	f := &fixture{T: t, bucket: bkt, ingested: samples{}}
-	for _, rangeIdx := range []int64{0, 1, 2, 12} {
+	for _, rangeIdx := range []int64{0, 1, 2, 12} { // Each range is two hours long.
 		block := blocktest.Write(t, func(app storage.AppenderV2) { f.fill(app, testDay.UnixMilli()+rangeIdx*2*hour) })
 		buildtest.Upload(t, f.bucket, testTenant, block, "replica")
 		if rangeIdx == 0 {
@@ -205,6 +205,7 @@ func TestExportTSDB(t *testing.T) {
 	deduplicated := f.export(withDedup)
 	for _, gpu := range []string{"GPU-1", "GPU-2"} {
 		util := deduplicated[labels.FromStrings("__name__", "util", "UUID", gpu).String()]
+		// The fixture has eight hours of data, with one sample per minute.
 		require.Len(t, util, 8*60)
 		replicaA := f.ingested[labels.FromStrings("__name__", "util", "UUID", gpu, "replica", "a").String()]
 		require.Equal(t, replicaA[:5*60], util[:5*60], "deduplication must follow HA replica a until its gap")
@@ -239,6 +240,7 @@ func TestExportTimeRangeAndSelectors(t *testing.T) {
 		`{UUID="GPU-2", __name__="util", replica="b"}`, `{UUID="GPU-2", __name__="energy", replica="b"}`,
 		`{UUID="GPU-1", __name__="util", replica="b"}`,
 	} {
+		// One sample per minute for hours 3-6 and 24-25, which are adjacent in the fixture.
 		want[name] = f.ingested[name][3*60 : 7*60]
 	}
 	require.Equal(t, want, got)
@@ -319,6 +321,7 @@ func TestExportCorruptBlock(t *testing.T) {
 	got := readBlocks(t, dir)
 	require.Len(t, got, len(f.ingested))
 	for name, ingested := range f.ingested {
+		// Only the second day is exported, so each series is a suffix of what was ingested.
 		require.Equal(t, ingested[len(ingested)-len(got[name]):], got[name])
 	}
 }
@@ -330,6 +333,7 @@ func TestExportOpenMetrics(t *testing.T) {
 	text := NewOpenMetricsTarget(&out)
 	require.NoError(t, f.run(text, nil))
 	require.NoError(t, text.Close())
+	// Over the fixture's 480 minutes, pod.odd is stale every fifth minute and latency has a sample every tenth.
 	require.Contains(t, f.out.String(), "skipped: 96 stale markers")
 	require.Contains(t, f.out.String(), "skipped: 48 native histogram samples")
 

@@ -26,7 +26,8 @@ func splitDays(blocks []*block.Manifest, from, to int64) (days []block.TimeRange
 
 // dayPlan describes how to read at most one day.
 type dayPlan struct {
-	// The range is clipped to the data: Prometheus would reject new samples from before the end of the exported block.
+	// The range is clipped to the blocks that exist. If an exported block extended further, a Prometheus that loads it
+	// would reject new samples until the end of that block.
 	block.TimeRange
 	// direct is a block that can be exported as is. If it is nil, inputs must be merged first.
 	direct *block.Manifest

@@ -21,6 +21,7 @@ func manifest(from, to int64, sources string) *block.Manifest {
 }
 
 func TestSplitDays(t *testing.T) {
+	// span takes hours since testDay. Where only its From or To is used, the other argument is a dummy 0.
 	span := func(from, to int64) block.TimeRange {
 		return block.TimeRange{From: testDay.UnixMilli() + from*hour, To: testDay.UnixMilli() + to*hour}
 	}

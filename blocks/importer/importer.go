@@ -98,7 +98,8 @@ type importer struct {
 	workDir      string
 	sourceBlocks map[ulid.ULID]*sourceBlock
 	manifestErr  error // Corrupt manifests in the destination.
-	// tombstones are earlier delete requests. They are recorded as applied, so that imported data stays visible.
+	// tombstones are the tenant's earlier delete requests. Imported blocks list them as sources, which marks them as
+	// already applied, because otherwise they could hide the imported samples.
 	tombstones []*block.Tombstone
 	plan       plan
 	progress   *progress
@@ -135,8 +136,8 @@ func (im *importer) replan(ctx context.Context) error {
 	return nil
 }
 
-// filterComplete returns the blocks whose files all exist. Files can be missing if a compactor cleaned up after an
-// interrupted import just as a later run uploaded the same files again.
+// filterComplete returns the blocks whose files all exist. Files can be missing if a compactor deleted the leftovers of
+// an interrupted import just after a later run had uploaded the same files again.
 func (im *importer) filterComplete(ctx context.Context, blocks []*block.Manifest) ([]*block.Manifest, error) {
 	exists, prefix := map[string]bool{}, block.TenantPrefix(im.Tenant)+"/"
 	err := im.Bucket.Iter(ctx, prefix, func(name string) error {
@@ -171,8 +172,8 @@ func checkDiskSpace(dir string, need int64) error {
 	return err
 }
 
-// importAll executes the plan. If a TSDB block turns out to be corrupt or deleted, it makes a new plan, which can use
-// the blocks that it was compacted from or into instead.
+// importAll executes the plan. If a TSDB block turns out to be corrupt or deleted, importAll makes a new plan. That
+// plan can use the block's own inputs, or the larger block that it has since been compacted into.
 func (im *importer) importAll(ctx context.Context) (err error) {
 	cache := &blockCache{
 		source: im.Source, dir: im.workDir, labels: im.Labels, showProgress: im.progress.show,

@@ -177,6 +177,7 @@ func TestImportThanos(t *testing.T) {
 	require.Contains(t, env.out.String(), "imported 0 days into tenant acme")
 	require.Contains(t, env.out.String(), "already imported: 2 days")
 	require.Equal(t, before, env.objects())
+	// A day that has lost a file is imported again.
 	require.NoError(t, env.Bucket.Delete(t.Context(), before[0]))
 	require.NoError(t, env.run(source, ""))
 	require.Contains(t, env.out.String(), "imported 1 day into tenant acme")
@@ -192,6 +193,7 @@ func TestImportMimir(t *testing.T) {
 	for i := range 2 {
 		external := map[string]string{bucket.ShardLabel: fmt.Sprintf("%d_of_2", i+1), "__org_id__": "team-a"}
 		blockDir := writeBlock(t, filepath.Join(source, "team-a"), external, gauge(0, 2, "util", "gpu", fmt.Sprint(i)))
+		// Both shards list the same compaction sources (blocks 7 and 8), yet neither may supersede the other.
 		editMeta(t, blockDir, func(m *bucket.Meta) { m.Compaction.Sources = testBlock(0, 0, 2, 7, 8).Compaction.Sources })
 	}
 	require.ErrorContains(t, env.run(source, ""), "found directories team-a")
@@ -240,6 +242,7 @@ func TestImportCorruptBlocks(t *testing.T) {
 	corrupt := writeBlock(t, source, nil, gauge(0, 48, "corrupt"))
 	input := writeBlock(t, source, nil, gauge(24, 26, "input"))
 	larger := writeBlock(t, source, nil, gauge(0, 30, "larger"))
+	// Make "larger" look as if it had been compacted from "input", which it then supersedes.
 	editMeta(t, larger, func(m *bucket.Meta) {
 		for _, block := range []string{input, larger} {
 			m.Compaction.Sources = append(m.Compaction.Sources, ulid.MustParse(filepath.Base(block)))
@@ -254,6 +257,7 @@ func TestImportCorruptBlocks(t *testing.T) {
 	}
 	noIndex := writeBlock(t, source, nil, gauge(0, 2, "short"))
 	require.NoError(t, os.Remove(filepath.Join(noIndex, "index")))
+	// Block 9 is an incomplete upload: it has chunks but no meta.json.
 	require.NoError(t, os.MkdirAll(filepath.Join(source, testULID(9).String(), "chunks"), 0o777))
 	require.NoError(t, os.WriteFile(filepath.Join(source, testULID(9).String(), "chunks", "000001"), []byte("x"), 0o600))
 	for _, block := range []string{intact, corrupt, input, larger, noIndex, filepath.Join(source, testULID(9).String())} {
@@ -326,6 +330,7 @@ func TestImportResume(t *testing.T) {
 		require.NoError(t, err)
 		ctx, stop := context.WithCancel(t.Context())
 		target := env.Bucket
+		// Interrupt the import just before or after it publishes the third day's manifest.
 		env.Bucket = &bucket.Client{Bucket: &interruptingBucket{target.Bucket, 3, after, stop}, LocalDir: target.LocalDir}
 		require.ErrorContains(t, Run(ctx, env.Config), "run the same command again to resume")
 		env.Bucket = target
@@ -339,7 +344,7 @@ func TestImportResume(t *testing.T) {
 // The Parquet files are identical regardless of how the input is split into TSDB blocks.
 func TestImportIndependentOfBlockBoundaries(t *testing.T) {
 	var files [][]string
-	for _, cuts := range [][]int{{0, 50}, {0, 24, 50}, {0, 2, 20, 23, 26, 47, 48, 50}} {
+	for _, cuts := range [][]int{{0, 50}, {0, 24, 50}, {0, 2, 20, 23, 26, 47, 48, 50}} { // Block boundaries in hours.
 		env, source := newTestEnv(t), t.TempDir()
 		for i := range cuts[1:] {
 			writeBlock(t, source, nil, gauge(cuts[i], cuts[i+1], "util", "gpu", "0"), gauge(cuts[i], cuts[i+1], "power"))

@@ -99,8 +99,7 @@ func reasonToSkip(b *sourceBlock, blocks []*sourceBlock) skipReason {
 	return ""
 }
 
-// supersedes reports whether a has all the sources and the time range of b. If their sources are equal, the older block
-// wins.
+// supersedes reports whether a has all of b's sources and covers its time range. On equal sources, the older one wins.
 func supersedes(a, b *sourceBlock) bool {
 	numA, numB := len(a.Compaction.Sources), len(b.Compaction.Sources)
 	if numA < numB || numA == numB && a.ULID.Compare(b.ULID) >= 0 ||

@@ -43,6 +43,8 @@ func (b *sourceBlock) with(modify func(*sourceBlock)) *sourceBlock {
 	return b
 }
 
+// shard marks a block as one of Mimir's compactor shards. It round-trips the metadata through bucket.ParseMeta, which
+// gives each shard its own source IDs.
 func shard(name string) func(*sourceBlock) {
 	return func(b *sourceBlock) {
 		b.Thanos.Labels = map[string]string{bucket.ShardLabel: name, "__org_id__": "x"}
@@ -93,6 +95,7 @@ func (p *plan) format() string {
 }
 
 func TestPlan(t *testing.T) {
+	// existing returns an imported daily block, day days after baseTime, built from the numbered TSDB blocks.
 	existing := func(day int, sources ...int) *block.Manifest {
 		from := baseTime.AddDate(0, 0, day)
 		m := &block.Manifest{From: from.UnixMilli(), To: from.UnixMilli() + dayMillis}
@@ -177,6 +180,7 @@ func TestPlan(t *testing.T) {
 
 // The peak is the size of the downloaded blocks plus the estimated output of the days in progress.
 func TestPeakDiskUsage(t *testing.T) {
+	// Each block has 1000 bytes. The first two days each get 1500 bytes of input: half of block 1 and one other block.
 	blocks := []*sourceBlock{testBlock(1, 0, 48), testBlock(2, 0, 24), testBlock(3, 24, 48), testBlock(4, 72, 96)}
 	p := newPlan(blocks, nil, baseTime.AddDate(1, 0, 0))
 	for _, c := range []struct {

@@ -18,9 +18,9 @@ import (
 // UsageHeaders are the table headers for Usage rows.
 var UsageHeaders = []string{"DAY", "METRIC", "SERIES", "SAMPLES", "BYTES", "B/SAMPLE"}
 
-// Usage is the storage used by a metric in one day, or in one month for monthly blocks. It counts every ingester's copy
-// until they are merged, but not the additional deduplicated version of a block. In downsampled blocks, each aggregate
-// counts as one sample.
+// Usage is the storage used by a metric in one day, or in one month for monthly blocks. Each ingester's copy counts
+// until the compactor merges them. The HA-deduplicated version of a block does not count while the original exists. In
+// downsampled blocks, each aggregate counts as one sample.
 type Usage struct {
 	Day            string  `json:"day"`
 	Metric         string  `json:"metric"`

@@ -10,8 +10,8 @@ import (
 )
 
 // period returns the retention period for a resolution, or 0 if it is not retained. The coarsest resolution is cheap to
-// store, so it gets the rule's longest period. Its block therefore has every series that still exists at any
-// resolution, even after the rules change.
+// store, so it gets the rule's longest period, whatever is configured for it. A day's coarsest block therefore has
+// every series that still exists at any resolution, even after the rules change.
 func (r *Rule) period(resolution int64) time.Duration {
 	if resolution != downsample.Coarsest().Width {
 		return r.periods[resolution]
@@ -69,8 +69,8 @@ func (r *Rule) DeletionTime(m *block.Manifest, since time.Time) time.Time {
 	return expiry.Add(GracePeriod)
 }
 
-// isDownsampled reports whether every coarser resolution that r still retains covers m. preceding has one clause for
-// each rule ahead of r.
+// isDownsampled reports whether r's series in m also exist at every coarser resolution that r still retains, so that m
+// can drop them. preceding has one clause for each rule ahead of r; the series that those match are not r's.
 func (r *Rule) isDownsampled(
 	m *block.Manifest, downsampled []*block.Manifest, preceding block.Filter, now time.Time,
 ) bool {
@@ -92,11 +92,12 @@ func (r *Rule) mayHaveExpired(m *block.Manifest, preceding block.Filter) bool {
 	for _, f := range m.Expired {
 		for _, c := range f {
 			sameSelector := func(o block.Clause) bool { return o.Series.String() == c.Series.String() }
+			// If a rule ahead of r has c's selector, that rule governs the series that c hid, so they do not count.
 			if !slices.ContainsFunc(preceding, sameSelector) && len(block.Filter{c}.Restrict(r.matchers)) > 0 {
 				return true
 			}
 			if sameSelector(block.Clause{Series: r.matchers}) {
-				break
+				break // The first matching clause wins, so the remaining ones hid none of r's series.
 			}
 		}
 	}

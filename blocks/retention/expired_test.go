@@ -11,11 +11,13 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 )
 
-// A resolution expires only once the coarser ones that the rule retains exist.
+// Data past its retention period expires only after it has been downsampled. For job a, raw and 5m data must stay until
+// the day has an up-to-date 1h block, or until the 1h period of 30 days has passed as well.
 func TestExpired(t *testing.T) {
 	day := 24 * time.Hour
 	rules, err := Parse([]string{`{job="a"} raw 7d, 1h 30d`, `{job="b"} raw forever`})
 	require.NoError(t, err)
+	// manifest returns a block for the first day of 1970, built from the TSDB block numbered source.
 	manifest := func(resolution time.Duration, source byte) *block.Manifest {
 		return &block.Manifest{
 			To: day.Milliseconds(), Sources: []ulid.ULID{{source}}, Resolution: resolution.Milliseconds(),
@@ -23,6 +25,7 @@ func TestExpired(t *testing.T) {
 	}
 	raw, res5m, res1h := manifest(0, 1), manifest(5*time.Minute, 1), manifest(time.Hour, 1)
 	outdated := manifest(time.Hour, 2) // Built from a different TSDB block than raw.
+	// hides reports whether f hides the series with the given metric name and job label.
 	hides := func(f block.Filter, name, job string) bool {
 		clauses := f.Restrict([]*labels.Matcher{
 			labels.MustNewMatcher(labels.MatchEqual, "__name__", name), labels.MustNewMatcher(labels.MatchEqual, "job", job),
@@ -55,6 +58,7 @@ func TestExpired(t *testing.T) {
 		}
 		f = rules.Deletable(c.manifest, c.downsampled, now.Add(-time.Hour), now)
 		require.Empty(t, f, "nothing may be deleted within the grace period after a rule change")
+		// If the rules last changed long ago, whatever has expired by now is deletable one grace period later.
 		f = rules.Deletable(c.manifest, c.downsampled, time.Time{}, now.Add(GracePeriod))
 		require.Equal(t, c.wantExpired, hides(f, "x", "a"), c.name)
 	}

@@ -21,7 +21,7 @@ import (
 // revert a mistaken rule.
 const GracePeriod = 7 * 24 * time.Hour
 
-// ruleRecord stores a tenant's rules. Its object name is the time they took effect, so it is never overwritten.
+// ruleRecord stores a tenant's rules. Each change writes a new object, named after the time it took effect.
 type ruleRecord struct {
 	Rules []string `json:"rules"`
 }

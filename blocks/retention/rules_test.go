@@ -13,6 +13,7 @@ func TestParse(t *testing.T) {
 	})
 	require.NoError(t, err)
 	day := 24 * time.Hour
+	// The keys are resolutions in milliseconds: 0 is raw, 300_000 is 5m and 3_600_000 is 1h.
 	require.Equal(t, map[int64]time.Duration{0: 7 * day, 3_600_000: 365 * day}, rules[0].periods)
 	require.Len(t, rules[0].matchers, 2)
 	require.Equal(t, map[int64]time.Duration{0: 365 * day, 300_000: 730 * day, 3_600_000: forever}, rules[2].periods)

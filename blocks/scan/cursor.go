@@ -12,7 +12,7 @@ import (
 )
 
 // Cursor reads rows from a Source. It is not safe for concurrent use. Time bounds are inclusive Unix milliseconds.
-// "Unmasked" rows are those that no tombstone has deleted.
+// "Unmasked" rows are those that no tombstone has deleted. Each rr argument locates the rows of one series.
 type Cursor struct {
 	ctx      context.Context
 	src      *Source

@@ -28,7 +28,8 @@ func (c *chunk) Bytes() []byte {
 	return append(append(id[:], s.Metric...), s.manifest.Name()...)
 }
 
-// Encoding returns an encoding that Varve always converts for clients, so Bytes is never sent as sample data.
+// Encoding returns an encoding that clients are never sent. Varve re-encodes such chunks through Iterator, so the
+// placeholder from Bytes cannot be mistaken for sample data.
 func (c *chunk) Encoding() chunkenc.Encoding {
 	isHistogram := func(rr RowRange) bool { return c.sel.sources[rr.Source].Scale == encoding.ChunkScale }
 	if slices.ContainsFunc(c.ranges, isHistogram) {

@@ -43,7 +43,7 @@ func (m *MetricSeries) HasHistograms() bool {
 	return slices.ContainsFunc(m.sel.sources, func(s *Source) bool { return s.Scale == encoding.ChunkScale })
 }
 
-// Chunk returns series i as one lazily decoded chunk. Its Ref is the weight for replicas.MergeWeighted.
+// Chunk returns series i as one lazily decoded chunk. Its Ref is not a reference but a weight; see selection.metas.
 func (m *MetricSeries) Chunk(i int) chunks.Meta { return m.sel.metas(m.sel.series[i])[0] }
 
 // Floats reads the float samples of series i into dst and reports whether the series also has native histograms.

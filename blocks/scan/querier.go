@@ -18,7 +18,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Querier implements storage.Querier over blocks. It serves the reads that pushdown does not evaluate on the columns.
+// Querier implements storage.Querier over blocks. Pushdown bypasses it and reads columns through a Cursor.
 type Querier struct {
 	reader      *Reader
 	tenant      string

@@ -122,7 +122,7 @@ func (q *Querier) track(s *selection) {
 }
 
 // disambiguateIDs mixes the values of each block's SingleReplicaLabels into the series IDs. Stored IDs omit these HA
-// replica labels, so series that differ only in them, in different blocks, would otherwise be merged.
+// replica labels, so {replica="a"} in one block and {replica="b"} in the next would otherwise become one series.
 func (s *selection) disambiguateIDs(ranges []RowRange) error {
 	var b []byte
 	for i := range ranges {
@@ -161,8 +161,8 @@ func (s *selection) sort() {
 }
 
 // maxReadAheadSamples is the size up to which a selection is decoded eagerly, at 16 bytes per sample. Series are
-// consumed in label order but stored in ID order, so lazy reads decode one page per series. An instant query over 1,500
-// series took 104 ms of CPU lazily and 23 ms eagerly.
+// consumed in label order but stored in ID order, so reading them lazily decodes a whole page for each one. An instant
+// query over 1,500 series took 104 ms of CPU lazily and 23 ms eagerly.
 const maxReadAheadSamples = 4 << 20
 
 // maxCursors limits the open cursors of a selection. Each holds two pages, about 300 kB.
@@ -268,8 +268,8 @@ func (s *selection) Err() error { return s.ctx.Err() }
 
 func (s *selection) Warnings() annotations.Annotations { return s.annos }
 
-// metas returns one chunk per block. Its Ref is the number of TSDB blocks merged into that block, and the higher number
-// wins if values conflict, so backfill does not overwrite compacted samples.
+// metas returns one chunk per block. Ref is repurposed as a weight: the number of TSDB blocks merged into that block.
+// If values conflict, replicas.MergeWeighted prefers the higher weight, so backfill cannot overwrite compacted samples.
 func (s *selection) metas(entry selectedSeries) (metas []chunks.Meta) {
 	for ranges := entry.ranges; len(ranges) > 0; {
 		m, n := s.sources[ranges[0].Source].manifest, 1

@@ -26,7 +26,7 @@ type Range struct {
 	// raw samples from the end of each interval, daily value distributions, and native histograms.
 	Columns                             []encoding.Column
 	Boundary, Distributions, Histograms bool
-	// Coarse is set if the result is approximate: the query is not aligned to the resolution, and nothing finer exists.
+	// Coarse marks an approximate result: the query is not aligned to the block's intervals, and no finer data exists.
 	Coarse bool
 	// HAReplicas is set if the block has separate aggregates for each HA replica.
 	HAReplicas bool
@@ -249,7 +249,8 @@ func (s *Source) prefetchColumns() []encoding.Column {
 }
 
 // Bounds converts the sample range [mint, maxt] to inclusive bounds on row timestamps, clipped to the scan range.
-// Downsampled rows are stamped with the end of their interval, up to a day after their samples.
+// Downsampled rows are stamped with the end of their interval, up to a day after their samples. A sample exactly at the
+// start of a block has a row of its own, stamped downsample.MidnightOffset later.
 func (s *Source) Bounds(mint, maxt int64) (int64, int64) {
 	from, to := s.scanRange.TimeRange.From, s.scanRange.TimeRange.To
 	if s.RowType == encoding.SampleRows {

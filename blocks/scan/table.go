@@ -108,7 +108,7 @@ func (t *SeriesTable) AliasedIDs(ctx context.Context, names [][2]string) ([]enco
 		}
 		columns := make([]renamedColumn, 0, len(sets.names))
 		for i, name := range sets.names {
-			// Stored IDs exclude SingleReplicaLabels, so these must too.
+			// Stored IDs do not hash SingleReplicaLabels, so leave them out here too, or the IDs would not match.
 			if sets.columns[i] != nil && !slices.Contains(t.manifest.SingleReplicaLabels, name) {
 				columns = append(columns, renamedColumn{name, sets.columns[i], nil})
 			}

@@ -83,7 +83,7 @@ func (s *Source) dropMasked(row uint32, from int, columns [][]int64) {
 // rowInterval returns the time range represented by the row with timestamp t.
 func (s *Source) rowInterval(t int64) block.TimeRange {
 	if s.RowType != encoding.SampleRows && t != downsample.RowEnd(t) {
-		return block.TimeRange{From: downsample.RowEnd(t), To: t} // See downsample.MidnightOffset.
+		return block.TimeRange{From: downsample.RowEnd(t), To: t} // The 00:00 sample; see downsample.MidnightOffset.
 	}
 	return block.TimeRange{From: t - s.width() + 1, To: t + 1}
 }
@@ -129,8 +129,9 @@ func maskPoints(gaps []block.TimeRange, points []promql.FPoint, starts []int64) 
 	return points[:n], starts[:min(n, len(starts))]
 }
 
-// UnmaskedRanges returns the elements of times in which no tombstone masks stored samples of matching series. Manifests
-// alone cannot tell: a tombstone that matches nothing in a block stays attached, since the block is never rewritten.
+// UnmaskedRanges returns the elements of times in which no tombstone masks stored samples of matching series. It reads
+// file metadata, because an attached tombstone proves nothing: if it matches no series in a block, the block is not
+// rewritten and the tombstone stays attached.
 func (r *Reader) UnmaskedRanges(
 	ctx context.Context, tenant string, compacted catalog.Compacted, times []block.TimeRange,
 	matchers []*labels.Matcher,
@@ -145,7 +146,7 @@ func (r *Reader) UnmaskedRanges(
 		if _, ok := memo[key]; !ok {
 			tomb.Series = slices.Concat(tomb.Series, matchers)
 			found, err := r.MatchesTombstone(ctx, tenant, m.Stored(), &tomb)
-			memo[key] = found || err != nil // Reading the block will surface the error.
+			memo[key] = found || err != nil // On error, assume a match; reading the block will report the error.
 		}
 		return memo[key]
 	}
@@ -154,8 +155,8 @@ func (r *Reader) UnmaskedRanges(
 	for _, m := range slices.Concat(lists...) {
 		tr, coarsest := m.TimeRange(), lists[len(lists)-1]
 		for _, tomb := range m.MaskingTombstones(matchers) {
-			// If an equally complete block of the coarsest resolution has no matching samples, m has none either. That
-			// block is usually monthly, so one lookup replaces a lookup per day.
+			// If the coarsest block for this time has everything that m has, yet nothing that matches the tombstone, m
+			// has no match either. That block is usually monthly, so one lookup replaces a lookup per day.
 			provesUnmasked := func(c *block.Manifest) bool {
 				return c.Supersedes(m) && !c.HasSource(tomb.ID) && c.Covers(m, matchers) && !m.Exceeds(c, matchers) &&
 					!matches(c, *tomb)

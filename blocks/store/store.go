@@ -86,7 +86,7 @@ func syntheticULID(m *block.Manifest) (id ulid.ULID) {
 	return id
 }
 
-// Compacted returns the blocks that need no merging and no deduplication by replicaLabels, which must be sorted.
+// Compacted returns the blocks that need no merging and no deduplication. replicaLabels must be sorted.
 func (s *Store) Compacted(ctx context.Context, tenant string, replicaLabels []string) (catalog.Compacted, error) {
 	snap, err := s.syncer.get(ctx, tenant)
 	if err != nil {
@@ -119,8 +119,8 @@ func (s *Store) Close() error {
 	return nil
 }
 
-// Querier returns a querier over the tenant's samples in [mint, maxt]. It omits blocks built only from TSDB blocks in
-// skip, which ingesters already serve. The returned BlockSet is always nil.
+// Querier returns a querier over the tenant's samples in [mint, maxt]. skip lists the TSDB blocks that ingesters
+// already serve for this query; blocks built only from those are omitted. The returned BlockSet is always nil.
 func (s *Store) Querier(
 	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
 ) (storage.Querier, series.BlockSet, error) {
@@ -155,7 +155,8 @@ func (s *Store) querier(
 	notSkipped := func(id ulid.ULID) bool { return !skip.Has(id) }
 	for _, m := range snap.queryableRaw {
 		skipped := len(m.Sources) > 0 && !slices.ContainsFunc(m.Sources, notSkipped)
-		// Never skip data ingested after a tombstone: the tombstone still masks the ingester's copy of it.
+		// If the block was ingested after a delete request, read it even if it is in skip. The tombstone does not apply
+		// to the block, but it masks the ingester's copy, so skipping the block would lose those samples.
 		if overlaps(m) && (!skipped || m.PostdatesTombstone()) {
 			blocks = append(blocks, m)
 		}

@@ -153,6 +153,7 @@ func TestQuerier(t *testing.T) {
 	env.requireSamples(blockRange, 2*blockRange-1, samplesPerBlock)
 	env.requireSamples(blockRange-step, blockRange, 2*2) // Two series, with one sample on each side of the boundary.
 	env.requireSamples(5*blockRange, 6*blockRange, 0)
+	// Skip the second block, as if an ingester were serving it.
 	got, err := env.countSamples(t.Context(), 0, 3*blockRange, series.BlockSet{ids[1]: {}})
 	require.NoError(t, err)
 	require.Equal(t, 2*samplesPerBlock, got)
@@ -236,6 +237,7 @@ func (f *faultyBucket) Get(ctx context.Context, name string) (io.ReadCloser, err
 	return f.Bucket.Get(ctx, name)
 }
 
+// While the bucket is down, queries use the cached block list (the snapshot) until it is older than MaxSnapshotAge.
 func TestMaxSnapshotAge(t *testing.T) {
 	bkt := &faultyBucket{Bucket: objstore.NewInMemBucket()}
 	env := newTestEnv(t, bkt, nil)
@@ -277,7 +279,7 @@ func TestSyncResumesAfterTimeout(t *testing.T) {
 	require.GreaterOrEqual(t, attempts, 2, "five manifests at two per sync must take two failed attempts")
 }
 
-// gatedBucket blocks listings until open is closed.
+// gatedBucket blocks listings until open is closed. Receiving from entered waits until a listing is blocked.
 type gatedBucket struct {
 	objstore.Bucket
 	entered, open chan struct{}
@@ -297,6 +299,7 @@ func (b *gatedBucket) Iter(
 	}
 }
 
+// Canceling the query that started a sync must not abort the sync, so the next query does not list the bucket again.
 func TestSyncOutlivesCanceledQuery(t *testing.T) {
 	bkt := &faultyBucket{Bucket: objstore.NewInMemBucket()}
 	blocked := &gatedBucket{Bucket: bkt, entered: make(chan struct{}), open: make(chan struct{})}

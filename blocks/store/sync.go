@@ -27,8 +27,8 @@ type listing struct {
 	tombstones       []*block.Tombstone
 }
 
-// snapshot is an immutable view of a tenant's blocks, derived from a listing by applying retention and quarantine. All
-// lists are sorted by start time.
+// snapshot is an immutable view of a tenant's blocks. It is derived from a listing by hiding expired series and setting
+// aside quarantined blocks, in which a query has found corruption. All lists are sorted by start time.
 type snapshot struct {
 	listing
 	intactRaw          []*block.Manifest
@@ -134,8 +134,8 @@ type tenantState struct {
 	name    string
 	current atomic.Pointer[snapshot]
 	lastUse atomic.Int64 // Unix ms.
-	// syncLock is a cancelable mutex held during a sync. It guards the four fields below. The manifests are kept after
-	// a failure so that the next sync does not read them again.
+	// syncLock is a cancelable mutex held during a sync. It guards the four fields below. raw and downsampled are kept
+	// even if the sync fails, so that the next one does not download those manifests again.
 	syncLock    chan struct{}
 	failedAt    time.Time
 	lastErr     error

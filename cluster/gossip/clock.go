@@ -32,8 +32,9 @@ func (c *clockOffsets) forget(name string) {
 	delete(c.ahead, name)
 }
 
-// median returns the median offset, counting the local clock as zero and breaking ties toward zero. If only one of
-// several peers has been measured, it returns that peer's offset, because a tie would hide a skewed local clock.
+// median returns the median offset, counting the local clock as zero. Of two middle values, it picks the one closer to
+// zero. That would hide a skewed local clock while only one of several peers is measured, so in that case it returns
+// the one measured offset.
 func (c *clockOffsets) median(peers int) time.Duration {
 	c.mu.Lock()
 	offsets := slices.Sorted(maps.Values(c.ahead))

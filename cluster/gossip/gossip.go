@@ -501,9 +501,11 @@ func (d delegate) NotifyLeave(n *memberlist.Node) {
 // nameClaimPeriod is how long after startup another process with the same name is assumed to be a dead predecessor.
 const nameClaimPeriod = time.Minute
 
-// resolveNameConflict handles gossip about another process with the local node name. If its ConflictsWith is the local
-// process ID, both are running and the newer one wins. The other may also be a dead predecessor whose clock was ahead,
-// so a recently started process raises its Generation to take precedence. The caller must hold mu.
+// resolveNameConflict handles gossip about another process with the local node name. The caller must hold mu.
+//
+// If the other's ConflictsWith is the local process ID, both are running, and the older one must shut down. Separately,
+// the other may be a dead predecessor with a higher Generation, because its clock was ahead. Peers prefer the highest
+// Generation, so a recently started process raises its own above it.
 func (g *Gossip) resolveNameConflict(other *Meta) {
 	if other.Name != g.self.Name || other.Process == g.self.Process || g.hasYielded {
 		return

@@ -19,8 +19,8 @@ const HeartbeatInterval = time.Hour
 const abandonAfter = 3 * HeartbeatInterval
 
 // Loss is an event after which some samples may have only one replica left, so that the ingesters that have them must
-// upload all their data (a "recovery upload"). It is an ingester that reports data loss, an ingester that has been down
-// long enough to be abandoned, or an under-replication marker left by a host crash or /cluster/forget.
+// upload all their data (a "recovery upload"). The registry records three kinds: an ingester reports data loss, an
+// ingester is abandoned (see abandonAfter), or a host crash or /cluster/forget adds an under-replication marker.
 type Loss struct {
 	Name        string    // Name of the registry entry.
 	Time        int64     // Unix ms on the clock of the entry's writer. Orders losses with the same name.

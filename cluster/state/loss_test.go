@@ -12,6 +12,7 @@ import (
 )
 
 func TestPendingUploaders(t *testing.T) {
+	// Ingester "a" lost slots 1 and 2 at time 7, and "b" has already uploaded its data in response. The cases vary "c".
 	l := Loss{Name: "a", Time: 7, Slots: slots.Of(1, 2)}
 	a := registry.Entry{Name: "a", Held: slots.Of(1, 2), Lost: slots.Of(1, 2)}
 	b := registry.Entry{Name: "b", Held: slots.Of(2, 3), RecoveryUploads: map[string]int64{"a": 7}}

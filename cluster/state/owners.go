@@ -15,8 +15,8 @@ import (
 // Distributors with a stale view may still write to that ingester, which needs time to gossip that it has the data.
 const HandoverPeriod = 30 * time.Second
 
-// takeoverLeadTime is how far in advance an ingester registers the slots it would take over from unreachable peers.
-// Queriers on the other side of a partition can learn of the takeover only from the registry.
+// takeoverLeadTime is how far in advance an ingester adds the slots it would take over from unreachable peers to its
+// registry entry. It cannot accept them until queriers, even those across a partition, have had time to read the entry.
 const takeoverLeadTime = 2 * suspectPeriod
 
 // Ownership is a past assignment of slots to node names.
@@ -87,7 +87,7 @@ func candidates(
 	return members
 }
 
-// expectedBack returns the registry entries that are recent enough for their ingesters to still own slots. Age is
+// recentEntries returns the registry entries that are recent enough for their ingesters to still own slots. Age is
 // measured from the newest entry rather than the current time, because no entry is updated during a bucket outage.
 func expectedBack(entries []registry.Entry, restartTimeout time.Duration) []registry.Entry {
 	newest := time.Time{}

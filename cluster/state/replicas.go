@@ -20,7 +20,8 @@ type Replica struct {
 	Suspect     bool      // Recently declared dead, but still queried.
 	GRPC        string    // Empty if it cannot be queried.
 	Reason      string    // Why it cannot be queried.
-	// MaxMissingTime is the newest timestamp (Unix ms) of any sample that it is unable to serve, or 0 if unbounded.
+	// MaxMissingTime bounds the timestamps (Unix ms) of the samples that it lost or cannot serve, so queries that start
+	// later are not affected. It is 0 if there is no known bound.
 	MaxMissingTime int64
 
 	since      time.Time // When it died or lost data; zero if unknown.
@@ -75,7 +76,7 @@ func findReplicas(
 			}
 			r.Reason = "ingester is starting"
 		case !m.Alive && !registered && !isSuspect(&m, now) && readAt.After(m.Since):
-			continue // It has left or was forgotten.
+			continue // It is dead and its entry is gone, so it left or was removed by /cluster/forget.
 		case isSuspect(&m, now) && m.State != gossip.Starting:
 			r.Held = r.Held.Union(e.Held)
 			r.GRPC, r.Suspect = m.GRPC, true
@@ -88,7 +89,7 @@ func findReplicas(
 			r.Held = r.Held.Union(e.Held)
 			r.Reason = "ingester is starting"
 		default:
-			// It accepts any registered slot, even from a distributor with a stale view.
+			// Include its registered slots, because a distributor with a stale view may write to any of them at any time.
 			r.Held = r.Held.Union(e.Held)
 			r.GRPC, r.reporting, r.reported, r.reportedBy = m.GRPC, true, m.Held, m.Process
 		}
@@ -102,9 +103,10 @@ func findReplicas(
 	return replicas
 }
 
-// completeSince returns the next value of State.CompleteSince, given the replicas before and after a change. It
-// advances when an ingester drops data, which may then exist only in the bucket. As a side effect, it carries the last
-// reported slots over from before to after for ingesters that are not serving, to compare them when they return.
+// completeSince returns the next value of State.CompleteSince, the time before which samples may exist only in the
+// bucket. It advances when, between before and after, an ingester leaves or drops data. movedAt is the last change of
+// slot ownership. As a side effect, ingesters in after that are not serving inherit their reported slots from before,
+// so that slots dropped during a restart are noticed when they return.
 func completeSince(before, after []Replica, prevSince, movedAt, now time.Time) time.Time {
 	since := prevSince
 	if prevSince.IsZero() {
@@ -150,8 +152,9 @@ func lostSlots(m gossip.Member, e registry.Entry) (slots.Set, time.Time) {
 	return e.Lost, e.LostAt
 }
 
-// boundMissingData sets MaxMissingTime. An ingester that gossip has never seen is assumed to have died by firstContact.
-// During a possible partition, unreachable ingesters get no bound, because they may still be accepting writes.
+// boundMissingData sets MaxMissingTime to the newest timestamp that each ingester could have accepted when it died or
+// lost data. One that gossip has never seen is assumed to have died before firstContact, when this member first saw a
+// peer. During a possible partition, unreachable ingesters get no bound, because they may still be accepting writes.
 func boundMissingData(replicas []Replica, firstContact *time.Time, cfg Config) {
 	partitioned := mayBePartitioned(replicas, cfg.ReplicationFactor)
 	for i := range replicas {

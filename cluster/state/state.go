@@ -54,15 +54,15 @@ type State struct {
 
 	Replicas         []Replica // INVARIANT: sorted by name.
 	Losses           []Loss    // Unresolved data loss.
-	CompleteSince    time.Time // Replicas has every sample since then. Earlier ones may be only in the bucket.
-	PartitionedSince time.Time // Zero unless the unreachable ingesters could form a write quorum.
+	CompleteSince    time.Time // Samples before this time may no longer be on Replicas, only in the bucket.
+	PartitionedSince time.Time // Since when enough ingesters to form a write quorum have been unreachable, or zero.
 
 	ClockErr  error // Set if the local clock is skewed.
 	BucketErr error // Set if the member appears to use the wrong bucket.
 
 	movedAt        time.Time      // Last change of ownership.
 	mismatchSince  time.Time      // When CheckBucket started failing.
-	nextCandidates []slots.Member // Candidates after takeoverLeadTime, if no member recovers.
+	nextCandidates []slots.Member // What Candidates will be in takeoverLeadTime if no unreachable member returns.
 	nextOwned      slots.Set      // Slots that the local ingester would own, given nextCandidates.
 }
 

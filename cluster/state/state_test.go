@@ -73,6 +73,7 @@ func TestWithoutDeparted(t *testing.T) {
 }
 
 func TestCompleteSince(t *testing.T) {
+	// The arguments are the replicas before and after, the previous result, the last time that slots moved, and now.
 	ab, b := []Replica{{Name: "a"}, {Name: "b"}}, []Replica{{Name: "b"}}
 	later, moved := noon.Add(time.Hour), noon.Add(-time.Hour)
 	require.Equal(t, noon, completeSince(nil, ab, time.Time{}, moved, noon), "first observation")
@@ -80,6 +81,7 @@ func TestCompleteSince(t *testing.T) {
 	require.Equal(t, noon, completeSince(b, ab, noon, moved, later), "replica added")
 	require.Equal(t, later, completeSince(ab, b, noon, moved, later), "replica removed")
 
+	// holds returns one ingester whose process with the given ID reports the held slots. ID 0 means it is not serving.
 	holds := func(process uint64, held ...slots.Slot) []Replica {
 		return []Replica{{Name: "a", reporting: process != 0, reported: slots.Of(held...), reportedBy: process}}
 	}
@@ -142,6 +144,7 @@ func TestBoundMissingData(t *testing.T) {
 	lost, alive := Replica{Name: "lost", Lost: slots.Of(1), since: noon}, Replica{Name: "alive"}
 	firstContact := noon.Add(-time.Hour)
 
+	// bounds returns each replica's MaxMissingTime, which is 0 if there is no bound.
 	bounds := func(firstContact *time.Time, replicas ...Replica) (times []int64) {
 		boundMissingData(replicas, firstContact, cfg)
 		for _, r := range replicas {
@@ -152,7 +155,8 @@ func TestBoundMissingData(t *testing.T) {
 	require.Equal(t, []int64{0, newest(noon), newest(noon)}, bounds(&firstContact, alive, dead, lost))
 	require.Equal(t, []int64{newest(firstContact)}, bounds(&firstContact, unseen))
 	require.Equal(t, []int64{0}, bounds(nil, unseen))
-	require.Equal(t, []int64{0, newest(noon), 0}, bounds(&firstContact, dead, lost, unseen))
+	require.Equal(t, []int64{0, newest(noon), 0}, bounds(&firstContact, dead, lost, unseen),
+		"two unreachable ingesters may still be accepting writes together, across a partition")
 	require.Equal(t, []int64{0, 0, 0}, bounds(&firstContact, alive, dead, Replica{Name: "suspect", Suspect: true}),
 		"the dead and the suspect ingester may still be accepting writes together, across a partition")
 }

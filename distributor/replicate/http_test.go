@@ -19,8 +19,9 @@ import (
 )
 
 // Senders drop data on a 4xx response. If one ingester accepts a sample, one rejects it and the third is unreachable,
-// the response must be 503, because the third may still accept it. After the restart timeout it must be 400, because
-// Prometheus sends no newer samples while it is retrying.
+// the response must be 503, because the third may come back and accept the retry. Once the third has been unreachable
+// for Config.RestartTimeout, the response must be 400. Otherwise Prometheus would retry that sample for the rest of the
+// outage, and send no newer samples in the meantime.
 func TestConflictWithUnreachableIngester(t *testing.T) {
 	for _, c := range []struct {
 		name    string
@@ -48,7 +49,8 @@ func TestConflictWithUnreachableIngester(t *testing.T) {
 			d.Register(mux)
 			server := httptest.NewServer(mux)
 			defer server.Close()
-			// write sends v for node 0 and a valid sample for node 1. It returns the status and the samples written.
+			// write sends the value v for the series node="0", and a sample that never conflicts for node="1". It
+			// returns the status and the number of samples written.
 			write := func(v float64) (int, string) {
 				e := remotewrite.NewEncoder(remotewrite.Protocol2)
 				for node, v := range []float64{v, 1} {
@@ -74,7 +76,8 @@ func TestConflictWithUnreachableIngester(t *testing.T) {
 				require.Equal(t, []any{code, written}, []any{gotCode, gotWritten})
 			}
 
-			// Only the first ingester stores the value 5.
+			// Only the first ingester stores the value 5. It then rejects 6 at the same timestamp as a conflict, while
+			// the second ingester accepts 6, so the outcome depends on the third.
 			tc.ingesters[1].setErr(errDown)
 			tc.ingesters[2].setErr(errDown)
 			requireResponse(503, "0", 5)
@@ -98,7 +101,8 @@ func TestConflictWithUnreachableIngester(t *testing.T) {
 			tc.ingesters[0].store(nodeLabels(0), now.UnixMilli(), 5)
 			requireResponse(400, "1", 6)
 
-			// After a long gap in the tenant's writes, the ingester may have recovered, so the timeout starts over.
+			// Outages are only observed through the tenant's writes. During a long gap in them, the ingester may have
+			// recovered and failed again, so RestartTimeout starts over.
 			tc.Close()
 			now = now.Add(tc.cfg.RestartTimeout + time.Second)
 			tc.ingesters[0].store(nodeLabels(0), now.UnixMilli(), 5)

@@ -5,11 +5,11 @@ import "github.com/varvedb/varve/pkg/series"
 // decision is the outcome of replicating a sample. Each owner (an ingester that the series is assigned to) casts one
 // vote. With replication factor rf, a quorum is rf/2+1 owners, so with rf 3, two owners outvote the third.
 //
-// A sample is only rejected if a retry would not help: too many owners rejected it, or a quorum accepted or rejected it
-// and too few of the others may accept it later.
+// Senders drop rejected samples, so a sample is only rejected if a retry would not help. If one owner accepts it, one
+// rejects it and the third is unreachable, the sender must retry, because the third may come back and accept it.
 //
-// An unreachable owner is assumed to accept later only for Config.RestartTimeout. Waiting forever would stall the
-// sender, because Prometheus sends no newer samples from a shard while it is retrying a request.
+// Once that owner has been unreachable for Config.RestartTimeout, the sample is rejected after all. Otherwise the
+// sender would stall, because a Prometheus remote write shard sends no newer samples while it is retrying a request.
 type decision uint8
 
 const (
@@ -29,7 +29,7 @@ const (
 	voteReject           // Permanently rejected.
 	voteRetry            // Temporarily rejected, for example for lack of memory.
 	voteUnreachable      // No response, but the owner is expected back.
-	voteExpired          // No response for longer than the restart timeout.
+	voteExpired          // No response for longer than Config.RestartTimeout, so no longer expected back.
 )
 
 // tally counts the votes for a sample. The samples of a batch entry share one until an owner treats them differently.
@@ -39,7 +39,7 @@ type tally struct {
 	rejected     uint8
 	inconclusive uint8 // voteRetry, voteUnreachable and voteExpired votes.
 	retry        uint8 // voteRetry votes. INVARIANT: retry <= inconclusive.
-	mayAccept    uint8 // voteRetry and voteUnreachable votes, plus owners skipped because they are temporarily down.
+	mayAccept    uint8 // Owners that may accept a retry: voteRetry, voteUnreachable, or skipped as briefly down.
 }
 
 func (t *tally) add(v vote) {
@@ -67,13 +67,13 @@ func (t tally) decide(rf int) decision {
 	case t.accepted >= quorum:
 		return stored
 	case t.rejected > uint8(rf)-quorum:
-		return rejected
+		return rejected // The other owners are too few for a quorum.
 	case conclusive+t.inconclusive < t.owners && t.owners-t.inconclusive >= quorum:
-		return undecided
+		return undecided // Votes are outstanding, and a quorum can still give a conclusive answer.
 	case conclusive >= quorum && t.accepted+t.mayAccept < quorum:
-		return rejected
+		return rejected // The owners disagree, and too few of the rest may accept a retry.
 	case conclusive >= quorum || t.retry > 0:
-		return retryLater
+		return retryLater // The owners disagree but a retry may settle it, or an owner asked for a retry.
 	}
 	return unavailable
 }

@@ -10,10 +10,14 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// refTable holds a record for each of a tenant's series: its slot and the series references that its owners assigned.
-// The distributor caches a reference to the record, so a known series is routed without reading its labels.
+// refTable holds a record for each of a tenant's series, with its slot (shard). It deals with two kinds of series.Ref:
+//
+//   - A table reference identifies a record. The distributor caches it, so a known series is routed without reading
+//     its labels. Its ID holds the record's generation in the upper 32 bits and its 1-based index in the lower 32.
+//   - An owner reference is assigned by an owner (an ingester that stores the slot) and is kept in the record. It is
+//     sent to that owner in place of the labels.
 type refTable struct {
-	mu    sync.Mutex // Guards all fields. Only forget, finishSubBatch and updateRefs acquire it themselves.
+	mu    sync.Mutex // Guards all fields. Callers must hold it, except for forget, finishSubBatch and updateRefs.
 	epoch uint64     // Epoch of the table's references. Changes whenever the table is reset.
 	pages []*page
 	n     int    // Number of records in pages. INVARIANT: n <= max.
@@ -69,7 +73,8 @@ func (t *refTable) finishSubBatch(id uint32) {
 }
 
 // recordFailure records that owner missed a write, and reports whether its outage is still shorter than timeout. If its
-// previous failure was more than timeout ago, it may have recovered in between, so a new outage begins.
+// previous failure was more than timeout ago, a new outage begins: outages are only observed through this tenant's
+// writes, so the owner may have recovered and failed again in between.
 func (t *refTable) recordFailure(owner string, now time.Time, timeout time.Duration) bool {
 	o, ok := t.outages[owner]
 	if !ok || now.Sub(o.last) > timeout {
@@ -80,7 +85,7 @@ func (t *refTable) recordFailure(owner string, now time.Time, timeout time.Durat
 	return now.Sub(o.since) < timeout
 }
 
-// ownerEpoch identifies the scope of an ingester's references: one lifetime of its in-memory state for the tenant.
+// ownerEpoch is the Ref.Epoch of an owner's references. It changes when they become invalid, such as on a restart.
 type ownerEpoch struct {
 	owner string
 	epoch uint64
@@ -88,7 +93,6 @@ type ownerEpoch struct {
 
 const pageSize = 1 << 8 // Pages are small (10 kB), because a tenant may have very few series.
 
-// page holds the records of pageSize series.
 type page [pageSize]record
 
 // record is the state of one series. It takes 40 bytes.
@@ -179,8 +183,8 @@ func (t *refTable) updateRefs(call Call, sub *subBatch) {
 	call.EachRef(func(entry int, ref series.Ref) { t.setOwnerRef(sub.refs[entry], sub.owner.name, ref) })
 }
 
-// setOwnerRef stores the reference that owner assigned to the series ref. A zero ownerRef deletes the stored one. If
-// the record is full, a random reference is replaced, since its ingester may no longer own the slot.
+// setOwnerRef stores ownerRef in the record that the table reference ref identifies. A zero ownerRef deletes the stored
+// one. A full record may hold references of former owners, which are not known here, so a random one is replaced.
 func (t *refTable) setOwnerRef(ref series.Ref, owner string, ownerRef series.Ref) {
 	r := t.lookup(ref)
 	if r == nil {

@@ -57,8 +57,8 @@ type Config struct {
 	ReplicationFactor int
 	// Timeout limits the time for delivering one sub-batch to an owner.
 	Timeout time.Duration
-	// RestartTimeout is how long an unreachable owner is expected to come back. During that time, the sender is asked
-	// to retry samples whose outcome depends on that owner. Afterwards, the other owners decide without it.
+	// RestartTimeout is how long an unreachable owner is assumed to be merely restarting. During that time, the sender
+	// is asked to retry samples that the other owners disagree on. Afterward, such samples are rejected permanently.
 	RestartTimeout time.Duration
 	// Now returns the current time.
 	Now func() time.Time
@@ -139,7 +139,7 @@ func New(cfg Config, view func() *View, reg prometheus.Registerer) (*Replicator,
 	return &Replicator{cfg: cfg, view: view, metrics: newMetrics(reg)}, nil
 }
 
-// Close waits for in-flight sub-batches to finish.
+// Close waits for in-flight sub-batches to finish. It does not prevent further appends.
 func (r *Replicator) Close() { r.sending.Wait() }
 
 // Admit implements distributor.Admitter. It fails if too few ingesters are reachable for any slot to have a quorum.
@@ -162,7 +162,7 @@ func (r *Replicator) Append(ctx context.Context, tenant string, b *series.Batch,
 	req := r.getRequest(tenant, b)
 	defer r.putRequest(req)
 	if err := req.replicate(ctx, r.view()); err != nil {
-		req.table.forget(req.added) // The caller discards the references of a failed request.
+		req.table.forget(req.added) // After an error the caller does not keep them, so it would never Forget them.
 		return err
 	}
 	req.fillResult(res)

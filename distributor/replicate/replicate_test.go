@@ -216,7 +216,8 @@ func (c *fakeCall) Release() {
 	}
 }
 
-// testCluster is a Replicator with fake ingesters. Tests call Close to wait for in-flight writes; it remains usable.
+// testCluster is a Replicator with fake ingesters. Append returns once it has a quorum, so tests call Close to wait for
+// the writes to the remaining ingesters. The Replicator is still usable after Close.
 type testCluster struct {
 	t         testing.TB
 	ingesters []*fakeIngester
@@ -257,11 +258,13 @@ func newTestCluster(t testing.TB, n int, configure func(*Config)) *testCluster {
 	return tc
 }
 
+// nodeLabels returns the labels of the only series of a GPU server. In these tests, "node" never means an ingester.
 func nodeLabels(node int) string {
 	return string(series.FromStrings("__name__", "m", "cluster", "eu", "node", fmt.Sprint(node)))
 }
 
-// send writes one sample for each node. Like a distributor, it caches the returned references.
+// send writes the value v at time ts to the series of each given node, as tenant "a". Like a distributor, it caches the
+// returned series references.
 func (tc *testCluster) send(ctx context.Context, ts int64, v float64, nodes ...int) (series.AppendResult, error) {
 	b := &series.Batch{}
 	for _, node := range nodes {
@@ -362,7 +365,7 @@ func TestDecide(t *testing.T) {
 		{tally{owners: 3, accepted: 1, rejected: 1, inconclusive: 1, retry: 1, mayAccept: 1}, 3, retryLater},
 		{tally{owners: 3, accepted: 1, inconclusive: 2, retry: 1, mayAccept: 2}, 3, retryLater},
 
-		// An owner has been unreachable for longer than the restart timeout.
+		// An owner has been unreachable for longer than Config.RestartTimeout, so it is not counted in numMayAccept.
 		{tally{owners: 3, accepted: 1, rejected: 1, inconclusive: 1}, 3, rejected},
 		{tally{owners: 3, rejected: 1, inconclusive: 2}, 3, unavailable},
 		{tally{owners: 5, accepted: 2, rejected: 2, inconclusive: 1}, 5, rejected},
@@ -734,7 +737,7 @@ func (tc *testCluster) callCounts() (calls []int) {
 	return calls
 }
 
-// With only two ingesters, a rejection by one is final, because there is no third owner to complete a quorum.
+// With only two ingesters, a rejection by one is permanent, because there is no third that could complete a quorum.
 func TestRejectionWithTwoIngesters(t *testing.T) {
 	tc := newTestCluster(t, 2, nil)
 	tc.ingesters[1].reject = func(s string) bool { return s == nodeLabels(1) }

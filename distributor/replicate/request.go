@@ -9,7 +9,8 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// request is the state of one Append call. Requests are pooled.
+// request is the state of one Append call. Requests are pooled. Each batch entry (a series with its samples) goes to
+// the owners of its slot, that is, the ingesters assigned to its shard. Their responses are tallied as votes.
 type request struct {
 	r      *Replicator
 	tenant string
@@ -28,7 +29,7 @@ type request struct {
 	responses       chan response // INVARIANT: Has capacity for all responses, so sends never block.
 	errs            []error       // Errors of failed owners.
 	shedErr         error         // Error of the first owner that asked for a retry.
-	droppedMetadata int           // Number of metadata entries that every responding owner dropped.
+	droppedMetadata int           // The fewest metadata entries that any responding owner dropped.
 
 	// Scratch space for the response being processed.
 	ownerResult series.AppendResult
@@ -127,12 +128,12 @@ func (req *request) route(v *View) error {
 	for _, sb := range req.subBatches {
 		sb.done, sb.predecessors = make(chan struct{}), req.table.doneChannels(sb.owner, predecessors)
 	}
-	req.responses = make(chan response, 2*len(req.subBatches))
+	req.responses = make(chan response, 2*len(req.subBatches)) // A sub-batch is resent at most once, with labels.
 	return nil
 }
 
-// expectedBack returns how many of the slot's usual owners are down, but for less than the restart timeout. It also
-// records that they missed this write.
+// recordAbsences records that the slot's usual owners that are down miss this write. It returns how many of them have
+// been missing writes for less than Config.RestartTimeout, and are therefore expected back in time to accept a retry.
 func (req *request) expectedBack(v *View, slot slots.Slot) (n uint8) {
 	for _, m := range v.Owners.Absent(slot) {
 		if req.table.recordFailure(v.Ingesters[m].name, req.start, req.r.cfg.RestartTimeout) {
@@ -143,8 +144,8 @@ func (req *request) expectedBack(v *View, slot slots.Slot) (n uint8) {
 }
 
 // routeMetadata creates the sub-batches of a metadata-only batch. Metadata has no slot, so it goes to a rotating set of
-// ReplicationFactor ingesters, which lets reads tolerate as many failures as for samples. An ingester that misses it
-// catches up when the sender repeats it.
+// ReplicationFactor ingesters. With that many copies, metadata queries tolerate as many failures as sample queries.
+// Senders repeat metadata periodically, so an ingester that misses it gets another chance.
 func (req *request) routeMetadata(v *View) error {
 	rf, n := req.r.cfg.ReplicationFactor, len(v.Ingesters)
 	for k := range n {

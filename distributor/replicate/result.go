@@ -24,7 +24,7 @@ func (req *request) fillResult(res *series.AppendResult) {
 	res.Dropped.Add(series.ReasonMetadataLimit, req.droppedMetadata, nil)
 }
 
-// subtractSamples recounts the samples of batch entry i that have no quorum as rejected or shed (to be retried).
+// subtractSamples moves entry i's samples that no quorum accepted from stored to rejected or shed (to be retried).
 func (req *request) subtractSamples(i int, res *series.AppendResult) {
 	samples, _ := req.sizes(i)
 	for k := range req.sampleTallies[i][:samples] {
@@ -77,8 +77,8 @@ func (req *request) subtractExemplars(i int, res *series.AppendResult) {
 	}
 }
 
-// firstRejectionMessage describes a rejected sample. An owner only sends a message for the first sample that it
-// rejects, and the other owners may have outvoted it on that one, so a generic message is the fallback.
+// firstRejectionMessage describes a rejected sample. Each ingester only describes the first sample that it rejects,
+// and a quorum of others may have stored that one. If no rejected sample has a message, a generic one is returned.
 func (req *request) firstRejectionMessage(entries []int) string {
 	msg := ""
 	for _, i := range entries {

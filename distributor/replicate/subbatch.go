@@ -9,7 +9,11 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// subBatch is one owner's share of a request. It outlives the request if the owner is slow.
+// subBatch is the part of a request that goes to one owner (an ingester that some of its series are assigned to). The
+// request returns once it has a quorum, so the sub-batch of a slow owner outlives it.
+//
+// To keep each series' samples in order, a sub-batch waits for its predecessors: the same owner's sub-batches of the
+// most recent earlier requests that contained any of the request's series.
 type subBatch struct {
 	owner   *Owner
 	batch   series.Batch
@@ -22,10 +26,9 @@ type subBatch struct {
 	finishOnce   sync.Once
 
 	size  int64        // Bytes retained while in flight.
-	state atomic.Int32 // One of the state constants.
+	state atomic.Int32 // One of the constants below.
 }
 
-// States of a sub-batch.
 const (
 	stateDone      int32 = iota // Not in flight.
 	stateInFlight               // In flight, and its request is waiting.
@@ -99,8 +102,8 @@ func (req *request) send(sb *subBatch, newCall func() Call) {
 	})
 }
 
-// resendWithLabels resends the entries whose references the owner did not recognize. It returns the other entries, as
-// indexes into the request's batch.
+// resendWithLabels resends the entries whose series references the owner did not recognize, for example because it has
+// restarted. unknown holds their indexes in sb. It returns the other entries, as indexes into the request's batch.
 func (req *request) resendWithLabels(sb *subBatch, unknown []int) (known []int) {
 	resend := make([]bool, len(sb.entries))
 	sb.resent = make([]int, 0, len(unknown))
@@ -118,8 +121,8 @@ func (req *request) resendWithLabels(sb *subBatch, unknown []int) (known []int) 
 	return known
 }
 
-// skip fails sb without sending it. It still finishes only after its predecessors, because later sub-batches wait only
-// for sb and would otherwise overtake them.
+// skip reports sb as failed without sending it. sb.done is still closed only after sb's predecessors have finished,
+// because later sub-batches wait only for sb and would otherwise overtake those predecessors.
 func (req *request) skip(sb *subBatch, err error) {
 	table, id := req.table, req.id
 	if len(sb.predecessors) == 0 {
@@ -142,7 +145,7 @@ func (sb *subBatch) detach(t *refTable, id uint32) {
 		sb.refs = nil
 	}
 	if sb.state.CompareAndSwap(stateResending, stateDone) {
-		// Skip the resend: the labels are only valid during the request, whose outcome is already decided.
+		// The request ended before it could resend, and its labels are no longer valid. Unblock later sub-batches.
 		sb.finish(t, id)
 	}
 	sb.batch, sb.entries, sb.resent = series.Batch{}, nil, nil

@@ -9,7 +9,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// wait processes owners' responses until every batch entry is decided. It fails if too few owners respond for any.
+// wait counts the responses of owners (the ingesters that a series is assigned to) as votes, until the outcome of every
+// batch entry is decided; see decision. If too few owners respond for even one entry, the whole request fails.
 func (req *request) wait(ctx context.Context) error {
 	for req.undecided > 0 {
 		select {
@@ -28,7 +29,8 @@ func (req *request) wait(ctx context.Context) error {
 	return nil
 }
 
-// handleResponse counts an owner's response, or its failure, as votes.
+// handleResponse counts an owner's response, or its failure, as votes. Entries whose series references the owner did
+// not recognize are resent with labels instead, and are counted when the second response arrives.
 func (req *request) handleResponse(resp response) error {
 	sb, entries := resp.subBatch, resp.subBatch.entries
 	if sb.resent != nil {
@@ -64,6 +66,7 @@ func (req *request) handleResponse(resp response) error {
 	return nil
 }
 
+// failureVote records that owner missed a write, and returns a vote that depends on how long it has been failing.
 func (req *request) failureVote(owner *Owner) vote {
 	req.table.mu.Lock()
 	defer req.table.mu.Unlock()
@@ -110,10 +113,10 @@ func (req *request) readResponse(sb *subBatch, call Call) (unknown []int, err er
 	if req.shedErr == nil {
 		req.shedErr = req.ownerResult.ShedErr
 	}
-	described := false
+	described := false // A response has only one message, which describes its first rejected sample.
 	for k := range req.notAccepted {
 		x := &req.notAccepted[k]
-		x.entry = sb.entries[x.entry]
+		x.entry = sb.entries[x.entry] // Convert the sub-batch index to an index into the request's batch.
 		samples, total := req.sizes(x.entry)
 		if x.pos >= total {
 			return nil, series.Errorf(series.Internal,
@@ -136,7 +139,8 @@ func (req *request) readResponse(sb *subBatch, call Call) (unknown []int, err er
 	return unknown, nil
 }
 
-// countDroppedMetadata keeps the lowest count of any owner. Each receives all metadata, and one copy is enough.
+// countDroppedMetadata sets req.droppedMetadata to the fewest metadata entries that any owner has dropped so far. Every
+// owner receives all metadata, and an entry is not lost as long as one of them stores it.
 func (req *request) countDroppedMetadata() {
 	dropped := 0
 	req.ownerResult.Dropped.Each(func(reason series.Reason, n int) {
@@ -189,8 +193,8 @@ func (req *request) countAll(entries []int, v vote) error {
 	return nil
 }
 
-// count adds an owner's vote v for batch entry i, with overrides for individual samples. It fails if too few owners
-// remain to decide the entry.
+// count adds an owner's vote v for batch entry i. overrides holds that owner's differing votes on individual samples.
+// It fails if too few owners remain to decide the entry.
 func (req *request) count(i int, v vote, overrides []sampleVote) error {
 	before := req.decide(i)
 	if len(overrides) > 0 {
@@ -215,8 +219,8 @@ func (req *request) count(i int, v vote, overrides []sampleVote) error {
 	return nil
 }
 
-// decide returns the decision for entry i, which depends on its samples only. An entry with nothing but exemplars is
-// decided once a quorum has responded.
+// decide returns the decision for entry i, ignoring the votes on its individual exemplars. An entry with nothing but
+// exemplars is therefore decided once a quorum has responded.
 func (req *request) decide(i int) decision {
 	rf := req.r.cfg.ReplicationFactor
 	if len(req.sampleTallies) > 0 {

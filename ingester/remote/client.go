@@ -109,8 +109,8 @@ func (call *Call) finish() *Call {
 	return call
 }
 
-// add encodes entry i by series reference if possible, and with labels otherwise. Only float samples can be sent by
-// reference, and all references in a request must have the same series.Ref.Epoch.
+// add encodes entry i by series reference, the ID that the ingester returned earlier, or else with labels. Only floats
+// can be sent by reference, and a request has only one series.Ref.Epoch, which changes when the TSDB is reopened.
 func (call *Call) add(b *series.Batch, i int) {
 	e, in := &b.Entries[i], &call.in
 	samples := b.SamplesOf(e)

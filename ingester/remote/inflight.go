@@ -32,7 +32,7 @@ func (l *inflightLimiter) register(reg prometheus.Registerer) {
 
 // admit reserves memory for a request and returns the number of bytes the caller must release. The request's own size
 // is excluded from the check so that oversized requests can succeed. Requests with labels, which may be slow because
-// they create series, are only admitted up to half the limit. That leaves room for samples of existing series.
+// they create series, are rejected once half the limit is in use. That leaves room for samples of existing series.
 func (l *inflightLimiter) admit(in *ingesterpb.AppendRequest) (reserved int64, err error) {
 	limit := l.limit
 	if len(in.GetLabeled()) > 0 {

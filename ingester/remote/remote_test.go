@@ -142,7 +142,9 @@ func randomBatch(rnd *rand.Rand, round int) *series.Batch {
 	for range 1 + rnd.IntN(30) {
 		n := rnd.IntN(40)
 		if used[n] && round >= 50 && round%50 < 30 {
-			// Avoid repeated series for 30 rounds after each restart: resending them with labels can reorder them.
+			// For 30 rounds after each restart (one every 50 rounds), list a series only once per batch. The client
+			// resends entries with outdated references in a second request, which could reorder two entries of one
+			// series.
 			continue
 		}
 		used[n] = true
@@ -157,6 +159,7 @@ func randomBatch(rnd *rand.Rand, round int) *series.Batch {
 		case 1: // too old
 			ts -= 5 * 3_600_000
 		}
+		// Series 35 to 39 are histograms, and 39 is a float histogram.
 		if n >= 35 {
 			count := uint64(rnd.IntN(3))
 			h := &histogram.Histogram{
@@ -169,6 +172,7 @@ func randomBatch(rnd *rand.Rand, round int) *series.Batch {
 			}
 			b.Histograms = append(b.Histograms, sample)
 		} else {
+			// One sample, or two in a third of the cases.
 			for k := range 1 + rnd.IntN(3)/2 {
 				s := series.Sample{T: ts + int64(k)*100, V: float64(rnd.IntN(3))}
 				if n%5 == 0 {
@@ -314,14 +318,15 @@ func TestMalformedRequests(t *testing.T) {
 	s := NewServer(countingAppender{}, 1<<30, nil)
 	one, two, three := []int64{1}, []int64{1, 1}, []int64{1, 1, 1}
 	oneValue, twoValues := []float64{1}, []float64{1, 2}
+	// A remote write 2.0 body with the symbols "" and "a", and one series {a="a"}.
 	oneSeries := []byte{0x22, 0x00, 0x22, 0x01, 0x61, 0x2a, 0x04, 0x0a, 0x02, 0x01, 0x01}
 	for wantErr, in := range map[string]*ingesterpb.AppendRequest{
 		"1 timestamps and 0 start offsets": {Refs: two, Timestamps: one, Values: twoValues},
 		"2 timestamps and 1 start offsets": {Refs: two, Timestamps: two, Values: twoValues, StartOffsets: one},
 		"3 references, 0 counts, 2 values": {Refs: three, Timestamps: two, Values: twoValues},
 		"1 references, 2 counts":           {Refs: one, Counts: []uint32{1, 1}, Timestamps: two, Values: twoValues},
-		"add up to more than 1 values":     {Refs: one, Counts: []uint32{1<<32 - 1}, Timestamps: one, Values: oneValue},
-		"add up to 0, expected 1":          {Refs: one, Counts: []uint32{0}, Timestamps: one, Values: oneValue},
+		"more samples than the 1 values":   {Refs: one, Counts: []uint32{1<<32 - 1}, Timestamps: one, Values: oneValue},
+		"declare 0 samples":                {Refs: one, Counts: []uint32{0}, Timestamps: one, Values: oneValue},
 		"series with labels":               {Labeled: []byte{0xff}},
 		"1 indexes for 0 series":           {LabeledIndexes: []uint32{0}},
 		"0 indexes for 1 series":           {Labeled: oneSeries},
@@ -388,6 +393,7 @@ func (sheddingAppender) Append(_ context.Context, _ string, b *series.Batch, res
 	return nil
 }
 
+// The client learns which samples were shed, that is, rejected with a retryable error. Entry i has i+1 samples.
 func TestShedSamplePositions(t *testing.T) {
 	client := dial(t, sheddingAppender{})
 	b := &series.Batch{}
@@ -456,6 +462,7 @@ func TestRejectedSamplePositions(t *testing.T) {
 		res.OnRejected = func(entry, pos int, reason series.Reason) { reported[i][fmt.Sprint(entry, pos, reason)]++ }
 		res.OnDropped = res.OnRejected
 		require.NoError(t, app.Append(context.Background(), "a", b, &res))
+		// Of 21 samples, a third is stored. Three exemplars and two metadata entries are dropped.
 		require.Equal(t, []int{7, 14, 5}, []int{res.Samples, res.Rejected.Total(), res.Dropped.Total()})
 		require.Equal(t, "first rejection", res.Rejected.First)
 	}

@@ -24,8 +24,8 @@ func (o owner) NewRetryCall(tenant string, b *series.Batch, entries []int) repli
 	return o.Client.NewRetryCall(tenant, b, entries)
 }
 
-// Each replica holds conflicting values at different timestamps of one series. Quorum must be decided per sample, even
-// for an unsorted mix of floats and histograms.
+// Each of three ingesters already has conflicting values at some timestamps of one series. A sample is stored if two
+// ingesters accept it, which must be decided per sample, even for an unsorted mix of floats and histograms.
 func TestPerSampleQuorum(t *testing.T) {
 	ls := series.FromStrings("__name__", "x")
 	float := func(second int, v float64) series.Sample {
@@ -63,11 +63,14 @@ func TestPerSampleQuorum(t *testing.T) {
 		require.NoError(t, r.Append(context.Background(), "a", b, &res))
 		return res
 	}
+	// Make ingester c unreachable. Only the floats at 2s and 5s and the histogram at 13s are accepted by both a and b.
+	// The other five samples are shed: they get a retryable error.
 	third := view.Ingesters[2]
 	view.Ingesters[2] = replicate.NewOwner("c", nil)
 	res := send()
 	require.Equal(t, []int{2, 1, 5}, []int{res.Samples, res.Histograms, res.Shed},
 		"samples that the unavailable replica could accept should be retryable: %v", res.ShedErr)
+	// With c back, only the float at 4s conflicts on two ingesters.
 	view.Ingesters[2] = third
 	res = send()
 	require.Equal(t, []int{4, 3, 1}, []int{res.Samples, res.Histograms, res.Rejected.Total()}, res.Rejected.Error())

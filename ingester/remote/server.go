@@ -123,7 +123,8 @@ func (req *request) decode(in *ingesterpb.AppendRequest) error {
 // noLabels is the label lookup for entries sent by reference.
 func noLabels(int) series.LabelBytes { return nil }
 
-// decodeByRef decodes the delta-encoded entries that were sent by reference.
+// decodeByRef decodes the delta-encoded entries (series) that were sent by reference: without labels, under the series
+// ID that this ingester returned for an earlier request.
 func (req *request) decodeByRef(in *ingesterpb.AppendRequest) error {
 	refs, counts := in.GetRefs(), in.GetCounts()
 	times, values, starts := in.GetTimestamps(), in.GetValues(), in.GetStartOffsets()
@@ -143,7 +144,7 @@ func (req *request) decodeByRef(in *ingesterpb.AppendRequest) error {
 			n = counts[i]
 		}
 		if uint64(from)+uint64(n) > uint64(len(values)) {
-			return fmt.Errorf("sample counts of %d references add up to more than %d values", len(refs), len(values))
+			return fmt.Errorf("%d series declare more samples than the %d values in the request", len(refs), len(values))
 		}
 		b.Entries = append(b.Entries, series.Entry{
 			Ref: series.Ref{Epoch: in.GetEpoch(), ID: ref}, Samples: series.Range{From: from, To: from + n},
@@ -151,7 +152,7 @@ func (req *request) decodeByRef(in *ingesterpb.AppendRequest) error {
 		from += n
 	}
 	if int(from) != len(values) {
-		return fmt.Errorf("sample counts of %d references add up to %d, expected %d", len(refs), from, len(values))
+		return fmt.Errorf("%d series declare %d samples, but the request has %d values", len(refs), from, len(values))
 	}
 	var ts int64
 	for i, d := range times {
@@ -197,7 +198,8 @@ func (req *request) decodeLabeled(body []byte) error {
 	return req.cursor.Err()
 }
 
-// restoreOrder inserts the labeled entries into the batch at their original indexes.
+// restoreOrder merges the entries sent with labels into the batch, which so far has only those sent by reference.
+// indexes holds the position that each labeled entry had in the distributor's batch.
 func (req *request) restoreOrder(indexes []uint32) error {
 	if len(indexes) != len(req.labeled) {
 		return fmt.Errorf("got %d indexes for %d series with labels", len(indexes), len(req.labeled))
@@ -234,7 +236,7 @@ func (req *request) onRejected(entry, pos int, reason series.Reason) {
 	})
 }
 
-// onShed records a sample rejected with a retryable error.
+// onShed records a shed sample: one that was not stored, but that the client should retry.
 func (req *request) onShed(entry, pos int) {
 	if n := len(req.shed); n > 0 && req.shed[n-1].Entry == uint32(entry) {
 		s := req.shed[n-1]

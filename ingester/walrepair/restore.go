@@ -54,7 +54,8 @@ func (r *repair) restoreSeries(dir string, dirs []*logDir) error {
 	for _, l := range dirs {
 		for _, s := range l.segments {
 			for _, h := range s.scan.holes {
-				// Nothing is lost if the corrupt region is exactly one record and the backup has that record.
+				// Nothing is lost if the hole is exactly one frame, and its header has the length and checksum of a
+				// record in the backup.
 				r.report.Faults[h.faultIndex].Restored = len(h.spans) == 1 && h.spans[0].length == h.sum.length && sums[h.sum]
 			}
 		}
@@ -84,8 +85,7 @@ func (r *repair) prefixFor(path string) string {
 	return ""
 }
 
-// readBackup returns the backed-up series for which missing returns true, and the checksums of all backup records. It
-// skips corrupt records.
+// readBackup returns the backed-up series for which missing returns true, and the IDs of all intact backup records.
 func (r *repair) readBackup(dir string, missing func(chunks.HeadSeriesRef) bool) (
 	lost map[chunks.HeadSeriesRef]labels.Labels, sums map[recordSum]bool, err error,
 ) {
@@ -109,7 +109,7 @@ func (r *repair) readBackup(dir string, missing func(chunks.HeadSeriesRef) bool)
 	return lost, sums, err
 }
 
-// eachRecord calls visit for each valid record in the given segments. If sums is not nil, it collects their checksums.
+// eachRecord calls visit for each valid record in the given segments. If ids is not nil, it collects their IDs.
 func (r *repair) eachRecord(dir string, indexes []int, sums map[recordSum]bool, visit func(rec []byte)) error {
 	for _, i := range indexes {
 		sc := newScanner(func(rec []byte, _ recordInfo) { visit(rec) })

@@ -50,8 +50,8 @@ func (q quarantine) rewrite(
 	return quarantined, nil
 }
 
-// writePatched copies segment src to dst, blanking the corrupt regions (holes) in sc and truncating a torn tail. It
-// prepends the contents of prefixFile, appends the trailer record and syncs dst. All but dst are optional.
+// writePatched writes and syncs dst with three parts, each optional: the contents of prefixFile, segment src, and the
+// record trailer. In the copy of src, it blanks the corrupt regions (holes) in sc and truncates a torn tail.
 func writePatched(src, dst, prefixFile string, sc scanResult, trailer []byte) (err error) {
 	f, err := os.OpenFile(dst, os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o666)
 	if err != nil {

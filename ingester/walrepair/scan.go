@@ -52,11 +52,11 @@ type hole struct {
 	atTail     bool  // No valid record follows in the segment.
 	faultIndex int   // Index into Report.Faults.
 
-	// sum identifies the first corrupt record, to look it up in the series backup. It is set only for a frameFull.
+	// id identifies the first corrupt record, if it has a single frame, to look for an intact copy in SeriesBackupDir.
 	sum recordSum
 }
 
-// recordSum identifies a single-frame record by its on-disk length and checksum. The zero value means unknown.
+// recordID identifies a single-frame record by its on-disk length and checksum. The zero value means unknown.
 type recordSum struct {
 	length int
 	crc    uint32
@@ -64,8 +64,8 @@ type recordSum struct {
 
 func (h *hole) start() int64 { return h.spans[0].off }
 
-// torn reports whether h looks like a write interrupted by a crash: no valid record follows, and its last record is
-// incomplete or ends in zeros.
+// torn reports whether h looks like a write interrupted by a crash: no valid record follows, and either the file ends
+// within the last record, or only zeros follow from some point within its last frame.
 func (h *hole) torn(s scanResult) bool {
 	if !h.atTail {
 		return false
@@ -89,10 +89,11 @@ type scanResult struct {
 	size    int64
 	dataEnd int64 // Offset after the last nonzero byte.
 	holes   []hole
-	times   []sampleTimes // Of the sample records adjacent to a hole or segment boundary; see Fault.LastBefore.
+	times   []sampleTimes // Of some sample records, in file order; see sampleTimes.
 }
 
-// sampleTimes holds a sample record's time range and the number of holes preceding it in the segment.
+// sampleTimes holds a sample record's time range and the number of holes before it in the segment. It is kept for the
+// first and last sample record of each intact stretch, which tell the time range that a neighboring hole has lost.
 type sampleTimes struct {
 	min, max    int64
 	holesBefore int
@@ -110,7 +111,7 @@ type scanner struct {
 	flags   byte
 	payload []byte
 
-	sums    map[recordSum]bool // Optional; collects the checksums of valid records.
+	sums    map[recordSum]bool // Optional; collects the IDs of valid records.
 	decoded compression.DecodeBuffer
 }
 
@@ -241,7 +242,7 @@ func parseFrame(b []byte, pageLeft int) frame {
 
 // resync returns the offset in page b at which to resume after the corrupt frame f at offset i. It trusts f's length if
 // a valid frame or padding follows, and otherwise searches for a frame with a matching checksum. The search ignores
-// empty frames because the same seven bytes can occur in sample values.
+// empty frames: one is just a type byte and six zero bytes (length and checksum), which is common in sample values.
 func resync(b []byte, i int, f frame) int {
 	if j := i + f.length; f.state == frameBad && f.length > 0 && j <= len(b) {
 		if j == len(b) {
@@ -301,7 +302,7 @@ func (s *scanner) finishRecord() {
 	s.frames, s.inHole = s.frames[:0], false
 }
 
-// trackTimes retains the time ranges of only the first and last sample records between two holes.
+// trackTimes adds a record to result.times. From the third record of an intact stretch on, it replaces the last one.
 func (s *scanner) trackTimes(info recordInfo) {
 	if info.maxT == 0 { // No samples.
 		return

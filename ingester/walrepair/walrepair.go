@@ -2,8 +2,8 @@
 // records. The TSDB's own repair drops everything after the first corrupt record and fails if a segment is missing.
 //
 // A WAL is a sequence of numbered segments made of 32 KiB pages. Each record is stored in one or more checksummed
-// frames, which never cross a page boundary, so a scan can resume at the next valid frame after a corrupt region (a
-// hole).
+// frames (fragments, in wlog's terms). Frames never cross a page boundary, so a scan can resume at the next valid
+// frame after a corrupt region (a hole).
 //
 // Segments are never modified in place. Repair copies a corrupt segment, overwrites its holes with all-zero records,
 // which readers skip as an unknown type, and renames the copy over the original.
@@ -42,8 +42,8 @@ const (
 	MissingSegment Kind = "missing segment"
 )
 
-// refGap is added to the highest series reference seen to skip past the references of lost series. The head allocates
-// its 40-bit references sequentially, so a collision requires more than refGap lost series.
+// refGap is how many series references are reserved above the highest one that survived, so that a new series cannot
+// get the reference of a lost one. TSDB assigns references sequentially, so this covers up to refGap lost series.
 const refGap = 1 << 24
 
 // maxMissingSegments limits the gaps that are filled. A larger one is probably due to a stray file with a numeric name.
@@ -234,8 +234,9 @@ func (l *logDir) findMissing(indexes []int, after int) error {
 		next = indexes[0] // The WBL is truncated without checkpoints, so it can start at any index.
 	}
 	if len(indexes) == 0 && (l.role == checkpoint || l.role == inOrder && after >= 0) {
-		// At least one segment must exist. A checkpoint always contains segment 0, and if no segment follows it, the
-		// TSDB numbers new segments from 0 and never replays them.
+		// Segment next must exist: a checkpoint always contains segment 0, and if no segment follows a checkpoint, the
+		// TSDB numbers new segments from 0 and never replays them. Pretend that next+1 exists, so that the loop below
+		// reports next as missing.
 		indexes = []int{next + 1}
 	}
 	for _, i := range indexes {
@@ -340,8 +341,8 @@ func (s *segment) corrupt() bool {
 	return slices.ContainsFunc(s.scan.holes, func(h hole) bool { return h.kind == Corruption })
 }
 
-// repairDir rewrites corrupt segments and creates missing ones. If trailer is not nil, it is appended as a record to
-// each segment that lost data.
+// repairDir rewrites corrupt segments and creates missing ones. trailer, if not nil, is the record that reserves the
+// references of lost series (see reserveRefsRecord). It is appended to each segment that lost data.
 func (r *repair) repairDir(l *logDir, trailer []byte) error {
 	if l.placeholderCheckpoint != "" {
 		if err := createCheckpoint(l.placeholderCheckpoint, r.prefixFor(wlog.SegmentName(l.dir, 0)), trailer); err != nil {
@@ -368,7 +369,7 @@ func (r *repair) repairDir(l *logDir, trailer []byte) error {
 		}
 		segTrailer := trailer
 		if !s.corrupt() {
-			segTrailer = nil // No later record can refer to a series in a torn tail.
+			segTrailer = nil // Only a torn tail was lost. Nothing follows it, so no references need reserving.
 		}
 		path := wlog.SegmentName(l.dir, s.index)
 		quarantined, err := r.quarantine.rewrite(r.ctx, path, r.prefixFor(path), s.scan, segTrailer)

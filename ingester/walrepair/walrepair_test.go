@@ -242,7 +242,7 @@ func flip(off int) func([]byte) []byte {
 	}
 }
 
-// frameAt returns the offset and length of the frame containing off.
+// frameAt returns the offset and length of the frame (a record fragment with its 7-byte header) containing off.
 func frameAt(t *testing.T, path string, off int) (int, int) {
 	t.Helper()
 	b, err := os.ReadFile(path)
@@ -291,7 +291,7 @@ func TestRepair(t *testing.T) {
 		// Expected results.
 		kinds   []walrepair.Kind
 		maxLost int    // Number of samples.
-		logName string // Directory of the first fault.
+		logName string // Directory of the first fault, which is in the given segment (-1 for any).
 		segment int
 	}{
 		{
@@ -797,6 +797,7 @@ func TestQuarantineLimit(t *testing.T) {
 	}
 	for i := range 20 {
 		b := frame(t, []byte{byte(record.Samples)})
+		// Put a corrupt record (200 is an unknown type) between two empty sample records.
 		b = append(b, frame(t, bytes.Repeat([]byte{200}, 20))...)
 		b[len(b)-1-i%5] ^= 1
 		b = append(b, frame(t, []byte{byte(record.Samples)})...)
@@ -953,7 +954,7 @@ func TestRepairLogFields(t *testing.T) {
 	}
 }
 
-// allRecords reads all non-filler records in dir with wlog.Reader.
+// allRecords reads the records in dir with wlog.Reader, except the all-zero ones that Repair writes over corruption.
 func allRecords(t testing.TB, dir string) []string {
 	t.Helper()
 	sr, err := wlog.NewSegmentsReader(dir)
@@ -1020,6 +1021,7 @@ func recordPages(t testing.TB, dir string) [][][2]int {
 			page := b[p*pageSize : min((p+1)*pageSize, len(b))]
 			for i := 0; i < len(page) && page[i] != 0; {
 				cur = append(cur, [2]int{s, p})
+				// The low three bits are the frame type. 1 (full) and 4 (last) end a record.
 				if typ := page[i] & 7; typ == 1 || typ == 4 {
 					out, cur = append(out, cur), nil
 				}

@@ -25,7 +25,8 @@ func SeriesKey(ls labels.Labels) string {
 	return string(NormalizeLabels(labels.NewBuilder(ls).Del(model.MetricNameLabel).Labels()).Bytes(nil))
 }
 
-// DCGM returns the aliases for the metrics that dcgm-exporter renamed in version 4.9, and for their names in 1.x.
+// DCGM returns the aliases for the metrics that NVIDIA's dcgm-exporter renamed in version 4.9, followed by those for
+// the lower-case names of version 1.x. In each pair, Alias is the older name, and Name = Alias * Factor.
 func DCGM() []Pair {
 	const dev, prof = "DCGM_FI_DEV_", "DCGM_FI_PROF_"
 	return []Pair{

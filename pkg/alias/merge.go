@@ -32,8 +32,9 @@ type Source struct {
 // multiplied by their source's factor.
 //
 // At each timestamp, only the first active source is used. A source is active if it has a sample at that timestamp, or
-// samples on both sides that are less than five minutes apart. A stale marker is emitted only if no source is active. A
-// source's next sample is assumed to arrive at now (Unix milliseconds), so an alias does not take over too early.
+// samples on both sides that are less than five minutes apart. A stale marker is emitted only if no source is active.
+// After its last sample, a source stays active if that sample is less than five minutes before now (Unix milliseconds),
+// because otherwise a later source would take over while the next sample is still on its way.
 //
 // The argument it may be an iterator from an earlier call, whose memory is then reused.
 func Merge(it chunkenc.Iterator, sources []Source, now int64) chunkenc.Iterator {
@@ -59,7 +60,6 @@ type mergeIterator struct {
 	switched bool // The previous sample is unknown or from another source, so counter reset hints are invalid.
 }
 
-// Next implements chunkenc.Iterator.
 func (m *mergeIterator) Next() chunkenc.ValueType {
 	m.switched = false
 	return m.next()
@@ -90,7 +90,8 @@ func (m *mergeIterator) next() chunkenc.ValueType {
 	}
 }
 
-// pick returns the source whose sample at m.t is emitted, or nil if an active source has no sample there.
+// pick returns the first active source if it has a sample at m.t, and nil if it is between two samples, in which case
+// m.t is skipped. If no source is active, pick returns the first one with a stale marker at m.t.
 func (m *mergeIterator) pick() (staleMarker *cursor) {
 	for i := range m.sources {
 		c := &m.sources[i]
@@ -106,7 +107,6 @@ func (m *mergeIterator) pick() (staleMarker *cursor) {
 	return staleMarker
 }
 
-// Seek implements chunkenc.Iterator.
 func (m *mergeIterator) Seek(t int64) chunkenc.ValueType {
 	if m.typ != chunkenc.ValNone && m.t >= t {
 		return m.typ
@@ -121,10 +121,8 @@ func (m *mergeIterator) Seek(t int64) chunkenc.ValueType {
 	return m.next()
 }
 
-// At implements chunkenc.Iterator.
 func (m *mergeIterator) At() (int64, float64) { return m.t, Multiply(m.cur.v, m.cur.Factor) }
 
-// AtHistogram implements chunkenc.Iterator.
 func (m *mergeIterator) AtHistogram(h *histogram.Histogram) (int64, *histogram.Histogram) {
 	t, h := m.cur.it.AtHistogram(h)
 	if m.switched && h.CounterResetHint != histogram.GaugeType {
@@ -133,7 +131,6 @@ func (m *mergeIterator) AtHistogram(h *histogram.Histogram) (int64, *histogram.H
 	return t, h
 }
 
-// AtFloatHistogram implements chunkenc.Iterator.
 func (m *mergeIterator) AtFloatHistogram(h *histogram.FloatHistogram) (int64, *histogram.FloatHistogram) {
 	t, h := m.cur.it.AtFloatHistogram(h)
 	if m.switched && h.CounterResetHint != histogram.GaugeType {
@@ -142,13 +139,10 @@ func (m *mergeIterator) AtFloatHistogram(h *histogram.FloatHistogram) (int64, *h
 	return t, h
 }
 
-// AtT implements chunkenc.Iterator.
 func (m *mergeIterator) AtT() int64 { return m.t }
 
-// AtST implements chunkenc.Iterator.
 func (m *mergeIterator) AtST() int64 { return m.cur.it.AtST() }
 
-// Err implements chunkenc.Iterator.
 func (m *mergeIterator) Err() error {
 	for i := range m.sources {
 		c := &m.sources[i]
@@ -220,9 +214,9 @@ func Multiply(v, factor float64) float64 {
 	switch rounded := math.Round(v * factor); {
 	case factor == 1 || math.IsNaN(v): // Preserve the bits of stale markers.
 		return v
-	case factor < 1:
+	case factor < 1: // Divide instead: 100 is exact in binary, but 0.01 is not.
 		return v / (1 / factor)
-	case rounded/factor == v:
+	case rounded/factor == v: // The product is an integer, apart from rounding error.
 		return rounded
 	}
 	return v * factor

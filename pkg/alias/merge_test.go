@@ -31,7 +31,7 @@ type point struct {
 }
 
 func (p point) T() int64                      { return p.t }
-func (p point) ST() int64                     { return p.t - 1 }
+func (p point) ST() int64                     { return p.t - 1 } // arbitrary; merge checks that it is passed through
 func (p point) F() float64                    { return p.v }
 func (p point) H() *histogram.Histogram       { return nil }
 func (p point) FH() *histogram.FloatHistogram { return nil }
@@ -102,7 +102,8 @@ func TestMergeAcrossRename(t *testing.T) {
 	}
 }
 
-// If an exporter exposes both names for a while, the queried name wins, even across a few missed scrapes.
+// If an exporter exposes both names for a while, the queried name (the first source) wins, even across a few missed
+// scrapes.
 func TestMergePrefersQueriedName(t *testing.T) {
 	queried := append(every(20*minute, 30*minute, 1), every(33*minute, 40*minute, 1)...)
 	other := every(7_000, hour, 2)
@@ -130,6 +131,7 @@ func TestMergeStaleMarkers(t *testing.T) {
 func TestMergeWaitsForPendingSample(t *testing.T) {
 	queried, other := every(0, 10*minute, 1), every(0, 10*minute+15_001, 2)
 	require.Equal(t, queried, merge(0, 10*minute+15_000, source(queried, 1), source(other, 1)))
+	// Five minutes later, that sample is overdue, and the alias's last two samples are used.
 	require.Len(t, merge(0, 15*minute, source(queried, 1), source(other, 1)), len(queried)+2)
 }
 

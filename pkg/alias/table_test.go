@@ -33,7 +33,7 @@ func TestDCGMAliases(t *testing.T) {
 	tab := table(t, "dcgm")
 	for _, c := range []struct {
 		old, renamed  string
-		before, after float64
+		before, after float64 // the same reading in the units of old and renamed
 	}{
 		{dev + "SM_CLOCK", dev + "SM_CLOCK_HERTZ", 1980, 1.98e9},
 		{dev + "MEM_CLOCK", dev + "MEMORY_CLOCK_HERTZ", 2619, 2.619e9},

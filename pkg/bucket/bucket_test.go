@@ -102,7 +102,7 @@ func TestFilesystemUnmounted(t *testing.T) {
 		}
 	}
 	check()
-	require.NoError(t, os.Mkdir(dir, 0o777))
+	require.NoError(t, os.Mkdir(dir, 0o777)) // an empty mount point
 	check()
 	require.NoError(t, os.Remove(dir))
 	require.NoError(t, os.Rename(dir+"-unmounted", dir))
@@ -113,6 +113,7 @@ func TestFilesystemUnmounted(t *testing.T) {
 
 func TestCheckIdentity(t *testing.T) {
 	dir, stateDir := filepath.Join(t.TempDir(), "bucket"), t.TempDir()
+	// Each state file stands for a process, which remembers the ID of the first bucket that it opens.
 	open := func(stateFile string) error {
 		b, err := OpenDir(dir)
 		require.NoError(t, err)
@@ -123,7 +124,7 @@ func TestCheckIdentity(t *testing.T) {
 	require.NoError(t, open("b"), "another process with the same bucket")
 	require.NoError(t, os.Rename(dir, dir+"-unmounted"))
 	require.ErrorContains(t, open("a"), "is it mounted?")
-	require.NoError(t, open("c"))
+	require.NoError(t, open("c"), "a new process takes the empty mount point for a new bucket")
 	require.ErrorContains(t, open("a"), "is it mounted?")
 	require.NoError(t, os.RemoveAll(dir))
 	require.NoError(t, os.Rename(dir+"-unmounted", dir))

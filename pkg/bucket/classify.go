@@ -27,7 +27,7 @@ const (
 )
 
 // Classify returns the class of an error from opening or reading a block. Unrecognized errors are classified as Corrupt
-// because TSDB has no error type for block corruption. Callers must confirm with a second read before acting on it.
+// because TSDB has no error type for block corruption. Callers must therefore confirm Corrupt with a second read.
 func Classify(err error) ErrorClass {
 	var seriesErr *series.Error
 	var errno syscall.Errno

@@ -123,8 +123,8 @@ type fsBucket struct {
 	info os.FileInfo // identity of root when it was opened
 }
 
-// checkRoot returns an error if the root directory has been removed or replaced. An unmounted file system leaves an
-// empty mount point, which would look like an empty bucket and whose contents would be hidden by the next mount.
+// checkRoot returns an error if the root directory has been removed or replaced, as happens on unmount. Otherwise reads
+// would see the mount point as an empty bucket, and the next mount would hide any objects uploaded in the meantime.
 func (b *fsBucket) checkRoot(ctx context.Context) error {
 	if err := ctx.Err(); err != nil {
 		return err
@@ -175,8 +175,8 @@ func (b *fsBucket) Upload(ctx context.Context, name string, r io.Reader, _ ...ob
 	return writeAtomic(ctx, path, r)
 }
 
-// Delete removes the object and any empty parent directories. The provider's implementation can also remove a
-// concurrent upload into one of those directories.
+// Delete removes the object and any empty parent directories. It replaces the provider's implementation, which can
+// accidentally remove an object that is concurrently uploaded into one of those directories.
 func (b *fsBucket) Delete(ctx context.Context, name string) error {
 	if err := b.checkRoot(ctx); err != nil {
 		return err

@@ -77,7 +77,7 @@ func CheckTSDBFiles(ctx context.Context, bkt objstore.BucketReader, meta *Meta) 
 		}
 	}
 	if segments == 0 && meta.Stats.NumChunks > 0 {
-		return series.Errorf(series.Corrupt, "no segment files found for %d chunks", meta.Stats.NumChunks)
+		return series.Errorf(series.Corrupt, "meta.json reports %d chunks, but no chunk files exist", meta.Stats.NumChunks)
 	}
 	return nil
 }
@@ -136,7 +136,8 @@ func downloadFile(ctx context.Context, bkt objstore.BucketReader, meta *Meta, f 
 	return nil
 }
 
-// missingFileKind distinguishes a corrupt block from one that is being deleted. Deletion removes meta.json first.
+// missingFileKind returns the error kind for a missing file of a block. Deleting a block removes meta.json first, so
+// the block is corrupt only if meta.json still exists.
 func missingFileKind(ctx context.Context, bkt objstore.BucketReader, id ulid.ULID) series.Kind {
 	if exists, err := bkt.Exists(ctx, path.Join(id.String(), MetaFile)); err != nil || !exists {
 		return series.Unavailable

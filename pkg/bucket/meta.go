@@ -48,8 +48,10 @@ type File struct {
 // ShardLabel is the external label that identifies a Mimir compactor shard.
 const ShardLabel = "__compactor_shard_id__"
 
-// sources returns the IDs of the blocks that m was compacted from, or m's own ID if it lists none. Equal sources must
-// imply equal samples, but Mimir's shards share sources and hold different series, so the shard is hashed into each ID.
+// sources returns the IDs of the blocks that m was compacted from, or m's own ID if it lists none.
+//
+// Varve treats a block as redundant if another one has all of its sources. Mimir's compactor splits blocks into shards
+// that list the same sources but hold different series, so the shard is hashed into each ID to keep them apart.
 func (m *Meta) sources() []ulid.ULID {
 	if len(m.Compaction.Sources) == 0 {
 		return []ulid.ULID{m.ULID}

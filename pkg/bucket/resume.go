@@ -74,7 +74,7 @@ func (b *resumingReader) resume(cause error) error {
 	attrs, err := b.bucket.Attributes(b.ctx, b.name)
 	switch {
 	case b.bucket.IsObjNotFoundErr(err) && cause == io.EOF:
-		return io.EOF // deleted after it was opened
+		return io.EOF // the object was deleted after it was opened, so its size cannot be checked
 	case err != nil:
 		return series.Errorf(series.Unavailable, "stat object %s at offset %d: %w", b.name, b.offset, err)
 	}

@@ -30,6 +30,7 @@ func BenchmarkIterate(b *testing.B) {
 		value func(at float64) float64
 	}{{"power", power}, {"energy", energy}, {"flat", flat}}
 	for _, v := range values {
+		// Two HA replicas whose scrapes are 7.3s apart.
 		a, c := generate(0, hours*3600, step, v.value), generate(7.3, hours*3600, step, v.value)
 		benchmarkPair(b, v.name, a, c, sumFloats)
 	}

@@ -12,6 +12,12 @@ import (
 	"github.com/varvedb/varve/pkg/dedup"
 )
 
+// In this file, a and b are the samples of two HA replicas (Prometheus servers that scrape the same target). If both
+// are equally good, the one passed first to newReplicas is selected. The helpers take times in seconds:
+// generate(from, to, interval, value), without(samples, from, to) and secs(time, value, time, value, ...). Only
+// deduplicateAt and seriesAt take the current time in milliseconds. format prints "seconds:value", with S for a stale
+// marker.
+
 // HA replicas that scrape at nearly the same time can disagree slightly on a counter, which must not look like a reset.
 func TestNearlySimultaneousScrapesCauseNoFalseReset(t *testing.T) {
 	run := func(offsets [3]float64) {
@@ -50,6 +56,7 @@ func maxGap(all []sample) float64 {
 	return float64(gap) / 1000
 }
 
+// a sees the counter reset at 15s, but b not until 52s. The output must contain it once, wherever it switches.
 func TestStaggeredResetCountedOnce(t *testing.T) {
 	a := secs(0, 46900, 15, 40, 30, 60, 45, 80, 60, 100)
 	b := secs(7, 47000, 22, 47000, 37, 47000, 52, 90, 67, 110)
@@ -160,20 +167,22 @@ func TestStaleMarkerAtHourBoundary(t *testing.T) {
 	}
 }
 
-// Samples just after a stale marker are dropped only if they come from another replica.
+// A series resumes 100s after a stale marker, well within its 600s scrape interval. Only a switch between replicas
+// drops samples that are this close together, so all of them must be kept.
 func TestSeriesResumesWithinInterval(t *testing.T) {
 	a := points("0 600 1200 1800 2400 2500:S 2600 2650")
 	requireSamples(t, a, deduplicateAt(t, 7_200_000, newReplicas(t, a)...))
 	requireSamples(t, a, deduplicateAt(t, 7_200_000, newReplicas(t, a, a)...))
 }
 
-// A node fails along with the Prometheus running on it, so only the other replica writes a stale marker.
+// A machine fails along with the Prometheus running on it (dead), so only the other replica writes a stale marker.
+// wantDeadFirst and wantOtherFirst are the results when that replica is the preferred one.
 func TestStaleMarkerDuringFailover(t *testing.T) {
 	for _, c := range []struct{ dead, other, wantDeadFirst, wantOtherFirst string }{
 		{"0 15 30", "7 22 37:S", "0 15 30 37:S", "7 22 37:S"},
 		{"0 15 30", "7 22 37 52:S", "0 15 30 37 52:S", "7 22 37 52:S"},
 		{"7 22 37", "0 15 30 45:S", "7 22 37 45:S", "0 15 30 45:S"},
-		{"0 15 30", "7 22 37:S 600 615", "0 15 30 37:S 600 615", "7 22 30 37:S 600 615"}, // the node recovers
+		{"0 15 30", "7 22 37:S 600 615", "0 15 30 37:S 600 615", "7 22 30 37:S 600 615"}, // the machine recovers
 		{"0 15 30 600 615", "7 22 37:S", "0 15 30 37:S 600 615", "7 22 30 37:S 600 615"},
 	} {
 		dead, other := points(c.dead), points(c.other)
@@ -283,7 +292,7 @@ func TestUpPrefersSuccessfulScrape(t *testing.T) {
 	// If all replicas report the target as down, every zero is kept.
 	a, b := generate(start, start+3000, 15, down(600, 1200)), generate(start+7, start+3000, 15, down(600, 1200))
 	got := dedupUp(3000, a, b)
-	require.Equal(t, 40, zeros(got))
+	require.Equal(t, 40, zeros(got)) // 600s at one scrape per 15s
 	require.InDelta(t, 200, len(got), 1)
 	a, b = generate(start, start+3000, 15, down(0, 3000)), generate(start+7, start+3000, 15, down(0, 3000))
 	requireSamples(t, a, dedupUp(3000, a, b))

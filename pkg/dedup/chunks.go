@@ -27,7 +27,7 @@ type chunksIterator struct {
 	typ  chunkenc.ValueType
 }
 
-// Inner implements wrappingIterator.
+// Inner returns the current chunk's iterator, which the caller may advance directly. See wrappingIterator.
 func (c *chunksIterator) Inner() chunkenc.Iterator {
 	if !c.open {
 		return c
@@ -68,7 +68,7 @@ func (c *chunksIterator) openNext() bool {
 
 func (c *chunksIterator) Seek(t int64) chunkenc.ValueType {
 	if c.typ != chunkenc.ValNone && c.it.AtT() >= t {
-		c.typ = c.it.Seek(t) // a caller of Inner may have advanced to a different sample type
+		c.typ = c.it.Seek(t) // refresh typ, which is out of date if the caller advanced c.it through Inner
 		return c.typ
 	}
 	if len(c.rest) > 0 && c.rest[0].MaxTime < t {

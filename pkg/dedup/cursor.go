@@ -18,7 +18,7 @@ type cursor struct {
 	ahead      chunkenc.Iterator // valid if aheadOpen
 	aheadOpen  bool
 	typ        chunkenc.ValueType // type of ahead's current sample
-	floatsOnly bool               // the points read in this hour are all floats without start timestamps
+	floatsOnly bool               // the window's points so far are all floats without start timestamps
 
 	histBuf *histogram.FloatHistogram // decoding buffer
 }
@@ -36,8 +36,8 @@ func (c *cursor) open() chunkenc.Iterator {
 	return c.out
 }
 
-// seek advances the lookahead to the first sample at or after t and returns its timestamp. It returns never if there is
-// no such sample.
+// seek advances the lookahead to the first sample at or after t and returns its timestamp, or the constant never
+// (math.MaxInt64) if there is no such sample.
 func (c *cursor) seek(t int64) int64 {
 	if !c.aheadOpen {
 		c.ahead, c.aheadOpen = c.source.Iterator(c.ahead), true
@@ -60,7 +60,7 @@ func (c *cursor) err() error {
 
 // read appends the lookahead's samples to points, until it reaches the timestamp to (exclusive) or len(points) is n.
 func (c *cursor) read(points []point, to int64, n int) []point {
-	c.floatsOnly = c.floatsOnly || len(points) == 0
+	c.floatsOnly = c.floatsOnly || len(points) == 0 // reset at the start of each window
 	for it := inner(c.ahead); len(points) < n && c.typ != chunkenc.ValNone; {
 		var p point
 		if c.typ == chunkenc.ValFloat && !c.isUpMetric { // fast path
@@ -129,6 +129,7 @@ func (c *cursor) decodeBetween(points []point, from, to int64) []point {
 	return points
 }
 
+// point converts the iterator's sample. A stale marker, or a 0 in the `up` metric (a failed scrape), becomes noValue.
 func (c *cursor) point(it chunkenc.Iterator, typ chunkenc.ValueType) (p point) {
 	if typ == chunkenc.ValFloat {
 		p.t, p.v = it.At()

@@ -23,8 +23,8 @@ import (
 
 // Replica is one HA replica of a series.
 type Replica struct {
-	// ID is the replica label values joined by 0xff. It must be unique within a series; the lowest ID wins ties. If all
-	// values are empty, the data is treated as already deduplicated.
+	// ID is the replica label values joined by 0xff. It must be unique within a series. Of equally good replicas, the
+	// lowest ID is selected. If all values are empty, the data is treated as already deduplicated.
 	ID string
 	// Samples must yield the same samples on every iteration, with strictly increasing timestamps. Seek should skip
 	// chunks without decoding them.
@@ -46,8 +46,8 @@ type Series struct {
 // fall on window boundaries.
 const window = 60 * 60 * 1000
 
-// windowStart returns the start of the window containing t. A window that has just started is treated as part of the
-// previous one, because it has too few samples to detect gaps.
+// windowStart returns the start of the window containing t. A window that started less than maxSkew (five minutes)
+// before now is treated as part of the previous one, because it has too few samples to detect gaps.
 func windowStart(t, now int64) int64 {
 	w := t - (t%window+window)%window
 	if now-w < maxSkew {
@@ -94,6 +94,7 @@ func Iterate(it chunkenc.Iterator, in Series) chunkenc.Iterator {
 }
 
 // iterator is a chunkenc.Iterator. It plans one window at a time by selecting its runs, and then emits their samples.
+// A run is buffered if it still has the points that planning decoded. Other runs are read again from their replica.
 type iterator struct {
 	replicas []cursor // sorted by ID
 	now      int64
@@ -194,7 +195,7 @@ func (s *iterator) nextRun(t int64) bool {
 		s.planFrom = windowStart(t, s.now)
 	}
 	for {
-		// Plan ahead, because a switch shortly after a run can truncate it.
+		// A switch early in the next window can truncate the first planned run, so plan that window before emitting it.
 		for s.err == nil && s.planFrom < never &&
 			(len(s.planned) == 0 || s.planned[0].to > s.planFrom-switchMargin(s.planned[0].interval)) {
 			s.plan()
@@ -252,8 +253,9 @@ func (s *iterator) plan() {
 	s.planFrom = to
 }
 
-// selectRuns selects the runs of the window that ends at to; no samples are expected at or after end. If one HA replica
-// has no gaps, the others are decoded only far enough to estimate their scrape interval.
+// selectRuns plans the window [s.planFrom, to). end is to, or the current time if the window is still open, and a run
+// must reach it to span the window. If one HA replica's run does, the others are decoded only far enough to estimate
+// their scrape interval. Otherwise all replicas are decoded and their runs are combined.
 func (s *iterator) selectRuns(to, end int64) {
 	w := &s.win
 	w.start, w.end = s.planFrom, end
@@ -267,7 +269,7 @@ func (s *iterator) selectRuns(to, end int64) {
 		s.fail(s.replicas[r.replica].err())
 		if r, _ := w.runAfter(r.replica, math.MinInt64); r.reaches(end) {
 			if _, ok := w.staleMarkers(run{replica: -1, to: math.MinInt64}, r.from); ok {
-				break // the window starts with a stale marker that must be emitted
+				break // a stale marker must be emitted before r, which only cover can do
 			}
 			s.addRun(s.withPoints(r))
 			return
@@ -287,7 +289,7 @@ func (s *iterator) read(replica int, to int64, n int) {
 	s.fail(s.replicas[replica].err())
 }
 
-// withPoints moves the buffered points to r to avoid decoding them twice.
+// takePoints moves the window's points for r's replica into r, if they are plain floats, to avoid decoding them twice.
 func (s *iterator) withPoints(r run) run {
 	if s.replicas[r.replica].floatsOnly {
 		r.points = s.win.points[r.replica]
@@ -311,7 +313,8 @@ func (s *iterator) addRun(next run) {
 	s.planned = append(s.planned, next)
 }
 
-// splice adjusts the boundary between runs of different HA replicas and reports whether any of r remains.
+// splice moves the end of r and the start of next, the following run from another HA replica, to the points that
+// switchPoint chooses. It reports whether any of r remains.
 func (s *iterator) splice(r, next *run) bool {
 	interval := max(r.interval, next.interval)
 	if next.from-r.to > switchMargin(interval) {
@@ -319,15 +322,15 @@ func (s *iterator) splice(r, next *run) bool {
 	}
 	crossesWindow := windowStart(r.to, s.now) != windowStart(next.from, s.now)
 	if crossesWindow && (s.isDeduplicated(r.replica) || s.isDeduplicated(next.replica)) {
-		return true // the earlier deduplication already fixed this boundary
+		return true // the compactor already chose this boundary when it deduplicated one of the two windows
 	}
-	// Stay within these two windows, because not every query reads beyond them.
+	// Use only points in the two runs' windows, because otherwise the result would depend on the query range.
 	from := max(next.from-switchMargin(interval), windowStart(r.to, s.now))
 	to := min(next.from+switchMargin(interval), windowEnd(windowStart(next.from, s.now), s.now)-1)
 	outgoing, incoming := s.pointsBetween(r.replica, r.points, from, to), s.pointsBetween(next.replica, nil, from, to)
 	last, first := switchPoint(outgoing[:search(outgoing, r.to+1)], incoming, search(incoming, next.from), interval)
 	if incoming[first].t < next.from {
-		next.from, next.points = incoming[first].t, nil // the buffer does not cover the previous window
+		next.from, next.points = incoming[first].t, nil // next's buffer lacks this point, so read the run again
 	}
 	if last < 0 || outgoing[last].t < r.from {
 		return false
@@ -336,13 +339,14 @@ func (s *iterator) splice(r, next *run) bool {
 	return true
 }
 
-// isDeduplicated reports whether the input has no replica labels, as is the case after compaction deduplicates it.
+// isDeduplicated reports whether all of a replica's label values are empty, as in blocks deduplicated by the compactor.
 func (s *iterator) isDeduplicated(replica int) bool {
 	id := s.replicas[replica].id
 	return strings.Count(id, "\xff") == len(id)
 }
 
-// pointsBetween returns a replica's points in [from, to], decoding them again only if they are not buffered.
+// pointsBetween returns a replica's points in [from, to]. It takes them from points (a run's buffer, or nil) or from
+// the window being planned if it can, and decodes them again otherwise.
 func (s *iterator) pointsBetween(replica int, points []point, from, to int64) []point {
 	if points == nil && from >= s.win.start {
 		points = s.win.points[replica]

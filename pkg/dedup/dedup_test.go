@@ -14,6 +14,11 @@ import (
 	"github.com/varvedb/varve/pkg/dedup"
 )
 
+// In this file, a and b are the samples of two HA replicas (Prometheus servers that scrape the same target). If both
+// are equally good, the one passed first to newReplicas is selected. The helpers take times in seconds:
+// generate(from, to, interval, value), without(samples, from, to) and secs(time, value, time, value, ...). Sample
+// timestamps, Seek and seriesAt use milliseconds.
+
 func linear(at float64) float64 { return at }
 
 func constant(v float64) func(float64) float64 { return func(float64) float64 { return v } }
@@ -65,7 +70,7 @@ type countingIterator struct {
 
 func (i *countingIterator) Next() chunkenc.ValueType { i.c.samples++; return i.Iterator.Next() }
 func (i *countingIterator) Seek(t int64) chunkenc.ValueType {
-	i.c.samples++ // seeks land on chunk boundaries
+	i.c.samples++ // in this test, a seek lands at the start of a chunk and so decodes only one sample
 	return i.Iterator.Seek(t)
 }
 
@@ -180,6 +185,8 @@ func TestStartTimestampsAcrossRestart(t *testing.T) {
 	}
 }
 
+// Each HA replica may make up its own start timestamp for the same counter. That must not disturb the switch, even
+// though b's values also lag 20s behind a's.
 func TestSyntheticStartTimestamps(t *testing.T) {
 	withST := func(all []sample, st int64) []sample {
 		for i := range all {
@@ -199,7 +206,7 @@ func TestSyntheticStartTimestamps(t *testing.T) {
 
 func TestResetHintClearedAtSwitch(t *testing.T) {
 	a, b := latencies(0, 600, 15), latencies(7, 600, 15)
-	got := deduplicate(t, newReplicas(t, a[:20], b[10:])...)
+	got := deduplicate(t, newReplicas(t, a[:20], b[10:])...) // got[20] is the first sample from b
 	require.Len(t, got, 41)
 	require.Equal(t, histogram.NotCounterReset, got[19].h.CounterResetHint)
 	require.Equal(t, histogram.UnknownCounterReset, got[20].h.CounterResetHint)
@@ -228,7 +235,7 @@ func TestErrorsPropagated(t *testing.T) {
 		require.Equal(t, chunkenc.ValNone, it.Next())
 		require.Equal(t, chunkenc.ValNone, it.Seek(0))
 		it = dedup.Iterate(it, completeSeries(a, b)) // reuse clears the error
-		require.Len(t, read(t, it), 67)
+		require.Len(t, read(t, it), 67)              // all of a: 1000s at one sample per 15s
 	}
 }
 
@@ -318,14 +325,15 @@ func TestSeekSkipsChunks(t *testing.T) {
 	it := c.Iterator(nil)
 	for _, at := range []int64{0, 100_000, 14_000_000, 14_000_001, 35_985_000} {
 		require.Equal(t, chunkenc.ValFloat, it.Seek(at))
-		require.Equal(t, (at+14_999)/15_000*15_000, it.AtT())
+		require.Equal(t, (at+14_999)/15_000*15_000, it.AtT()) // at, rounded up to the next scrape
 	}
 	require.Equal(t, chunkenc.ValNone, it.Next())
 	require.Equal(t, chunkenc.ValNone, it.Seek(0))
 	require.NoError(t, it.Err())
 }
 
-// Storage returns whole chunks, so only some replicas may have samples beyond the read range.
+// Storage returns whole chunks, so one replica may have samples beyond the read range while another does not. Here b
+// has one at exactly 2h. Switching to it must not drop any of a's samples from the queried range.
 func TestSamplesBeyondReadRangeIgnored(t *testing.T) {
 	const hour, from, to = 3600., 6000, 6600
 	a := generate(0, 2*hour, 60, linear)

@@ -31,8 +31,8 @@ type target struct {
 	refreshInterval int64 // how often the exporter refreshes its value, ms
 	values          []float64
 	buckets         []bucketCounts
-	resets          []int64
-	down            []span // target outages
+	resets          []int64 // times of counter resets, ms
+	down            []span  // target outages
 	maxRate         float64
 }
 
@@ -62,8 +62,9 @@ func newTarget(rng *rand.Rand, k kind, base int64) *target {
 	return p
 }
 
-// restartsAt reports whether the counter resets at the given second. It skips resets from values low enough to be
-// regained within two minutes, which a scraper could miss.
+// restartsAt reports whether the counter, whose value is v, resets at the given second. It skips a scheduled reset if
+// the counter could grow back to v within two minutes, the longest scrape interval, because a scraper might then see no
+// decrease.
 func (p *target) restartsAt(second int, v float64) bool {
 	return slices.Contains(p.resets, p.from+int64(second)*1000) && v > 120*52 // counters grow by less than 52 per second
 }
@@ -105,7 +106,7 @@ func (p *target) genHistogram(rng *rand.Rand, seconds int) {
 	var o bucketCounts
 	n := 0.0
 	for s := range seconds {
-		if p.restartsAt(s, 20*n) {
+		if p.restartsAt(s, 20*n) { // scaled up, because the count grows about 20 times more slowly than a counter
 			o, n = bucketCounts{}, 0
 		}
 		for range rng.IntN(4) {
@@ -118,7 +119,7 @@ func (p *target) genHistogram(rng *rand.Rand, seconds int) {
 	p.maxRate = 3
 }
 
-// at returns the index of the value at t.
+// at returns the index in values of what the target exposes at t (ms), which is the value at its last refresh.
 func (p *target) at(t int64) int {
 	tick := t / p.refreshInterval * p.refreshInterval
 	for _, r := range p.resets { // a restarted target refreshes its value immediately
@@ -262,7 +263,8 @@ func newScenario(seed uint64, k kind, skew int64) *scenario {
 	return s
 }
 
-// observable returns the baseline values that are within one interval of any replica's value.
+// observable returns the baseline samples that deduplication could recover: those for which some replica has a sample,
+// other than a stale marker, within one scrape interval.
 func (s *scenario) observable() []sample {
 	return slices.DeleteFunc(withoutStaleMarkers(s.baseline), func(a sample) bool {
 		has := func(in []sample) bool {

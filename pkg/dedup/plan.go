@@ -8,7 +8,8 @@ import (
 	"github.com/prometheus/prometheus/model/value"
 )
 
-// point is a sample reduced to what is needed to detect gaps and counter resets.
+// point is a sample reduced to what is needed to detect gaps and counter resets. In this file, a "value" is a point
+// that is not missing, and a "stale marker" is one that is.
 type point struct {
 	t int64 // Unix ms
 	// v is the float value or histogram count. It is noValue for a stale marker or an `up` of 0.
@@ -25,9 +26,9 @@ type run struct {
 	from, to  int64 // first and last timestamp, Unix ms
 	interval  int64 // scrape interval, ms
 	endsStale bool  // followed by a stale marker
-	firstT    int64 // counter reset hints up to this timestamp are unreliable
+	firstT    int64 // from, before splice moved it back; counter reset hints up to this timestamp are unreliable
 
-	points []point // optional buffer; only for floats without start timestamps
+	points []point // decoded samples, or nil to read them again; only for floats without start timestamps
 }
 
 // reaches reports whether r continues to end without a gap.
@@ -39,8 +40,8 @@ func withinInterval(elapsed, interval int64) bool { return elapsed <= interval+i
 // probeSamples is the number of samples used to estimate a scrape interval.
 const probeSamples = 4
 
-// estimateInterval returns the median of the first three steps, which tolerates one missed scrape or scraper restart.
-// With fewer than two points it returns one hour.
+// estimateInterval estimates the scrape interval as the median of the first three steps between points, which tolerates
+// one missed scrape or scraper restart. With fewer than two points it returns one hour.
 func estimateInterval(points []point) int64 {
 	n := min(len(points), probeSamples) - 1
 	if n < 1 {
@@ -62,7 +63,8 @@ type windowPoints struct {
 	runs   []run     // scratch space for candidates
 }
 
-// runAfter returns the run that starts at the replica's first value after t, if any.
+// runAfter returns the run that starts at the replica's first value after t, if any. The run ends at the first gap: a
+// stale marker or a step of more than 1.5 intervals.
 func (s *windowPoints) runAfter(replica int, t int64) (run, bool) {
 	points := s.points[replica]
 	i := search(points, t+1)
@@ -81,9 +83,12 @@ func (s *windowPoints) runAfter(replica int, t int64) (run, bool) {
 	return r, true
 }
 
-// candidates returns the runs that could continue the output after t, in replica order. It excludes a run that starts
-// late enough to leave a gap that another would fill, or whose scrape interval is over 25% longer than the shortest.
-// Pass math.MinInt64 for the start of the window. The result is valid until the next call.
+// candidates returns each replica's next run after t, in replica order, except for runs that:
+//   - start more than about one interval after the earliest run,
+//   - would leave a gap after t, although the earliest run would not, or
+//   - have a scrape interval over 25% longer than the shortest of the remaining runs.
+//
+// t is the end of the output so far, or math.MinInt64 at the window's start. The result is valid until the next call.
 func (s *windowPoints) candidates(t int64) []run {
 	s.runs = s.runs[:0]
 	first, fastest := int64(math.MaxInt64), int64(math.MaxInt64)
@@ -94,7 +99,7 @@ func (s *windowPoints) candidates(t int64) []run {
 	}
 	s.runs = slices.DeleteFunc(s.runs, func(r run) bool {
 		last, maxGap := t, r.interval+r.interval/3
-		if t < s.start { // the previous sample is less than one interval before the window
+		if t < s.start { // a replica without a gap has a sample within the window's first interval
 			last, maxGap = s.start, r.interval-1
 		}
 		return !withinInterval(r.from-first, r.interval) || first-last <= maxGap && r.from-last > maxGap
@@ -106,7 +111,7 @@ func (s *windowPoints) candidates(t int64) []run {
 }
 
 // longestRun returns the candidate after t that extends furthest. Runs tie if they end within one interval of each
-// other or both reach the end; the first wins.
+// other or both reach the end of the window. The replica with the lower index wins a tie.
 func (s *windowPoints) longestRun(t int64) (best run, ok bool) {
 	for _, r := range s.candidates(t) {
 		if r.reaches(s.end) {
@@ -119,14 +124,15 @@ func (s *windowPoints) longestRun(t int64) (best run, ok bool) {
 	return best, ok
 }
 
-// cover greedily selects runs for a window in which every HA replica has gaps.
+// cover selects the runs for a window that no single run spans. It repeatedly takes the run that extends furthest, and
+// emits stale markers only in the gaps that remain between those runs.
 func (s *windowPoints) cover() (selected []run) {
 	last := run{replica: -1, to: math.MinInt64}
 	for {
 		next, ok := s.longestRun(last.to)
 		if ok && last.replica >= 0 && next.replica != last.replica && next.to-last.to <= last.interval &&
 			(next.endsStale || len(s.candidates(last.to+last.interval)) == 0) {
-			last.to = next.to // the series ended, and this replica merely scraped it last
+			last.to = next.to // skip next: the series has ended, and next's replica only happened to scrape it last
 			continue
 		}
 		if !ok {
@@ -177,7 +183,8 @@ func (s *windowPoints) staleMarkersOf(replica int, after, until int64) (m run, o
 // deliveryDelay is the time in ms allowed for a scraped sample to arrive. Prometheus flushes every 5s and may retry.
 const deliveryDelay = 15_000
 
-// hasValueAt reports whether a replica other than exclude has a value shortly after t, or may still deliver one.
+// hasValueAt reports whether a replica other than exclude has a value within about one interval after t. It also
+// returns true if a replica's last point is a value and its next scrape is not yet overdue at the end of the window.
 func (s *windowPoints) hasValueAt(t int64, exclude int) bool {
 	for replica, points := range s.points {
 		if replica == exclude || len(points) == 0 {
@@ -204,16 +211,18 @@ const maxSkew = 5 * 60 * 1000
 // switchMargin returns how far, in ms, to look on each side of a switch.
 func switchMargin(interval int64) int64 { return max(maxSkew, 3*interval) }
 
-// switchPoint refines a switch between two HA replicas that is planned at incoming[from]. It returns the indices of the
-// last outgoing point to emit (-1 if none) and the first incoming one. Both slices include points around the switch.
+// switchPoint decides where exactly the output leaves one HA replica (outgoing) for another (incoming). The slices hold
+// their points near the switch, which is planned at incoming[switchIdx]. It returns the indices of the last outgoing
+// point to emit (-1 if none) and of the first incoming one.
 //
-// It aims for a step of 1/3 to 4/3 intervals, because a shorter step makes rate underestimate the interval and
-// extrapolate too little. It drops further outgoing points if a counter would otherwise decrease. A series that
-// decreases more than once is treated as a gauge. See docs/design/deduplication.md.
+// It aims for a step of 1/3 to 4/3 intervals, because a shorter step makes PromQL's rate underestimate the interval and
+// extrapolate too little. Clock skew can make a counter decrease at the switch, which would look like a reset, so it
+// then drops outgoing points back to one that is not above the first incoming value. It does not do so for a series
+// that decreases more than once, which is taken to be a gauge. See docs/design/deduplication.md.
 func switchPoint(outgoing, incoming []point, from int, interval int64) (last, first int) {
 	last = len(outgoing) - 1
 	if from > 0 && !incoming[from-1].missing() && last >= 0 && incoming[from-1].t-outgoing[last].t >= interval/3 {
-		from-- // use the last point of the previous window
+		from-- // the preceding incoming point, from the previous window, also fits after outgoing and shortens the step
 	}
 	next := incoming[from]
 	last = search(outgoing, next.t-interval/3+1) - 1
@@ -226,23 +235,26 @@ func switchPoint(outgoing, incoming []point, from int, interval int64) (last, fi
 	if decreasesOut > 1 || decreasesBefore > 1 || decreasesAfter > 1 {
 		return last, from
 	}
-	i, low := last, reset // outgoing[low:i+1] has no reset between it and next
+	// Search outgoing[low:i+1], the points that are on the same side of any real counter reset as next.
+	i, low := last, reset
 	switch {
 	case decreasesOut == 1 && decreasesAfter == 1 && next.v > (outgoing[reset-1].v+outgoing[last].v)/2:
-		i, low = reset-1, 0 // only the outgoing replica has seen the reset
+		// next is nearer the value before outgoing's reset, so incoming has yet to see that reset. Switch before it,
+		// because otherwise it would be emitted twice.
+		i, low = reset-1, 0
 	case decreasesBefore == 1 && outgoing[last].v > incoming[incomingReset-1].v/2:
-		return last, from // only the incoming replica has seen the reset
+		return last, from // only incoming has seen the reset, so the decrease at the switch is real
 	}
 	for ; i >= low; i-- {
 		if outgoing[i].v > next.v {
 			continue
 		}
 		if last-i > minTrend && countIncreases(outgoing) < minTrend {
-			break // mostly constant, so possibly a gauge
+			break // do not drop this many points of a series that rarely increases, because it may be a gauge
 		}
 		return i, from
 	}
-	return last, from // a real reset, or not explained by clock skew
+	return last, from // keep the decrease: it is a real reset, or clock skew does not explain it
 }
 
 // minTrend is the number of samples needed to tell a trend from noise.

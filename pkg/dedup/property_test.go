@@ -27,11 +27,11 @@ func seeds() uint64 {
 	return 60
 }
 
-// deviation is the absolute difference between the output and a scraper that never fails.
+// deviation is the absolute difference between the deduplicated output and the samples of a scraper that never fails.
 type deviation struct {
-	count    float64
-	resets   float64
-	increase float64 // in scrape or collection intervals (whichever is longer) at the maximum rate
+	count    float64 // in the number of samples
+	resets   float64 // in the number of counter resets
+	increase float64 // in the counter's increase; 1 is the most it can grow in a scrape or exporter refresh interval
 	gap      float64 // largest distance from an input sample to an output sample, in intervals
 }
 
@@ -183,7 +183,7 @@ func TestQueryRangeIndependence(t *testing.T) {
 		for _, k := range []kind{counter, gauge, nativeHistogram} {
 			s := newScenario(seed, k, 0)
 			rng := rand.New(rand.NewPCG(seed, 8))
-			now := s.to - rng.Int64N(2)*rng.Int64N(s.to-s.from)
+			now := s.to - rng.Int64N(2)*rng.Int64N(s.to-s.from) // the end or a random earlier time, equally often
 			full := deduplicateAt(t, now, newReplicas(t, s.between(s.from, now)...)...)
 			for range 10 {
 				mint := s.from + rng.Int64N(now-s.from)

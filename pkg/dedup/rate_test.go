@@ -91,7 +91,9 @@ func dropFunc(all []sample, drop func(int) bool) (kept []sample) {
 	return kept
 }
 
-// A random replica has an outage every 5 to 20 minutes. docs/design/deduplication.md explains the remaining error.
+// A random replica has an outage every 5 to 20 minutes, which forces switches between replicas. Each switch makes one
+// step between samples irregular, which can disturb the extrapolation in rate and increase, but not irate. At most 0.5%
+// of query steps may be off by more than 5%. See docs/design/deduplication.md.
 func TestRatesAcrossSwitches(t *testing.T) {
 	from, to := 100*hour, 103*hour
 	steps, inaccurate, worst := map[string]int{}, map[string]int{}, map[string]float64{}

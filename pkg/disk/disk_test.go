@@ -23,7 +23,7 @@ func TestWriteFileAtomic(t *testing.T) {
 	if _, err := os.Stat("/dev/full"); err != nil {
 		t.Skip("requires /dev/full")
 	}
-	require.NoError(t, os.Symlink("/dev/full", path+".tmp"))
+	require.NoError(t, os.Symlink("/dev/full", path+".tmp")) // WriteFile writes to this name first
 	require.ErrorContains(t, WriteFile(path, []byte("new")), "no space left")
 	require.Equal(t, "short", content())
 }

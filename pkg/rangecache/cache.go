@@ -16,7 +16,8 @@ import (
 )
 
 // cache is an on-disk LRU cache of segments, the fixed-size pieces of objects. The file "segments" is an array of slots
-// that hold one each, and "index" has a record per slot. Neither is synced; checksums detect torn writes after a crash.
+// (unrelated to package slots) that hold one segment each, and the file "index" has one record per slot. Neither file
+// is synced, because checksums detect torn writes after a crash.
 type cache struct {
 	segments, index *os.File
 	numSlots        int64
@@ -45,8 +46,8 @@ const pageSize = 4 << 10
 type record struct {
 	Key  key
 	Slot uint32
-	Seq  uint64 // write order; rewritten in LRU order on close
-	Sums [segmentSize / pageSize]uint32
+	Seq  uint64                         // restores the LRU order at startup; assigned on write and renumbered on close
+	Sums [segmentSize / pageSize]uint32 // CRC-32C of each page
 }
 
 var (
@@ -123,7 +124,7 @@ func (c *cache) writeRecord(r *record) error {
 
 // add inserts r as the most recently used entry. The caller must hold mu.
 func (c *cache) add(r *record) {
-	c.drop(c.entries[r.Key]) // a refetched corrupt segment leaves an older record
+	c.drop(c.entries[r.Key]) // drop does not erase records on disk, so load can find two for one key
 	c.entries[r.Key] = c.lru.PushBack(r)
 }
 
@@ -180,7 +181,7 @@ func (c *cache) read(k key, dst []byte, from, size int64) bool {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.entries[k] == e { // otherwise the slot was reused during the read
+	if c.entries[k] == e { // otherwise the segment was evicted during the unlocked read, which is not corruption
 		c.drop(e)
 		c.metrics.corruptions.Inc()
 		c.log.Warn("dropping corrupt range cache segment", "file", c.segments.Name(), "slot", r.Slot, "err", err)

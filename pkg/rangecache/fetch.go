@@ -17,11 +17,11 @@ type flight struct {
 	done       chan struct{} // closed once the fields below are set
 	data       []byte        // nil if the data must be read from the cache
 	err        error
-	abandoned  bool // the initiator was canceled, so waiters must retry
+	abandoned  bool // the reader that started the flight was canceled, so waiters must start another
 }
 
-// fetch waits for a flight that includes segment first. If there is none, it starts one that also covers the adjacent
-// missing segments before end.
+// fetch waits for the flight that includes the segment with index first. If there is none, it starts one, which also
+// covers the following segments up to end (exclusive) or to the first that is already cached or in flight.
 func (o *object) fetch(first, end int64) (*flight, error) {
 	r := o.reader
 	for {
@@ -29,7 +29,7 @@ func (o *object) fetch(first, end int64) (*flight, error) {
 		fl := r.inflight[o.key(first)]
 		if fl == nil {
 			fl = &flight{first: first, end: first + 1, done: make(chan struct{}), abandoned: true}
-			if r.cache.has(o.key(first)) { // cached since the caller checked
+			if r.cache.has(o.key(first)) { // already cached; fl.data is nil, so the caller reads the cache
 				r.mu.Unlock()
 				return fl, nil
 			}
@@ -87,7 +87,7 @@ func (o *object) execute(fl *flight) {
 type download struct {
 	obj      *object
 	off, end int64  // remaining byte range of the object
-	data     []byte // reused as a ring buffer beyond maxReadSegments
+	data     []byte // holds up to maxReadSegments segments; longer downloads wrap around and overwrite it
 	dataOff  int64  // offset of the current segment in data
 }
 
@@ -107,8 +107,8 @@ func (d *download) readSegment(body io.Reader) error {
 
 const maxAttempts = 4
 
-// get completes a download. After a stall or truncated response it requests the remainder and doubles the timeout.
-// Provider clients already retry requests that fail immediately.
+// getWithRetries completes a download. After a stall or truncated response it requests the remainder and doubles the
+// timeout. It does not back off, because the bucket's client already retries requests that fail immediately.
 func (o *object) get(dl *download) error {
 	for attempts, stallTimeout := 1, o.reader.stallTimeout; ; attempts, stallTimeout = attempts+1, 2*stallTimeout {
 		err := o.attempt(dl, stallTimeout)

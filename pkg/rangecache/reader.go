@@ -22,9 +22,9 @@ import (
 )
 
 const (
-	// segmentSize balances request count against over-fetching. With 20 ms of bucket latency, queries that needed 338
-	// MB in ranges of 8 KiB to 1 MiB fetched 384 MB in 5.3 s with 64 KiB segments, 461 MB in 4.8 s with 128 KiB, 603 MB
-	// in 5.5 s with 256 KiB, and 1,338 MB in 8.4 s with 1 MiB.
+	// segmentSize balances request count against over-fetching. In a benchmark with 20 ms of bucket latency, 128 KiB
+	// was fastest (4.8 s, against 5.3 s for 64 KiB, 5.5 s for 256 KiB and 8.4 s for 1 MiB). It fetched 461 MB for
+	// queries that needed 338 MB in ranges of 8 KiB to 1 MiB.
 	segmentSize = 128 << 10
 	// The limits on buffered segments per request and on concurrent requests bound download memory to 64 MiB.
 	maxReadSegments = 32
@@ -48,7 +48,7 @@ type Reader struct {
 	openFiles    atomic.Int64 // files held open by queries
 	cache        *cache
 	metrics      *metrics
-	stallTimeout time.Duration // see object.get
+	stallTimeout time.Duration // time allowed per segment in a download's first attempt
 	requestSem   chan struct{} // semaphore for bucket requests
 
 	mu       sync.Mutex // guards inflight
@@ -89,8 +89,8 @@ func (r *Reader) At(ctx context.Context, name string, size int64) io.ReaderAt {
 	return o
 }
 
-// Evict drops an object from the cache. Call it when the data fails validation, since it may have been corrupted in
-// transit.
+// Evict drops an object from the cache. Call it when the object's data fails validation: the cache's own checksums do
+// not detect bytes that were corrupted in transit, so it would keep serving them.
 func (r *Reader) Evict(name string, size int64) {
 	r.cache.evict(r.object(context.Background(), name, size).id)
 }

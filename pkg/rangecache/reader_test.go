@@ -210,7 +210,7 @@ func TestBucketFaults(t *testing.T) {
 		s.intercept(func(_ http.ResponseWriter, r *http.Request) bool { <-r.Context().Done(); return true })
 		_, err := s.At(t.Context(), name, 10).ReadAt(make([]byte, 1), 0)
 		require.Equal(t, series.Unavailable, series.KindOf(err))
-		require.ErrorContains(t, err, "stalled for 80ms")
+		require.ErrorContains(t, err, "stalled for 80ms") // the timeout doubles for each of three retries
 	})
 }
 
@@ -239,7 +239,7 @@ func TestCacheSurvivesRestart(t *testing.T) {
 	require.Equal(t, 1, s.checkRead(0, len(s.content)), "adjacent segments must be coalesced")
 	killed, err := rangecache.New(cfg, s.Client, nil, nil) // reopen without Close, as after a crash
 	require.NoError(t, err)
-	s.Reader, killed = killed, s.Reader
+	s.Reader, killed = killed, s.Reader // killed is now the old reader
 	require.Zero(t, s.checkRead(0, len(s.content)))
 	require.NoError(t, killed.Close())
 	s.restart(cfg)
@@ -296,7 +296,7 @@ func TestCacheCorruption(t *testing.T) {
 }
 
 func TestLRUEviction(t *testing.T) {
-	cfg := rangecache.Config{Dir: t.TempDir(), Bytes: 4*segment + segment/2}
+	cfg := rangecache.Config{Dir: t.TempDir(), Bytes: 4*segment + segment/2} // four segments and their index
 	s := newFixture(t, cfg, 8*segment)
 	readSegment := func(n int) int { return s.checkRead(n*segment+10, n*segment+20) }
 	for n := range 4 {
@@ -348,7 +348,7 @@ func TestPrefetchCoalescesRequests(t *testing.T) {
 	require.NoError(t, s.Prefetch(ctx, name, size, segment+7, 2*size))
 	require.EqualValues(t, 2, s.gets.Load(), "expected one request on each side of the cached segment")
 	require.EqualValues(t, 2, stats.Requests.Load())
-	require.EqualValues(t, size-2*segment, stats.Bytes.Load())
+	require.EqualValues(t, size-2*segment, stats.Bytes.Load()) // all but segment 0 and the cached one
 	require.Zero(t, s.checkRead(segment, len(s.content)))
 	require.Zero(t, stats.CacheBytes.Load())
 	_, err := s.At(ctx, name, size).ReadAt(make([]byte, 10), 2*segment-5)

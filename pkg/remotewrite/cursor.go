@@ -11,8 +11,8 @@ import (
 
 // Limits bounds the resources used to decode one request. All sizes are in bytes.
 type Limits struct {
-	// SeriesLabels limits the encoded labels of one 2.0 series. Labels after the one that crosses the limit are
-	// silently omitted, so it must be at least the size of the largest label set that the caller accepts.
+	// SeriesLabels limits the encoded labels of one remote write 2.0 series. Labels after the one that crosses the
+	// limit are silently omitted, so the caller must reject any label set that is larger than this limit.
 	SeriesLabels int
 	// Memory limits the memory used for decoded samples, histograms, exemplars, metadata and copied labels.
 	Memory int
@@ -210,6 +210,7 @@ func (c *Cursor) fail(b []byte, i int, err error) bool {
 	return false
 }
 
+// offset returns the position of the subslice b in the body. Both capacities extend to the end of the same array.
 func (c *Cursor) offset(b []byte) int { return cap(c.body) - cap(b) }
 
 func (c *Cursor) beginSeries() {
@@ -244,7 +245,8 @@ const (
 	refBytes      = 4
 )
 
-// sample decodes a Sample message: value (1), timestamp (2) and, in 2.0, start_timestamp (3).
+// sample decodes a Sample message into the batch. Its protobuf fields are value (1), timestamp (2) and, in 2.0,
+// start_timestamp (3). A field's tag is its number<<3 | wire type.
 func (c *Cursor) sample(msg []byte) bool {
 	if !c.reserve(sampleBytes) {
 		return false

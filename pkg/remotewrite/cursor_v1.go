@@ -112,7 +112,7 @@ func (p *Prediction) match(msg []byte) int {
 	i := len(p.Before)
 	j := i + len(p.Name)
 	n := j + len(p.After)
-	if n == 0 || n > len(msg) || n < len(msg) && msg[n] == 1<<3|wireBytes {
+	if n == 0 || n > len(msg) || n < len(msg) && msg[n] == 1<<3|wireBytes { // The last case is an additional label.
 		return 0
 	}
 	if !bytes.Equal(msg[i:j], p.Name) || !bytes.Equal(msg[:i], p.Before) || !bytes.Equal(msg[j:n], p.After) {
@@ -162,7 +162,7 @@ func (c *Cursor) copyToArena(raw []byte) []byte {
 }
 
 func (c *Cursor) appendRawLabel(msg []byte) bool {
-	if !c.reserve(len(msg) + 6) {
+	if !c.reserve(len(msg) + 6) { // The tag and length take at most 6 bytes.
 		return false
 	}
 	c.rawLabels = appendHeader(c.rawLabels, 1, len(msg))
@@ -186,7 +186,7 @@ func (c *Cursor) exemplarV1(msg []byte) bool {
 		}
 		var next int
 		switch tag {
-		case 1<<3 | wireBytes:
+		case 1<<3 | wireBytes: // A label that is not among the leading ones, so reassemble them all in the arena.
 			var data []byte
 			if data, next = bytesField(msg, j); next < 0 {
 				break

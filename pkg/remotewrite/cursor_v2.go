@@ -9,7 +9,7 @@ import (
 )
 
 // readSymbols makes a first pass over a 2.0 Request, because symbols (4) may follow the timeseries (5) that use them.
-// Fields 1 to 3 are reserved, which allows detecting a 1.0 request.
+// The numbers are protobuf fields. 2.0 does not use fields 1 to 3, so they indicate that a 1.0 request was sent.
 func (c *Cursor) readSymbols() error {
 	b := c.body
 	for i := 0; i < len(b); {
@@ -143,6 +143,7 @@ func (c *Cursor) resolveLabels() ([]byte, bool) {
 	return c.rawLabels, ok && c.reserve(cap(c.rawLabels)-oldCap)
 }
 
+// ref appends the symbol reference at msg[i:] to c.refs. It returns the index after it, which is negative on error.
 func (c *Cursor) ref(msg []byte, i int) int {
 	v, next := uvarint(msg, i)
 	if next < 0 {
@@ -219,7 +220,7 @@ func (c *Cursor) symbol(ref uint32) []byte {
 	return c.body[s.off : s.off+s.len]
 }
 
-// appendLabel is series.AppendLabel with a fast path for short labels. It dominates the cost of decoding a 2.0 series.
+// appendLabel is series.AppendLabel with a fast path for short labels, since this dominates the cost of decoding 2.0.
 func appendLabel(dst, name, value []byte) []byte {
 	pair := len(name) + len(value) + 4
 	if pair > 127 {
@@ -300,7 +301,7 @@ type metadataRefs struct {
 	help, unit uint32
 }
 
-// metadataV2 decodes a Metadata into m: type (1), help_ref (3) and unit_ref (4). Protobuf merges repeated occurrences.
+// metadataV2 decodes a Metadata: type (1), help_ref (3) and unit_ref (4). It merges into m, as protobuf requires.
 func (c *Cursor) metadataV2(msg []byte, m *metadataRefs) bool {
 	for i := 0; i < len(msg); {
 		tag, j := uvarint(msg, i)

@@ -20,6 +20,15 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
+// These tests build protobuf messages by hand. The field numbers are:
+//
+//	1.0 WriteRequest: 1 timeseries, 3 metadata
+//	1.0 TimeSeries:   1 labels, 2 samples, 3 exemplars, 4 histograms
+//	2.0 Request:      4 symbols, 5 timeseries
+//	2.0 TimeSeries:   1 labels_refs, 2 samples, 3 histograms, 4 exemplars, 5 metadata
+//
+// In raw bytes, a tag is number<<3 | wire type, so 0x08, 0x10 and 0x18 start the varint fields 1, 2 and 3.
+
 var noLimits = Limits{SeriesLabels: 1 << 20, Memory: 1 << 28, Resolved: 1 << 28}
 
 // decoded is a decoder-independent representation of a request.
@@ -53,7 +62,7 @@ func scan(p Protocol, body []byte, limits Limits) (decoded, error) {
 		if s.Expected && string(raw) != string(last) {
 			return out, fmt.Errorf("labels %q wrongly matched prediction %q", raw, last)
 		}
-		// Predict that the next series has the same labels.
+		// Predict that the next series has the same labels. Where the prediction is split does not matter.
 		last = append(last[:0], raw...)
 		c.Expect(Prediction{last[:len(raw)/3], last[len(raw)/3 : len(raw)/2], last[len(raw)/2:]})
 		var err error
@@ -251,6 +260,7 @@ func checkAgainstReference(t *testing.T, p Protocol, body []byte) {
 	case wantErr != nil && err == nil:
 		t.Fatalf("cursor accepted a body that the generated decoder rejects: %v\nbody %x", wantErr, body)
 	case wantErr == nil && err != nil:
+		// Cursor is deliberately stricter about invalid protobuf and about fields of the other protocol version.
 		if !errors.Is(err, errStrict) && !strings.Contains(err.Error(), "belongs to") {
 			t.Fatalf("cursor rejected a body that the generated decoder accepts: %v\nbody %x", err, body)
 		}
@@ -421,8 +431,9 @@ func TestCursorUnusualEncodings(t *testing.T) {
 	label := field(nil, 1, field(field(nil, 1, []byte("__name__")), 2, []byte("m")))
 	extra := field(nil, 1, field(field(nil, 2, []byte("1")), 1, []byte("a")))
 	noValue := field(nil, 1, field(nil, 1, []byte("pod")))
-	sample := []byte{0x12, 0x0c, 0x10, 0x85, 0x01, 0x09, 0, 0, 0, 0, 0, 0, 0x45, 0x40}
+	sample := []byte{0x12, 0x0c, 0x10, 0x85, 0x01, 0x09, 0, 0, 0, 0, 0, 0, 0x45, 0x40} // The timestamp precedes the value.
 	unknown := append(field(nil, 99, []byte("x")), 0xa3, 0x06, 0x08, 0x01, 0xa4, 0x06) // Field 100 is a group.
+	// longTag is extra with its tag, 0x0a, padded to two bytes.
 	longTag := append([]byte{0x8a, 0x00}, extra[1:]...)
 	join := slices.Concat[[]byte]
 	for name, ts := range map[string][]byte{
@@ -474,6 +485,7 @@ func TestCursorUnusualEncodings(t *testing.T) {
 
 func TestCursorMalformedRequests(t *testing.T) {
 	good1, good2 := fullRequest(Protocol1), fullRequest(Protocol2)
+	// v1 and v2 return a request with one series that has only the given field.
 	v1 := func(number int, data ...byte) []byte { return field(nil, 1, field(nil, number, data)) }
 	v2 := func(number int, data ...byte) []byte {
 		return append(symbolFields("", "__name__", "m"), seriesField(field(nil, number, data))...)

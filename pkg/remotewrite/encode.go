@@ -79,19 +79,16 @@ type encoderV1 struct {
 	snappy   compressor
 }
 
-// Series implements Encoder.
 func (e *encoderV1) Series(labels series.LabelBytes) {
 	e.finish()
 	e.inSeries = true
 	e.cur = append(e.cur, labels...)
 }
 
-// Sample implements Encoder.
 func (e *encoderV1) Sample(_, t int64, v float64) {
 	e.cur = appendSample(e.cur, 0, t, v)
 }
 
-// Histogram implements Encoder.
 func (e *encoderV1) Histogram(h series.Histogram) {
 	var p prompb.Histogram
 	if h.FH != nil {
@@ -102,7 +99,6 @@ func (e *encoderV1) Histogram(h series.Histogram) {
 	e.cur = appendMessage(e.cur, 4, &p)
 }
 
-// Exemplar implements Encoder.
 func (e *encoderV1) Exemplar(x series.Exemplar) {
 	size := len(x.Labels) + doubleSize(x.V) + intSize(x.T)
 	e.cur = appendHeader(e.cur, 3, size)
@@ -111,7 +107,6 @@ func (e *encoderV1) Exemplar(x series.Exemplar) {
 	e.cur = appendInt(e.cur, 3, x.T)
 }
 
-// Metadata implements Encoder.
 func (e *encoderV1) Metadata(m series.Metadata) {
 	e.finish()
 	p := prompb.MetricMetadata{
@@ -121,22 +116,18 @@ func (e *encoderV1) Metadata(m series.Metadata) {
 	e.done = appendMessage(e.done, 3, &p)
 }
 
-// Len implements Encoder.
 func (e *encoderV1) Len() int { return len(e.done) }
 
-// AppendBody implements Encoder.
 func (e *encoderV1) AppendBody(dst []byte) []byte {
 	e.finish()
 	return append(dst, e.done...)
 }
 
-// Snappy implements Encoder.
 func (e *encoderV1) Snappy() []byte {
 	e.finish()
 	return e.snappy.compress(e.done)
 }
 
-// Reset implements Encoder.
 func (e *encoderV1) Reset() { e.done, e.cur, e.inSeries = e.done[:0], e.cur[:0], false }
 
 func (e *encoderV1) finish() {
@@ -150,8 +141,8 @@ func (e *encoderV1) finish() {
 
 // EncoderV2 builds io.prometheus.write.v2.Request messages. The zero value must be Reset before use.
 type EncoderV2 struct {
-	// symbols is kept across requests so that recurring strings do not allocate. A symbol's ref is valid only if the
-	// symbol's request field equals the one below.
+	// symbols is kept across requests so that recurring strings do not allocate. A symbol is in the current request's
+	// table, and its ref is valid, only if symbol.request equals EncoderV2.request.
 	symbols  map[string]*symbol
 	request  uint64 // Incremented by Reset.
 	table    []byte // Encoded symbols fields.

@@ -60,7 +60,7 @@ func (c *Cursor) histogramV2(msg []byte) bool {
 	return c.addHistogram(out, problem)
 }
 
-// addHistogram appends h to the batch, or counts it as bad if problem is not empty. It does not call Validate.
+// addHistogram appends h to the batch, or counts it as bad if problem is not empty. h is not validated further.
 func (c *Cursor) addHistogram(h series.Histogram, problem string) bool {
 	if problem != "" {
 		if c.current.BadHistograms++; c.current.BadHistograms == 1 {

@@ -21,7 +21,7 @@ import (
 // Series is a storage.Series backed by the chunks of several replicas.
 type Series struct {
 	labels      labels.Labels
-	chunks      []chunks.Meta // INVARIANT: sorted by MinTime, without duplicates; Ref counts the chunk's replicas
+	chunks      []chunks.Meta // INVARIANT: sorted by MinTime, no duplicates; Ref is the number of replicas that have it
 	numReplicas int
 	mint        int64 // inclusive sample range
 	maxt        int64
@@ -30,7 +30,8 @@ type Series struct {
 	labelBytes series.LabelBytes
 }
 
-// Standby provides the replicas that were not read because the others form a quorum. They break ties between values.
+// Standby provides the replicas on ingesters that a query skipped because it already had a quorum. They are fetched
+// only if the replicas that were read disagree on a sample's value, to find out which value has the majority.
 type Standby interface {
 	// Chunks returns the standby replicas' chunks for a series. It must be safe for concurrent use.
 	Chunks(labels series.LabelBytes) ([]chunks.Meta, error)
@@ -68,7 +69,7 @@ func (r *Series) withStandby() (*Series, error) {
 func Merge(ls labels.Labels, sets [][]chunks.Meta, mint, maxt int64) *Series {
 	for _, metas := range sets {
 		for i := range metas {
-			metas[i].Ref = 1 // chunk references are meaningless outside their ingester
+			metas[i].Ref = 1 // reuse Ref as the chunk's weight; the reference is meaningless outside its ingester
 		}
 	}
 	return MergeWeighted(ls, sets, mint, maxt)
@@ -214,7 +215,7 @@ func (m *mergeIterator) advance(t int64) chunkenc.ValueType {
 			return m.typ
 		}
 		t := m.open[first].t
-		m.reset(withStandby)
+		m.reset(withStandby) // vote again at t; the new series has no standby, so this happens only once
 		return m.advance(t)
 	}
 	m.typ, m.t = m.open[m.winner].typ, m.open[m.winner].t

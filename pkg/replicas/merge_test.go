@@ -131,7 +131,8 @@ func TestMergeIdenticalChunks(t *testing.T) {
 	require.Equal(t, []point{{1, 1}, {2, 2}, {3, 3}, {4, 4}}, readPoints(t, r.Iterator(nil)))
 }
 
-// An unacknowledged write may leave a different value on one replica.
+// An unacknowledged write may leave a different value on one replica. Each case lists the samples of three replicas,
+// one of which disagrees with the others at timestamp 2.
 func TestMergeMajorityWins(t *testing.T) {
 	stale := math.Float64frombits(0x7ff0000000000002)
 	for i, sets := range [][][]point{
@@ -149,7 +150,8 @@ func TestMergeMajorityWins(t *testing.T) {
 	}
 }
 
-// A reset hint is invalid for the first sample after another replica's chunk.
+// A counter reset hint refers to the previous sample of the same replica, so it must be unknown at the start of a chunk
+// that may follow another replica's chunk.
 func TestMergeResetHints(t *testing.T) {
 	chunk := func(from int64) chunks.Meta {
 		c := chunkenc.NewHistogramChunk()

@@ -14,8 +14,8 @@ type Batch struct {
 	Exemplars  []Exemplar
 	Metadata   []Metadata
 
-	// LabelsOf returns the labels of Entries[i] if that entry's Labels field is nil. It returns nil if a distributor
-	// sent only the entry's Ref. The result is valid until the next call.
+	// LabelsOf builds the labels of an entry whose Labels field is nil. The result is valid until the next call. On an
+	// ingester it is nil if the distributor sent only the entry's Ref; see AppendResult.Unknown.
 	LabelsOf func(i int) LabelBytes
 }
 

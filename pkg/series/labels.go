@@ -95,7 +95,7 @@ func (b LabelBytes) Validate() error {
 		name, value, next, ok := rest.Next()
 		switch {
 		case !ok:
-			return fmt.Errorf("malformed label in the last %d bytes", len(rest))
+			return fmt.Errorf("malformed label: cannot decode the last %d bytes of the encoded label set", len(rest))
 		case len(name) == 0 || len(value) == 0:
 			return fmt.Errorf("label %q has an empty name or value", name)
 		case bytes.Compare(prev, name) >= 0:

@@ -34,7 +34,8 @@ const (
 
 	// The tenant has reached its series limit.
 	ReasonSeriesLimit Reason = "series_limit"
-	// The ingester has been out of memory for so long that it rejects new series permanently to unblock the sender.
+	// The ingester has lacked memory for new series for so long that it rejects them instead of asking for a retry,
+	// because a sender that keeps retrying one request also holds back the samples of its existing series.
 	ReasonMemoryFull Reason = "memory_full"
 	// Ingesters rejected the request as a whole, for example because they have reached their maximum number of tenants.
 	ReasonRequestRejected Reason = "request_rejected"
@@ -130,8 +131,8 @@ type AppendResult struct {
 	Rejected Rejections
 	// Dropped counts discarded exemplars and metadata, which do not fail the request.
 	Dropped Rejections
-	// Shed counts samples and histograms that cannot be stored right now, for example for lack of memory. The request
-	// fails with ShedErr so that the sender retries it, even though the rest of it was stored.
+	// Shed counts samples and histograms that were refused only for now, for example for lack of memory. The request
+	// then fails with ShedErr so that the sender retries it, even though its other samples were stored.
 	Shed    int
 	ShedErr error
 	// Unknown lists the indexes of batch entries that have no labels and an unrecognized Ref. Their samples are neither

@@ -96,7 +96,7 @@ func FuzzLabelBytes(f *testing.F) {
 			t.Errorf("String of %x is not valid UTF-8", b)
 		}
 		lb.Get("a")
-		if n := countLabels(lb); n > len(b)/6+1 {
+		if n := countLabels(lb); n > len(b)/6+1 { // A label takes at least 6 bytes.
 			t.Errorf("%d labels in %d bytes", n, len(b))
 		}
 	})

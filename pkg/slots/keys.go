@@ -49,9 +49,9 @@ func (k *Keys) Validate() error {
 // separator delimits hashed fields. It cannot occur in valid UTF-8.
 const separator = 0xff
 
-// Slot returns the slot for a canonical label set. All series of a node share a slot, across HA replicas. A series
-// without a node label is hashed by all its labels except the replica labels, so that a large exporter cannot overload
-// one slot.
+// Slot returns the slot for a canonical label set. All series of a node (a monitored machine) share a slot, across HA
+// replicas. A series without a node label is hashed by all its labels except the replica labels, so that a large
+// exporter cannot overload one slot.
 func (k *Keys) Slot(tenant string, ls series.LabelBytes) Slot {
 	cluster, node := firstValue(ls, k.Cluster), firstValue(ls, k.Node)
 	if len(node) == 0 {
@@ -134,7 +134,8 @@ func (k *Keys) Matching(tenant string, matchers []*labels.Matcher) Set {
 	return set
 }
 
-// firstValues returns the possible results of firstValue for matching series. ok is false if they are unbounded.
+// firstValues returns every value that firstValue can yield for a series that satisfies matchers, including "" if the
+// series may have none of the labels. ok is false if the matchers do not limit the values to a finite set.
 func firstValues(names []string, matchers []*labels.Matcher) (values []string, ok bool) {
 	for _, name := range names {
 		allowed, ok := possibleValues(name, matchers)
@@ -144,7 +145,7 @@ func firstValues(names []string, matchers []*labels.Matcher) (values []string, o
 		n := len(allowed)
 		allowed = slices.DeleteFunc(allowed, func(v string) bool { return v == "" })
 		values = append(values, allowed...)
-		if len(allowed) == n { // The label must be present, so later names are never used.
+		if len(allowed) == n { // "" was not allowed, so the label is present and later names are never used.
 			return values, true
 		}
 	}

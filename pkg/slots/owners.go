@@ -11,7 +11,7 @@ import (
 type Member struct {
 	Name string // stable identity, independent of the address
 	Zone string // failure domain; optional
-	Host string // optional if each machine runs one process
+	Host string // machine that the ingester runs on; if empty, it is assumed to have one to itself
 	// Down marks an ingester that is expected to return. Its slots are reserved for it, but it receives no writes.
 	Down bool
 }
@@ -28,8 +28,8 @@ type Owners struct {
 //
 // Owners of a slot never share a host, even if that leaves fewer than rf. A zone has at most ceil(rf/zones) of them.
 //
-// A down member is left out of the owners without a replacement, so a restart moves no slots. Only if fewer than a
-// quorum would remain are the next-ranked members added, regardless of zone.
+// A down member is left out of the owners without a replacement, so a restart moves no slots. If that leaves a slot
+// with fewer owners than a quorum (rf/2+1), the next-ranked members fill it up to a quorum, regardless of zone.
 //
 // If several members have the same name, the first is used.
 func Assign(members []Member, rf int) *Owners {

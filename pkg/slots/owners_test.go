@@ -119,7 +119,7 @@ func TestAssignOrderIndependent(t *testing.T) {
 // TestBalance checks and logs the load imbalance for a range of cluster sizes.
 func TestBalance(t *testing.T) {
 	const rf = 3
-	nodes := make([]int, Count) // node count by slot
+	nodes := make([]int, Count) // number of monitored GPU servers in each slot, a measure of its load
 	for i := range 100_000 {
 		nodes[nodeSlot("anonymous", fmt.Sprintf("cluster-%d", i%7), fmt.Sprintf("gpu-node-%05d", i))]++
 	}

@@ -139,7 +139,7 @@ func TestMatching(t *testing.T) {
 		`cluster!="eu", node="n1"`:                 All(),
 		`cluster="eu", node=~"n.*"`:                All(),
 		`cluster="eu", node=~"(?i)n1"`:             All(),
-		`cluster="eu", Hostname="n1"`:              All(), // Any node label would override Hostname.
+		`cluster="eu", Hostname="n1"`:              All(), // A "node" label, if present, takes precedence.
 		`cluster="eu", Hostname="n1", node=""`:     Of(eu1),
 		`cluster="eu", Hostname="n1", node="n2"`:   Of(eu2),
 		`cluster="eu", Hostname="n1", node=~"n2|"`: Of(eu1, eu2),

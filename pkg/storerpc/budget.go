@@ -50,8 +50,8 @@ func (b *Budget) Release() {
 	b.used, b.released = 0, true
 }
 
-// ErrBudget indicates that a query exceeded its Budget (series.Limited) or the Pool (series.Unavailable). It is not an
-// ingester failure, so trying another replica does not help.
+// ErrBudget is wrapped by the error of a query that exceeds its Budget (kind series.Limited) or the Pool (kind
+// series.Unavailable). It is not an ingester failure, so trying another ingester does not help.
 var ErrBudget = errors.New("fetched bytes limit exceeded")
 
 type budgetKey struct{}

@@ -79,7 +79,7 @@ func TestPool(t *testing.T) {
 	require.ErrorIs(t, err, ErrBudget)
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 	require.ErrorContains(t, err, "in-flight queries fetched 1001 bytes, limit is 1000 (--the.flag)")
-	require.NoError(t, small.charge(5))
+	require.NoError(t, small.charge(5)) // a query counts as small up to 1/200 of the pool
 	require.Error(t, small.charge(1))
 	require.Equal(t, int64(1007), pool.Used())
 

@@ -18,8 +18,8 @@ import (
 	"github.com/varvedb/varve/proto/storepb"
 )
 
-// chunkSet decodes a Select stream into a sorted storage.ChunkSeriesSet, one frame at a time. gRPC flow control bounds
-// the buffered frames. It is not safe for concurrent use.
+// chunkSet decodes a Select stream into a sorted storage.ChunkSeriesSet, one frame (gRPC message) at a time. gRPC flow
+// control bounds the buffered frames. A chunkSet is not safe for concurrent use.
 type chunkSet struct {
 	client  *Client
 	ctx     context.Context
@@ -30,7 +30,7 @@ type chunkSet struct {
 
 	frame    frame
 	cur      *chunkSeries
-	pending  *chunkSeries // next series, which may continue in the next frame
+	pending  *chunkSeries // decoded, but held back until the next series starts, since more chunks may follow
 	warnings annotations.Annotations
 	eof      bool
 	err      error
@@ -110,13 +110,14 @@ func (s *chunkSet) fail(err error) bool {
 	return false
 }
 
-// frame decodes a SelectFrame, one message of the stream, and tracks the position within it.
+// frame decodes a SelectFrame, one message of the stream, and tracks the position within it. The message is columnar:
+// ChunkCounts has one element per series, and Sizes, Encodings, MinTimes and Durations have one per chunk.
 type frame struct {
 	in                  *storepb.SelectFrame
 	seriesIdx, chunkIdx int   // next indices to decode
 	labelSetIdx         int   // next index in LabelSizes
 	labelOff, dataOff   int   // byte offsets in Labels and Data
-	prevMinTime         int64 // MinTime of the previous chunk
+	prevMinTime         int64 // MinTime of the previous chunk, to which MinTimes are relative
 
 	prev series.LabelBytes // previous series, possibly from an earlier frame
 
@@ -134,7 +135,7 @@ func (f *frame) reset(in *storepb.SelectFrame) error {
 	}
 	labelSets := len(in.GetChunkCounts())
 	if in.GetContinuation() {
-		labelSets--
+		labelSets-- // the first series continues from the previous frame, which carried its labels
 	}
 	chunkSum, dataSum, labelSum := sum(in.GetChunkCounts()), sum(in.GetSizes()), sum(in.GetLabelSizes())
 	if chunkSum != uint64(n) || dataSum != uint64(len(in.GetData())) ||

@@ -45,7 +45,8 @@ func (c *Client) invalidResponse(err error) error {
 	return series.Errorf(series.Internal, "invalid response from %s: %w", c.peer, err)
 }
 
-// ChunkQuerier implements Reader. It sends no request itself. Series and chunks remain valid after their set advances.
+// ChunkQuerier implements Reader, but ignores the blocks to skip and reports no blocks. It sends no request itself.
+// The series and chunks that Select returns remain valid after Next.
 func (c *Client) ChunkQuerier(
 	_ context.Context, tenant string, mint, maxt int64, _ series.BlockSet,
 ) (storage.ChunkQuerier, series.BlockSet, error) {
@@ -70,7 +71,7 @@ func (r *querier) Close() error {
 }
 
 // DisableTrimming returns hints that request whole chunks, and the range to which the caller must filter their samples.
-// Filtering is cheaper than re-encoding chunks at the source.
+// Filtering is cheaper than having the TSDB re-encode the chunks that cross the ends of the range.
 func DisableTrimming(mint, maxt int64, hints *storage.SelectHints) (untrimmed *storage.SelectHints, from, to int64) {
 	h := storage.SelectHints{Start: mint, End: maxt}
 	if hints != nil { // hints override the range, as in the TSDB

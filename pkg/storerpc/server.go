@@ -47,7 +47,8 @@ type storeServer struct {
 
 func newServer(ingester Reader) *storeServer { return &storeServer{ingester: ingester} }
 
-// frameBytes is the target frame size. Flow control limits a stalled client to a few frames in flight.
+// frameBytes is the target size of a frame, one message of a response stream. If a client stalls, gRPC flow control
+// blocks the server after a few frames.
 const frameBytes = 256 << 10
 
 func (s *storeServer) Select(in *storepb.SelectRequest, stream grpc.ServerStreamingServer[storepb.SelectFrame]) error {
@@ -108,7 +109,7 @@ func parseRequest(limit int64, matchers []*storepb.LabelMatcher) ([]*labels.Matc
 	return fromMatchers(matchers)
 }
 
-// frameWriter encodes a series set into frames. Send errors are returned unwrapped.
+// frameWriter encodes a series set into frames. Errors from stream.Send are gRPC statuses, and are returned as is.
 type frameWriter struct {
 	set         storage.ChunkSeriesSet
 	stream      grpc.ServerStreamingServer[storepb.SelectFrame]
@@ -162,7 +163,7 @@ func (w *frameWriter) addChunk(m chunks.Meta) error {
 		if err := w.flush(); err != nil {
 			return err
 		}
-		f.Continuation = true
+		f.Continuation = true // flush emptied f, which now starts with the rest of the current series
 		f.ChunkCounts = append(f.ChunkCounts, 0)
 	}
 	f.ChunkCounts[len(f.ChunkCounts)-1]++

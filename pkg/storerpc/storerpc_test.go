@@ -103,6 +103,7 @@ func readRaw(t testing.TB, r Reader, hints *storage.SelectHints, ms ...*labels.M
 
 var matchAll = labels.MustNewMatcher(labels.MatchRegexp, "__name__", ".+")
 
+// fixtureSeries is the number of series that appendFixture creates: eight special cases and 10,000 named "many".
 const fixtureSeries = 10_008
 
 // appendFixture appends every kind of sample, plus exemplars and metadata.
@@ -181,7 +182,7 @@ func appendFixture(t testing.TB, r *ingester.Ingester) {
 	send()
 }
 
-// matchSpecial matches all fixture series except the filler.
+// matchSpecial matches all fixture series except the 10,000 named "many".
 var matchSpecial = labels.MustNewMatcher(labels.MatchNotRegexp, "__name__", "many|")
 
 func TestClientMatchesIngester(t *testing.T) {
@@ -438,6 +439,7 @@ func TestSelectMidStreamError(t *testing.T) {
 }
 
 func TestSelectWarnings(t *testing.T) {
+	// Cases 0 to 2 have that many warnings and no series. Case 3 has two warnings and a series.
 	for n := range 4 {
 		fake := &fakeReader{warnings: []string{"early", "late \xff"}[:min(n, 2)]}
 		if n == 3 {
@@ -484,8 +486,8 @@ func TestErrorKindPreserved(t *testing.T) {
 func TestInvalidRequests(t *testing.T) {
 	c := dialStore(t, newServer(newIngester(t)))
 	for _, m := range []*storepb.LabelMatcher{
-		{Type: 4, Name: []byte("a")},
-		{Type: 2, Name: []byte("a"), Value: []byte("(")},
+		{Type: 4, Name: []byte("a")},                     // unknown matcher type
+		{Type: 2, Name: []byte("a"), Value: []byte("(")}, // invalid regular expression
 	} {
 		ms := []*storepb.LabelMatcher{m}
 		stream, err := c.rpc.Select(t.Context(), &storepb.SelectRequest{Tenant: "a", Matchers: ms})
@@ -517,7 +519,7 @@ func TestInvalidRequests(t *testing.T) {
 type endlessReader struct {
 	Reader
 	closed chan struct{}
-	read   atomic.Int64 // series
+	read   atomic.Int64 // number of series that the server has read
 }
 
 func (e *endlessReader) ChunkQuerier(
@@ -649,10 +651,11 @@ func (s cannedServer) Select(_ *storepb.SelectRequest, stream grpc.ServerStreami
 }
 
 func TestMalformedSelectFrames(t *testing.T) {
-	ls := []byte("\x0a\x06\x0a\x01a\x12\x01b")
+	ls := []byte("\x0a\x06\x0a\x01a\x12\x01b") // {a="b"} as series.LabelBytes, 8 bytes
 	noChunks := func(encoded []byte, sizes ...uint32) *storepb.SelectFrame {
 		return &storepb.SelectFrame{Labels: encoded, LabelSizes: sizes, ChunkCounts: make([]uint32, len(sizes))}
 	}
+	// Encoding 1 is XOR, whose header has 2 bytes. Encoding 2 is a histogram, whose header has 3.
 	oneChunk := func(encoding, size uint32, duration int64) *storepb.SelectFrame {
 		return &storepb.SelectFrame{
 			Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{1}, Encodings: []uint32{encoding},

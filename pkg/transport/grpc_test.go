@@ -235,6 +235,7 @@ func TestRenewalWithoutRestart(t *testing.T) {
 	t.Log("rotate the CA: trust both, reissue certificates, drop the old CA")
 	copyFiles(t, server.CAFile, old.file, next.file)
 	copyFiles(t, client.CAFile, old.file, next.file)
+	// newcomer trusts only the next CA, so it rejects the server's old certificate until it is given both CAs.
 	newcomer := next.member()
 	eventually(t, func() bool {
 		_, err := probe(t, newcomer, address)
@@ -255,7 +256,7 @@ func TestRenewalWithoutRestart(t *testing.T) {
 	require.NoError(t, err)
 }
 
-// One set of credentials must pick up new files when it reconnects.
+// An existing gRPC client must pick up renewed TLS files when it reconnects.
 func TestClientRenewal(t *testing.T) {
 	if testing.Short() {
 		t.Skip("waits for the reload interval")

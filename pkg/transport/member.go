@@ -10,9 +10,9 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// These headers identify a call's intended recipient, because an address can be reused by another member and a
-// restarted member may have lost data. HPACK reduces them to a byte or two after the first call. The -bin suffix allows
-// arbitrary bytes.
+// These headers name the cluster member and process that a call is meant for. The address is not enough, because
+// another member can take it over, and a member that restarted may have lost data. HTTP/2 header compression makes
+// them nearly free after the first call. gRPC's -bin suffix allows non-ASCII member names.
 const (
 	memberKey  = "varve-member-bin"
 	processKey = "varve-process"

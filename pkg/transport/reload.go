@@ -104,8 +104,8 @@ func loadConfigs(t TLS) (configs, error) {
 			return configs{}, err
 		}
 		c.server.Certificates = []tls.Certificate{cert}
-		// Always send the certificate. With Certificates, the client omits one that does not match the server's CAs,
-		// and the error becomes "certificate required" instead of "unknown authority".
+		// Always send the certificate. If it were set in Certificates, Go would omit it unless one of the server's CAs
+		// had signed it, and the error would be a misleading "certificate required" instead of "unknown authority".
 		c.client.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 			return &cert, nil
 		}

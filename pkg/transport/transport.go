@@ -16,9 +16,9 @@ const (
 	// MaxMessage is the maximum message size in bytes. A batch of series or chunks can exceed gRPC's 4 MiB default.
 	MaxMessage = 64 << 20
 
-	// HTTP/2 flow control limits throughput to window/RTT: 4 GB/s for 2 MiB at 0.5 ms. Fixed windows disable gRPC's
-	// auto-tuning, which starts each connection at 64 KiB. Only the stream window costs memory with a slow reader; the
-	// connection window is replenished on receipt.
+	// HTTP/2 flow control limits throughput to window/RTT: 4 GB/s for 2 MiB at 0.5 ms. Setting the windows disables
+	// gRPC's auto-tuning, which starts each connection at only 64 KiB. A slow reader buffers at most streamWindow per
+	// stream. connectionWindow does not limit buffering, because gRPC replenishes it as soon as data arrives.
 	streamWindow     = 2 << 20
 	connectionWindow = 8 << 20
 
@@ -38,7 +38,7 @@ func ServerOptions(t TLS) ([]grpc.ServerOption, error) {
 	}
 	return []grpc.ServerOption{
 		grpc.Creds(creds),
-		experimental.BufferPool(mem.DefaultBufferPool()), // gRPC would otherwise use the pool that init replaced
+		experimental.BufferPool(mem.DefaultBufferPool()), // the pool from buffers.go, rather than gRPC's original one
 		grpc.MaxRecvMsgSize(MaxMessage),
 		grpc.MaxSendMsgSize(MaxMessage),
 		grpc.InitialWindowSize(streamWindow),

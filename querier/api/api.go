@@ -104,7 +104,7 @@ func New(q *querier.Querier, opts Options) (*API, error) {
 }
 
 // newUpstream builds Prometheus' API. Its metadata and TSDB status handlers do not pass on the context that carries the
-// tenant, so routes replaces them.
+// tenant, so API.routes substitutes its own.
 func (a *API) newUpstream(registry features.Collector) (*v1.API, error) {
 	origin, err := a.cfg.CORSRegexp()
 	if err != nil {
@@ -121,7 +121,7 @@ func (a *API) newUpstream(registry features.Collector) (*v1.API, error) {
 		func() promconfig.Config { return promconfig.DefaultConfig },
 		a.opts.Flags,
 		v1.GlobalURLOptions{},
-		func(h http.HandlerFunc) http.HandlerFunc { return h }, // an ingester that is not ready fails the read
+		func(h http.HandlerFunc) http.HandlerFunc { return h }, // no readiness check; unready ingesters fail the read
 		admin{a.opts.Delete},
 		"",                   // TSDB directory
 		a.opts.Delete != nil, // admin API

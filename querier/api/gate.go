@@ -28,7 +28,7 @@ func newGate(name string, slots int, maxWait time.Duration, m *metrics) *gate {
 	}
 }
 
-// acquire waits for a slot, which the caller must release. It fails if ctx is done or maxWait elapses.
+// acquire waits for the request's turn, and must be followed by release. It fails if ctx is done or maxWait elapses.
 func (g *gate) acquire(ctx context.Context) error {
 	select {
 	case g.slots <- struct{}{}:

@@ -201,7 +201,7 @@ func (a *API) serve(w *deadlineWriter, r *http.Request, e *endpoint) {
 	e.handler.ServeHTTP(w, inner)
 }
 
-// rewriteReadRequest simplifies the matchers of a remote read with unwrapSet. It also validates them, because
+// rewriteReadRequest rewrites a remote read's matchers from (a|b) to the faster a|b. It also validates them, because
 // Prometheus' handler reports invalid matchers as internal errors. Decoding errors are left to that handler.
 func rewriteReadRequest(r *http.Request, body []byte) ([]byte, error) {
 	r.Body = io.NopCloser(bytes.NewReader(body))
@@ -289,7 +289,7 @@ func parseOptions(ctx context.Context, w *deadlineWriter, e *endpoint, form url.
 	if err != nil {
 		return nil, err
 	}
-	// Federation reads only recent samples, which the ingesters hold, so it tolerates an unavailable bucket.
+	// NoWarnings makes a bucket outage an error. Federation is exempt, because the ingesters hold all that it reads.
 	opts := querier.RequestOptions{NoDedup: !dedup, NoAliases: !aliases, NoWarnings: e.noWarnings && e.name != "federate"}
 	if w.errStatus != nil {
 		opts.OnError = w.errStatus.record

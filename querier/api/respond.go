@@ -67,7 +67,7 @@ type deadlineWriter struct {
 	errStatus *errorStatus // set for remote read, whose handler reports every read error as 500
 }
 
-// writeSize is the number of bytes a client must read per timeout.
+// writeSize is the number of bytes a client must read within each deadlineWriter.timeout to stay connected.
 const writeSize = 64 << 10
 
 func newDeadlineWriter(w http.ResponseWriter, timeout time.Duration) *deadlineWriter {

@@ -41,7 +41,8 @@ func (s *Scan) Quantile() (q float64, ok bool) {
 	return n.Val, n.Val >= 0 && n.Val <= 1
 }
 
-// usesDistributions reports whether to evaluate the scans from value distributions rather than aggregates.
+// usesDistributions reports whether to evaluate the scans from value distributions rather than aggregates (sum, count
+// and so on per interval). Quantiles always use them. Threshold scans may, unless an expired day has only aggregates.
 func (req *Request) usesDistributions(cands []candidates) bool {
 	sc := req.Scans[0]
 	if _, ok := sc.Quantile(); ok || !sc.isThreshold() {
@@ -51,8 +52,8 @@ func (req *Request) usesDistributions(cands []candidates) bool {
 	if slices.ContainsFunc(cands, aggregatesOnly) {
 		return false
 	}
-	// Aggregates are exact if the subquery steps align with them, but over long ranges only the coarsest are fast
-	// enough.
+	// Aggregates are still preferable if they are exact, which they are if the subquery steps align with them. Over a
+	// long range they must also be as coarse as the block with the distributions, or reading them is too slow.
 	return slices.ContainsFunc(cands, func(c candidates) bool {
 		r := req.chooseAggregates(c)
 		exact := r.Manifest != nil && r.Resolution > 0 && !r.Coarse

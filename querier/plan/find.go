@@ -101,7 +101,7 @@ func (o Options) find(expr parser.Expr) (sc *Scan, nested []*Scan) {
 			return nil, append(Find(&n.LHS, o), Find(&n.RHS, o)...)
 		}
 		sc, nested = o.find(*operand)
-		// Dropping metric names can create duplicate series, which only the engine reports.
+		// The bool modifier drops the metric name, which can create duplicate series. Only the engine reports those.
 		mayCollide := c.returnBool && sc != nil && sc.Metric == ""
 		if sc != nil && sc.Aggregation == nil && sc.Comparison == nil && !mayCollide {
 			sc.saveBase(operand)
@@ -201,7 +201,7 @@ func (o Options) forSubquery(n *parser.SubqueryExpr) (Options, bool) {
 	}
 	steps.End = to - offset
 	// If a subquery starts at the same time as its parent, the engine shifts @ selectors inside it by the subquery's
-	// offset.
+	// offset. Pushdown does not reproduce that quirk, so it leaves such subqueries to the engine.
 	shifted := steps.Start == o.Steps.Start && (offset != 0 || n.Timestamp != nil)
 	o.Steps, o.subquery = steps, true
 	return o, steps.Start <= steps.End && !shifted
@@ -231,7 +231,7 @@ func (o Options) selector(expr parser.Expr) *Scan {
 	if sc == nil || !fixed {
 		return nil
 	}
-	s.Offset = offset // PromQL functions read this field, which the engine normally sets
+	s.Offset = offset // pushdown calls the engine's functions directly, and they expect this field to be set
 	sc.Steps, sc.Offset, sc.Range = o.Steps, offset.Milliseconds(), o.Lookback
 	return sc
 }

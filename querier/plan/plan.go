@@ -52,8 +52,8 @@ func covering(manifests []*block.Manifest, tr block.TimeRange) *block.Manifest {
 	return manifests[i]
 }
 
-// candidates holds the blocks usable for a time range. They all contain the same matching series, and no other block
-// contains more.
+// candidates holds the blocks usable for a time range. Retention can expire different series at each resolution, so
+// only the blocks that retain the most matching series qualify. Whichever is read, the result has the same series.
 type candidates struct {
 	block.TimeRange
 	raw             *block.Manifest   // nil if expired, or if the regular read path must read the range
@@ -62,11 +62,12 @@ type candidates struct {
 	fallback        bool              // the downsampled blocks may lack backfilled samples
 }
 
-// candidates returns the blocks usable for s. A range is clean if compacted blocks hold all of its samples and no
-// tombstone applies. Otherwise only the querier's regular read path is accurate, but it reads only raw samples.
+// candidates returns the blocks usable for s. clean means that compacted blocks hold all samples in s and no tombstone
+// applies. An unclean range is left to the querier's regular read path, which is accurate but reads only raw samples.
+// If those have expired, the range is served from blocks.Fallback, which may be out of date.
 func (req *Request) candidates(blocks catalog.Compacted, s block.TimeRange, clean bool) candidates {
 	c, selectors := candidates{TimeRange: s}, req.selectors()
-	var best *block.Manifest // the block with the most series
+	var best *block.Manifest // the block that retains the most matching series
 	expired := slices.ContainsFunc(selectors, func(matchers []*labels.Matcher) (ok bool) {
 		best, ok = blocks.Expired(s, matchers)
 		return ok
@@ -79,7 +80,7 @@ func (req *Request) candidates(blocks catalog.Compacted, s block.TimeRange, clea
 			slices.ContainsFunc(selectors, func(matchers []*labels.Matcher) bool { return m.Exceeds(other, matchers) })
 	}
 	if !expired {
-		best = &block.Manifest{}
+		best = &block.Manifest{} // stands for raw data from which nothing has expired
 	}
 	var fallback []*block.Manifest
 	for i := range blocks.Downsampled {
@@ -88,8 +89,9 @@ func (req *Request) candidates(blocks catalog.Compacted, s block.TimeRange, clea
 			m = covering(blocks.Fallback[i], s)
 			fallback = append(fallback, m)
 		}
-		// A monthly block with a corrupt manifest (negative resolution) might cover any day. Ignore it for days without
-		// a raw manifest, since every day that it does cover still has one.
+		// If a monthly block's manifest is corrupt (negative resolution), it is unknown which days have data. Such days
+		// keep a raw manifest even after expiry, so without one (best is nil), skip the block rather than fail the
+		// query.
 		if m == nil || m.Resolution < 0 && best == nil || !slices.ContainsFunc(selectors, m.MayContain) {
 			continue
 		}
@@ -105,7 +107,7 @@ func (req *Request) candidates(blocks catalog.Compacted, s block.TimeRange, clea
 	if c.fallback = c.downsampledOnly && len(current) == 0; !c.fallback {
 		c.downsampled = current
 	}
-	// Raw samples stored under several aliases are merged by the regular read path.
+	// If the raw block holds the metric under several aliases, leave the range to the regular read path to merge them.
 	if m := covering(blocks.Raw, s); m != nil && clean && !c.downsampledOnly && len(metricsIn(m, req.metricNames())) < 2 {
 		c.raw = m
 	}
@@ -162,7 +164,7 @@ func (req *Request) Plan(blocks catalog.Compacted, ranges, clean []block.TimeRan
 	return annos
 }
 
-// annotate describes how results from r may be inexact. Package pushdown adds the annotation for rounded ranges.
+// annotate describes how results from r may be inexact. Package pushdown adds the annotation for r.Coarse.
 func (req *Request) annotate(annos *annotations.Annotations, r scan.Range, c candidates) {
 	sc := req.Scans[0]
 	if c.fallback {
@@ -316,8 +318,8 @@ func isAligned(scans []*Scan, width, boundaryWidth int64, s block.TimeRange) (ex
 	return true, needsBoundary
 }
 
-// allSteps reports whether f holds for each step timestamp, less offset, that falls in s. If the step is a multiple of
-// width, checking one is enough.
+// allSteps reports whether f holds for each step timestamp, less offset, that falls in s. f may depend only on t modulo
+// width, so one check is enough if the step is a multiple of width.
 func allSteps(steps Steps, offset int64, s block.TimeRange, width int64, f func(t int64) bool) bool {
 	for step := steps.Ceil(s.From + offset); step < steps.Len(); step++ {
 		t := steps.At(step) - offset

@@ -106,14 +106,15 @@ func (req *Request) selectorFor(name string) []*labels.Matcher {
 }
 
 // RetentionAnnotations returns annotations for matching series that have expired from the planned ranges. Most aliases
-// were never stored, so they are considered only if a retention rule targets them specifically.
+// were never stored, so they are reported only if a rule singles them out by name. If a made-up metric name counts as
+// expired too, the rule does not.
 func (req *Request) RetentionAnnotations(aliases []alias.Alias) annotations.Annotations {
 	var manifests []*block.Manifest
 	for _, p := range req.Ranges {
 		manifests = append(manifests, p.Manifest)
 	}
 	annos := scan.RetentionAnnotations(manifests, req.Scans[0].Matchers)
-	if len(annos) == 0 && len(scan.RetentionAnnotations(manifests, req.selectorFor("any"))) == 0 { // arbitrary name
+	if len(annos) == 0 && len(scan.RetentionAnnotations(manifests, req.selectorFor("any"))) == 0 { // made-up name
 		for _, o := range aliases {
 			annos.Merge(scan.RetentionAnnotations(manifests, req.selectorFor(o.Name)))
 		}

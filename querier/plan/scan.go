@@ -26,7 +26,8 @@ type Scan struct {
 	Comparison *Comparison        // may be nil
 	// Absent inverts the result: it is 1 at the steps where no series has a value.
 	Absent bool
-	// base is the scan of just the selector and its function, or nil if this scan has nothing more.
+	// base is the scan of just the selector and its function, the only part that is pushed down for native histograms.
+	// It is nil until saveBase is called.
 	base *Scan
 
 	// Dense indicates that the scan returns about as many values as it reads. Pushdown would double memory use without
@@ -34,7 +35,7 @@ type Scan struct {
 	Dense bool
 }
 
-// saveBase records the scan as its own base before it is first extended.
+// saveBase stores a copy of the scan in base before an aggregation, comparison or subquery first extends it.
 func (s *Scan) saveBase(node *parser.Expr) {
 	if s.base == nil {
 		base := *s

@@ -13,7 +13,8 @@ import (
 	"github.com/varvedb/varve/querier/plan"
 )
 
-// aggEvaluator evaluates a function over a sliding range of aggregates, using only the columns that the function needs.
+// aggEvaluator evaluates a function over a sliding range of aggregates, each of which summarizes one downsampling
+// interval. It uses only the columns that the function needs.
 type aggEvaluator struct {
 	aggs        *aggregates
 	function    string // "" for an instant selector
@@ -21,10 +22,10 @@ type aggEvaluator struct {
 	start, end  int64               // current range (start, end], Unix ms
 	low, high   int                 // aggregates in the range
 	widthAt     func(t int64) int64 // see evaluation.widthAt; nil if all ranges are aligned
-	boundaryPos int                 // first boundary sample in the range
+	boundaryPos int                 // first raw sample of aggs.boundary in the range
 
 	counts, sum slidingSum
-	// Index 0 sums within aggregates, and index 1 between adjacent aggregates.
+	// Index 0 sums what happened within aggregates, and index 1 what happened between one aggregate and the next.
 	correction, resets, changes [2]slidingSum
 	min, max                    slidingExtreme
 }
@@ -58,7 +59,7 @@ func (s *summary) merge(o summary) {
 	}
 }
 
-// transition returns the reset correction, resets and changes between two consecutive values.
+// transition returns the resets and changes from value a to b, and the correction: the value that a reset discarded.
 func transition(a, b float64) (correction, resets, changes float64) {
 	if b < a {
 		correction, resets = a, 1
@@ -148,8 +149,8 @@ func (s *aggEvaluator) move(start, end int64) {
 	s.low, s.high = low, high
 }
 
-// widen rounds a range to the nearest interval bounds where no finer data exists. If that leaves less than half of the
-// range, it includes the interval containing the midpoint.
+// roundRange rounds a range's bounds to the nearest downsampling intervals where no finer data exists. If that leaves
+// less than half of the range, it includes the interval containing the midpoint.
 func (s *aggEvaluator) widen(start, end int64) (from, to int64) {
 	if s.widthAt == nil {
 		return start, end
@@ -175,14 +176,14 @@ func (s *aggEvaluator) splitsAggregate(t int64) bool {
 	return i < s.aggs.Len() && s.aggs.starts[i] < t
 }
 
-// disjoint reports whether all samples of the widened range fall before or after the requested range. This keeps two
+// disjoint reports whether all samples of the rounded range fall before or after the requested range. This keeps two
 // series that follow each other within one downsampling interval from appearing to exist at the same time.
 func (s *aggEvaluator) disjoint(start, end int64) bool {
 	firsts, lasts := s.aggs.Columns[encoding.FirstTime], s.aggs.Columns[encoding.LastTime]
 	return len(firsts) > 0 && s.low < s.high && !prorated[s.function] && (firsts[s.low] > end || lasts[s.high-1] <= start)
 }
 
-// prorated is the set of functions whose value is divided proportionally among the ranges within an interval.
+// prorated is the set of functions whose value over a rounded range is scaled to the length of the requested range.
 var prorated = map[string]bool{
 	"changes": true, "count_over_time": true, "delta": true, "increase": true, "rate": true, "resets": true,
 	"sum_over_time": true,
@@ -209,7 +210,7 @@ func (s *aggEvaluator) value(sc *plan.Scan) (float64, bool) {
 	if acc.n == 0 {
 		return 0, false
 	}
-	share := float64(sc.Range) / float64(s.end-s.start) // 1, unless the range was widened
+	share := float64(sc.Range) / float64(s.end-s.start) // 1, unless the range was rounded
 	switch sc.Call.Func.Name {
 	case "avg_over_time":
 		return acc.sum / acc.n, true
@@ -247,8 +248,8 @@ func (s *aggEvaluator) value(sc *plan.Scan) (float64, bool) {
 // latest returns the last value in the range, unless the series has since gone stale.
 func (s *aggEvaluator) latest() (float64, bool) {
 	cols := &s.aggs.Columns
-	// A step falls inside an aggregate only if no finer data exists. Assume that the first value holds until the last
-	// sample.
+	// A step falls inside an aggregate only if no finer data exists. Only the aggregate's first and last samples are
+	// known, so assume that the first value holds until the last sample.
 	if i := s.high; i < s.aggs.Len() && s.aggs.starts[i] < s.end {
 		switch hasSamples := cols[encoding.Count][i] > 0; {
 		case hasSamples && cols[encoding.FirstTime][i] > s.end:

@@ -65,12 +65,14 @@ func (a *aggregates) addSamples(s *downsample.Samples, validRange downsample.Val
 	return outOfRange
 }
 
-// setBounds computes the intervals of newly appended aggregates.
+// setBounds computes the intervals of newly appended aggregates. A sample exactly at midnight is stored with the day
+// that it starts, in a row of its own (see downsample.MidnightOffset). That row gets a 1 ms interval ending at
+// midnight.
 func (a *aggregates) setBounds(width int64) {
 	ends := a.Columns[encoding.Time]
 	for i := len(a.starts); i < len(ends); i++ {
 		start := ends[i] - width
-		if end := downsample.RowEnd(ends[i]); end != ends[i] { // a midnight sample has its own aggregate
+		if end := downsample.RowEnd(ends[i]); end != ends[i] {
 			start, ends[i] = end-1, end
 		}
 		a.starts = append(a.starts, start)
@@ -113,7 +115,7 @@ func (a *aggregates) dropEmpty() {
 }
 
 // drop filters the aggregates starting at index from, in place. remove may inspect only aggregate i and those before
-// from.
+// from, because the ones in between may have been overwritten.
 func (a *aggregates) drop(from int, remove func(i int) bool) {
 	n := from
 	for i := from; i < a.Len(); i++ {

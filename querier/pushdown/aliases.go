@@ -70,7 +70,8 @@ func (e *evaluation) sortByPrecedence(rows []rowRange) {
 const aliasTolerance = 60_000
 
 // dropDuplicates resolves overlaps between the aggregates in [start, mid), from the preferred name, and those from mid
-// on, from another alias. The alias wins if it ends later, or ends at the same time and starts earlier.
+// on, from another alias. Aggregates cannot be split, so if the samples of two overlap in time, only one is kept. The
+// alias wins if its samples end later, or end at the same time and start earlier.
 func (w *worker) dropDuplicates(start, mid int, preferred, other string) {
 	if len(w.e.Aliases) == 0 {
 		return
@@ -84,7 +85,7 @@ func (w *worker) dropDuplicates(start, mid int, preferred, other string) {
 			return false
 		case counts[i] == 0: // the alias has only a staleness marker here, and the preferred name continues
 			return true
-		case counts[k] == 0: // the preferred name went stale; sort that before the alias' samples so that they count
+		case counts[k] == 0: // the preferred name has only a staleness marker; sort it first, or it would hide the alias
 			firsts[k] = starts[k]
 			return false
 		}

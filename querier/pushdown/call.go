@@ -55,7 +55,7 @@ func newCall(sc *plan.Scan) *call {
 	return c
 }
 
-// widen enables rounding of range bounds to aggregate intervals; see evaluation.widthAt.
+// enableRounding makes the call round range bounds to downsampling intervals; see evaluation.widthAt.
 func (c *call) widen(widthAt func(t int64) int64) {
 	c.aggEval.widthAt = widthAt
 	if c.inner != nil {
@@ -101,7 +101,7 @@ func (c *call) overSubquery(emit func(step int, v float64)) {
 // overSamples applies the function and comparison to s at each step.
 func (c *call) overSamples(s *samples, emit func(step int, v float64)) {
 	eval := c.function(s)
-	if len(s.Times) == 0 { // timestamps were skipped because all samples are in range
+	if len(s.Times) == 0 { // timestamps were not read: there is one step, and all samples are in its range
 		if v, ok := eval(0, len(s.Values), c.steps.Start); ok {
 			emit(0, v)
 		}

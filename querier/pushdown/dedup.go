@@ -24,9 +24,9 @@ func (a *aggregates) dedup(start, mid int) {
 	})
 }
 
-// dedupDays does the same for daily distributions, in place.
+// dedupDays keeps, for each day, only the value distributions of the HA replica with the most samples.
 func dedupDays(days []distDay) []distDay {
-	samples, best := map[[2]int64]int64{}, map[int64][2]int64{} // by time and replica; by time
+	samples, best := map[[2]int64]int64{}, map[int64][2]int64{} // by {time, replica}; best key by time
 	for _, d := range days {
 		replica := [2]int64{d.time, int64(d.row)}
 		if samples[replica] += d.samples; samples[replica] > samples[best[d.time]] {

@@ -19,20 +19,21 @@ import (
 type distSeries struct {
 	samples samples
 	days    []distDay               // sorted by time
-	values  []weighted              // indexed by days
+	values  []weighted              // all days' values; see distDay.from
 	buf     downsample.Distribution // read buffer
 }
 
 // distDay is one day's distribution for one file and scrape interval. Backfilled samples may have a different interval.
 type distDay struct {
-	time     int64 // row timestamp; see downsample.MidnightOffset
+	time     int64 // end of the day, or 1 ms into it for the separate row of a sample exactly at midnight
 	interval int64 // scrape interval, ms
 	samples  int64
 	row      uint32 // series table row, which identifies the HA replica
 	from, to int    // range in distSeries.values
 }
 
-// add appends the buffered rows. duplicates holds, by end of day, the number of samples that another alias also covers.
+// add appends the rows in c.buf. duplicates holds, by end of day, the number of samples that another alias also covers.
+// Their values are unknown, so all counts of that day are reduced proportionally.
 func (c *distSeries) add(row uint32, duplicates map[int64]int64) {
 	rows := &c.buf
 	start, ends, scale := len(c.values), rows.Ends, rows.Scale
@@ -70,7 +71,7 @@ func (w *worker) loadDistRange(rows []rowRange) error {
 	}
 	p, start := w.e.sources[rows[0].Source].Range(), len(w.dist.days)
 	w.aggregates.reset(p.Columns)
-	if err := w.loadDownsampled(rows); err != nil { // counts out-of-range and duplicate samples
+	if err := w.loadDownsampled(rows); err != nil { // called only to fill w.outOfRange and w.duplicates
 		return err
 	}
 	for _, s := range rows {
@@ -126,7 +127,7 @@ func (c *call) evalThreshold(ds *distSeries, ranges []scan.Range, emit emitFunc)
 	if len(ds.samples.Times) > 0 {
 		c.inner.evalSamples(&ds.samples, func(step int, v float64) {
 			t := c.inner.steps.At(step)
-			// Do not look back into a day that a distribution covers.
+			// Skip steps on days that have a distribution. Lookback can carry a raw sample there, counting them twice.
 			if p := rangeAt(ranges, t); p == nil || !p.Distributions {
 				c.addStep(step, v)
 			}
@@ -179,7 +180,7 @@ func (c *call) tallyDay(ds *distSeries, days []distDay) (t tally) {
 // addDay appends a day to the subquery's aggregates.
 func (c *call) addDay(t tally, end int64) {
 	steps, sum := t.steps, t.sum
-	count := math.Ceil(steps) // a sum only needs a nonzero count
+	count := math.Ceil(steps) // steps may be fractional; sum_over_time only needs the count to be nonzero
 	if c.scan.Call.Func.Name != "sum_over_time" {
 		count = math.RoundToEven(steps)
 		sum = sum / steps * count

@@ -138,7 +138,7 @@ func (e *evaluation) result(workers []*worker) (results [][]promql.Series, annos
 				if param, ok := plan.AsNumber(sc.Aggregation.Param); ok {
 					operation.value = func(c *cell) float64 { return g.quantile(param.Val, c) }
 				}
-				if s := g.series(sc.Steps, operation.value); len(s.Floats) > 0 { // sweep can leave empty groups
+				if s := g.series(sc.Steps, operation.value); len(s.Floats) > 0 { // worker.sweep can leave empty groups
 					out = append(out, s)
 				}
 			}
@@ -211,7 +211,8 @@ func (e *evaluation) annotateCoarse(annos *annotations.Annotations) {
 
 func formatTime(ms int64) string { return time.UnixMilli(ms).UTC().Format(time.RFC3339) }
 
-// overflows reports whether s has an infinite value. A sum can overflow where the mean would not.
+// overflows reports whether s has an infinite value. Pushdown computes avg from a sum, which can overflow where the
+// engine's mean would not.
 func overflows(s promql.Series) bool {
 	return slices.ContainsFunc(s.Floats, func(p promql.FPoint) bool { return math.IsInf(p.F, 0) })
 }

@@ -76,7 +76,7 @@ type group struct {
 	first  int      // page number of pages[0]
 	pages  [][]cell // nil for pages without values
 
-	retained [][]float64 // quantile inputs per step, indexed by cell.value
+	retained [][]float64 // inputs of quantile; a step's cell.value then holds an index into this slice
 }
 
 // add adds one series and returns the number of cells allocated. A nil op retains every value.
@@ -212,7 +212,7 @@ func (g *group) series(steps plan.Steps, value func(*cell) float64) promql.Serie
 // projection selects the labels of a scan's results.
 type projection struct {
 	keepName bool
-	// labels are kept if by is set, and dropped otherwise.
+	// labels lists the labels to keep if by is set, and those to drop otherwise.
 	labels []string
 	by     bool
 	// dropMetadata drops the type and unit labels.

@@ -12,8 +12,9 @@ import (
 	"github.com/varvedb/varve/blocks/downsample"
 )
 
-// For native histograms, only the selector and its function are pushed down. The engine's implementation runs on the
-// samples that downsampling retained, and the result is corrected for the samples that it skipped.
+// For native histograms, only the selector and its function are pushed down. Downsampling retains some samples as
+// points, each with the count and sum of the samples skipped after it. The engine's function runs on the points, and
+// the result is corrected for the skipped samples.
 
 func (w *worker) loadPoints(rows []rowRange) (err error) {
 	w.points = w.points[:0]
@@ -93,7 +94,7 @@ func (c *call) evalPoints(all []downsample.Point, at int64) (promql.Sample, bool
 func (c *call) evalDownsampled(points []downsample.Point, start, end int64) (v promql.Sample, ok bool) {
 	name := c.scan.FuncName()
 	n := c.fill(points, name == "sum_over_time" || name == "avg_over_time")
-	factor := float64(c.scan.Range) / float64(end-start) // 1, unless the range was widened
+	factor := float64(c.scan.Range) / float64(end-start) // 1, unless the range was rounded
 	switch name {
 	case "count_over_time":
 		return promql.Sample{F: n * factor}, true

@@ -81,7 +81,7 @@ func (w *worker) sameGroups(s rowRange, row uint32) bool {
 
 // sweepRun adds the contiguous rows of several series to one group per scan.
 func (w *worker) sweepRun(run rowRange, groups []*group) error {
-	run.Inside = true // timestamps are unordered, so filter them here
+	run.Inside = true // read every row: timestamps are unsorted across series, so they are filtered below
 	w.aggregates.reset(w.e.columns)
 	if err := w.cursor(run).Aggregates(run, w.mint, w.maxt, &w.aggregates.Aggregates); err != nil {
 		return err

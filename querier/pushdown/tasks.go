@@ -47,8 +47,8 @@ func (e *evaluation) tasks(workers int) (tasks []task) {
 	return tasks
 }
 
-// numShards returns how many shards to split t into. Several per worker balance the load, but every split decodes one
-// page (about 16,000 rows) per column and source twice, so small tasks get few.
+// numShards returns how many shards to split t into. Several per worker balance the load, but small tasks get few: both
+// shards at a split decode the Parquet page (about 16,000 rows) that it falls in, for every column and source.
 func (t *task) numShards(workers int) int {
 	rows := int64(0)
 	for _, list := range t.lists {

@@ -133,7 +133,7 @@ func (w *worker) load(rows []rowRange) error {
 	n := 0
 	for i, s := range rows {
 		n += int(s.N)
-		// A day's few values that are not decimals are in a separate file. Read the larger file first.
+		// A day may have two files: one of decimals, and one with the few values that need floats. Read the larger first.
 		if i > 0 && s.From == rows[i-1].From && s.N > rows[i-1].N {
 			rows[i-1], rows[i] = s, rows[i-1]
 		}
@@ -413,8 +413,8 @@ type columnKey struct {
 	label string
 }
 
-// column returns a label column and pins it for the query, which alternates between blocks and would thrash the
-// reader's cache. Bytes beyond the cache size count against the sample limit, at 16 per sample.
+// column returns a label column and pins it until the query ends. A query alternates between blocks, which would thrash
+// the reader's cache. Pinned bytes beyond the cache size count against the sample limit, at 16 bytes per sample.
 func (w *worker) column(t *scan.SeriesTable, label string) (*encoding.LabelColumn, error) {
 	name := columnKey{t, label}
 	if column, ok := w.e.labels.Load(name); ok {

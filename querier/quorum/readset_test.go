@@ -16,7 +16,8 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// withCurrentView lets reads query just a quorum, as in a healthy cluster. The remaining ingesters are standbys.
+// withCurrentView lets reads query just a quorum, as in a healthy cluster. The remaining ingesters are standbys, which
+// are queried only if another one fails, is slow or disagrees. Querying them is called hedging.
 func (r *fixture) withCurrentView() *fixture {
 	r.view.Current = func() bool { return true }
 	return r
@@ -124,7 +125,7 @@ func TestMinimalReadSetSingleFailure(t *testing.T) {
 		want := map[string][]point{}
 		for node := range 40 {
 			text := fmt.Sprintf("m node-%d %d", node/2, node%2)
-			var missing []int // index of the replica that misses each sample
+			var missing []int // index of the replica that misses each sample; 3 means none
 			for at := int64(1); at < 5; at++ {
 				want[text] = append(want[text], point{at, float64(node)})
 				missing = append(missing, rnd.IntN(4))
@@ -143,6 +144,8 @@ func TestMinimalReadSetSingleFailure(t *testing.T) {
 			}
 		}
 		victim := rnd.IntN(len(r.fakes))
+		// The victim is unavailable (0), fails at once (1), fails mid-stream (2, 3), hangs at once (4), hangs
+		// mid-stream (5) or is healthy (6).
 		mode := rnd.IntN(7)
 		switch mode {
 		case 0:
@@ -204,7 +207,8 @@ func TestConflictQueriesStandby(t *testing.T) {
 	}
 }
 
-// The acknowledged value may be in the minority among the ingesters that are queried first.
+// Three of five replicas hold the acknowledged value. It must win even if the three ingesters that are queried first
+// include both that hold another value.
 func TestConflictWithFiveReplicas(t *testing.T) {
 	for outlier := range 5 {
 		r := newFixture(t, 5).withCurrentView()
@@ -293,7 +297,7 @@ func TestHungIngesterHedged(t *testing.T) {
 	fetch()
 	hung := slices.IndexFunc(r.fakes, func(f *fakeIngester) bool { return f.calls.Load() > 0 })
 	r.fakes[hung].hang = make(chan struct{})
-	r.store.cfg.Timeout = time.Second // hedge after 250ms; the base timeout stays at 4m
+	r.store.cfg.Timeout = time.Second // query the standby after 250ms, without changing the 4m read timeout
 	fetch()
 	require.EqualValues(t, 1, testutil.ToFloat64(hedges))
 	r.takeCalls()

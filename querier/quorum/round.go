@@ -213,9 +213,9 @@ func (r *round[T]) ctxErr() error {
 	return fmt.Errorf("query ingesters: %w", r.ctx.Err())
 }
 
-// handleSlow deals with the readers that have blocked the round since start, by querying the standbys or giving up on
-// those readers. It gives up only on all of them at once, when all have timed out and the result is complete without
-// them: an ingester that was slow before may have recovered, and is needed if another one hangs.
+// handleSlow deals with the readers that have blocked the round since start, by querying the standbys or by abandoning
+// those readers. It abandons them only all at once, when each has timed out and the result is complete without any of
+// them. Otherwise it could drop a recently slow ingester after its short timeout, and then need it when another hangs.
 func (r *round[T]) handleSlow(start time.Time) {
 	var slow []*reader[T]
 	withinTimeout := false
@@ -257,8 +257,8 @@ func (r *round[T]) activeQuorumWithout(slow []*reader[T]) bool {
 	return uncovered.Empty()
 }
 
-// canAbandon reports whether the result is complete without the given readers. Once no standbys remain, it may also
-// check whether the failed ingesters have uploaded the queried data.
+// canAbandon reports whether the result is complete without the given readers. Once no standbys remain, an ingester is
+// also dispensable if it has uploaded the queried data. Looking that up may block.
 func (r *round[T]) canAbandon(slow []*reader[T]) bool {
 	if len(r.standby) > 0 {
 		return r.activeQuorumWithout(slow)

@@ -28,9 +28,9 @@ func (q *sampleQuerier) Select(
 
 type chunkQuerier struct{ *querier }
 
-// Select implements storage.ChunkQuerier. Series are always sorted. It queries every replica up front because results
-// are streamed, and if two replicas disagreed on a sample, fetching the others later would require buffering all
-// series.
+// Select implements storage.ChunkQuerier. Series are always sorted. It queries every replica up front, without
+// standbys. If two replicas disagreed on a sample, asking a standby would buffer all its series, which streaming must
+// avoid.
 func (q *chunkQuerier) Select(
 	ctx context.Context, _ bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
 ) storage.ChunkSeriesSet {
@@ -125,7 +125,7 @@ type seriesSet struct {
 
 // skipFilter returns a predicate that matches series up to the current one, which were already read from a quorum.
 func (s *seriesSet) skipFilter() func(seriesReplica) bool {
-	last := s.last // cannot advance until the hedged reader yields a series
+	last := s.last // s.last cannot advance while the standby catches up, because Next waits for every reader
 	return func(c seriesReplica) bool { return last != nil && c.bytes.Compare(last) <= 0 }
 }
 

@@ -53,8 +53,8 @@ func New(cfg Config, view func() *View, reg prometheus.Registerer) *Store {
 	return &Store{cfg: cfg, view: view, metrics: newMetrics(reg), timeouts: newTimeouts(cfg.Timeout)}
 }
 
-// Querier implements querier.Store. No ingester is contacted until the matchers are known. It reports no covered
-// blocks, so data that ingesters have uploaded but still hold is read from the bucket too.
+// Querier implements querier.Store. No ingester is contacted until the matchers are known, so it cannot report which
+// blocks the ingesters cover. Data that they have uploaded but still hold is therefore read from the bucket too.
 func (s *Store) Querier(
 	_ context.Context, tenant string, mint, maxt int64, _ series.BlockSet,
 ) (storage.Querier, series.BlockSet, error) {
@@ -110,8 +110,8 @@ func (q *querier) newTracker(ctx context.Context, wanted slots.Set) *failureTrac
 	return newFailureTracker(q.view, wanted, q.mint, func(member string) bool { return q.isUploaded(ctx, member) })
 }
 
-// isUploaded reports whether all of an ingester's data for this query is in the bucket. The result is cached, because
-// the query need not see samples acknowledged after it started.
+// isUploaded reports whether all of an ingester's data for this query is in the bucket. The answer is cached for the
+// whole query. Only a later write could invalidate it, and a query need not see writes acknowledged after it started.
 func (q *querier) isUploaded(ctx context.Context, member string) bool {
 	if q.view.InBucket == nil {
 		return false
@@ -254,7 +254,7 @@ type exemplarQuerier struct {
 
 // Select implements storage.ExemplarQuerier. The interface has no warnings, so a partial result is an error.
 func (e exemplarQuerier) Select(start, end int64, matchers ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
-	q, err := e.s.open(e.tenant, start, math.MaxInt64) // exemplars are never uploaded
+	q, err := e.s.open(e.tenant, start, math.MaxInt64) // exemplars are never uploaded, so isUploaded must be false
 	if err != nil {
 		return nil, err
 	}

@@ -177,6 +177,7 @@ type fixture struct {
 	store *Store
 }
 
+// newFixture returns a fixture with n ingesters and a replication factor of 3.
 func newFixture(t testing.TB, n int) *fixture {
 	r := &fixture{t: t, view: View{ReplicationFactor: 3}}
 	var members []slots.Member
@@ -201,6 +202,7 @@ func (r *fixture) setUnavailable(i int) {
 	r.view.Members[i].Ingester, r.view.Members[i].Reason = nil, "unreachable"
 }
 
+// query selects tenant "a"'s samples in [0, 100] ms, keyed by "name node gpu".
 func (r *fixture) query(
 	ctx context.Context, ms ...*labels.Matcher,
 ) (map[string][]point, annotations.Annotations, error) {
@@ -222,7 +224,8 @@ func eq(name, value string) *labels.Matcher {
 	return labels.MustNewMatcher(labels.MatchEqual, name, value)
 }
 
-// addSeries stores a series on the ingesters that hold its slot. missing lists those to skip, numbered from 0.
+// addSeries stores a series, given as "name node gpu", on the ingesters that hold its slot (shard). missing lists the
+// replicas to skip, numbered from 0 among those ingesters.
 func (r *fixture) addSeries(text string, points []point, missing ...int) {
 	ls := (&fakeIngester{}).parse(text)
 	keys := slots.DefaultKeys()

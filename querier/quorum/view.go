@@ -39,15 +39,15 @@ type Ingester interface {
 type Member struct {
 	Name string
 	Zone string
-	// Held is the set of slots for which the ingester may have samples that are not yet uploaded: the slots it
-	// advertises or owns, or its last known slots if it is unreachable.
+	// Held is the set of slots for which the ingester may have samples that are not yet uploaded: those it reports
+	// having data for and those it receives writes for, or its last known slots if it is unreachable.
 	Held slots.Set
 	// Lost is the set of slots for which the ingester has lost acknowledged samples, for example with its disk. It is
 	// still queried for newer samples, but does not count toward the quorum of these slots.
 	Lost slots.Set
-	// Recovered is set once all surviving replicas of the lost samples are in the bucket or on reachable ingesters.
-	// However many ingesters have lost data, a read is then complete if all the others respond. Those must still be
-	// queried, because not every querier may see their uploads yet.
+	// Recovered is set once all surviving copies of the lost samples are in the bucket or on reachable ingesters. A
+	// slot is then readable however many of its replicas have lost data, provided that all its other replicas respond.
+	// They are still needed because the copies that they uploaded may not be visible to every querier yet.
 	Recovered bool
 	// MaxMissingTime, if nonzero, is the timestamp (Unix ms) of the newest sample that may be missing because of
 	// unavailability or data loss.
@@ -70,8 +70,8 @@ type View struct {
 	// InBucket, if set, reports whether every sample the ingester has acknowledged with a timestamp up to upTo (Unix
 	// ms) is visible in the bucket to all queriers. It may block.
 	InBucket func(ctx context.Context, member string, upTo int64) bool
-	// Current, if set, reports whether Members accounts for every sample acknowledged so far. Only then is it safe to
-	// query just a quorum instead of all replicas.
+	// Current, if set, reports whether every sample acknowledged so far is known to be on a write quorum of Members.
+	// Only then is it safe to query just a quorum instead of all replicas.
 	Current func() bool
 }
 
@@ -82,15 +82,15 @@ func (v *View) maxFailures() int { return v.ReplicationFactor / 2 }
 func (v *View) validate() error {
 	switch {
 	case v.Err != nil:
-		return series.Errorf(series.Unavailable, "ingester membership is not known yet: %w", v.Err)
+		return series.Errorf(series.Unavailable, "cannot tell which ingesters to query: %w", v.Err)
 	case len(v.Members) == 0:
 		return series.Errorf(series.Unavailable, "no known ingesters")
 	}
 	return nil
 }
 
-// readSet returns the indices of the ingesters that may hold the wanted slots. If any of them is unavailable, it
-// returns all reachable ingesters, because Held may be out of date and no replica is left to spare.
+// readSet returns the indices of the ingesters that may hold the wanted slots. If one of them is unavailable, it
+// returns all reachable ingesters: Held may be out of date, and the read cannot afford to overlook a second replica.
 func (v *View) readSet(wanted slots.Set) []int {
 	var matching, reachable []int
 	failed := false
@@ -112,8 +112,9 @@ func (v *View) readSet(wanted slots.Set) []int {
 	return matching
 }
 
-// minimalReadSet splits the result of readSet into ingesters to query and standbys, which a quorum does not need. Each
-// slot gets at most maxFailures standbys, minus its failed and unreliable replicas. The seed picks among equal splits.
+// minimalReadSet splits the result of readSet into ingesters to query and standbys, which a quorum does not need. A
+// slot can do without maxFailures replicas, and its standbys share that allowance with its failed and unreliable (slow
+// or suspect) replicas. The seed picks among equally good splits.
 func (v *View) minimalReadSet(
 	wanted slots.Set, tracker *failureTracker, seed uint64, reliable func(i int) bool,
 ) (queried, standby []int) {
@@ -121,7 +122,7 @@ func (v *View) minimalReadSet(
 	if v.Current == nil || !v.Current() {
 		return queried, nil
 	}
-	var failed, available [slots.Count]uint8
+	var failed, available [slots.Count]uint8 // per slot: allowance used up, and replicas left to query
 	for _, f := range tracker.failures {
 		affected := f.slots.Intersection(wanted)
 		for slot := range affected.Slots() {
@@ -266,7 +267,8 @@ func (t *failureTracker) dropUploaded(affected slots.Set) {
 	t.failures = remaining
 }
 
-// uncovered returns the slots in which an acknowledged sample may exist only on failed ingesters.
+// uncovered returns the slots in which an acknowledged sample may exist only on failed ingesters: more than maxFailures
+// replicas are missing, and not all of them are recovered data losses (see Member.Recovered).
 func (t *failureTracker) uncovered() (uncovered slots.Set) {
 	var missing, failed [slots.Count]uint8
 	for _, f := range t.failures {

@@ -48,6 +48,7 @@ func TestUploadedIngesterNotRequired(t *testing.T) {
 				}
 				return err
 			}
+			// The fixture's queries end at 100 ms.
 			watermarks["ingester-00"], watermarks["ingester-01"] = 100, 100
 			short, cancel := context.WithTimeout(t.Context(), time.Second) // hung members block until the deadline
 			defer cancel()
