@@ -80,7 +80,7 @@ type Cluster struct {
 type lifecycle struct {
 	activeSince  atomic.Pointer[time.Time]   // Nil while starting.
 	deregistered atomic.Bool                 // The member is leaving and must not write to the registry again.
-	successor    atomic.Pointer[gossip.Meta] // Set if a newer process has taken over this member's name.
+	newerProcess atomic.Pointer[gossip.Meta] // Set if a newer process has taken over this member's name.
 }
 
 func (s *lifecycle) isActive() bool { return s.activeSince.Load() != nil }
@@ -304,7 +304,7 @@ func (c *Cluster) Close(ctx context.Context) error {
 	}
 	var errs []error
 	// If a newer process has taken over the node name, announcing a departure would tell peers that the name has left.
-	permanent := (c.deregistered.Load() || c.ingester == nil) && c.successor.Load() == nil
+	permanent := (c.deregistered.Load() || c.ingester == nil) && c.newerProcess.Load() == nil
 	if permanent {
 		errs = append(errs, c.gossip.Leave(ctx))
 	} else {

@@ -61,7 +61,7 @@ type lossRecord struct {
 }
 
 // writeRegisteredFile writes l to file (see registration.registeredFile). If l is nil, it writes an empty file.
-func (l *localLoss) save(file string) error {
+func (l *localLoss) writeRegisteredFile(file string) error {
 	var content []byte
 	if l != nil {
 		var err error
@@ -138,10 +138,10 @@ func (r *registration) recordLoss(reason string) error {
 	notify(r.wakeViewLoop)
 	r.log.Error("data loss detected", "reason", reason, "slots", lost.slots.Len())
 	if r.registered() {
-		if r.successor.Load() != nil {
+		if r.newerProcess.Load() != nil {
 			lost = &localLoss{slots: lost.slots} // The loss continues after this process exits; see closeOpenEnded.
 		}
-		if err := lost.save(r.registeredFile()); err != nil {
+		if err := lost.writeRegisteredFile(r.registeredFile()); err != nil {
 			return series.Errorf(series.Unavailable, "persist data loss in %d slots: %w", lost.slots.Len(), err)
 		}
 	}
@@ -202,7 +202,7 @@ func (r *registration) resumeEntry(ctx context.Context) (*registry.Entry, error)
 	if e == nil {
 		return nil, r.announce(slots.Set{}) // The entry was removed, so no slot is registered anymore.
 	}
-	r.uploadedForLoss.Store(&e.RecoveryUploads)
+	r.completedUploads.Store(&e.RecoveryUploads)
 	if e.DiskGeneration < r.diskGeneration && r.conflictErr() == nil {
 		e.DiskGeneration, e.Cluster = r.diskGeneration, r.cfg.clusterID()
 		if err := r.writer.Write(ctx, r.bucket, *e, r.cfg.Now()); err != nil {
@@ -271,7 +271,7 @@ func (r *registration) advanceDiskGeneration(ctx context.Context) error {
 	if err := r.incrementGeneration(); err != nil {
 		return err
 	}
-	return r.writeLocked(ctx, r.watermark.Load())
+	return r.writeLocked(ctx, r.publishedWatermark.Load())
 }
 
 // readGeneration returns 0 if file does not exist.

@@ -86,7 +86,7 @@ func TestDataLossAfterYieldingName(t *testing.T) {
 	require.Error(t, c.write(), "writes are stopped")
 
 	c.put(t, registry.Entry{Name: "i", Held: slots.Of(2, 3)})
-	c.successor.Store(nil)
+	c.newerProcess.Store(nil)
 	c.registration.loss.Store(nil)
 	restartedAt := time.Now()
 	require.NoError(t, c.registration.restoreLoss(ctx))
@@ -170,7 +170,7 @@ func TestEmptyDiskLoss(t *testing.T) {
 
 	file := filepath.Join(t.TempDir(), "registered")
 	for _, l := range []*localLoss{nil, repeatedLoss} {
-		require.NoError(t, l.save(file))
+		require.NoError(t, l.writeRegisteredFile(file))
 		got, err := readLoss(file)
 		require.NoError(t, err)
 		require.Equal(t, l, got)

@@ -26,7 +26,7 @@ func (c *Cluster) nameConflictLoop(ctx context.Context) {
 
 // yieldName shuts the process down in favor of a newer one.
 func (c *Cluster) yieldName(to gossip.Meta) {
-	c.successor.Store(&to)
+	c.newerProcess.Store(&to)
 	c.log.Error("node name conflict, shutting down", "err", c.conflictErr())
 	if c.ingester != nil {
 		c.ingester.StopWrites()
@@ -54,7 +54,7 @@ func (c *Cluster) takeOverName(other gossip.Meta) {
 
 // conflictErr returns an error if a newer process has taken over the node name.
 func (s *lifecycle) conflictErr() error {
-	other := s.successor.Load()
+	other := s.newerProcess.Load()
 	if other == nil {
 		return nil
 	}

@@ -74,7 +74,7 @@ func (c *Cluster) uploadForRecovery(ctx context.Context, losses []state.Loss) er
 	for _, l := range losses {
 		uploads[l.Name] = l.Time
 	}
-	c.registration.uploadedForLoss.Store(&uploads)
+	c.registration.completedUploads.Store(&uploads)
 	c.registration.invalidate()
 	notify(c.wakeRegistryWriter)
 	return nil

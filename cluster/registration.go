@@ -44,15 +44,15 @@ type registration struct {
 	wakeViewLoop chan struct{} // Wakes viewLoop, which gossips the data loss flag.
 	bootMarker   BootMarker
 
-	writeLock        *semaphore.Weighted       // A cancelable mutex, since registry writes can take a minute.
-	writer           registry.Writer           // Guarded by writeLock, as are the next three fields.
-	entryWrittenAt   time.Time                 // When entrySlots was last set.
-	diskGeneration   uint64                    // 0 until loaded.
-	diskGenerationAt time.Time                 // When diskGeneration was last incremented.
-	entrySlots       atomic.Pointer[slots.Set] // Slots in the entry; nil forces a rewrite.
-	watermark        atomic.Int64              // Repeated in later entries. Modified under writeLock.
+	writeLock          *semaphore.Weighted       // A cancelable mutex, since registry writes can take a minute.
+	writer             registry.Writer           // Guarded by writeLock, as are the next three fields.
+	entryWrittenAt     time.Time                 // When entrySlots was last set.
+	diskGeneration     uint64                    // 0 until loaded.
+	diskGenerationAt   time.Time                 // When diskGeneration was last incremented.
+	entrySlots         atomic.Pointer[slots.Set] // Slots in the entry; nil forces a rewrite.
+	publishedWatermark atomic.Int64              // Repeated in later entries. Modified under writeLock.
 
-	uploadedForLoss atomic.Pointer[map[string]int64] // See registry.Entry.RecoveryUploads.
+	completedUploads atomic.Pointer[map[string]int64] // See registry.Entry.RecoveryUploads.
 
 	lossMu sync.Mutex                // Held while adding to loss or saving it to disk.
 	loss   atomic.Pointer[localLoss] // Nil unless there is unrecovered data loss.
@@ -119,7 +119,7 @@ func (r *registration) writeEntry(ctx context.Context) error {
 		return err
 	}
 	defer r.writeLock.Release(1)
-	return r.writeLocked(ctx, r.watermark.Load())
+	return r.writeLocked(ctx, r.publishedWatermark.Load())
 }
 
 // writeLocked stores the entry. The caller must hold writeLock. If the watermark is being raised, the ingester must
@@ -165,13 +165,13 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 	if r.loss.Load() != lost {
 		return errors.New("registry entry is out of date: data loss was detected or cleared while writing it")
 	}
-	if err := lost.save(r.registeredFile()); err != nil {
+	if err := lost.writeRegisteredFile(r.registeredFile()); err != nil {
 		return fmt.Errorf("write registration file: %w", err)
 	}
 	if err := r.announce(held); err != nil {
 		return err
 	}
-	r.watermark.Store(watermark)
+	r.publishedWatermark.Store(watermark)
 	r.ingester.SetWatermark(watermark)
 	if active {
 		r.entrySlots.Store(&held)
@@ -181,7 +181,7 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 }
 
 func (r *registration) recoveryUploads() map[string]int64 {
-	if uploads := r.uploadedForLoss.Load(); uploads != nil {
+	if uploads := r.completedUploads.Load(); uploads != nil {
 		return *uploads
 	}
 	return nil

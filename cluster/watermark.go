@@ -25,7 +25,7 @@ func (r *registration) restoreWatermark(e *registry.Entry) {
 		published = e.Watermark
 	}
 	// Publish less than before if this disk has older samples that are not yet uploaded, as a swapped disk may.
-	r.watermark.Store(max(0, min(published, r.ingester.NextWatermark())))
+	r.publishedWatermark.Store(max(0, min(published, r.ingester.NextWatermark())))
 	// A registry write by the previous process may still complete and publish a watermark of up to now - WatermarkAge.
 	// Enforce that bound until the next registry write supersedes it.
 	r.ingester.SetWatermark(max(published, r.cfg.Now().Add(-ingester.WatermarkAge).UnixMilli()))
@@ -37,7 +37,7 @@ func (r *registration) raiseWatermark(ctx context.Context) error {
 		return nil
 	}
 	next := r.ingester.NextWatermark()
-	if next <= r.watermark.Load() || !r.ingester.TryRaiseWatermark(next) {
+	if next <= r.publishedWatermark.Load() || !r.ingester.TryRaiseWatermark(next) {
 		return nil
 	}
 	if err := r.writeLock.Acquire(ctx, 1); err != nil {
@@ -68,7 +68,7 @@ func (r *registration) lowerWatermark(ctx context.Context, oldest int64) error {
 		return series.Errorf(series.Unavailable, "ingester is leaving")
 	}
 	target := oldest - r.cfg.OutOfOrderTimeWindow.Milliseconds() // Leave slack for out-of-order samples.
-	return r.writeLocked(ctx, max(0, min(r.watermark.Load(), target)))
+	return r.writeLocked(ctx, max(0, min(r.publishedWatermark.Load(), target)))
 }
 
 const readWatermarkTimeout = 5 * time.Second

@@ -63,7 +63,7 @@ func TestWatermarkLoweredBeforeOldSample(t *testing.T) {
 
 	// The watermark survives a restart.
 	c.ingester.SetWatermark(1 << 62)
-	c.registration.watermark.Store(0)
+	c.registration.publishedWatermark.Store(0)
 	require.NoError(t, c.ensureRegistered(ctx))
 	require.Greater(t, c.ingester.Watermark(), watermark, "the previous process may have written a higher one")
 	require.NoError(t, c.registration.writeEntry(ctx))

@@ -61,7 +61,7 @@ type Compactor struct {
 type tenantState struct {
 	raw, downsampled   []*block.Manifest            // As last listed, including corrupt blocks.
 	deletionCandidates map[string]deletionCandidate // By object name.
-	unaffected         map[string]bool              // Block and tombstone pairs known to have no data in common.
+	knownDisjoint      map[string]bool              // Block and tombstone pairs known to have no data in common.
 }
 
 // tenantView is a tenant's blocks at the time that its jobs are planned.

@@ -17,10 +17,10 @@ import (
 // planPurges returns jobs that remove tombstoned data from daily and monthly blocks. Shorter blocks need none, because
 // merging applies tombstones. It also deletes old tombstones that no longer mask anything, but only if noPendingJobs is
 // set, meaning that no merge or downsampling job is planned: those jobs still need the tombstones.
-func (c *Compactor) planPurges(ctx context.Context, t *tenantView, idle bool) (jobs []rewriteJob, err error) {
+func (c *Compactor) planPurges(ctx context.Context, t *tenantView, noPendingJobs bool) (jobs []rewriteJob, err error) {
 	tombstones, err := catalog.ListTombstones(ctx, c.bucket, t.name)
 	if err != nil && series.KindOf(err) != series.Corrupt || len(tombstones) == 0 {
-		t.state.unaffected = nil
+		t.state.knownDisjoint = nil
 		return nil, err
 	}
 	objects, err := rangecache.New(rangecache.Config{}, c.bucket, nil, nil)
@@ -56,7 +56,7 @@ func (c *Compactor) planPurges(ctx context.Context, t *tenantView, idle bool) (j
 			continue // The tombstone must still apply if an operator restores the block.
 		}
 		old := c.now().UnixMilli()-int64(tomb.ID.Time()) > c.cfg.MinTombstoneAge.Milliseconds()
-		if idle && old && !inUse[tomb.ID] && c.owns(t.name) {
+		if noPendingJobs && old && !inUse[tomb.ID] && c.owns(t.name) {
 			if err := catalog.DeleteTombstone(ctx, c.bucket, t.name, tomb); err != nil {
 				return jobs, err
 			}
@@ -68,13 +68,13 @@ func (c *Compactor) planPurges(ctx context.Context, t *tenantView, idle bool) (j
 
 // matchingTombstones returns the IDs of the tombstones that mask data in m. It caches negative results.
 func (t *tenantView) matchingTombstones(ctx context.Context, r *scan.Reader, m *block.Manifest) ([]ulid.ULID, error) {
-	if t.state.unaffected == nil {
-		t.state.unaffected = map[string]bool{}
+	if t.state.knownDisjoint == nil {
+		t.state.knownDisjoint = map[string]bool{}
 	}
 	var ids []ulid.ULID
 	for _, tomb := range m.MaskingTombstones(nil) {
 		key := fmt.Sprint(m.Name(), "/", m.From, "/", tomb.ID)
-		if t.state.unaffected[key] {
+		if t.state.knownDisjoint[key] {
 			continue
 		}
 		matches, err := r.MatchesTombstone(ctx, t.name, m, tomb)
@@ -84,7 +84,7 @@ func (t *tenantView) matchingTombstones(ctx context.Context, r *scan.Reader, m *
 		if matches {
 			ids = append(ids, tomb.ID)
 		} else {
-			t.state.unaffected[key] = true
+			t.state.knownDisjoint[key] = true
 		}
 	}
 	return ids, nil

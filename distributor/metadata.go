@@ -26,7 +26,7 @@ const (
 )
 
 // markIfDue reports whether f should be forwarded now and, if so, marks it as forwarded, so that only one caller does.
-func (f *family) due(now int64) bool {
+func (f *family) markIfDue(now int64) bool {
 	last := f.lastForwarded.Load()
 	return now-last >= metadataInterval && f.lastForwarded.CompareAndSwap(last, now)
 }

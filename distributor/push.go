@@ -451,7 +451,7 @@ func (d *Distributor) addMetadata(t *tenantState, req *request, e *cacheEntry, m
 			e.name.cacheFamily(f)
 		}
 	}
-	if f.due(req.now) {
+	if f.markIfDue(req.now) {
 		req.batch.Metadata = append(req.batch.Metadata, f.Metadata)
 		req.forwarded = append(req.forwarded, f)
 	}

@@ -111,7 +111,7 @@ func (t *tenantDB) idleSeries(ctx context.Context) (refs []storage.SeriesRef, er
 	recent := tsdb.NewRangeHead(head, t.idleCutoff(head.MaxTime()), math.MaxInt64)
 	var recentChunks []chunks.Meta
 	err = forEachSeries(ctx, recent, &recentChunks, func(ref storage.SeriesRef, _ labels.Labels) error {
-		if len(recentChunks) == 0 && !t.eviction.isRetained(ref) {
+		if len(recentChunks) == 0 && !t.eviction.isEmptied(ref) {
 			refs = append(refs, ref)
 		}
 		return nil

@@ -216,7 +216,7 @@ func (a *batchAppender) rollback() error {
 }
 
 // commitPending commits the pending samples and starts a new appender for the rest of the batch.
-func (a *batchAppender) flush() error {
+func (a *batchAppender) commitPending() error {
 	if err := a.commit(); err != nil {
 		return err
 	}
@@ -267,7 +267,7 @@ func (a *batchAppender) appendDeferred() error {
 	if len(a.deferred) == 0 {
 		return nil
 	}
-	if err := a.flush(); err != nil { // TSDB counts stale series on commit.
+	if err := a.commitPending(); err != nil { // TSDB counts stale series on commit.
 		return err
 	}
 	if (seriesLifecycle{a.tenant}).checkLimit() != nil {
@@ -337,7 +337,7 @@ func (a *batchAppender) resolveRef(e *series.Entry) error {
 	a.ref = 0
 	if e.Ref.Epoch == a.tenant.epoch && e.Ref.ID != 0 {
 		a.ref = storage.SeriesRef(e.Ref.ID)
-		return a.flushIfPending()
+		return a.commitIfPending()
 	}
 	return a.resolveByLabels()
 }
@@ -355,7 +355,7 @@ func (a *batchAppender) resolveByLabels() error {
 	if a.ref == 0 && a.sampleIdx == 0 && !a.finalPass && (seriesLifecycle{a.tenant}).checkLimit() != nil {
 		return errDeferred
 	}
-	return a.flushIfPending()
+	return a.commitIfPending()
 }
 
 // labelBuilder returns the builder for the current series. Strings stay in the tenant's symbol table for hours, and the
@@ -389,9 +389,9 @@ func (a *batchAppender) labels() series.LabelBytes {
 	return a.scratch
 }
 
-func (a *batchAppender) flushIfPending() error {
+func (a *batchAppender) commitIfPending() error {
 	if a.ref != 0 && a.pending.has(uint64(a.ref)) {
-		return a.flush()
+		return a.commitPending()
 	}
 	return nil
 }
@@ -431,7 +431,7 @@ func (a *batchAppender) appendHistograms(e *series.Entry) error {
 	samples := a.batch.HistogramsOf(e)
 	if len(samples) > 0 && e.Samples.Len() > 0 {
 		// Commit the floats, so that a histogram with the same timestamp is detected as a conflict.
-		if err := a.flush(); err != nil {
+		if err := a.commitPending(); err != nil {
 			return err
 		}
 	}

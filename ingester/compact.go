@@ -59,7 +59,7 @@ const compactionBackoff = time.Second
 
 // triggerCompaction starts compacting the head in the background if a block is due and no compaction is running.
 func (t *tenantDB) triggerCompaction() {
-	if _, _, due := t.nextBlock(); !due || t.walDeleted.Load() || !t.compacting.CompareAndSwap(false, true) {
+	if _, _, due := t.nextBlock(); !due || t.dirDeleted.Load() || !t.compacting.CompareAndSwap(false, true) {
 		return
 	}
 	if !t.retainIfOpen() { // The reference makes close wait for the compaction.
@@ -114,7 +114,7 @@ func (t *tenantDB) compactNextBlock() (compacted bool, err error) {
 	t.compactMu.Lock()
 	defer t.compactMu.Unlock()
 	from, to, due := t.nextBlock()
-	if !due || t.walDeleted.Load() {
+	if !due || t.dirDeleted.Load() {
 		return false, nil
 	}
 	if err := t.db.CompactHead(tsdb.NewRangeHeadWithIsolationDisabled(t.db.Head(), from, to)); err != nil {

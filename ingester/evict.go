@@ -137,7 +137,7 @@ type evictionState struct {
 	// since, so it may be an evicted one that returned. It is 0 during an eviction and after startup, when any may be.
 	lastRefAtEviction atomic.Uint64
 	// emptied holds the series whose samples were evicted, but which TSDB keeps in the head for their exemplars.
-	retained atomic.Pointer[map[storage.SeriesRef]struct{}]
+	emptied atomic.Pointer[map[storage.SeriesRef]struct{}]
 	// lastRef is the highest reference assigned to a new series.
 	lastRef atomic.Uint64
 	// overLimitSince is when the head reached hardLimitFactor times the series limit, in Unix ms, or 0 if it is below.
@@ -180,18 +180,18 @@ func (e *evictionState) endWrite(now time.Time) { e.removingSince.Store(now.Unix
 // finish is called after TSDB has removed the evicted series.
 func (e *evictionState) finish(head *tsdb.Head) error {
 	defer e.removingSince.Store(0)
-	retained := map[storage.SeriesRef]struct{}{}
+	emptied := map[storage.SeriesRef]struct{}{}
 	var metas []chunks.Meta
 	err := forEachSeries(context.Background(), head, &metas, func(ref storage.SeriesRef, _ labels.Labels) error {
 		if len(metas) == 0 {
-			retained[ref] = struct{}{}
+			emptied[ref] = struct{}{}
 		}
 		return nil
 	})
 	if err != nil {
 		return err
 	}
-	e.retained.Store(&retained)
+	e.emptied.Store(&emptied)
 	e.lastRefAtEviction.Store(e.lastRef.Load())
 	return nil
 }
@@ -212,16 +212,16 @@ func (t *tenantDB) maybeEvicted(ref storage.SeriesRef, at int64) bool {
 	if at > e.maxTime.Load() {
 		return false
 	}
-	return ref == 0 || uint64(ref) > e.lastRefAtEviction.Load() || e.isRetained(ref)
+	return ref == 0 || uint64(ref) > e.lastRefAtEviction.Load() || e.isEmptied(ref)
 }
 
 // isEmptied reports whether the last eviction left the series in the head without its samples.
-func (e *evictionState) isRetained(ref storage.SeriesRef) bool {
-	retained := e.retained.Load()
-	if retained == nil {
+func (e *evictionState) isEmptied(ref storage.SeriesRef) bool {
+	emptied := e.emptied.Load()
+	if emptied == nil {
 		return false
 	}
-	_, ok := (*retained)[ref]
+	_, ok := (*emptied)[ref]
 	return ok
 }
 

@@ -72,9 +72,9 @@ func estimateSeries(count func(slots.Slot) int, owned slots.Set) seriesEstimate 
 
 // estimateGlobal estimates the tenant's cluster-wide series count. It returns nil if the count cannot reach limit even
 // if all numLocal series in this head are extrapolated to the cluster.
-func (t *tenantDB) estimateGlobal(inHead uint64, limit float64) *seriesEstimate {
+func (t *tenantDB) estimateGlobal(numLocal uint64, limit float64) *seriesEstimate {
 	owned := t.ing.opts.OwnedSlots()
-	if float64(inHead)*slots.Count < limit*float64(owned.Len()) {
+	if float64(numLocal)*slots.Count < limit*float64(owned.Len()) {
 		return nil // Fast path: this runs for every new series.
 	}
 	return new(estimateSeries(t.seriesBySlot.get, owned))
@@ -82,7 +82,7 @@ func (t *tenantDB) estimateGlobal(inHead uint64, limit float64) *seriesEstimate 
 
 // checkGlobalLimit returns an error if the tenant has reached its cluster-wide limit, given the total and active series
 // in the local head.
-func (t *tenantDB) checkGlobalLimit(inHead, active uint64) *seriesLimitError {
+func (t *tenantDB) checkGlobalLimit(total, active uint64) *seriesLimitError {
 	limit := t.ing.cfg.MaxSeries
 	est := t.estimateGlobal(active, float64(limit))
 	if est == nil {
@@ -90,7 +90,7 @@ func (t *tenantDB) checkGlobalLimit(inHead, active uint64) *seriesLimitError {
 	}
 	// The per-slot counts include inactive series, so scale the estimate by the head's share of active ones. That share
 	// is similar in all slots, because a series usually falls into the same slot as the one it replaces.
-	activeRatio := float64(active) / float64(inHead)
+	activeRatio := float64(active) / float64(total)
 	est.expected, est.lowerBound = est.expected*activeRatio, est.lowerBound*activeRatio
 	if est.lowerBound >= float64(limit) { // False for an empty head, where the ratio is NaN.
 		return &seriesLimitError{limit: limit, estimate: est}

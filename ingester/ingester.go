@@ -160,9 +160,9 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 		watermark: watermark{lower: opts.LowerWatermark},
 	}
 	i.held.current.Store(new(atomicSlotSet))
-	i.watermark.ts.Store(math.MinInt64)
+	i.watermark.enforced.Store(math.MinInt64)
 	if opts.LowerWatermark != nil {
-		i.watermark.ts.Store(math.MaxInt64) // Until SetWatermark, assume that any value may have been published.
+		i.watermark.enforced.Store(math.MaxInt64) // Until SetWatermark, assume that any value may have been published.
 	}
 	i.ctx, i.cancel = context.WithCancel(context.Background())
 	i.appenders.New = func() any { return &batchAppender{} }

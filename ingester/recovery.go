@@ -55,7 +55,7 @@ func (t *tenantDB) repair() (int64, error) {
 		return 0, err
 	}
 	for _, name := range blockDirs(t.dir) {
-		if err := t.checkBlock(name); err != nil {
+		if err := t.quarantineIfCorrupt(name); err != nil {
 			return 0, err
 		}
 	}
@@ -173,7 +173,7 @@ func maxSeriesRef(dir string) (maxRef uint64, err error) {
 
 // quarantineIfCorrupt quarantines a local block if it is too corrupt to open. Unless queriers can read the block from
 // the bucket, it first reports data loss.
-func (t *tenantDB) checkBlock(name string) error {
+func (t *tenantDB) quarantineIfCorrupt(name string) error {
 	block, err := tsdb.OpenBlock(t.log, filepath.Join(t.dir, name), nil, nil)
 	switch {
 	case err == nil:

@@ -18,7 +18,7 @@ import (
 // checkHeadDirs stops writes if one of the head's directories is gone. TSDB creates them on open and never removes
 // them.
 func (t *tenantDB) checkHeadDirs() {
-	if t.walDeleted.Load() {
+	if t.dirDeleted.Load() {
 		return
 	}
 	dirs := []string{"wal", headChunksDir}
@@ -27,7 +27,7 @@ func (t *tenantDB) checkHeadDirs() {
 	}
 	for _, dir := range dirs {
 		if _, err := os.Stat(filepath.Join(t.dir, dir)); errors.Is(err, fs.ErrNotExist) {
-			t.walDeleted.Store(true)
+			t.dirDeleted.Store(true)
 			t.failWrites(fmt.Errorf("directory deleted while in use, so new samples would be lost on restart: %w", err))
 			if err := t.restoreHeadChunksDir(); err != nil {
 				t.log.Error("failed to recreate deleted head chunks directory, TSDB may panic on its next chunk write", "err", err)
@@ -41,7 +41,7 @@ func (t *tenantDB) checkHeadDirs() {
 // compacting the out-of-order head, which writes head chunks and panics if their directory is gone.
 func (t *tenantDB) headDirsDeleted() bool {
 	t.checkHeadDirs()
-	return t.walDeleted.Load()
+	return t.dirDeleted.Load()
 }
 
 // restoreHeadChunksDir recreates a deleted head chunks directory. TSDB numbers its next chunk file by listing the
@@ -83,7 +83,7 @@ func (t *tenantDB) restoreHeadChunksDir() error {
 // may have been deleted too, so it also reports data loss. An error means that some samples are still only in memory,
 // or that the loss was not reported; the call can be retried.
 func (t *tenantDB) salvage(ctx context.Context) error {
-	if !t.walDeleted.Load() || t.salvaged.Load() || !t.retainIfOpen() {
+	if !t.dirDeleted.Load() || t.salvaged.Load() || !t.retainIfOpen() {
 		return nil
 	}
 	defer t.release()

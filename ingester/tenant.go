@@ -74,7 +74,7 @@ type tenantDB struct {
 
 	lastWrite         atomic.Int64          // Unix ms.
 	walErr            atomic.Pointer[error] // If set, writes fail until the tenant is reopened.
-	walDeleted        atomic.Bool           // wal, wbl or chunks_head was deleted while the TSDB was open.
+	dirDeleted        atomic.Bool           // wal, wbl or chunks_head was deleted while the TSDB was open.
 	salvaged          atomic.Bool           // After that deletion, the head was saved to blocks.
 	writingBlock      atomic.Bool           // A block is being written from the head.
 	compacting        atomic.Bool           // The goroutine started by triggerCompaction is running.
@@ -301,7 +301,7 @@ func (t *tenantDB) closeLocked(interim tenantState) error {
 	err := errors.Join(db.Close(), t.backup.close())
 	t.symbols.Store(nil) // Again, because tsdbLogHook may have stored a new table before Close returned.
 	t.releaseStripes()
-	if t.walDeleted.Swap(false) && t.salvaged.Swap(false) {
+	if t.dirDeleted.Swap(false) && t.salvaged.Swap(false) {
 		// The remaining logs are redundant now, and the next open would mistake their missing segments for data loss.
 		err = errors.Join(err, t.discard(context.Background(), headFiles()))
 	}

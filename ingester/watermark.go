@@ -17,13 +17,13 @@ type watermark struct {
 	//
 	// INVARIANT: enforced is never below a published value that queriers may still use. Otherwise an older sample could
 	// be acknowledged while queries skip this ingester. batchAppender.commit calls lowerTo before it writes the WAL.
-	ts    atomic.Int64
-	lower func(ctx context.Context, oldest int64) error // See Options.LowerWatermark.
+	enforced atomic.Int64
+	lower    func(ctx context.Context, oldest int64) error // See Options.LowerWatermark.
 }
 
 // lowerTo returns nil once no querier relies on a watermark above oldest.
 func (w *watermark) lowerTo(ctx context.Context, oldest int64) error {
-	if oldest >= w.ts.Load() {
+	if oldest >= w.enforced.Load() {
 		return nil
 	}
 	if err := w.lower(ctx, oldest); err != nil {
@@ -35,7 +35,7 @@ func (w *watermark) lowerTo(ctx context.Context, oldest int64) error {
 // lowerWatermarkFor lowers the watermark for b before the request takes any locks, because doing so requires a write to
 // the bucket. It is only an optimization: commit checks again.
 func (t *tenantDB) lowerWatermarkFor(ctx context.Context, b *series.Batch) error {
-	ts := t.ing.watermark.ts.Load()
+	ts := t.ing.watermark.enforced.Load()
 	if ts <= 0 || t.db.Head().NumSeries() > 0 && t.minExpectedTime() >= ts {
 		return nil // The common case: samples below the watermark will be rejected as too old.
 	}
@@ -56,10 +56,10 @@ func (t *tenantDB) minExpectedTime() int64 {
 }
 
 // Watermark returns the enforced watermark in Unix ms. Storing an older sample calls Options.LowerWatermark first.
-func (i *Ingester) Watermark() int64 { return i.watermark.ts.Load() }
+func (i *Ingester) Watermark() int64 { return i.watermark.enforced.Load() }
 
 // SetWatermark sets the enforced watermark in Unix ms. It must not be below a published one that queriers may use.
-func (i *Ingester) SetWatermark(ms int64) { i.watermark.ts.Store(ms) }
+func (i *Ingester) SetWatermark(ms int64) { i.watermark.enforced.Store(ms) }
 
 // WatermarkAge is the margin by which the watermark trails now minus Config.LocalRetention. It lets clients deliver a
 // few hours of backlog without lowering the watermark, which requires a write to the bucket. Also, queries within the
@@ -83,14 +83,14 @@ func (i *Ingester) NextWatermark() int64 {
 // because all older samples are visible in the bucket. Enforcing it first keeps an older sample from slipping in after
 // the check. If next is not safe, the previous value is restored.
 func (i *Ingester) TryRaiseWatermark(next int64) bool {
-	before := i.watermark.ts.Swap(next)
+	before := i.watermark.enforced.Swap(next)
 	for _, t := range i.sortedTenants() {
 		t.waitForAppends() // In-flight requests may have checked the old watermark.
 	}
 	if i.NextWatermark() >= next {
 		return true
 	}
-	i.watermark.ts.CompareAndSwap(next, before) // Unless it was lowered concurrently.
+	i.watermark.enforced.CompareAndSwap(next, before) // Unless it was lowered concurrently.
 	return false
 }
 

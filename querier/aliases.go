@@ -41,7 +41,7 @@ func (f *fanout) hasAliasData(ctx context.Context, mint, maxt int64, matchers []
 	if len(aliases) == 0 {
 		return false
 	}
-	q := f.samples(mint, maxt)
+	q := f.newSampleQuerier(mint, maxt)
 	defer q.Close()
 	names := alias.Matchers(nil, aliasNames(aliases))
 	values, _, err := q.lazyQuerier.LabelValues(ctx, model.MetricNameLabel, nil, names...)
@@ -59,11 +59,11 @@ func aliasNames(aliases []alias.Alias) (names []string) {
 type aliasQueryable struct{ f *fanout }
 
 func (a aliasQueryable) Querier(mint, maxt int64) (storage.Querier, error) {
-	return a.f.withAliases(mint, maxt), nil
+	return a.f.newAliasQuerier(mint, maxt), nil
 }
 
-func (f *fanout) withAliases(mint, maxt int64) *aliasQuerier {
-	return &aliasQuerier{sampleQuerier: f.samples(mint, maxt)}
+func (f *fanout) newAliasQuerier(mint, maxt int64) *aliasQuerier {
+	return &aliasQuerier{sampleQuerier: f.newSampleQuerier(mint, maxt)}
 }
 
 type aliasQuerier struct {
@@ -95,7 +95,7 @@ func (q *aliasQuerier) Select(
 		selectPadded: func() storage.SeriesSet {
 			paddedHints := *hints
 			paddedHints.Start, paddedHints.End = alias.ReadRange(hints.Start, hints.End)
-			padded := q.f.samples(paddedHints.Start, paddedHints.End)
+			padded := q.f.newSampleQuerier(paddedHints.Start, paddedHints.End)
 			q.padded = append(q.padded, padded)
 			return padded.Select(ctx, false, &paddedHints, matchers...)
 		},

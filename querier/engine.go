@@ -41,7 +41,7 @@ func wrapQueryable(q storage.Queryable) storage.Queryable {
 	if f, ok := q.(*fanout); ok {
 		q = aliasQueryable{f}
 	}
-	return gapQueryable{q}
+	return staleMarkerQueryable{q}
 }
 
 func (e engine) wrapQuery(
@@ -51,7 +51,7 @@ func (e engine) wrapQuery(
 		return nil, err
 	}
 	if s, ok := query.Statement().(*parser.EvalStmt); ok {
-		if err := checkEvaluation(s, e.maxSamples); err != nil {
+		if err := checkMemoryUse(s, e.maxSamples); err != nil {
 			query.Close()
 			return nil, err
 		}
@@ -63,7 +63,7 @@ func (e engine) wrapQuery(
 }
 
 // checkMemoryUse rejects statements whose subqueries or derived label values would allocate too much memory.
-func checkEvaluation(s *parser.EvalStmt, maxSteps int) error {
+func checkMemoryUse(s *parser.EvalStmt, maxSteps int) error {
 	// Compute this as the engine does, including the overflow for extreme timestamps.
 	rangeMillis := s.End.UnixNano()/1e6 - s.Start.UnixNano()/1e6
 	if err := checkSubqueries(s.Expr, float64(max(0, rangeMillis)), 0, float64(maxSteps)); err != nil {

@@ -44,13 +44,13 @@ type fanout struct {
 // Querier implements storage.Queryable. It opens nothing yet, because the tenant is known only from the context of a
 // later call.
 func (f *fanout) Querier(mint, maxt int64) (storage.Querier, error) {
-	return f.samples(mint, maxt), nil
+	return f.newSampleQuerier(mint, maxt), nil
 }
 
-func (f *fanout) samples(mint, maxt int64) *sampleQuerier {
+func (f *fanout) newSampleQuerier(mint, maxt int64) *sampleQuerier {
 	q := &sampleQuerier{mint: mint, maxt: maxt, now: f.now().UnixMilli()}
 	q.f, q.padded.f = f, f
-	q.open = f.sampleOpener(mint, maxt, f.querier, storage.ChainedSeriesMerge)
+	q.open = f.sampleOpener(mint, maxt, f.openQuerier, storage.ChainedSeriesMerge)
 	from, to := dedup.ReadRange(mint, maxt, q.now)
 	q.padded.open = f.sampleOpener(from, to, f.seekableQuerier, mergeChunks(from, to))
 	return q
@@ -70,7 +70,7 @@ func (f *fanout) sampleOpener(
 }
 
 // openQuerier opens a querier on s. If the request allows partial responses, that querier's errors become warnings.
-func (f *fanout) querier(
+func (f *fanout) openQuerier(
 	ctx context.Context, s Store, tenant string, mint, maxt int64, skip series.BlockSet,
 ) (storage.Querier, series.BlockSet, error) {
 	q, covered, err := s.Querier(ctx, tenant, mint, maxt, skip)
@@ -85,13 +85,13 @@ func (f *fanout) querier(
 func (f *fanout) seekableQuerier(
 	ctx context.Context, s Store, tenant string, mint, maxt int64, skip series.BlockSet,
 ) (storage.Querier, series.BlockSet, error) {
-	return f.querier(ctx, seekable{s}, tenant, mint, maxt, skip)
+	return f.openQuerier(ctx, seekable{s}, tenant, mint, maxt, skip)
 }
 
 // ChunkQuerier implements storage.ChunkQueryable for remote read. It returns only chunk encodings that Prometheus 2.40
 // and later understand.
 func (f *fanout) ChunkQuerier(mint, maxt int64) (storage.ChunkQuerier, error) {
-	q := &chunkQuerier{samples: f.samples(mint, maxt)}
+	q := &chunkQuerier{samples: f.newSampleQuerier(mint, maxt)}
 	q.f = f
 	q.open = func(ctx context.Context) (storage.ChunkQuerier, annotations.Annotations, error) {
 		queriers, warnings, err := openStores(ctx, f, mint, maxt, openChunkQuerier)
@@ -367,8 +367,8 @@ func (s *sampleQuerier) Select(
 func (s *sampleQuerier) selectSeries(
 	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers []*labels.Matcher, noRetry bool,
 ) (storage.SeriesSet, *dedupSet) {
-	matchers, keep := stripMarks(matchers)
-	replicaLabels := subtract(s.f.replicaLabels(ctx, matchers), keep)
+	matchers, groupedBy := stripMarks(matchers)
+	replicaLabels := subtract(s.f.replicaLabels(ctx, matchers), groupedBy)
 	read := func(hints *storage.SelectHints, padded bool) storage.SeriesSet {
 		open := s.get
 		if padded || isLongRange(hints) {

@@ -17,19 +17,19 @@ import (
 // The engine evicts samples from a range selector's buffer only when a newer sample arrives, so it rescans the tail of
 // an ended series at every later step. With high churn, this dominates long queries. The marker flushes the buffer, and
 // range functions ignore it. Instant selectors buffer a single sample and get no markers.
-type gapQueryable struct{ storage.Queryable }
+type staleMarkerQueryable struct{ storage.Queryable }
 
-func (g gapQueryable) Querier(mint, maxt int64) (storage.Querier, error) {
+func (g staleMarkerQueryable) Querier(mint, maxt int64) (storage.Querier, error) {
 	q, err := g.Queryable.Querier(mint, maxt)
 	if err != nil {
 		return nil, err
 	}
-	return gapQuerier{q}, nil
+	return staleMarkerQuerier{q}, nil
 }
 
-type gapQuerier struct{ storage.Querier }
+type staleMarkerQuerier struct{ storage.Querier }
 
-func (g gapQuerier) Select(
+func (g staleMarkerQuerier) Select(
 	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
 ) storage.SeriesSet {
 	if isPrecomputed(matchers) {
@@ -46,7 +46,7 @@ func (g gapQuerier) Select(
 		// a marker and lose the preceding histogram, which it needs to detect counter resets.
 		m.maxGap = math.MaxInt64
 	}
-	return gapSet{set, m}
+	return staleMarkerSet{set, m}
 }
 
 // markerOptions controls where staleness markers are inserted. Durations are in milliseconds.
@@ -55,29 +55,29 @@ type markerOptions struct {
 	maxGap int64 // longest gap that gets no marker
 }
 
-type gapSet struct {
+type staleMarkerSet struct {
 	storage.SeriesSet
 	markers markerOptions
 }
 
-func (s gapSet) At() storage.Series { return &gapSeries{s.SeriesSet.At(), s.markers} }
+func (s staleMarkerSet) At() storage.Series { return &staleMarkerSeries{s.SeriesSet.At(), s.markers} }
 
-type gapSeries struct {
+type staleMarkerSeries struct {
 	storage.Series
 	markers markerOptions
 }
 
-func (s *gapSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
-	g, ok := it.(*gapIterator)
+func (s *staleMarkerSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
+	g, ok := it.(*staleMarkerIterator)
 	if !ok {
-		g = &gapIterator{}
+		g = &staleMarkerIterator{}
 	}
-	*g = gapIterator{Iterator: s.Series.Iterator(g.Iterator), markerOptions: s.markers}
+	*g = staleMarkerIterator{Iterator: s.Series.Iterator(g.Iterator), markerOptions: s.markers}
 	return g
 }
 
 // staleMarkerIterator inserts a staleness marker after the last sample and into long gaps.
-type gapIterator struct {
+type staleMarkerIterator struct {
 	chunkenc.Iterator
 	markerOptions
 
@@ -87,7 +87,7 @@ type gapIterator struct {
 	next     chunkenc.ValueType // type of the sample after the marker
 }
 
-func (g *gapIterator) Next() chunkenc.ValueType {
+func (g *staleMarkerIterator) Next() chunkenc.ValueType {
 	if g.atMarker {
 		return g.sync(g.next)
 	}
@@ -104,7 +104,7 @@ func (g *gapIterator) Next() chunkenc.ValueType {
 	return g.sync(next)
 }
 
-func (g *gapIterator) Seek(t int64) chunkenc.ValueType {
+func (g *staleMarkerIterator) Seek(t int64) chunkenc.ValueType {
 	switch {
 	case g.kind != chunkenc.ValNone && t <= g.t:
 		return g.kind
@@ -115,7 +115,7 @@ func (g *gapIterator) Seek(t int64) chunkenc.ValueType {
 }
 
 // sync moves to the underlying iterator's current sample.
-func (g *gapIterator) sync(kind chunkenc.ValueType) chunkenc.ValueType {
+func (g *staleMarkerIterator) sync(kind chunkenc.ValueType) chunkenc.ValueType {
 	g.atMarker, g.kind = false, kind
 	if kind != chunkenc.ValNone {
 		g.t = g.Iterator.AtT()
@@ -123,9 +123,9 @@ func (g *gapIterator) sync(kind chunkenc.ValueType) chunkenc.ValueType {
 	return kind
 }
 
-func (g *gapIterator) AtT() int64 { return g.t }
+func (g *staleMarkerIterator) AtT() int64 { return g.t }
 
-func (g *gapIterator) AtST() int64 {
+func (g *staleMarkerIterator) AtST() int64 {
 	if g.atMarker {
 		return 0
 	}
@@ -134,21 +134,21 @@ func (g *gapIterator) AtST() int64 {
 
 var staleNaN = math.Float64frombits(value.StaleNaN)
 
-func (g *gapIterator) At() (int64, float64) {
+func (g *staleMarkerIterator) At() (int64, float64) {
 	if g.atMarker {
 		return g.t, staleNaN
 	}
 	return g.Iterator.At()
 }
 
-func (g *gapIterator) AtHistogram(h *histogram.Histogram) (int64, *histogram.Histogram) {
+func (g *staleMarkerIterator) AtHistogram(h *histogram.Histogram) (int64, *histogram.Histogram) {
 	if g.atMarker {
 		return g.t, &histogram.Histogram{Sum: staleNaN}
 	}
 	return g.Iterator.AtHistogram(h)
 }
 
-func (g *gapIterator) AtFloatHistogram(h *histogram.FloatHistogram) (int64, *histogram.FloatHistogram) {
+func (g *staleMarkerIterator) AtFloatHistogram(h *histogram.FloatHistogram) (int64, *histogram.FloatHistogram) {
 	if g.atMarker {
 		return g.t, &histogram.FloatHistogram{Sum: staleNaN}
 	}

@@ -10,12 +10,12 @@ import (
 // replicaGroupingParser keeps HA replicas separate if a query groups by a replica label, as in sum by
 // (prometheus_replica) (rate(x[5m])). Select cannot tell, because SelectHints describe only a selector's immediate
 // parent. The parser therefore adds a mark to the selector: an always-true matcher on that label, which Select removes.
-type markingParser struct {
+type replicaGroupingParser struct {
 	parser.Parser
 	replicaLabels []string // union over all tenants
 }
 
-func (p markingParser) ParseExpr(text string) (parser.Expr, error) {
+func (p replicaGroupingParser) ParseExpr(text string) (parser.Expr, error) {
 	expr, err := p.Parser.ParseExpr(text)
 	if err == nil {
 		p.mark(expr, nil)
@@ -24,7 +24,7 @@ func (p markingParser) ParseExpr(text string) (parser.Expr, error) {
 }
 
 // mark marks the selectors under node so that its result retains the replica labels in keep.
-func (p markingParser) mark(node parser.Node, keep []string) {
+func (p replicaGroupingParser) mark(node parser.Node, keep []string) {
 	switch n := node.(type) {
 	case *parser.VectorSelector:
 		for _, label := range keep {
@@ -59,7 +59,7 @@ func (p markingParser) mark(node parser.Node, keep []string) {
 var dropsLabels = map[string]bool{"scalar": true, "absent": true, "absent_over_time": true}
 
 // keepInAggregation returns the replica labels that the aggregation's input must retain.
-func (p markingParser) keepInAggregation(n *parser.AggregateExpr, keep []string) []string {
+func (p replicaGroupingParser) keepInAggregation(n *parser.AggregateExpr, keep []string) []string {
 	grouped := intersect(p.replicaLabels, n.Grouping)
 	switch n.Op {
 	case parser.TOPK, parser.BOTTOMK, parser.LIMITK, parser.LIMIT_RATIO: // these preserve all labels

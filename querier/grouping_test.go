@@ -11,7 +11,7 @@ import (
 // The expected value lists the selectors in order, each followed by the replica labels (q and r) it must retain. For
 // example, "x:qr y" means that x retains both and y is fully deduplicated.
 func TestReplicaGroupingParser(t *testing.T) {
-	p := markingParser{parser.NewParser(parser.Options{EnableExperimentalFunctions: true}), []string{"q", "r"}}
+	p := replicaGroupingParser{parser.NewParser(parser.Options{EnableExperimentalFunctions: true}), []string{"q", "r"}}
 	for text, want := range map[string]string{
 		`x`:                        `x`,
 		`sum by (r) (x)`:           `x:r`,

@@ -258,7 +258,7 @@ func (pr *pushdownReader) evaluate(
 	annos.Merge(req.RetentionAnnotations(aliases))
 	seriesID := req.IDFunc()
 	for _, gap := range gaps(req.Ranges, mint, maxt) {
-		q := pr.f.withAliases(gap[0], gap[1])
+		q := pr.f.newAliasQuerier(gap[0], gap[1])
 		defer q.Close()
 		set := q.Select(ctx, false, &storage.SelectHints{Start: gap[0], End: gap[1]}, req.Scans[0].Matchers...)
 		for set.Next() {
@@ -323,7 +323,7 @@ func (pr *pushdownReader) labelValues(
 		if err != nil {
 			break
 		}
-		q := pr.f.samples(gap[0], gap[1])
+		q := pr.f.newSampleQuerier(gap[0], gap[1])
 		var values []string
 		var extra annotations.Annotations
 		values, extra, err = q.LabelValues(ctx, name, nil, matchers...)
@@ -359,7 +359,7 @@ func (pr *pushdownReader) excludeIngesterRanges(
 	ctx context.Context, req plan.Request, ranges []block.TimeRange, annos *annotations.Annotations,
 ) ([]block.TimeRange, error) {
 	from, to := ranges[0].From, ranges[len(ranges)-1].To-1
-	q, _, err := pr.f.querier(ctx, pr.f.ingesters, req.Tenant, from, to, nil)
+	q, _, err := pr.f.openQuerier(ctx, pr.f.ingesters, req.Tenant, from, to, nil)
 	if err != nil && series.PartialAllowed(ctx) {
 		annos.Add(ingesterWarning(err))
 		return ranges, nil

@@ -110,6 +110,6 @@ func (q *Querier) engineOptions() promql.EngineOpts {
 		EnableDelayedNameRemoval: false, // Prometheus' default
 		UseStartTimestamps:       q.cfg.StartTimestamps,
 		FeatureRegistry:          q.features,
-		Parser:                   markingParser{q.parser, q.cfg.allReplicaLabels()},
+		Parser:                   replicaGroupingParser{q.parser, q.cfg.allReplicaLabels()},
 	}
 }

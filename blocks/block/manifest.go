@@ -107,9 +107,9 @@ const (
 // VerifyMetadata checks the Parquet metadata in r against the recorded checksum. The metadata maps rows to series, so
 // one flipped bit could attribute samples to the wrong series.
 func (f *File) VerifyMetadata(r io.ReaderAt) error {
-	sum, err := encoding.MetadataChecksum(r, f.Bytes)
-	if err == nil && sum != f.MetadataChecksum {
-		err = series.Errorf(series.Corrupt, "metadata checksum mismatch: got %08x, want %08x", sum, f.MetadataChecksum)
+	checksum, err := encoding.MetadataChecksum(r, f.Bytes)
+	if err == nil && checksum != f.MetadataChecksum {
+		err = series.Errorf(series.Corrupt, "metadata checksum mismatch: got %08x, want %08x", checksum, f.MetadataChecksum)
 	}
 	return err
 }

@@ -125,29 +125,29 @@ func (iw intervalWinners) add(version int, aggs *rowBuffer) {
 // twice. Each version's counts are scaled down to add up to the number of samples in the intervals that it won. The
 // result is exact if each version's counts are either left alone or zeroed; otherwise it is an estimate.
 func (iw intervalWinners) apportion(counts [][]*int64) (exact bool) {
-	have, keep, total := make([]int64, len(counts)), make([]int64, len(counts)), int64(0)
+	counted, won, total := make([]int64, len(counts)), make([]int64, len(counts)), int64(0)
 	for t, best := range iw {
 		if t == downsample.RowEnd(t) {
-			keep[best.version], total = keep[best.version]+best.samples, total+best.samples
+			won[best.version], total = won[best.version]+best.samples, total+best.samples
 		}
 	}
 	for version, cells := range counts {
 		for _, n := range cells {
-			have[version] += *n
+			counted[version] += *n
 		}
 	}
 	// If one version counted as many samples as all winning intervals hold, it has the whole day, so use it alone.
-	if only := slices.Index(have, total); only >= 0 && !slices.Contains(keep, total) {
-		clear(keep)
-		keep[only] = total
+	if fullVersion := slices.Index(counted, total); fullVersion >= 0 && !slices.Contains(won, total) {
+		clear(won)
+		won[fullVersion] = total
 	}
 	exact = true
 	for version, cells := range counts {
-		have, keep, before := have[version], keep[version], int64(0)
-		for i := 0; have > keep && i < len(cells); i++ {
+		counted, won, before := counted[version], won[version], int64(0)
+		for i := 0; counted > won && i < len(cells); i++ {
 			// Scale the running total instead of each count, so that rounding errors do not add up.
 			after := before + *cells[i]
-			*cells[i], before, exact = after*keep/have-before*keep/have, after, exact && keep == 0
+			*cells[i], before, exact = after*won/counted-before*won/counted, after, exact && won == 0
 		}
 	}
 	return exact

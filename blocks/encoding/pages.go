@@ -163,9 +163,9 @@ func (cr *columnReader) read(offset int64, size int) error {
 		return fmt.Errorf("decode page header: %w", err)
 	}
 	data := raw[in.BytesRead():]
-	if n, sum := int(header.CompressedPageSize), crc32.ChecksumIEEE(data); n != len(data) || sum != uint32(header.CRC) {
+	if n, crc := int(header.CompressedPageSize), crc32.ChecksumIEEE(data); n != len(data) || crc != uint32(header.CRC) {
 		return fmt.Errorf("corrupt page: got %d bytes with checksum %08x, want %d bytes with checksum %08x",
-			len(data), sum, n, uint32(header.CRC))
+			len(data), crc, n, uint32(header.CRC))
 	}
 	if cr.page, err = parquet.Zstd.Decode(cr.page, data); err != nil {
 		return fmt.Errorf("decompress page: %w", err)

@@ -202,11 +202,11 @@ func (f *File) Verify(r io.ReaderAt) error {
 		if err != nil {
 			return err
 		}
-		sum, err := cursor.checksum(sec)
+		got, err := cursor.checksum(sec)
 		if err != nil {
 			return err
 		}
-		if sum != sec.checksum {
+		if got != sec.checksum {
 			return fmt.Errorf("checksum mismatch for metric %s", metric)
 		}
 	}

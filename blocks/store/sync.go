@@ -269,7 +269,7 @@ func (s *syncer) loadSnapshot(ctx context.Context, t *tenantState) error {
 		return err
 	}
 	if err != nil {
-		s.log.Error("corrupt manifest or tombstone; queries that need an affected block will fail",
+		s.log.Error("corrupt manifest or tombstone; queries may fail or return deleted samples",
 			"tenant", t.name, "err", err)
 	}
 	t.downsampled, err = catalog.ListDownsampled(ctx, s.bucket, t.name, t.downsampled)

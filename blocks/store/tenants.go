@@ -46,12 +46,12 @@ func (s *syncer) tenantsToSync() []*tenantState {
 	defer s.mu.Unlock()
 	var due []*tenantState
 	for name, t := range s.tenants {
-		empty, idle := t.empty(), idleTimeout
+		empty, timeout := t.empty(), idleTimeout
 		if empty {
-			idle = min(idle, s.cfg.MaxSnapshotAge)
+			timeout = min(timeout, s.cfg.MaxSnapshotAge)
 		}
 		switch {
-		case s.now().Sub(time.UnixMilli(t.lastUse.Load())) > idle:
+		case s.now().Sub(time.UnixMilli(t.lastUse.Load())) > timeout:
 			delete(s.tenants, name)
 		case !empty:
 			due = append(due, t)

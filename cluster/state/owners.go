@@ -78,7 +78,7 @@ func candidates(
 	if now.Sub(startedAt) > restartTimeout {
 		return members
 	}
-	for _, e := range expectedBack(entries, restartTimeout) {
+	for _, e := range recentEntries(entries, restartTimeout) {
 		if s.Get(e.Name) == nil {
 			members = append(members, slots.Member{Name: e.Name, Zone: e.Zone, Host: e.Host, Down: true})
 		}
@@ -89,7 +89,7 @@ func candidates(
 
 // recentEntries returns the registry entries that are recent enough for their ingesters to still own slots. Age is
 // measured from the newest entry rather than the current time, because no entry is updated during a bucket outage.
-func expectedBack(entries []registry.Entry, restartTimeout time.Duration) []registry.Entry {
+func recentEntries(entries []registry.Entry, restartTimeout time.Duration) []registry.Entry {
 	newest := time.Time{}
 	for _, e := range entries {
 		if e.Written.After(newest) {

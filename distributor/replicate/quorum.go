@@ -39,7 +39,7 @@ type tally struct {
 	rejected     uint8
 	inconclusive uint8 // voteRetry, voteUnreachable and voteExpired votes.
 	retry        uint8 // voteRetry votes. INVARIANT: retry <= inconclusive.
-	mayAccept    uint8 // Owners that may accept a retry: voteRetry, voteUnreachable, or skipped as briefly down.
+	numMayAccept uint8 // Owners that may accept a retry: voteRetry, voteUnreachable, or skipped as briefly down.
 }
 
 func (t *tally) add(v vote) {
@@ -51,10 +51,10 @@ func (t *tally) add(v vote) {
 	case voteRetry:
 		t.inconclusive++
 		t.retry++
-		t.mayAccept++
+		t.numMayAccept++
 	case voteUnreachable:
 		t.inconclusive++
-		t.mayAccept++
+		t.numMayAccept++
 	case voteExpired:
 		t.inconclusive++
 	}
@@ -70,7 +70,7 @@ func (t tally) decide(rf int) decision {
 		return rejected // The other owners are too few for a quorum.
 	case conclusive+t.inconclusive < t.owners && t.owners-t.inconclusive >= quorum:
 		return undecided // Votes are outstanding, and a quorum can still give a conclusive answer.
-	case conclusive >= quorum && t.accepted+t.mayAccept < quorum:
+	case conclusive >= quorum && t.accepted+t.numMayAccept < quorum:
 		return rejected // The owners disagree, and too few of the rest may accept a retry.
 	case conclusive >= quorum || t.retry > 0:
 		return retryLater // The owners disagree but a retry may settle it, or an owner asked for a retry.

@@ -358,25 +358,25 @@ func TestDecide(t *testing.T) {
 		{tally{owners: 3, accepted: 2}, 3, stored},
 		{tally{owners: 3, accepted: 1, rejected: 1}, 3, undecided},
 		{tally{owners: 3, rejected: 2}, 3, rejected},
-		{tally{owners: 3, rejected: 1, inconclusive: 1, mayAccept: 1}, 3, undecided},
-		{tally{owners: 3, inconclusive: 1, mayAccept: 1}, 3, undecided},
-		{tally{owners: 3, inconclusive: 2, mayAccept: 2}, 3, unavailable},
-		{tally{owners: 3, accepted: 1, rejected: 1, inconclusive: 1, mayAccept: 1}, 3, retryLater},
-		{tally{owners: 3, accepted: 1, rejected: 1, inconclusive: 1, retry: 1, mayAccept: 1}, 3, retryLater},
-		{tally{owners: 3, accepted: 1, inconclusive: 2, retry: 1, mayAccept: 2}, 3, retryLater},
+		{tally{owners: 3, rejected: 1, inconclusive: 1, numMayAccept: 1}, 3, undecided},
+		{tally{owners: 3, inconclusive: 1, numMayAccept: 1}, 3, undecided},
+		{tally{owners: 3, inconclusive: 2, numMayAccept: 2}, 3, unavailable},
+		{tally{owners: 3, accepted: 1, rejected: 1, inconclusive: 1, numMayAccept: 1}, 3, retryLater},
+		{tally{owners: 3, accepted: 1, rejected: 1, inconclusive: 1, retry: 1, numMayAccept: 1}, 3, retryLater},
+		{tally{owners: 3, accepted: 1, inconclusive: 2, retry: 1, numMayAccept: 2}, 3, retryLater},
 
 		// An owner has been unreachable for longer than Config.RestartTimeout, so it is not counted in numMayAccept.
 		{tally{owners: 3, accepted: 1, rejected: 1, inconclusive: 1}, 3, rejected},
 		{tally{owners: 3, rejected: 1, inconclusive: 2}, 3, unavailable},
 		{tally{owners: 5, accepted: 2, rejected: 2, inconclusive: 1}, 5, rejected},
-		{tally{owners: 5, accepted: 2, rejected: 1, inconclusive: 2, mayAccept: 1}, 5, retryLater},
+		{tally{owners: 5, accepted: 2, rejected: 1, inconclusive: 2, numMayAccept: 1}, 5, retryLater},
 		{tally{owners: 5, accepted: 1, rejected: 1, inconclusive: 3}, 5, unavailable},
 
 		// The third owner was skipped because it is temporarily down, or does not exist.
-		{tally{owners: 2, mayAccept: 1, accepted: 1}, 3, undecided},
-		{tally{owners: 2, mayAccept: 1, accepted: 2}, 3, stored},
-		{tally{owners: 2, mayAccept: 1, accepted: 1, rejected: 1}, 3, retryLater},
-		{tally{owners: 2, mayAccept: 2, accepted: 1, inconclusive: 1}, 3, unavailable},
+		{tally{owners: 2, numMayAccept: 1, accepted: 1}, 3, undecided},
+		{tally{owners: 2, numMayAccept: 1, accepted: 2}, 3, stored},
+		{tally{owners: 2, numMayAccept: 1, accepted: 1, rejected: 1}, 3, retryLater},
+		{tally{owners: 2, numMayAccept: 2, accepted: 1, inconclusive: 1}, 3, unavailable},
 		{tally{owners: 2, accepted: 1, rejected: 1}, 3, rejected},
 	} {
 		require.Equal(t, c.want, c.votes.decide(c.rf), "%+v, replication factor %d", c.votes, c.rf)

@@ -109,7 +109,7 @@ func (req *request) route(v *View) error {
 			}
 		}
 		req.refs = append(req.refs, e.Ref)
-		req.tallies = append(req.tallies, tally{owners: uint8(len(owners)), mayAccept: req.expectedBack(v, rec.slot)})
+		req.tallies = append(req.tallies, tally{owners: uint8(len(owners)), numMayAccept: req.recordAbsences(v, rec.slot)})
 		for _, m := range owners {
 			if byOwner[m] == nil {
 				byOwner[m] = req.newSubBatch(v.Ingesters[m], sizeHint)
@@ -134,7 +134,7 @@ func (req *request) route(v *View) error {
 
 // recordAbsences records that the slot's usual owners that are down miss this write. It returns how many of them have
 // been missing writes for less than Config.RestartTimeout, and are therefore expected back in time to accept a retry.
-func (req *request) expectedBack(v *View, slot slots.Slot) (n uint8) {
+func (req *request) recordAbsences(v *View, slot slots.Slot) (n uint8) {
 	for _, m := range v.Owners.Absent(slot) {
 		if req.table.recordFailure(v.Ingesters[m].name, req.start, req.r.cfg.RestartTimeout) {
 			n++

@@ -87,7 +87,7 @@ func (req *request) send(sb *subBatch, newCall func() Call) {
 		defer sb.owner.pending.Add(-1)
 		ctx, cancel := context.WithTimeout(context.Background(), r.cfg.Timeout)
 		defer cancel()
-		sb.wait(ctx)
+		sb.waitForPredecessors(ctx)
 		err := call.Do(ctx)
 		if err == nil {
 			table.updateRefs(call, sb)
@@ -129,7 +129,7 @@ func (req *request) skip(sb *subBatch, err error) {
 		sb.finish(table, id)
 	} else {
 		req.r.sending.Go(func() {
-			sb.wait(context.Background()) // Each predecessor has its own timeout.
+			sb.waitForPredecessors(context.Background()) // Each predecessor has its own timeout.
 			sb.finish(table, id)
 		})
 	}
@@ -165,7 +165,7 @@ func (sb *subBatch) complete(resend bool) (done bool) {
 	return !resend
 }
 
-func (sb *subBatch) wait(ctx context.Context) {
+func (sb *subBatch) waitForPredecessors(ctx context.Context) {
 	for _, done := range sb.predecessors {
 		select {
 		case <-done:

@@ -45,7 +45,7 @@ func (r *repair) restoreSeries(dir string, dirs []*logDir) error {
 			return err
 		}
 	}
-	lost, sums, err := r.readBackup(filepath.Join(dir, SeriesBackupDir), func(ref chunks.HeadSeriesRef) bool {
+	lost, ids, err := r.readBackup(filepath.Join(dir, SeriesBackupDir), func(ref chunks.HeadSeriesRef) bool {
 		return !known[ref] && orphans[ref] > 0
 	})
 	if err != nil {
@@ -56,7 +56,7 @@ func (r *repair) restoreSeries(dir string, dirs []*logDir) error {
 			for _, h := range s.scan.holes {
 				// Nothing is lost if the hole is exactly one frame, and its header has the length and checksum of a
 				// record in the backup.
-				r.report.Faults[h.faultIndex].Restored = len(h.spans) == 1 && h.spans[0].length == h.sum.length && sums[h.sum]
+				r.report.Faults[h.faultIndex].Restored = len(h.spans) == 1 && h.spans[0].length == h.id.length && ids[h.id]
 			}
 		}
 	}
@@ -87,7 +87,7 @@ func (r *repair) prefixFor(path string) string {
 
 // readBackup returns the backed-up series for which missing returns true, and the IDs of all intact backup records.
 func (r *repair) readBackup(dir string, missing func(chunks.HeadSeriesRef) bool) (
-	lost map[chunks.HeadSeriesRef]labels.Labels, sums map[recordSum]bool, err error,
+	lost map[chunks.HeadSeriesRef]labels.Labels, ids map[recordID]bool, err error,
 ) {
 	indexes, err := listSegments(dir)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -97,23 +97,23 @@ func (r *repair) readBackup(dir string, missing func(chunks.HeadSeriesRef) bool)
 		return nil, nil, series.Errorf(series.Unavailable, "list series backup segments: %w", err)
 	}
 	lost = map[chunks.HeadSeriesRef]labels.Labels{}
-	sums = map[recordSum]bool{}
+	ids = map[recordID]bool{}
 	dec := newDecoder()
-	err = r.eachRecord(dir, indexes, sums, func(rec []byte) {
+	err = r.eachRecord(dir, indexes, ids, func(rec []byte) {
 		for _, s := range decodeSeries(&dec, rec) {
 			if missing(s.Ref) {
 				lost[s.Ref] = s.Labels // The last record wins.
 			}
 		}
 	})
-	return lost, sums, err
+	return lost, ids, err
 }
 
 // eachRecord calls visit for each valid record in the given segments. If ids is not nil, it collects their IDs.
-func (r *repair) eachRecord(dir string, indexes []int, sums map[recordSum]bool, visit func(rec []byte)) error {
+func (r *repair) eachRecord(dir string, indexes []int, ids map[recordID]bool, visit func(rec []byte)) error {
 	for _, i := range indexes {
 		sc := newScanner(func(rec []byte, _ recordInfo) { visit(rec) })
-		sc.sums = sums
+		sc.ids = ids
 		if _, err := sc.scanFile(r.ctx, wlog.SegmentName(dir, i)); err != nil {
 			return err
 		}

@@ -53,11 +53,11 @@ type hole struct {
 	faultIndex int   // Index into Report.Faults.
 
 	// id identifies the first corrupt record, if it has a single frame, to look for an intact copy in SeriesBackupDir.
-	sum recordSum
+	id recordID
 }
 
 // recordID identifies a single-frame record by its on-disk length and checksum. The zero value means unknown.
-type recordSum struct {
+type recordID struct {
 	length int
 	crc    uint32
 }
@@ -111,7 +111,7 @@ type scanner struct {
 	flags   byte
 	payload []byte
 
-	sums    map[recordSum]bool // Optional; collects the IDs of valid records.
+	ids     map[recordID]bool // Optional; collects the IDs of valid records.
 	decoded compression.DecodeBuffer
 }
 
@@ -188,7 +188,7 @@ type frame struct {
 	flags   byte
 	payload []byte
 	length  int // Declared length including the header; 0 if unknown.
-	sum     recordSum
+	id      recordID
 	cause   string
 }
 
@@ -230,14 +230,14 @@ func parseFrame(b []byte, pageLeft int) frame {
 		return frame{state: frameTruncated, length: n, cause: "truncated frame"}
 	}
 	payload := b[headerLen:n]
-	var sum recordSum
+	var id recordID
 	if typ == frameFull {
-		sum = recordSum{n, binary.BigEndian.Uint32(b[3:])}
+		id = recordID{n, binary.BigEndian.Uint32(b[3:])}
 	}
 	if crc32.Checksum(payload, castagnoli) != binary.BigEndian.Uint32(b[3:]) {
-		return frame{state: frameBad, length: n, sum: sum, cause: "checksum mismatch"}
+		return frame{state: frameBad, length: n, id: id, cause: "checksum mismatch"}
 	}
-	return frame{state: frameOK, typ: typ, flags: flags, payload: payload, length: n, sum: sum}
+	return frame{state: frameOK, typ: typ, flags: flags, payload: payload, length: n, id: id}
 }
 
 // resync returns the offset in page b at which to resume after the corrupt frame f at offset i. It trusts f's length if
@@ -275,8 +275,8 @@ func (s *scanner) addFrame(off int64, f frame) {
 		}
 		return
 	}
-	if s.sums != nil {
-		s.sums[f.sum] = true
+	if s.ids != nil {
+		s.ids[f.id] = true
 	}
 	s.frames = append(s.frames, sp)
 	s.payload = append(s.payload, f.payload...)
@@ -336,7 +336,7 @@ func (s *scanner) addCorrupt(sp span, f frame) {
 	s.dropRecord(f.cause)
 	h := s.extendHole(f.cause, sp)
 	if len(h.spans) == 1 {
-		h.sum = f.sum
+		h.id = f.id
 	}
 	h.records = max(h.records, 1)
 	h.truncated = f.state == frameTruncated

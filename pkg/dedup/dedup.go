@@ -271,7 +271,7 @@ func (s *iterator) selectRuns(to, end int64) {
 			if _, ok := w.staleMarkers(run{replica: -1, to: math.MinInt64}, r.from); ok {
 				break // a stale marker must be emitted before r, which only cover can do
 			}
-			s.addRun(s.withPoints(r))
+			s.addRun(s.takePoints(r))
 			return
 		}
 	}
@@ -290,7 +290,7 @@ func (s *iterator) read(replica int, to int64, n int) {
 }
 
 // takePoints moves the window's points for r's replica into r, if they are plain floats, to avoid decoding them twice.
-func (s *iterator) withPoints(r run) run {
+func (s *iterator) takePoints(r run) run {
 	if s.replicas[r.replica].floatsOnly {
 		r.points = s.win.points[r.replica]
 		s.win.points[r.replica] = nil

@@ -219,31 +219,32 @@ func switchMargin(interval int64) int64 { return max(maxSkew, 3*interval) }
 // extrapolate too little. Clock skew can make a counter decrease at the switch, which would look like a reset, so it
 // then drops outgoing points back to one that is not above the first incoming value. It does not do so for a series
 // that decreases more than once, which is taken to be a gauge. See docs/design/deduplication.md.
-func switchPoint(outgoing, incoming []point, from int, interval int64) (last, first int) {
+func switchPoint(outgoing, incoming []point, switchIdx int, interval int64) (last, first int) {
 	last = len(outgoing) - 1
-	if from > 0 && !incoming[from-1].missing() && last >= 0 && incoming[from-1].t-outgoing[last].t >= interval/3 {
-		from-- // the preceding incoming point, from the previous window, also fits after outgoing and shortens the step
+	if switchIdx > 0 && !incoming[switchIdx-1].missing() && last >= 0 &&
+		incoming[switchIdx-1].t-outgoing[last].t >= interval/3 {
+		switchIdx-- // the preceding incoming point, from the previous window, also fits after outgoing and shortens the step
 	}
-	next := incoming[from]
+	next := incoming[switchIdx]
 	last = search(outgoing, next.t-interval/3+1) - 1
 	if last < 0 || outgoing[last].missing() || next.missing() {
-		return last, from
+		return last, switchIdx
 	}
-	decreasesOut, reset := countDecreases(outgoing[:last+1])
-	decreasesBefore, incomingReset := countDecreases(incoming[:from+1])
-	decreasesAfter, _ := countDecreases(incoming[from:])
+	decreasesOut, outgoingReset := countDecreases(outgoing[:last+1])
+	decreasesBefore, incomingReset := countDecreases(incoming[:switchIdx+1])
+	decreasesAfter, _ := countDecreases(incoming[switchIdx:])
 	if decreasesOut > 1 || decreasesBefore > 1 || decreasesAfter > 1 {
-		return last, from
+		return last, switchIdx
 	}
 	// Search outgoing[low:i+1], the points that are on the same side of any real counter reset as next.
-	i, low := last, reset
+	i, low := last, outgoingReset
 	switch {
-	case decreasesOut == 1 && decreasesAfter == 1 && next.v > (outgoing[reset-1].v+outgoing[last].v)/2:
+	case decreasesOut == 1 && decreasesAfter == 1 && next.v > (outgoing[outgoingReset-1].v+outgoing[last].v)/2:
 		// next is nearer the value before outgoing's reset, so incoming has yet to see that reset. Switch before it,
 		// because otherwise it would be emitted twice.
-		i, low = reset-1, 0
+		i, low = outgoingReset-1, 0
 	case decreasesBefore == 1 && outgoing[last].v > incoming[incomingReset-1].v/2:
-		return last, from // only incoming has seen the reset, so the decrease at the switch is real
+		return last, switchIdx // only incoming has seen the reset, so the decrease at the switch is real
 	}
 	for ; i >= low; i-- {
 		if outgoing[i].v > next.v {
@@ -252,9 +253,9 @@ func switchPoint(outgoing, incoming []point, from int, interval int64) (last, fi
 		if last-i > minTrend && countIncreases(outgoing) < minTrend {
 			break // do not drop this many points of a series that rarely increases, because it may be a gauge
 		}
-		return i, from
+		return i, switchIdx
 	}
-	return last, from // keep the decrease: it is a real reset, or clock skew does not explain it
+	return last, switchIdx // keep the decrease: it is a real reset, or clock skew does not explain it
 }
 
 // minTrend is the number of samples needed to tell a trend from noise.

@@ -76,7 +76,7 @@ func (o *object) execute(fl *flight) {
 	}
 	dl := &download{obj: o, off: fl.first * segmentSize, end: min(fl.end*segmentSize, o.size)}
 	dl.data = make([]byte, min(dl.end-dl.off, maxReadSegments*segmentSize))
-	fl.err = o.get(dl)
+	fl.err = o.getWithRetries(dl)
 	fl.abandoned = o.ctx.Err() != nil && fl.err != nil
 	if fl.err == nil && fl.end-fl.first <= maxReadSegments {
 		fl.data = dl.data
@@ -109,7 +109,7 @@ const maxAttempts = 4
 
 // getWithRetries completes a download. After a stall or truncated response it requests the remainder and doubles the
 // timeout. It does not back off, because the bucket's client already retries requests that fail immediately.
-func (o *object) get(dl *download) error {
+func (o *object) getWithRetries(dl *download) error {
 	for attempts, stallTimeout := 1, o.reader.stallTimeout; ; attempts, stallTimeout = attempts+1, 2*stallTimeout {
 		err := o.attempt(dl, stallTimeout)
 		switch {

@@ -129,7 +129,7 @@ func (s *aggEvaluator) advance(start, end int64) bool {
 		s.move(start, end)
 		return true
 	}
-	s.move(s.widen(start, end))
+	s.move(s.roundRange(start, end))
 	return s.start == start && s.end == end || !s.disjoint(start, end)
 }
 
@@ -151,7 +151,7 @@ func (s *aggEvaluator) move(start, end int64) {
 
 // roundRange rounds a range's bounds to the nearest downsampling intervals where no finer data exists. If that leaves
 // less than half of the range, it includes the interval containing the midpoint.
-func (s *aggEvaluator) widen(start, end int64) (from, to int64) {
+func (s *aggEvaluator) roundRange(start, end int64) (from, to int64) {
 	if s.widthAt == nil {
 		return start, end
 	}

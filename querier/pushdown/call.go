@@ -56,10 +56,10 @@ func newCall(sc *plan.Scan) *call {
 }
 
 // enableRounding makes the call round range bounds to downsampling intervals; see evaluation.widthAt.
-func (c *call) widen(widthAt func(t int64) int64) {
+func (c *call) enableRounding(widthAt func(t int64) int64) {
 	c.aggEval.widthAt = widthAt
 	if c.inner != nil {
-		c.inner.widen(widthAt)
+		c.inner.enableRounding(widthAt)
 	}
 }
 

@@ -233,7 +233,7 @@ func (c *call) evalQuantile(q float64, ds *distSeries, emit emitFunc) {
 // collect gathers the values in (start, end] into c.weighted.
 func (c *call) collect(ds *distSeries, start, end int64) {
 	c.weighted = c.weighted[:0]
-	start, end = c.aggEval.widen(start, end)
+	start, end = c.aggEval.roundRange(start, end)
 	times := ds.samples.Times
 	for i, _ := slices.BinarySearch(times, start+1); i < len(times) && times[i] <= end; i++ {
 		c.weighted = append(c.weighted, weighted{ds.samples.At(i), 1})

@@ -81,7 +81,7 @@ func (c *call) evalPoints(all []downsample.Point, at int64) (promql.Sample, bool
 		p := all[n-1] // also represents any samples skipped after it
 		return promql.Sample{F: p.F, H: p.H}, !value.IsStaleNaN(p.F) && (p.T > start || p.Skipped > 0)
 	}
-	from, to := c.aggEval.widen(start, end)
+	from, to := c.aggEval.roundRange(start, end)
 	points := all[downsample.CountUpTo(all, from):downsample.CountUpTo(all, to)]
 	if slices.ContainsFunc(points, func(p downsample.Point) bool { return p.Skipped > 0 }) {
 		return c.evalDownsampled(points, from, to)

@@ -84,7 +84,7 @@ func newWorker(ctx context.Context, e *evaluation) *worker {
 			r.operation = aggregations[sc.Aggregation.Op].add
 		}
 		if e.coarse {
-			r.call.widen(e.widthAt)
+			r.call.enableRounding(e.widthAt)
 		}
 		w.results = append(w.results, r)
 	}

@@ -16,30 +16,30 @@ import (
 )
 
 // nonSelectCalls returns the read operations other than Select, by name.
-func (r *fixture) nonSelectCalls(ctx context.Context) map[string]func() (any, error) {
+func (fx *fixture) nonSelectCalls(ctx context.Context) map[string]func() (any, error) {
 	return map[string]func() (any, error){
 		"label values": func() (any, error) {
-			q, _, err := r.store.Querier(ctx, "a", 0, 100, nil)
-			require.NoError(r.t, err)
+			q, _, err := fx.store.Querier(ctx, "a", 0, 100, nil)
+			require.NoError(fx.t, err)
 			defer q.Close()
 			values, _, err := q.LabelValues(ctx, "node", nil)
 			return values, err
 		},
 		"label names": func() (any, error) {
-			q, _, err := r.store.Querier(ctx, "a", 0, 100, nil)
-			require.NoError(r.t, err)
+			q, _, err := fx.store.Querier(ctx, "a", 0, 100, nil)
+			require.NoError(fx.t, err)
 			defer q.Close()
 			names, _, err := q.LabelNames(ctx, nil)
 			return names, err
 		},
 		"exemplars": func() (any, error) {
-			q, err := r.store.ExemplarQuerier(ctx, "a")
-			require.NoError(r.t, err)
+			q, err := fx.store.ExemplarQuerier(ctx, "a")
+			require.NoError(fx.t, err)
 			return q.Select(0, 10, []*labels.Matcher{eq("__name__", "m")})
 		},
-		"metadata": func() (any, error) { return r.store.Metadata(ctx, "a", "") },
+		"metadata": func() (any, error) { return fx.store.Metadata(ctx, "a", "") },
 		"stats": func() (any, error) {
-			stats, _, err := r.store.HeadStats(ctx, "a", "__name__", 10)
+			stats, _, err := fx.store.HeadStats(ctx, "a", "__name__", 10)
 			return stats, err
 		},
 	}
@@ -47,13 +47,13 @@ func (r *fixture) nonSelectCalls(ctx context.Context) map[string]func() (any, er
 
 // APIs that cannot return warnings must fail even if partial responses are allowed.
 func TestPartialResultRequiresWarnings(t *testing.T) {
-	r := newFixture(t, 3)
+	fx := newFixture(t, 3)
 	down := errors.New("down")
-	for _, f := range r.fakes[1:] {
+	for _, f := range fx.fakes[1:] {
 		f.err = down
 	}
-	r.fakes[0].meta = map[string][]metadata.Metadata{"m": {{Help: "one"}}}
-	calls := r.nonSelectCalls(series.AllowPartial(t.Context()))
+	fx.fakes[0].meta = map[string][]metadata.Metadata{"m": {{Help: "one"}}}
+	calls := fx.nonSelectCalls(series.AllowPartial(t.Context()))
 	for _, name := range []string{"label values", "label names"} {
 		_, err := calls[name]()
 		require.NoError(t, err, name)
@@ -63,7 +63,7 @@ func TestPartialResultRequiresWarnings(t *testing.T) {
 		require.ErrorContains(t, err, "ingester-01 (down), ingester-02 (down)", name)
 		require.ErrorIs(t, err, down, "error must wrap the ingesters' errors")
 		if name == "metadata" {
-			require.Equal(t, r.fakes[0].meta, got, "partial result must accompany the error")
+			require.Equal(t, fx.fakes[0].meta, got, "partial result must accompany the error")
 		} else {
 			require.Empty(t, got, name)
 		}
@@ -71,13 +71,13 @@ func TestPartialResultRequiresWarnings(t *testing.T) {
 }
 
 func TestDeadlineNotAttributedToIngesters(t *testing.T) {
-	r := newFixture(t, 3)
-	for _, f := range r.fakes {
+	fx := newFixture(t, 3)
+	for _, f := range fx.fakes {
 		f.hang = make(chan struct{})
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
-	for name, fetch := range r.nonSelectCalls(ctx) {
+	for name, fetch := range fx.nonSelectCalls(ctx) {
 		_, err := fetch()
 		require.ErrorIs(t, err, context.DeadlineExceeded, name)
 		require.Equal(t, series.Unavailable, series.KindOf(err), name)
@@ -87,30 +87,30 @@ func TestDeadlineNotAttributedToIngesters(t *testing.T) {
 
 // Neither a remaining quorum nor partial responses may hide that the query exceeded its budget of fetched bytes.
 func TestBudgetErrorAbortsQuery(t *testing.T) {
-	r := newFixture(t, 3)
-	r.addSeries("m node-1 0", []point{{1, 7}})
+	fx := newFixture(t, 3)
+	fx.addSeries("m node-1 0", []point{{1, 7}})
 	errOverBudget := series.Errorf(series.Limited, "%w: 7 bytes", storerpc.ErrBudget)
-	r.fakes[2].err = errOverBudget
+	fx.fakes[2].err = errOverBudget
 	for _, ctx := range []context.Context{t.Context(), series.AllowPartial(t.Context())} {
-		_, _, err := r.query(ctx, eq("__name__", "m"))
+		_, _, err := fx.query(ctx, eq("__name__", "m"))
 		require.ErrorIs(t, err, storerpc.ErrBudget)
 		require.Equal(t, series.Limited, series.KindOf(err))
-		_, err = r.nonSelectCalls(ctx)["label values"]()
+		_, err = fx.nonSelectCalls(ctx)["label values"]()
 		require.ErrorIs(t, err, storerpc.ErrBudget)
 	}
 }
 
 // Distinct exemplars may share a timestamp.
 func TestExemplarsDeduplicated(t *testing.T) {
-	r := newFixture(t, 3)
+	fx := newFixture(t, 3)
 	ls := labels.FromStrings("__name__", "m")
 	x := func(value float64) exemplar.Exemplar {
 		return exemplar.Exemplar{Labels: labels.FromStrings("trace_id", "1"), Ts: 1, Value: value}
 	}
-	for i, f := range r.fakes {
+	for i, f := range fx.fakes {
 		f.exemplars = []exemplar.QueryResult{{SeriesLabels: ls, Exemplars: []exemplar.Exemplar{x(1), x(2)}[:2-i/2]}}
 	}
-	got, err := r.nonSelectCalls(t.Context())["exemplars"]()
+	got, err := fx.nonSelectCalls(t.Context())["exemplars"]()
 	require.NoError(t, err)
 	require.Equal(t, []exemplar.QueryResult{{SeriesLabels: ls, Exemplars: []exemplar.Exemplar{x(1), x(2)}}}, got)
 }

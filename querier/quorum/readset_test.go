@@ -18,30 +18,30 @@ import (
 
 // withCurrentView lets reads query just a quorum, as in a healthy cluster. The remaining ingesters are standbys, which
 // are queried only if another one fails, is slow or disagrees. Querying them is called hedging.
-func (r *fixture) withCurrentView() *fixture {
-	r.view.Current = func() bool { return true }
-	return r
+func (fx *fixture) withCurrentView() *fixture {
+	fx.view.Current = func() bool { return true }
+	return fx
 }
 
 // takeCalls returns the number of ingester reads since the previous call.
-func (r *fixture) takeCalls() (n int) {
-	for _, f := range r.fakes {
+func (fx *fixture) takeCalls() (n int) {
+	for _, f := range fx.fakes {
 		n += int(f.calls.Swap(0))
 	}
 	return n
 }
 
 // withZones spreads the ingesters over n zones and reassigns the slots.
-func (r *fixture) withZones(n int) *fixture {
+func (fx *fixture) withZones(n int) *fixture {
 	var members []slots.Member
-	for i := range r.view.Members {
-		r.view.Members[i].Zone = fmt.Sprint("zone-", i%n)
-		members = append(members, slots.Member{Name: r.view.Members[i].Name, Zone: r.view.Members[i].Zone})
+	for i := range fx.view.Members {
+		fx.view.Members[i].Zone = fmt.Sprint("zone-", i%n)
+		members = append(members, slots.Member{Name: fx.view.Members[i].Name, Zone: fx.view.Members[i].Zone})
 	}
-	for i, owned := range slots.Assign(members, r.view.ReplicationFactor).Slots() {
-		r.view.Members[i].Held = owned
+	for i, owned := range slots.Assign(members, fx.view.ReplicationFactor).Slots() {
+		fx.view.Members[i].Held = owned
 	}
-	return r
+	return fx
 }
 
 // seedMatcher returns a matcher that matches every series but changes the choice of standbys.
@@ -58,54 +58,54 @@ func TestMinimalReadSet(t *testing.T) {
 		cases = cases[:3]
 	}
 	for _, c := range cases {
-		r := newFixture(t, c.members).withCurrentView()
+		fx := newFixture(t, c.members).withCurrentView()
 		if c.zones > 1 {
-			r.withZones(c.zones)
+			fx.withZones(c.zones)
 		}
 		want := map[string][]point{}
 		for node := range 60 {
 			text := fmt.Sprintf("m node-%d 0", node)
 			want[text] = []point{{1, float64(node)}}
-			r.addSeries(text, want[text], node%3) // one replica missed the write
+			fx.addSeries(text, want[text], node%3) // one replica missed the write
 		}
 		standbySets := map[string]bool{}
 		for k := range 20 {
 			extra := seedMatcher(k)
-			got, _, err := r.query(t.Context(), eq("__name__", "m"), extra)
+			got, _, err := fx.query(t.Context(), eq("__name__", "m"), extra)
 			require.NoError(t, err)
 			require.Equal(t, want, got)
 			var skipped []string
-			for i, f := range r.fakes {
+			for i, f := range fx.fakes {
 				if f.calls.Load() == 0 {
-					skipped = append(skipped, r.view.Members[i].Name)
+					skipped = append(skipped, fx.view.Members[i].Name)
 				}
 			}
-			n := r.takeCalls()
+			n := fx.takeCalls()
 			require.LessOrEqual(t, n, c.maxQueried, "%+v", c)
 			if c.zones > 1 {
 				standbySets[fmt.Sprint(skipped)] = true
 			}
 			for range 2 {
-				_, _, err = r.query(t.Context(), eq("__name__", "m"), extra)
+				_, _, err = fx.query(t.Context(), eq("__name__", "m"), extra)
 				require.NoError(t, err)
-				for i, f := range r.fakes {
-					require.Equal(t, f.calls.Load() == 0, slices.Contains(skipped, r.view.Members[i].Name),
+				for i, f := range fx.fakes {
+					require.Equal(t, f.calls.Load() == 0, slices.Contains(skipped, fx.view.Members[i].Name),
 						"repeating a query must skip the same ingesters")
 				}
-				r.takeCalls()
+				fx.takeCalls()
 			}
 		}
 		if c.zones > 1 {
 			require.Len(t, standbySets, c.zones, "each zone must be skipped by some query")
 		}
-		_, _, err := r.query(t.Context(), eq("cluster", "c"), eq("node", "node-7"))
+		_, _, err := fx.query(t.Context(), eq("cluster", "c"), eq("node", "node-7"))
 		require.NoError(t, err)
-		require.Equal(t, 2, r.takeCalls())
+		require.Equal(t, 2, fx.takeCalls())
 
-		r.view.Current = func() bool { return false }
-		_, _, err = r.query(t.Context(), eq("cluster", "c"), eq("node", "node-7"))
+		fx.view.Current = func() bool { return false }
+		_, _, err = fx.query(t.Context(), eq("cluster", "c"), eq("node", "node-7"))
 		require.NoError(t, err)
-		require.Equal(t, 3, r.takeCalls(), "a stale view must query all replicas")
+		require.Equal(t, 3, fx.takeCalls(), "a stale view must query all replicas")
 	}
 }
 
@@ -118,9 +118,9 @@ func TestMinimalReadSetSingleFailure(t *testing.T) {
 	}
 	for seed := range runs {
 		rnd := rand.New(rand.NewPCG(seed, 0))
-		r := newFixture(t, 3+rnd.IntN(6)).withCurrentView()
+		fx := newFixture(t, 3+rnd.IntN(6)).withCurrentView()
 		if rnd.IntN(2) == 0 {
-			r.withZones(3)
+			fx.withZones(3)
 		}
 		want := map[string][]point{}
 		for node := range 40 {
@@ -131,45 +131,45 @@ func TestMinimalReadSetSingleFailure(t *testing.T) {
 				missing = append(missing, rnd.IntN(4))
 			}
 			keys := slots.DefaultKeys()
-			slot, replica := keys.Slot("a", series.AppendLabels(nil, r.fakes[0].parse(text))), 0
-			for i, m := range r.view.Members {
+			slot, replica := keys.Slot("a", series.AppendLabels(nil, fx.fakes[0].parse(text))), 0
+			for i, m := range fx.view.Members {
 				if m.Held.Has(slot) {
 					for at, p := range want[text] {
 						if missing[at] != replica {
-							r.fakes[i].series[text] = append(r.fakes[i].series[text], p)
+							fx.fakes[i].series[text] = append(fx.fakes[i].series[text], p)
 						}
 					}
 					replica++
 				}
 			}
 		}
-		victim := rnd.IntN(len(r.fakes))
+		victim := rnd.IntN(len(fx.fakes))
 		// The victim is unavailable (0), fails at once (1), fails mid-stream (2, 3), hangs at once (4), hangs
 		// mid-stream (5) or is healthy (6).
 		mode := rnd.IntN(7)
 		switch mode {
 		case 0:
-			r.setUnavailable(victim)
+			fx.setUnavailable(victim)
 		case 1:
-			r.fakes[victim].err = fail
+			fx.fakes[victim].err = fail
 		case 2, 3:
-			r.fakes[victim].err, r.fakes[victim].failAfter = fail, 1+rnd.IntN(5)
+			fx.fakes[victim].err, fx.fakes[victim].failAfter = fail, 1+rnd.IntN(5)
 		case 4:
-			r.fakes[victim].hang = make(chan struct{})
+			fx.fakes[victim].hang = make(chan struct{})
 		case 5:
-			r.setTimeout(200 * time.Millisecond)
-			r.fakes[victim].hang, r.fakes[victim].hangAfter = make(chan struct{}), 1+rnd.IntN(10)
+			fx.setTimeout(200 * time.Millisecond)
+			fx.fakes[victim].hang, fx.fakes[victim].hangAfter = make(chan struct{}), 1+rnd.IntN(10)
 		}
-		if r.fakes[victim].hang != nil { // a short timeout would make the other modes flaky
-			r.setTimeout(200 * time.Millisecond)
+		if fx.fakes[victim].hang != nil { // a short timeout would make the other modes flaky
+			fx.setTimeout(200 * time.Millisecond)
 		}
 		for range 3 {
-			got, warnings, err := r.query(t.Context(), eq("__name__", "m"))
+			got, warnings, err := fx.query(t.Context(), eq("__name__", "m"))
 			require.NoError(t, err, "seed %d, mode %d", seed, mode)
 			require.Empty(t, warnings)
 			require.Equal(t, want, got, "seed %d, mode %d", seed, mode)
 		}
-		q, _, err := r.store.Querier(t.Context(), "a", 0, 100, nil)
+		q, _, err := fx.store.Querier(t.Context(), "a", 0, 100, nil)
 		require.NoError(t, err)
 		values, _, err := q.LabelValues(t.Context(), "node", nil)
 		if mode < 2 || mode > 3 { // mid-stream failures affect only Select
@@ -183,23 +183,23 @@ func TestMinimalReadSetSingleFailure(t *testing.T) {
 // If the two queried replicas disagree on a sample, the third one breaks the tie.
 func TestConflictQueriesStandby(t *testing.T) {
 	for outlier := range 3 {
-		r := newFixture(t, 3).withCurrentView()
+		fx := newFixture(t, 3).withCurrentView()
 		want := map[string][]point{}
 		for node := range 20 {
 			text := fmt.Sprintf("m node-%d 0", node)
 			want[text] = []point{{1, 1}, {2, 2}, {3, 3}, {4, 4}}
-			r.addSeries(text, want[text])
+			fx.addSeries(text, want[text])
 			if node%3 == 0 {
-				r.fakes[outlier].series[text] = []point{{1, 1}, {2, 2}, {3, 33}, {4, 4}}
+				fx.fakes[outlier].series[text] = []point{{1, 1}, {2, 2}, {3, 33}, {4, 4}}
 			}
 		}
-		conflicts := r.store.metrics.hedged.WithLabelValues(hedgeConflict)
+		conflicts := fx.store.metrics.hedged.WithLabelValues(hedgeConflict)
 		for k := range 10 {
 			before := testutil.ToFloat64(conflicts)
-			got, _, err := r.query(t.Context(), eq("__name__", "m"), seedMatcher(k))
+			got, _, err := fx.query(t.Context(), eq("__name__", "m"), seedMatcher(k))
 			require.NoError(t, err)
 			require.Equal(t, want, got)
-			n := r.takeCalls()
+			n := fx.takeCalls()
 			require.Equal(t, float64(n-2), testutil.ToFloat64(conflicts)-before, "expected at most one hedge per query")
 			require.LessOrEqual(t, n, 3)
 		}
@@ -211,18 +211,18 @@ func TestConflictQueriesStandby(t *testing.T) {
 // include both that hold another value.
 func TestConflictWithFiveReplicas(t *testing.T) {
 	for outlier := range 5 {
-		r := newFixture(t, 5).withCurrentView()
-		r.view.ReplicationFactor = 5
+		fx := newFixture(t, 5).withCurrentView()
+		fx.view.ReplicationFactor = 5
 		want := map[string][]point{"m n 0": {{1, 1}, {2, 2}, {3, 3}}}
-		for i, f := range r.fakes {
-			r.view.Members[i].Held = slots.All()
+		for i, f := range fx.fakes {
+			fx.view.Members[i].Held = slots.All()
 			f.series["m n 0"] = want["m n 0"]
 			if i == outlier || i == (outlier+1)%5 {
 				f.series["m n 0"] = []point{{1, 1}, {2, 22}, {3, 3}}
 			}
 		}
 		for k := range 5 {
-			got, _, err := r.query(t.Context(), eq("__name__", "m"), seedMatcher(k))
+			got, _, err := fx.query(t.Context(), eq("__name__", "m"), seedMatcher(k))
 			require.NoError(t, err)
 			require.Equal(t, want, got)
 		}
@@ -236,19 +236,19 @@ func TestSlowIngesterAwaitedIfStandbyFails(t *testing.T) {
 			if slow == dead {
 				continue
 			}
-			r := newFixture(t, 3).withCurrentView()
-			r.setTimeout(time.Second)
+			fx := newFixture(t, 3).withCurrentView()
+			fx.setTimeout(time.Second)
 			want := map[string][]point{}
 			for node := range 20 {
 				text := fmt.Sprintf("m node-%d 0", node)
 				want[text] = []point{{1, float64(node)}}
-				r.addSeries(text, want[text], node%3)
+				fx.addSeries(text, want[text], node%3)
 			}
-			r.fakes[dead].err = errors.New("connection refused")
+			fx.fakes[dead].err = errors.New("connection refused")
 			release := make(chan struct{})
-			r.fakes[slow].hang, r.fakes[slow].hangAfter = release, dead*3
+			fx.fakes[slow].hang, fx.fakes[slow].hangAfter = release, dead*3
 			time.AfterFunc(700*time.Millisecond, func() { close(release) })
-			got, warnings, err := r.query(t.Context(), eq("__name__", "m"))
+			got, warnings, err := fx.query(t.Context(), eq("__name__", "m"))
 			require.NoError(t, err, "%d is dead, %d slow", dead, slow)
 			require.Empty(t, warnings)
 			require.Equal(t, want, got)
@@ -258,26 +258,26 @@ func TestSlowIngesterAwaitedIfStandbyFails(t *testing.T) {
 
 // A known slow ingester must not trigger hedging to standbys that share none of its slots.
 func TestKnownSlowIngesterNotHedged(t *testing.T) {
-	r := newFixture(t, 6).withCurrentView().withZones(3)
-	r.setTimeout(time.Hour)
-	r.addSeries("m node-1 0", []point{{1, 7}})
-	r.fakes[0].hang = make(chan struct{})
-	r.store.timeouts.markSlow(r.view.Members[0].Name)
+	fx := newFixture(t, 6).withCurrentView().withZones(3)
+	fx.setTimeout(time.Hour)
+	fx.addSeries("m node-1 0", []point{{1, 7}})
+	fx.fakes[0].hang = make(chan struct{})
+	fx.store.timeouts.markSlow(fx.view.Members[0].Name)
 	for k := range 6 {
-		got, _, err := r.query(t.Context(), eq("__name__", "m"), seedMatcher(k))
+		got, _, err := fx.query(t.Context(), eq("__name__", "m"), seedMatcher(k))
 		require.NoError(t, err)
 		require.Len(t, got, 1)
 	}
-	require.Zero(t, testutil.ToFloat64(r.store.metrics.hedged.WithLabelValues(hedgeSlow)))
+	require.Zero(t, testutil.ToFloat64(fx.store.metrics.hedged.WithLabelValues(hedgeSlow)))
 }
 
 func TestSuspectIngesterShortTimeout(t *testing.T) {
 	for i := range 3 {
-		r := newFixture(t, 3).withCurrentView()
-		r.setTimeout(time.Hour)
-		r.addSeries("m node-1 0", []point{{1, 7}})
-		r.fakes[i].hang, r.view.Members[i].Suspect = make(chan struct{}), true
-		got, _, err := r.query(t.Context(), eq("__name__", "m"))
+		fx := newFixture(t, 3).withCurrentView()
+		fx.setTimeout(time.Hour)
+		fx.addSeries("m node-1 0", []point{{1, 7}})
+		fx.fakes[i].hang, fx.view.Members[i].Suspect = make(chan struct{}), true
+		got, _, err := fx.query(t.Context(), eq("__name__", "m"))
 		require.NoError(t, err)
 		require.Len(t, got, 1)
 	}
@@ -285,34 +285,34 @@ func TestSuspectIngesterShortTimeout(t *testing.T) {
 
 // Only the first query waits for a hung ingester before querying the standby. Later ones query all three at once.
 func TestHungIngesterHedged(t *testing.T) {
-	r := newFixture(t, 3).withCurrentView()
-	r.setTimeout(4 * time.Minute)
-	r.addSeries("m node-1 0", []point{{1, 7}})
-	hedges := r.store.metrics.hedged.WithLabelValues(hedgeSlow)
+	fx := newFixture(t, 3).withCurrentView()
+	fx.setTimeout(4 * time.Minute)
+	fx.addSeries("m node-1 0", []point{{1, 7}})
+	hedges := fx.store.metrics.hedged.WithLabelValues(hedgeSlow)
 	fetch := func() {
-		got, _, err := r.query(t.Context(), eq("__name__", "m"))
+		got, _, err := fx.query(t.Context(), eq("__name__", "m"))
 		require.NoError(t, err)
 		require.Equal(t, map[string][]point{"m node-1 0": {{1, 7}}}, got)
 	}
 	fetch()
-	hung := slices.IndexFunc(r.fakes, func(f *fakeIngester) bool { return f.calls.Load() > 0 })
-	r.fakes[hung].hang = make(chan struct{})
-	r.store.cfg.Timeout = time.Second // query the standby after 250ms, without changing the 4m read timeout
+	hung := slices.IndexFunc(fx.fakes, func(f *fakeIngester) bool { return f.calls.Load() > 0 })
+	fx.fakes[hung].hang = make(chan struct{})
+	fx.store.cfg.Timeout = time.Second // query the standby after 250ms, without changing the 4m read timeout
 	fetch()
 	require.EqualValues(t, 1, testutil.ToFloat64(hedges))
-	r.takeCalls()
+	fx.takeCalls()
 	fetch()
-	require.Equal(t, 3, r.takeCalls(), "a slow ingester must be queried in addition to a quorum")
+	require.Equal(t, 3, fx.takeCalls(), "a slow ingester must be queried in addition to a quorum")
 	require.EqualValues(t, 1, testutil.ToFloat64(hedges))
 }
 
 func BenchmarkMinimalReadSet(b *testing.B) {
 	for _, n := range []int{3, 12, 48, 300} {
 		b.Run(fmt.Sprint(n), func(b *testing.B) {
-			r := newFixture(b, n).withCurrentView().withZones(3)
-			tracker := newFailureTracker(&r.view, slots.All(), 0, nil)
+			fx := newFixture(b, n).withCurrentView().withZones(3)
+			tracker := newFailureTracker(&fx.view, slots.All(), 0, nil)
 			for seed := range uint64(b.N) {
-				r.view.minimalReadSet(slots.All(), tracker, seed, func(int) bool { return true })
+				fx.view.minimalReadSet(slots.All(), tracker, seed, func(int) bool { return true })
 			}
 		})
 	}

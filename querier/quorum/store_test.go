@@ -179,43 +179,43 @@ type fixture struct {
 
 // newFixture returns a fixture with n ingesters and a replication factor of 3.
 func newFixture(t testing.TB, n int) *fixture {
-	r := &fixture{t: t, view: View{ReplicationFactor: 3}}
+	fx := &fixture{t: t, view: View{ReplicationFactor: 3}}
 	var members []slots.Member
 	for i := range n {
-		r.fakes = append(r.fakes, &fakeIngester{series: map[string][]point{}})
+		fx.fakes = append(fx.fakes, &fakeIngester{series: map[string][]point{}})
 		members = append(members, slots.Member{Name: fmt.Sprintf("ingester-%02d", i)})
 	}
 	owned := slots.Assign(members, 3).Slots()
 	for i := range n {
-		r.view.Members = append(r.view.Members, Member{Name: members[i].Name, Held: owned[i], Ingester: r.fakes[i]})
+		fx.view.Members = append(fx.view.Members, Member{Name: members[i].Name, Held: owned[i], Ingester: fx.fakes[i]})
 	}
-	r.store = New(DefaultConfig(), func() *View { return &r.view }, prometheus.NewRegistry())
-	r.setTimeout(time.Minute) // avoid timeouts on slow machines
-	return r
+	fx.store = New(DefaultConfig(), func() *View { return &fx.view }, prometheus.NewRegistry())
+	fx.setTimeout(time.Minute) // avoid timeouts on slow machines
+	return fx
 }
 
-func (r *fixture) setTimeout(d time.Duration) {
-	r.store.cfg.Timeout, r.store.timeouts = d, newTimeouts(d)
+func (fx *fixture) setTimeout(d time.Duration) {
+	fx.store.cfg.Timeout, fx.store.timeouts = d, newTimeouts(d)
 }
 
-func (r *fixture) setUnavailable(i int) {
-	r.view.Members[i].Ingester, r.view.Members[i].Reason = nil, "unreachable"
+func (fx *fixture) setUnavailable(i int) {
+	fx.view.Members[i].Ingester, fx.view.Members[i].Reason = nil, "unreachable"
 }
 
 // query selects tenant "a"'s samples in [0, 100] ms, keyed by "name node gpu".
-func (r *fixture) query(
+func (fx *fixture) query(
 	ctx context.Context, ms ...*labels.Matcher,
 ) (map[string][]point, annotations.Annotations, error) {
-	q, _, err := r.store.Querier(ctx, "a", 0, 100, nil)
+	q, _, err := fx.store.Querier(ctx, "a", 0, 100, nil)
 	if err != nil {
 		return nil, nil, err
 	}
-	defer func() { require.NoError(r.t, q.Close()) }()
+	defer func() { require.NoError(fx.t, q.Close()) }()
 	set := q.Select(ctx, true, nil, ms...)
 	got := map[string][]point{}
 	for set.Next() {
 		ls := set.At().Labels()
-		got[ls.Get("__name__")+" "+ls.Get("node")+" "+ls.Get("gpu")] = readPoints(r.t, set.At().Iterator(nil))
+		got[ls.Get("__name__")+" "+ls.Get("node")+" "+ls.Get("gpu")] = readPoints(fx.t, set.At().Iterator(nil))
 	}
 	return got, set.Warnings(), set.Err()
 }
@@ -226,15 +226,15 @@ func eq(name, value string) *labels.Matcher {
 
 // addSeries stores a series, given as "name node gpu", on the ingesters that hold its slot (shard). missing lists the
 // replicas to skip, numbered from 0 among those ingesters.
-func (r *fixture) addSeries(text string, points []point, missing ...int) {
+func (fx *fixture) addSeries(text string, points []point, missing ...int) {
 	ls := (&fakeIngester{}).parse(text)
 	keys := slots.DefaultKeys()
 	slot := keys.Slot("a", series.AppendLabels(nil, ls))
 	k := 0
-	for i, m := range r.view.Members {
+	for i, m := range fx.view.Members {
 		if m.Held.Has(slot) {
 			if !slices.Contains(missing, k) {
-				r.fakes[i].series[text] = points
+				fx.fakes[i].series[text] = points
 			}
 			k++
 		}
@@ -243,17 +243,17 @@ func (r *fixture) addSeries(text string, points []point, missing ...int) {
 
 func TestSlowIngesterAbandoned(t *testing.T) {
 	for i := range 3 {
-		r := newFixture(t, 3)
-		r.setTimeout(time.Hour)
-		r.addSeries("m node-1 0", []point{{1, 7}})
-		r.fakes[i].hang = make(chan struct{})
-		r.store.timeouts.markSlow(r.view.Members[i].Name)
+		fx := newFixture(t, 3)
+		fx.setTimeout(time.Hour)
+		fx.addSeries("m node-1 0", []point{{1, 7}})
+		fx.fakes[i].hang = make(chan struct{})
+		fx.store.timeouts.markSlow(fx.view.Members[i].Name)
 		for range 2 {
-			got, warnings, err := r.query(t.Context())
+			got, warnings, err := fx.query(t.Context())
 			require.NoError(t, err)
 			require.Empty(t, warnings)
 			require.Equal(t, map[string][]point{"m node-1 0": {{1, 7}}}, got)
-			q, _, err := r.store.Querier(t.Context(), "a", 0, 100, nil)
+			q, _, err := fx.store.Querier(t.Context(), "a", 0, 100, nil)
 			require.NoError(t, err)
 			values, _, err := q.LabelValues(t.Context(), "node", nil)
 			require.NoError(t, err)
@@ -266,15 +266,15 @@ func TestSlowIngesterAbandoned(t *testing.T) {
 func TestSlowIngesterAwaitedIfPeerHangs(t *testing.T) {
 	t.Parallel()
 	for slowIdx := range 3 {
-		r := newFixture(t, 3)
-		r.setTimeout(time.Second)
-		r.addSeries("m node-1 0", []point{{1, 7}})
+		fx := newFixture(t, 3)
+		fx.setTimeout(time.Second)
+		fx.addSeries("m node-1 0", []point{{1, 7}})
 		slow := make(chan struct{})
-		r.fakes[slowIdx].hang, r.fakes[(slowIdx+1)%3].hang = slow, make(chan struct{})
-		r.store.timeouts.markSlow(r.view.Members[slowIdx].Name)
+		fx.fakes[slowIdx].hang, fx.fakes[(slowIdx+1)%3].hang = slow, make(chan struct{})
+		fx.store.timeouts.markSlow(fx.view.Members[slowIdx].Name)
 		time.AfterFunc(300*time.Millisecond, func() { close(slow) }) // longer than shortTimeout
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-		got, warnings, err := r.query(ctx, eq("__name__", "m"))
+		got, warnings, err := fx.query(ctx, eq("__name__", "m"))
 		cancel()
 		require.NoError(t, err)
 		require.Empty(t, warnings)
@@ -287,16 +287,16 @@ func TestSlowIngesterAwaitedIfPeerFails(t *testing.T) {
 	t.Parallel()
 	for slowIdx := range 3 {
 		for _, current := range []bool{false, true} {
-			r := newFixture(t, 3)
+			fx := newFixture(t, 3)
 			if current {
-				r.withCurrentView()
+				fx.withCurrentView()
 			}
-			r.setTimeout(200 * time.Millisecond)
-			r.addSeries("m node-1 0", []point{{1, 7}})
+			fx.setTimeout(200 * time.Millisecond)
+			fx.addSeries("m node-1 0", []point{{1, 7}})
 			slow := make(chan struct{})
-			r.fakes[slowIdx].hang, r.fakes[(slowIdx+1)%3].err = slow, errors.New("disk failure")
+			fx.fakes[slowIdx].hang, fx.fakes[(slowIdx+1)%3].err = slow, errors.New("disk failure")
 			time.AfterFunc(time.Second, func() { close(slow) }) // longer than the timeout
-			got, warnings, err := r.query(t.Context(), eq("__name__", "m"))
+			got, warnings, err := fx.query(t.Context(), eq("__name__", "m"))
 			require.NoError(t, err)
 			require.Empty(t, warnings)
 			require.Equal(t, map[string][]point{"m node-1 0": {{1, 7}}}, got)
@@ -305,75 +305,75 @@ func TestSlowIngesterAwaitedIfPeerFails(t *testing.T) {
 }
 
 func TestMatchersPruneReadSet(t *testing.T) {
-	r := newFixture(t, 12)
+	fx := newFixture(t, 12)
 	want := map[string][]point{}
 	for node := range 40 {
 		text := fmt.Sprintf("m node-%d 0", node)
 		want[text] = []point{{1, float64(node)}}
-		r.addSeries(text, want[text])
+		fx.addSeries(text, want[text])
 	}
-	got, _, err := r.query(t.Context(), eq("__name__", "m"))
+	got, _, err := fx.query(t.Context(), eq("__name__", "m"))
 	require.NoError(t, err)
 	require.Equal(t, want, got)
-	require.Equal(t, 12, r.takeCalls())
+	require.Equal(t, 12, fx.takeCalls())
 
-	got, _, err = r.query(t.Context(), eq("cluster", "c"), eq("node", "node-7"))
+	got, _, err = fx.query(t.Context(), eq("cluster", "c"), eq("node", "node-7"))
 	require.NoError(t, err)
 	require.Equal(t, map[string][]point{"m node-7 0": {{1, 7}}}, got)
-	require.Equal(t, 3, r.takeCalls())
+	require.Equal(t, 3, fx.takeCalls())
 
 	twoNodes := labels.MustNewMatcher(labels.MatchRegexp, "node", "node-7|node-8")
-	got, _, err = r.query(t.Context(), eq("cluster", "c"), twoNodes)
+	got, _, err = fx.query(t.Context(), eq("cluster", "c"), twoNodes)
 	require.NoError(t, err)
 	require.Len(t, got, 2)
-	require.LessOrEqual(t, r.takeCalls(), 6)
+	require.LessOrEqual(t, fx.takeCalls(), 6)
 
 	// A former owner is also queried.
 	keys := slots.DefaultKeys()
-	slot := keys.Slot("a", series.AppendLabels(nil, r.fakes[0].parse("m node-7 0")))
-	i := slices.IndexFunc(r.view.Members, func(m Member) bool { return !m.Held.Has(slot) })
-	r.view.Members[i].Held.Add(slot)
-	r.fakes[i].series["m node-7 0"] = []point{{0, 1}}
-	got, _, err = r.query(t.Context(), eq("cluster", "c"), eq("node", "node-7"))
+	slot := keys.Slot("a", series.AppendLabels(nil, fx.fakes[0].parse("m node-7 0")))
+	i := slices.IndexFunc(fx.view.Members, func(m Member) bool { return !m.Held.Has(slot) })
+	fx.view.Members[i].Held.Add(slot)
+	fx.fakes[i].series["m node-7 0"] = []point{{0, 1}}
+	got, _, err = fx.query(t.Context(), eq("cluster", "c"), eq("node", "node-7"))
 	require.NoError(t, err)
 	require.Equal(t, map[string][]point{"m node-7 0": {{0, 1}, {1, 7}}}, got)
-	require.Equal(t, 4, r.takeCalls())
+	require.Equal(t, 4, fx.takeCalls())
 }
 
 func TestIngesterFailures(t *testing.T) {
 	fail := errors.New("disk failure")
 	faults := map[string]func(*fixture, int){
-		"unavailable":      func(r *fixture, i int) { r.setUnavailable(i) },
-		"fails":            func(r *fixture, i int) { r.fakes[i].err = fail },
-		"fails mid-stream": func(r *fixture, i int) { r.fakes[i].err, r.fakes[i].failAfter = fail, 3 },
-		"hangs":            func(r *fixture, i int) { r.fakes[i].hang = make(chan struct{}) },
+		"unavailable":      func(fx *fixture, i int) { fx.setUnavailable(i) },
+		"fails":            func(fx *fixture, i int) { fx.fakes[i].err = fail },
+		"fails mid-stream": func(fx *fixture, i int) { fx.fakes[i].err, fx.fakes[i].failAfter = fail, 3 },
+		"hangs":            func(fx *fixture, i int) { fx.fakes[i].hang = make(chan struct{}) },
 	}
 	for name, inject := range faults {
 		t.Run(name, func(t *testing.T) {
-			r := newFixture(t, 4)
+			fx := newFixture(t, 4)
 			want := map[string][]point{}
 			for node := range 30 {
 				text := fmt.Sprintf("m node-%d 0", node)
 				want[text] = []point{{1, float64(node)}, {2, 2}, {3, 3}}
-				r.addSeries(text, want[text])
+				fx.addSeries(text, want[text])
 			}
 			if name == "hangs" {
-				r.setTimeout(100 * time.Millisecond)
+				fx.setTimeout(100 * time.Millisecond)
 			}
-			inject(r, 2)
-			got, warnings, err := r.query(t.Context(), eq("__name__", "m"))
+			inject(fx, 2)
+			got, warnings, err := fx.query(t.Context(), eq("__name__", "m"))
 			require.NoError(t, err)
 			require.Equal(t, want, got, "one failure must be tolerated")
 			require.Empty(t, warnings)
 
-			inject(r, 1)
+			inject(fx, 1)
 			timeout := time.Minute
 			if name == "hangs" {
 				timeout = time.Second
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), timeout)
 			defer cancel()
-			_, _, err = r.query(ctx, eq("__name__", "m"))
+			_, _, err = fx.query(ctx, eq("__name__", "m"))
 			require.Error(t, err)
 			if name == "hangs" { // the query waits for members it needs
 				require.ErrorIs(t, err, context.DeadlineExceeded)
@@ -384,7 +384,7 @@ func TestIngesterFailures(t *testing.T) {
 			require.ErrorContains(t, err, "ingester-02 (")
 			require.NotContains(t, err.Error(), "ingester-00")
 
-			got, warnings, err = r.query(series.AllowPartial(t.Context()), eq("__name__", "m"))
+			got, warnings, err = fx.query(series.AllowPartial(t.Context()), eq("__name__", "m"))
 			require.NoError(t, err)
 			require.NotEmpty(t, got)
 			require.Len(t, warnings, 1, "%v", warnings)
@@ -393,9 +393,9 @@ func TestIngesterFailures(t *testing.T) {
 			// Slots that still have a quorum are unaffected.
 			keys := slots.DefaultKeys()
 			for node := range 30 {
-				slot := keys.Slot("a", series.AppendLabels(nil, r.fakes[0].parse(fmt.Sprintf("m node-%d 0", node))))
-				both := r.view.Members[1].Held.Has(slot) && r.view.Members[2].Held.Has(slot)
-				got, _, err := r.query(t.Context(), eq("cluster", "c"), eq("node", fmt.Sprintf("node-%d", node)))
+				slot := keys.Slot("a", series.AppendLabels(nil, fx.fakes[0].parse(fmt.Sprintf("m node-%d 0", node))))
+				both := fx.view.Members[1].Held.Has(slot) && fx.view.Members[2].Held.Has(slot)
+				got, _, err := fx.query(t.Context(), eq("cluster", "c"), eq("node", fmt.Sprintf("node-%d", node)))
 				if name != "fails mid-stream" { // a single series never reaches failAfter
 					require.Equal(t, both, err != nil, "node %d: %v", node, err)
 				}
@@ -409,44 +409,44 @@ func TestIngesterFailures(t *testing.T) {
 
 func TestMaxFailures(t *testing.T) {
 	for rf, tolerated := range map[int]int{1: 0, 2: 1, 3: 1, 4: 2, 5: 2} {
-		r := newFixture(t, rf)
-		r.view.ReplicationFactor = rf
-		for i := range r.view.Members {
-			r.view.Members[i].Held = slots.All()
+		fx := newFixture(t, rf)
+		fx.view.ReplicationFactor = rf
+		for i := range fx.view.Members {
+			fx.view.Members[i].Held = slots.All()
 		}
 		for i := range tolerated {
-			r.setUnavailable(i)
+			fx.setUnavailable(i)
 		}
-		_, _, err := r.query(t.Context(), eq("__name__", "m"))
+		_, _, err := fx.query(t.Context(), eq("__name__", "m"))
 		require.NoError(t, err, "%d of %d", tolerated, rf)
-		r.setUnavailable(tolerated)
-		_, _, err = r.query(t.Context(), eq("__name__", "m"))
+		fx.setUnavailable(tolerated)
+		_, _, err = fx.query(t.Context(), eq("__name__", "m"))
 		require.Error(t, err, "%d of %d", tolerated+1, rf)
 	}
 }
 
 func TestDataLossCountsAsFailure(t *testing.T) {
-	r := newFixture(t, 4)
+	fx := newFixture(t, 4)
 	want := map[string][]point{}
 	for node := range 30 {
 		text := fmt.Sprintf("m node-%d 0", node)
 		want[text] = []point{{1, float64(node)}}
-		r.addSeries(text, want[text])
+		fx.addSeries(text, want[text])
 	}
-	r.fakes[2].series = map[string][]point{}
-	r.view.Members[2].Lost, r.view.Members[2].Reason = r.view.Members[2].Held, "data loss"
-	got, _, err := r.query(t.Context(), eq("__name__", "m"))
+	fx.fakes[2].series = map[string][]point{}
+	fx.view.Members[2].Lost, fx.view.Members[2].Reason = fx.view.Members[2].Held, "data loss"
+	got, _, err := fx.query(t.Context(), eq("__name__", "m"))
 	require.NoError(t, err)
 	require.Equal(t, want, got)
-	require.NotZero(t, r.fakes[2].calls.Load(), "ingester must be queried for newer samples")
+	require.NotZero(t, fx.fakes[2].calls.Load(), "ingester must be queried for newer samples")
 
-	r.setUnavailable(2)
-	_, _, err = r.query(t.Context(), eq("__name__", "m"))
+	fx.setUnavailable(2)
+	_, _, err = fx.query(t.Context(), eq("__name__", "m"))
 	require.NoError(t, err, "an ingester that lost data and is unavailable must count as one failure")
-	r.view.Members[2].Ingester, r.view.Members[2].Reason = r.fakes[2], "data loss"
+	fx.view.Members[2].Ingester, fx.view.Members[2].Reason = fx.fakes[2], "data loss"
 
-	r.setUnavailable(1)
-	_, _, err = r.query(t.Context(), eq("__name__", "m"))
+	fx.setUnavailable(1)
+	_, _, err = fx.query(t.Context(), eq("__name__", "m"))
 	require.Equal(t, series.Unavailable, series.KindOf(err), err)
 	require.ErrorContains(t, err, "ingester-02 (data loss)")
 	require.ErrorContains(t, err, "ingester-01 (")
@@ -454,40 +454,40 @@ func TestDataLossCountsAsFailure(t *testing.T) {
 
 // After two of three ingesters lose their disks and recovery finishes, reads succeed as long as the third responds.
 func TestDataLossOnMajority(t *testing.T) {
-	r := newFixture(t, 3)
-	r.addSeries("m n 0", []point{{1, 1}})
-	lost := r.view.Members[:2]
+	fx := newFixture(t, 3)
+	fx.addSeries("m n 0", []point{{1, 1}})
+	lost := fx.view.Members[:2]
 	for i := range lost {
-		r.fakes[i].series = map[string][]point{}
+		fx.fakes[i].series = map[string][]point{}
 		lost[i].Lost, lost[i].Reason = lost[i].Held, "data loss"
 	}
-	_, _, err := r.query(t.Context(), eq("__name__", "m"))
+	_, _, err := fx.query(t.Context(), eq("__name__", "m"))
 	require.ErrorContains(t, err, "ingester-00 (data loss), ingester-01 (data loss)")
 	lost[0].Recovered = true
-	_, _, err = r.query(t.Context(), eq("__name__", "m"))
+	_, _, err = fx.query(t.Context(), eq("__name__", "m"))
 	require.Error(t, err, "second ingester has not recovered")
 	lost[1].Recovered = true
-	got, _, err := r.query(t.Context(), eq("__name__", "m"))
+	got, _, err := fx.query(t.Context(), eq("__name__", "m"))
 	require.NoError(t, err)
 	require.Equal(t, map[string][]point{"m n 0": {{1, 1}}}, got)
-	r.setUnavailable(2)
-	_, _, err = r.query(t.Context(), eq("__name__", "m"))
+	fx.setUnavailable(2)
+	_, _, err = fx.query(t.Context(), eq("__name__", "m"))
 	require.Error(t, err, "the third ingester is needed, because its upload may not be visible yet")
 }
 
 // An outage or data loss does not affect queries that start after Member.MaxMissingTime.
 func TestFailureBeforeQueryRange(t *testing.T) {
-	r := newFixture(t, 3)
-	r.addSeries("m n 0", []point{{60, 1}})
-	r.setUnavailable(0)
-	r.setUnavailable(1)
-	_, _, err := r.query(t.Context(), eq("__name__", "m"))
+	fx := newFixture(t, 3)
+	fx.addSeries("m n 0", []point{{60, 1}})
+	fx.setUnavailable(0)
+	fx.setUnavailable(1)
+	_, _, err := fx.query(t.Context(), eq("__name__", "m"))
 	require.Error(t, err)
-	r.view.Members[1].MaxMissingTime = 49
-	_, _, err = r.query(t.Context(), eq("__name__", "m"))
+	fx.view.Members[1].MaxMissingTime = 49
+	_, _, err = fx.query(t.Context(), eq("__name__", "m"))
 	require.Error(t, err, "query overlaps the missing range")
 	read := func(mint int64) error {
-		q, _, err := r.store.Querier(t.Context(), "a", mint, 100, nil)
+		q, _, err := fx.store.Querier(t.Context(), "a", mint, 100, nil)
 		require.NoError(t, err)
 		defer func() { require.NoError(t, q.Close()) }()
 		set := q.Select(t.Context(), true, nil, eq("__name__", "m"))
@@ -500,71 +500,71 @@ func TestFailureBeforeQueryRange(t *testing.T) {
 	}
 	require.NoError(t, read(50))
 	require.Error(t, read(49))
-	r.view.Members[1].Ingester, r.view.Members[1].Lost = r.fakes[1], slots.All()
+	fx.view.Members[1].Ingester, fx.view.Members[1].Lost = fx.fakes[1], slots.All()
 	require.NoError(t, read(50))
 	require.Error(t, read(49))
 }
 
 func TestReplicaGapsFilled(t *testing.T) {
-	r := newFixture(t, 3)
-	r.fakes[0].series["m n 0"] = []point{{1, 1}, {2, 2}, {5, 5}}
-	r.fakes[1].series["m n 0"] = []point{{2, 2}, {3, 3}, {4, 4}}
-	r.fakes[1].series["m n 1"] = []point{{1, 1}}
-	r.fakes[2].series["m n 0"] = []point{{1, 1}, {3, 3}, {6, 6}}
-	got, _, err := r.query(t.Context(), eq("__name__", "m"))
+	fx := newFixture(t, 3)
+	fx.fakes[0].series["m n 0"] = []point{{1, 1}, {2, 2}, {5, 5}}
+	fx.fakes[1].series["m n 0"] = []point{{2, 2}, {3, 3}, {4, 4}}
+	fx.fakes[1].series["m n 1"] = []point{{1, 1}}
+	fx.fakes[2].series["m n 0"] = []point{{1, 1}, {3, 3}, {6, 6}}
+	got, _, err := fx.query(t.Context(), eq("__name__", "m"))
 	require.NoError(t, err)
 	require.Equal(t, map[string][]point{"m n 0": {{1, 1}, {2, 2}, {3, 3}, {4, 4}, {5, 5}, {6, 6}}, "m n 1": {{1, 1}}}, got)
 }
 
 func TestUnknownMembership(t *testing.T) {
-	r := newFixture(t, 0)
-	_, _, err := r.query(t.Context(), eq("__name__", "m"))
+	fx := newFixture(t, 0)
+	_, _, err := fx.query(t.Context(), eq("__name__", "m"))
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 	require.ErrorContains(t, err, "no known ingesters")
-	r = newFixture(t, 3)
-	r.view.Err = errors.New("registry unavailable")
-	_, _, err = r.query(t.Context(), eq("__name__", "m"))
+	fx = newFixture(t, 3)
+	fx.view.Err = errors.New("registry unavailable")
+	_, _, err = fx.query(t.Context(), eq("__name__", "m"))
 	require.ErrorContains(t, err, "registry unavailable")
 }
 
 func TestLabelsExemplarsMetadataStats(t *testing.T) {
-	r := newFixture(t, 3)
+	fx := newFixture(t, 3)
 	ls := labels.FromStrings("__name__", "m")
 	one := exemplar.Exemplar{Labels: labels.FromStrings("trace_id", "1"), Ts: 1, Value: 1}
 	two := exemplar.Exemplar{Labels: labels.FromStrings("trace_id", "2"), Ts: 2, Value: 1}
-	for i, f := range r.fakes {
+	for i, f := range fx.fakes {
 		f.series["m n 0"] = []point{{1, 1}}
 		f.series[fmt.Sprintf("m n%d 0", i)] = []point{{1, 1}}
 		f.exemplars = []exemplar.QueryResult{{SeriesLabels: ls, Exemplars: []exemplar.Exemplar{one}}}
 		f.meta = map[string][]metadata.Metadata{"m": {{Help: "one"}}}
 	}
-	r.fakes[1].exemplars[0].Exemplars = append(r.fakes[1].exemplars[0].Exemplars, two)
-	r.fakes[2].meta = map[string][]metadata.Metadata{"m": {{Help: "another"}, {Help: "one"}}, "k": {{Help: "k"}}}
+	fx.fakes[1].exemplars[0].Exemplars = append(fx.fakes[1].exemplars[0].Exemplars, two)
+	fx.fakes[2].meta = map[string][]metadata.Metadata{"m": {{Help: "another"}, {Help: "one"}}, "k": {{Help: "k"}}}
 	ctx := t.Context()
 	check := func() (errs []error) {
-		q, _, err := r.store.Querier(ctx, "a", 0, 100, nil)
+		q, _, err := fx.store.Querier(ctx, "a", 0, 100, nil)
 		require.NoError(t, err)
 		defer q.Close()
 		values, _, err := q.LabelValues(ctx, "node", nil)
-		if errs = append(errs, err); err == nil && r.fakes[0].err == nil {
+		if errs = append(errs, err); err == nil && fx.fakes[0].err == nil {
 			require.Equal(t, []string{"n", "n0", "n1", "n2"}, values)
 		}
 		names, _, err := q.LabelNames(ctx, nil)
 		if errs = append(errs, err); err == nil {
 			require.Equal(t, []string{"cluster"}, names)
 		}
-		xq, err := r.store.ExemplarQuerier(ctx, "a")
+		xq, err := fx.store.ExemplarQuerier(ctx, "a")
 		require.NoError(t, err)
 		found, err := xq.Select(0, 10, []*labels.Matcher{eq("__name__", "m")})
 		if errs = append(errs, err); err == nil {
 			require.Equal(t, []exemplar.QueryResult{{SeriesLabels: ls, Exemplars: []exemplar.Exemplar{one, two}}}, found)
 		}
-		meta, err := r.store.Metadata(ctx, "a", "")
+		meta, err := fx.store.Metadata(ctx, "a", "")
 		if errs = append(errs, err); err == nil {
 			require.Equal(t, map[string][]metadata.Metadata{"m": {{Help: "another"}, {Help: "one"}}, "k": {{Help: "k"}}}, meta)
 		}
-		stats, chunks, err := r.store.HeadStats(ctx, "a", "__name__", 10)
-		if errs = append(errs, err); err == nil && r.fakes[0].err == nil {
+		stats, chunks, err := fx.store.HeadStats(ctx, "a", "__name__", 10)
+		if errs = append(errs, err); err == nil && fx.fakes[0].err == nil {
 			require.EqualValues(t, 2, stats.NumSeries)
 			require.EqualValues(t, 4, chunks)
 		}
@@ -573,11 +573,11 @@ func TestLabelsExemplarsMetadataStats(t *testing.T) {
 	for _, err := range check() {
 		require.NoError(t, err)
 	}
-	r.fakes[0].err = errors.New("down")
+	fx.fakes[0].err = errors.New("down")
 	for _, err := range check() {
 		require.NoError(t, err, "one failure must be tolerated")
 	}
-	r.setUnavailable(1)
+	fx.setUnavailable(1)
 	for _, err := range check() {
 		require.ErrorContains(t, err, "ingester-00 (down)")
 	}
@@ -585,18 +585,18 @@ func TestLabelsExemplarsMetadataStats(t *testing.T) {
 
 // Abandoned reads must not leak goroutines, which TestMain checks.
 func TestCloseMidStream(t *testing.T) {
-	r := newFixture(t, 3)
+	fx := newFixture(t, 3)
 	for i := range 500 {
-		r.addSeries(fmt.Sprintf("m node-%d 0", i), []point{{1, 1}})
+		fx.addSeries(fmt.Sprintf("m node-%d 0", i), []point{{1, 1}})
 	}
-	q, _, err := r.store.Querier(t.Context(), "a", 0, 100, nil)
+	q, _, err := fx.store.Querier(t.Context(), "a", 0, 100, nil)
 	require.NoError(t, err)
 	set := q.Select(t.Context(), true, nil, eq("__name__", "m"))
 	require.True(t, set.Next())
 	require.NoError(t, q.Close())
 
 	ctx, cancel := context.WithCancel(t.Context())
-	q, _, err = r.store.Querier(ctx, "a", 0, 100, nil)
+	q, _, err = fx.store.Querier(ctx, "a", 0, 100, nil)
 	require.NoError(t, err)
 	set = q.Select(ctx, true, nil, eq("__name__", "m"))
 	require.True(t, set.Next())

@@ -122,11 +122,11 @@ func (v *View) minimalReadSet(
 	if v.Current == nil || !v.Current() {
 		return queried, nil
 	}
-	var failed, available [slots.Count]uint8 // per slot: allowance used up, and replicas left to query
+	var discounted, available [slots.Count]uint8 // per slot: allowance used up, and replicas left to query
 	for _, f := range tracker.failures {
 		affected := f.slots.Intersection(wanted)
 		for slot := range affected.Slots() {
-			failed[slot]++
+			discounted[slot]++
 		}
 	}
 	type candidate struct {
@@ -148,7 +148,7 @@ func (v *View) minimalReadSet(
 				available[slot]++
 			}
 			if unreliable {
-				failed[slot]++
+				discounted[slot]++
 			}
 		}
 	}
@@ -160,7 +160,7 @@ func (v *View) minimalReadSet(
 	for _, c := range order {
 		redundant := true
 		for slot := range c.holds.Slots() {
-			if int(failed[slot]) >= v.maxFailures() || int(available[slot]) <= v.ReplicationFactor-v.maxFailures() {
+			if int(discounted[slot]) >= v.maxFailures() || int(available[slot]) <= v.ReplicationFactor-v.maxFailures() {
 				redundant = false
 				break
 			}
@@ -171,7 +171,7 @@ func (v *View) minimalReadSet(
 		}
 		standby = append(standby, c.member)
 		for slot := range c.holds.Slots() {
-			failed[slot]++
+			discounted[slot]++
 			available[slot]--
 		}
 	}
@@ -270,18 +270,18 @@ func (t *failureTracker) dropUploaded(affected slots.Set) {
 // uncovered returns the slots in which an acknowledged sample may exist only on failed ingesters: more than maxFailures
 // replicas are missing, and not all of them are recovered data losses (see Member.Recovered).
 func (t *failureTracker) uncovered() (uncovered slots.Set) {
-	var missing, failed [slots.Count]uint8
+	var missing, unrecovered [slots.Count]uint8
 	for _, f := range t.failures {
 		holds := f.slots.Intersection(t.wanted)
 		for slot := range holds.Slots() {
 			missing[slot]++
 			if !f.recovered {
-				failed[slot]++
+				unrecovered[slot]++
 			}
 		}
 	}
 	for slot := range slots.Slot(slots.Count) {
-		if failed[slot] > 0 && int(missing[slot]) > t.view.maxFailures() {
+		if unrecovered[slot] > 0 && int(missing[slot]) > t.view.maxFailures() {
 			uncovered.Add(slot)
 		}
 	}

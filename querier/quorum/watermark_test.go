@@ -14,36 +14,36 @@ import (
 // not need that ingester. Watermarks are looked up only if there is no quorum.
 func TestUploadedIngesterNotRequired(t *testing.T) {
 	t.Parallel()
-	for name, inject := range map[string]func(r *fixture, i int){
-		"unavailable": func(r *fixture, i int) { r.setUnavailable(i) },
-		"fails":       func(r *fixture, i int) { r.fakes[i].err = errors.New("down") },
-		"hangs":       func(r *fixture, i int) { r.fakes[i].hang = make(chan struct{}) },
-		"data loss":   func(r *fixture, i int) { r.view.Members[i].Lost = r.view.Members[i].Held },
+	for name, inject := range map[string]func(fx *fixture, i int){
+		"unavailable": func(fx *fixture, i int) { fx.setUnavailable(i) },
+		"fails":       func(fx *fixture, i int) { fx.fakes[i].err = errors.New("down") },
+		"hangs":       func(fx *fixture, i int) { fx.fakes[i].hang = make(chan struct{}) },
+		"data loss":   func(fx *fixture, i int) { fx.view.Members[i].Lost = fx.view.Members[i].Held },
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := newFixture(t, 3)
-			r.addSeries("m n 0", []point{{1, 7}})
+			fx := newFixture(t, 3)
+			fx.addSeries("m n 0", []point{{1, 7}})
 			watermarks, lookups := map[string]int64{}, atomic.Int64{}
-			r.view.InBucket = func(_ context.Context, member string, upTo int64) bool {
+			fx.view.InBucket = func(_ context.Context, member string, upTo int64) bool {
 				lookups.Add(1)
 				return upTo < watermarks[member]
 			}
 			if name == "hangs" {
-				r.setTimeout(time.Second)
+				fx.setTimeout(time.Second)
 			}
-			inject(r, 0)
-			got, _, err := r.query(t.Context(), eq("__name__", "m"))
+			inject(fx, 0)
+			got, _, err := fx.query(t.Context(), eq("__name__", "m"))
 			require.NoError(t, err)
 			require.Len(t, got, 1)
 			require.Zero(t, lookups.Load(), "a single failure needs no lookup")
 
-			inject(r, 1)
+			inject(fx, 1)
 			query := func(ctx context.Context) error {
-				got, warnings, err := r.query(ctx, eq("__name__", "m"))
+				got, warnings, err := fx.query(ctx, eq("__name__", "m"))
 				require.Empty(t, warnings)
 				if err == nil {
 					require.Len(t, got, 1, "remaining ingester must be queried")
-					_, err = r.nonSelectCalls(ctx)["label values"]()
+					_, err = fx.nonSelectCalls(ctx)["label values"]()
 					require.NoError(t, err)
 				}
 				return err
@@ -62,11 +62,11 @@ func TestUploadedIngesterNotRequired(t *testing.T) {
 
 // Exemplars, metadata and head statistics are never uploaded, so reading them always needs a quorum of ingesters.
 func TestWatermarkCoversOnlySamples(t *testing.T) {
-	r := newFixture(t, 3)
-	r.setUnavailable(0)
-	r.setUnavailable(1)
-	r.view.InBucket = func(_ context.Context, _ string, upTo int64) bool { return upTo <= 100 }
-	calls := r.nonSelectCalls(t.Context())
+	fx := newFixture(t, 3)
+	fx.setUnavailable(0)
+	fx.setUnavailable(1)
+	fx.view.InBucket = func(_ context.Context, _ string, upTo int64) bool { return upTo <= 100 }
+	calls := fx.nonSelectCalls(t.Context())
 	for name, want := range map[string]bool{
 		"label values": true, "label names": true, "exemplars": false, "metadata": false, "stats": false,
 	} {
