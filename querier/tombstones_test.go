@@ -123,3 +123,25 @@ func TestDeletedSeries(t *testing.T) {
 		t.Errorf("clean tombstones: %d %s", resp.Code, resp.Body)
 	}
 }
+
+// Deduplication compares iterators, so the iterator that masks deleted samples must be comparable.
+func TestPartialDeletionOfHAPair(t *testing.T) {
+	s := newServer(t, nil)
+	end := time.Now().Truncate(24 * time.Hour).UnixMilli()
+	from := end - 24*hour
+	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
+		for at := from; at < end; at += minute {
+			for _, replica := range []string{"a", "b"} {
+				mustAppend(t, app, labels.FromStrings("__name__", "x", "prometheus_replica", replica), at, 1)
+			}
+		}
+	})
+	s.enableDeletion(time.Now)
+	form := queriertest.RangeParams(from+10*hour, from+12*hour-1, "match[]", "x")
+	if resp := s.Do(http.MethodPost, "/api/v1/admin/tsdb/delete_series", form); resp.Code != 204 {
+		t.Fatalf("delete: %d %s", resp.Code, resp.Body)
+	}
+	if resp := s.Query("count_over_time(x[2d])", end); !strings.Contains(resp.Body, `"1320"]`) { // 22 hours remain.
+		t.Errorf("got %d %s, want 1320 samples", resp.Code, resp.Body)
+	}
+}

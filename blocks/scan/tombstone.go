@@ -93,7 +93,7 @@ func MaskIterator(it chunkenc.Iterator, gaps []block.TimeRange) chunkenc.Iterato
 	if len(gaps) == 0 {
 		return it
 	}
-	return maskedIterator{it, gaps}
+	return &maskedIterator{it, gaps} // A pointer, because callers compare iterators.
 }
 
 type maskedIterator struct {
@@ -101,10 +101,10 @@ type maskedIterator struct {
 	gaps []block.TimeRange
 }
 
-func (it maskedIterator) Next() chunkenc.ValueType        { return it.skipMasked(it.Iterator.Next()) }
-func (it maskedIterator) Seek(t int64) chunkenc.ValueType { return it.skipMasked(it.Iterator.Seek(t)) }
+func (it *maskedIterator) Next() chunkenc.ValueType        { return it.skipMasked(it.Iterator.Next()) }
+func (it *maskedIterator) Seek(t int64) chunkenc.ValueType { return it.skipMasked(it.Iterator.Seek(t)) }
 
-func (it maskedIterator) skipMasked(kind chunkenc.ValueType) chunkenc.ValueType {
+func (it *maskedIterator) skipMasked(kind chunkenc.ValueType) chunkenc.ValueType {
 	for kind != chunkenc.ValNone && inGaps(it.gaps, it.AtT()) {
 		if last := it.gaps[len(it.gaps)-1]; last.To == math.MaxInt64 && it.AtT() >= last.From {
 			return chunkenc.ValNone // All remaining samples are masked.
