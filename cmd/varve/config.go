@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"net"
 	"os"
 	"path/filepath"
 	"time"
@@ -21,13 +22,12 @@ import (
 )
 
 type configCheckCmd struct {
-	File  string   `arg:"" help:"Configuration file to check."`
-	Flags []string `arg:"" optional:"" passthrough:"all" help:"Additional command-line flags of the server."`
+	Args []string `arg:"" name:"file" passthrough:"partial" help:"Configuration file, optionally followed by the server's command-line flags."`
 }
 
 func (*configCheckCmd) Help() string {
-	return `Validates the file as "varve serve --config.file=FILE" would. It opens no ports and does not contact the
-bucket, so it does not check the contents of the object store configuration.
+	return `Validates keys, values, retention rules and listen addresses without opening a port or contacting the bucket.
+The contents of the object store configuration, node names and peer addresses are checked only at startup.
 
 Examples:
 
@@ -36,12 +36,16 @@ Examples:
 }
 
 func (c *configCheckCmd) Run(e env) error {
-	cmds, _, err := parse(append([]string{"serve", "--config.file=" + c.File}, c.Flags...), e.stdout, e.stderr)
+	file, flags := c.Args[0], c.Args[1:]
+	if file == "" {
+		return errors.New("file name is empty")
+	}
+	cmds, _, err := parse(append([]string{"serve", "--config.file=" + file}, flags...), e.stdout, e.stderr)
 	if err == nil {
 		err = cmds.Serve.validateComponents()
 	}
 	if err == nil {
-		_, err = fmt.Fprintln(e.stdout, c.File, "is valid")
+		_, err = fmt.Fprintln(e.stdout, file, "is valid")
 	}
 	return err
 }
@@ -61,17 +65,38 @@ func (f *serveCmd) validateComponents() error {
 	if f.compacts() {
 		errs = append(errs, f.compactorConfig().Validate())
 	}
-	if f.ObjstoreConfigFile != "" {
-		if _, err := os.Stat(f.ObjstoreConfigFile); err != nil {
-			errs = append(errs, fmt.Errorf("--objstore.config-file: %w", err))
+	check := func(flag, value string, validate func(string) error) {
+		if value == "" {
+			return
+		}
+		if err := validate(value); err != nil {
+			errs = append(errs, fmt.Errorf("--%s: %w", flag, err))
 		}
 	}
-	if f.clustered() && f.Gossip.KeyFile != "" {
-		if _, err := os.Stat(f.Gossip.KeyFile); err != nil {
-			errs = append(errs, fmt.Errorf("--gossip.key-file: %w", err))
-		}
+	check("web.listen-address", f.Web.ListenAddress, validateAddress)
+	check("objstore.config-file", f.ObjstoreConfigFile, func(path string) error { _, err := os.Stat(path); return err })
+	if f.clustered() {
+		check("grpc.listen-address", f.GRPC.ListenAddress, validateAddress)
+		check("gossip.listen-address", f.Gossip.ListenAddress, validateAddress)
+		check("gossip.key-file", f.Gossip.KeyFile, validateKeyFile)
 	}
 	return errors.Join(errs...)
+}
+
+func validateAddress(address string) error {
+	_, port, err := net.SplitHostPort(address)
+	if err == nil {
+		_, err = net.LookupPort("tcp", port)
+	}
+	return err
+}
+
+func validateKeyFile(path string) error {
+	text, err := os.ReadFile(path)
+	if err == nil {
+		_, err = transport.ParseKeys(text)
+	}
+	return err
 }
 
 // compacts reports whether the process may run compactions. Ingesters do so if the cluster has no compactor.

@@ -22,12 +22,13 @@ import (
 type configFile struct {
 	path   string
 	text   string
-	values map[string]configValue // By flag name.
+	values map[string]*configValue // By flag name.
 }
 
 type configValue struct {
 	value any
 	line  int
+	used  bool // False if the command line overrides the value.
 }
 
 // configFileArg returns the value of --config.file. It is needed before parsing, because the file supplies flag values.
@@ -45,7 +46,7 @@ func configFileArg(args []string) string {
 
 // readConfigFile reads the file at path. An empty path yields an empty configuration.
 func readConfigFile(path string) (*configFile, error) {
-	c := &configFile{path: path, values: map[string]configValue{}}
+	c := &configFile{path: path, values: map[string]*configValue{}}
 	if path == "" {
 		return c, nil
 	}
@@ -69,6 +70,9 @@ func readConfigFile(path string) (*configFile, error) {
 }
 
 func (c *configFile) flatten(key string, n *yaml.Node) error {
+	if len(key) > 256 { // Longer than any flag, and the only bound on a recursive anchor.
+		return c.errorf(n.Line, "keys are nested too deeply")
+	}
 	switch n.Kind {
 	case yaml.MappingNode:
 		for i := 0; i < len(n.Content); i += 2 {
@@ -100,7 +104,7 @@ func (c *configFile) set(key string, line int, value any) error {
 	if prev, ok := c.values[key]; ok {
 		return c.errorf(line, "key %s is already set on line %d", key, prev.line)
 	}
-	c.values[key] = configValue{value, line}
+	c.values[key] = &configValue{value: value, line: line}
 	return nil
 }
 
@@ -122,13 +126,18 @@ func (c *configFile) Validate(app *kong.Application) error {
 
 // Resolve implements kong.Resolver.
 func (c *configFile) Resolve(_ *kong.Context, _ *kong.Path, flag *kong.Flag) (any, error) {
-	return c.values[flag.Name].value, nil
+	v := c.values[flag.Name]
+	if v == nil {
+		return nil, nil
+	}
+	v.used = true
+	return v.value, nil
 }
 
 // annotate prefixes err with the file name and line number if err is about a flag that the file sets.
 func (c *configFile) annotate(err error) error {
 	for key, v := range c.values {
-		if err != nil && strings.HasPrefix(err.Error(), "--"+key+":") {
+		if err != nil && v.used && strings.HasPrefix(err.Error(), "--"+key+":") {
 			return c.errorf(v.line, "%w", err)
 		}
 	}

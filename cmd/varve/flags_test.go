@@ -87,6 +87,7 @@ func TestInvalidConfigFile(t *testing.T) {
 		{"cluster:\n  join: [{a: b}]\n", "varve.yaml:2: items of cluster.join must be scalars"},
 		{"web: {listen-address: a}\n---\nfoo: 1\n", "varve.yaml:2: multiple YAML documents"},
 		{"http: [", "varve.yaml: yaml: line 1"},
+		{"a: &a {b: *a}\n", "varve.yaml:1: keys are nested too deeply"},
 		{"- a\n", "varve.yaml:1: expected a mapping"},
 		{"\nmemory.limit: 1MiB\n", "varve.yaml:2: --memory.limit: must be at least 128MiB"},
 	} {

@@ -58,13 +58,13 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) error {
 		return err
 	}
 	_, parsed, err := parse(args, stdout, stderr)
+	if err == nil {
+		err = parsed.Run(env{ctx, stdout, stderr})
+	}
 	if errors.Is(err, errExit) {
 		return nil
 	}
-	if err != nil {
-		return err
-	}
-	return parsed.Run(env{ctx, stdout, stderr})
+	return err
 }
 
 // errExit is returned by parse after it has handled --help or --version.

@@ -66,11 +66,22 @@ func TestConfigCheck(t *testing.T) {
 	require.Contains(t, out, "varve.yaml is valid")
 	require.NoDirExists(t, storage)
 
+	config := writeConfig(t, "memory.limit: 1GiB")
+	_, err = execute(t, "config", "check", config, "--tenant.required=false")
+	require.NoError(t, err)
+	_, err = execute(t, "config", "check", config, "--memory.limit=2MiB")
+	require.Regexp(t, "^--memory.limit: ", err, "the file must not be blamed for a command-line value")
+	_, err = execute(t, "config", "check", "")
+	require.Error(t, err)
+
 	for _, c := range []struct{ config, flags, want string }{
 		{"query: {timeuot: 1m}", "", "varve.yaml:1: unknown key query.timeuot"},
 		{"retention: ['{} raw 8x']", "", "varve.yaml:1: --retention: rule 1"},
 		{"limits.max-tenants: 0", "", "tenants"}, // Rejected by a component, not by the parser.
 		{"objstore.config-file: /no/such/file", "", "--objstore.config-file: "},
+		{"web.listen-address: 9433", "", "--web.listen-address: address 9433: missing port"},
+		{"gossip.listen-address: ':99999'", "", "--gossip.listen-address: "},
+		{"gossip.key-file: main.go", "--target=querier", "--gossip.key-file: "},
 		{"replication-factor: 0", "--target=ingester", "varve.yaml:1: --replication-factor"},
 	} {
 		out, err := execute(t, append([]string{"config", "check", writeConfig(t, c.config)}, strings.Fields(c.flags)...)...)
