@@ -59,7 +59,7 @@ func (e *exporter) report() error {
 		printf("skipped: expired samples before %s (downsampled data is not exported)", cliutil.Time(maxTime(expired)))
 	}
 	if end := maxTime(live); end < min(e.To, e.Now().UnixMilli()) {
-		printf("no data after %s has been uploaded yet", cliutil.Time(end))
+		printf("the bucket ends at %s; newer samples were not exported", cliutil.Time(end))
 	}
 	for _, m := range e.unreadable {
 		printf("skipped: unreadable block %s", m.Name())

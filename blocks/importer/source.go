@@ -109,6 +109,8 @@ func noBlocksHint(dirs []string) string {
 		return ""
 	case slices.Contains(dirs, "chunks"):
 		return ": the path looks like a block; specify its parent directory"
+	case slices.Contains(dirs, "wal"):
+		return ": this Prometheus has not written a block yet; import a snapshot instead"
 	case len(dirs) > maxListed:
 		dirs = append(slices.Clone(dirs[:maxListed]), "...")
 	}

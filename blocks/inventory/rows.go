@@ -77,7 +77,7 @@ func Summaries(ctx context.Context, bkt objstore.BucketReader, progress *cliutil
 
 // BlockHeaders are the table headers for Block rows.
 var BlockHeaders = []string{
-	"FROM", "TO", "RESOLUTION", "SERIES", "SAMPLES", "BYTES", "B/SAMPLE", "HA REPLICAS", "STATE",
+	"FROM", "TO", "RESOLUTION", "LABEL SETS", "SAMPLES", "BYTES", "B/SAMPLE", "HA REPLICAS", "STATE",
 }
 
 // Block is a row of the block listing.

@@ -11,7 +11,7 @@ import (
 )
 
 // TombstoneHeaders are the table headers for Tombstone rows.
-var TombstoneHeaders = []string{"CREATED", "SERIES", "FROM", "TO", "STATE"}
+var TombstoneHeaders = []string{"CREATED", "SELECTOR", "FROM", "TO", "STATE"}
 
 // Tombstone is a report row that shows a delete request and how far the removal of its samples has progressed.
 type Tombstone struct {

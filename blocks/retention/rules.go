@@ -57,7 +57,7 @@ func parse(text string) (r Rule, pos int, err error) {
 	r = Rule{Text: text, periods: map[int64]time.Duration{}}
 	start := strings.IndexByte(text, '{')
 	if start < 0 {
-		return r, 0, errors.New(`expected a selector in braces, such as {__name__=~"vllm:.+"}, or {} for all series`)
+		return r, 0, errors.New(`expected a selector in braces and periods, such as '{job="a"} raw 30d' or '{} raw 1y'`)
 	}
 	if r.Tenant = strings.TrimSpace(text[:start]); r.Tenant != "" {
 		if err := tenant.Validate(r.Tenant); err != nil {
@@ -104,7 +104,7 @@ func selectorEnd(text string, start int) int {
 // parsePeriod adds a resolution and its period, such as "1h 2y", to r.periods.
 func (r *Rule) parsePeriod(fields []string) error {
 	if len(fields) != 2 {
-		return errors.New("expected a resolution and a period, such as 1h 2y")
+		return errors.New("expected a resolution and a period, such as 1h 2y; separate periods with commas")
 	}
 	width := int64(0)
 	if fields[0] != "raw" {

@@ -347,7 +347,8 @@ func (g *Gossip) handleJoinError(address string, err error) {
 		g.log.Debug("member unreachable", "address", address, "err", err)
 		return
 	case g.logLimiter.allow(address, g.now()):
-		g.log.Warn("cannot join incompatible peer, check gossip keys and cluster name", "address", address, "err", err)
+		g.log.Warn("cannot join incompatible peer, check its port, the gossip keys, cluster name and replication factor",
+			"address", address, "err", err)
 	}
 	g.sawIncompatible.Store(true)
 }

@@ -24,7 +24,7 @@ type bucketCmd struct {
 	Inspect          bucketInspectCmd    `cmd:"" help:"Show storage usage by metric."`
 	Verify           bucketVerifyCmd     `cmd:"" help:"Verify the checksums of all blocks that have not been superseded."`
 	Tombstones       bucketTombstonesCmd `cmd:"" help:"List tombstones (series deletion requests) and their progress."`
-	RetentionPreview bucketRetentionCmd  `cmd:"" help:"Show what retention rules would delete, and when."`
+	RetentionPreview bucketRetentionCmd  `cmd:"" help:"Show what has expired under --retention, and when it will be deleted."`
 
 	JSON bool `name:"json" help:"Print JSON instead of a table."`
 	dedupFlags
@@ -200,7 +200,7 @@ func (c *bucketVerifyCmd) verify(e *bucketEnv) error {
 		rows = append(rows, corrupt...)
 	}
 	e.progress.End()
-	fmt.Fprintf(e.stderr, "read %s, %s\n", cliutil.Plural(verifier.Blocks, "block"), cliutil.Bytes(verifier.Bytes))
+	fmt.Fprintf(e.stderr, "checked %s, %s\n", cliutil.Plural(verifier.Blocks, "block"), cliutil.Bytes(verifier.Bytes))
 	if len(rows) > 0 || e.flags.JSON {
 		err = printRows(e, inventory.CorruptionHeaders, rows)
 	}
@@ -269,6 +269,7 @@ func (c *bucketRetentionCmd) preview(e *bucketEnv) error {
 		}
 	}
 	fmt.Fprintln(e.stderr, "preview only: nothing was deleted")
+	fmt.Fprintln(e.stderr, "data that must be downsampled before it can expire is not listed until it has been")
 	if len(rows) == 0 && !e.flags.JSON {
 		_, err := fmt.Fprintf(e.stdout, "no data has expired under %s\n", cliutil.Plural(len(rules), "rule"))
 		return err

@@ -26,7 +26,7 @@ type exportCmd struct {
 	MaxTime string   `placeholder:"TIME" help:"End of the time range, exclusive, in the same formats. Defaults to all uploaded samples."`
 	Match   []string `sep:"none" placeholder:"SELECTOR" help:"Series selector, such as '{cluster=\"eu-1\"}'. Can be repeated to export the series that match any selector."`
 	Format  string   `enum:"blocks,openmetrics" default:"blocks" help:"Output format. One of: ${enum}."`
-	Dedup   bool     `default:"true" negatable:"" help:"Deduplicate HA replicas, as queries do."`
+	Dedup   bool     `default:"true" negatable:"" help:"Deduplicate HA replicas, as queries do. Use --no-dedup to export every replica."`
 
 	dedupFlags
 	storageFlags

@@ -58,7 +58,7 @@ func TestExport(t *testing.T) {
 	out, err := execute(t, append(command, "--min-time=2026-12-20T15:00:00Z", blocks)...)
 	require.NoError(t, err)
 	require.Contains(t, out, "exported 1 day from tenant acme: 120 samples\n")
-	require.Contains(t, out, "no data after 2026-12-20 16:00:00 has been uploaded yet")
+	require.Contains(t, out, "the bucket ends at 2026-12-20 16:00:00; newer samples were not exported")
 	_, err = execute(t, append(command, "--min-time=1797778800", "--format=openmetrics", text)...)
 	require.NoError(t, err)
 	toStdout, err := execute(t, append(command, "--min-time=1797778800", "--format=openmetrics", "-")...)

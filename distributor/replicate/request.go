@@ -99,7 +99,8 @@ func (req *request) route(v *View) error {
 		}
 		owners := v.Owners.Of(rec.slot)
 		if len(owners) <= rf/2 {
-			return series.Errorf(series.Unavailable, "too few ingesters for a quorum: %d of %d up for slot %d, need %d",
+			return series.Errorf(series.Unavailable,
+				"too few ingesters for a quorum: %d of %d up for slot %d, need %d on distinct hosts",
 				len(owners), rf, rec.slot, rf/2+1)
 		}
 		if n := rec.lastRequestID; n != req.id {

@@ -244,8 +244,8 @@ func (t *failureTracker) check() error {
 			kind = k
 		}
 	}
-	return series.Errorf(kind, "no read quorum for %d of %d slots (at most %d of %d replicas may be missing): %w",
-		uncovered.Len(), t.wanted.Len(), t.view.maxFailures(), t.view.ReplicationFactor, failed)
+	return series.Errorf(kind, "no read quorum for %d of %d slots (need %d of %d replicas): %w",
+		uncovered.Len(), t.wanted.Len(), t.view.ReplicationFactor-t.view.maxFailures(), t.view.ReplicationFactor, failed)
 }
 
 // dropUploaded forgets failures in the affected slots if the failed ingester has uploaded all the queried data.
