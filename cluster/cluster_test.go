@@ -246,10 +246,10 @@ func TestAbortedLeaveResumesWrites(t *testing.T) {
 
 func TestLeaveRequiresWriteQuorum(t *testing.T) {
 	c := newMember(t)
-	require.NoError(t, c.markActive())
 	var cancel context.CancelFunc
 	c.ctx, cancel = context.WithCancel(t.Context())
 	cancel() // Makes every accepted leave abort.
+	require.NoError(t, c.markActive())
 	postLeave := func(query string) *httptest.ResponseRecorder {
 		w := httptest.NewRecorder()
 		c.serveLeave(w, httptest.NewRequest(http.MethodPost, "/cluster/leave"+query, nil))

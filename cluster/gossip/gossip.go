@@ -107,6 +107,7 @@ type Gossip struct {
 	wg     sync.WaitGroup
 
 	broadcastWG sync.WaitGroup // Tracks broadcastLoop.
+	broadcastMu sync.Mutex     // Serializes broadcast.
 	clocks      clockOffsets
 
 	mu             sync.Mutex // Guards the fields below. Memberlist callbacks acquire it under memberlist's locks.
@@ -243,6 +244,13 @@ func notify(c chan struct{}) {
 	}
 }
 
+// broadcast sends the local metadata to peers. Memberlist's UpdateNode is not safe for concurrent use.
+func (g *Gossip) broadcast(timeout time.Duration) error {
+	g.broadcastMu.Lock()
+	defer g.broadcastMu.Unlock()
+	return g.list.UpdateNode(timeout)
+}
+
 func (g *Gossip) broadcastLoop(ctx context.Context) {
 	for {
 		select {
@@ -250,7 +258,7 @@ func (g *Gossip) broadcastLoop(ctx context.Context) {
 			return
 		case <-g.selfChanged:
 		}
-		if err := g.list.UpdateNode(time.Second); err != nil {
+		if err := g.broadcast(time.Second); err != nil {
 			g.log.Warn("failed to broadcast member metadata", "err", err)
 		}
 	}
@@ -268,7 +276,7 @@ func (g *Gossip) Leave(ctx context.Context) error {
 	if err := g.Update(func(s *Meta) { s.State = Left }); err != nil {
 		return errors.Join(err, g.Close())
 	}
-	if err := errors.Join(g.list.UpdateNode(timeout), g.list.Leave(timeout)); err != nil {
+	if err := errors.Join(g.broadcast(timeout), g.list.Leave(timeout)); err != nil {
 		g.log.Warn("failed to broadcast leave message", "err", err)
 	}
 	return g.Close()
@@ -370,7 +378,7 @@ func (g *Gossip) SyncNewPeers(synced map[uint64]bool) bool {
 	if len(peers) == 0 {
 		return false
 	}
-	if err := g.list.UpdateNode(time.Second); err != nil {
+	if err := g.broadcast(time.Second); err != nil {
 		g.log.Debug("failed to broadcast member metadata", "err", err)
 	}
 	var group errgroup.Group
