@@ -69,7 +69,7 @@ func (r *registration) awaitPropagation(ctx context.Context) error {
 func (r *registration) restoreAnnounced() {
 	stored, err := readAnnounced(r.announcedFile())
 	if err != nil {
-		r.log.Warn("failed to load registered slots, rejecting new series until the registry is updated", "err", err)
+		r.log.Warn("failed to load registered slots, rejecting new series until they are registered again", "err", err)
 	}
 	from := r.cfg.Now()
 	if info, err := os.Stat(r.announcedFile()); err == nil { // Wait for what remains of the propagation delay.

@@ -206,7 +206,7 @@ func (r *registration) resumeEntry(ctx context.Context) (*registry.Entry, error)
 	if e.DiskGeneration < r.diskGeneration && r.conflictErr() == nil {
 		e.DiskGeneration, e.Cluster = r.diskGeneration, r.cfg.clusterID()
 		if err := r.writer.Write(ctx, r.bucket, *e, r.cfg.Now()); err != nil {
-			r.log.Warn("failed to register the counter that detects restored disks, will retry", "err", err)
+			r.log.Warn("failed to write disk generation to the ingester registry, will retry", "err", err)
 		} else if err := r.announce(e.Held); err != nil {
 			return nil, err
 		}

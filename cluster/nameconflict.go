@@ -27,7 +27,7 @@ func (c *Cluster) nameConflictLoop(ctx context.Context) {
 // yieldName shuts the process down in favor of a newer one.
 func (c *Cluster) yieldName(to gossip.Meta) {
 	c.newerProcess.Store(&to)
-	c.log.Error("node name conflict, shutting down", "err", c.conflictErr())
+	c.log.Error("another member has the same --node.name, shutting down", "err", c.conflictErr())
 	if c.ingester != nil {
 		c.ingester.StopWrites()
 		if err := c.registration.recordLoss("node name taken over by a newer process"); err != nil {

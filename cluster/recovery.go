@@ -118,7 +118,7 @@ func (c *Cluster) resolveLoss(ctx context.Context, l state.Loss) error {
 		}
 		c.log.Info("data loss recovery complete", "lost_at", lost.detectedAt)
 		if peers := l.PeersWithLoss(c.current.Load().Entries); len(peers) >= c.cfg.ReplicationFactor/2 {
-			c.log.Error("peers lost data in the same slots, samples stored only on the affected ingesters are unrecoverable",
+			c.log.Error("several ingesters lost data for the same slots; samples stored only on them are unrecoverable",
 				"peers", state.FormatNames(peers))
 		}
 		return c.registration.clearLoss(ctx)

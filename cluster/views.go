@@ -122,7 +122,7 @@ func (c *Cluster) buildReadView(s *state.State) *quorum.View {
 	for _, r := range s.Replicas {
 		m := quorum.Member{
 			Name: r.Name, Held: r.Held, Lost: r.Lost,
-			MaxMissingTime: r.MaxMissingTime, Reason: r.Reason, Suspect: r.Suspect,
+			MissingUntil: r.MissingUntil, Reason: r.Reason, Suspect: r.Suspect,
 		}
 		if member := s.Gossip.Get(r.Name); member != nil {
 			m.Zone = member.Zone
@@ -136,7 +136,7 @@ func (c *Cluster) buildReadView(s *state.State) *quorum.View {
 			m.Reason = "no valid gRPC address"
 		}
 		if m.Ingester == nil && !r.Unreachable {
-			m.MaxMissingTime = 0 // No upper bound: the ingester cannot be queried, but may still accept samples.
+			m.MissingUntil = 0 // No upper bound: the ingester cannot be queried, but may still accept samples.
 		}
 		v.Members = append(v.Members, m)
 	}

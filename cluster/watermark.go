@@ -26,9 +26,9 @@ func (r *registration) restoreWatermark(e *registry.Entry) {
 	}
 	// Publish less than before if this disk has older samples that are not yet uploaded, as a swapped disk may.
 	r.publishedWatermark.Store(max(0, min(published, r.ingester.NextWatermark())))
-	// A registry write by the previous process may still complete and publish a watermark of up to now - WatermarkAge.
+	// A registry write by the previous process may yet publish a watermark of up to now - WatermarkMargin.
 	// Enforce that bound until the next registry write supersedes it.
-	r.ingester.SetWatermark(max(published, r.cfg.Now().Add(-ingester.WatermarkAge).UnixMilli()))
+	r.ingester.SetWatermark(max(published, r.cfg.Now().Add(-ingester.WatermarkMargin).UnixMilli()))
 }
 
 // raiseWatermark publishes a higher watermark if one is available, typically once an hour.

@@ -96,7 +96,7 @@ func TestWatermarkUnknownAfterRestart(t *testing.T) {
 	require.NoError(t, c.ensureRegistered(ctx))
 	require.NoError(t, c.markActive())
 	require.NoError(t, c.writeAt("a", time.Now()))
-	require.Error(t, c.writeAt("b", time.Now().Add(-ingester.WatermarkAge-time.Minute)))
+	require.Error(t, c.writeAt("b", time.Now().Add(-ingester.WatermarkMargin-time.Minute)))
 }
 
 type failingBucket struct{ objstore.Bucket }

@@ -254,7 +254,7 @@ func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, er
 	expired, retentionErr := c.planRetention(ctx, t)
 	rewrites := slices.Concat(purges, expired)
 	for _, j := range rewrites {
-		if !j.InMonth() { // The days of a monthly block are rewritten together by a monthJob.
+		if !j.IsPartOfMonth() { // The days of a monthly block are rewritten together by a monthJob.
 			jobs = append(jobs, j)
 		}
 	}

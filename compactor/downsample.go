@@ -127,7 +127,7 @@ func hasCorruptManifest(m *block.Manifest) bool { return m.Resolution < 0 }
 // the intact raw blocks because their raw data has expired. They are preserved so that an operator can restore them.
 func unrecoverable(blocks, readable, intact []*block.Manifest) (unreadable []*block.Manifest) {
 	for _, m := range blocks {
-		if slices.Contains(readable, m) || hasCorruptManifest(m) && m.InMonth() && !anyOverlaps(intact, m.From, m.To) {
+		if slices.Contains(readable, m) || hasCorruptManifest(m) && m.IsPartOfMonth() && !anyOverlaps(intact, m.From, m.To) {
 			continue // A corrupt monthly manifest is listed for every day of its month, even those that never had data.
 		}
 		canRebuild := func(o *block.Manifest) bool {

@@ -24,8 +24,8 @@ func newDirReader(dir string) *scan.Reader {
 	return scan.NewReader(scan.Dir(dir), tableCacheBytes, nil)
 }
 
-// run combines the inputs into one block that keeps the series of both HA replicas, unless they are already merged or
-// one of them is deduplicated. For a daily block, it then derives a deduplicated version if needed and downsamples.
+// run merges the input blocks into one, preserving HA replica labels. It skips this step if a single input covers the
+// range or any input is deduplicated. For a daily block, it then writes a deduplicated version and downsamples.
 func (j mergeJob) run(ctx context.Context, c *Compactor, t *tenantView, dir string) (err error) {
 	tenant, replicaLabels, reader := t.name, t.replicaLabels, newDirReader(dir)
 	in := build.Input{From: j.From, To: j.To, Now: c.now().UnixMilli()}
@@ -71,13 +71,13 @@ func (c *Compactor) download(
 	ctx context.Context, tenant, dir string, blocks []*block.Manifest, reader *scan.Reader,
 ) (inputs []build.Block, err error) {
 	for _, m := range blocks {
-		// Each day of a monthly block is a separate input, but they share files, so download those only once.
+		// A monthly block appears in blocks as one manifest per day. Download the whole block only once.
 		if !slices.ContainsFunc(inputs, func(b build.Block) bool { return b.Name() == m.Name() }) {
-			// Check again, because the job's estimate may cover only one day of a monthly block.
-			if err := c.checkDiskSpace(m.Stored().Bytes()); err != nil {
+			// The check before the job may have counted only one day of a monthly block.
+			if err := c.checkDiskSpace(m.WholeBlock().Bytes()); err != nil {
 				return nil, err
 			}
-			if err := c.fetch(ctx, tenant, dir, m.Stored()); err != nil {
+			if err := c.fetch(ctx, tenant, dir, m.WholeBlock()); err != nil {
 				return nil, fmt.Errorf("fetch %s: %w", m.Name(), err)
 			}
 		}

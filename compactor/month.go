@@ -47,7 +47,7 @@ func (j monthJob) run(ctx context.Context, c *Compactor, t *tenantView, dir stri
 func (j monthJob) inputSizes() map[string]int64 {
 	sizes := map[string]int64{}
 	for _, d := range j.days {
-		sizes[d.Name()] = d.Stored().Bytes()
+		sizes[d.Name()] = d.WholeBlock().Bytes()
 	}
 	return sizes
 }
@@ -79,7 +79,7 @@ func planMonths(
 			// whereas purging the raw block and downsampling it again removes only the deleted samples.
 			input := d.WithoutTombstones()
 			if i := slices.IndexFunc(rewrites, func(r rewriteJob) bool { return r.original == d }); i >= 0 {
-				input, dropsData = rewrites[i].Manifest, dropsData || d.InMonth()
+				input, dropsData = rewrites[i].Manifest, dropsData || d.IsPartOfMonth()
 			}
 			j.days = append(j.days, input)
 		}

@@ -25,8 +25,8 @@ func (env *testEnv) compactMonth(c *Compactor, now time.Time) *block.Manifest {
 	var month *block.Manifest
 	for _, m := range env.downsampledBlocks() {
 		if m.Resolution == hour {
-			require.True(env.t, m.InMonth() && (month == nil || month == m.Stored()), m.Name())
-			month = m.Stored()
+			require.True(env.t, m.IsPartOfMonth() && (month == nil || month == m.WholeBlock()), m.Name())
+			month = m.WholeBlock()
 		}
 	}
 	return month

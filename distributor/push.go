@@ -210,10 +210,10 @@ func (req *request) labelsOf(i int) series.LabelBytes {
 }
 
 // lookup returns the cache entry for the labels of s, creating it if necessary. The prediction is confirmed by
-// s.Expected in remote write 1.0, and by the symbol references s.Refs in 2.0, which avoids resolving the labels.
+// s.MatchedPrediction in remote write 1.0, and by the symbol references s.Refs in 2.0, without resolving the labels.
 func (d *Distributor) lookup(t *tenantState, req *request, s *remotewrite.Series) (*cacheEntry, error) {
 	e := req.prediction
-	if e != nil && (s.Expected || len(s.Refs) > 0 && req.symbols.matches(e, s.Refs)) && !e.evicted() {
+	if e != nil && (s.MatchedPrediction || len(s.Refs) > 0 && req.symbols.matches(e, s.Refs)) && !e.evicted() {
 		return req.recordPredictedHit(e), nil
 	}
 	raw, ok := req.cursor.Labels()

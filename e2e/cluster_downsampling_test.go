@@ -51,7 +51,7 @@ func TestClusterQueriesMonthlyBlock(t *testing.T) {
 	c.start("compactor", "compactor")
 	waitFor(t, "a monthly block exists", func() bool {
 		manifests, _ := catalog.ListDownsampled(t.Context(), s3, "anonymous", nil)
-		return slices.ContainsFunc(manifests, (*block.Manifest).InMonth)
+		return slices.ContainsFunc(manifests, (*block.Manifest).IsPartOfMonth)
 	})
 	full, hourly := c.start("full", "querier"), c.start("hourly", "querier", "--retention={} raw 30d, 1h forever")
 	c.waitSettled(1)

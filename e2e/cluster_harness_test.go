@@ -184,11 +184,11 @@ func (c *cluster) waitSettled(ingesters int) {
 // requestLeave asks an ingester to leave the cluster permanently. It does not wait until the ingester has left.
 func (n *node) requestLeave() {
 	n.t.Helper()
-	require.Equal(n.t, http.StatusAccepted, postCode(n.url+"/cluster/leave"))
+	require.Equal(n.t, http.StatusAccepted, postStatus(n.url+"/cluster/leave"))
 }
 
-// postCode sends an empty POST request and returns the status code, or 0 if the request failed.
-func postCode(url string) int {
+// postStatus sends an empty POST request and returns the status code, or 0 if the request failed.
+func postStatus(url string) int {
 	resp, err := http.Post(url, "", nil)
 	if err != nil {
 		return 0

@@ -145,7 +145,7 @@ func TestClusterLeaveWaitsForSignal(t *testing.T) {
 	l := newLedger(t, 40)
 	require.Equal(t, 204, l.write(distributor))
 	leaver := c.nodes["ingester-1"]
-	require.Equal(t, http.StatusAccepted, postCode(leaver.url+"/cluster/leave?wait=true"))
+	require.Equal(t, http.StatusAccepted, postStatus(leaver.url+"/cluster/leave?wait=true"))
 	waitFor(t, "the ingester has left", func() bool {
 		s, err := leaver.status()
 		require.NoError(t, err)

@@ -11,9 +11,11 @@ import (
 
 // watermark is a time before which all of this ingester's samples are visible in the bucket. Package cluster publishes
 // it in the ingester's registry entry, so that queries for older data can skip the ingester, even while it is down.
-// This type holds the enforced watermark: storing an older sample first requires lowering the published one.
+//
+// There are two values. Queriers read the published one from the registry. The write path checks the enforced one, and
+// must lower the published value before it stores a sample that is older.
 type watermark struct {
-	// enforced is the enforced watermark in Unix ms.
+	// enforced is in Unix ms.
 	//
 	// INVARIANT: enforced is never below a published value that queriers may still use. Otherwise an older sample could
 	// be acknowledged while queries skip this ingester. batchAppender.commit calls lowerTo before it writes the WAL.
@@ -61,15 +63,15 @@ func (i *Ingester) Watermark() int64 { return i.watermark.enforced.Load() }
 // SetWatermark sets the enforced watermark in Unix ms. It must not be below a published one that queriers may use.
 func (i *Ingester) SetWatermark(ms int64) { i.watermark.enforced.Store(ms) }
 
-// WatermarkAge is the margin by which the watermark trails now minus Config.LocalRetention. It lets clients deliver a
-// few hours of backlog without lowering the watermark, which requires a write to the bucket. Also, queries within the
-// local retention may skip an unavailable bucket, so the margin keeps them from skipping this ingester too.
-const WatermarkAge = 2 * time.Hour
+// WatermarkMargin is how far the watermark trails now minus Config.LocalRetention. It lets clients deliver a few hours
+// of backlog without lowering the watermark, which requires a write to the bucket. It also matters while the bucket is
+// down: queries within LocalRetention are then served by ingesters alone, so they must never skip this ingester.
+const WatermarkMargin = 2 * time.Hour
 
 // NextWatermark returns the highest watermark that could be published now, in Unix ms and truncated to the hour. It
 // returns math.MinInt64 if none can be.
 func (i *Ingester) NextWatermark() int64 {
-	oldest := i.now().Add(-i.cfg.LocalRetention - WatermarkAge).UnixMilli()
+	oldest := i.now().Add(-i.cfg.LocalRetention - WatermarkMargin).UnixMilli()
 	for _, t := range i.sortedTenants() {
 		oldest = min(oldest, t.maxWatermark())
 	}
@@ -90,7 +92,7 @@ func (i *Ingester) TryRaiseWatermark(next int64) bool {
 	if i.NextWatermark() >= next {
 		return true
 	}
-	i.watermark.enforced.CompareAndSwap(next, before) // Unless it was lowered concurrently.
+	i.watermark.enforced.CompareAndSwap(next, before) // Keep a value that was lowered concurrently.
 	return false
 }
 

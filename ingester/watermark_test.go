@@ -36,7 +36,7 @@ func TestNextWatermark(t *testing.T) {
 	ti := newTestIngester(t, func(c *Config) { c.LocalRetention = 4 * time.Hour })
 	ctx, x := t.Context(), metric("x")
 	baseline := func() int64 {
-		return ti.clock.now().Truncate(time.Hour).Add(-ti.cfg.LocalRetention - WatermarkAge).UnixMilli()
+		return ti.clock.now().Truncate(time.Hour).Add(-ti.cfg.LocalRetention - WatermarkMargin).UnixMilli()
 	}
 	require.Equal(t, hour(-3), baseline())
 	require.Equal(t, baseline(), ti.NextWatermark(), "no samples")

@@ -272,7 +272,7 @@ func describeError(want, got []flatResult) string {
 	switch {
 	case relative < 1e-9:
 		return "exact"
-	case relative < 0.0013: // the rounding error of value distributions (daily counts of each value)
+	case relative < 0.0013: // Quantiles use per-day histograms, which round values by up to 0.13%.
 		return "within 0.13%"
 	}
 	return fmt.Sprintf("within %v%% of the largest value", math.Ceil(100*ofLargest))

@@ -257,7 +257,7 @@ func TestMonthlyBlockMixedDeduplication(t *testing.T) {
 	require.NoError(t, err)
 	for _, m := range all {
 		if m.Resolution == hour && m.From > midnight {
-			require.True(t, m.InMonth())
+			require.True(t, m.IsPartOfMonth())
 		}
 	}
 }

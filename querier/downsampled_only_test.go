@@ -157,7 +157,7 @@ func TestDownsampledOnlyCorruption(t *testing.T) {
 		s.queryAt(threeDays, sumOfX).requireValue(t, "12960", "")
 		finer, _ := catalog.ListDownsampled(t.Context(), s.Bucket, testTenant, nil)
 		for _, m := range append(written, finer...) {
-			if !m.InMonth() {
+			if !m.IsPartOfMonth() {
 				require.NoError(t, s.Bucket.Delete(t.Context(), m.Name()))
 			}
 			if m.Resolution == 0 { // what the compactor leaves after raw samples expire

@@ -24,7 +24,7 @@ import (
 )
 
 // fanout merges two stores, the ingesters and the bucket, into one Queryable. It opens the ingesters first, and then
-// the bucket, skipping the blocks that the ingesters report as covered, meaning that they serve them from local copies.
+// the bucket, skipping the blocks that the ingesters still serve from their local disks (the "covered" blocks).
 type fanout struct {
 	ingesters IngesterStore
 	bucket    Store // may be nil
@@ -367,7 +367,8 @@ func (s *sampleQuerier) Select(
 func (s *sampleQuerier) selectSeries(
 	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers []*labels.Matcher, noRetry bool,
 ) (storage.SeriesSet, *dedupSet) {
-	matchers, groupedBy := stripMarks(matchers)
+	// The parser passes the replica labels that the query groups by as synthetic matchers; see grouping.go.
+	matchers, groupedBy := extractGroupingLabels(matchers)
 	replicaLabels := subtract(s.f.replicaLabels(ctx, matchers), groupedBy)
 	read := func(hints *storage.SelectHints, padded bool) storage.SeriesSet {
 		open := s.get

@@ -120,8 +120,8 @@ func union(a, b []string) []string { return append(subtract(a, b), b...) }
 // markValue is invalid UTF-8, so no label has this value and a mark, label!=markValue, matches every series.
 const markValue = "\xff keep"
 
-// stripMarks separates the marks from the real matchers, and returns the labels that must not be deduplicated away.
-func stripMarks(matchers []*labels.Matcher) (rest []*labels.Matcher, keep []string) {
+// extractGroupingLabels separates the marks from the real matchers. Deduplication must preserve keep.
+func extractGroupingLabels(matchers []*labels.Matcher) (rest []*labels.Matcher, keep []string) {
 	marked := func(m *labels.Matcher) bool { return m.Type == labels.MatchNotEqual && m.Value == markValue }
 	if !slices.ContainsFunc(matchers, marked) {
 		return matchers, nil

@@ -52,7 +52,7 @@ func TestReplicaGroupingParser(t *testing.T) {
 		var got []string
 		parser.Inspect(expr, func(node parser.Node, _ []parser.Node) error {
 			if s, ok := node.(*parser.VectorSelector); ok {
-				rest, marked := stripMarks(s.LabelMatchers)
+				rest, marked := extractGroupingLabels(s.LabelMatchers)
 				require.Len(t, rest, 1, text)
 				desc := rest[0].Value
 				if len(marked) > 0 {

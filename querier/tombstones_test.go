@@ -124,7 +124,7 @@ func TestDeletedSeries(t *testing.T) {
 	}
 }
 
-// Deduplication compares iterators, so the iterator that masks deleted samples must be comparable.
+// Deduplication compares iterators with ==, which panics unless the one that masks deleted samples is comparable.
 func TestPartialDeletionOfHAPair(t *testing.T) {
 	s := newServer(t, nil)
 	end := time.Now().Truncate(24 * time.Hour).UnixMilli()

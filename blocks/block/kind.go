@@ -32,13 +32,13 @@ func (m *Manifest) Kind(metric string) AggregateKind {
 	if kind, ok := m.Kinds[metric]; ok {
 		return kind
 	}
-	return m.Stored().Kinds[metric]
+	return m.WholeBlock().Kinds[metric]
 }
 
 // AllKinds returns the kinds of all metrics that are not KindExact, including those inherited from a monthly block.
 func (m *Manifest) AllKinds() map[string]AggregateKind {
 	kinds := map[string]AggregateKind{}
-	maps.Copy(kinds, m.Stored().Kinds)
+	maps.Copy(kinds, m.WholeBlock().Kinds)
 	maps.Copy(kinds, m.Kinds)
 	maps.DeleteFunc(kinds, func(_ string, kind AggregateKind) bool { return kind == KindExact })
 	return kinds

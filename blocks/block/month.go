@@ -19,16 +19,16 @@ func MonthRange(t int64) TimeRange {
 // monthTag appears in the name of a monthly manifest, so that its time range is known even if it is corrupt.
 const monthTag = "-month"
 
-// Stored returns the manifest as stored in the bucket: the monthly manifest if m is one of its days, otherwise m.
-func (m *Manifest) Stored() *Manifest {
+// WholeBlock returns the manifest as stored in the bucket: the monthly manifest if m is one of its days, otherwise m.
+func (m *Manifest) WholeBlock() *Manifest {
 	if m.month != nil {
 		return m.month
 	}
 	return m
 }
 
-// InMonth reports whether m is a day of a monthly block.
-func (m *Manifest) InMonth() bool { return m.month != nil }
+// IsPartOfMonth reports whether m is a day of a monthly block.
+func (m *Manifest) IsPartOfMonth() bool { return m.month != nil }
 
 // SplitDays returns one manifest per day of a monthly block. For other blocks it returns only m.
 func (m *Manifest) SplitDays() (days []*Manifest) {

@@ -26,7 +26,7 @@ func TombstonePrefix(tenant string) string { return path.Join(TenantPrefix(tenan
 
 // Dir returns the directory of the block's files, relative to TenantPrefix.
 func (m *Manifest) Dir() string {
-	from := time.UnixMilli(m.Stored().From).UTC()
+	from := time.UnixMilli(m.WholeBlock().From).UTC()
 	if from.Equal(from.Truncate(24 * time.Hour)) {
 		return from.Format(time.DateOnly)
 	}

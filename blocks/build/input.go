@@ -162,7 +162,7 @@ func (p *parquetReader) eachLabelSet(ctx context.Context, from, to int64, f labe
 		return err
 	}
 	var used []bool // Nil means all rows.
-	if len(p.Expired)+len(p.Tombstones()) > 0 || p.InMonth() {
+	if len(p.Expired)+len(p.Tombstones()) > 0 || p.IsPartOfMonth() {
 		if used, err = t.UsedRows(ctx, nil, math.MinInt64, scan.MaxTime); err != nil {
 			return err
 		}

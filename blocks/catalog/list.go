@@ -83,7 +83,7 @@ func listOnce(
 ) ([]*block.Manifest, error) {
 	byName := make(map[string]*block.Manifest, len(known))
 	for _, m := range known {
-		byName[m.Name()] = m.Stored()
+		byName[m.Name()] = m.WholeBlock()
 	}
 	var names []string
 	err := bkt.Iter(ctx, dir+"/", func(name string) error {

@@ -58,7 +58,7 @@ func IntervalEnd(t, width int64) int64 {
 	return end
 }
 
-// MidnightOffset, in milliseconds, handles a sample exactly at the start of a block. Intervals are left-open, so that
+// MidnightOffset (milliseconds) handles a sample exactly at the start of a block. Intervals are left-open, so that
 // sample belongs to the previous day's last interval, yet it is stored with its own day. It gets a separate "midnight
 // row" with timestamp From+MidnightOffset. Each day's rows thus lie in (From, To], so a month can be split by day.
 const MidnightOffset = 1
@@ -73,6 +73,7 @@ type Aggregates struct {
 	Columns [encoding.ColumnCount][]int64
 }
 
+// Len returns the number of rows.
 func (a *Aggregates) Len() int { return len(a.Columns[encoding.Time]) }
 
 // Project returns the given columns in the form that encoding.Writer accepts.

@@ -58,7 +58,7 @@ func (inv *Inventory) Expired(
 	byResolution := map[string][]Expiry{}
 	cache := map[string]int64{}
 	for _, m := range inv.splitDays() {
-		if states[m.Stored()] != stateLive {
+		if states[m.WholeBlock()] != stateLive {
 			continue
 		}
 		resolution := resolutionName(m)
@@ -91,7 +91,7 @@ func (inv *Inventory) Expired(
 func (inv *Inventory) reclaimableBytes(
 	ctx context.Context, r *scan.Reader, m *block.Manifest, filter block.Filter, cache map[string]int64,
 ) (bytes int64, err error) {
-	key, stored := fmt.Sprint(m.Name(), m.Expired, filter), *m.Stored()
+	key, stored := fmt.Sprint(m.Name(), m.Expired, filter), *m.WholeBlock()
 	if _, ok := cache[key]; !ok {
 		stored.Expired = m.Expired
 		cache[key], err = r.ReclaimableBytes(ctx, inv.tenant, &stored, filter)

@@ -40,8 +40,8 @@ func Load(ctx context.Context, bkt objstore.BucketReader, tenant string, prev *I
 	}
 	inv.allBlocks = slices.Concat(inv.Manifests, downsampled)
 	for _, m := range downsampled {
-		if !slices.Contains(inv.Manifests, m.Stored()) {
-			inv.Manifests = append(inv.Manifests, m.Stored())
+		if !slices.Contains(inv.Manifests, m.WholeBlock()) {
+			inv.Manifests = append(inv.Manifests, m.WholeBlock())
 		}
 	}
 	slices.SortStableFunc(inv.Manifests, func(a, b *block.Manifest) int { return cmp.Compare(a.From, b.From) })
@@ -92,10 +92,10 @@ func (inv *Inventory) states(replicaLabels []string) map[*block.Manifest]string 
 	for resolution := range seen {
 		set := inv.LiveSet(resolution)
 		for _, m := range slices.Concat(set.Live, catalog.FullyCompacted(set.Intact, set.Live, replicaLabels)) {
-			states[m.Stored()] = stateLive
+			states[m.WholeBlock()] = stateLive
 		}
 		for _, m := range set.Unreadable {
-			states[m.Stored()] = stateCorrupt
+			states[m.WholeBlock()] = stateCorrupt
 		}
 	}
 	return states

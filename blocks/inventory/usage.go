@@ -40,7 +40,7 @@ func (u Usage) Cells() []string {
 
 // formatPeriod returns a block's day ("2026-12-20"), or its month ("2026-12") if it is monthly.
 func formatPeriod(m *block.Manifest) string {
-	if m.InMonth() {
+	if m.IsPartOfMonth() {
 		return utcTime(m.From).Format("2006-01")
 	}
 	return cliutil.Day(m.From)
@@ -64,10 +64,10 @@ func (inv *Inventory) Usage(ctx context.Context, r *scan.Reader, resolution, per
 	var blocks []*block.Manifest
 	names := map[string]bool{}
 	for _, m := range inv.LiveSet(resolution).Live {
-		if formatPeriod(m) != period || slices.Contains(blocks, m.Stored()) {
+		if formatPeriod(m) != period || slices.Contains(blocks, m.WholeBlock()) {
 			continue
 		}
-		blocks = append(blocks, m.Stored())
+		blocks = append(blocks, m.WholeBlock())
 		for _, name := range m.MetricNames() {
 			names[name] = true
 		}
@@ -117,7 +117,7 @@ func countSamples(ctx context.Context, src *scan.Source, rr scan.RowRange) (int6
 		return src.CountSamples(ctx, rr)
 	case src.RowType == encoding.AggregateRows:
 		return int64(rr.N), nil
-	case src.Scale != encoding.ChunkScale: // Other downsampled rows repeat data that the aggregates cover.
+	case src.Scale != encoding.ChunkScale: // Not histogram chunks, so the aggregate rows already count these samples.
 		return 0, nil
 	}
 	cursor := src.Cursor(ctx)

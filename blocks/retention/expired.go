@@ -62,7 +62,7 @@ func (rules Rules) filter(m *block.Manifest, downsampled []*block.Manifest, now 
 // DeletionTime returns the earliest time at which the series of m that expire under r may be deleted. since is the time
 // of the last rule change.
 func (r *Rule) DeletionTime(m *block.Manifest, since time.Time) time.Time {
-	expiry := time.UnixMilli(m.Stored().To).Add(r.period(m.Resolution))
+	expiry := time.UnixMilli(m.WholeBlock().To).Add(r.period(m.Resolution))
 	if since.After(expiry) {
 		expiry = since
 	}

@@ -94,5 +94,5 @@ func (rules Rules) Deletable(m *block.Manifest, downsampled []*block.Manifest, s
 	if now.Sub(since) < GracePeriod {
 		return nil
 	}
-	return rules.expired(m.Stored(), downsampled, now.Add(-GracePeriod))
+	return rules.expired(m.WholeBlock(), downsampled, now.Add(-GracePeriod))
 }

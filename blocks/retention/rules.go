@@ -76,7 +76,7 @@ func parse(text string) (r Rule, pos int, err error) {
 		pos += len(part) + 1
 	}
 	if _, ok := r.periods[0]; !ok {
-		return r, end, errors.New("missing raw retention period, such as raw 30d; every rule needs one")
+		return r, end, errors.New(`missing raw retention period: every rule needs one, such as "raw 30d"`)
 	}
 	return r, pos, nil
 }

@@ -40,7 +40,7 @@ func (r *Reader) SeriesTable(ctx context.Context, tenant string, m *block.Manife
 	var err error
 	t.SeriesTable, err = getOrLoad(ctx, r, t.object, func() (table *encoding.SeriesTable, bytes int64, err error) {
 		err = r.retryCorrupt(t.object, file.Bytes, func() (err error) {
-			if file.Bytes <= smallFileSize || m.InMonth() && file.Bytes <= smallMonthlyTableSize {
+			if file.Bytes <= smallFileSize || m.IsPartOfMonth() && file.Bytes <= smallMonthlyTableSize {
 				if err := r.objects.Prefetch(ctx, t.object, file.Bytes, 0, file.Bytes); err != nil {
 					return err
 				}

@@ -145,7 +145,7 @@ func (r *Reader) UnmaskedRanges(
 		key := m.Name() + tomb.ID.String()
 		if _, ok := memo[key]; !ok {
 			tomb.Series = slices.Concat(tomb.Series, matchers)
-			found, err := r.MatchesTombstone(ctx, tenant, m.Stored(), &tomb)
+			found, err := r.MatchesTombstone(ctx, tenant, m.WholeBlock(), &tomb)
 			memo[key] = found || err != nil // On error, assume a match; reading the block will report the error.
 		}
 		return memo[key]

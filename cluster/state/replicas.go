@@ -20,9 +20,9 @@ type Replica struct {
 	Suspect     bool      // Recently declared dead, but still queried.
 	GRPC        string    // Empty if it cannot be queried.
 	Reason      string    // Why it cannot be queried.
-	// MaxMissingTime bounds the timestamps (Unix ms) of the samples that it lost or cannot serve, so queries that start
+	// MissingUntil bounds the timestamps (Unix ms) of the samples that it lost or cannot serve, so queries that start
 	// later are not affected. It is 0 if there is no known bound.
-	MaxMissingTime int64
+	MissingUntil int64
 
 	since      time.Time // When it died or lost data; zero if unknown.
 	reporting  bool      // It is serving and gossips its held slots.
@@ -152,7 +152,7 @@ func lostSlots(m gossip.Member, e registry.Entry) (slots.Set, time.Time) {
 	return e.Lost, e.LostAt
 }
 
-// boundMissingData sets MaxMissingTime to the newest timestamp that each ingester could have accepted when it died or
+// boundMissingData sets MissingUntil to the newest timestamp that each ingester could have accepted when it died or
 // lost data. One that gossip has never seen is assumed to have died before firstContact, when this member first saw a
 // peer. During a possible partition, unreachable ingesters get no bound, because they may still be accepting writes.
 func boundMissingData(replicas []Replica, firstContact *time.Time, cfg Config) {
@@ -166,7 +166,7 @@ func boundMissingData(replicas []Replica, firstContact *time.Time, cfg Config) {
 		if since.IsZero() || r.Unreachable && partitioned {
 			continue
 		}
-		r.MaxMissingTime = since.Add(cfg.CreationGracePeriod + maxClockSkew).UnixMilli()
+		r.MissingUntil = since.Add(cfg.CreationGracePeriod + maxClockSkew).UnixMilli()
 	}
 }
 

@@ -144,11 +144,11 @@ func TestBoundMissingData(t *testing.T) {
 	lost, alive := Replica{Name: "lost", Lost: slots.Of(1), since: noon}, Replica{Name: "alive"}
 	firstContact := noon.Add(-time.Hour)
 
-	// bounds returns each replica's MaxMissingTime, which is 0 if there is no bound.
+	// bounds returns each replica's MissingUntil, which is 0 if there is no bound.
 	bounds := func(firstContact *time.Time, replicas ...Replica) (times []int64) {
 		boundMissingData(replicas, firstContact, cfg)
 		for _, r := range replicas {
-			times = append(times, r.MaxMissingTime)
+			times = append(times, r.MissingUntil)
 		}
 		return times
 	}

@@ -138,7 +138,8 @@ func TestBucketResolutionsAndTombstones(t *testing.T) {
 	require.NoError(t, err)
 	compact := func() { // Two passes a day apart, so that the second deletes the blocks that the first superseded.
 		for range 2 {
-			for now = now.Add(24 * time.Hour); c.RunOnce(t.Context()); {
+			now = now.Add(24 * time.Hour)
+			for c.RunOnce(t.Context()) {
 			}
 		}
 	}

@@ -37,7 +37,8 @@ func DCGM() []Pair {
 		{Name: dev + "BOARD_POWER_WATTS", Alias: dev + "POWER_USAGE", Factor: 1},
 		{Name: dev + "GPU_ENERGY_JOULES_TOTAL", Alias: dev + "TOTAL_ENERGY_CONSUMPTION", Factor: 1e-3},
 		{Name: dev + "PCIE_REPLAY_TOTAL", Alias: dev + "PCIE_REPLAY_COUNTER", Factor: 1},
-		// DCGM 4.6 uses the new name but still exports percentages. Its users must override this factor with 1.
+		// Version 4.6 of the DCGM library reports GPU_UTIL_RATIO as 0-100. Its users must set this factor to 1 with
+		// --query.metric-aliases.
 		{Name: dev + "GPU_UTIL_RATIO", Alias: dev + "GPU_UTIL", Factor: 1e-2},
 		{Name: dev + "MEMORY_UTIL_RATIO", Alias: dev + "MEM_COPY_UTIL", Factor: 1e-2},
 		{Name: dev + "ENC_UTIL_RATIO", Alias: dev + "ENC_UTIL", Factor: 1e-2},

@@ -31,8 +31,8 @@ type Series struct {
 	// RawLabels holds the encoded label fields of a 1.0 series as sent; read them with NextLabel. Senders encode a
 	// series the same way in every request, so this works as a cache key. It is valid until the cursor is reset.
 	RawLabels []byte
-	// Expected reports whether RawLabels equals the prediction passed to Expect.
-	Expected bool
+	// MatchedPrediction reports whether RawLabels equals the prediction passed to Expect.
+	MatchedPrediction bool
 	// Refs holds the alternating name and value references of a 2.0 series. Cursor.Labels validates and resolves them.
 	Refs []uint32
 
@@ -81,9 +81,9 @@ type Cursor struct {
 	used     int // Bytes counted against Limits.Memory.
 	resolved int // Bytes counted against Limits.Resolved.
 
-	current  Series
-	metadata []Metadata // 1.0 only.
-	expected Prediction
+	current    Series
+	metadata   []Metadata // 1.0 only.
+	prediction Prediction
 
 	message   []byte // Encoding of the current series; 2.0 only.
 	symbols   []span // 2.0 only.
@@ -97,7 +97,7 @@ type Prediction struct{ Before, Name, After []byte }
 
 // Expect sets the likely labels of the next series in a 1.0 request. Comparing against a prediction is cheaper than
 // parsing the labels to find their end.
-func (c *Cursor) Expect(p Prediction) { c.expected = p }
+func (c *Cursor) Expect(p Prediction) { c.prediction = p }
 
 // span is a byte range of the body. It is smaller than a slice header, which matters for a request that consists only
 // of empty symbols.
@@ -124,7 +124,7 @@ const (
 // Release drops all references to the request and the batch, and frees oversized buffers.
 func (c *Cursor) Release() {
 	clear(c.metadata)
-	c.current, c.batch, c.body, c.message, c.expected = Series{}, nil, nil, nil, Prediction{}
+	c.current, c.batch, c.body, c.message, c.prediction = Series{}, nil, nil, nil, Prediction{}
 	c.metadata = resetSlice(c.metadata, maxRetainedElements)
 	c.symbols = resetSlice(c.symbols, maxRetainedElements)
 	c.refs = resetSlice(c.refs, maxRetainedElements)
@@ -216,7 +216,7 @@ func (c *Cursor) offset(b []byte) int { return cap(c.body) - cap(b) }
 func (c *Cursor) beginSeries() {
 	b := c.batch
 	s := &c.current
-	s.RawLabels, s.Expected, s.Refs = nil, false, nil
+	s.RawLabels, s.MatchedPrediction, s.Refs = nil, false, nil
 	s.Samples = emptyRange(len(b.Samples))
 	s.Histograms = emptyRange(len(b.Histograms))
 	s.Exemplars = emptyRange(len(b.Exemplars))

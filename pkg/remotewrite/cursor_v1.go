@@ -50,8 +50,8 @@ func (c *Cursor) seriesV1(msg []byte) bool {
 	if !c.reserve(entryBytes) {
 		return false
 	}
-	i := c.expected.match(msg)
-	c.current.Expected = i > 0
+	i := c.prediction.match(msg) // Skip parsing the labels if they are the ones that the caller predicted.
+	c.current.MatchedPrediction = i > 0
 	if i == 0 {
 		i = leadingLabelsLen(msg)
 	}
@@ -97,7 +97,7 @@ func (c *Cursor) seriesV1(msg []byte) bool {
 		i = next
 	}
 	if reassembled {
-		c.current.Expected = false
+		c.current.MatchedPrediction = false
 		if labels = c.copyToArena(c.rawLabels); labels == nil {
 			return false
 		}

@@ -208,7 +208,7 @@ func (c *Cursor) resolve(msg, dst []byte, refs []uint32, limit int) ([]byte, boo
 		dst = appendLabel(dst, c.symbol(name), c.symbol(value))
 	}
 	if c.resolved += len(dst) - start; c.resolved > c.limits.Resolved {
-		c.err = series.Errorf(series.Invalid, "decode request of %d bytes: resolved labels exceed %d bytes: %w",
+		c.err = series.Errorf(series.Invalid, "decode request of %d bytes: expanded labels exceed %d bytes: %w",
 			len(c.body), c.limits.Resolved, ErrTooLarge)
 		return dst, false
 	}

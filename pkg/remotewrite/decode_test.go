@@ -59,7 +59,7 @@ func scan(p Protocol, body []byte, limits Limits) (decoded, error) {
 		if !ok {
 			break
 		}
-		if s.Expected && string(raw) != string(last) {
+		if s.MatchedPrediction && string(raw) != string(last) {
 			return out, fmt.Errorf("labels %q wrongly matched prediction %q", raw, last)
 		}
 		// Predict that the next series has the same labels. Where the prediction is split does not matter.
@@ -377,7 +377,7 @@ func TestCursorDoesNotCopyLabels(t *testing.T) {
 	var c Cursor
 	var b series.Batch
 	c.Reset(Protocol1, body, &b, noLimits)
-	if !c.Next() || !bytes.Equal(c.Series().RawLabels, labels) || c.Series().Expected {
+	if !c.Next() || !bytes.Equal(c.Series().RawLabels, labels) || c.Series().MatchedPrediction {
 		t.Fatalf("labels %q, want %q", c.Series().RawLabels, labels)
 	}
 	if i := bytes.Index(body, labels); &c.Series().RawLabels[0] != &body[i] {
@@ -420,8 +420,8 @@ func TestCursorExpect(t *testing.T) {
 			if !cur.Next() {
 				t.Fatal(cur.Err())
 			}
-			if s := cur.Series(); string(s.RawLabels) != string(c.raw) || s.Expected != c.expected {
-				t.Errorf("%s, split at %d: got labels %q, Expected = %v", c.name, i, s.RawLabels, s.Expected)
+			if s := cur.Series(); string(s.RawLabels) != string(c.raw) || s.MatchedPrediction != c.expected {
+				t.Errorf("%s, split at %d: got labels %q, Expected = %v", c.name, i, s.RawLabels, s.MatchedPrediction)
 			}
 		}
 	}

@@ -16,16 +16,17 @@ import (
 // points, each with the count and sum of the samples skipped after it. The engine's function runs on the points, and
 // the result is corrected for the skipped samples.
 
+// loadPoints reads the row ranges of one series into w.points.
 func (w *worker) loadPoints(rows []rowRange) (err error) {
 	w.points = w.points[:0]
 	for _, s := range rows {
-		if s.Source < 0 {
+		if s.Source < 0 { // Not read from Parquet: the complement of Source is an index into StoreSeries.
 			ss := &w.e.StoreSeries[^s.Source]
 			w.points, err = downsample.AppendPoints(w.points, ss.Samples.Iterator(nil), ss.From, ss.To)
 		} else {
 			mid := len(w.points)
 			w.points, err = w.cursor(s).Histograms(s, w.points)
-			if p := w.e.sources[s.Source].Range(); p.HAReplicas {
+			if p := w.e.sources[s.Source].Range(); p.HAReplicas { // Another HA replica may cover the same time.
 				start := downsample.CountUpTo(w.points[:mid], p.TimeRange.From-1)
 				w.points = append(w.points[:start], downsample.MergePoints(w.points[start:mid], w.points[mid:], p.Resolution)...)
 			}

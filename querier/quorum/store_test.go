@@ -475,7 +475,7 @@ func TestDataLossOnMajority(t *testing.T) {
 	require.Error(t, err, "the third ingester is needed, because its upload may not be visible yet")
 }
 
-// An outage or data loss does not affect queries that start after Member.MaxMissingTime.
+// An outage or data loss does not affect queries that start after Member.MissingUntil.
 func TestFailureBeforeQueryRange(t *testing.T) {
 	fx := newFixture(t, 3)
 	fx.addSeries("m n 0", []point{{60, 1}})
@@ -483,7 +483,7 @@ func TestFailureBeforeQueryRange(t *testing.T) {
 	fx.setUnavailable(1)
 	_, _, err := fx.query(t.Context(), eq("__name__", "m"))
 	require.Error(t, err)
-	fx.view.Members[1].MaxMissingTime = 49
+	fx.view.Members[1].MissingUntil = 49
 	_, _, err = fx.query(t.Context(), eq("__name__", "m"))
 	require.Error(t, err, "query overlaps the missing range")
 	read := func(mint int64) error {

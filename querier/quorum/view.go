@@ -49,9 +49,9 @@ type Member struct {
 	// slot is then readable however many of its replicas have lost data, provided that all its other replicas respond.
 	// They are still needed because the copies that they uploaded may not be visible to every querier yet.
 	Recovered bool
-	// MaxMissingTime, if nonzero, is the timestamp (Unix ms) of the newest sample that may be missing because of
+	// MissingUntil, if nonzero, is the timestamp (Unix ms) of the newest sample that may be missing because of
 	// unavailability or data loss.
-	MaxMissingTime int64
+	MissingUntil int64
 	// Ingester is nil while the ingester is unavailable. Reason describes the unavailability or data loss.
 	Ingester Ingester
 	Reason   string
@@ -204,7 +204,7 @@ func newFailureTracker(v *View, wanted slots.Set, mint int64, isUploaded func(me
 	t := &failureTracker{view: v, wanted: wanted, isUploaded: isUploaded}
 	for i, m := range v.Members {
 		switch {
-		case m.MaxMissingTime != 0 && m.MaxMissingTime < mint:
+		case m.MissingUntil != 0 && m.MissingUntil < mint:
 		case m.Ingester == nil:
 			t.add(i, errors.New(m.Reason))
 		case !m.Lost.Empty():

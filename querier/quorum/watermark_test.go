@@ -12,7 +12,7 @@ import (
 
 // An ingester's watermark is the time before which it has uploaded all its samples. A query that ends before it does
 // not need that ingester. Watermarks are looked up only if there is no quorum.
-func TestUploadedIngesterNotRequired(t *testing.T) {
+func TestIngesterNotRequiredBeforeWatermark(t *testing.T) {
 	t.Parallel()
 	for name, inject := range map[string]func(fx *fixture, i int){
 		"unavailable": func(fx *fixture, i int) { fx.setUnavailable(i) },
@@ -55,7 +55,7 @@ func TestUploadedIngesterNotRequired(t *testing.T) {
 			require.Error(t, query(short), "a watermark equal to maxt must not be enough")
 			require.LessOrEqual(t, lookups.Load(), int64(2), "expected one lookup per ingester")
 			watermarks["ingester-01"] = 101
-			require.NoError(t, query(t.Context()), "only one ingester has samples that are not uploaded")
+			require.NoError(t, query(t.Context()), "ingester-01's watermark is after maxt, so it is not needed")
 		})
 	}
 }
