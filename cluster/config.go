@@ -119,7 +119,7 @@ func (cfg *Config) maxWriteDelay() time.Duration {
 	if cfg.FastGossip {
 		return time.Second
 	}
-	return 15 * time.Second // Matches replicate.Config.Timeout.
+	return 15 * time.Second // Matches the replicator's timeout.
 }
 
 func (cfg *Config) stateConfig() state.Config {

@@ -249,7 +249,7 @@ func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, er
 			jobs = append(jobs, j)
 		}
 	}
-	jobs = append(jobs, planDownsampling(t, c.cfg.BlockRanges)...)
+	jobs = append(jobs, planDownsampling(t, c.cfg.blockRanges)...)
 	purges, purgeErr := c.planPurges(ctx, t, len(jobs) == 0)
 	expired, retentionErr := c.planRetention(ctx, t)
 	rewrites := slices.Concat(purges, expired)

@@ -171,7 +171,7 @@ func TestMergeDailyBlock(t *testing.T) {
 func TestMergeOpenDay(t *testing.T) {
 	env := newReplicatedEnv(t, newMemBucket())
 	c := env.newCompactor(afterWait)
-	c.cfg.UploadGracePeriod = 1e6 * time.Hour
+	c.cfg.uploadGracePeriod = 1e6 * time.Hour
 	env.compactAt(c, afterWait)
 	require.Len(t, env.liveBlocks(), numRanges)
 	env.requireSamples()

@@ -12,8 +12,8 @@ import (
 type Config struct {
 	// Dir holds temporary files. It is cleared on startup.
 	Dir string
-	// BlockRanges must match the ingesters' block duration.
-	BlockRanges block.Ranges
+	// blockRanges must match the ingesters' block duration.
+	blockRanges block.Ranges
 	// ValidRanges bounds the values of metrics. Downsampling excludes out-of-range samples.
 	ValidRanges downsample.ValidRanges
 	// HAReplicaRetention is how long after the end of a day its non-deduplicated block is kept alongside the
@@ -23,12 +23,12 @@ type Config struct {
 	MinTombstoneAge time.Duration
 	// Interval is the time between passes when the compactor is idle.
 	Interval time.Duration
-	// UploadGracePeriod is how long after the end of a block range ingesters are expected to still upload to it.
-	UploadGracePeriod time.Duration
+	// uploadGracePeriod is how long after the end of a block range ingesters are expected to still upload to it.
+	uploadGracePeriod time.Duration
 	// WaitPeriod is the minimum age of the newest input before blocks are merged.
 	WaitPeriod time.Duration
-	// BackfillWaitPeriod replaces a shorter WaitPeriod if a merge would grow its largest input by less than 10%.
-	BackfillWaitPeriod time.Duration
+	// backfillWaitPeriod replaces a shorter WaitPeriod if a merge would grow its largest input by less than 10%.
+	backfillWaitPeriod time.Duration
 	// DeletionDelay is how long a block is kept after it is found to be superseded. It must exceed the time that
 	// queriers need to discover the replacement. Uploads time out after half of it.
 	DeletionDelay time.Duration
@@ -39,15 +39,15 @@ type Config struct {
 // DefaultConfig returns the defaults for the given ingester block duration. The caller must set Dir.
 func DefaultConfig(blockDuration time.Duration) Config {
 	return Config{
-		BlockRanges:        block.Ranges(blockDuration.Milliseconds()),
+		blockRanges:        block.Ranges(blockDuration.Milliseconds()),
 		ValidRanges:        downsample.DefaultValidRanges(),
 		HAReplicaRetention: 30 * 24 * time.Hour,
 		MinTombstoneAge:    7 * 24 * time.Hour,
 		Interval:           5 * time.Minute, // Each pass lists every object.
 		// An ingester cuts a block half a block duration after the block's end. The rest is slack for the upload.
-		UploadGracePeriod:  blockDuration*3/4 + blockDuration,
+		uploadGracePeriod:  blockDuration*3/4 + blockDuration,
 		WaitPeriod:         10 * time.Minute,
-		BackfillWaitPeriod: 24 * time.Hour,
+		backfillWaitPeriod: 24 * time.Hour,
 		DeletionDelay:      2 * time.Hour,
 		MinFreeDisk:        256 << 20,
 	}
@@ -58,8 +58,8 @@ func (c Config) Validate() error {
 	switch {
 	case c.Dir == "":
 		return series.Errorf(series.Invalid, "compactor: directory is required")
-	case c.BlockRanges <= 0:
-		return series.Errorf(series.Invalid, "compactor: invalid block duration %d ms: must be positive", c.BlockRanges)
+	case c.blockRanges <= 0:
+		return series.Errorf(series.Invalid, "compactor: invalid block duration %d ms: must be positive", c.blockRanges)
 	case c.HAReplicaRetention < 0:
 		return series.Errorf(series.Invalid, "compactor: invalid HA replica retention %s: must not be negative",
 			c.HAReplicaRetention)

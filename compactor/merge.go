@@ -40,7 +40,7 @@ func (j mergeJob) run(ctx context.Context, c *Compactor, t *tenantView, dir stri
 	if !alreadyMerged && !deduplicated {
 		in.KeepReplicaLabels = replicaLabels
 		m, err := c.writeRaw(ctx, tenant, dir, in)
-		if err != nil || j.TimeRange != c.cfg.BlockRanges.Day(j.From) {
+		if err != nil || j.TimeRange != c.cfg.blockRanges.Day(j.From) {
 			return err
 		}
 		in.Blocks, in.Sources = []build.Block{{Manifest: m, Reader: reader, Tenant: tenant}}, m.Sources

@@ -38,14 +38,14 @@ func (j mergeJob) diskBytes() (sum int64) {
 func planMerges(raw catalog.LiveSet, replicaLabels []string, cfg Config, now time.Time) (jobs []mergeJob) {
 	byDay := map[int64][]*block.Manifest{}
 	for _, m := range raw.Live {
-		if day := cfg.BlockRanges.Day(m.From); m.To <= day.To {
+		if day := cfg.blockRanges.Day(m.From); m.To <= day.To {
 			byDay[day.From] = append(byDay[day.From], m)
 		}
 	}
 	for _, from := range slices.Backward(slices.Sorted(maps.Keys(byDay))) {
-		day := mergeJob{cfg.BlockRanges.Day(from), byDay[from]}
+		day := mergeJob{cfg.blockRanges.Day(from), byDay[from]}
 		// Wait for the first block of the next day as well, because deduplication reads past midnight.
-		closesAt := time.UnixMilli(cfg.BlockRanges.Base(day.To).To).Add(cfg.UploadGracePeriod)
+		closesAt := time.UnixMilli(cfg.blockRanges.Base(day.To).To).Add(cfg.uploadGracePeriod)
 		if now.Before(closesAt) {
 			jobs = append(jobs, planOpenDay(day.inputs, cfg, now)...)
 		} else if waitElapsed(day.inputs, cfg, now) && !isCompacted(day, raw.Intact, replicaLabels) {
@@ -80,7 +80,7 @@ func waitElapsed(blocks []*block.Manifest, cfg Config, now time.Time) bool {
 	}
 	wait := cfg.WaitPeriod
 	if len(blocks) > 1 && total-largest < largest/10 {
-		wait = max(wait, cfg.BackfillWaitPeriod)
+		wait = max(wait, cfg.backfillWaitPeriod)
 	}
 	return now.Sub(time.UnixMilli(newest)) >= wait
 }

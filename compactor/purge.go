@@ -46,7 +46,7 @@ func (c *Compactor) planPurges(ctx context.Context, t *tenantView, noPendingJobs
 		}
 		// Purge any remaining raw data before the downsampled blocks of the same range.
 		mustWaitFor := func(r rewriteJob) bool { return m.Resolution > 0 && r.From < m.To && r.To > m.From }
-		day := c.cfg.BlockRanges.Day(m.From)
+		day := c.cfg.blockRanges.Day(m.From)
 		if len(ids) > 0 && m.To >= day.To && !slices.ContainsFunc(jobs, mustWaitFor) && canRewrite(m) {
 			jobs = append(jobs, rewriteJob{Manifest: m, original: m})
 		}

@@ -62,11 +62,11 @@ func (r ValidRange) decimalBounds(scale int) (lo, hi int64) {
 }
 
 // ValidRanges maps metric names to valid ranges. The first matching rule applies.
-type ValidRanges []RangeRule
+type ValidRanges []rangeRule
 
-// RangeRule is an element of ValidRanges. Its text form is "dcgm", for the built-in DCGM ranges, or NAME=MIN..MAX. NAME
+// rangeRule is an element of ValidRanges. Its text form is "dcgm", for the built-in DCGM ranges, or NAME=MIN..MAX. NAME
 // may contain * wildcards, and either bound may be omitted.
-type RangeRule struct {
+type rangeRule struct {
 	text   string
 	ranges []namedRange
 }
@@ -94,7 +94,7 @@ var dcgmRanges = []namedRange{
 	{"DCGM_FI_*", math.Inf(-1), math.Inf(1)},
 }
 
-// ParseValidRanges parses rules in the text form of RangeRule.
+// ParseValidRanges parses rules in the text form of rangeRule.
 func ParseValidRanges(texts []string) (ValidRanges, error) {
 	rules := make(ValidRanges, len(texts))
 	for i, text := range texts {
@@ -106,10 +106,10 @@ func ParseValidRanges(texts []string) (ValidRanges, error) {
 }
 
 // MarshalText implements encoding.TextMarshaler.
-func (r RangeRule) MarshalText() ([]byte, error) { return []byte(r.text), nil }
+func (r rangeRule) MarshalText() ([]byte, error) { return []byte(r.text), nil }
 
 // UnmarshalText implements encoding.TextUnmarshaler.
-func (r *RangeRule) UnmarshalText(text []byte) error {
+func (r *rangeRule) UnmarshalText(text []byte) error {
 	if r.text = string(text); r.text == "dcgm" {
 		r.ranges = dcgmRanges
 		return nil

@@ -12,9 +12,6 @@ import (
 	"github.com/varvedb/varve/pkg/cliutil"
 )
 
-// ExpiryHeaders are the table headers for Expiry rows.
-var ExpiryHeaders = []string{"TENANT", "RULE", "RESOLUTION", "FROM", "TO", "FIRST DELETION", "LAST DELETION", "BYTES"}
-
 // Expiry describes the data that has expired under one retention rule at one resolution.
 type Expiry struct {
 	Tenant        string    `json:"tenant"`
@@ -27,11 +24,17 @@ type Expiry struct {
 	Bytes         int64     `json:"bytes"` // Estimated.
 }
 
-// Cells formats the row for table output.
-func (e Expiry) Cells() []string {
-	return []string{
-		e.Tenant, e.Rule, e.Resolution, timeCell(e.From), timeCell(e.To),
-		timeCell(e.FirstDeletion), timeCell(e.LastDeletion), cliutil.Bytes(e.Bytes),
+// Cells implements cliutil.Row.
+func (e Expiry) Cells() [][2]string {
+	return [][2]string{
+		{"TENANT", e.Tenant},
+		{"RULE", e.Rule},
+		{"RESOLUTION", e.Resolution},
+		{"FROM", timeCell(e.From)},
+		{"TO", timeCell(e.To)},
+		{"FIRST DELETION", timeCell(e.FirstDeletion)},
+		{"LAST DELETION", timeCell(e.LastDeletion)},
+		{"BYTES", cliutil.Bytes(e.Bytes)},
 	}
 }
 

@@ -12,9 +12,6 @@ import (
 	"github.com/varvedb/varve/pkg/cliutil"
 )
 
-// TenantHeaders are the table headers for Tenant rows.
-var TenantHeaders = []string{"TENANT", "FROM", "TO", "BLOCKS", "SAMPLES", "BYTES"}
-
 // Tenant summarizes a tenant's blocks.
 type Tenant struct {
 	Name    string    `json:"tenant"`
@@ -25,11 +22,15 @@ type Tenant struct {
 	Bytes   int64     `json:"bytes"`   // Includes superseded blocks.
 }
 
-// Cells formats the row for table output.
-func (t Tenant) Cells() []string {
-	return []string{
-		t.Name, timeCell(t.From), timeCell(t.To),
-		fmt.Sprint(t.Blocks), cliutil.Count(t.Samples), cliutil.Bytes(t.Bytes),
+// Cells implements cliutil.Row.
+func (t Tenant) Cells() [][2]string {
+	return [][2]string{
+		{"TENANT", t.Name},
+		{"FROM", timeCell(t.From)},
+		{"TO", timeCell(t.To)},
+		{"BLOCKS", fmt.Sprint(t.Blocks)},
+		{"SAMPLES", cliutil.Count(t.Samples)},
+		{"BYTES", cliutil.Bytes(t.Bytes)},
 	}
 }
 
@@ -75,11 +76,6 @@ func Summaries(ctx context.Context, bkt objstore.BucketReader, progress *cliutil
 	return rows, nil
 }
 
-// BlockHeaders are the table headers for Block rows.
-var BlockHeaders = []string{
-	"FROM", "TO", "RESOLUTION", "LABEL SETS", "SAMPLES", "BYTES", "B/SAMPLE", "HA REPLICAS", "STATE",
-}
-
 // Block is a row of the block listing.
 type Block struct {
 	Name           string    `json:"name"` // Manifest object name.
@@ -94,11 +90,18 @@ type Block struct {
 	State          string    `json:"state"`       // "live", "superseded" or "corrupt".
 }
 
-// Cells formats the row for table output.
-func (b Block) Cells() []string {
-	return []string{
-		timeCell(b.From), timeCell(b.To), b.Resolution, fmt.Sprint(b.Series), cliutil.Count(b.Samples),
-		cliutil.Bytes(b.Bytes), fmt.Sprintf("%.2f", b.BytesPerSample), b.HAReplicas, b.State,
+// Cells implements cliutil.Row.
+func (b Block) Cells() [][2]string {
+	return [][2]string{
+		{"FROM", timeCell(b.From)},
+		{"TO", timeCell(b.To)},
+		{"RESOLUTION", b.Resolution},
+		{"LABEL SETS", fmt.Sprint(b.Series)},
+		{"SAMPLES", cliutil.Count(b.Samples)},
+		{"BYTES", cliutil.Bytes(b.Bytes)},
+		{"B/SAMPLE", fmt.Sprintf("%.2f", b.BytesPerSample)},
+		{"HA REPLICAS", b.HAReplicas},
+		{"STATE", b.State},
 	}
 }
 

@@ -10,9 +10,6 @@ import (
 	"github.com/varvedb/varve/pkg/cliutil"
 )
 
-// TombstoneHeaders are the table headers for Tombstone rows.
-var TombstoneHeaders = []string{"CREATED", "SELECTOR", "FROM", "TO", "STATE"}
-
 // Tombstone is a report row that shows a delete request and how far the removal of its samples has progressed.
 type Tombstone struct {
 	Created time.Time `json:"created"`
@@ -24,15 +21,21 @@ type Tombstone struct {
 	Superseded int `json:"superseded_blocks"`
 }
 
-// Cells formats the row for table output.
-func (t Tombstone) Cells() []string {
+// Cells implements cliutil.Row.
+func (t Tombstone) Cells() [][2]string {
 	state := "purged"
 	if t.Live > 0 {
 		state = "hidden from queries; " + cliutil.Plural(t.Live, "block") + " to rewrite"
 	} else if t.Superseded > 0 {
 		state = "rewritten; superseded blocks remain until --compactor.deletion-delay elapses"
 	}
-	return []string{timeCell(t.Created), t.Series, timeCell(t.From), timeCell(t.To), state}
+	return [][2]string{
+		{"CREATED", timeCell(t.Created)},
+		{"SELECTOR", t.Series},
+		{"FROM", timeCell(t.From)},
+		{"TO", timeCell(t.To)},
+		{"STATE", state},
+	}
 }
 
 // Tombstone returns the report row for t. It reads block metadata from the bucket.

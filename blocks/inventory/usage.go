@@ -15,9 +15,6 @@ import (
 	"github.com/varvedb/varve/pkg/cliutil"
 )
 
-// UsageHeaders are the table headers for Usage rows.
-var UsageHeaders = []string{"DAY", "METRIC", "SERIES", "SAMPLES", "BYTES", "B/SAMPLE"}
-
 // Usage is the storage used by a metric in one day, or in one month for monthly blocks. Each ingester's copy counts
 // until the compactor merges them. The HA-deduplicated version of a block does not count while the original exists. In
 // downsampled blocks, each aggregate counts as one sample.
@@ -30,11 +27,15 @@ type Usage struct {
 	BytesPerSample float64 `json:"bytes_per_sample"`
 }
 
-// Cells formats the row for table output.
-func (u Usage) Cells() []string {
-	return []string{
-		u.Day, u.Metric, fmt.Sprint(u.Series), cliutil.Count(u.Samples), cliutil.Bytes(u.Bytes),
-		fmt.Sprintf("%.2f", u.BytesPerSample),
+// Cells implements cliutil.Row.
+func (u Usage) Cells() [][2]string {
+	return [][2]string{
+		{"DAY", u.Day},
+		{"METRIC", u.Metric},
+		{"SERIES", fmt.Sprint(u.Series)},
+		{"SAMPLES", cliutil.Count(u.Samples)},
+		{"BYTES", cliutil.Bytes(u.Bytes)},
+		{"B/SAMPLE", fmt.Sprintf("%.2f", u.BytesPerSample)},
 	}
 }
 

@@ -12,9 +12,6 @@ import (
 	"github.com/varvedb/varve/pkg/cliutil"
 )
 
-// CorruptionHeaders are the table headers for Corruption rows.
-var CorruptionHeaders = []string{"TENANT", "FROM", "OBJECT", "ERROR"}
-
 // Corruption describes a block that failed verification.
 type Corruption struct {
 	Tenant string `json:"tenant"`
@@ -23,8 +20,15 @@ type Corruption struct {
 	Error  string `json:"error"`
 }
 
-// Cells formats the row for table output.
-func (c Corruption) Cells() []string { return []string{c.Tenant, c.From, c.Object, c.Error} }
+// Cells implements cliutil.Row.
+func (c Corruption) Cells() [][2]string {
+	return [][2]string{
+		{"TENANT", c.Tenant},
+		{"FROM", c.From},
+		{"OBJECT", c.Object},
+		{"ERROR", c.Error},
+	}
+}
 
 // Verifier checks block files against the hashes in their manifests.
 type Verifier struct {

@@ -10,22 +10,22 @@ import (
 type Config struct {
 	// SyncInterval is how often a tenant's snapshot, the cached list of its blocks, is reloaded from the bucket.
 	SyncInterval time.Duration
-	// SyncTimeout limits a single sync. The next sync reuses the manifests that were read before the timeout.
-	SyncTimeout time.Duration
+	// syncTimeout limits a single sync. The next sync reuses the manifests that were read before the timeout.
+	syncTimeout time.Duration
 	// MaxSnapshotAge is how long a snapshot remains usable while syncs fail. It must be shorter than the time for which
 	// ingesters keep their local copies of uploaded blocks, or queries could miss samples.
 	MaxSnapshotAge time.Duration
-	// MaxTenants limits the number of cached snapshots.
-	MaxTenants int
+	// maxTenants limits the number of cached snapshots.
+	maxTenants int
 }
 
 // DefaultConfig returns the default configuration.
 func DefaultConfig() Config {
 	return Config{
 		SyncInterval:   time.Minute,
-		SyncTimeout:    time.Minute,
+		syncTimeout:    time.Minute,
 		MaxSnapshotAge: 10 * time.Minute,
-		MaxTenants:     10_000,
+		maxTenants:     10_000,
 	}
 }
 
@@ -34,13 +34,13 @@ func (c Config) Validate() error {
 	switch {
 	case c.SyncInterval < time.Millisecond:
 		return series.Errorf(series.Invalid, "bucket store: sync interval %s must be at least 1ms", c.SyncInterval)
-	case c.SyncTimeout <= 0:
-		return series.Errorf(series.Invalid, "bucket store: sync timeout %s must be positive", c.SyncTimeout)
+	case c.syncTimeout <= 0:
+		return series.Errorf(series.Invalid, "bucket store: sync timeout %s must be positive", c.syncTimeout)
 	case c.MaxSnapshotAge < c.SyncInterval:
 		return series.Errorf(series.Invalid, "bucket store: max snapshot age %s must be at least the sync interval %s",
 			c.MaxSnapshotAge, c.SyncInterval)
-	case c.MaxTenants <= 0:
-		return series.Errorf(series.Invalid, "bucket store: max tenants %d must be positive", c.MaxTenants)
+	case c.maxTenants <= 0:
+		return series.Errorf(series.Invalid, "bucket store: max tenants %d must be positive", c.maxTenants)
 	}
 	return nil
 }

@@ -1,4 +1,4 @@
-package store_test
+package store
 
 import (
 	"bytes"
@@ -23,7 +23,6 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
@@ -59,26 +58,26 @@ func appendBlock(from int64) func(storage.AppenderV2) {
 type testEnv struct {
 	t     *testing.T
 	bkt   objstore.Bucket
-	store *store.Store
+	store *Store
 	reg   *prometheus.Registry
 	now   atomic.Int64 // Unix ms, the store's clock.
-	cfg   store.Config
+	cfg   Config
 }
 
 func (env *testEnv) clock() time.Time { return time.UnixMilli(env.now.Load()) }
 
 func (env *testEnv) advance(d time.Duration) { env.now.Add(d.Milliseconds()) }
 
-func newTestEnv(t *testing.T, bkt objstore.Bucket, configure func(*store.Config)) *testEnv {
+func newTestEnv(t *testing.T, bkt objstore.Bucket, configure func(*Config)) *testEnv {
 	t.Helper()
-	env := &testEnv{t: t, bkt: bkt, cfg: store.DefaultConfig(), reg: prometheus.NewRegistry()}
+	env := &testEnv{t: t, bkt: bkt, cfg: DefaultConfig(), reg: prometheus.NewRegistry()}
 	env.now.Store(1000 * hour)
 	if configure != nil {
 		configure(&env.cfg)
 	}
 	cache, err := rangecache.New(rangecache.Config{}, bkt, nil, nil)
 	require.NoError(t, err)
-	env.store, err = store.Open(env.cfg, store.Options{Bucket: bkt, Objects: cache, Now: env.clock, Registerer: env.reg})
+	env.store, err = Open(env.cfg, Options{Bucket: bkt, Objects: cache, Now: env.clock, Registerer: env.reg})
 	require.NoError(t, err)
 	t.Cleanup(func() {
 		require.NoError(t, env.store.Close())
@@ -256,10 +255,10 @@ func TestMaxSnapshotAge(t *testing.T) {
 	env.requireSamples(0, blockRange, samplesPerBlock)
 }
 
-// An initial sync that exceeds SyncTimeout makes progress across attempts.
+// An initial sync that exceeds syncTimeout makes progress across attempts.
 func TestSyncResumesAfterTimeout(t *testing.T) {
 	bkt := &faultyBucket{Bucket: objstore.NewInMemBucket(), manifestReadsLeft: &atomic.Int64{}}
-	env := newTestEnv(t, bkt, func(c *store.Config) { c.SyncTimeout = 100 * time.Millisecond })
+	env := newTestEnv(t, bkt, func(c *Config) { c.syncTimeout = 100 * time.Millisecond })
 	for i := range int64(5) {
 		env.upload(testTenant, i*blockRange)
 	}
@@ -335,7 +334,7 @@ func TestCloseCancelsSync(t *testing.T) {
 
 func TestBackgroundSyncSkipsEmptyTenants(t *testing.T) {
 	bkt := &faultyBucket{Bucket: objstore.NewInMemBucket()}
-	env := newTestEnv(t, bkt, func(c *store.Config) { c.MaxTenants = 10 })
+	env := newTestEnv(t, bkt, func(c *Config) { c.maxTenants = 10 })
 	env.upload(testTenant, 0)
 	env.requireSamples(0, blockRange, samplesPerBlock)
 	query := func(name string) {
@@ -348,20 +347,20 @@ func TestBackgroundSyncSkipsEmptyTenants(t *testing.T) {
 		query(fmt.Sprint("unknown-", i))
 	}
 	query("unknown-999")
-	store.SyncAll(env.store)
-	require.LessOrEqual(t, store.NumTenants(env.store), 10)
+	env.store.syncer.syncAll()
+	require.LessOrEqual(t, numTenants(env.store), 10)
 	require.Equal(t, 1, bkt.listings("unknown-999"))
 	require.Equal(t, 2, bkt.listings(testTenant), "want one listing for the query and one for the background sync")
 	env.advance(time.Minute + time.Second)
 	query("unknown-999")
 	require.Equal(t, 2, bkt.listings("unknown-999"), "a query must reload a stale block list")
 	env.advance(env.cfg.MaxSnapshotAge + time.Second)
-	store.SyncAll(env.store)
-	require.Equal(t, 1, store.NumTenants(env.store), "idle tenants without blocks must be evicted")
+	env.store.syncer.syncAll()
+	require.Equal(t, 1, numTenants(env.store), "idle tenants without blocks must be evicted")
 }
 
 func TestMaxTenants(t *testing.T) {
-	env := newTestEnv(t, objstore.NewInMemBucket(), func(c *store.Config) { c.MaxTenants = 2 })
+	env := newTestEnv(t, objstore.NewInMemBucket(), func(c *Config) { c.maxTenants = 2 })
 	for i := range 4 {
 		name := fmt.Sprint("t", i)
 		env.upload(name, 0)
@@ -370,7 +369,7 @@ func TestMaxTenants(t *testing.T) {
 		require.NoError(t, err)
 		require.Len(t, found, 1)
 	}
-	require.Equal(t, 2, store.NumTenants(env.store))
+	require.Equal(t, 2, numTenants(env.store))
 }
 
 func TestInitialSyncFailure(t *testing.T) {
@@ -395,4 +394,11 @@ func TestCorruptManifest(t *testing.T) {
 	require.Equal(t, series.Corrupt, series.KindOf(err))
 	env.requireSamples(24*hour, 26*hour, samplesPerBlock)
 	require.EqualValues(t, 1, env.metric("varve_bucket_store_blocks_unreadable"))
+}
+
+// numTenants returns the number of cached tenants.
+func numTenants(s *Store) int {
+	s.syncer.mu.Lock()
+	defer s.syncer.mu.Unlock()
+	return len(s.syncer.tenants)
 }

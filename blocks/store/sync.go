@@ -245,7 +245,7 @@ func (s *syncer) start(f func()) {
 
 // syncLocked runs one sync with a timeout and records its outcome. The caller must hold t.syncLock.
 func (s *syncer) syncLocked(t *tenantState) error {
-	ctx, cancel := context.WithTimeout(s.ctx, s.cfg.SyncTimeout)
+	ctx, cancel := context.WithTimeout(s.ctx, s.cfg.syncTimeout)
 	defer cancel()
 	err := s.loadSnapshot(ctx, t)
 	switch {

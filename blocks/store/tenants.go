@@ -8,7 +8,7 @@ func (s *syncer) tenant(name string) *tenantState {
 	defer s.mu.Unlock()
 	t := s.tenants[name]
 	if t == nil {
-		if len(s.tenants) >= s.cfg.MaxTenants {
+		if len(s.tenants) >= s.cfg.maxTenants {
 			s.evictLocked()
 		}
 		t = &tenantState{name: name, syncLock: make(chan struct{}, 1), quarantined: map[string]time.Time{}}

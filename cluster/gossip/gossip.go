@@ -28,7 +28,7 @@ import (
 
 // Config configures gossip.
 type Config struct {
-	Self Meta // Process, Generation and Started are filled in if zero.
+	Self Meta // Process, generation and Started are filled in if zero.
 	// Cluster is the memberlist label. Messages with a different label are dropped.
 	Cluster string
 	// Listen is the host:port to bind for UDP and TCP.
@@ -158,8 +158,8 @@ func (g *Gossip) initIdentity() {
 		self.Started = g.now()
 	}
 	self.Started = self.Started.Truncate(time.Millisecond)
-	if self.Generation == 0 {
-		self.Generation = uint64(self.Started.UnixMilli())
+	if self.generation == 0 {
+		self.generation = uint64(self.Started.UnixMilli())
 	}
 }
 
@@ -203,13 +203,13 @@ func (g *Gossip) Address() string { return g.address }
 func (g *Gossip) Snapshot() *Snapshot { return g.current.Load() }
 
 // Update applies change to the local metadata and broadcasts the result asynchronously. Changes to Name, Process,
-// Started and ConflictsWith are ignored.
+// Started and conflictsWith are ignored.
 func (g *Gossip) Update(change func(*Meta)) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	s := g.self
 	change(&s)
-	s.Name, s.Process, s.Started, s.ConflictsWith = g.self.Name, g.self.Process, g.self.Started, g.self.ConflictsWith
+	s.Name, s.Process, s.Started, s.conflictsWith = g.self.Name, g.self.Process, g.self.Started, g.self.conflictsWith
 	if s == g.self {
 		return nil
 	}
@@ -233,7 +233,7 @@ func (g *Gossip) Yield(to Meta) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.hasYielded = true
-	g.self.ConflictsWith, g.self.Generation = to.Process, 0 // Generation 0 makes peers prefer the newer process.
+	g.self.conflictsWith, g.self.generation = to.Process, 0 // generation 0 makes peers prefer the newer process.
 	notify(g.selfChanged)
 }
 
@@ -315,7 +315,7 @@ func (g *Gossip) joinMissing(ctx context.Context) {
 	var missing []string
 	for _, m := range g.Snapshot().Members {
 		if !m.Alive {
-			missing = append(missing, m.Address)
+			missing = append(missing, m.address)
 		}
 	}
 	missing = append(missing, g.resolveSeeds(ctx)...)
@@ -370,7 +370,7 @@ func (g *Gossip) SawIncompatiblePeer() bool { return g.sawIncompatible.Load() }
 func (g *Gossip) SyncNewPeers(synced map[uint64]bool) bool {
 	var peers []Member
 	for _, m := range g.Snapshot().Members {
-		if m.Alive && m.Address != g.Address() && !synced[m.Process] {
+		if m.Alive && m.address != g.Address() && !synced[m.Process] {
 			synced[m.Process] = true
 			peers = append(peers, m)
 		}
@@ -385,7 +385,7 @@ func (g *Gossip) SyncNewPeers(synced map[uint64]bool) bool {
 	group.SetLimit(maxConcurrentJoins)
 	for _, m := range peers {
 		group.Go(func() error {
-			if _, err := g.list.Join([]string{m.Address}); err != nil {
+			if _, err := g.list.Join([]string{m.address}); err != nil {
 				g.log.Debug("failed to sync with member", "member", m.Name, "err", err)
 			}
 			return nil
@@ -512,14 +512,14 @@ const nameClaimPeriod = time.Minute
 
 // resolveNameConflict handles gossip about another process with the local node name. The caller must hold mu.
 //
-// If the other's ConflictsWith is the local process ID, both are running, and the older one must shut down. Separately,
-// the other may be a dead predecessor with a higher Generation, because its clock was ahead. Peers prefer the highest
-// Generation, so a recently started process raises its own above it.
+// If the other's conflictsWith is the local process ID, both are running, and the older one must shut down. Separately,
+// the other may be a dead predecessor with a higher generation, because its clock was ahead. Peers prefer the highest
+// generation, so a recently started process raises its own above it.
 func (g *Gossip) resolveNameConflict(other *Meta) {
 	if other.Name != g.self.Name || other.Process == g.self.Process || g.hasYielded {
 		return
 	}
-	if other.ConflictsWith == g.self.Process {
+	if other.conflictsWith == g.self.Process {
 		ch := g.yieldedProcess
 		if other.newerThan(&g.self) {
 			ch = g.newerProcess
@@ -529,17 +529,17 @@ func (g *Gossip) resolveNameConflict(other *Meta) {
 		default: // A notification is already pending.
 		}
 	}
-	if other.Generation >= g.self.Generation && g.now().Sub(g.self.Started) <= nameClaimPeriod {
-		g.self.Generation = other.Generation + 1
+	if other.generation >= g.self.generation && g.now().Sub(g.self.Started) <= nameClaimPeriod {
+		g.self.generation = other.generation + 1
 		notify(g.selfChanged)
 	}
 }
 
-// advertiseConflict points ConflictsWith at the oldest live process with the local name, which makes that process shut
+// advertiseConflict points conflictsWith at the oldest live process with the local name, which makes that process shut
 // down. The caller must hold mu.
 func (g *Gossip) advertiseConflict() {
-	if oldest := g.members.oldestConflict(&g.self); oldest != g.self.ConflictsWith && !g.hasYielded {
-		g.self.ConflictsWith = oldest
+	if oldest := g.members.oldestConflict(&g.self); oldest != g.self.conflictsWith && !g.hasYielded {
+		g.self.conflictsWith = oldest
 		notify(g.selfChanged)
 	}
 }

@@ -83,7 +83,7 @@ func (tc *testCluster) waitFor(g *Gossip, desc string, cond func(*Snapshot) bool
 func summarize(s *Snapshot) (text string) {
 	for _, m := range s.Members[:min(10, len(s.Members))] {
 		text += fmt.Sprintf("%s (%s, alive %v, generation %d, held %d) ",
-			m.Name, m.State, m.Alive, m.Generation, m.Held.Len())
+			m.Name, m.State, m.Alive, m.generation, m.Held.Len())
 	}
 	return text
 }
@@ -199,7 +199,7 @@ func TestRestartReplacesPredecessor(t *testing.T) {
 	tc.waitFor(a, "both", alive("a", "b"))
 	require.NoError(t, b.Close())
 	restarted := tc.start("b", func(c *Config) {
-		c.Self.GRPC, c.Self.Generation = "127.0.0.1:2", 5
+		c.Self.GRPC, c.Self.generation = "127.0.0.1:2", 5
 	})
 	isNew := func(s *Snapshot) bool { m := s.Get("b"); return m != nil && m.Alive && m.GRPC == "127.0.0.1:2" }
 	tc.waitFor(a, "the new b", isNew)
@@ -545,9 +545,9 @@ func TestRestartIsNotNameConflict(t *testing.T) {
 	for _, ahead := range []time.Duration{-time.Hour, time.Hour} {
 		tc := &testCluster{t: t}
 		b := tc.start("b", nil)
-		before := Meta{Name: "b", Process: 7, ConflictsWith: 5, Started: time.Now().Add(ahead), State: Active}
+		before := Meta{Name: "b", Process: 7, conflictsWith: 5, Started: time.Now().Add(ahead), State: Active}
 		for generation := range uint64(3) {
-			before.Generation = uint64(before.Started.UnixMilli()) + generation
+			before.generation = uint64(before.Started.UnixMilli()) + generation
 			delegate{b}.NotifyUpdate(node(&before))
 		}
 		delegate{b}.NotifyLeave(node(&before))

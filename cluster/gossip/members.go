@@ -14,8 +14,8 @@ type Member struct {
 	// hold samples that are not yet uploaded.
 	Alive bool
 	Since time.Time // When Alive last changed.
-	// Address is the member's gossip address.
-	Address string
+	// address is the member's gossip address.
+	address string
 }
 
 // Snapshot is an immutable view of the membership.
@@ -40,7 +40,7 @@ func (s *Snapshot) Get(name string) *Member {
 }
 
 func (s *Snapshot) aliveAt(address string) bool {
-	return slices.ContainsFunc(s.Members, func(m Member) bool { return m.Alive && m.Address == address })
+	return slices.ContainsFunc(s.Members, func(m Member) bool { return m.Alive && m.address == address })
 }
 
 // members is the membership table. It is keyed by process ID rather than name, so that a restarted member takes over
@@ -65,7 +65,7 @@ func (l *members) markAlive(meta Meta, address string, now time.Time) {
 	if !ok || !m.Alive {
 		m.Since = now
 	}
-	m.Meta, m.Alive, m.Address = meta, true, address
+	m.Meta, m.Alive, m.address = meta, true, address
 	l.known[meta.Process] = m
 	maps.DeleteFunc(l.known, func(_ uint64, other Member) bool { return other.Name == meta.Name && !other.Alive })
 }
@@ -135,7 +135,7 @@ func (l *members) snapshot() *Snapshot {
 	}
 	s.Members = slices.SortedFunc(maps.Values(l.known), func(a, b Member) int {
 		return cmp.Or(cmp.Compare(a.Name, b.Name), aliveFirst(a, b),
-			cmp.Compare(b.Generation, a.Generation), cmp.Compare(a.Process, b.Process))
+			cmp.Compare(b.generation, a.generation), cmp.Compare(a.Process, b.Process))
 	})
 	s.Members = slices.CompactFunc(s.Members, func(a, b Member) bool { return a.Name == b.Name })
 	return s

@@ -85,12 +85,12 @@ func (s State) String() string {
 //	1 byte     Roles
 //	1 byte     State, with 0x40 set for FreshDisk and 0x80 for DataLoss
 //	8 bytes    Process
-//	8 bytes    Generation
+//	8 bytes    generation
 //	8 bytes    Started, in Unix milliseconds
 //	128 bytes  Held, see slots.Set
 //	6 strings  Name, Zone, Host, GRPC, HTTP and Version, each prefixed with a length byte
 //	2 bytes    PendingUploads
-//	8 bytes    ConflictsWith
+//	8 bytes    conflictsWith
 //	1 byte     flags: 0x01 for ReadOnly
 type Meta struct {
 	Name    string // Identifies the member across restarts and address changes.
@@ -99,8 +99,8 @@ type Meta struct {
 	Roles   Role
 	State   State
 	Process uint64 // Random ID chosen at startup.
-	// Generation orders processes with the same name. The live process with the highest generation is the member.
-	Generation     uint64
+	// generation orders processes with the same name. The live process with the highest generation is the member.
+	generation     uint64
 	Started        time.Time // Truncated to milliseconds.
 	GRPC           string    // Advertised host:port.
 	HTTP           string    // Advertised host:port.
@@ -111,10 +111,10 @@ type Meta struct {
 	FreshDisk bool
 	// DataLoss is set if the ingester lost samples before uploading them. The registry records the affected slots.
 	DataLoss bool
-	// ConflictsWith is the ID of another process with the same name, or 0: either an older process that must shut down,
+	// conflictsWith is the ID of another process with the same name, or 0: either an older process that must shut down,
 	// or the newer process that this one yielded to. A process that sees its own ID here knows that both ran
 	// concurrently, because a dead predecessor could not have learned that ID.
-	ConflictsWith uint64
+	conflictsWith uint64
 	// ReadOnly is set if the ingester is persistently rejecting writes because its disk is full.
 	ReadOnly bool
 }
@@ -178,7 +178,7 @@ func (s *Meta) encode(dst []byte) []byte {
 	}
 	dst = append(dst, formatVersion, byte(s.Roles), state)
 	dst = binary.BigEndian.AppendUint64(dst, s.Process)
-	dst = binary.BigEndian.AppendUint64(dst, s.Generation)
+	dst = binary.BigEndian.AppendUint64(dst, s.generation)
 	dst = binary.BigEndian.AppendUint64(dst, uint64(s.Started.UnixMilli()))
 	dst = s.Held.Append(dst)
 	for _, t := range s.stringFields() {
@@ -186,7 +186,7 @@ func (s *Meta) encode(dst []byte) []byte {
 		dst = append(dst, *t...)
 	}
 	dst = binary.BigEndian.AppendUint16(dst, s.PendingUploads)
-	dst = binary.BigEndian.AppendUint64(dst, s.ConflictsWith)
+	dst = binary.BigEndian.AppendUint64(dst, s.conflictsWith)
 	if s.ReadOnly {
 		return append(dst, flagReadOnly)
 	}
@@ -204,7 +204,7 @@ func decode(b []byte) (Meta, error) {
 	}
 	s.Roles, s.State = Role(b[1]), State(b[2]&stateMask)
 	s.FreshDisk, s.DataLoss = b[2]&flagFreshDisk != 0, b[2]&flagDataLoss != 0
-	s.Process, s.Generation = binary.BigEndian.Uint64(b[3:]), binary.BigEndian.Uint64(b[11:])
+	s.Process, s.generation = binary.BigEndian.Uint64(b[3:]), binary.BigEndian.Uint64(b[11:])
 	s.Started = time.UnixMilli(int64(binary.BigEndian.Uint64(b[19:])))
 	s.Held, _ = slots.Decode(b[27:headerSize])
 	b = b[headerSize:]
@@ -219,7 +219,7 @@ func decode(b []byte) (Meta, error) {
 		return s, fmt.Errorf("truncated metadata for member %q", s.Name)
 	}
 	s.PendingUploads = binary.BigEndian.Uint16(b)
-	s.ConflictsWith = binary.BigEndian.Uint64(b[2:])
+	s.conflictsWith = binary.BigEndian.Uint64(b[2:])
 	s.ReadOnly = b[2+8]&flagReadOnly != 0
 	return s, s.validate()
 }

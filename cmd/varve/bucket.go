@@ -96,9 +96,9 @@ func (e *bucketEnv) showProgress(done, total int, unit string) {
 	e.progress.Show(fmt.Sprintf("%d of %d %s%s", done, total, unit, e.progress.ETA(int64(done), int64(total))))
 }
 
-func printRows[R cliutil.Row](e *bucketEnv, headers []string, rows []R) error {
+func printRows[R cliutil.Row](e *bucketEnv, rows []R) error {
 	e.progress.End()
-	return cliutil.List(e.stdout, e.flags.JSON, headers, rows)
+	return cliutil.List(e.stdout, e.flags.JSON, rows)
 }
 
 type bucketLsCmd struct {
@@ -113,13 +113,13 @@ func (c *bucketLsCmd) list(e *bucketEnv) error {
 		if err != nil {
 			return err
 		}
-		return printRows(e, inventory.TenantHeaders, rows)
+		return printRows(e, rows)
 	}
 	inv, err := e.load(c.Tenant)
 	if err != nil {
 		return err
 	}
-	return printRows(e, inventory.BlockHeaders, inv.Blocks(e.flags.replicaLabels(c.Tenant)))
+	return printRows(e, inv.Blocks(e.flags.replicaLabels(c.Tenant)))
 }
 
 type bucketInspectCmd struct {
@@ -157,7 +157,7 @@ func (c *bucketInspectCmd) inspect(e *bucketEnv) error {
 		e.progress.End()
 		fmt.Fprintf(e.stderr, "no matching data at resolution %s; run \"varve bucket ls\" to list blocks\n", c.Resolution)
 	}
-	return printRows(e, inventory.UsageHeaders, rows)
+	return printRows(e, rows)
 }
 
 // selectPeriods returns the days (2026-12-20) and months (2026-12) among periods that --day and --metric select.
@@ -202,7 +202,7 @@ func (c *bucketVerifyCmd) verify(e *bucketEnv) error {
 	e.progress.End()
 	fmt.Fprintf(e.stderr, "checked %s, %s\n", cliutil.Plural(verifier.Blocks, "block"), cliutil.Bytes(verifier.Bytes))
 	if len(rows) > 0 || e.flags.JSON {
-		err = printRows(e, inventory.CorruptionHeaders, rows)
+		err = printRows(e, rows)
 	}
 	if err == nil && len(rows) > 0 {
 		err = series.Errorf(series.Corrupt, "found %s", cliutil.Plural(len(rows), "corrupt object"))
@@ -235,7 +235,7 @@ func (c *bucketTombstonesCmd) list(e *bucketEnv) error {
 			return err
 		}
 	}
-	return printRows(e, inventory.TombstoneHeaders, rows)
+	return printRows(e, rows)
 }
 
 type bucketRetentionCmd struct {
@@ -274,7 +274,7 @@ func (c *bucketRetentionCmd) preview(e *bucketEnv) error {
 		_, err := fmt.Fprintf(e.stdout, "no data has expired under %s\n", cliutil.Plural(len(rules), "rule"))
 		return err
 	}
-	return printRows(e, inventory.ExpiryHeaders, rows)
+	return printRows(e, rows)
 }
 
 // expired returns a tenant's expired data. If no server has used these rules yet, they are assumed to take effect now.

@@ -40,6 +40,7 @@ func TestBucketLsAndInspect(t *testing.T) {
 	}
 	tenants := tableLines(runBucket("ls"))
 	require.Len(t, tenants, 2)
+	require.Equal(t, "TENANT FROM TO BLOCKS SAMPLES BYTES", tenants[0])
 	require.Regexp(t, `^acme 2026-12-20 14:00 2026-12-20 16:00 1 480 \d.* KiB$`, tenants[1])
 	blocks := tableLines(runBucket("ls", "--tenant=acme"))
 	require.Len(t, blocks, 2)

@@ -55,8 +55,8 @@ type Config struct {
 	Keys slots.Keys
 	// ReplicationFactor is the number of owners per slot. A write needs a quorum of ReplicationFactor/2+1.
 	ReplicationFactor int
-	// Timeout limits the time for delivering one sub-batch to an owner.
-	Timeout time.Duration
+	// timeout limits the time for delivering one sub-batch to an owner.
+	timeout time.Duration
 	// RestartTimeout is how long an unreachable owner is assumed to be merely restarting. During that time, the sender
 	// is asked to retry samples that the other owners disagree on. Afterward, such samples are rejected permanently.
 	RestartTimeout time.Duration
@@ -78,7 +78,7 @@ func DefaultConfig() Config {
 	return Config{
 		Keys:              slots.DefaultKeys(),
 		ReplicationFactor: 3,
-		Timeout:           15 * time.Second,
+		timeout:           15 * time.Second,
 		RestartTimeout:    10 * time.Minute,
 		Now:               time.Now,
 		QueueBytes:        128 << 20,
@@ -96,9 +96,9 @@ func (c *Config) validate() error {
 		return fmt.Errorf("replication factor must be between 1 and 16, got %d", c.ReplicationFactor)
 	case c.Now == nil:
 		return errors.New("replication clock is not set")
-	case c.Timeout <= 0 || c.queueLength <= 0 || c.QueueBytes <= 0 || c.MaxSeries <= 0:
+	case c.timeout <= 0 || c.queueLength <= 0 || c.QueueBytes <= 0 || c.MaxSeries <= 0:
 		return fmt.Errorf("replication limits must be positive: timeout %s, queue length %d, queue bytes %d, series %d",
-			c.Timeout, c.queueLength, c.QueueBytes, c.MaxSeries)
+			c.timeout, c.queueLength, c.QueueBytes, c.MaxSeries)
 	}
 	return nil
 }

@@ -1083,7 +1083,7 @@ func TestFaults(t *testing.T) {
 
 func runFaults(t *testing.T, seed uint64) {
 	rnd := rand.New(rand.NewPCG(seed, 7))
-	tc := newTestCluster(t, 3+rnd.IntN(5), func(c *Config) { c.Timeout, c.MaxSeries = 20*time.Millisecond, 50 })
+	tc := newTestCluster(t, 3+rnd.IntN(5), func(c *Config) { c.timeout, c.MaxSeries = 20*time.Millisecond, 50 })
 	type sample struct {
 		node int
 		ts   int64

@@ -85,7 +85,7 @@ func (req *request) send(sb *subBatch, newCall func() Call) {
 	r, table, responses, id := req.r, req.table, req.responses, req.id
 	r.sending.Go(func() {
 		defer sb.owner.pending.Add(-1)
-		ctx, cancel := context.WithTimeout(context.Background(), r.cfg.Timeout)
+		ctx, cancel := context.WithTimeout(context.Background(), r.cfg.timeout)
 		defer cancel()
 		sb.waitForPredecessors(ctx)
 		err := call.Do(ctx)

@@ -65,12 +65,12 @@ func (r *repair) restoreSeries(dir string, dirs []*logDir) error {
 			return series.Errorf(series.Unavailable, "write restored series: %w", err)
 		}
 		first := r.report.Faults[0] // WAL faults precede WBL faults.
-		r.firstCorrupt = wlog.SegmentName(first.Dir, first.Segment)
-		r.report.RestoredSeries = len(lost)
+		r.firstCorrupt = wlog.SegmentName(first.dir, first.segment)
+		r.report.restoredSeries = len(lost)
 	}
 	for ref, samples := range orphans {
 		if _, restored := lost[ref]; !restored {
-			r.report.OrphanedSeries++
+			r.report.orphanedSeries++
 			r.report.OrphanedSamples += samples
 		}
 	}

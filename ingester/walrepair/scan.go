@@ -78,7 +78,7 @@ func (h *hole) torn(s scanResult) bool {
 }
 
 func (h *hole) toFault(dir string, segment int, dataEnd int64) Fault {
-	fault := Fault{Kind: h.kind, Dir: dir, Segment: segment, Offset: h.start(), Records: h.records, Cause: h.cause}
+	fault := Fault{Kind: h.kind, dir: dir, segment: segment, offset: h.start(), records: h.records, cause: h.cause}
 	for _, s := range h.spans {
 		fault.Bytes += max(0, min(int64(s.length), dataEnd-s.off))
 	}

@@ -52,38 +52,38 @@ const maxMissingSegments = 100_000
 // Fault describes a contiguous corrupt region or a run of missing segments.
 type Fault struct {
 	Kind    Kind
-	Dir     string // WAL, WBL or checkpoint directory.
-	Segment int    // Segment index; the first one if several are missing.
-	Offset  int64  // Byte offset in the segment.
+	dir     string // WAL, WBL or checkpoint directory.
+	segment int    // Segment index; the first one if several are missing.
+	offset  int64  // Byte offset in the segment.
 	Bytes   int64  // Bytes dropped.
-	Records int    // Lower bound on records dropped; 0 if unknown.
-	Missing int    // Segments missing, for MissingSegment.
+	records int    // Lower bound on records dropped; 0 if unknown.
+	missing int    // Segments missing, for MissingSegment.
 	// Restored is true if the fault affected a single series record that is in the backup, so no data was lost.
 	Restored bool
-	Cause    string // The check that failed.
+	cause    string // The check that failed.
 
 	// LastBefore is the highest timestamp in the last sample record before the fault, and FirstAfter is the lowest in
 	// the first one after it. Both are Unix milliseconds, or 0 if there is no such record.
 	LastBefore, FirstAfter int64
 
-	// QuarantinePath is the location of the original segment. It is empty for MissingSegment.
-	QuarantinePath string
+	// quarantinePath is the location of the original segment. It is empty for MissingSegment.
+	quarantinePath string
 }
 
 // Report summarizes a call to Repair.
 type Report struct {
-	Segments int
+	segments int
 	Series   int64 // Number of series in series records, including duplicates.
 	Newest   int64 // Highest sample timestamp in milliseconds, or 0.
-	// Unknown counts records of an unknown type, which the TSDB skips. Either a newer version wrote them or their type
+	// unknown counts records of an unknown type, which the TSDB skips. Either a newer version wrote them or their type
 	// is corrupt.
-	Unknown int64
-	// RestoredSeries counts series restored from the backup.
-	RestoredSeries int
-	// OrphanedSeries and OrphanedSamples count references without a series record and their samples, which replay
+	unknown int64
+	// restoredSeries counts series restored from the backup.
+	restoredSeries int
+	// orphanedSeries and OrphanedSamples count references without a series record and their samples, which replay
 	// skips. They are only set if the WAL is corrupt, and are upper bounds because they include series dropped by an
 	// earlier checkpoint.
-	OrphanedSeries  int
+	orphanedSeries  int
 	OrphanedSamples int64
 	Faults          []Fault
 }
@@ -221,7 +221,7 @@ func (r *repair) scanDir(dir string, role role, after int) (*logDir, error) {
 			return l, err
 		}
 		l.segments = append(l.segments, &segment{i, scan})
-		r.report.Segments++
+		r.report.segments++
 	}
 	l.markTornTail()
 	return l, nil
@@ -241,7 +241,7 @@ func (l *logDir) findMissing(indexes []int, after int) error {
 	}
 	for _, i := range indexes {
 		if n := i - next; n > 0 {
-			fault := Fault{Kind: MissingSegment, Dir: l.dir, Segment: next, Missing: n, Cause: "segment file not found"}
+			fault := Fault{Kind: MissingSegment, dir: l.dir, segment: next, missing: n, cause: "segment file not found"}
 			if l.role == inOrder && after < 0 && next == 0 {
 				// The WAL does not start at 0. Create one empty checkpoint instead of i empty segments.
 				l.placeholderCheckpoint = wlog.CheckpointDir(l.dir, i-1)
@@ -278,7 +278,7 @@ func (r *repair) countRecord(_ []byte, info recordInfo) {
 	r.report.Series += int64(info.series)
 	r.report.Newest = max(r.report.Newest, info.maxT)
 	if info.unknown {
-		r.report.Unknown++
+		r.report.unknown++
 	}
 }
 
@@ -300,7 +300,7 @@ func (r *repair) collectFaults(dirs []*logDir) {
 	for _, l := range dirs {
 		missing := l.missing
 		for _, s := range l.segments {
-			for len(missing) > 0 && missing[0].Segment < s.index {
+			for len(missing) > 0 && missing[0].segment < s.index {
 				add(missing[0])
 				missing = missing[1:]
 			}
@@ -350,10 +350,10 @@ func (r *repair) repairDir(l *logDir, trailer []byte) error {
 		}
 	}
 	for _, fault := range l.missing {
-		if l.placeholderCheckpoint != "" && fault.Segment == 0 {
+		if l.placeholderCheckpoint != "" && fault.segment == 0 {
 			continue
 		}
-		for i := fault.Segment; i < fault.Segment+fault.Missing; i++ {
+		for i := fault.segment; i < fault.segment+fault.missing; i++ {
 			path := wlog.SegmentName(l.dir, i)
 			if err := createSegment(path, r.prefixFor(path), trailer); err != nil {
 				return series.Errorf(series.Unavailable, "create missing segment: %w", err)
@@ -377,7 +377,7 @@ func (r *repair) repairDir(l *logDir, trailer []byte) error {
 			return fmt.Errorf("rewrite segment %s: %w", path, err)
 		}
 		for _, h := range s.scan.holes {
-			r.report.Faults[h.faultIndex].QuarantinePath = quarantined
+			r.report.Faults[h.faultIndex].quarantinePath = quarantined
 		}
 	}
 	return nil
@@ -386,20 +386,20 @@ func (r *repair) repairDir(l *logDir, trailer []byte) error {
 func (r *repair) log(logger *slog.Logger) {
 	for _, fault := range r.report.Faults {
 		logger.Warn("found WAL corruption",
-			"kind", string(fault.Kind), "dir", fault.Dir, "segment", fault.Segment, "offset", fault.Offset,
-			"bytes_skipped", fault.Bytes, "min_records_lost", fault.Records, "segments_missing", fault.Missing,
-			"cause", fault.Cause, "restored", fault.Restored, "quarantine_path", fault.QuarantinePath,
+			"kind", string(fault.Kind), "dir", fault.dir, "segment", fault.segment, "offset", fault.offset,
+			"bytes_skipped", fault.Bytes, "min_records_lost", fault.records, "segments_missing", fault.missing,
+			"cause", fault.cause, "restored", fault.Restored, "quarantine_path", fault.quarantinePath,
 			"last_sample_before", formatTime(fault.LastBefore), "first_sample_after", formatTime(fault.FirstAfter))
 	}
-	if r.report.RestoredSeries > 0 {
-		logger.Info("restored series records from backup", "series", r.report.RestoredSeries)
+	if r.report.restoredSeries > 0 {
+		logger.Info("restored series records from backup", "series", r.report.restoredSeries)
 	}
-	if r.report.OrphanedSeries > 0 {
+	if r.report.orphanedSeries > 0 {
 		logger.Warn("dropping WAL samples whose series record is lost",
-			"series_upper_bound", r.report.OrphanedSeries, "samples_upper_bound", r.report.OrphanedSamples)
+			"series_upper_bound", r.report.orphanedSeries, "samples_upper_bound", r.report.OrphanedSamples)
 	}
-	if r.report.Unknown > 0 {
-		logger.Warn("skipping WAL records of unknown type", "records", r.report.Unknown)
+	if r.report.unknown > 0 {
+		logger.Warn("skipping WAL records of unknown type", "records", r.report.unknown)
 	}
 }
 

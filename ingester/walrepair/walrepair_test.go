@@ -1,4 +1,4 @@
-package walrepair_test
+package walrepair
 
 import (
 	"bytes"
@@ -29,7 +29,6 @@ import (
 	"github.com/prometheus/prometheus/tsdb/wlog"
 	"github.com/prometheus/prometheus/util/compression"
 
-	"github.com/varvedb/varve/ingester/walrepair"
 	"github.com/varvedb/varve/pkg/leaks"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -37,11 +36,10 @@ import (
 func TestMain(m *testing.M) { leaks.Main(m) }
 
 const (
-	pageSize = 32 * 1024
-	start    = int64(1_790_000_000_000) // ms
-	step     = int64(15_000)
-	nSeries  = 40
-	nRounds  = 500
+	start   = int64(1_790_000_000_000) // ms
+	step    = int64(15_000)
+	nSeries = 40
+	nRounds = 500
 )
 
 // samples maps a label set and timestamp to a value.
@@ -260,23 +258,23 @@ func frameAt(t *testing.T, path string, off int) (int, int) {
 	return 0, 0
 }
 
-// repair repairs dir and checks that a second repair finds nothing left to do.
-func repair(t *testing.T, dir string) walrepair.Report {
+// mustRepair repairs dir and checks that a second repair finds nothing left to do.
+func mustRepair(t *testing.T, dir string) Report {
 	t.Helper()
-	rep, err := walrepair.Repair(t.Context(), dir, nil, nil)
+	rep, err := Repair(t.Context(), dir, nil, nil)
 	if err != nil {
 		t.Fatalf("repair: %v", err)
 	}
-	second, err := walrepair.Repair(t.Context(), dir, nil, nil)
+	second, err := Repair(t.Context(), dir, nil, nil)
 	if err != nil || len(second.Faults) != 0 {
 		t.Fatalf("second repair found %+v, %v; want no faults", second.Faults, err)
 	}
 	return rep
 }
 
-func countCorruptions(rep walrepair.Report) (n int) {
+func countCorruptions(rep Report) (n int) {
 	for _, fault := range rep.Faults {
-		if fault.Kind == walrepair.Corruption {
+		if fault.Kind == Corruption {
 			n++
 		}
 	}
@@ -289,7 +287,7 @@ func TestRepair(t *testing.T) {
 		name    string
 		corrupt func(t *testing.T, dir string)
 		// Expected results.
-		kinds   []walrepair.Kind
+		kinds   []Kind
 		maxLost int    // Number of samples.
 		logName string // Directory of the first fault, which is in the given segment (-1 for any).
 		segment int
@@ -305,7 +303,7 @@ func TestRepair(t *testing.T) {
 				editFile(t, s[len(s)-1], func(b []byte) []byte { return b[:len(b)-100] })
 			},
 			// Out-of-order samples are in both the WAL and the WBL, so there may be no loss.
-			kinds: []walrepair.Kind{walrepair.TornTail}, maxLost: samplesPerRecord, logName: "wal", segment: -1,
+			kinds: []Kind{TornTail}, maxLost: samplesPerRecord, logName: "wal", segment: -1,
 		},
 		{
 			name: "truncated last frame header",
@@ -315,7 +313,7 @@ func TestRepair(t *testing.T) {
 				frameOff, _ := frameAt(t, last, int(size(t, last))-1)
 				editFile(t, last, func(b []byte) []byte { return b[:frameOff+3] })
 			},
-			kinds: []walrepair.Kind{walrepair.TornTail}, maxLost: samplesPerRecord, logName: "wal", segment: -1,
+			kinds: []Kind{TornTail}, maxLost: samplesPerRecord, logName: "wal", segment: -1,
 		},
 		{
 			name: "trailing zero padding",
@@ -333,7 +331,7 @@ func TestRepair(t *testing.T) {
 					return append(b, make([]byte, pageSize)...)
 				})
 			},
-			kinds: []walrepair.Kind{walrepair.TornTail}, maxLost: samplesPerRecord, logName: "wal", segment: -1,
+			kinds: []Kind{TornTail}, maxLost: samplesPerRecord, logName: "wal", segment: -1,
 		},
 		{
 			name: "bit flip in payload",
@@ -342,7 +340,7 @@ func TestRepair(t *testing.T) {
 				frameOff, n := frameAt(t, s[2], pageSize/2)
 				editFile(t, s[2], flip(frameOff+n/2))
 			},
-			kinds: []walrepair.Kind{walrepair.Corruption}, maxLost: samplesPerRecord, logName: "wal", segment: 2,
+			kinds: []Kind{Corruption}, maxLost: samplesPerRecord, logName: "wal", segment: 2,
 		},
 		{
 			name: "bit flip in length",
@@ -351,7 +349,7 @@ func TestRepair(t *testing.T) {
 				frameOff, _ := frameAt(t, s[2], pageSize/2)
 				editFile(t, s[2], flip(frameOff+1))
 			},
-			kinds: []walrepair.Kind{walrepair.Corruption}, maxLost: samplesPerRecord, logName: "wal", segment: 2,
+			kinds: []Kind{Corruption}, maxLost: samplesPerRecord, logName: "wal", segment: 2,
 		},
 		{
 			name: "garbage page",
@@ -364,7 +362,7 @@ func TestRepair(t *testing.T) {
 					return b
 				})
 			},
-			kinds: []walrepair.Kind{walrepair.Corruption}, maxLost: 90 * samplesPerRecord, logName: "wal", segment: 2,
+			kinds: []Kind{Corruption}, maxLost: 90 * samplesPerRecord, logName: "wal", segment: 2,
 		},
 		{
 			name: "truncated middle segment",
@@ -372,7 +370,7 @@ func TestRepair(t *testing.T) {
 				s := segments(t, filepath.Join(dir, "wal"))
 				editFile(t, s[1], func(b []byte) []byte { return b[:pageSize+1000] })
 			},
-			kinds: []walrepair.Kind{walrepair.Corruption}, maxLost: 90 * samplesPerRecord, logName: "wal", segment: 1,
+			kinds: []Kind{Corruption}, maxLost: 90 * samplesPerRecord, logName: "wal", segment: 1,
 		},
 		{
 			name: "missing middle segment",
@@ -381,7 +379,7 @@ func TestRepair(t *testing.T) {
 					t.Fatal(err)
 				}
 			},
-			kinds: []walrepair.Kind{walrepair.MissingSegment}, maxLost: 180 * samplesPerRecord, logName: "wal", segment: 2,
+			kinds: []Kind{MissingSegment}, maxLost: 180 * samplesPerRecord, logName: "wal", segment: 2,
 		},
 		{
 			name: "missing first segment with series records",
@@ -390,7 +388,7 @@ func TestRepair(t *testing.T) {
 					t.Fatal(err)
 				}
 			},
-			kinds: []walrepair.Kind{walrepair.MissingSegment}, maxLost: nSeries * nRounds * 2, logName: "wal", segment: 0,
+			kinds: []Kind{MissingSegment}, maxLost: nSeries * nRounds * 2, logName: "wal", segment: 0,
 		},
 		{
 			name: "bit flip in WBL",
@@ -399,7 +397,7 @@ func TestRepair(t *testing.T) {
 				frameOff, n := frameAt(t, s[1], pageSize/2)
 				editFile(t, s[1], flip(frameOff+n/2))
 			},
-			kinds: []walrepair.Kind{walrepair.Corruption}, maxLost: samplesPerRecord, logName: "wbl", segment: 1,
+			kinds: []Kind{Corruption}, maxLost: samplesPerRecord, logName: "wbl", segment: 1,
 		},
 		{
 			name: "truncated last WBL record",
@@ -407,7 +405,7 @@ func TestRepair(t *testing.T) {
 				s := segments(t, filepath.Join(dir, "wbl"))
 				editFile(t, s[len(s)-1], func(b []byte) []byte { return b[:len(b)-10] })
 			},
-			kinds: []walrepair.Kind{walrepair.TornTail}, maxLost: samplesPerRecord, logName: "wbl", segment: -1,
+			kinds: []Kind{TornTail}, maxLost: samplesPerRecord, logName: "wbl", segment: -1,
 		},
 		{
 			name: "missing WBL segment",
@@ -416,7 +414,7 @@ func TestRepair(t *testing.T) {
 					t.Fatal(err)
 				}
 			},
-			kinds: []walrepair.Kind{walrepair.MissingSegment}, maxLost: 180 * samplesPerRecord, logName: "wbl", segment: 1,
+			kinds: []Kind{MissingSegment}, maxLost: 180 * samplesPerRecord, logName: "wbl", segment: 1,
 		},
 		{
 			name: "corrupt WAL and WBL with torn tail",
@@ -428,7 +426,7 @@ func TestRepair(t *testing.T) {
 				s = segments(t, filepath.Join(dir, "wbl"))
 				editFile(t, s[0], flip(100))
 			},
-			kinds:   []walrepair.Kind{walrepair.Corruption, walrepair.TornTail, walrepair.Corruption},
+			kinds:   []Kind{Corruption, TornTail, Corruption},
 			maxLost: 3 * samplesPerRecord, logName: "wal", segment: 1,
 		},
 	}
@@ -445,8 +443,8 @@ func TestRepair(t *testing.T) {
 				dir := copyDir(t, base)
 				tt.corrupt(t, dir)
 				before := readTree(t, dir)
-				rep := repair(t, dir)
-				var kinds []walrepair.Kind
+				rep := mustRepair(t, dir)
+				var kinds []Kind
 				for _, fault := range rep.Faults {
 					kinds = append(kinds, fault.Kind)
 				}
@@ -470,30 +468,30 @@ func TestRepair(t *testing.T) {
 }
 
 // checkFault verifies a fault's location, surrounding timestamps and quarantined segment.
-func checkFault(t *testing.T, dir string, fault walrepair.Fault, logName string, segment int) {
+func checkFault(t *testing.T, dir string, fault Fault, logName string, segment int) {
 	t.Helper()
-	if filepath.Base(fault.Dir) != logName || segment >= 0 && fault.Segment != segment {
-		t.Errorf("fault is in %s segment %d, want %s segment %d", fault.Dir, fault.Segment, logName, segment)
+	if filepath.Base(fault.dir) != logName || segment >= 0 && fault.segment != segment {
+		t.Errorf("fault is in %s segment %d, want %s segment %d", fault.dir, fault.segment, logName, segment)
 	}
-	if fault.Cause == "" {
+	if fault.cause == "" {
 		t.Error("fault has no cause")
 	}
-	if fault.Kind == walrepair.MissingSegment {
+	if fault.Kind == MissingSegment {
 		return
 	}
-	if fault.Bytes <= 0 || fault.Records < 1 {
-		t.Errorf("fault covers %d bytes and %d records, want both > 0", fault.Bytes, fault.Records)
+	if fault.Bytes <= 0 || fault.records < 1 {
+		t.Errorf("fault covers %d bytes and %d records, want both > 0", fault.Bytes, fault.records)
 	}
-	if fault.Segment > 0 && fault.LastBefore < start-3600_000 {
+	if fault.segment > 0 && fault.LastBefore < start-3600_000 {
 		t.Errorf("LastBefore = %d, want the timestamp of a written sample", fault.LastBefore)
 	}
-	if after := fault.FirstAfter; fault.Kind == walrepair.TornTail != (after == 0) {
+	if after := fault.FirstAfter; fault.Kind == TornTail != (after == 0) {
 		t.Errorf("%s: unexpected FirstAfter %d", fault.Kind, after)
 	}
-	if filepath.Dir(fault.QuarantinePath) != filepath.Join(dir, "corrupt-segments") {
-		t.Errorf("QuarantinePath = %q, want a file in corrupt-segments", fault.QuarantinePath)
+	if filepath.Dir(fault.quarantinePath) != filepath.Join(dir, "corrupt-segments") {
+		t.Errorf("QuarantinePath = %q, want a file in corrupt-segments", fault.quarantinePath)
 	}
-	if _, err := os.Stat(fault.QuarantinePath); err != nil {
+	if _, err := os.Stat(fault.quarantinePath); err != nil {
 		t.Errorf("stat quarantined segment: %v", err)
 	}
 }
@@ -558,28 +556,28 @@ func TestRepairCheckpoint(t *testing.T) {
 	tests := []struct {
 		name    string
 		corrupt func(t *testing.T, dir string)
-		kind    walrepair.Kind
+		kind    Kind
 		maxLost int
 	}{
 		{"bit flip in sample record", func(t *testing.T, dir string) {
 			path := segments(t, checkpoint(dir))[0]
 			frameOff, n := frameAt(t, path, pageSize+pageSize/2)
 			editFile(t, path, flip(frameOff+n/2))
-		}, walrepair.Corruption, nSeries},
+		}, Corruption, nSeries},
 		{"truncated checkpoint", func(t *testing.T, dir string) {
 			path := segments(t, checkpoint(dir))[0]
 			editFile(t, path, func(b []byte) []byte { b = bytes.TrimRight(b, "\x00"); return b[:len(b)-30] })
-		}, walrepair.Corruption, nSeries},
+		}, Corruption, nSeries},
 		{"missing checkpoint segment", func(t *testing.T, dir string) {
 			if err := os.Remove(segments(t, checkpoint(dir))[0]); err != nil {
 				t.Fatal(err)
 			}
-		}, walrepair.MissingSegment, nSeries * nRounds * 2},
+		}, MissingSegment, nSeries * nRounds * 2},
 		{"missing segment after checkpoint", func(t *testing.T, dir string) {
 			if err := os.Remove(segments(t, filepath.Join(dir, "wal"))[0]); err != nil {
 				t.Fatal(err)
 			}
-		}, walrepair.MissingSegment, 200 * nSeries},
+		}, MissingSegment, 200 * nSeries},
 		{"no segment follows the checkpoint", func(t *testing.T, dir string) {
 			files, _ := filepath.Glob(filepath.Join(dir, "wal", "[0-9]*"))
 			for _, f := range files {
@@ -587,18 +585,18 @@ func TestRepairCheckpoint(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-		}, walrepair.MissingSegment, nSeries * nRounds * 2},
+		}, MissingSegment, nSeries * nRounds * 2},
 		{"missing checkpoint", func(t *testing.T, dir string) {
 			if err := os.RemoveAll(checkpoint(dir)); err != nil {
 				t.Fatal(err)
 			}
-		}, walrepair.MissingSegment, nSeries * nRounds * 2},
+		}, MissingSegment, nSeries * nRounds * 2},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			dir := copyDir(t, base)
 			tt.corrupt(t, dir)
-			rep := repair(t, dir)
+			rep := mustRepair(t, dir)
 			if len(rep.Faults) != 1 || rep.Faults[0].Kind != tt.kind {
 				t.Fatalf("faults = %+v; want one %s", rep.Faults, tt.kind)
 			}
@@ -669,8 +667,8 @@ func TestLostSeriesRefsNotReused(t *testing.T) {
 		b[i] ^= 1
 		return b
 	})
-	rep := repair(t, dir)
-	if countCorruptions(rep) != 1 || rep.OrphanedSeries != 1 || rep.OrphanedSamples != 300 {
+	rep := mustRepair(t, dir)
+	if countCorruptions(rep) != 1 || rep.orphanedSeries != 1 || rep.OrphanedSamples != 300 {
 		t.Fatalf("report = %+v; want one corruption that orphans 300 samples of one series", rep)
 	}
 	name := appendOne(t, dir, "later")
@@ -692,7 +690,7 @@ func TestWALTruncationAfterRepair(t *testing.T) {
 	if err := os.Remove(s[2]); err != nil {
 		t.Fatal(err)
 	}
-	repair(t, dir)
+	mustRepair(t, dir)
 	// Simulate a checkpoint interrupted by a full disk.
 	partial := filepath.Join(dir, "wal", "checkpoint.00000002.tmp")
 	if err := os.Mkdir(partial, 0o777); err != nil {
@@ -759,7 +757,7 @@ func TestRepairIgnoresHeadChunks(t *testing.T) {
 		t.Fatal("no head chunk files")
 	}
 	editFile(t, files[0], flip(int(size(t, files[0]))/3))
-	rep := repair(t, base)
+	rep := mustRepair(t, base)
 	if len(rep.Faults) != 0 {
 		t.Fatalf("faults = %+v; want none in the logs", rep.Faults)
 	}
@@ -796,15 +794,15 @@ func TestQuarantineLimit(t *testing.T) {
 		t.Fatal(err)
 	}
 	for i := range 20 {
-		b := frame(t, []byte{byte(record.Samples)})
+		b := rawFrame(t, []byte{byte(record.Samples)})
 		// Put a corrupt record (200 is an unknown type) between two empty sample records.
-		b = append(b, frame(t, bytes.Repeat([]byte{200}, 20))...)
+		b = append(b, rawFrame(t, bytes.Repeat([]byte{200}, 20))...)
 		b[len(b)-1-i%5] ^= 1
-		b = append(b, frame(t, []byte{byte(record.Samples)})...)
+		b = append(b, rawFrame(t, []byte{byte(record.Samples)})...)
 		if err := os.WriteFile(path, b, 0o666); err != nil {
 			t.Fatal(err)
 		}
-		repair(t, dir)
+		mustRepair(t, dir)
 	}
 	quarantined, err := os.ReadDir(filepath.Join(dir, "corrupt-segments"))
 	if err != nil || len(quarantined) != 8 {
@@ -815,8 +813,8 @@ func TestQuarantineLimit(t *testing.T) {
 	}
 }
 
-// frame encodes rec as a single uncompressed WAL frame: type (1 byte), length (2), CRC-32C (4) and payload.
-func frame(t *testing.T, rec []byte) []byte {
+// rawFrame encodes rec as a single uncompressed WAL frame: type (1 byte), length (2), CRC-32C (4) and payload.
+func rawFrame(t *testing.T, rec []byte) []byte {
 	t.Helper()
 	b := make([]byte, 7, 7+len(rec))
 	b[0] = 1
@@ -843,14 +841,14 @@ func TestRepairUndecodableRecords(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			dir := t.TempDir()
 			good := (&record.Encoder{}).Samples([]record.RefSample{{Ref: 1, T: start, V: 1}}, nil)
-			b := slices.Concat(frame(t, good), frame(t, tt.rec), frame(t, good))
+			b := slices.Concat(rawFrame(t, good), rawFrame(t, tt.rec), rawFrame(t, good))
 			if err := os.MkdirAll(filepath.Join(dir, "wal"), 0o777); err != nil {
 				t.Fatal(err)
 			}
 			if err := os.WriteFile(filepath.Join(dir, "wal", "00000000"), b, 0o666); err != nil {
 				t.Fatal(err)
 			}
-			rep := repair(t, dir)
+			rep := mustRepair(t, dir)
 			if got := countCorruptions(rep) == 1; got != tt.corrupted {
 				t.Fatalf("faults = %+v; want corrupt = %v", rep.Faults, tt.corrupted)
 			}
@@ -869,15 +867,15 @@ func TestRepairSegmentGapTooLarge(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	_, err := walrepair.Repair(t.Context(), dir, nil, nil)
+	_, err := Repair(t.Context(), dir, nil, nil)
 	if series.KindOf(err) != series.Corrupt || !strings.Contains(err.Error(), "99999999") {
 		t.Fatalf("repair: %v (%s); want a corrupt error that names the segment", err, series.KindOf(err))
 	}
 }
 
 func TestRepairMissingDir(t *testing.T) {
-	rep := repair(t, filepath.Join(t.TempDir(), "no such tenant"))
-	if rep.Segments != 0 || len(rep.Faults) != 0 {
+	rep := mustRepair(t, filepath.Join(t.TempDir(), "no such tenant"))
+	if rep.segments != 0 || len(rep.Faults) != 0 {
 		t.Fatalf("report = %+v; want an empty one", rep)
 	}
 }
@@ -905,7 +903,7 @@ func TestBeforeRepairCallback(t *testing.T) {
 		reported := 0
 		var out bytes.Buffer
 		logger := slog.New(slog.NewTextHandler(&out, nil))
-		_, err := walrepair.Repair(t.Context(), base, logger, func(r walrepair.Report) error {
+		_, err := Repair(t.Context(), base, logger, func(r Report) error {
 			reported = len(r.Faults)
 			return errDiskFull
 		})
@@ -919,8 +917,8 @@ func TestBeforeRepairCallback(t *testing.T) {
 			t.Fatal("WAL was modified")
 		}
 	}
-	repair(t, base)
-	_, err := walrepair.Repair(t.Context(), base, nil, func(walrepair.Report) error { return errDiskFull })
+	mustRepair(t, base)
+	_, err := Repair(t.Context(), base, nil, func(Report) error { return errDiskFull })
 	if err != nil {
 		t.Fatalf("repair intact WAL: %v", err)
 	}
@@ -930,7 +928,7 @@ func TestRepairCanceled(t *testing.T) {
 	base, _ := writeTSDB(t, compression.Snappy)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	if _, err := walrepair.Repair(ctx, base, nil, nil); err == nil {
+	if _, err := Repair(ctx, base, nil, nil); err == nil {
 		t.Fatal("repair with a canceled context succeeded")
 	}
 }
@@ -941,7 +939,7 @@ func TestRepairLogFields(t *testing.T) {
 	frameOff, n := frameAt(t, s[2], pageSize/2)
 	editFile(t, s[2], flip(frameOff+n/2))
 	var out bytes.Buffer
-	if _, err := walrepair.Repair(t.Context(), base, slog.New(slog.NewTextHandler(&out, nil)), nil); err != nil {
+	if _, err := Repair(t.Context(), base, slog.New(slog.NewTextHandler(&out, nil)), nil); err != nil {
 		t.Fatal(err)
 	}
 	for _, want := range []string{
@@ -1056,7 +1054,7 @@ func FuzzRepair(f *testing.F) {
 			t.Fatal(err)
 		}
 		corrupted := flipBytes(t, filepath.Join(dir, "wal"), flips)
-		if _, err := walrepair.Repair(t.Context(), dir, nil, nil); err != nil {
+		if _, err := Repair(t.Context(), dir, nil, nil); err != nil {
 			t.Fatal(err)
 		}
 		got := allRecords(t, filepath.Join(dir, "wal"))
@@ -1072,7 +1070,7 @@ func FuzzRepair(f *testing.F) {
 				k++
 			}
 		}
-		second, err := walrepair.Repair(t.Context(), dir, nil, nil)
+		second, err := Repair(t.Context(), dir, nil, nil)
 		if err != nil || len(second.Faults) > 0 {
 			t.Fatalf("second repair: %+v, %v", second.Faults, err)
 		}
@@ -1118,7 +1116,7 @@ func TestRepairRandomCorruption(t *testing.T) {
 		}
 		work := copyDir(t, base)
 		corrupted := flipBytes(t, filepath.Join(work, "wal"), flips)
-		repair(t, work)
+		mustRepair(t, work)
 		got := allRecords(t, filepath.Join(work, "wal"))
 		for j, rec := range records {
 			if !slices.ContainsFunc(pages[j], func(p [2]int) bool { return corrupted[p] }) && !slices.Contains(got, rec) {
@@ -1168,10 +1166,11 @@ func FuzzRecord(f *testing.F) {
 			return
 		}
 		path := filepath.Join(dir, "wal", "00000000")
-		if err := os.WriteFile(path, append(frame(t, rec), frame(t, []byte{byte(record.Samples)})...), 0o666); err != nil {
+		segment := append(rawFrame(t, rec), rawFrame(t, []byte{byte(record.Samples)})...)
+		if err := os.WriteFile(path, segment, 0o666); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := walrepair.Repair(t.Context(), dir, nil, nil); err != nil {
+		if _, err := Repair(t.Context(), dir, nil, nil); err != nil {
 			t.Fatal(err)
 		}
 		for _, rec := range allRecords(t, filepath.Join(dir, "wal")) {
@@ -1236,7 +1235,7 @@ func BenchmarkRepairIntact(b *testing.B) {
 			b.SetBytes(n)
 			b.ResetTimer()
 			for b.Loop() {
-				if _, err := walrepair.Repair(b.Context(), dir, slog.New(slog.NewTextHandler(io.Discard, nil)), nil); err != nil {
+				if _, err := Repair(b.Context(), dir, slog.New(slog.NewTextHandler(io.Discard, nil)), nil); err != nil {
 					b.Fatal(err)
 				}
 			}

@@ -24,19 +24,14 @@ type Meta struct {
 	Thanos Thanos `json:"thanos"`
 }
 
-// Thanos is version 1 of the "thanos" section of meta.json, as defined in Thanos's pkg/block/metadata.
+// Thanos is the part of the "thanos" section of meta.json that Varve uses. See Thanos's pkg/block/metadata.
 type Thanos struct {
-	Version      int               `json:"version,omitempty"`
-	Labels       map[string]string `json:"labels"`
-	Downsample   Downsample        `json:"downsample"`
-	Source       string            `json:"source"`
-	SegmentFiles []string          `json:"segment_files,omitempty"`
-	Files        []File            `json:"files,omitempty"`
-}
-
-// Downsample holds a Thanos block's resolution in milliseconds, or 0 for raw data.
-type Downsample struct {
-	Resolution int64 `json:"resolution"`
+	Labels     map[string]string `json:"labels"`
+	Downsample struct {
+		Resolution int64 `json:"resolution"` // Milliseconds, or 0 for raw data.
+	} `json:"downsample"`
+	SegmentFiles []string `json:"segment_files,omitempty"`
+	Files        []File   `json:"files,omitempty"`
 }
 
 // File describes a file of a TSDB block. SizeBytes is 0 if unknown.

@@ -60,18 +60,18 @@ func (k Kind) HTTPStatus() int {
 // Error is an error annotated with a Kind.
 type Error struct {
 	Kind Kind
-	Err  error
+	err  error
 }
 
 // Error returns the message of the wrapped error, without the kind.
-func (e *Error) Error() string { return e.Err.Error() }
+func (e *Error) Error() string { return e.err.Error() }
 
 // Unwrap returns the wrapped error.
-func (e *Error) Unwrap() error { return e.Err }
+func (e *Error) Unwrap() error { return e.err }
 
 // Errorf is like fmt.Errorf but returns an error of kind k.
 func Errorf(k Kind, format string, args ...any) error {
-	return &Error{Kind: k, Err: fmt.Errorf(format, args...)}
+	return &Error{Kind: k, err: fmt.Errorf(format, args...)}
 }
 
 // KindOf returns the kind of the outermost Error in err's chain. If the chain has none, context errors are Unavailable

@@ -108,8 +108,7 @@ func (r *Rejections) Each(f func(reason Reason, n int)) {
 	}
 }
 
-// Reset empties r.
-func (r *Rejections) Reset() { r.First, r.counts = "", r.counts[:0] }
+func (r *Rejections) reset() { r.First, r.counts = "", r.counts[:0] }
 
 // Error returns the first message followed by the counts, sorted by reason so that the text is deterministic.
 func (r *Rejections) Error() string {
@@ -153,8 +152,8 @@ type AppendResult struct {
 // Reset empties a.
 func (a *AppendResult) Reset() {
 	a.Samples, a.Histograms, a.Exemplars = 0, 0, 0
-	a.Rejected.Reset()
-	a.Dropped.Reset()
+	a.Rejected.reset()
+	a.Dropped.reset()
 	a.Shed, a.ShedErr = 0, nil
 	a.Unknown = a.Unknown[:0]
 }

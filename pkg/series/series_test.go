@@ -125,6 +125,6 @@ func TestRejections(t *testing.T) {
 	require.Equal(t, "first; rejected 4 in total (conflicting_value: 1, too_old: 3)", a.Error())
 	b.Merge(&a)
 	require.Equal(t, a.Error(), b.Error())
-	a.Reset()
+	a.reset()
 	require.Zero(t, a.Total())
 }

@@ -16,7 +16,7 @@ import (
 type Keys struct {
 	Cluster []string // labels that name the monitored cluster
 	Node    []string // labels that name the monitored machine
-	Replica []string // HA replica labels, which are never hashed
+	replica []string // HA replica labels, which are never hashed
 }
 
 // DefaultKeys returns the labels used by dcgm-exporter and by Prometheus on Kubernetes.
@@ -24,7 +24,7 @@ func DefaultKeys() Keys {
 	return Keys{
 		Cluster: []string{"cluster"},
 		Node:    []string{"node", "Hostname", "hostname", "kubernetes_node"},
-		Replica: []string{"prometheus_replica", "__replica__", "replica"},
+		replica: []string{"prometheus_replica", "__replica__", "replica"},
 	}
 }
 
@@ -34,7 +34,7 @@ func (k *Keys) Validate() error {
 		return errors.New("invalid sharding labels: a cluster label and a node label are required")
 	}
 	seen := map[string]bool{}
-	for _, name := range slices.Concat(k.Cluster, k.Node, k.Replica) {
+	for _, name := range slices.Concat(k.Cluster, k.Node, k.replica) {
 		switch {
 		case name == "":
 			return errors.New("invalid sharding labels: label name is empty")
@@ -101,7 +101,7 @@ func (k *Keys) labelSetSlot(tenant string, ls series.LabelBytes) Slot {
 			return Slot(xxhash.Sum64(b) % Count)
 		}
 		ls = rest
-		if slices.Contains(k.Replica, string(name)) {
+		if slices.Contains(k.replica, string(name)) {
 			continue
 		}
 		b = append(b, name...)

@@ -120,7 +120,7 @@ func TestSlotWithoutNodeLabel(t *testing.T) {
 }
 
 func TestMatching(t *testing.T) {
-	k := Keys{Cluster: []string{"cluster"}, Node: []string{"node", "Hostname"}, Replica: []string{"replica"}}
+	k := Keys{Cluster: []string{"cluster"}, Node: []string{"node", "Hostname"}, replica: []string{"replica"}}
 	matching := func(selector string) Set {
 		matchers, err := parser.NewParser(parser.Options{}).ParseMetricSelector("m{" + selector + "}")
 		require.NoError(t, err)

@@ -148,17 +148,17 @@ func (a *API) serveBlocks(w http.ResponseWriter, r *http.Request) {
 	a.respond(w, map[string][]tsdb.BlockMeta{"blocks": metas}, nil)
 }
 
-// VersionResponse extends Prometheus' build information with Varve's name and version. It must not have a "features"
+// versionResponse extends Prometheus' build information with Varve's name and version. It must not have a "features"
 // key, or Grafana would treat the data source as Mimir.
-type VersionResponse struct {
+type versionResponse struct {
 	v1.PrometheusVersion
 	Application        string `json:"application"`
 	ApplicationVersion string `json:"applicationVersion"`
 }
 
 // Response returns the payload of /version and /api/v1/status/buildinfo.
-func (b BuildInfo) Response() VersionResponse {
-	return VersionResponse{
+func (b BuildInfo) Response() any {
+	return versionResponse{
 		PrometheusVersion: v1.PrometheusVersion{
 			Version:   prometheusVersion,
 			Revision:  b.Revision,

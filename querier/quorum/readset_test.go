@@ -297,7 +297,7 @@ func TestHungIngesterHedged(t *testing.T) {
 	fetch()
 	hung := slices.IndexFunc(fx.fakes, func(f *fakeIngester) bool { return f.calls.Load() > 0 })
 	fx.fakes[hung].hang = make(chan struct{})
-	fx.store.cfg.Timeout = time.Second // query the standby after 250ms, without changing the 4m read timeout
+	fx.store.cfg.timeout = time.Second // query the standby after 250ms, without changing the 4m read timeout
 	fetch()
 	require.EqualValues(t, 1, testutil.ToFloat64(hedges))
 	fx.takeCalls()

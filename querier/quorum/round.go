@@ -236,7 +236,7 @@ func (r *round[T]) handleSlow(start time.Time) {
 			r.markFailed(m, errTimeout)
 		}
 	case len(slow) == len(r.readers): // all are slow, so the request is probably expensive; wait longer
-		if time.Since(start) >= r.q.s.cfg.Timeout {
+		if time.Since(start) >= r.q.s.cfg.timeout {
 			r.hedge(hedgeSlow)
 		}
 	case len(r.standby) > 0 && time.Since(start) >= r.q.s.cfg.hedgeDelay():

@@ -29,16 +29,16 @@ import (
 // Config configures a Store.
 type Config struct {
 	Keys slots.Keys // the labels that determine a series' slot
-	// Timeout is how long to wait for a slow ingester if the others can form a quorum without it. Otherwise only the
+	// timeout is how long to wait for a slow ingester if the others can form a quorum without it. Otherwise only the
 	// query deadline applies.
-	Timeout time.Duration
+	timeout time.Duration
 }
 
 // hedgeDelay returns how long to wait for a slow ingester before querying more ingesters than a quorum needs.
-func (c *Config) hedgeDelay() time.Duration { return c.Timeout / 4 }
+func (c *Config) hedgeDelay() time.Duration { return c.timeout / 4 }
 
 // DefaultConfig returns the default configuration.
-func DefaultConfig() Config { return Config{Keys: slots.DefaultKeys(), Timeout: 2 * time.Second} }
+func DefaultConfig() Config { return Config{Keys: slots.DefaultKeys(), timeout: 2 * time.Second} }
 
 // Store performs quorum reads across a cluster's ingesters. It is safe for concurrent use.
 type Store struct {
@@ -50,7 +50,7 @@ type Store struct {
 
 // New returns a Store that calls view at the start of each query.
 func New(cfg Config, view func() *View, reg prometheus.Registerer) *Store {
-	return &Store{cfg: cfg, view: view, metrics: newMetrics(reg), timeouts: newTimeouts(cfg.Timeout)}
+	return &Store{cfg: cfg, view: view, metrics: newMetrics(reg), timeouts: newTimeouts(cfg.timeout)}
 }
 
 // Querier implements querier.Store. No ingester is contacted until the matchers are known, so it cannot report which

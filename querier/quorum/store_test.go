@@ -195,7 +195,7 @@ func newFixture(t testing.TB, n int) *fixture {
 }
 
 func (fx *fixture) setTimeout(d time.Duration) {
-	fx.store.cfg.Timeout, fx.store.timeouts = d, newTimeouts(d)
+	fx.store.cfg.timeout, fx.store.timeouts = d, newTimeouts(d)
 }
 
 func (fx *fixture) setUnavailable(i int) {
