@@ -177,7 +177,7 @@ func TestPowerCapEnergy(t *testing.T) {
 	require.Greater(t, throttled, 10)
 	// Rack power also drops.
 	var before, after float64
-	collect(f, "", from, to).each("rack_power_watts", func(_ series.LabelBytes, ps []point) {
+	collect(f, cduTarget, from, to).each("rack_power_watts", func(_ series.LabelBytes, ps []point) {
 		before, after = before+ps[0].v, after+ps[len(ps)-1].v
 	})
 	require.Less(t, after, before)
