@@ -28,7 +28,7 @@ func (d *Distributor) translate(ctx context.Context, t *tenantState, req *reques
 		return func(p point) (series.Reason, string) { return req.validatePoint(m, p) }
 	})
 	normalizeStalePoints(md)
-	// Set aside the rejections so far (req.received counts only rejected points yet). If the conversion has to be
+	// Save the rejections so far (req.received counts only rejected points yet). If the conversion has to be
 	// repeated, its own rejections are discarded so that they are not counted twice, but these must be kept.
 	prechecks, rejected := req.local, req.received
 	req.local = series.AppendResult{}

@@ -118,7 +118,7 @@ func (pr *pushdownReader) rewrite(
 	}
 	remaining := int64(pr.f.cfg.MaxSamples)
 	for _, group := range plan.Group(scans) {
-		// Fetch the block list anew for each group, right before querying the ingesters. With an older list, the query
+		// Fetch the block list again for each group, right before querying the ingesters. With an older list, the query
 		// would miss backfilled samples that have since moved from the ingesters to a block that is not listed.
 		blocks, err := pr.compactedBlocks(ctx, tenantID, replicaLabels)
 		if err != nil {
